@@ -59,8 +59,18 @@ pub(crate) struct AttachedTask<'a>(Session<'a>);
 
 impl<'a> AttachedTask<'a> {
     /// `keys` are those of [`Session`].
-    pub(crate) fn new(client: &'a Client, task: &Task, tty: bool, keys: Option<DetachKeys>) -> Self {
-        Self(Session { client, path: format!("/tasks/{}", escape(&task.id)), tty, keys })
+    pub(crate) fn new(
+        client: &'a Client,
+        task: &Task,
+        tty: bool,
+        keys: Option<DetachKeys>,
+    ) -> Self {
+        Self(Session {
+            client,
+            path: format!("/tasks/{}", escape(&task.id)),
+            tty,
+            keys,
+        })
     }
 
     /// Shows all output of a program that awaits its client, and gives it the user's input if that is wanted. `began`
@@ -74,13 +84,16 @@ impl<'a> AttachedTask<'a> {
             }
             match outcome(&self.0.client.get(&self.0.path).await?) {
                 // It has ended without its client, so the log has what it wrote.
-                Some(outcome @ Outcome::Exited(_)) => break (self.show_log().await.map(|()| outcome)?, waited),
+                Some(outcome @ Outcome::Exited(_)) => {
+                    break (self.show_log().await.map(|()| outcome)?, waited);
+                }
                 Some(outcome @ Outcome::NotRun(_)) => return Ok(outcome),
                 None => sleep(POLL_INTERVAL).await,
             }
         };
         if waited >= AWAIT_CLIENT_MAX && outcome == Outcome::Exited(0) {
-            let text = "the beginning of the output may be missing, as this client was attached too late";
+            let text =
+                "the beginning of the output may be missing, as this client was attached too late";
             return Err(CliError::Failed(text.to_owned()));
         }
         Ok(outcome)
@@ -88,7 +101,9 @@ impl<'a> AttachedTask<'a> {
 
     /// Connects the user with the program until its output ends. Returns how it has ended; `None` if it goes on.
     pub(crate) async fn attach(&self, from_start: bool) -> Result<Option<Outcome>, CliError> {
-        let Session { client, path, keys, .. } = &self.0;
+        let Session {
+            client, path, keys, ..
+        } = &self.0;
         let stdin = u8::from(keys.is_some());
         let logs = u8::from(from_start);
         let path = format!("{path}/attach?stream=1&stdout=1&stderr=1&stdin={stdin}&logs={logs}");
@@ -97,7 +112,12 @@ impl<'a> AttachedTask<'a> {
         let lingered = async {
             self.wait_for_exit(IDLE_TIMEOUT).await?;
             while has_heard.replace(false) {
-                sleep(if from_start { LOSSLESS_IDLE_TIMEOUT } else { IDLE_TIMEOUT }).await;
+                sleep(if from_start {
+                    LOSSLESS_IDLE_TIMEOUT
+                } else {
+                    IDLE_TIMEOUT
+                })
+                .await;
             }
             Ok::<_, CliError>(())
         };
@@ -106,17 +126,26 @@ impl<'a> AttachedTask<'a> {
             held = self.0.relay(connection, || has_heard.set(true)) => held?,
             Ok(()) = lingered => {}
         }
-        timeout(EXIT_REPORT_TIMEOUT, self.wait_for_exit(POLL_INTERVAL)).await.ok().transpose()
+        timeout(EXIT_REPORT_TIMEOUT, self.wait_for_exit(POLL_INTERVAL))
+            .await
+            .ok()
+            .transpose()
     }
 
     /// Returns the error for a connection that has ended before its program.
     pub(crate) fn connection_lost(&self) -> CliError {
         let task = self.0.path.trim_start_matches("/tasks/");
-        CliError::Failed(format!("the connection ended before the program did: 'shoal attach {task}' returns to it"))
+        CliError::Failed(format!(
+            "the connection ended before the program did: 'shoal attach {task}' returns to it"
+        ))
     }
 
     async fn show_log(&self) -> Result<(), CliError> {
-        let output = self.0.client.stream(&format!("{}/logs?follow=1&stdout=1&stderr=1", self.0.path)).await?;
+        let output = self
+            .0
+            .client
+            .stream(&format!("{}/logs?follow=1&stdout=1&stderr=1", self.0.path))
+            .await?;
         multiplex::show(output).await
     }
 
@@ -133,17 +162,23 @@ impl<'a> AttachedTask<'a> {
 
 /// Returns how a task has ended; `None` if it has not.
 pub(crate) fn outcome(task: &Task) -> Option<Outcome> {
-    let code = task.status.container_status.as_ref().map_or(0, |container| container.exit_code);
+    let code = task
+        .status
+        .container_status
+        .as_ref()
+        .map_or(0, |container| container.exit_code);
     match task.status.state {
         TaskState::Complete => Some(Outcome::Exited(0)),
         // An exit status has only eight bits.
         TaskState::Failed if code > 0 => Some(Outcome::Exited((code & 0xff) as u8)),
-        state if state.is_terminal() && task.status.err.is_empty() => {
-            Some(Outcome::NotRun(format!("the task on node {} was stopped", task.node_name())))
-        }
-        state if state.is_terminal() => {
-            Some(Outcome::NotRun(format!("node {}: {}", task.node_name(), task.status.err)))
-        }
+        state if state.is_terminal() && task.status.err.is_empty() => Some(Outcome::NotRun(
+            format!("the task on node {} was stopped", task.node_name()),
+        )),
+        state if state.is_terminal() => Some(Outcome::NotRun(format!(
+            "node {}: {}",
+            task.node_name(),
+            task.status.err
+        ))),
         _ => None,
     }
 }
@@ -160,13 +195,36 @@ mod tests {
         for (state, code, error, want) in [
             ("running", 0, "", None),
             ("complete", 0, "", Some(Outcome::Exited(0))),
-            ("failed", 3, "task: non-zero exit (3)", Some(Outcome::Exited(3))),
-            ("failed", 0, "no such program", not_run("node n1: no such program")),
-            ("rejected", 0, "No such image: x", not_run("node n1: No such image: x")),
-            ("shutdown", 143, "", not_run("the task on node n1 was stopped")),
+            (
+                "failed",
+                3,
+                "task: non-zero exit (3)",
+                Some(Outcome::Exited(3)),
+            ),
+            (
+                "failed",
+                0,
+                "no such program",
+                not_run("node n1: no such program"),
+            ),
+            (
+                "rejected",
+                0,
+                "No such image: x",
+                not_run("node n1: No such image: x"),
+            ),
+            (
+                "shutdown",
+                143,
+                "",
+                not_run("the task on node n1 was stopped"),
+            ),
         ] {
-            let status = json!({"State": state, "Err": error, "ContainerStatus": {"ExitCode": code}});
-            let task = shoal_protocol::json::read_value(json!({"NodeHostname": "n1", "Status": status})).unwrap();
+            let status =
+                json!({"State": state, "Err": error, "ContainerStatus": {"ExitCode": code}});
+            let task =
+                shoal_protocol::json::read_value(json!({"NodeHostname": "n1", "Status": status}))
+                    .unwrap();
             assert_eq!(outcome(&task), want, "{state}");
         }
     }

@@ -55,7 +55,11 @@ const RESPONSE_BYTES_MAX: usize = 256 << 20;
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// The characters that are escaped in paths and queries: all but RFC 3986's unreserved ones.
-const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~');
 
 /// The header for registry credentials.
 const REGISTRY_AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
@@ -84,7 +88,10 @@ pub(crate) struct Hijacked {
 impl Client {
     /// Creates a client. Does not read files or connect yet.
     pub(crate) fn new(target: Target) -> Self {
-        Self { target, forwarded: OnceCell::new() }
+        Self {
+            target,
+            forwarded: OnceCell::new(),
+        }
     }
 
     pub(crate) fn target(&self) -> &Target {
@@ -98,18 +105,26 @@ impl Client {
 
     /// Sends a GET request and decodes the answer.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
-        let response = self.send(Method::GET, path, empty(), RESPONSE_TIMEOUT).await?;
+        let response = self
+            .send(Method::GET, path, empty(), RESPONSE_TIMEOUT)
+            .await?;
         decode(&collect(response).await?)
     }
 
     /// Sends a GET request and returns the answer as text.
     pub(crate) async fn get_text(&self, path: &str) -> Result<String, CliError> {
-        let response = self.send(Method::GET, path, empty(), RESPONSE_TIMEOUT).await?;
+        let response = self
+            .send(Method::GET, path, empty(), RESPONSE_TIMEOUT)
+            .await?;
         Ok(String::from_utf8_lossy(&collect(response).await?).into_owned())
     }
 
     /// Sends a POST request and decodes the answer; an empty answer reads as JSON's `null`.
-    pub(crate) async fn post<B: Serialize, T: DeserializeOwned>(&self, path: &str, body: &B) -> Result<T, CliError> {
+    pub(crate) async fn post<B: Serialize, T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &B,
+    ) -> Result<T, CliError> {
         self.post_as(None, path, body).await
     }
 
@@ -121,26 +136,56 @@ impl Client {
         body: &B,
     ) -> Result<T, CliError> {
         let auth = auth.map(|auth| (REGISTRY_AUTH, auth));
-        let response = self.send_with(auth.as_slice(), Method::POST, path, json(body)?, RESPONSE_TIMEOUT).await?;
+        let response = self
+            .send_with(
+                auth.as_slice(),
+                Method::POST,
+                path,
+                json(body)?,
+                RESPONSE_TIMEOUT,
+            )
+            .await?;
         decode(&collect(response).await?)
     }
 
     /// Sends a POST request without a body, for something that may take as long as `timeout`.
-    pub(crate) async fn post_and_wait(&self, path: &str, timeout: Duration) -> Result<(), CliError> {
-        collect(self.send(Method::POST, path, empty(), timeout).await?).await.map(drop)
+    pub(crate) async fn post_and_wait(
+        &self,
+        path: &str,
+        timeout: Duration,
+    ) -> Result<(), CliError> {
+        collect(self.send(Method::POST, path, empty(), timeout).await?)
+            .await
+            .map(drop)
     }
 
     /// Sends a POST request that switches from HTTP to another protocol. Returns the connection for further use.
-    pub(crate) async fn upgrade<B: Serialize>(&self, path: &str, body: &B) -> Result<Hijacked, CliError> {
-        let headers =
-            [(CONNECTION, "Upgrade"), (UPGRADE, "tcp"), (hyper::header::HeaderName::from_static(MARK_END), "1")];
-        let response = self.send_with(&headers, Method::POST, path, json(body)?, RESPONSE_TIMEOUT).await?;
+    pub(crate) async fn upgrade<B: Serialize>(
+        &self,
+        path: &str,
+        body: &B,
+    ) -> Result<Hijacked, CliError> {
+        let headers = [
+            (CONNECTION, "Upgrade"),
+            (UPGRADE, "tcp"),
+            (hyper::header::HeaderName::from_static(MARK_END), "1"),
+        ];
+        let response = self
+            .send_with(&headers, Method::POST, path, json(body)?, RESPONSE_TIMEOUT)
+            .await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(CliError::Failed("the daemon did not switch protocols".to_owned()));
+            return Err(CliError::Failed(
+                "the daemon did not switch protocols".to_owned(),
+            ));
         }
         let marks_end = response.headers().contains_key(MARK_END);
-        let connection = hyper::upgrade::on(response).await.map_err(|error| self.connection_error(&error))?;
-        Ok(Hijacked { connection: TokioIo::new(connection), marks_end })
+        let connection = hyper::upgrade::on(response)
+            .await
+            .map_err(|error| self.connection_error(&error))?;
+        Ok(Hijacked {
+            connection: TokioIo::new(connection),
+            marks_end,
+        })
     }
 
     /// Sends a POST request and writes the answer to `to` while it arrives. Returns the number of bytes.
@@ -150,12 +195,22 @@ impl Client {
         body: &B,
         to: &mut W,
     ) -> Result<u64, CliError> {
-        write_to(self.send(Method::POST, path, json(body)?, RESPONSE_TIMEOUT).await?, to).await
+        write_to(
+            self.send(Method::POST, path, json(body)?, RESPONSE_TIMEOUT)
+                .await?,
+            to,
+        )
+        .await
     }
 
     /// Sends a GET request and writes the answer to `to` while it arrives. Returns the number of bytes.
     pub(crate) async fn get_to<W: Write>(&self, path: &str, to: &mut W) -> Result<u64, CliError> {
-        write_to(self.send(Method::GET, path, empty(), RESPONSE_TIMEOUT).await?, to).await
+        write_to(
+            self.send(Method::GET, path, empty(), RESPONSE_TIMEOUT)
+                .await?,
+            to,
+        )
+        .await
     }
 
     /// Returns a registry's data about an image, fetched with credentials if there are any.
@@ -167,7 +222,15 @@ impl Client {
         // The daemon expects slashes and colons unescaped in this path.
         let path = format!("/distribution/{image}/json");
         let auth = auth.map(|auth| (REGISTRY_AUTH, auth));
-        let response = self.send_with(auth.as_slice(), Method::GET, &path, empty(), RESPONSE_TIMEOUT).await?;
+        let response = self
+            .send_with(
+                auth.as_slice(),
+                Method::GET,
+                &path,
+                empty(),
+                RESPONSE_TIMEOUT,
+            )
+            .await?;
         decode(&collect(response).await?)
     }
 
@@ -180,36 +243,67 @@ impl Client {
 
     /// Sends a DELETE request.
     pub(crate) async fn delete(&self, path: &str) -> Result<(), CliError> {
-        let response = self.send(Method::DELETE, path, empty(), RESPONSE_TIMEOUT).await?;
+        let response = self
+            .send(Method::DELETE, path, empty(), RESPONSE_TIMEOUT)
+            .await?;
         collect(response).await.map(drop)
     }
 
     /// Sends a GET request and returns the body, for answers that are read while they arrive.
     pub(crate) async fn stream(&self, path: &str) -> Result<Incoming, CliError> {
-        Ok(self.send(Method::GET, path, empty(), RESPONSE_TIMEOUT).await?.into_body())
+        Ok(self
+            .send(Method::GET, path, empty(), RESPONSE_TIMEOUT)
+            .await?
+            .into_body())
     }
 
     /// Sends a POST request without a body, with registry credentials if there are any. Returns the body of the answer,
     /// which is read while it arrives.
-    pub(crate) async fn post_stream(&self, auth: Option<&str>, path: &str) -> Result<Incoming, CliError> {
+    pub(crate) async fn post_stream(
+        &self,
+        auth: Option<&str>,
+        path: &str,
+    ) -> Result<Incoming, CliError> {
         let auth = auth.map(|auth| (REGISTRY_AUTH, auth));
-        let response = self.send_with(auth.as_slice(), Method::POST, path, empty(), RESPONSE_TIMEOUT).await?;
+        let response = self
+            .send_with(
+                auth.as_slice(),
+                Method::POST,
+                path,
+                empty(),
+                RESPONSE_TIMEOUT,
+            )
+            .await?;
         Ok(response.into_body())
     }
 
     /// Sends a HEAD request, and returns one header of the answer.
     pub(crate) async fn header(&self, path: &str, name: &str) -> Result<Vec<u8>, CliError> {
-        let response = self.send(Method::HEAD, path, empty(), RESPONSE_TIMEOUT).await?;
-        let value = response.headers().get(name).map(|value| value.as_bytes().to_vec());
+        let response = self
+            .send(Method::HEAD, path, empty(), RESPONSE_TIMEOUT)
+            .await?;
+        let value = response
+            .headers()
+            .get(name)
+            .map(|value| value.as_bytes().to_vec());
         value.ok_or_else(|| CliError::Failed(format!("the daemon's answer has no header {name}")))
     }
 
     /// Sends everything that `reader` yields, and returns the whole answer.
-    pub(crate) async fn upload<R>(&self, method: Method, path: &str, reader: R) -> Result<Bytes, CliError>
+    pub(crate) async fn upload<R>(
+        &self,
+        method: Method,
+        path: &str,
+        reader: R,
+    ) -> Result<Bytes, CliError>
     where
         R: AsyncRead + Send + Sync + Unpin + 'static,
     {
-        let body = ReaderBody { reader, buffer: vec![0; CHUNK_BYTES] }.boxed();
+        let body = ReaderBody {
+            reader,
+            buffer: vec![0; CHUNK_BYTES],
+        }
+        .boxed();
         let response = self.send(method, path, body, UPLOAD_TIMEOUT).await?;
         collect(response).await
     }
@@ -232,7 +326,8 @@ impl Client {
         body: RequestBody,
         timeout: Duration,
     ) -> Result<Response<Incoming>, CliError> {
-        self.exchange(self.connect().await?, headers, method, path, body, timeout).await
+        self.exchange(self.connect().await?, headers, method, path, body, timeout)
+            .await
     }
 
     async fn exchange(
@@ -254,11 +349,20 @@ impl Client {
             .header(HOST, self.target.authority())
             .header(USER_AGENT, concat!("shoal/", env!("CARGO_PKG_VERSION")))
             .header(CONTENT_TYPE, "application/json");
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(name, *value));
-        let request = request.body(body).map_err(|error| CliError::Misused(format!("'{path}': {error}")))?;
+        let request = headers.iter().fold(request, |request, (name, value)| {
+            request.header(name, *value)
+        });
+        let request = request
+            .body(body)
+            .map_err(|error| CliError::Misused(format!("'{path}': {error}")))?;
         let response = tokio::time::timeout(timeout, sender.send_request(request))
             .await
-            .map_err(|_| CliError::Failed(format!("the daemon did not answer within {} s", timeout.as_secs())))?;
+            .map_err(|_| {
+                CliError::Failed(format!(
+                    "the daemon did not answer within {} s",
+                    timeout.as_secs()
+                ))
+            })?;
         let response = match response {
             Ok(response) => response,
             Err(error) => {
@@ -271,8 +375,13 @@ impl Client {
                 });
             }
         };
-        let is_done = response.status().is_success() || response.status() == StatusCode::SWITCHING_PROTOCOLS;
-        if is_done { Ok(response) } else { Err(response_error(response).await) }
+        let is_done =
+            response.status().is_success() || response.status() == StatusCode::SWITCHING_PROTOCOLS;
+        if is_done {
+            Ok(response)
+        } else {
+            Err(response_error(response).await)
+        }
     }
 
     /// Opens a connection to the daemon.
@@ -280,16 +389,22 @@ impl Client {
         let socket = match &self.target {
             Target::Unix(path) => path.as_path(),
             Target::Ssh(remote) => {
-                let open = || ssh::ForwardedSocket::open("ssh".as_ref(), remote, SSH_CONNECT_TIMEOUT);
+                let open =
+                    || ssh::ForwardedSocket::open("ssh".as_ref(), remote, SSH_CONNECT_TIMEOUT);
                 self.forwarded.get_or_try_init(open).await?.socket()
             }
             // Boxed, so that the future of every request does not grow by it.
-            Target::Context(name) => {
-                self.forwarded.get_or_try_init(|| Box::pin(failover::connect(name))).await?.socket()
-            }
+            Target::Context(name) => self
+                .forwarded
+                .get_or_try_init(|| Box::pin(failover::connect(name)))
+                .await?
+                .socket(),
             Target::Tcp(tcp, tls) => {
-                let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.connect_tcp(tcp, tls.as_ref())).await;
-                return connected.unwrap_or_else(|_| Err(self.unreachable(io::ErrorKind::TimedOut.into())));
+                let connected =
+                    tokio::time::timeout(CONNECT_TIMEOUT, self.connect_tcp(tcp, tls.as_ref()))
+                        .await;
+                return connected
+                    .unwrap_or_else(|_| Err(self.unreachable(io::ErrorKind::TimedOut.into())));
             }
         };
         self.connect_unix(socket).await
@@ -298,39 +413,60 @@ impl Client {
     async fn connect_unix(&self, socket: &Path) -> Result<Box<dyn Stream>, CliError> {
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, UnixStream::connect(socket)).await;
         let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        Ok(Box::new(connected.map_err(|error| self.unreachable(error))?))
+        Ok(Box::new(
+            connected.map_err(|error| self.unreachable(error))?,
+        ))
     }
 
-    async fn connect_tcp(&self, tcp: &TcpEndpoint, files: Option<&TlsFiles>) -> Result<Box<dyn Stream>, CliError> {
+    async fn connect_tcp(
+        &self,
+        tcp: &TcpEndpoint,
+        files: Option<&TlsFiles>,
+    ) -> Result<Box<dyn Stream>, CliError> {
         let config = files.map(tls::config).transpose()?;
         let stream = TcpStream::connect((tcp.host.as_str(), tcp.port(files.is_some()))).await;
         let stream = stream.map_err(|error| self.unreachable(error))?;
-        let Some(config) = config else { return Ok(Box::new(stream)) };
+        let Some(config) = config else {
+            return Ok(Box::new(stream));
+        };
         let name = tcp.host.clone().try_into();
-        let name = name.map_err(|_| CliError::Misused(format!("'{}' is not a valid host name", tcp.host)))?;
-        let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
-        Ok(Box::new(stream.map_err(|error| self.connection_error(&error))?))
+        let name = name
+            .map_err(|_| CliError::Misused(format!("'{}' is not a valid host name", tcp.host)))?;
+        let stream = TlsConnector::from(Arc::new(config))
+            .connect(name, stream)
+            .await;
+        Ok(Box::new(
+            stream.map_err(|error| self.connection_error(&error))?,
+        ))
     }
 
     fn unreachable(&self, source: io::Error) -> CliError {
-        CliError::Unreachable { daemon: self.target.to_string(), source }
+        CliError::Unreachable {
+            daemon: self.target.to_string(),
+            source,
+        }
     }
 
     /// Returns an error that explains why a connection failed.
     fn connection_error(&self, error: &(dyn std::error::Error + 'static)) -> CliError {
-        let is_unread = error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_parse);
+        let is_unread = error
+            .downcast_ref::<hyper::Error>()
+            .is_some_and(hyper::Error::is_parse);
         let reason = match &self.target {
             Target::Tcp(_, Some(files)) => tls::explain(error, files),
             Target::Tcp(_, None) if is_unread => {
                 Some("the answer is not HTTP; if the daemon uses TLS, add --tlsverify".to_owned())
             }
-            Target::Ssh(_) | Target::Context(_) => {
-                Some(format!("{error}; does the daemon run there, and may this user open its socket?"))
-            }
+            Target::Ssh(_) | Target::Context(_) => Some(format!(
+                "{error}; does the daemon run there, and may this user open its socket?"
+            )),
             Target::Tcp(_, None) | Target::Unix(_) => None,
         };
         let reason = reason.unwrap_or_else(|| error.to_string());
-        CliError::Failed(format!("failed to communicate with the daemon at {}: {reason}", self.target))
+        CliError::Failed(format!(
+            "failed to communicate with the daemon at {}: {reason}",
+            self.target
+        ))
     }
 }
 
@@ -347,20 +483,31 @@ async fn response_error(response: Response<Incoming>) -> CliError {
     };
     let message = serde_json::from_slice::<Value>(&body)
         .ok()
-        .and_then(|value| value.get("message").and_then(|text| text.as_str().map(str::to_owned)))
+        .and_then(|value| {
+            value
+                .get("message")
+                .and_then(|text| text.as_str().map(str::to_owned))
+        })
         .unwrap_or_else(|| match std::str::from_utf8(&body) {
             Ok(text) if !text.trim().is_empty() => text.trim().to_owned(),
             _ => status.to_string(),
         });
-    CliError::Daemon { status: status.as_u16(), message }
+    CliError::Daemon {
+        status: status.as_u16(),
+        message,
+    }
 }
 
 async fn collect(response: Response<Incoming>) -> Result<Bytes, CliError> {
     let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
     match tokio::time::timeout(RESPONSE_TIMEOUT, body.collect()).await {
         Ok(Ok(collected)) => Ok(collected.to_bytes()),
-        Ok(Err(error)) => Err(CliError::Failed(format!("failed to read the daemon's answer: {error}"))),
-        Err(_) => Err(CliError::Failed("the daemon's answer did not end in time".to_owned())),
+        Ok(Err(error)) => Err(CliError::Failed(format!(
+            "failed to read the daemon's answer: {error}"
+        ))),
+        Err(_) => Err(CliError::Failed(
+            "the daemon's answer did not end in time".to_owned(),
+        )),
     }
 }
 
@@ -369,29 +516,42 @@ async fn write_to<W: Write>(response: Response<Incoming>, to: &mut W) -> Result<
     let mut bytes = 0;
     loop {
         let frame = tokio::time::timeout(RESPONSE_TIMEOUT, answer.frame()).await;
-        let frame = frame.map_err(|_| CliError::Failed("the daemon's answer did not end in time".to_owned()))?;
+        let frame = frame
+            .map_err(|_| CliError::Failed("the daemon's answer did not end in time".to_owned()))?;
         let Some(frame) = frame else { break };
-        let frame = frame.map_err(|error| CliError::Failed(format!("failed to read the daemon's answer: {error}")))?;
-        let Ok(data) = frame.into_data() else { continue };
-        to.write_all(&data).map_err(|error| CliError::Failed(format!("failed to write: {error}")))?;
+        let frame = frame.map_err(|error| {
+            CliError::Failed(format!("failed to read the daemon's answer: {error}"))
+        })?;
+        let Ok(data) = frame.into_data() else {
+            continue;
+        };
+        to.write_all(&data)
+            .map_err(|error| CliError::Failed(format!("failed to write: {error}")))?;
         bytes += data.len() as u64;
     }
-    to.flush().map_err(|error| CliError::Failed(format!("failed to write: {error}")))?;
+    to.flush()
+        .map_err(|error| CliError::Failed(format!("failed to write: {error}")))?;
     Ok(bytes)
 }
 
 /// Decodes an answer; an empty one reads as `null`.
 pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, CliError> {
-    let failed =
-        |error: &dyn std::fmt::Display| CliError::Failed(format!("failed to decode the daemon's answer: {error}"));
-    let value =
-        if body.is_empty() { Value::Null } else { serde_json::from_slice(body).map_err(|error| failed(&error))? };
+    let failed = |error: &dyn std::fmt::Display| {
+        CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
+    };
+    let value = if body.is_empty() {
+        Value::Null
+    } else {
+        serde_json::from_slice(body).map_err(|error| failed(&error))?
+    };
     shoal_protocol::json::read_value(value).map_err(|error| failed(&error))
 }
 
 fn json<B: Serialize>(body: &B) -> Result<RequestBody, CliError> {
     let json = serde_json::to_vec(body).map_err(|error| CliError::Failed(error.to_string()))?;
-    Ok(Full::new(Bytes::from(json)).map_err(|never| match never {}).boxed())
+    Ok(Full::new(Bytes::from(json))
+        .map_err(|never| match never {})
+        .boxed())
 }
 
 fn empty() -> RequestBody {
@@ -408,14 +568,21 @@ impl<R: AsyncRead + Unpin> Body for ReaderBody<R> {
     type Data = Bytes;
     type Error = io::Error;
 
-    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         let this = self.get_mut();
         let mut buffer = ReadBuf::new(&mut this.buffer);
         if let Err(error) = ready!(Pin::new(&mut this.reader).poll_read(context, &mut buffer)) {
             return Poll::Ready(Some(Err(error)));
         }
         let filled = buffer.filled();
-        Poll::Ready(if filled.is_empty() { None } else { Some(Ok(Frame::data(Bytes::copy_from_slice(filled)))) })
+        Poll::Ready(if filled.is_empty() {
+            None
+        } else {
+            Some(Ok(Frame::data(Bytes::copy_from_slice(filled))))
+        })
     }
 }
 

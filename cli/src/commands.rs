@@ -187,7 +187,10 @@ impl Command {
         use {node::NodeCommand as Node, service::ServiceCommand as Service};
         match self {
             Self::Node(command) => matches!(command, Node::Ps(_) | Node::Inspect(_)),
-            Self::Service(command) => matches!(command, Service::Ps(_) | Service::Inspect(_) | Service::Logs(_)),
+            Self::Service(command) => matches!(
+                command,
+                Service::Ps(_) | Service::Inspect(_) | Service::Logs(_)
+            ),
             Self::Logs(_) => true,
             _ => false,
         }
@@ -199,13 +202,18 @@ impl Command {
         if let Self::Membership(command) | Self::Swarm(SwarmCommand::Membership(command)) = self {
             return matches!(command, Init(_) | Join(_) | Leave(_) | Unlock(_));
         }
-        matches!(self, Self::Recover(_) | Self::System(system::SystemCommand::Prune(_)))
+        matches!(
+            self,
+            Self::Recover(_) | Self::System(system::SystemCommand::Prune(_))
+        )
     }
 
     /// Executes the command.
     pub(crate) async fn run(self, client: &Client) -> Result<(), CliError> {
         match self {
-            Self::Membership(command) | Self::Swarm(SwarmCommand::Membership(command)) => command.run(client).await,
+            Self::Membership(command) | Self::Swarm(SwarmCommand::Membership(command)) => {
+                command.run(client).await
+            }
             Self::Swarm(SwarmCommand::Update(args)) => swarm_update::run(client, args).await,
             Self::Machine(command) => command.run(client).await,
             Self::Context(command) => command.run(),

@@ -47,7 +47,8 @@ impl Context {
     /// Adds a machine, or replaces what was known of its node or its address. Managers stay ahead of workers.
     pub(crate) fn remember(&mut self, machine: KnownMachine) {
         if !self.machines.contains(&machine) {
-            self.machines.retain(|known| known.node != machine.node && known.host != machine.host);
+            self.machines
+                .retain(|known| known.node != machine.node && known.host != machine.host);
             self.machines.push(machine);
             self.machines.sort_by_key(|known| !known.manager);
         }
@@ -66,11 +67,15 @@ impl Context {
 pub(crate) fn parse_name(name: &str) -> Result<String, &'static str> {
     let is_valid = name.len() > 1
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || "_.+-".contains(c));
+        && name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "_.+-".contains(c));
     match name {
         DEFAULT => Err("this name stands for the daemon on this machine"),
         _ if is_valid => Ok(name.to_owned()),
-        _ => Err("expected two or more letters, digits or '_.+-', beginning with a letter or digit"),
+        _ => {
+            Err("expected two or more letters, digits or '_.+-', beginning with a letter or digit")
+        }
     }
 }
 
@@ -84,7 +89,10 @@ impl ContextStore {
     /// Finds the user's store, which need not exist yet.
     pub(crate) fn locate() -> Result<Self, CliError> {
         let directory = docker_directory().ok_or_else(|| {
-            CliError::Failed("there is no place for contexts: set HOME, or DOCKER_CONFIG to a directory".to_owned())
+            CliError::Failed(
+                "there is no place for contexts: set HOME, or DOCKER_CONFIG to a directory"
+                    .to_owned(),
+            )
         })?;
         Ok(Self { directory })
     }
@@ -110,29 +118,51 @@ impl ContextStore {
 
     pub(crate) fn load(&self, name: &str) -> Result<Context, CliError> {
         if !self.is_taken(name) {
-            return Err(CliError::Failed(format!("there is no context '{name}'; 'shoal context ls' lists them")));
+            return Err(CliError::Failed(format!(
+                "there is no context '{name}'; 'shoal context ls' lists them"
+            )));
         }
         read(&self.path(name))?.ok_or_else(|| {
-            CliError::Failed(format!("the context '{name}' was not made by 'shoal machine'; give its address to -H"))
+            CliError::Failed(format!(
+                "the context '{name}' was not made by 'shoal machine'; give its address to -H"
+            ))
         })
     }
 
     /// Returns the contexts that can be read, sorted by name.
     pub(crate) fn list(&self) -> Vec<Context> {
-        let entries = fs::read_dir(self.directory.join("contexts/meta")).into_iter().flatten().flatten();
-        let mut contexts: Vec<_> = entries.filter_map(|entry| read(&entry.path().join("meta.json")).ok()?).collect();
+        let entries = fs::read_dir(self.directory.join("contexts/meta"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        let mut contexts: Vec<_> = entries
+            .filter_map(|entry| read(&entry.path().join("meta.json")).ok()?)
+            .collect();
         contexts.sort_by(|a, b| a.name.cmp(&b.name));
         contexts
     }
 
     /// Changes a context as it is on disk now, or creates it. Fails if the name belongs to another cluster.
-    pub(crate) fn update(&self, name: &str, cluster: &str, change: impl FnOnce(&mut Context)) -> Result<(), CliError> {
+    pub(crate) fn update(
+        &self,
+        name: &str,
+        cluster: &str,
+        change: impl FnOnce(&mut Context),
+    ) -> Result<(), CliError> {
         // Several machines may be added at once.
-        let _lock = self.lock().map_err(|error| failed("lock", &self.directory, &error))?;
+        let _lock = self
+            .lock()
+            .map_err(|error| failed("lock", &self.directory, &error))?;
         let path = self.path(name);
         let mut context = match self.is_taken(name) {
-            true => read(&path)?.filter(|context| context.cluster == cluster).ok_or_else(|| name_taken(name))?,
-            false => Context { name: name.to_owned(), cluster: cluster.to_owned(), machines: Vec::new() },
+            true => read(&path)?
+                .filter(|context| context.cluster == cluster)
+                .ok_or_else(|| name_taken(name))?,
+            false => Context {
+                name: name.to_owned(),
+                cluster: cluster.to_owned(),
+                machines: Vec::new(),
+            },
         };
         change(&mut context);
         let host = context.machines.first().map(|machine| &machine.host);
@@ -163,13 +193,20 @@ impl ContextStore {
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.directory.join("contexts/meta").join(hex::encode(Sha256::digest(name))).join("meta.json")
+        self.directory
+            .join("contexts/meta")
+            .join(hex::encode(Sha256::digest(name)))
+            .join("meta.json")
     }
 }
 
 /// Returns the configuration directory of Docker's client.
 pub(crate) fn docker_directory() -> Option<PathBuf> {
-    let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let set = |name: &str| {
+        std::env::var_os(name)
+            .filter(|value| !value.is_empty())
+            .map(PathBuf::from)
+    };
     set("DOCKER_CONFIG").or_else(|| Some(set("HOME")?.join(".docker")))
 }
 
@@ -182,11 +219,20 @@ pub(crate) fn name_taken(name: &str) -> CliError {
 
 /// Reads a context; `None` if it is one of Docker's own.
 fn read(path: &Path) -> Result<Option<Context>, CliError> {
-    let damaged = |error| failed("read", path, &format!("{error}; remove it, and run 'shoal machine init' again"));
+    let damaged = |error| {
+        failed(
+            "read",
+            path,
+            &format!("{error}; remove it, and run 'shoal machine init' again"),
+        )
+    };
     let bytes = fs::read(path).map_err(|error| failed("read", path, &error))?;
     let meta: Value = serde_json::from_slice(&bytes).map_err(damaged)?;
     let context = Option::<Context>::deserialize(&meta["Metadata"]["Shoal"]).map_err(damaged)?;
-    Ok(context.map(|context| Context { name: meta["Name"].as_str().unwrap_or_default().to_owned(), ..context }))
+    Ok(context.map(|context| Context {
+        name: meta["Name"].as_str().unwrap_or_default().to_owned(),
+        ..context
+    }))
 }
 
 /// Replaces a file atomically.
@@ -212,12 +258,20 @@ mod tests {
     use super::*;
 
     fn machine(node: &str, host: &str, manager: bool) -> KnownMachine {
-        KnownMachine { node: node.to_owned(), host: host.to_owned(), manager }
+        KnownMachine {
+            node: node.to_owned(),
+            host: host.to_owned(),
+            manager,
+        }
     }
 
     #[test]
     fn managers_are_tried_first_and_a_machine_is_listed_once() {
-        let mut context = Context { name: String::new(), cluster: String::new(), machines: Vec::new() };
+        let mut context = Context {
+            name: String::new(),
+            cluster: String::new(),
+            machines: Vec::new(),
+        };
         for (name, added, want) in [
             ("a worker", machine("1", "a", false), "a"),
             ("a manager", machine("2", "b", true), "ba"),
@@ -227,18 +281,39 @@ mod tests {
             ("a reinstalled machine", machine("4", "b", false), "cdb"),
         ] {
             context.remember(added);
-            assert_eq!(context.machines.iter().map(|known| &*known.host).collect::<String>(), want, "{name}");
+            assert_eq!(
+                context
+                    .machines
+                    .iter()
+                    .map(|known| &*known.host)
+                    .collect::<String>(),
+                want,
+                "{name}"
+            );
         }
         context.prefer("b");
-        assert_eq!(context.machines[..2], [machine("4", "b", true), machine("3", "c", true)]);
+        assert_eq!(
+            context.machines[..2],
+            [machine("4", "b", true), machine("3", "c", true)]
+        );
     }
 
     #[test]
     fn contexts_of_docker_and_of_other_clusters_are_left_alone() {
         let directory = tempfile::tempdir().unwrap();
-        let store = ContextStore { directory: directory.path().join("new") };
-        store.update("ours", "c1", |context| context.remember(machine("1", "ssh://a/s", true))).unwrap();
-        replace(&store.path("desktop"), r#"{"Name": "desktop", "Metadata": {}}"#).unwrap();
+        let store = ContextStore {
+            directory: directory.path().join("new"),
+        };
+        store
+            .update("ours", "c1", |context| {
+                context.remember(machine("1", "ssh://a/s", true))
+            })
+            .unwrap();
+        replace(
+            &store.path("desktop"),
+            r#"{"Name": "desktop", "Metadata": {}}"#,
+        )
+        .unwrap();
         replace(&store.path("damaged"), "{").unwrap();
         for name in ["ours", "desktop", "damaged"] {
             assert!(store.update(name, "c2", |_| {}).is_err(), "{name}");
@@ -254,7 +329,13 @@ mod tests {
 
     #[test]
     fn names_are_those_that_docker_takes() {
-        for (name, want) in [("prod-1.eu", true), ("p", false), ("-p", false), ("a/b", false), (DEFAULT, false)] {
+        for (name, want) in [
+            ("prod-1.eu", true),
+            ("p", false),
+            ("-p", false),
+            ("a/b", false),
+            (DEFAULT, false),
+        ] {
             assert_eq!(parse_name(name).is_ok(), want, "{name}");
         }
     }

@@ -17,7 +17,10 @@ pub(crate) enum CliError {
         message: String,
     },
     /// The daemon's socket or port does not accept connections.
-    #[error("cannot connect to the shoal daemon at {daemon}: {source}; {}", connect_hint(source))]
+    #[error(
+        "cannot connect to the shoal daemon at {daemon}: {source}; {}",
+        connect_hint(source)
+    )]
     Unreachable {
         /// Address of the daemon.
         daemon: String,
@@ -53,7 +56,11 @@ impl CliError {
     /// Returns the exit status of the process.
     pub(crate) fn exit_status(&self) -> u8 {
         match self {
-            Self::Daemon { .. } | Self::Unreachable { .. } | Self::Template(_) | Self::Detached | Self::Failed(_) => 1,
+            Self::Daemon { .. }
+            | Self::Unreachable { .. }
+            | Self::Template(_)
+            | Self::Detached
+            | Self::Failed(_) => 1,
             Self::Misused(_) => 2,
             Self::Exited(status) => *status,
         }
@@ -62,9 +69,16 @@ impl CliError {
     /// Appends a line with advice.
     pub(crate) fn with(self, hint: &str) -> Self {
         match self {
-            Self::Daemon { status, message } => Self::Daemon { status, message: format!("{message}\n{hint}") },
+            Self::Daemon { status, message } => Self::Daemon {
+                status,
+                message: format!("{message}\n{hint}"),
+            },
             Self::Failed(text) => Self::Failed(format!("{text}\n{hint}")),
-            Self::Unreachable { .. } | Self::Template(_) | Self::Misused(_) | Self::Exited(_) | Self::Detached => self,
+            Self::Unreachable { .. }
+            | Self::Template(_)
+            | Self::Misused(_)
+            | Self::Exited(_)
+            | Self::Detached => self,
         }
     }
 

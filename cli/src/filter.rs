@@ -16,7 +16,10 @@ pub(crate) struct Filter {
 
 impl Filter {
     pub(crate) fn new(key: &str, value: &str) -> Self {
-        Self { key: key.to_owned(), value: value.to_owned() }
+        Self {
+            key: key.to_owned(),
+            value: value.to_owned(),
+        }
     }
 
     /// Returns the attribute that is compared.
@@ -48,11 +51,22 @@ pub(crate) fn query(filters: &[Filter]) -> String {
     }
     let mut grouped: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for filter in filters {
-        grouped.entry(&filter.key).or_default().insert(&filter.value);
+        grouped
+            .entry(&filter.key)
+            .or_default()
+            .insert(&filter.value);
     }
     let object: BTreeMap<&str, Value> = grouped
         .into_iter()
-        .map(|(key, values)| (key, values.into_iter().map(|value| (value.to_owned(), json!(true))).collect()))
+        .map(|(key, values)| {
+            (
+                key,
+                values
+                    .into_iter()
+                    .map(|value| (value.to_owned(), json!(true)))
+                    .collect(),
+            )
+        })
         .collect();
     format!("filters={}", escape(&json!(object).to_string()))
 }
@@ -63,10 +77,16 @@ mod tests {
 
     #[test]
     fn filters_of_one_key_are_alternatives() {
-        let filters: Vec<Filter> = ["name=a", "name=b", "label=k=v"].iter().map(|text| text.parse().unwrap()).collect();
+        let filters: Vec<Filter> = ["name=a", "name=b", "label=k=v"]
+            .iter()
+            .map(|text| text.parse().unwrap())
+            .collect();
         assert_eq!(
             query(&filters),
-            format!("filters={}", escape(r#"{"label":{"k=v":true},"name":{"a":true,"b":true}}"#))
+            format!(
+                "filters={}",
+                escape(r#"{"label":{"k=v":true},"name":{"a":true,"b":true}}"#)
+            )
         );
         assert_eq!(query(&[]), "");
         assert!("name".parse::<Filter>().is_err());

@@ -26,11 +26,17 @@ pub(crate) async fn find(client: &Client, error: &CliError) -> Option<String> {
     let names: Vec<String> = match kind {
         Kind::Service => {
             let services: Vec<Service> = client.get("/services").await.ok()?;
-            services.into_iter().map(|service| service.spec.name).collect()
+            services
+                .into_iter()
+                .map(|service| service.spec.name)
+                .collect()
         }
         Kind::Node => {
             let nodes: Vec<Node> = client.get("/nodes").await.ok()?;
-            nodes.into_iter().map(|node| node.description.hostname).collect()
+            nodes
+                .into_iter()
+                .map(|node| node.description.hostname)
+                .collect()
         }
     };
     closest(name, &names).map(|meant| format!("Did you mean '{meant}'?"))
@@ -39,10 +45,14 @@ pub(crate) async fn find(client: &Client, error: &CliError) -> Option<String> {
 /// Returns what to type in the place of a command that shoal lacks; `parent` is the command before it, or empty.
 pub(crate) fn instead_of(parent: &str, command: &str) -> Option<String> {
     let advice = match (parent, command) {
-        ("", "inspect") => "use 'shoal service inspect SERVICE'; nodes, networks and volumes have it too",
+        ("", "inspect") => {
+            "use 'shoal service inspect SERVICE'; nodes, networks and volumes have it too"
+        }
         ("", "rollback" | "scale") => return Some(format!("use 'shoal service {command}'")),
         ("service", "exec" | "restart" | "cp") => return Some(format!("use 'shoal {command}'")),
-        ("", "stop" | "kill") => "use 'shoal service scale SERVICE=0', or Docker's client for one container",
+        ("", "stop" | "kill") => {
+            "use 'shoal service scale SERVICE=0', or Docker's client for one container"
+        }
         ("", "load") => "use 'shoal image load'",
         ("", "rmi") => "use 'shoal image rm'",
         ("", "compose" | "up") => "use 'shoal stack deploy -c FILE NAME'",
@@ -50,7 +60,9 @@ pub(crate) fn instead_of(parent: &str, command: &str) -> Option<String> {
         ("" | "image", "build") => {
             "use 'shoal stack deploy --build', or give a builder's archive to 'shoal image load --all'"
         }
-        ("", "info" | "version") => "use 'shoal status', or 'shoal upgrade' for the versions of all nodes",
+        ("", "info" | "version") => {
+            "use 'shoal status', or 'shoal upgrade' for the versions of all nodes"
+        }
         ("system", "df") => "use 'shoal images' and 'shoal volume ls', or 'docker system df'",
         _ => return None,
     };
@@ -60,25 +72,41 @@ pub(crate) fn instead_of(parent: &str, command: &str) -> Option<String> {
 /// Adds shoal's own commands to the daemon's error outside a cluster, which has Docker's words.
 pub(crate) fn outside_a_cluster(error: CliError) -> CliError {
     let is_outside = error.is(KnownError::NotInCluster);
-    if is_outside { error.with("With this client: 'shoal init', or 'shoal join'.") } else { error }
+    if is_outside {
+        error.with("With this client: 'shoal init', or 'shoal join'.")
+    } else {
+        error
+    }
 }
 
 /// Extracts the missing object from an error text of the daemon or of a command.
 fn missing(text: &str) -> Option<(Kind, &str)> {
-    if let Some((_, name)) =
-        text.rsplit_once("no such service: ").or_else(|| text.rsplit_once("no such task or service: "))
+    if let Some((_, name)) = text
+        .rsplit_once("no such service: ")
+        .or_else(|| text.rsplit_once("no such task or service: "))
     {
         return Some((Kind::Service, name));
     }
     let text = text.strip_suffix(" not found")?;
-    let behind = |word: &str| text.rsplit_once(word).map(|(_, name)| name).filter(|name| !name.contains(' '));
-    behind(": service ").map(|name| (Kind::Service, name)).or_else(|| behind(": node ").map(|name| (Kind::Node, name)))
+    let behind = |word: &str| {
+        text.rsplit_once(word)
+            .map(|(_, name)| name)
+            .filter(|name| !name.contains(' '))
+    };
+    behind(": service ")
+        .map(|name| (Kind::Service, name))
+        .or_else(|| behind(": node ").map(|name| (Kind::Node, name)))
 }
 
 /// Returns the most similar name; `None` if no name is similar enough.
 fn closest<'a>(name: &str, names: &'a [String]) -> Option<&'a str> {
-    let near = |other: &&String| osa_distance(name, other) <= DISTANCE_MAX.min(other.chars().count() / 2);
-    names.iter().filter(near).min_by_key(|other| (osa_distance(name, other), *other)).map(String::as_str)
+    let near =
+        |other: &&String| osa_distance(name, other) <= DISTANCE_MAX.min(other.chars().count() / 2);
+    names
+        .iter()
+        .filter(near)
+        .min_by_key(|other| (osa_distance(name, other), *other))
+        .map(String::as_str)
 }
 
 #[cfg(test)]
@@ -88,12 +116,24 @@ mod tests {
     #[test]
     fn the_missing_object_is_read_from_the_error() {
         for (text, want) in [
-            ("Error response from daemon: service wbe not found", Some((Kind::Service, "wbe"))),
-            ("db: Error response from daemon: service wbe not found", Some((Kind::Service, "wbe"))),
-            ("Error response from daemon: node n-1 not found", Some((Kind::Node, "n-1"))),
+            (
+                "Error response from daemon: service wbe not found",
+                Some((Kind::Service, "wbe")),
+            ),
+            (
+                "db: Error response from daemon: service wbe not found",
+                Some((Kind::Service, "wbe")),
+            ),
+            (
+                "Error response from daemon: node n-1 not found",
+                Some((Kind::Node, "n-1")),
+            ),
             ("no such service: wbe", Some((Kind::Service, "wbe"))),
             ("no such task or service: wbe", Some((Kind::Service, "wbe"))),
-            ("Error response from daemon: no suitable node was not found", None),
+            (
+                "Error response from daemon: no suitable node was not found",
+                None,
+            ),
             ("Error response from daemon: invalid filter 'foo'", None),
         ] {
             assert_eq!(missing(text), want, "{text}");

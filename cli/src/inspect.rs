@@ -15,7 +15,10 @@ use crate::output::{json_lines, json_pretty};
 pub(crate) const PRETTY: &str = "pretty";
 
 /// Formats objects of the type `T`: as one JSON array without a format, otherwise one object after the other.
-pub(crate) fn render<T: DeserializeOwned>(found: &[Value], format: Option<&str>) -> Result<String, CliError> {
+pub(crate) fn render<T: DeserializeOwned>(
+    found: &[Value],
+    format: Option<&str>,
+) -> Result<String, CliError> {
     match format {
         None | Some("") => json_pretty(found),
         Some("json" | "{{json .}}") => json_lines(found),
@@ -43,22 +46,32 @@ mod tests {
             json!({"ID": name, "Spec": {"Name": name, "Labels": {"a": "1"}, "Mode": {"Replicated": {"Replicas": 2}},
                 "TaskTemplate": {"ContainerSpec": {"Image": "lab/web:1"}}}})
         };
-        render::<Service>(&[service("web"), service("db")], Some(format)).map_err(|error| error.to_string())
+        render::<Service>(&[service("web"), service("db")], Some(format))
+            .map_err(|error| error.to_string())
     }
 
     #[test]
     fn templates_reach_into_objects() {
         for (format, want) in [
             ("{{.Spec.Name}}", "web\ndb\n"),
-            (r#"{{index .Spec.Labels "a"}}{{index .Spec.Labels "b"}}"#, "1\n1\n"),
+            (
+                r#"{{index .Spec.Labels "a"}}{{index .Spec.Labels "b"}}"#,
+                "1\n1\n",
+            ),
             ("{{.Spec.Labels.b}}", "<no value>\n<no value>\n"),
             ("{{json .Spec.Labels}}", "{\"a\":\"1\"}\n{\"a\":\"1\"}\n"),
             (
                 "{{with .Spec.TaskTemplate.ContainerSpec}}{{.Image}}{{.Hostname}}{{range .Env}}x{{end}}{{end}}",
                 "lab/web:1\nlab/web:1\n",
             ),
-            ("{{if .UpdateStatus}}{{.UpdateStatus.State}}{{else}}-{{end}}", "-\n-\n"),
-            ("{{.Spec.Mode.Replicated.Replicas}} {{.Spec.TaskTemplate.ForceUpdate}}", "2 0\n2 0\n"),
+            (
+                "{{if .UpdateStatus}}{{.UpdateStatus.State}}{{else}}-{{end}}",
+                "-\n-\n",
+            ),
+            (
+                "{{.Spec.Mode.Replicated.Replicas}} {{.Spec.TaskTemplate.ForceUpdate}}",
+                "2 0\n2 0\n",
+            ),
             (
                 "{{with .Spec.TaskTemplate.ContainerSpec}}{{.Env}}{{.Labels}}{{.TTY}}{{len .Args}}{{end}}",
                 "[]map[]false0\n[]map[]false0\n",
@@ -68,7 +81,11 @@ mod tests {
         ] {
             assert_eq!(run(format).as_deref(), Ok(want), "{format}");
         }
-        assert!(run("{{json .}}").unwrap().starts_with(r#"{"ID":"web","Spec":"#));
+        assert!(
+            run("{{json .}}")
+                .unwrap()
+                .starts_with(r#"{"ID":"web","Spec":"#)
+        );
         assert_eq!(render::<Service>(&[], None).unwrap(), "[]\n");
     }
 
@@ -83,7 +100,10 @@ mod tests {
                 "{{.UpdateStatus.State}}",
                 ":1:15: executing \"\" at <.UpdateStatus.State>: nil pointer evaluating UpdateStatus.State",
             ),
-            ("{{", "template parsing error: template: :1: unclosed action"),
+            (
+                "{{",
+                "template parsing error: template: :1: unclosed action",
+            ),
         ] {
             let error = run(format).unwrap_err();
             assert!(error.contains(reason), "{format}: {error}");

@@ -17,7 +17,10 @@ pub(crate) struct Lines {
 
 impl Lines {
     pub(crate) fn new(body: Incoming) -> Self {
-        Self { body, buffer: Vec::new() }
+        Self {
+            body,
+            buffer: Vec::new(),
+        }
     }
 
     /// Returns the next complete line with its newline; `None` at the end of the answer.
@@ -27,10 +30,16 @@ impl Lines {
                 return Ok(Some(self.buffer.drain(..=end).collect()));
             }
             if self.buffer.len() > LINE_BYTES_MAX {
-                return Err(CliError::Failed(format!("a line of the daemon is larger than {LINE_BYTES_MAX} bytes")));
+                return Err(CliError::Failed(format!(
+                    "a line of the daemon is larger than {LINE_BYTES_MAX} bytes"
+                )));
             }
-            let Some(frame) = self.body.frame().await else { return Ok(None) };
-            let frame = frame.map_err(|error| CliError::Failed(format!("the daemon's answer ended early: {error}")))?;
+            let Some(frame) = self.body.frame().await else {
+                return Ok(None);
+            };
+            let frame = frame.map_err(|error| {
+                CliError::Failed(format!("the daemon's answer ended early: {error}"))
+            })?;
             if let Ok(data) = frame.into_data() {
                 self.buffer.extend_from_slice(&data);
             }

@@ -43,7 +43,12 @@ use crate::error::CliError;
 /// Manage a shoal cluster
 #[derive(Debug, Parser)]
 // As in Docker's client, the last of several values counts.
-#[command(name = "shoal", version, disable_help_subcommand = true, args_override_self = true)]
+#[command(
+    name = "shoal",
+    version,
+    disable_help_subcommand = true,
+    args_override_self = true
+)]
 struct Cli {
     #[command(flatten)]
     target: TargetArgs,
@@ -69,27 +74,39 @@ fn main() -> ExitCode {
 /// Replaces clap's advice for an unknown flag, which is to pass it as a value, by a reference to the list of Docker's
 /// flags. For a command of Docker's client it says what to type, not which name looks alike.
 fn explain(mut error: clap::Error, words: &[OsString]) -> clap::Error {
-    let parent = words.iter().find(|word| Cli::command().find_subcommand(word).is_some());
+    let parent = words
+        .iter()
+        .find(|word| Cli::command().find_subcommand(word).is_some());
     if let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand)
-        && let Some(advice) = hint::instead_of(parent.and_then(|word| word.to_str()).unwrap_or(""), typed)
+        && let Some(advice) =
+            hint::instead_of(parent.and_then(|word| word.to_str()).unwrap_or(""), typed)
     {
         error.remove(ContextKind::SuggestedSubcommand);
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![advice.into()]));
+        error.insert(
+            ContextKind::Suggested,
+            ContextValue::StyledStrs(vec![advice.into()]),
+        );
     }
     if error.kind() != ErrorKind::UnknownArgument {
         return error;
     }
     error.remove(ContextKind::Suggested);
     if error.get(ContextKind::SuggestedArg).is_none() {
-        let advice = "flags of docker that shoal does not support yet are listed in docs/compatibility.md";
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![advice.into()]));
+        let advice =
+            "flags of docker that shoal does not support yet are listed in docs/compatibility.md";
+        error.insert(
+            ContextKind::Suggested,
+            ContextValue::StyledStrs(vec![advice.into()]),
+        );
     }
     error
 }
 
 fn run(cli: Cli) -> Result<(), CliError> {
     let current_context = || ContextStore::locate().map_or(Ok(None), |store| store.current());
-    let target = cli.target.target(|name| std::env::var(name).ok(), current_context)?;
+    let target = cli
+        .target
+        .target(|name| std::env::var(name).ok(), current_context)?;
     if matches!(target, Target::Context(_)) && cli.command.needs_named_node() {
         return Err(CliError::Misused(format!(
             "this command changes one node, and {target} leads to any manager; name the node with -H ssh://USER@HOST, \
@@ -130,15 +147,28 @@ mod tests {
     #[test]
     fn commands_of_dockers_client_are_answered_with_what_to_type() {
         for (line, want, unwanted) in [
-            ("shoal build .", "use 'shoal stack deploy --build'", "similar"),
-            ("shoal -H unix:///s compose up", "use 'shoal stack deploy", "'completion'"),
+            (
+                "shoal build .",
+                "use 'shoal stack deploy --build'",
+                "similar",
+            ),
+            (
+                "shoal -H unix:///s compose up",
+                "use 'shoal stack deploy",
+                "'completion'",
+            ),
             ("shoal service exec web sh", "use 'shoal exec'", "similar"),
             ("shoal scale web=2", "use 'shoal service scale'", "'secret'"),
             ("shoal system df", "'shoal volume ls'", "similar"),
-            ("shoal node build", "unrecognized subcommand 'build'", "builder"),
+            (
+                "shoal node build",
+                "unrecognized subcommand 'build'",
+                "builder",
+            ),
         ] {
             let words: Vec<_> = line.split(' ').map(Into::into).collect();
-            let text = super::explain(super::Cli::try_parse_from(&words).unwrap_err(), &words).to_string();
+            let text =
+                super::explain(super::Cli::try_parse_from(&words).unwrap_err(), &words).to_string();
             assert!(text.contains(want) && !text.contains(unwanted), "{text}");
         }
     }
@@ -149,9 +179,15 @@ mod tests {
             ("--credential-spec", "are listed in docs/compatibility.md"),
             ("--replica", "a similar argument exists: '--replicas'"),
         ] {
-            let error = super::Cli::try_parse_from(["shoal", "service", "create", flag, "x", "image"]).unwrap_err();
+            let error =
+                super::Cli::try_parse_from(["shoal", "service", "create", flag, "x", "image"])
+                    .unwrap_err();
             let text = super::explain(error, &[]).to_string();
-            assert!(text.contains(&format!("unexpected argument '{flag}' found")) && text.contains(want), "{text}");
+            assert!(
+                text.contains(&format!("unexpected argument '{flag}' found"))
+                    && text.contains(want),
+                "{text}"
+            );
             assert!(!text.contains("as a value"), "{text}");
         }
     }

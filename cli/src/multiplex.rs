@@ -34,8 +34,11 @@ impl Stream {
 pub(crate) async fn show(mut body: Incoming) -> Result<(), CliError> {
     let mut frames = FrameDecoder::default();
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| CliError::Failed(format!("the output ended early: {error}")))?;
-        let Ok(data) = frame.into_data() else { continue };
+        let frame =
+            frame.map_err(|error| CliError::Failed(format!("the output ended early: {error}")))?;
+        let Ok(data) = frame.into_data() else {
+            continue;
+        };
         frames.feed(&data);
         while let Some((stream, bytes)) = frames.next()? {
             stream.write(&bytes)?;
@@ -61,23 +64,27 @@ impl FrameDecoder {
         if self.buffer.is_empty() {
             Ok(())
         } else {
-            Err(CliError::Failed("the output of the daemon is incomplete".to_owned()))
+            Err(CliError::Failed(
+                "the output of the daemon is incomplete".to_owned(),
+            ))
         }
     }
 
     /// Returns the next complete frame; `None` if more bytes are needed.
     pub(crate) fn next(&mut self) -> Result<Option<(Stream, Vec<u8>)>, CliError> {
-        let decoded =
-            frame::decode(&self.buffer).map_err(|error| CliError::Failed(format!("the daemon's answer is {error}")))?;
-        let Some((stream, payload)) = decoded else { return Ok(None) };
+        let decoded = frame::decode(&self.buffer)
+            .map_err(|error| CliError::Failed(format!("the daemon's answer is {error}")))?;
+        let Some((stream, payload)) = decoded else {
+            return Ok(None);
+        };
         let payload = payload.to_vec();
         self.buffer.drain(..frame::HEADER_BYTES + payload.len());
         match stream {
             frame::Stream::Stdout => Ok(Some((Stream::Stdout, payload))),
             frame::Stream::Stderr => Ok(Some((Stream::Stderr, payload))),
-            frame::Stream::SystemError => {
-                Err(CliError::Failed(String::from_utf8_lossy(&payload).trim_end().to_owned()))
-            }
+            frame::Stream::SystemError => Err(CliError::Failed(
+                String::from_utf8_lossy(&payload).trim_end().to_owned(),
+            )),
         }
     }
 }
@@ -99,9 +106,17 @@ mod tests {
                 }
             }
             frames.finish().unwrap();
-            assert_eq!(got, [(Stream::Stdout, b"abc".to_vec()), (Stream::Stderr, b"x".to_vec())]);
+            assert_eq!(
+                got,
+                [
+                    (Stream::Stdout, b"abc".to_vec()),
+                    (Stream::Stderr, b"x".to_vec())
+                ]
+            );
         }
-        let mut frames = FrameDecoder { buffer: b"{\"message\"".to_vec() };
+        let mut frames = FrameDecoder {
+            buffer: b"{\"message\"".to_vec(),
+        };
         assert!(frames.next().is_err() && frames.finish().is_err());
     }
 }

@@ -50,24 +50,36 @@ pub(crate) struct Listing {
 
 impl Listing {
     /// Formats rows as `format` says: as a table, as JSON or with a template.
-    pub(crate) fn render<R: Serialize>(&self, rows: &[R], format: &str) -> Result<String, CliError> {
+    pub(crate) fn render<R: Serialize>(
+        &self,
+        rows: &[R],
+        format: &str,
+    ) -> Result<String, CliError> {
         let (template, is_table) = match format.strip_prefix(TABLE) {
             Some("") => (self.table, true),
-            Some(template) if template.starts_with(char::is_whitespace) => (template.trim_matches(' '), true),
+            Some(template) if template.starts_with(char::is_whitespace) => {
+                (template.trim_matches(' '), true)
+            }
             _ if matches!(format, "json" | "{{json .}}") => return json_lines(rows),
             _ => (format.trim_matches(' '), false),
         };
         let template = Template::parse(&template.replace("\\t", "\t").replace("\\n", "\n"))?;
         let mut text = String::new();
         if is_table {
-            let headings: Value =
-                self.headings.iter().map(|(field, heading)| (*field, Value::from(*heading))).collect();
+            let headings: Value = self
+                .headings
+                .iter()
+                .map(|(field, heading)| (*field, Value::from(*heading)))
+                .collect();
             text.push_str(&template.execute_headings(&headings)?);
             text.push('\n');
         }
         for row in rows {
-            let row = serde_json::to_value(row).map_err(|error| CliError::Failed(error.to_string()))?;
-            let line = template.execute(&row, &|_, _| None).map_err(|error| self.explain(error))?;
+            let row =
+                serde_json::to_value(row).map_err(|error| CliError::Failed(error.to_string()))?;
+            let line = template
+                .execute(&row, &|_, _| None)
+                .map_err(|error| self.explain(error))?;
             text.push_str(&line);
             text.push('\n');
         }
@@ -79,15 +91,27 @@ impl Listing {
         if !error.is_unknown_field() {
             return error.into();
         }
-        let fields: Vec<String> = self.headings.iter().map(|(field, _)| format!(".{field}")).collect();
-        CliError::Failed(format!("{}; the fields are {}", CliError::from(error), fields.join(" ")))
+        let fields: Vec<String> = self
+            .headings
+            .iter()
+            .map(|(field, _)| format!(".{field}"))
+            .collect();
+        CliError::Failed(format!(
+            "{}; the fields are {}",
+            CliError::from(error),
+            fields.join(" ")
+        ))
     }
 }
 
 /// Prints data to standard output. Ends the process quietly if the reader has closed it.
 pub(crate) fn print(text: &str) -> Result<(), CliError> {
     let mut stdout = io::stdout().lock();
-    written(stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()))
+    written(
+        stdout
+            .write_all(text.as_bytes())
+            .and_then(|()| stdout.flush()),
+    )
 }
 
 /// Converts the result of a write to standard output or error.
@@ -104,7 +128,9 @@ pub(crate) fn written(result: io::Result<()>) -> Result<(), CliError> {
 pub(crate) fn json_lines<T: Serialize>(rows: &[T]) -> Result<String, CliError> {
     let mut text = String::new();
     for row in rows {
-        text.push_str(&serde_json::to_string(row).map_err(|error| CliError::Failed(error.to_string()))?);
+        text.push_str(
+            &serde_json::to_string(row).map_err(|error| CliError::Failed(error.to_string()))?,
+        );
         text.push('\n');
     }
     Ok(text)
@@ -115,7 +141,9 @@ pub(crate) fn json_pretty(values: &[serde_json::Value]) -> Result<String, CliErr
     let mut bytes = Vec::new();
     let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");
     let mut serializer = serde_json::Serializer::with_formatter(&mut bytes, formatter);
-    values.serialize(&mut serializer).map_err(|error| CliError::Failed(error.to_string()))?;
+    values
+        .serialize(&mut serializer)
+        .map_err(|error| CliError::Failed(error.to_string()))?;
     bytes.push(b'\n');
     String::from_utf8(bytes).map_err(|error| CliError::Failed(error.to_string()))
 }
@@ -131,13 +159,18 @@ pub(crate) fn ellipsis(text: &str, chars: usize) -> String {
     if text.chars().count() <= chars {
         return text.to_owned();
     }
-    text.chars().take(chars.saturating_sub(1)).chain(['…']).collect()
+    text.chars()
+        .take(chars.saturating_sub(1))
+        .chain(['…'])
+        .collect()
 }
 
 /// Returns a text with its first letter in upper case.
 pub(crate) fn capital(text: &str) -> String {
     let mut chars = text.chars();
-    chars.next().map_or_else(String::new, |first| first.to_uppercase().chain(chars).collect())
+    chars.next().map_or_else(String::new, |first| {
+        first.to_uppercase().chain(chars).collect()
+    })
 }
 
 #[cfg(test)]
@@ -146,7 +179,10 @@ mod tests {
 
     #[test]
     fn texts_are_cut_as_docker_cuts_them() {
-        assert_eq!(ellipsis("no suitable node (scheduling constraints", 30), "no suitable node (scheduling …");
+        assert_eq!(
+            ellipsis("no suitable node (scheduling constraints", 30),
+            "no suitable node (scheduling …"
+        );
         assert_eq!(ellipsis("short", 30), "short");
         assert_eq!(short_id("sha256:6ded1c4b78b0807eeafc"), "6ded1c4b78b0");
         assert_eq!(capital("running"), "Running");
@@ -166,7 +202,10 @@ mod tests {
     fn listings_take_dockers_formats() {
         for (format, want) in [
             ("table", "ID        NAME\na1 *      one\nb2        two\n"),
-            (r"table {{.Name}}\t{{upper .ID}}", "NAME      ID\none       A1\ntwo       B2\n"),
+            (
+                r"table {{.Name}}\t{{upper .ID}}",
+                "NAME      ID\none       A1\ntwo       B2\n",
+            ),
             (r"{{.Name}}\t{{.ID}}\n", "one\ta1\n\ntwo\tb2\n\n"),
             ("  {{json .Self}} ", "true\nfalse\n"),
             (
@@ -183,9 +222,17 @@ mod tests {
     fn a_field_that_is_not_there_is_answered_with_those_that_are() {
         let error = render("{{.Nope}}").unwrap_err();
         assert_eq!(error.exit_status(), 1);
-        assert!(error.to_string().ends_with("there is no such field; the fields are .ID .Self .Name"), "{error}");
+        assert!(
+            error
+                .to_string()
+                .ends_with("there is no such field; the fields are .ID .Self .Name"),
+            "{error}"
+        );
         let error = render("{{.ID").unwrap_err();
-        assert_eq!(error.to_string(), "template parsing error: template: :1: unclosed action");
+        assert_eq!(
+            error.to_string(),
+            "template parsing error: template: :1: unclosed action"
+        );
         assert_eq!(error.exit_status(), 1);
     }
 }

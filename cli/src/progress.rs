@@ -62,7 +62,9 @@ impl Intent {
     pub(crate) fn of_write(spec: &ServiceSpec, service: &Service) -> Self {
         let state = service.update_status.as_ref().map(|update| update.state);
         match state {
-            Some(UpdateState::Paused | UpdateState::RollbackPaused) if spec.has_same_tasks(&service.spec) => {
+            Some(UpdateState::Paused | UpdateState::RollbackPaused)
+                if spec.has_same_tasks(&service.spec) =>
+            {
                 Self::WhilePaused
             }
             _ => Self::Update,
@@ -72,9 +74,23 @@ impl Intent {
 
 /// Waits until the service has converged, cannot converge, or the user interrupts, which does not stop the update. An
 /// update that was rolled back is an error, even though the service then runs well.
-pub(crate) async fn wait(client: &Client, id: &str, name: &str, intent: Intent, quiet: bool) -> Result<(), CliError> {
-    let mut display = if quiet { Display::Silent } else { Display::new() };
-    let service = Changed { id: id.to_owned(), name: name.to_owned(), intent };
+pub(crate) async fn wait(
+    client: &Client,
+    id: &str,
+    name: &str,
+    intent: Intent,
+    quiet: bool,
+) -> Result<(), CliError> {
+    let mut display = if quiet {
+        Display::Silent
+    } else {
+        Display::new()
+    };
+    let service = Changed {
+        id: id.to_owned(),
+        name: name.to_owned(),
+        intent,
+    };
     let permits = Semaphore::new(1);
     let result = tokio::select! {
         result = converge(client, &service, &permits, None, &mut display) => result,
@@ -110,16 +126,26 @@ pub(crate) async fn wait_for_stack<'a>(
     quiet: bool,
 ) -> StackOutcome<'a> {
     let names: Vec<&str> = services.iter().map(|service| &*service.name).collect();
-    let mut displays =
-        if quiet { names.iter().map(|_| Display::Silent).collect() } else { Display::for_services(&names) };
+    let mut displays = if quiet {
+        names.iter().map(|_| Display::Silent).collect()
+    } else {
+        Display::for_services(&names)
+    };
     let permits = Semaphore::new(REQUESTS_MAX);
     let mut failures = Vec::new();
-    let waits = services.iter().zip(&mut displays).map(async |(service, display)| {
-        let error = converge(client, service, &permits, Some(watchdog), display).await.err();
-        error.iter().for_each(|error| display.verify(&error.to_string()));
-        display.finish();
-        error.map(|error| (service, format!("{}: {error}", service.name)))
-    });
+    let waits = services
+        .iter()
+        .zip(&mut displays)
+        .map(async |(service, display)| {
+            let error = converge(client, service, &permits, Some(watchdog), display)
+                .await
+                .err();
+            error
+                .iter()
+                .for_each(|error| display.verify(&error.to_string()));
+            display.finish();
+            error.map(|error| (service, format!("{}: {error}", service.name)))
+        });
     let mut waits: FuturesUnordered<_> = waits.collect();
     let is_interrupted = tokio::select! {
         () = async { while let Some(failure) = waits.next().await { failures.extend(failure) } } => false,
@@ -127,17 +153,28 @@ pub(crate) async fn wait_for_stack<'a>(
     };
     drop(waits);
     displays.iter_mut().for_each(Display::finish);
-    StackOutcome { failures, is_interrupted }
+    StackOutcome {
+        failures,
+        is_interrupted,
+    }
 }
 
 /// Reads a service and the tasks that count for its change.
-pub(crate) async fn read(client: &Client, changed: &Changed) -> Result<(Service, Vec<Task>), CliError> {
+pub(crate) async fn read(
+    client: &Client,
+    changed: &Changed,
+) -> Result<(Service, Vec<Task>), CliError> {
     let mut filters = vec![Filter::new("service", &changed.id)];
     if changed.intent != Intent::WhilePaused {
         filters.push(Filter::new("_up-to-date", "true"));
     }
-    let service = client.get(&format!("/services/{}?status=true", escape(&changed.id))).await?;
-    Ok((service, client.get(&format!("/tasks?{}", query(&filters))).await?))
+    let service = client
+        .get(&format!("/services/{}?status=true", escape(&changed.id)))
+        .await?;
+    Ok((
+        service,
+        client.get(&format!("/tasks?{}", query(&filters))).await?,
+    ))
 }
 
 /// Polls a service until it has converged.
@@ -162,9 +199,8 @@ async fn converge(
         let failure = match verdict {
             Verdict::Done => return Ok(()),
             Verdict::Failed(reason) => Some(reason),
-            Verdict::InProgress => {
-                watchdog.and_then(|watchdog| watchdog.check(&mut observations, &tasks, Instant::now()))
-            }
+            Verdict::InProgress => watchdog
+                .and_then(|watchdog| watchdog.check(&mut observations, &tasks, Instant::now())),
         };
         if let Some(reason) = failure {
             return Err(CliError::Failed(reason));
@@ -193,19 +229,31 @@ struct Convergence {
 }
 
 impl Convergence {
-    fn observe(&mut self, changed: &Changed, service: &Service, tasks: &[Task], display: &mut Display) -> Verdict {
+    fn observe(
+        &mut self,
+        changed: &Changed,
+        service: &Service,
+        tasks: &[Task],
+        display: &mut Display,
+    ) -> Verdict {
         let name = &changed.name;
         let intent = changed.intent;
         let progress = measure(service, tasks);
         let update = service.update_status.as_ref();
         let state = update.map(|update| update.state);
         let message = update.map_or("", |update| update.message.as_str());
-        let is_updating = matches!(state, Some(UpdateState::Updating | UpdateState::RollbackStarted));
+        let is_updating = matches!(
+            state,
+            Some(UpdateState::Updating | UpdateState::RollbackStarted)
+        );
         let all_run = progress.running == progress.total && !is_updating;
         display.show(&progress);
         match state {
-            Some(UpdateState::Paused | UpdateState::RollbackPaused) if intent == Intent::WhilePaused && !all_run => {}
-            Some(UpdateState::Paused | UpdateState::RollbackPaused) if intent == Intent::WhilePaused => {
+            Some(UpdateState::Paused | UpdateState::RollbackPaused)
+                if intent == Intent::WhilePaused && !all_run => {}
+            Some(UpdateState::Paused | UpdateState::RollbackPaused)
+                if intent == Intent::WhilePaused =>
+            {
                 display.verify(&format!("Service {name} converged; {message}"));
                 return Verdict::Done;
             }
@@ -215,30 +263,43 @@ impl Convergence {
             Some(UpdateState::RollbackPaused) => {
                 return Verdict::Failed(format!("service rollback paused: {message}"));
             }
-            Some(UpdateState::RollbackStarted) if intent == Intent::Update && self.rollback_reason.is_none() => {
+            Some(UpdateState::RollbackStarted)
+                if intent == Intent::Update && self.rollback_reason.is_none() =>
+            {
                 display.verify(message);
                 self.rollback_reason = Some(message.to_owned());
             }
             // The update itself has already watched its tasks for the monitor period.
-            Some(UpdateState::Completed | UpdateState::RollbackCompleted) if all_run && progress.total > 0 => {
+            Some(UpdateState::Completed | UpdateState::RollbackCompleted)
+                if all_run && progress.total > 0 =>
+            {
                 return converged(
                     name,
-                    self.rollback_reason.take().or_else(|| rolled_back(state, intent, message)),
+                    self.rollback_reason
+                        .take()
+                        .or_else(|| rolled_back(state, intent, message)),
                     display,
                 );
             }
             _ => {}
         }
         if let Some(error) = progress.final_error.filter(|_| !is_updating) {
-            return Verdict::Failed(format!("a task has failed, and its restart policy starts no other: {error}"));
+            return Verdict::Failed(format!(
+                "a task has failed, and its restart policy starts no other: {error}"
+            ));
         }
         if all_run {
             let since = *self.running_since.get_or_insert_with(Instant::now);
-            let Some(left) = monitor(service, state).checked_sub(since.elapsed()).filter(|left| !left.is_zero()) else {
+            let Some(left) = monitor(service, state)
+                .checked_sub(since.elapsed())
+                .filter(|left| !left.is_zero())
+            else {
                 return converged(name, self.rollback_reason.take(), display);
             };
             let seconds = left.as_secs_f64().ceil();
-            display.verify(&format!("Waiting {seconds} seconds to verify that tasks are stable..."));
+            display.verify(&format!(
+                "Waiting {seconds} seconds to verify that tasks are stable..."
+            ));
         } else if self.running_since.take().is_some() {
             display.verify("Detected task failure");
         }
@@ -254,9 +315,11 @@ pub(crate) fn job_verdict(service: &Service, tasks: &[Task]) -> Verdict {
 /// Returns the time for which new tasks are watched.
 fn monitor(service: &Service, state: Option<UpdateState>) -> Duration {
     let policy = match state {
-        Some(UpdateState::RollbackStarted | UpdateState::RollbackPaused | UpdateState::RollbackCompleted) => {
-            &service.spec.rollback_config
-        }
+        Some(
+            UpdateState::RollbackStarted
+            | UpdateState::RollbackPaused
+            | UpdateState::RollbackCompleted,
+        ) => &service.spec.rollback_config,
         Some(UpdateState::Updating | UpdateState::Paused | UpdateState::Completed) | None => {
             &service.spec.update_config
         }
@@ -271,7 +334,12 @@ fn monitor(service: &Service, state: Option<UpdateState>) -> Duration {
 /// was seen.
 fn rolled_back(state: Option<UpdateState>, intent: Intent, message: &str) -> Option<String> {
     let is_unexpected = state == Some(UpdateState::RollbackCompleted) && intent == Intent::Update;
-    is_unexpected.then(|| message.strip_prefix("rollback completed: ").unwrap_or(message).to_owned())
+    is_unexpected.then(|| {
+        message
+            .strip_prefix("rollback completed: ")
+            .unwrap_or(message)
+            .to_owned()
+    })
 }
 
 fn converged(name: &str, failure: Option<String>, display: &mut Display) -> Verdict {
@@ -286,35 +354,52 @@ fn converged(name: &str, failure: Option<String>, display: &mut Display) -> Verd
 /// counts.
 fn measure(service: &Service, tasks: &[Task]) -> Progress {
     let mut by_slot: BTreeMap<String, &Task> = BTreeMap::new();
-    for task in tasks.iter().filter(|task| task.desired_state <= TaskState::Running) {
+    for task in tasks
+        .iter()
+        .filter(|task| task.desired_state <= TaskState::Running)
+    {
         let best = by_slot.entry(slot_key(task)).or_insert(task);
         if task.status.state <= TaskState::Running && task.status.state > best.status.state {
             *best = task;
         }
     }
-    for task in newest_by_slot(tasks.iter()).into_values().filter(|task| may_be_last(task)) {
+    for task in newest_by_slot(tasks.iter())
+        .into_values()
+        .filter(|task| may_be_last(task))
+    {
         by_slot.entry(slot_key(task)).or_insert(task);
     }
     let total = match service.spec.mode.kind() {
         ModeKind::Replicated { replicas } => replicas,
         ModeKind::Global | ModeKind::ReplicatedJob { .. } | ModeKind::GlobalJob => {
-            let counted = service.service_status.as_ref().map_or(0, |status| status.desired_tasks);
+            let counted = service
+                .service_status
+                .as_ref()
+                .map_or(0, |status| status.desired_tasks);
             counted.max(by_slot.len() as u64)
         }
     };
     let is_retired = |task: &Task| task.desired_state > TaskState::Running;
     let is_done = |task: &Task| is_retired(task) && task.status.state == TaskState::Complete;
-    let running =
-        by_slot.values().filter(|task| task.status.state == TaskState::Running || is_done(task)).count() as u64;
+    let running = by_slot
+        .values()
+        .filter(|task| task.status.state == TaskState::Running || is_done(task))
+        .count() as u64;
     // With fewer replicas than slots, the one that failed may be about to go.
-    let final_error = by_slot.values().find(|task| is_retired(task) && !is_done(task) && by_slot.len() as u64 <= total);
+    let final_error = by_slot
+        .values()
+        .find(|task| is_retired(task) && !is_done(task) && by_slot.len() as u64 <= total);
     let final_error = final_error.map(|task| task.status.err.clone());
     let summary = vec![format!("overall progress: {running} out of {total} tasks")];
     let ended = newest_by_slot(
-        tasks.iter().filter(|task| matches!(task.status.state, TaskState::Complete | TaskState::Failed)),
+        tasks
+            .iter()
+            .filter(|task| matches!(task.status.state, TaskState::Complete | TaskState::Failed)),
     );
     let shown = |task: &Task| {
-        let before = ended.get(&slot_key(task)).filter(|_| task.status.state < TaskState::Running);
+        let before = ended
+            .get(&slot_key(task))
+            .filter(|_| task.status.state < TaskState::Running);
         let remark = match (remark(task), before.map(|before| &*before.status.err)) {
             ("", Some("")) => "the task before it has ended with status 0".to_owned(),
             ("", Some(error)) => format!("the task before it has failed: {error}"),
@@ -322,11 +407,19 @@ fn measure(service: &Service, tasks: &[Task]) -> Progress {
         };
         (slot_name(task), (task.status.state, remark))
     };
-    Progress { summary, total, running, final_error, slots: by_slot.into_values().map(shown).collect() }
+    Progress {
+        summary,
+        total,
+        running,
+        final_error,
+        slots: by_slot.into_values().map(shown).collect(),
+    }
 }
 
 /// Returns the newest of these tasks for each slot.
-pub(crate) fn newest_by_slot<'a>(tasks: impl Iterator<Item = &'a Task>) -> BTreeMap<String, &'a Task> {
+pub(crate) fn newest_by_slot<'a>(
+    tasks: impl Iterator<Item = &'a Task>,
+) -> BTreeMap<String, &'a Task> {
     let mut newest: BTreeMap<String, &Task> = BTreeMap::new();
     for task in tasks {
         let known = newest.entry(slot_key(task)).or_insert(task);
@@ -351,13 +444,19 @@ fn may_be_last(task: &Task) -> bool {
 
 /// Returns what a user who waits for a task wants to know: its error, or how far its image is.
 pub(crate) fn remark(task: &Task) -> &str {
-    let is_pulled = task.status.state == TaskState::Preparing && task.status.message != TaskState::Preparing.name();
-    if task.status.err.is_empty() && is_pulled { &task.status.message } else { &task.status.err }
+    let is_pulled = task.status.state == TaskState::Preparing
+        && task.status.message != TaskState::Preparing.name();
+    if task.status.err.is_empty() && is_pulled {
+        &task.status.message
+    } else {
+        &task.status.err
+    }
 }
 
 /// Returns a key that identifies a slot and sorts slots by number.
 fn slot_key(task: &Task) -> String {
-    task.slot.map_or_else(|| task.node_id.clone(), |slot| format!("{slot:09}"))
+    task.slot
+        .map_or_else(|| task.node_id.clone(), |slot| format!("{slot:09}"))
 }
 
 #[cfg(test)]
@@ -388,13 +487,19 @@ mod tests {
             ("completed", "a", Intent::Update),
         ] {
             let spec = service(state, image, 5).spec;
-            assert_eq!(Intent::of_write(&spec, &service(state, "a", 3)), want, "{state}, {image}");
+            assert_eq!(
+                Intent::of_write(&spec, &service(state, "a", 3)),
+                want,
+                "{state}, {image}"
+            );
         }
     }
 
     #[test]
     fn one_task_counts_per_slot() {
-        let service = read_value(json!({"ID": "s", "Spec": {"Mode": {"Replicated": {"Replicas": 3}}}})).unwrap();
+        let service =
+            read_value(json!({"ID": "s", "Spec": {"Mode": {"Replicated": {"Replicas": 3}}}}))
+                .unwrap();
         let tasks = [
             task(1, "running", "running", ""),
             task(1, "running", "starting", ""),
@@ -410,13 +515,27 @@ mod tests {
 
     #[test]
     fn a_task_that_is_not_started_again_ends_the_wait() {
-        let service = read_value(json!({"ID": "s", "Spec": {"Mode": {"Replicated": {"Replicas": 1}}}})).unwrap();
+        let service =
+            read_value(json!({"ID": "s", "Spec": {"Mode": {"Replicated": {"Replicas": 1}}}}))
+                .unwrap();
         for (condition, states, want) in [
             ("none", &[("shutdown", "complete")][..], (1, false)),
             ("none", &[("shutdown", "failed")], (0, true)),
-            ("on-failure", &[("shutdown", "failed"), ("shutdown", "complete")], (1, false)),
-            ("on-failure", &[("shutdown", "failed"), ("ready", "preparing")], (0, false)),
-            ("on-failure", &[("shutdown", "failed"), ("shutdown", "shutdown")], (0, false)),
+            (
+                "on-failure",
+                &[("shutdown", "failed"), ("shutdown", "complete")],
+                (1, false),
+            ),
+            (
+                "on-failure",
+                &[("shutdown", "failed"), ("ready", "preparing")],
+                (0, false),
+            ),
+            (
+                "on-failure",
+                &[("shutdown", "failed"), ("shutdown", "shutdown")],
+                (0, false),
+            ),
             ("on-failure", &[("shutdown", "failed")], (0, false)),
             ("none", &[("shutdown", "rejected")], (0, false)),
             ("none", &[("remove", "complete")], (0, false)),
@@ -427,14 +546,23 @@ mod tests {
                 spec: read_value(json!({"RestartPolicy": {"Condition": condition}})).unwrap(),
                 ..task(1, desired, state, "")
             };
-            let progress = measure(&service, &states.iter().enumerate().map(of).collect::<Vec<_>>());
-            assert_eq!((progress.running, progress.final_error.is_some()), want, "{condition}: {states:?}");
+            let progress = measure(
+                &service,
+                &states.iter().enumerate().map(of).collect::<Vec<_>>(),
+            );
+            assert_eq!(
+                (progress.running, progress.final_error.is_some()),
+                want,
+                "{condition}: {states:?}"
+            );
         }
     }
 
     #[test]
     fn a_task_that_starts_again_shows_how_the_one_before_it_ended() {
-        let service = read_value(json!({"ID": "s", "Spec": {"Mode": {"Replicated": {"Replicas": 3}}}})).unwrap();
+        let service =
+            read_value(json!({"ID": "s", "Spec": {"Mode": {"Replicated": {"Replicas": 3}}}}))
+                .unwrap();
         let tasks = [
             task(1, "ready", "ready", ""),
             task(1, "shutdown", "failed", "exit 3"),
@@ -443,10 +571,18 @@ mod tests {
             task(3, "running", "running", ""),
             task(3, "shutdown", "failed", "exit 3"),
         ];
-        let remarks: Vec<String> = measure(&service, &tasks).slots.into_values().map(|(_, remark)| remark).collect();
+        let remarks: Vec<String> = measure(&service, &tasks)
+            .slots
+            .into_values()
+            .map(|(_, remark)| remark)
+            .collect();
         assert_eq!(
             remarks,
-            ["the task before it has failed: exit 3", "the task before it has ended with status 0", ""]
+            [
+                "the task before it has failed: exit 3",
+                "the task before it has ended with status 0",
+                ""
+            ]
         );
     }
 }

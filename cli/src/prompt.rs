@@ -42,17 +42,21 @@ fn read_line() -> std::io::Result<String> {
 /// Asks a question on a terminal. Without a terminal, fails with a reference to the flag that skips the question.
 pub(crate) fn confirm(question: &str) -> Result<bool, CliError> {
     if !stdin().is_terminal() {
-        return Err(CliError::Failed("cannot ask for confirmation without a terminal; use --yes".to_owned()));
+        return Err(CliError::Failed(
+            "cannot ask for confirmation without a terminal; use --yes".to_owned(),
+        ));
     }
     eprint!("{question} [y/N] ");
-    let answer = read_line().map_err(|error| CliError::Failed(format!("failed to read the answer: {error}")))?;
+    let answer = read_line()
+        .map_err(|error| CliError::Failed(format!("failed to read the answer: {error}")))?;
     Ok(["y", "yes"].contains(&answer.to_lowercase().as_str()))
 }
 
 /// Prints a warning and asks for confirmation. As in Docker's client, only "y" means yes.
 pub(crate) fn is_confirmed(warning: &str) -> Result<bool, CliError> {
     eprint!("{warning}Are you sure you want to continue? [y/N] ");
-    let answer = read_line().map_err(|error| CliError::Failed(format!("failed to read standard input: {error}")))?;
+    let answer = read_line()
+        .map_err(|error| CliError::Failed(format!("failed to read standard input: {error}")))?;
     Ok(answer.eq_ignore_ascii_case("y"))
 }
 
@@ -77,9 +81,13 @@ impl PassphraseArgs {
     /// Returns the passphrases with which to try a backup, at least one. Version 0.1 took a file's bytes as they were,
     /// with a byte order mark or the zeros of UTF-16, and its backups open only with these.
     pub(crate) fn for_opening(&self) -> Result<Vec<String>, CliError> {
-        let Some(file) = &self.passphrase_file else { return Ok(vec![typed(false)?]) };
+        let Some(file) = &self.passphrase_file else {
+            return Ok(vec![typed(false)?]);
+        };
         let bytes = read_file(file)?;
-        let literal = std::str::from_utf8(&bytes).ok().and_then(|text| first_line(text).ok());
+        let literal = std::str::from_utf8(&bytes)
+            .ok()
+            .and_then(|text| first_line(text).ok());
         match (in_file(file, &bytes), literal) {
             (Ok(meant), Some(literal)) if meant != literal => Ok(vec![meant, literal]),
             (Ok(only), _) | (Err(_), Some(only)) => Ok(vec![only]),
@@ -90,7 +98,8 @@ impl PassphraseArgs {
 
 fn read_file(file: &Path) -> Result<Vec<u8>, CliError> {
     let mut bytes = Vec::new();
-    let read = fs::File::open(file).and_then(|open| open.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
+    let read =
+        fs::File::open(file).and_then(|open| open.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
     read.map_err(|error| CliError::Failed(format!("failed to read {}: {error}", file.display())))?;
     Ok(bytes)
 }
@@ -101,13 +110,17 @@ fn in_file(file: &Path, bytes: &[u8]) -> Result<String, CliError> {
 }
 
 fn typed(is_new: bool) -> Result<String, CliError> {
-    first_line(&prompt(is_new).map_err(|error| CliError::Failed(format!("failed to read the passphrase: {error}")))?)
+    first_line(
+        &prompt(is_new)
+            .map_err(|error| CliError::Failed(format!("failed to read the passphrase: {error}")))?,
+    )
 }
 
 fn first_line(text: &str) -> Result<String, CliError> {
     match text.lines().next().unwrap_or_default().trim() {
         "" => Err(CliError::Failed(
-            "the passphrase is empty: type one, or name a file that has one with --passphrase-file".to_owned(),
+            "the passphrase is empty: type one, or name a file that has one with --passphrase-file"
+                .to_owned(),
         )),
         line => Ok(line.to_owned()),
     }
@@ -149,17 +162,33 @@ mod tests {
 
     #[test]
     fn a_passphrase_is_the_same_however_it_was_saved_and_old_backups_still_open() {
-        let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
+        let utf16 = |text: &str| {
+            text.encode_utf16()
+                .flat_map(u16::to_le_bytes)
+                .collect::<Vec<u8>>()
+        };
         for (name, bytes, sealing, opening) in [
             ("plain", b"key\nmore".to_vec(), Some("key"), &["key"][..]),
-            ("Notepad", "\u{feff}key\r\n".into(), Some("key"), &["key", "\u{feff}key"]),
-            ("PowerShell", utf16("\u{feff}key\r\n"), Some("key"), &["key"]),
+            (
+                "Notepad",
+                "\u{feff}key\r\n".into(),
+                Some("key"),
+                &["key", "\u{feff}key"],
+            ),
+            (
+                "PowerShell",
+                utf16("\u{feff}key\r\n"),
+                Some("key"),
+                &["key"],
+            ),
             ("UTF-16 without a mark", utf16("ab"), None, &["a\0b\0"]),
             ("empty", b"\n".to_vec(), None, &[]),
         ] {
             let file = tempfile::NamedTempFile::new().unwrap();
             fs::write(&file, bytes).unwrap();
-            let args = PassphraseArgs { passphrase_file: Some(file.path().to_owned()) };
+            let args = PassphraseArgs {
+                passphrase_file: Some(file.path().to_owned()),
+            };
             assert_eq!(args.for_sealing().ok().as_deref(), sealing, "{name}");
             assert_eq!(args.for_opening().unwrap_or_default(), opening, "{name}");
         }

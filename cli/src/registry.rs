@@ -81,7 +81,9 @@ pub(crate) async fn pin(
 ) -> Result<Option<Unpinned>, CliError> {
     let image = &mut template.container_spec.image;
     // The daemon refuses an invalid reference.
-    let Some(reference) = Reference::parse(image) else { return Ok(None) };
+    let Some(reference) = Reference::parse(image) else {
+        return Ok(None);
+    };
     let reference = reference.with_default_tag();
     *image = reference.to_string();
     if args.no_resolve_image || (auth.is_none() && is_loaded(client, &reference).await) {
@@ -94,7 +96,10 @@ pub(crate) async fn pin(
         }
         // If the daemon cannot be reached, the next request would fail as well.
         Err(error @ CliError::Unreachable { .. }) => Err(error),
-        Err(error) => Ok(Some(Unpinned { image: reference.to_string(), cause: error.to_string() })),
+        Err(error) => Ok(Some(Unpinned {
+            image: reference.to_string(),
+            cause: error.to_string(),
+        })),
     }
 }
 
@@ -105,16 +110,25 @@ async fn is_loaded(client: &Client, reference: &Reference) -> bool {
         return false;
     }
     // The daemon expects slashes and colons unescaped in this path.
-    let image: Result<StoredImage, CliError> = client.get(&format!("/images/{reference}/json")).await;
+    let image: Result<StoredImage, CliError> =
+        client.get(&format!("/images/{reference}/json")).await;
     image.is_ok_and(|image| image.repo_digests.is_empty())
 }
 
 /// Returns true if the tag of a service's image leads to another image than its tasks run.
 pub(crate) async fn has_new_image(client: &Client, service: &str) -> Result<bool, CliError> {
-    match client.get::<Value>(&format!("/shoal/services/{}/image", crate::client::escape(service))).await {
+    match client
+        .get::<Value>(&format!(
+            "/shoal/services/{}/image",
+            crate::client::escape(service)
+        ))
+        .await
+    {
         Ok(answer) => Ok(answer["Changed"] == true),
         // Daemons before 0.3 do not have this route.
-        Err(CliError::Daemon { status: 404 | 501, .. }) => Ok(false),
+        Err(CliError::Daemon {
+            status: 404 | 501, ..
+        }) => Ok(false),
         Err(error) => Err(error),
     }
 }
@@ -142,10 +156,13 @@ pub(crate) async fn header(image: &str, args: RegistryArgs) -> Result<Option<Str
     if !args.with_registry_auth {
         return Ok(None);
     }
-    let reference =
-        Reference::parse(image).ok_or_else(|| CliError::Misused(format!("invalid reference format: '{image}'")))?;
+    let reference = Reference::parse(image)
+        .ok_or_else(|| CliError::Misused(format!("invalid reference format: '{image}'")))?;
     let registry = reference.registry();
-    let auth = match std::env::var(AUTH_CONFIG_VARIABLE).ok().and_then(|text| from_variable(&text, registry)) {
+    let auth = match std::env::var(AUTH_CONFIG_VARIABLE)
+        .ok()
+        .and_then(|text| from_variable(&text, registry))
+    {
         Some(auth) => auth,
         None => credentials(&DockerConfig::read()?, registry).await?,
     };
@@ -174,21 +191,38 @@ struct StoredAuth {
 
 /// Parses `config.json`. For Docker's client, an empty file has no logins.
 fn parse_file(text: &str) -> serde_json::Result<Value> {
-    let file = if text.trim().is_empty() { Value::Null } else { serde_json::from_str(text)? };
-    Ok(if file.is_null() { Value::Object(Default::default()) } else { file })
+    let file = if text.trim().is_empty() {
+        Value::Null
+    } else {
+        serde_json::from_str(text)?
+    };
+    Ok(if file.is_null() {
+        Value::Object(Default::default())
+    } else {
+        file
+    })
 }
 
 /// Removes the fields that are `null`, which Go reads as absent.
 fn without_nulls(value: Value) -> Value {
-    let Value::Object(fields) = value else { return value };
-    fields.into_iter().filter(|(_, field)| !field.is_null()).map(|(name, field)| (name, without_nulls(field))).collect()
+    let Value::Object(fields) = value else {
+        return value;
+    };
+    fields
+        .into_iter()
+        .filter(|(_, field)| !field.is_null())
+        .map(|(name, field)| (name, without_nulls(field)))
+        .collect()
 }
 
 impl DockerConfig {
     fn read() -> Result<Self, CliError> {
-        let Some(path) = path() else { return Ok(Self::default()) };
-        let failed =
-            |error: &dyn std::fmt::Display| CliError::Failed(format!("failed to read {}: {error}", path.display()));
+        let Some(path) = path() else {
+            return Ok(Self::default());
+        };
+        let failed = |error: &dyn std::fmt::Display| {
+            CliError::Failed(format!("failed to read {}: {error}", path.display()))
+        };
         match std::fs::metadata(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
             Err(error) => return Err(failed(&error)),
@@ -199,8 +233,10 @@ impl DockerConfig {
         }
         let bytes = std::fs::read(&path).map_err(|error| failed(&error))?;
         let text = shoal_protocol::text::decode(&bytes).map_err(|error| failed(&error))?;
-        serde_json::from_value(without_nulls(parse_file(&text).map_err(|error| failed(&error_position(&error)))?))
-            .map_err(|_| failed(&"it does not have the form of Docker's config.json"))
+        serde_json::from_value(without_nulls(
+            parse_file(&text).map_err(|error| failed(&error_position(&error)))?,
+        ))
+        .map_err(|_| failed(&"it does not have the form of Docker's config.json"))
     }
 
     /// Returns the name of the helper that keeps the login for a registry; empty if the file itself does.
@@ -210,8 +246,15 @@ impl DockerConfig {
 
     /// Returns the stored credentials for a registry, found by its name or by the host in its address.
     fn find(&self, key: &str) -> Result<RegistryAuth, CliError> {
-        let by_host = || self.auths.iter().find(|(kept, _)| host_of(kept) == host_of(key)).map(|(_, kept)| kept);
-        let Some(kept) = self.auths.get(key).or_else(by_host) else { return Ok(RegistryAuth::default()) };
+        let by_host = || {
+            self.auths
+                .iter()
+                .find(|(kept, _)| host_of(kept) == host_of(key))
+                .map(|(_, kept)| kept)
+        };
+        let Some(kept) = self.auths.get(key).or_else(by_host) else {
+            return Ok(RegistryAuth::default());
+        };
         let mut auth = RegistryAuth::default();
         (auth.username, auth.password) = (kept.username.clone(), kept.password.clone());
         if !kept.auth.is_empty() {
@@ -220,19 +263,28 @@ impl DockerConfig {
                     "the credentials for {key} are malformed: expected base64 of USER:PASSWORD (log in again)"
                 ))
             };
-            let plain = STANDARD.decode(kept.auth.trim()).ok().and_then(|plain| String::from_utf8(plain).ok());
+            let plain = STANDARD
+                .decode(kept.auth.trim())
+                .ok()
+                .and_then(|plain| String::from_utf8(plain).ok());
             let plain = plain.ok_or_else(malformed)?;
             let (username, password) = plain.split_once(':').ok_or_else(malformed)?;
-            (auth.username, auth.password) = (username.to_owned(), password.trim_matches('\0').to_owned());
+            (auth.username, auth.password) =
+                (username.to_owned(), password.trim_matches('\0').to_owned());
         }
-        (auth.identitytoken, auth.registrytoken) = (kept.identitytoken.clone(), kept.registrytoken.clone());
+        (auth.identitytoken, auth.registrytoken) =
+            (kept.identitytoken.clone(), kept.registrytoken.clone());
         Ok(auth)
     }
 }
 
 /// Describes the position of a syntax error without quoting the content, which may be secret.
 fn error_position(error: &serde_json::Error) -> String {
-    format!("malformed at line {}, column {}", error.line(), error.column())
+    format!(
+        "malformed at line {}, column {}",
+        error.line(),
+        error.column()
+    )
 }
 
 fn path() -> Option<PathBuf> {
@@ -259,7 +311,9 @@ fn from_variable(text: &str, registry: &str) -> Option<RegistryAuth> {
             Some(auth)
         }
         Err(error) => {
-            eprintln!("WARNING: failed to read the credentials in {AUTH_CONFIG_VARIABLE}: {error}; using stored ones");
+            eprintln!(
+                "WARNING: failed to read the credentials in {AUTH_CONFIG_VARIABLE}: {error}; using stored ones"
+            );
             None
         }
     }
@@ -268,7 +322,9 @@ fn from_variable(text: &str, registry: &str) -> Option<RegistryAuth> {
 /// Returns the registry that a user names for a login, as image references do; Docker Hub without a name.
 pub(crate) fn named(server: Option<&str>) -> String {
     let mut auth = RegistryAuth::default();
-    server.unwrap_or_default().clone_into(&mut auth.serveraddress);
+    server
+        .unwrap_or_default()
+        .clone_into(&mut auth.serveraddress);
     auth.registry().to_owned()
 }
 
@@ -280,7 +336,11 @@ pub(crate) async fn stored(registry: &str) -> Result<RegistryAuth, CliError> {
 async fn credentials(files: &DockerConfig, registry: &str) -> Result<RegistryAuth, CliError> {
     let key = key_of(registry);
     let helper = files.helper(key);
-    let mut auth = if helper.is_empty() { files.find(key)? } else { query_helper(helper, key).await? };
+    let mut auth = if helper.is_empty() {
+        files.find(key)?
+    } else {
+        query_helper(helper, key).await?
+    };
     if !auth.is_empty() {
         auth.serveraddress = key.to_owned();
     }
@@ -342,10 +402,25 @@ mod tests {
             ("other.example", "", "", ""),
         ] {
             let found = credentials(&kept, registry).await.unwrap();
-            assert_eq!((&*found.username, &*found.password, &*found.serveraddress), (username, secret, address));
+            assert_eq!(
+                (&*found.username, &*found.password, &*found.serveraddress),
+                (username, secret, address)
+            );
         }
-        assert_eq!(credentials(&kept, "tok.example").await.unwrap().identitytoken, "abc");
-        assert!(credentials(&kept, "bad.example").await.unwrap_err().to_string().contains("malformed"));
+        assert_eq!(
+            credentials(&kept, "tok.example")
+                .await
+                .unwrap()
+                .identitytoken,
+            "abc"
+        );
+        assert!(
+            credentials(&kept, "bad.example")
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("malformed")
+        );
     }
 
     #[test]
@@ -353,7 +428,8 @@ mod tests {
         let text = json!({"auths": {"reg:5000": {"auth": STANDARD.encode("ci:1")}, HUB_KEY: {"auth": STANDARD.encode("hub:2")},
             "bad.example": {"auth": "????"}}});
         let read = |text: &str, registry| {
-            from_variable(text, registry).map(|auth| (auth.username.clone(), auth.serveraddress.clone()))
+            from_variable(text, registry)
+                .map(|auth| (auth.username.clone(), auth.serveraddress.clone()))
         };
         for (text, registry, want) in [
             (text.to_string(), "reg:5000", Some(("ci", "reg:5000"))),
@@ -370,10 +446,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_helper_that_is_not_there_is_named() {
-        let kept = files(json!({"credsStore": "nosuch-helper", "credHelpers": {"a.example": "other-helper"}}));
-        for (registry, want) in
-            [("a.example", "docker-credential-other-helper"), ("b.example", "docker-credential-nosuch-helper")]
-        {
+        let kept = files(
+            json!({"credsStore": "nosuch-helper", "credHelpers": {"a.example": "other-helper"}}),
+        );
+        for (registry, want) in [
+            ("a.example", "docker-credential-other-helper"),
+            ("b.example", "docker-credential-nosuch-helper"),
+        ] {
             let error = credentials(&kept, registry).await.unwrap_err().to_string();
             assert!(error.starts_with(want), "{error}");
         }
@@ -385,22 +464,35 @@ mod tests {
         let other = format!("sha256:{}", "cd".repeat(32));
         let answer = json!({"Descriptor": {"digest": digest},
             "Platforms": [{"architecture": "amd64", "os": "linux"}, {"architecture": "arm", "os": "linux", "variant": "v7"}]});
-        let platforms = [("amd64", "linux"), ("", "linux")]
-            .map(|(architecture, os)| Platform { architecture: architecture.to_owned(), os: os.to_owned() });
+        let platforms = [("amd64", "linux"), ("", "linux")].map(|(architecture, os)| Platform {
+            architecture: architecture.to_owned(),
+            os: os.to_owned(),
+        });
         for (image, want) in [
             ("nginx".to_owned(), format!("nginx:latest@{digest}")),
-            ("docker.io/library/nginx:1".to_owned(), format!("nginx:1@{digest}")),
+            (
+                "docker.io/library/nginx:1".to_owned(),
+                format!("nginx:1@{digest}"),
+            ),
             (format!("reg:5000/a@{other}"), String::new()),
         ] {
             let mut template = TaskTemplate::default();
             let reference = Reference::parse(&image).unwrap().with_default_tag();
-            write(&mut template, reference, read_value(answer.clone()).unwrap());
+            write(
+                &mut template,
+                reference,
+                read_value(answer.clone()).unwrap(),
+            );
             assert_eq!(template.container_spec.image, want, "{image}");
             assert_eq!(template.placement.platforms, platforms);
         }
         let mut template = TaskTemplate::default();
         let nonsense = read_value(json!({"Descriptor": {"digest": "sha256:1"}})).unwrap();
         write(&mut template, Reference::parse("a").unwrap(), nonsense);
-        assert_eq!(template, TaskTemplate::default(), "nonsense changes nothing");
+        assert_eq!(
+            template,
+            TaskTemplate::default(),
+            "nonsense changes nothing"
+        );
     }
 }

@@ -23,7 +23,8 @@ const RESIZE_ATTEMPTS: u32 = 100;
 /// Time by which the wait between two attempts grows. Together they take 100 s, as a busy engine starts slowly.
 const RESIZE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-const TRUNCATED_OUTPUT: &str = "the output broke off before its end: a connection failed, or it was read too slowly";
+const TRUNCATED_OUTPUT: &str =
+    "the output broke off before its end: a connection failed, or it was read too slowly";
 
 /// The user's connection with a program.
 pub(crate) struct Session<'a> {
@@ -47,8 +48,15 @@ pub(crate) fn check_input(is_typed: bool, tty: bool) -> Result<(), CliError> {
 impl Session<'_> {
     /// Forwards the program's output from an upgraded connection until it ends, and the user's input to it. Calls
     /// `on_output` after each frame.
-    pub(crate) async fn relay(&self, hijacked: Hijacked, on_output: impl Fn()) -> Result<(), CliError> {
-        let Hijacked { connection, marks_end } = hijacked;
+    pub(crate) async fn relay(
+        &self,
+        hijacked: Hijacked,
+        on_output: impl Fn(),
+    ) -> Result<(), CliError> {
+        let Hijacked {
+            connection,
+            marks_end,
+        } = hijacked;
         let (from, to) = tokio::io::split(connection);
         let is_typed = self.keys.is_some();
         if !self.tty {
@@ -57,9 +65,17 @@ impl Session<'_> {
                 never = forward_input(to, is_typed, None) => never,
             };
         }
-        let failed = |error| CliError::Failed(format!("failed to switch the terminal to raw mode: {error}"));
+        let failed = |error| {
+            CliError::Failed(format!(
+                "failed to switch the terminal to raw mode: {error}"
+            ))
+        };
         // Restores the terminal when it is dropped, however this function ends.
-        let _raw = if is_typed { Some(RawTerminal::open().map_err(failed)?) } else { None };
+        let _raw = if is_typed {
+            Some(RawTerminal::open().map_err(failed)?)
+        } else {
+            None
+        };
         tokio::select! {
             output = show(from, true, false, on_output) => output,
             left = forward_input(to, is_typed, self.keys.clone().map(DetachDetector::new)) => left,
@@ -74,9 +90,16 @@ impl Session<'_> {
         let mut attempts = RESIZE_ATTEMPTS;
         loop {
             for attempt in 1..=attempts {
-                let Some((rows, columns)) = terminal::size() else { break };
+                let Some((rows, columns)) = terminal::size() else {
+                    break;
+                };
                 let path = format!("{}/resize?h={rows}&w={columns}", self.path);
-                if self.client.post::<_, Value>(&path, &Value::Null).await.is_ok() {
+                if self
+                    .client
+                    .post::<_, Value>(&path, &Value::Null)
+                    .await
+                    .is_ok()
+                {
                     break;
                 }
                 sleep(RESIZE_RETRY_DELAY * attempt).await;
@@ -122,7 +145,8 @@ async fn forward_input(
     mut watch: Option<DetachDetector>,
 ) -> Result<(), CliError> {
     let stdin = io::stdin().as_fd().try_clone_to_owned();
-    let stdin = stdin.map_err(|error| CliError::Failed(format!("failed to open standard input: {error}")))?;
+    let stdin = stdin
+        .map_err(|error| CliError::Failed(format!("failed to open standard input: {error}")))?;
     let mut stdin = File::from_std(stdin.into());
     let mut buffer = vec![0; BUFFER_BYTES];
     // An input that cannot be read counts as ended. A program that stops reading is no failure either: its output tells

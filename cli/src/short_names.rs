@@ -15,7 +15,9 @@ pub(crate) async fn resolve(client: &Client, name: &str) -> Result<String, CliEr
 
 /// Returns the one task that a name means.
 pub(crate) async fn task(client: &Client, name: &str) -> Result<Task, CliError> {
-    client.get(&format!("/tasks/{}", escape(&resolve(client, name).await?))).await
+    client
+        .get(&format!("/tasks/{}", escape(&resolve(client, name).await?)))
+        .await
 }
 
 /// Returns the task that a name means. For a service that is its first running replica, as with Compose.
@@ -23,8 +25,15 @@ pub(crate) async fn any_replica(client: &Client, name: &str) -> Result<Task, Cli
     let services: Vec<Service> = client.get("/services").await?;
     let name = expand(name, &services)?;
     if let Some(service) = services.iter().find(|service| service.spec.name == name) {
-        let tasks: Vec<Task> = client.get(&format!("/tasks?{}", query(&[Filter::new("service", &service.id)]))).await?;
-        let running = tasks.into_iter().filter(|task| task.status.state == TaskState::Running);
+        let tasks: Vec<Task> = client
+            .get(&format!(
+                "/tasks?{}",
+                query(&[Filter::new("service", &service.id)])
+            ))
+            .await?;
+        let running = tasks
+            .into_iter()
+            .filter(|task| task.status.state == TaskState::Running);
         if let Some(task) = running.min_by_key(|task| (task.desired_state, task.slot)) {
             return Ok(task);
         }
@@ -33,13 +42,17 @@ pub(crate) async fn any_replica(client: &Client, name: &str) -> Result<Task, Cli
 }
 
 fn expand(name: &str, services: &[Service]) -> Result<String, CliError> {
-    let means = |service: &str| name.strip_prefix(service).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
+    let means = |service: &str| {
+        name.strip_prefix(service)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+    };
     if services.iter().any(|service| means(&service.spec.name)) {
         return Ok(name.to_owned());
     }
     let full_name = |service: &Service| {
         let stack = service.spec.labels.get(NAMESPACE_LABEL)?;
-        means(service.spec.name.strip_prefix(stack)?.strip_prefix('_')?).then(|| format!("{stack}_{name}"))
+        means(service.spec.name.strip_prefix(stack)?.strip_prefix('_')?)
+            .then(|| format!("{stack}_{name}"))
     };
     let mut found: Vec<String> = services.iter().filter_map(full_name).collect();
     if found.len() > 1 {
@@ -58,11 +71,22 @@ mod tests {
 
     #[test]
     fn a_short_name_counts_if_one_stack_has_it_and_no_service_is_called_so() {
-        let services = ["shop_web", "shop_db", "blog_db", "shop_cache", "cache", "my_proxy"].map(|name| {
+        let services = [
+            "shop_web",
+            "shop_db",
+            "blog_db",
+            "shop_cache",
+            "cache",
+            "my_proxy",
+        ]
+        .map(|name| {
             let mut service = Service::default();
             service.spec.name = name.to_owned();
             let stack = name.split_once('_').filter(|(stack, _)| *stack != "my");
-            service.spec.labels.extend(stack.map(|(stack, _)| (NAMESPACE_LABEL.to_owned(), stack.to_owned())));
+            service
+                .spec
+                .labels
+                .extend(stack.map(|(stack, _)| (NAMESPACE_LABEL.to_owned(), stack.to_owned())));
             service
         });
         for (name, want) in [
@@ -71,9 +95,15 @@ mod tests {
             ("webs", "webs"),
             ("cache", "cache"),
             ("proxy", "proxy"),
-            ("db", "db is ambiguous: several stacks have it; use blog_db or shop_db"),
+            (
+                "db",
+                "db is ambiguous: several stacks have it; use blog_db or shop_db",
+            ),
         ] {
-            assert_eq!(expand(name, &services).unwrap_or_else(|error| error.to_string()), want);
+            assert_eq!(
+                expand(name, &services).unwrap_or_else(|error| error.to_string()),
+                want
+            );
         }
     }
 }

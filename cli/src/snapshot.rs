@@ -21,7 +21,10 @@ pub(crate) fn check(name: &str, text: &str) {
         fs::write(&path, text).unwrap();
     }
     let want = fs::read_to_string(&path).unwrap_or_default();
-    assert_eq!(text, want, "{name} differs: if that is meant, run the test with {VARIABLE}=write");
+    assert_eq!(
+        text, want,
+        "{name} differs: if that is meant, run the test with {VARIABLE}=write"
+    );
 }
 
 fn directory() -> PathBuf {
@@ -37,9 +40,15 @@ fn helps() -> Vec<(String, String)> {
     while let Some((name, command)) = left.pop() {
         let is_shown = |command: &&Command| !command.is_hide_set();
         left.extend(
-            command.get_subcommands().filter(is_shown).map(|one| (format!("{name}-{}", one.get_name()), one.clone())),
+            command
+                .get_subcommands()
+                .filter(is_shown)
+                .map(|one| (format!("{name}-{}", one.get_name()), one.clone())),
         );
-        helps.push((format!("help/{name}.txt"), command.term_width(HELP_COLUMNS).render_help().to_string()));
+        helps.push((
+            format!("help/{name}.txt"),
+            command.term_width(HELP_COLUMNS).render_help().to_string(),
+        ));
     }
     helps
 }
@@ -52,7 +61,10 @@ fn every_help_is_known() {
     }
     for file in fs::read_dir(directory().join("help")).unwrap() {
         let name = format!("help/{}", file.unwrap().file_name().display());
-        assert!(helps.iter().any(|(known, _)| *known == name), "no command has {name}");
+        assert!(
+            helps.iter().any(|(known, _)| *known == name),
+            "no command has {name}"
+        );
     }
 }
 
@@ -60,8 +72,14 @@ fn every_help_is_known() {
 fn help_is_imperative_and_without_a_full_stop() {
     for (name, text) in helps() {
         for line in text.lines().filter(|line| !line.trim().is_empty()) {
-            assert!(!line.ends_with('.') || line.ends_with("..."), "{name}: {line}");
-            assert!(!line.to_lowercase().contains("not supported"), "{name}: {line}");
+            assert!(
+                !line.ends_with('.') || line.ends_with("..."),
+                "{name}: {line}"
+            );
+            assert!(
+                !line.to_lowercase().contains("not supported"),
+                "{name}: {line}"
+            );
         }
     }
 }

@@ -80,7 +80,9 @@ impl Status {
     pub(crate) fn unreachable_voters(&self) -> Vec<&str> {
         let silent = self.voters.iter().filter_map(|voter| {
             let node = self.nodes.iter().find(|node| node.id == *voter);
-            node.map_or(Some(voter.as_str()), |node| (node.state != "ready").then_some(node.hostname.as_str()))
+            node.map_or(Some(voter.as_str()), |node| {
+                (node.state != "ready").then_some(node.hostname.as_str())
+            })
         });
         silent.collect()
     }
@@ -88,13 +90,23 @@ impl Status {
     /// Lists the leases that a node holds: the catalog lease by name, and the number of shards.
     pub(crate) fn held_by(&self, node: &str) -> String {
         let held = || self.leases.iter().filter(|lease| lease.holder == node);
-        let shards = held().filter(|lease| lease.lease.starts_with("shard")).count();
-        let catalog = if held().any(|lease| lease.lease == "catalog") { "catalog" } else { "" };
+        let shards = held()
+            .filter(|lease| lease.lease.starts_with("shard"))
+            .count();
+        let catalog = if held().any(|lease| lease.lease == "catalog") {
+            "catalog"
+        } else {
+            ""
+        };
         let shards = match shards {
             0 => return catalog.to_owned(),
             1 => "1 shard".to_owned(),
             shards => format!("{shards} shards"),
         };
-        if catalog.is_empty() { shards } else { format!("{catalog}, {shards}") }
+        if catalog.is_empty() {
+            shards
+        } else {
+            format!("{catalog}, {shards}")
+        }
     }
 }

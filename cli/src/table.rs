@@ -20,16 +20,28 @@ pub(crate) fn render<const N: usize>(headings: [&str; N], rows: &[[String; N]]) 
 /// A column is as wide as its widest cell in consecutive lines. Text after the last tab of a line is not padded.
 pub(crate) fn align(text: &str) -> String {
     let text = printable(text);
-    let lines: Vec<Vec<&str>> = text.lines().map(|line| line.split('\t').collect()).collect();
+    let lines: Vec<Vec<&str>> = text
+        .lines()
+        .map(|line| line.split('\t').collect())
+        .collect();
     let mut widths: Vec<Vec<usize>> = lines.iter().map(|cells| vec![0; cells.len() - 1]).collect();
     let columns = widths.iter().map(Vec::len).max().unwrap_or(0);
     for column in 0..columns {
         let mut first = 0;
         while first < lines.len() {
-            let block = widths[first..].iter().take_while(|widths| widths.len() > column).count();
-            let cells = lines[first..first + block].iter().map(|cells| cells[column].chars().count());
-            let width = cells.max().map_or(0, |widest| (widest + PADDING).max(WIDTH_MIN));
-            widths[first..first + block].iter_mut().for_each(|widths| widths[column] = width);
+            let block = widths[first..]
+                .iter()
+                .take_while(|widths| widths.len() > column)
+                .count();
+            let cells = lines[first..first + block]
+                .iter()
+                .map(|cells| cells[column].chars().count());
+            let width = cells
+                .max()
+                .map_or(0, |widest| (widest + PADDING).max(WIDTH_MIN));
+            widths[first..first + block]
+                .iter_mut()
+                .for_each(|widths| widths[column] = width);
             first += block.max(1);
         }
     }
@@ -38,7 +50,10 @@ pub(crate) fn align(text: &str) -> String {
         for (column, cell) in cells.iter().enumerate() {
             aligned.push_str(cell);
             let width = widths.get(column).copied().unwrap_or(0);
-            aligned.extend(std::iter::repeat_n(' ', width.saturating_sub(cell.chars().count())));
+            aligned.extend(std::iter::repeat_n(
+                ' ',
+                width.saturating_sub(cell.chars().count()),
+            ));
         }
         aligned.push('\n');
     }
@@ -48,7 +63,15 @@ pub(crate) fn align(text: &str) -> String {
 /// Replaces control characters other than tabs and line ends. Programs in containers and other nodes write texts that
 /// are shown here, and must not move the cursor or change what the terminal shows.
 pub(crate) fn printable(text: &str) -> String {
-    text.chars().map(|char| if char.is_control() && !matches!(char, '\t' | '\n') { ' ' } else { char }).collect()
+    text.chars()
+        .map(|char| {
+            if char.is_control() && !matches!(char, '\t' | '\n') {
+                ' '
+            } else {
+                char
+            }
+        })
+        .collect()
 }
 
 #[cfg(test)]
@@ -57,7 +80,11 @@ mod tests {
 
     #[test]
     fn columns_are_as_wide_as_dockers() {
-        let rows = [["zw28l6ocpszc".to_owned(), "web".to_owned(), "*:80->80/tcp".to_owned()]];
+        let rows = [[
+            "zw28l6ocpszc".to_owned(),
+            "web".to_owned(),
+            "*:80->80/tcp".to_owned(),
+        ]];
         assert_eq!(
             render(["ID", "NAME", "PORTS"], &rows),
             "ID             NAME      PORTS\nzw28l6ocpszc   web       *:80->80/tcp\n"
@@ -67,7 +94,10 @@ mod tests {
 
     #[test]
     fn nothing_that_is_shown_moves_the_cursor() {
-        assert_eq!(render(["NAME"], &[["a\u{1b}[2J\u{9b}1m\r\u{7}b".to_owned()]]), "NAME\na [2J 1m  b\n");
+        assert_eq!(
+            render(["NAME"], &[["a\u{1b}[2J\u{9b}1m\r\u{7}b".to_owned()]]),
+            "NAME\na [2J 1m  b\n"
+        );
         assert_eq!(printable("one\ttwo\nthr\u{e9}e"), "one\ttwo\nthr\u{e9}e");
     }
 

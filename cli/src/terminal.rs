@@ -33,12 +33,19 @@ impl Drop for RawTerminal {
 
 /// Returns the rows and columns of the terminal of standard output; `None` if it is not a terminal.
 pub(crate) fn size() -> Option<(u16, u16)> {
-    tcgetwinsize(stdout()).ok().map(|size| (size.ws_row, size.ws_col))
+    tcgetwinsize(stdout())
+        .ok()
+        .map(|size| (size.ws_row, size.ws_col))
 }
 
 /// Waits for a signal that ends this process, so that it can clean up first.
 pub(crate) async fn signalled() -> Result<(), CliError> {
-    let mut ends = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()].map(signal);
+    let mut ends = [
+        SignalKind::interrupt(),
+        SignalKind::terminate(),
+        SignalKind::hangup(),
+    ]
+    .map(signal);
     let [Ok(interrupt), Ok(terminate), Ok(hangup)] = &mut ends else {
         return Err(CliError::Failed("failed to listen for signals".to_owned()));
     };

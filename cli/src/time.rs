@@ -13,7 +13,9 @@ pub(crate) const SECOND_NANOS: i128 = 1_000_000_000;
 pub(crate) fn now_nanos() -> i128 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
-        .map_or(0, |elapsed| i128::try_from(elapsed.as_nanos()).unwrap_or(i128::MAX))
+        .map_or(0, |elapsed| {
+            i128::try_from(elapsed.as_nanos()).unwrap_or(i128::MAX)
+        })
 }
 
 /// Parses a time in RFC 3339 format of which parts may be missing: the zone is UTC then, and missing parts of the time
@@ -22,7 +24,10 @@ fn parse_timestamp(text: &str) -> Option<i128> {
     let (date, time) = text.split_once(['T', 't', ' ']).unwrap_or((text, "00"));
     let (time, zone) = time.split_at(time.find(['Z', 'z', '+', '-']).unwrap_or(time.len()));
     let missing = [":00:00", ":00", ""].get(time.matches(':').count())?;
-    parse_rfc3339(&format!("{date}T{time}{missing}{}", if zone.is_empty() { "Z" } else { zone }))
+    parse_rfc3339(&format!(
+        "{date}T{time}{missing}{}",
+        if zone.is_empty() { "Z" } else { zone }
+    ))
 }
 
 /// Parses a point in time or an age such as `10m`. Returns seconds since 1970 with a fraction, as the API expects them.
@@ -34,16 +39,26 @@ pub(crate) fn api_timestamp(text: &str) -> Result<String, String> {
     } else if let Ok(secs) = text.parse::<u32>() {
         i128::from(secs) * SECOND_NANOS
     } else {
-        return Err("expected a moment such as 2026-11-23T01:52:00Z or a time back such as 10m".to_owned());
+        return Err(
+            "expected a moment such as 2026-11-23T01:52:00Z or a time back such as 10m".to_owned(),
+        );
     };
     let nanos = nanos.max(0);
-    Ok(format!("{}.{:09}", nanos / SECOND_NANOS, nanos % SECOND_NANOS))
+    Ok(format!(
+        "{}.{:09}",
+        nanos / SECOND_NANOS,
+        nanos % SECOND_NANOS
+    ))
 }
 
 /// Parses the value of `--since` as [`api_timestamp`] does. As with Docker, `0` is the first moment, and not no time
 /// back.
 pub(crate) fn api_since(text: &str) -> Result<String, String> {
-    api_timestamp(if text == "0" { "1970-01-01T00:00:00Z" } else { text })
+    api_timestamp(if text == "0" {
+        "1970-01-01T00:00:00Z"
+    } else {
+        text
+    })
 }
 
 /// Converts RFC 3339 to the format in which Docker's client prints times for people.
@@ -53,8 +68,12 @@ pub(crate) fn go_time(moment: &str) -> String {
 
 /// Returns the age of an RFC 3339 time in words; an empty text if it is malformed.
 pub(crate) fn ago(moment: &str, now: i128) -> String {
-    parse_rfc3339(moment)
-        .map_or_else(String::new, |then| format!("{} ago", human_duration(now.saturating_sub(then)).to_lowercase()))
+    parse_rfc3339(moment).map_or_else(String::new, |then| {
+        format!(
+            "{} ago",
+            human_duration(now.saturating_sub(then)).to_lowercase()
+        )
+    })
 }
 
 #[cfg(test)]
@@ -80,7 +99,10 @@ mod tests {
 
     #[test]
     fn timestamps_are_sent_as_seconds() {
-        assert_eq!(api_timestamp("2026-11-23T01:51:42.5Z").unwrap(), "1795398702.500000000");
+        assert_eq!(
+            api_timestamp("2026-11-23T01:51:42.5Z").unwrap(),
+            "1795398702.500000000"
+        );
         assert_eq!(api_timestamp("1795398702").unwrap(), "1795398702.000000000");
         assert!(api_timestamp("10m").is_ok());
         assert_eq!(api_since("0").unwrap(), "0.000000000");

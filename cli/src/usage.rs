@@ -24,15 +24,29 @@ impl Usages {
 
     /// Returns a new reading, with the processor load since this one.
     pub(crate) fn next(&self, nodes: Vec<NodeUsage>) -> Self {
-        let before: BTreeMap<&str, &TaskUsage> = self.tasks().map(|(_, task)| (task.id.as_str(), task)).collect();
-        let busy = |task: &TaskUsage| Some((task.id.clone(), task.cpu_load_since(before.get(task.id.as_str())?)?));
-        let busy = nodes.iter().flat_map(|node| &node.tasks).filter_map(busy).collect();
+        let before: BTreeMap<&str, &TaskUsage> = self
+            .tasks()
+            .map(|(_, task)| (task.id.as_str(), task))
+            .collect();
+        let busy = |task: &TaskUsage| {
+            Some((
+                task.id.clone(),
+                task.cpu_load_since(before.get(task.id.as_str())?)?,
+            ))
+        };
+        let busy = nodes
+            .iter()
+            .flat_map(|node| &node.tasks)
+            .filter_map(busy)
+            .collect();
         Self { nodes, busy }
     }
 
     /// Returns all tasks with their nodes.
     pub(crate) fn tasks(&self) -> impl Iterator<Item = (&NodeUsage, &TaskUsage)> {
-        self.nodes.iter().flat_map(|node| node.tasks.iter().map(move |task| (node, task)))
+        self.nodes
+            .iter()
+            .flat_map(|node| node.tasks.iter().map(move |task| (node, task)))
     }
 
     /// Returns a task's processor load, such as `12.34%` of one processor; `None` before the second reading.
@@ -45,7 +59,11 @@ impl Usages {
         let mut sums: BTreeMap<&str, (Option<f64>, u64)> = BTreeMap::new();
         for (_, task) in self.tasks() {
             let (busy, memory) = sums.entry(&task.service).or_default();
-            *busy = self.busy.get(&task.id).map(|more| busy.unwrap_or(0.0) + more).or(*busy);
+            *busy = self
+                .busy
+                .get(&task.id)
+                .map(|more| busy.unwrap_or(0.0) + more)
+                .or(*busy);
             *memory = memory.saturating_add(task.memory_bytes.unwrap_or(0));
         }
         sums
@@ -69,7 +87,10 @@ mod tests {
             processor_ns,
             ..TaskUsage::default()
         };
-        vec![NodeUsage { tasks: vec![task], ..NodeUsage::default() }]
+        vec![NodeUsage {
+            tasks: vec![task],
+            ..NodeUsage::default()
+        }]
     }
 
     #[test]
@@ -83,7 +104,11 @@ mod tests {
             (reading(3_000, 100, "a"), None),
             (reading(3_000, 3_500, "b"), None),
         ] {
-            assert_eq!(first.next(second.clone()).processor_text("t").as_deref(), want, "{second:?}");
+            assert_eq!(
+                first.next(second.clone()).processor_text("t").as_deref(),
+                want,
+                "{second:?}"
+            );
         }
     }
 }

@@ -35,35 +35,51 @@ pub struct Machine {
 impl Addresses {
     /// Chooses the addresses. The caller looks up the interfaces each time, as their addresses may change. Error texts
     /// follow moby's `daemon/cluster/listen_addr.go`.
-    pub fn choose(given: &AddressOptions, config: &Config, machine: &Machine) -> Result<Self, String> {
+    pub fn choose(
+        given: &AddressOptions,
+        config: &Config,
+        machine: &Machine,
+    ) -> Result<Self, String> {
         let kind = "IP address or network interface (with optional port number)";
         let default = config.listen_addr;
         let listen = match given.listen.as_str() {
             placeholder if LISTEN_DEFAULTS.contains(&placeholder) => default,
-            text => {
-                parse_address(text, default, machine)?.ok_or_else(|| format!("listen address must be an {kind}"))?
-            }
+            text => parse_address(text, default, machine)?
+                .ok_or_else(|| format!("listen address must be an {kind}"))?,
         };
         if !given.advertise.is_empty() {
+            let advertised = parse_address(&given.advertise, listen, machine)?
+                .filter(|address| !address.ip().is_unspecified());
             let advertised =
-                parse_address(&given.advertise, listen, machine)?.filter(|address| !address.ip().is_unspecified());
-            let advertised = advertised.ok_or_else(|| format!("advertise address must be a non-zero {kind}"))?;
+                advertised.ok_or_else(|| format!("advertise address must be a non-zero {kind}"))?;
             return Ok(Self { listen, advertised });
         }
-        let advertised = Config { listen_addr: listen, ..config.clone() }.advertised(machine.route);
-        let advertised =
-            advertised.ok_or("could not find the system's IP address - specify one with --advertise-addr")?;
+        let advertised = Config {
+            listen_addr: listen,
+            ..config.clone()
+        }
+        .advertised(machine.route);
+        let advertised = advertised
+            .ok_or("could not find the system's IP address - specify one with --advertise-addr")?;
         Ok(Self { listen, advertised })
     }
 }
 
 /// Reads an IP address or the name of an interface. The port is that of `default` unless the text has one. Returns
 /// `None` if the text is neither.
-fn parse_address(text: &str, default: SocketAddr, machine: &Machine) -> Result<Option<SocketAddr>, String> {
+fn parse_address(
+    text: &str,
+    default: SocketAddr,
+    machine: &Machine,
+) -> Result<Option<SocketAddr>, String> {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Ok(Some(address).filter(|address| address.port() != 0));
     }
-    if let Ok(ip) = text.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>() {
+    if let Ok(ip) = text
+        .trim_start_matches('[')
+        .trim_end_matches(']')
+        .parse::<IpAddr>()
+    {
         return Ok(Some(SocketAddr::new(ip, default.port())));
     }
     let (name, port) = match text.rsplit_once(':') {
@@ -71,15 +87,31 @@ fn parse_address(text: &str, default: SocketAddr, machine: &Machine) -> Result<O
         Some((name, port)) => (name, port.parse().ok().filter(|port| *port != 0)),
     };
     let Some(port) = port else { return Ok(None) };
-    let interface_ips = || machine.interfaces.iter().filter(|(other, _)| other == name).map(|(_, ip)| *ip);
-    let ip = match (name, interface_ips().filter(IpAddr::is_ipv4).collect::<Vec<_>>().as_slice()) {
+    let interface_ips = || {
+        machine
+            .interfaces
+            .iter()
+            .filter(|(other, _)| other == name)
+            .map(|(_, ip)| *ip)
+    };
+    let ip = match (
+        name,
+        interface_ips()
+            .filter(IpAddr::is_ipv4)
+            .collect::<Vec<_>>()
+            .as_slice(),
+    ) {
         ("", _) => Some(default.ip()),
         (_, [ip]) => Some(*ip),
         (_, [first, second, ..]) => {
-            return Err(format!("interface {name} has more than one IPv4 address ({first} and {second})"));
+            return Err(format!(
+                "interface {name} has more than one IPv4 address ({first} and {second})"
+            ));
         }
         // A link-local address cannot be reached without the name of the link, which is not advertised.
-        (_, []) => interface_ips().find(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())),
+        (_, []) => {
+            interface_ips().find(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()))
+        }
     };
     Ok(ip.map(|ip| SocketAddr::new(ip, port)))
 }
@@ -92,37 +124,100 @@ mod tests {
 
     #[test]
     fn given_addresses_override_the_daemons_flags() {
-        let interfaces =
-            [("eth0", "10.0.0.5"), ("eth0", "fe80::1"), ("two", "10.1.0.1"), ("two", "10.1.0.2"), ("six", "fd00::6")];
+        let interfaces = [
+            ("eth0", "10.0.0.5"),
+            ("eth0", "fe80::1"),
+            ("two", "10.1.0.1"),
+            ("two", "10.1.0.2"),
+            ("six", "fd00::6"),
+        ];
         let machine = Machine {
-            interfaces: interfaces.map(|(name, ip)| (name.to_owned(), ip.parse().unwrap())).to_vec(),
+            interfaces: interfaces
+                .map(|(name, ip)| (name.to_owned(), ip.parse().unwrap()))
+                .to_vec(),
             route: Some([10, 0, 0, 5].into()),
             ranges: Vec::new(),
         };
         for (flags, listen, advertise, want) in [
             (&[][..], "", "", Ok("0.0.0.0:2377 10.0.0.5:2377")),
-            (&[], "0.0.0.0:2377", "10.0.0.9", Ok("0.0.0.0:2377 10.0.0.9:2377")),
+            (
+                &[],
+                "0.0.0.0:2377",
+                "10.0.0.9",
+                Ok("0.0.0.0:2377 10.0.0.9:2377"),
+            ),
             (&[], "0.0.0.0:4500", "", Ok("0.0.0.0:4500 10.0.0.5:4500")),
-            (&[], "0.0.0.0:20589", "127.0.0.1", Ok("0.0.0.0:20589 127.0.0.1:20589")),
+            (
+                &[],
+                "0.0.0.0:20589",
+                "127.0.0.1",
+                Ok("0.0.0.0:20589 127.0.0.1:20589"),
+            ),
             (&[], "eth0", "eth0:9000", Ok("10.0.0.5:2377 10.0.0.5:9000")),
             (&[], "10.0.0.5:7000", "", Ok("10.0.0.5:7000 10.0.0.5:7000")),
             (&[], "six:7000", "", Ok("[fd00::6]:7000 [fd00::6]:7000")),
-            (&["--listen-addr=10.78.0.1:2377"], "0.0.0.0:2377", "", Ok("10.78.0.1:2377 10.78.0.1:2377")),
-            (&["--listen-addr=10.78.0.1:2377"], "", "10.78.0.1", Ok("10.78.0.1:2377 10.78.0.1:2377")),
-            (&["--advertise-addr=1.2.3.4"], "0.0.0.0:4500", "", Ok("0.0.0.0:4500 1.2.3.4:4500")),
-            (&["--advertise-addr=1.2.3.4"], "10.0.0.5:7000", "", Ok("10.0.0.5:7000 1.2.3.4:7000")),
-            (&[], "", "10.0.0.5:0", Err("advertise address must be a non-zero IP address or network interface")),
-            (&[], "eth9", "", Err("listen address must be an IP address or network interface")),
-            (&[], "", "0.0.0.0", Err("advertise address must be a non-zero IP address or network interface")),
-            (&[], "two", "", Err("interface two has more than one IPv4 address (10.1.0.1 and 10.1.0.2)")),
+            (
+                &["--listen-addr=10.78.0.1:2377"],
+                "0.0.0.0:2377",
+                "",
+                Ok("10.78.0.1:2377 10.78.0.1:2377"),
+            ),
+            (
+                &["--listen-addr=10.78.0.1:2377"],
+                "",
+                "10.78.0.1",
+                Ok("10.78.0.1:2377 10.78.0.1:2377"),
+            ),
+            (
+                &["--advertise-addr=1.2.3.4"],
+                "0.0.0.0:4500",
+                "",
+                Ok("0.0.0.0:4500 1.2.3.4:4500"),
+            ),
+            (
+                &["--advertise-addr=1.2.3.4"],
+                "10.0.0.5:7000",
+                "",
+                Ok("10.0.0.5:7000 1.2.3.4:7000"),
+            ),
+            (
+                &[],
+                "",
+                "10.0.0.5:0",
+                Err("advertise address must be a non-zero IP address or network interface"),
+            ),
+            (
+                &[],
+                "eth9",
+                "",
+                Err("listen address must be an IP address or network interface"),
+            ),
+            (
+                &[],
+                "",
+                "0.0.0.0",
+                Err("advertise address must be a non-zero IP address or network interface"),
+            ),
+            (
+                &[],
+                "two",
+                "",
+                Err("interface two has more than one IPv4 address (10.1.0.1 and 10.1.0.2)"),
+            ),
         ] {
             let config = Config::parse_from(["shoald"].iter().chain(flags));
-            let given = AddressOptions { listen: listen.to_owned(), advertise: advertise.to_owned() };
+            let given = AddressOptions {
+                listen: listen.to_owned(),
+                advertise: advertise.to_owned(),
+            };
             let got = Addresses::choose(&given, &config, &machine);
             let got = got.map(|addresses| format!("{} {}", addresses.listen, addresses.advertised));
             match want {
                 Ok(want) => assert_eq!(got.as_deref(), Ok(want), "{given:?}"),
-                Err(want) => assert!(got.as_ref().is_err_and(|error| error.starts_with(want)), "{given:?}: {got:?}"),
+                Err(want) => assert!(
+                    got.as_ref().is_err_and(|error| error.starts_with(want)),
+                    "{given:?}: {got:?}"
+                ),
             }
         }
     }

@@ -88,7 +88,15 @@ impl Agent {
         tracker: Arc<ConnectionTracker>,
         reports: mpsc::Sender<(TaskId, DriverReport)>,
     ) -> AgentHandle {
-        Self::spawn_with(driver, files, moves, built_images, tracker, reports, TIMEOUTS)
+        Self::spawn_with(
+            driver,
+            files,
+            moves,
+            built_images,
+            tracker,
+            reports,
+            TIMEOUTS,
+        )
     }
 
     fn spawn_with(
@@ -114,7 +122,10 @@ impl Agent {
             cancelled: cancelled.clone(),
             tasks: Mutex::default(),
         });
-        AgentHandle { shared, _guard: Arc::new(cancelled.drop_guard()) }
+        AgentHandle {
+            shared,
+            _guard: Arc::new(cancelled.drop_guard()),
+        }
     }
 }
 
@@ -175,10 +186,18 @@ impl AgentHandle {
                 tracing::error!(%task, waiting = worker.calls.len(), "too many driver calls for one task");
                 let shared = Arc::clone(&self.shared);
                 let error = "too many driver calls are queued".to_owned();
-                tokio::spawn(async move { shared.report(task, DriverReport::Failed { error }).await });
+                tokio::spawn(
+                    async move { shared.report(task, DriverReport::Failed { error }).await },
+                );
             }
             None => {
-                tasks.workers.insert(task, Worker { calls: VecDeque::from([call]), ..Worker::default() });
+                tasks.workers.insert(
+                    task,
+                    Worker {
+                        calls: VecDeque::from([call]),
+                        ..Worker::default()
+                    },
+                );
                 let shared = Arc::clone(&self.shared);
                 tokio::spawn(async move {
                     let cancelled = shared.cancelled.clone();
@@ -191,9 +210,15 @@ impl AgentHandle {
     /// Refuses further creates and starts, and waits for those in progress. Cancelling them is not enough: the engine
     /// might still complete the call and leak a container.
     pub async fn finish(&self) {
-        let Shared { prepares, starts, timeouts, .. } = &*self.shared;
+        let Shared {
+            prepares,
+            starts,
+            timeouts,
+            ..
+        } = &*self.shared;
         for (running, limit) in [(prepares, timeouts.prepare), (starts, timeouts.start)] {
-            let idle = tokio::time::timeout(limit, running.acquire_many(CONCURRENCY_MAX as u32)).await;
+            let idle =
+                tokio::time::timeout(limit, running.acquire_many(CONCURRENCY_MAX as u32)).await;
             if idle.is_err() {
                 tracing::warn!("containers are still being created or started");
             }
@@ -233,7 +258,10 @@ impl Shared {
 
     fn next_call(&self, task: TaskId) -> Option<DriverCall> {
         let mut tasks = self.lock();
-        let call = tasks.workers.get_mut(&task).and_then(|worker| worker.calls.pop_front());
+        let call = tasks
+            .workers
+            .get_mut(&task)
+            .and_then(|worker| worker.calls.pop_front());
         if call.is_none() {
             tasks.workers.remove(&task);
         }
@@ -260,10 +288,17 @@ impl Shared {
                     Err(error) => failure_report(task, "start", &error),
                 }
             }
-            DriverCall::Stop { task, grace, pre_stop: pre_stop @ PreStop { drain, .. } } => {
+            DriverCall::Stop {
+                task,
+                grace,
+                pre_stop: pre_stop @ PreStop { drain, .. },
+            } => {
                 // `retired` is held until the container has exited. Meanwhile, connections from nodes that do not know
                 // of the stop yet are refused, and those nodes try another task.
-                let (retired, ()) = tokio::join!(self.tracker.drain(task, drain), connection_drain::wait(pre_stop));
+                let (retired, ()) = tokio::join!(
+                    self.tracker.drain(task, drain),
+                    connection_drain::wait(pre_stop)
+                );
                 if retired.remaining > 0 && !drain.is_zero() {
                     tracing::info!(%task, connections = retired.remaining, ?drain, "stopping task although it still has connections");
                 }
@@ -310,13 +345,26 @@ impl Shared {
     }
 
     async fn prepare(&self, plan: &ContainerPlan) -> Result<String, FileError> {
-        let ContainerPlan { task, service, name, .. } = plan;
+        let ContainerPlan {
+            task,
+            service,
+            name,
+            ..
+        } = plan;
         tracing::debug!(%task, %service, name, image = plan.spec.image, "preparing a task");
         let image = self.ensure_image(plan).await?;
         let volumes = volume_names(&plan.spec.mounts, &plan.context);
         let mut plan = plan.clone();
-        let _admission = match self.moves.as_ref().filter(|_| plan.spec.mounts.iter().any(Mount::is_named_volume)) {
-            Some(moves) => Some(moves.admit_task(*service, volumes, &mut plan.spec.mounts).await?),
+        let _admission = match self
+            .moves
+            .as_ref()
+            .filter(|_| plan.spec.mounts.iter().any(Mount::is_named_volume))
+        {
+            Some(moves) => Some(
+                moves
+                    .admit_task(*service, volumes, &mut plan.spec.mounts)
+                    .await?,
+            ),
             None => None,
         };
         let mut plan = self.files.provide(&plan).await?;
@@ -331,11 +379,18 @@ impl Shared {
     }
 
     async fn wait_for_exit_report(&self, task: TaskId) {
-        let exit_reported = self.lock().watched.get(&task).map(|watched| watched.exit_reported.clone());
+        let exit_reported = self
+            .lock()
+            .watched
+            .get(&task)
+            .map(|watched| watched.exit_reported.clone());
         if let Some(mut exit_reported) = exit_reported
-            && tokio::time::timeout(EXIT_REPORT_TIMEOUT, exit_reported.wait_for(|exit_reported| *exit_reported))
-                .await
-                .is_err()
+            && tokio::time::timeout(
+                EXIT_REPORT_TIMEOUT,
+                exit_reported.wait_for(|exit_reported| *exit_reported),
+            )
+            .await
+            .is_err()
         {
             tracing::warn!(%task, "container stopped, but the driver did not report its exit");
         }
@@ -343,12 +398,22 @@ impl Shared {
 
     fn watch(self: &Arc<Self>, task: TaskId) {
         let mut tasks = self.lock();
-        if tasks.watched.get(&task).is_some_and(|watched| !*watched.exit_reported.borrow()) {
+        if tasks
+            .watched
+            .get(&task)
+            .is_some_and(|watched| !*watched.exit_reported.borrow())
+        {
             return;
         }
         let (sender, exit_reported) = watch::channel(false);
         let cancelled = self.cancelled.child_token();
-        tasks.watched.insert(task, ExitWatch { exit_reported, cancelled: cancelled.clone() });
+        tasks.watched.insert(
+            task,
+            ExitWatch {
+                exit_reported,
+                cancelled: cancelled.clone(),
+            },
+        );
         let shared = Arc::clone(self);
         tokio::spawn(async move {
             cancelled
@@ -359,7 +424,9 @@ impl Shared {
                     };
                     shared.files.remove(task);
                     shared.tracker.notify_exit(task);
-                    shared.report(task, DriverReport::Exited { code, error }).await;
+                    shared
+                        .report(task, DriverReport::Exited { code, error })
+                        .await;
                     sender.send_replace(true);
                 })
                 .await;
@@ -375,13 +442,15 @@ impl Shared {
                 Ok(Some(HealthReport { status, output })) => {
                     last_status = Some(status);
                     retries = 0;
-                    self.report(task, DriverReport::Health { status, output }).await;
+                    self.report(task, DriverReport::Health { status, output })
+                        .await;
                 }
                 Ok(None) => return future::pending().await,
                 Err(error) => {
                     // If the container has ended, `wait` reports it.
                     tracing::debug!(%task, error = error_chain(&error), "failed to read a container's health; retrying");
-                    tokio::time::sleep(backoff::exponential(BACKOFF_MIN, BACKOFF_MAX, retries)).await;
+                    tokio::time::sleep(backoff::exponential(BACKOFF_MIN, BACKOFF_MAX, retries))
+                        .await;
                     retries = retries.saturating_add(1);
                 }
             }
@@ -402,7 +471,10 @@ impl Shared {
             match self.driver.wait(task).await {
                 Ok(exit) => return exit,
                 Err(DriverError::NoSuchTask(_)) => {
-                    return Exit { code: VANISHED_CODE, error: "its container was removed".to_owned() };
+                    return Exit {
+                        code: VANISHED_CODE,
+                        error: "its container was removed".to_owned(),
+                    };
                 }
                 Err(
                     error @ (DriverError::NoSuchImage { .. }
@@ -416,7 +488,10 @@ impl Shared {
                     tracing::debug!(%task, error = error_chain(&error), "failed to wait for a container; retrying");
                     let delay = backoff::exponential(BACKOFF_MIN, BACKOFF_MAX, retries);
                     // Most containers die with their engine, which takes seconds to restart and report their exit.
-                    if tokio::time::timeout(delay, self.wait_for_process_exit(task)).await.is_ok() {
+                    if tokio::time::timeout(delay, self.wait_for_process_exit(task))
+                        .await
+                        .is_ok()
+                    {
                         self.report(task, DriverReport::Lost).await;
                         tokio::time::sleep(delay).await;
                     }
@@ -439,7 +514,10 @@ async fn with_timeout<T>(
 ) -> Result<T, DriverError> {
     tokio::time::timeout(limit, call).await.unwrap_or_else(|_| {
         let source = format!("no answer from the engine within {limit:?}").into();
-        Err(DriverError::Failed { what: what.to_owned(), source })
+        Err(DriverError::Failed {
+            what: what.to_owned(),
+            source,
+        })
     })
 }
 

@@ -44,7 +44,12 @@ const AFTER_HELP: &str = "'shoald config' prints the effective configuration.\n\
 pub struct Config {
     /// Configuration file, which flags and environment variables override [default: /etc/shoal/shoald.toml, if it
     /// exists]
-    #[arg(long = "config", id = "config", env = "SHOALD_CONFIG", value_name = "FILE")]
+    #[arg(
+        long = "config",
+        id = "config",
+        env = "SHOALD_CONFIG",
+        value_name = "FILE"
+    )]
     pub config_file: Option<PathBuf>,
 
     /// Check the configuration and exit
@@ -52,7 +57,12 @@ pub struct Config {
     pub validate: bool,
 
     /// Root directory of persistent state, images and containers
-    #[arg(long, env = "SHOALD_DATA_DIR", default_value = "/var/lib/shoal", value_name = "DIR")]
+    #[arg(
+        long,
+        env = "SHOALD_DATA_DIR",
+        default_value = "/var/lib/shoal",
+        value_name = "DIR"
+    )]
     pub data_dir: PathBuf,
 
     /// Socket to serve the API on, as unix://PATH or tcp://HOST:PORT (may be repeated)
@@ -62,7 +72,12 @@ pub struct Config {
 
     /// Socket that only reads: state, events and logs, without secrets and tokens; as unix://PATH or tcp://HOST:PORT
     /// (may be repeated)
-    #[arg(long = "read-only-host", env = "SHOALD_READ_ONLY_HOST", value_name = "URL", value_delimiter = ',')]
+    #[arg(
+        long = "read-only-host",
+        env = "SHOALD_READ_ONLY_HOST",
+        value_name = "URL",
+        value_delimiter = ','
+    )]
     pub read_only_hosts: Vec<Endpoint>,
 
     /// Let every worker read the logs of this node's tasks, not only those of services that ran on it
@@ -140,11 +155,21 @@ pub struct Config {
     pub driver: DriverChoice,
 
     /// Socket of the Docker Engine that the docker driver uses
-    #[arg(long, env = "SHOALD_DOCKER_HOST", default_value = "unix:///var/run/docker.sock", value_name = "URL")]
+    #[arg(
+        long,
+        env = "SHOALD_DOCKER_HOST",
+        default_value = "unix:///var/run/docker.sock",
+        value_name = "URL"
+    )]
     pub docker_host: String,
 
     /// Address pool from which the embedded driver takes a free /24 subnet for this node's containers
-    #[arg(long, env = "SHOALD_CONTAINER_POOL", default_value = "10.212.0.0/16", value_name = "CIDR")]
+    #[arg(
+        long,
+        env = "SHOALD_CONTAINER_POOL",
+        default_value = "10.212.0.0/16",
+        value_name = "CIDR"
+    )]
     pub container_pool: Subnet,
 
     /// Registry that the embedded driver may use without TLS or with an untrusted certificate (may be repeated)
@@ -158,17 +183,33 @@ pub struct Config {
 
     /// Limit on the processes of a container whose service has none, with the embedded driver [default: half of the
     /// machine's]
-    #[arg(long, env = "SHOALD_DEFAULT_PIDS_LIMIT", default_value_t = 0, hide_default_value = true, value_name = "N")]
+    #[arg(
+        long,
+        env = "SHOALD_DEFAULT_PIDS_LIMIT",
+        default_value_t = 0,
+        hide_default_value = true,
+        value_name = "N"
+    )]
     pub default_pids_limit: u64,
 
     /// End a container that has written more than this outside of its volumes, such as 10g; 0 means no limit (without
     /// Docker Engine)
-    #[arg(long, env = "SHOALD_CONTAINER_WRITE_LIMIT", default_value = "0", value_name = "SIZE")]
+    #[arg(
+        long,
+        env = "SHOALD_CONTAINER_WRITE_LIMIT",
+        default_value = "0",
+        value_name = "SIZE"
+    )]
     pub container_write_limit: Bytes,
 
     /// Time after which an image is removed that neither a container nor a service needs, such as 168h; 'off' keeps it
     /// (without Docker Engine)
-    #[arg(long, env = "SHOALD_IMAGE_RETENTION", default_value = "168h", value_name = "DURATION")]
+    #[arg(
+        long,
+        env = "SHOALD_IMAGE_RETENTION",
+        default_value = "168h",
+        value_name = "DURATION"
+    )]
     pub image_retention: Retention,
 
     /// Free part of the disk below which such images are removed at once; 0 keeps them
@@ -187,7 +228,12 @@ pub struct Config {
     pub hostname: Option<String>,
 
     /// Engine label of this node, for placement constraints on engine.labels (may be repeated)
-    #[arg(long = "label", env = "SHOALD_LABEL", value_name = "KEY=VALUE", value_delimiter = ',')]
+    #[arg(
+        long = "label",
+        env = "SHOALD_LABEL",
+        value_name = "KEY=VALUE",
+        value_delimiter = ','
+    )]
     pub labels: Vec<Label>,
 
     /// Advertise a user-defined resource, as KIND=NUMBER or KIND=NAME (may be repeated)
@@ -205,11 +251,22 @@ pub struct Config {
     pub init: bool,
 
     /// Join the cluster of the node at this address, unless this node is already in a cluster (may be repeated)
-    #[arg(long, env = "SHOALD_JOIN", value_name = "HOST[:PORT]", value_delimiter = ',')]
+    #[arg(
+        long,
+        env = "SHOALD_JOIN",
+        value_name = "HOST[:PORT]",
+        value_delimiter = ','
+    )]
     pub join: Vec<String>,
 
     /// Join token
-    #[arg(long, env = "SHOALD_TOKEN", value_name = "TOKEN", hide_env_values = true, conflicts_with = "token_file")]
+    #[arg(
+        long,
+        env = "SHOALD_TOKEN",
+        value_name = "TOKEN",
+        hide_env_values = true,
+        conflicts_with = "token_file"
+    )]
     pub token: Option<String>,
 
     /// File with the join token
@@ -238,7 +295,12 @@ pub struct Config {
     pub mesh_limit: usize,
 
     /// Log level (error, warn, info, debug or trace), or a filter such as info,shoal_node::transport=debug
-    #[arg(long, env = "SHOALD_LOG_LEVEL", default_value = "info", value_name = "LEVEL")]
+    #[arg(
+        long,
+        env = "SHOALD_LOG_LEVEL",
+        default_value = "info",
+        value_name = "LEVEL"
+    )]
     pub log_level: String,
 
     /// Log format
@@ -300,7 +362,10 @@ impl FromStr for Address {
     fn from_str(text: &str) -> Result<Self, String> {
         let address = match (text.parse::<IpAddr>(), text.parse::<SocketAddr>()) {
             (Ok(ip), _) => Self { ip, port: None },
-            (_, Ok(socket)) => Self { ip: socket.ip(), port: Some(socket.port()) },
+            (_, Ok(socket)) => Self {
+                ip: socket.ip(),
+                port: Some(socket.port()),
+            },
             _ => return Err("expected IP or IP:PORT".to_owned()),
         };
         if address.ip.is_unspecified() {
@@ -321,9 +386,12 @@ impl FromStr for Retention {
         if text == "off" {
             return Ok(Self(None));
         }
-        let Nanos(nanos) =
-            text.parse::<Nanos>().map_err(|_| "expected a duration such as 168h or 30m, or off".to_owned())?;
-        Ok(Self(Some(Duration::from_nanos(nanos)).filter(|time| !time.is_zero())))
+        let Nanos(nanos) = text
+            .parse::<Nanos>()
+            .map_err(|_| "expected a duration such as 168h or 30m, or off".to_owned())?;
+        Ok(Self(
+            Some(Duration::from_nanos(nanos)).filter(|time| !time.is_zero()),
+        ))
     }
 }
 
@@ -343,7 +411,10 @@ impl FromStr for Label {
         if key.trim().is_empty() {
             return Err("expected KEY=VALUE".to_owned());
         }
-        Ok(Self { key: key.to_owned(), value: value.to_owned() })
+        Ok(Self {
+            key: key.to_owned(),
+            value: value.to_owned(),
+        })
     }
 }
 
@@ -351,12 +422,15 @@ impl Config {
     /// Checks for flags that need or exclude each other.
     pub fn validate(&self) -> Result<(), String> {
         if self.join.is_empty() && (self.token.is_some() || self.token_file.is_some()) {
-            return Err("--token and --token-file need --join with the address of a member".to_owned());
+            return Err(
+                "--token and --token-file need --join with the address of a member".to_owned(),
+            );
         }
         if !self.join.is_empty() && self.token.is_none() && self.token_file.is_none() {
             return Err("--join needs --token or --token-file".to_owned());
         }
-        self.generic_resources().map_err(|error| format!("--generic-resource: {error}"))?;
+        self.generic_resources()
+            .map_err(|error| format!("--generic-resource: {error}"))?;
         if self.driver == DriverChoice::Docker && self.serves_docker_socket() {
             let text = "--host and --docker-host name one socket: let the engine listen elsewhere and name that with --docker-host";
             return Err(text.to_owned());
@@ -367,25 +441,38 @@ impl Config {
     /// Refuses TLS flags that would have no effect: an operator who sets one expects it to protect something.
     fn validate_tls(&self) -> Result<(), String> {
         let uses_tls = self.tls || self.tlsverify;
-        if uses_tls && !self.all_hosts().any(|(host, _)| matches!(host, Endpoint::Tcp(_))) {
-            return Err("--tls and --tlsverify are for the API over TCP: --host names no tcp://HOST[:PORT]".to_owned());
+        if uses_tls
+            && !self
+                .all_hosts()
+                .any(|(host, _)| matches!(host, Endpoint::Tcp(_)))
+        {
+            return Err(
+                "--tls and --tlsverify are for the API over TCP: --host names no tcp://HOST[:PORT]"
+                    .to_owned(),
+            );
         }
         if !uses_tls && (self.tlscert.is_some() || self.tlskey.is_some()) {
             return Err("--tlscert and --tlskey need --tlsverify (or --tls)".to_owned());
         }
         if !self.tlsverify && self.tlscacert.is_some() {
-            return Err("--tlscacert needs --tlsverify: without it client certificates are not checked".to_owned());
+            return Err(
+                "--tlscacert needs --tlsverify: without it client certificates are not checked"
+                    .to_owned(),
+            );
         }
         Ok(())
     }
 
     /// Returns the certificate and key files for the API over TCP; `None` without TLS.
     pub fn tls_files(&self) -> Option<TlsFiles> {
-        let or = |file: &Option<PathBuf>, default: &str| file.clone().unwrap_or_else(|| default.into());
+        let or =
+            |file: &Option<PathBuf>, default: &str| file.clone().unwrap_or_else(|| default.into());
         (self.tls || self.tlsverify).then(|| TlsFiles {
             cert: or(&self.tlscert, TLSCERT_DEFAULT),
             key: or(&self.tlskey, TLSKEY_DEFAULT),
-            client_ca: self.tlsverify.then(|| or(&self.tlscacert, TLSCACERT_DEFAULT)),
+            client_ca: self
+                .tlsverify
+                .then(|| or(&self.tlscacert, TLSCACERT_DEFAULT)),
         })
     }
 
@@ -407,19 +494,27 @@ impl Config {
     /// can be there.
     pub fn serves_docker_socket(&self) -> bool {
         self.all_hosts().any(|(host, _)| {
-            host.to_string().replace("/var/run/", "/run/") == self.docker_host.replace("/var/run/", "/run/")
+            host.to_string().replace("/var/run/", "/run/")
+                == self.docker_host.replace("/var/run/", "/run/")
         })
     }
 
     /// Returns the labels by key.
     pub fn engine_labels(&self) -> BTreeMap<String, String> {
-        self.labels.iter().map(|label| (label.key.clone(), label.value.clone())).collect()
+        self.labels
+            .iter()
+            .map(|label| (label.key.clone(), label.value.clone()))
+            .collect()
     }
 
     /// Returns the rules for garbage collection of unused images.
     pub fn image_rules(&self) -> GcPolicy {
         let Retention(kept) = self.image_retention;
-        GcPolicy { retention: kept, free_percent: self.image_min_free, removes_loaded: self.image_remove_loaded }
+        GcPolicy {
+            retention: kept,
+            free_percent: self.image_min_free,
+            removes_loaded: self.image_remove_loaded,
+        }
     }
 
     /// Returns the generic resources that the node offers.
@@ -467,16 +562,32 @@ mod tests {
         let route = Some(IpAddr::from([192, 0, 2, 7]));
         for (arguments, advertised, publishes) in [
             (&[][..], "192.0.2.7:2377", None),
-            (&["--listen-addr", "127.0.0.2:2377"], "127.0.0.2:2377", Some("127.0.0.2")),
+            (
+                &["--listen-addr", "127.0.0.2:2377"],
+                "127.0.0.2:2377",
+                Some("127.0.0.2"),
+            ),
             (&["--advertise-addr", "10.0.0.5"], "10.0.0.5:2377", None),
             (&["--advertise-addr", "10.0.0.5:99"], "10.0.0.5:99", None),
-            (&["--advertise-addr", "127.0.0.1"], "127.0.0.1:2377", Some("127.0.0.1")),
-            (&["--listen-addr", "127.0.0.1:1", "--publish-addr", "0.0.0.0"], "127.0.0.1:1", Some("0.0.0.0")),
+            (
+                &["--advertise-addr", "127.0.0.1"],
+                "127.0.0.1:2377",
+                Some("127.0.0.1"),
+            ),
+            (
+                &["--listen-addr", "127.0.0.1:1", "--publish-addr", "0.0.0.0"],
+                "127.0.0.1:1",
+                Some("0.0.0.0"),
+            ),
         ] {
             let config = parse(arguments).unwrap();
             let got = config.advertised(route).unwrap();
             assert_eq!(got.to_string(), advertised, "{arguments:?}");
-            assert_eq!(config.publish_address().map(|ip| ip.to_string()).as_deref(), publishes, "{arguments:?}");
+            assert_eq!(
+                config.publish_address().map(|ip| ip.to_string()).as_deref(),
+                publishes,
+                "{arguments:?}"
+            );
         }
     }
 
@@ -486,55 +597,103 @@ mod tests {
             (&[][..], false),
             (&["--host", "unix:///var/run/docker.sock"], true),
             (&["--host", "unix:///run/docker.sock"], true),
-            (&["--host", "unix:///run/docker.sock", "--docker-host", "unix:///run/engine.sock"], false),
+            (
+                &[
+                    "--host",
+                    "unix:///run/docker.sock",
+                    "--docker-host",
+                    "unix:///run/engine.sock",
+                ],
+                false,
+            ),
             (&["--read-only-host", "unix:///run/docker.sock"], true),
         ] {
-            assert_eq!(parse(arguments).unwrap().serves_docker_socket(), want, "{arguments:?}");
+            assert_eq!(
+                parse(arguments).unwrap().serves_docker_socket(),
+                want,
+                "{arguments:?}"
+            );
         }
     }
 
     #[test]
     fn generic_resources_are_numbers_or_names() {
         for arguments in [
-            &["--generic-resource", "gpu=UUID1,gpu=UUID2", "--generic-resource", "ssd=2"][..],
-            &["--node-generic-resource=ssd=2", "--node-generic-resource=gpu=UUID2", "--generic-resource=gpu=UUID1"],
+            &[
+                "--generic-resource",
+                "gpu=UUID1,gpu=UUID2",
+                "--generic-resource",
+                "ssd=2",
+            ][..],
+            &[
+                "--node-generic-resource=ssd=2",
+                "--node-generic-resource=gpu=UUID2",
+                "--generic-resource=gpu=UUID1",
+            ],
         ] {
             let got = parse(arguments).unwrap().generic_resources().unwrap();
-            assert_eq!(got.variables(), ["DOCKER_RESOURCE_GPU=UUID1,UUID2", "DOCKER_RESOURCE_SSD=2"], "{arguments:?}");
+            assert_eq!(
+                got.variables(),
+                ["DOCKER_RESOURCE_GPU=UUID1,UUID2", "DOCKER_RESOURCE_SSD=2"],
+                "{arguments:?}"
+            );
         }
     }
 
     #[test]
     fn image_retention_defaults_to_a_week() {
         let rules = |arguments: &[&str]| parse(arguments).unwrap().image_rules();
-        let week = GcPolicy { retention: Some(Duration::from_secs(604_800)), free_percent: 10, removes_loaded: false };
+        let week = GcPolicy {
+            retention: Some(Duration::from_secs(604_800)),
+            free_percent: 10,
+            removes_loaded: false,
+        };
         assert_eq!(rules(&[]), week);
         for never in ["off", "0", "0s"] {
-            let off = rules(&["--image-retention", never, "--image-min-free", "0", "--image-remove-loaded"]);
+            let off = rules(&[
+                "--image-retention",
+                never,
+                "--image-min-free",
+                "0",
+                "--image-remove-loaded",
+            ]);
             assert!(off.is_disabled() && off.removes_loaded, "{never}");
         }
-        assert_eq!(rules(&["--image-retention", "1h30m"]).retention, Some(Duration::from_secs(5400)));
+        assert_eq!(
+            rules(&["--image-retention", "1h30m"]).retention,
+            Some(Duration::from_secs(5400))
+        );
     }
 
     #[test]
     fn multicast_is_on_unless_it_is_switched_off() {
-        for (arguments, want) in
-            [(&[][..], true), (&["--multicast"], true), (&["--multicast=true"], true), (&["--multicast=false"], false)]
-        {
+        for (arguments, want) in [
+            (&[][..], true),
+            (&["--multicast"], true),
+            (&["--multicast=true"], true),
+            (&["--multicast=false"], false),
+        ] {
             assert_eq!(parse(arguments).unwrap().multicast, want, "{arguments:?}");
         }
     }
 
     #[test]
     fn certificates_are_those_of_the_flags_or_in_the_usual_place() {
-        let files = |arguments: &[&str]| parse(&[&["-H", "tcp://"], arguments].concat()).unwrap().tls_files();
+        let files = |arguments: &[&str]| {
+            parse(&[&["-H", "tcp://"], arguments].concat())
+                .unwrap()
+                .tls_files()
+        };
         assert_eq!(files(&[]), None);
         assert_eq!(files(&["--tls=false"]), None);
         assert_eq!(files(&["--tls"]).unwrap().client_ca, None);
         let usual = files(&["--tlsverify"]).unwrap();
         assert_eq!(usual.cert, PathBuf::from("/etc/shoal/cert.pem"));
         assert_eq!(usual.client_ca, Some("/etc/shoal/ca.pem".into()));
-        assert_eq!(files(&["--tlsverify", "--tlskey", "k"]).unwrap().key, PathBuf::from("k"));
+        assert_eq!(
+            files(&["--tlsverify", "--tlskey", "k"]).unwrap().key,
+            PathBuf::from("k")
+        );
     }
 
     #[test]

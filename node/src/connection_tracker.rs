@@ -66,23 +66,35 @@ impl ConnectionTracker {
             return None;
         }
         connections.open += 1;
-        Some(Connection { tracker: self.clone(), task, exited: connections.exited.clone() })
+        Some(Connection {
+            tracker: self.clone(),
+            task,
+            exited: connections.exited.clone(),
+        })
     }
 
     /// Notifies a task's connections that it has exited.
     pub fn notify_exit(&self, task: TaskId) {
-        self.update(task, |connections| std::mem::take(&mut connections.exited).cancel());
+        self.update(task, |connections| {
+            std::mem::take(&mut connections.exited).cancel()
+        });
     }
 
     /// Returns true if a task is about to be stopped.
     pub fn is_draining(&self, task: TaskId) -> bool {
-        self.tasks().get(&task).is_some_and(|connections| connections.drains > 0)
+        self.tasks()
+            .get(&task)
+            .is_some_and(|connections| connections.drains > 0)
     }
 
     /// Refuses new connections to a task and waits until its open ones have ended, at most for `limit`.
     pub async fn drain(self: &Arc<Self>, task: TaskId, limit: Duration) -> DrainGuard {
         self.tasks().entry(task).or_default().drains += 1;
-        let mut guard = DrainGuard { tracker: self.clone(), task, remaining: 0 };
+        let mut guard = DrainGuard {
+            tracker: self.clone(),
+            task,
+            remaining: 0,
+        };
         let deadline = Instant::now() + limit;
         loop {
             // Created before the count is read, so that no notification is missed.
@@ -95,12 +107,16 @@ impl ConnectionTracker {
     }
 
     fn open(&self, task: TaskId) -> usize {
-        self.tasks().get(&task).map_or(0, |connections| connections.open)
+        self.tasks()
+            .get(&task)
+            .map_or(0, |connections| connections.open)
     }
 
     fn update(&self, task: TaskId, change: impl FnOnce(&mut TaskConnections)) {
         let mut tasks = self.tasks();
-        let Some(connections) = tasks.get_mut(&task) else { return };
+        let Some(connections) = tasks.get_mut(&task) else {
+            return;
+        };
         change(connections);
         if connections.open == 0 && connections.drains == 0 {
             tasks.remove(&task);
@@ -114,14 +130,16 @@ impl ConnectionTracker {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.tracker.update(self.task, |connections| connections.open -= 1);
+        self.tracker
+            .update(self.task, |connections| connections.open -= 1);
         self.tracker.connection_closed.notify_waiters();
     }
 }
 
 impl Drop for DrainGuard {
     fn drop(&mut self) {
-        self.tracker.update(self.task, |connections| connections.drains -= 1);
+        self.tracker
+            .update(self.task, |connections| connections.drains -= 1);
     }
 }
 
@@ -144,7 +162,10 @@ mod tests {
         });
         tokio::task::yield_now().await;
         assert!(tracker.is_draining(TASK) && tracker.connect(TASK).is_none());
-        assert!(tracker.connect(TaskId(2)).is_some(), "others are not concerned");
+        assert!(
+            tracker.connect(TaskId(2)).is_some(),
+            "others are not concerned"
+        );
         drop(first);
         tokio::task::yield_now().await;
         assert!(!retiring.is_finished(), "one connection is left");
@@ -153,8 +174,14 @@ mod tests {
         assert_eq!(guard.remaining, 0);
         assert!(tracker.connect(TASK).is_none(), "it is not stopped yet");
         drop((guard, other));
-        assert!(tracker.connect(TASK).is_some(), "it was not stopped after all");
-        assert!(tracker.tasks().is_empty(), "nothing is kept of tasks without connections");
+        assert!(
+            tracker.connect(TASK).is_some(),
+            "it was not stopped after all"
+        );
+        assert!(
+            tracker.tasks().is_empty(),
+            "nothing is kept of tasks without connections"
+        );
     }
 
     #[tokio::test]

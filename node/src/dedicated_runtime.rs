@@ -24,8 +24,13 @@ impl DedicatedRuntime {
         let handle = runtime.handle().clone();
         let ended = CancellationToken::new();
         let running = ended.clone().drop_guard();
-        thread::Builder::new().name(name).spawn(move || runtime.block_on(ended.cancelled()))?;
-        Ok(Self { runtime: handle, _running: running })
+        thread::Builder::new()
+            .name(name)
+            .spawn(move || runtime.block_on(ended.cancelled()))?;
+        Ok(Self {
+            runtime: handle,
+            _running: running,
+        })
     }
 
     /// Returns the runtime of this thread.
@@ -41,7 +46,9 @@ mod tests {
     #[tokio::test]
     async fn tasks_run_on_the_thread_and_end_with_it() {
         let own = DedicatedRuntime::start("own".to_owned()).unwrap();
-        let name = own.runtime().spawn(async { thread::current().name().map(str::to_owned) });
+        let name = own
+            .runtime()
+            .spawn(async { thread::current().name().map(str::to_owned) });
         assert_eq!(name.await.unwrap().as_deref(), Some("own"));
         let endless = own.runtime().spawn(std::future::pending::<()>());
         drop(own);

@@ -63,8 +63,15 @@ impl Beacon {
     pub fn spawn(config: BeaconConfig, discovered: mpsc::Sender<(NodeId, SocketAddr)>) -> Self {
         let announce = Arc::new(Notify::new());
         let stop = CancellationToken::new();
-        tokio::spawn(stop.clone().run_until_cancelled_owned(run(config, announce.clone(), discovered)));
-        Self { announce, _stop: stop.drop_guard() }
+        tokio::spawn(stop.clone().run_until_cancelled_owned(run(
+            config,
+            announce.clone(),
+            discovered,
+        )));
+        Self {
+            announce,
+            _stop: stop.drop_guard(),
+        }
     }
 
     /// Announces this node once, as soon as the sockets are open.
@@ -74,10 +81,16 @@ impl Beacon {
 }
 
 /// Serves the sockets, and reopens them after a failure.
-async fn run(config: BeaconConfig, announce: Arc<Notify>, discovered: mpsc::Sender<(NodeId, SocketAddr)>) {
+async fn run(
+    config: BeaconConfig,
+    announce: Arc<Notify>,
+    discovered: mpsc::Sender<(NodeId, SocketAddr)>,
+) {
     let datagram = match config.announcement.encode(config.cluster) {
         Ok(datagram) => datagram,
-        Err(error) => return tracing::error!(%error, "failed to encode the announcement for other members"),
+        Err(error) => {
+            return tracing::error!(%error, "failed to encode the announcement for other members");
+        }
     };
     let mut has_warned = false;
     loop {
@@ -85,7 +98,15 @@ async fn run(config: BeaconConfig, announce: Arc<Notify>, discovered: mpsc::Send
             Ok((link, sender, receiver)) => {
                 has_warned = false;
                 tracing::debug!(%link, group = %GROUP, port = config.port, "listening for members on the local link");
-                serve(&config, &datagram, &announce, &discovered, &sender, &receiver).await
+                serve(
+                    &config,
+                    &datagram,
+                    &announce,
+                    &discovered,
+                    &sender,
+                    &receiver,
+                )
+                .await
             }
             Err(error) => error,
         };
@@ -188,16 +209,30 @@ mod tests {
 
     /// Returns a port for one test, as other programs on this machine may send announcements.
     fn free_port() -> u16 {
-        std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port()
+        std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))
+            .unwrap()
+            .local_addr()
+            .unwrap()
+            .port()
     }
 
-    fn beacon(cluster: ClusterId, node: u128, udp: u16) -> (Beacon, mpsc::Receiver<(NodeId, SocketAddr)>) {
+    fn beacon(
+        cluster: ClusterId,
+        node: u128,
+        udp: u16,
+    ) -> (Beacon, mpsc::Receiver<(NodeId, SocketAddr)>) {
         let (discovered, receiver) = mpsc::channel(RECEIVED_MAX);
         let last = u8::try_from(node).unwrap();
         let config = BeaconConfig {
             cluster,
-            announcement: Announcement { node: NodeId(node), port: 3000 + u16::from(last) },
-            links: vec![Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(127, 0, 0, last).into()],
+            announcement: Announcement {
+                node: NodeId(node),
+                port: 3000 + u16::from(last),
+            },
+            links: vec![
+                Ipv4Addr::UNSPECIFIED.into(),
+                Ipv4Addr::new(127, 0, 0, last).into(),
+            ],
             port: udp,
         };
         (Beacon::spawn(config, discovered), receiver)
@@ -211,7 +246,9 @@ mod tests {
         let listening = async {
             loop {
                 speaker.announce();
-                if let Ok(Some(discovered)) = tokio::time::timeout(Duration::from_millis(20), discovered.recv()).await {
+                if let Ok(Some(discovered)) =
+                    tokio::time::timeout(Duration::from_millis(20), discovered.recv()).await
+                {
                     return discovered;
                 }
             }
@@ -228,7 +265,12 @@ mod tests {
         let want = (NodeId(2), "127.0.0.2:3002".parse().unwrap());
         assert_eq!(announce_until_received(&two, &mut hears_three).await, want);
         assert_eq!(announce_until_received(&two, &mut hears_two).await, want);
-        assert_eq!(announce_until_received(&foreign, &mut hears_foreign).await.0, NodeId(4));
+        assert_eq!(
+            announce_until_received(&foreign, &mut hears_foreign)
+                .await
+                .0,
+            NodeId(4)
+        );
         // Both clusters used the link all the time, but each heard only its own members.
         while let Ok((node, _)) = hears_three.try_recv() {
             assert_eq!(node, NodeId(2));
@@ -242,12 +284,23 @@ mod tests {
         announce_until_received(&two, &mut hears).await;
         let noise = std::net::UdpSocket::bind((Ipv4Addr::new(127, 0, 0, 9), 0)).unwrap();
         sockopt::set_ip_multicast_if(&noise, &Ipv4Addr::new(127, 0, 0, 9)).unwrap();
-        for bytes in [&[0u8; 0][..], &[1], &[0xff; 36], &[1; 64], &[1; 65], &[0; 9000]] {
+        for bytes in [
+            &[0u8; 0][..],
+            &[1],
+            &[0xff; 36],
+            &[1; 64],
+            &[1; 65],
+            &[0; 9000],
+        ] {
             noise.send_to(bytes, (GROUP, udp)).unwrap();
         }
         for _ in 0..READ_MAX {
             noise.send_to(&[7; 64], (GROUP, udp)).unwrap();
         }
-        assert_eq!(announce_until_received(&two, &mut hears).await.0, NodeId(2), "goes on afterwards");
+        assert_eq!(
+            announce_until_received(&two, &mut hears).await.0,
+            NodeId(2),
+            "goes on afterwards"
+        );
     }
 }

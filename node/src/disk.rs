@@ -182,7 +182,10 @@ pub struct Batch {
 impl Batch {
     /// Returns the lowest level at which a version can read the batch.
     fn required_level(&self) -> Level {
-        self.records.iter().map(Record::level).fold(self.level, Level::max)
+        self.records
+            .iter()
+            .map(Record::level)
+            .fold(self.level, Level::max)
     }
 
     /// Returns true if the backup from before the layout migration must be deleted after this batch.
@@ -217,37 +220,60 @@ fn open_with(wrap: &FileWrapper, data_dir: &Path) -> Result<(Disk, Loaded), Disk
     // A crash may have left a new store that is not in place yet. It may hold keys in the clear that this store has
     // only sealed.
     remove_new(data_dir)?;
-    if !path.try_exists().map_err(|source| io_error("look for", &path, source))? {
+    if !path
+        .try_exists()
+        .map_err(|source| io_error("look for", &path, source))?
+    {
         create(wrap, data_dir, &path)?;
     }
     drop_page_cache(wrap, &path)?;
     let (opened, (mut loaded, version)) = open_store(wrap, &path, true, |database| {
         let (loaded, version) = layout::load(database)?;
         if version < layout::VERSION_MIN {
-            migration_backup::create(data_dir, &path, &loaded.records).map_err(LayoutError::Backup)?;
+            migration_backup::create(data_dir, &path, &loaded.records)
+                .map_err(LayoutError::Backup)?;
         }
         Ok((loaded, version))
     })?;
     loaded.incarnation += 1;
     let to_migrate = (version < layout::VERSION_MIN).then_some(loaded.records.as_slice());
-    layout::record_start(&opened.database, loaded.incarnation, to_migrate).map_err(|error| disk_error(&path, error))?;
+    layout::record_start(&opened.database, loaded.incarnation, to_migrate)
+        .map_err(|error| disk_error(&path, error))?;
     let (jobs, queue) = mpsc::channel(QUEUE_MAX);
     let metrics = DiskMetrics::default();
     let failure = LastFailure::default();
     failure.set(loaded.failure.clone());
-    let writer = Writer::new(wrap.clone(), path.clone(), opened, metrics.clone(), failure.clone(), lock);
+    let writer = Writer::new(
+        wrap.clone(),
+        path.clone(),
+        opened,
+        metrics.clone(),
+        failure.clone(),
+        lock,
+    );
     std::thread::Builder::new()
         .name("disk".to_owned())
         .spawn(move || writer.run(queue))
         .map_err(|source| io_error("start a thread for", &path, source))?;
-    Ok((Disk { jobs, path: Arc::new(path), metrics, failure }, loaded))
+    Ok((
+        Disk {
+            jobs,
+            path: Arc::new(path),
+            metrics,
+            failure,
+        },
+        loaded,
+    ))
 }
 
 impl Disk {
     /// Writes a batch and returns once it is on disk. Batches are written in the order in which they were queued.
     pub async fn write(&self, batch: Batch) -> Result<(), DiskError> {
         let (done, answer) = oneshot::channel();
-        self.jobs.send(Job::Write(Box::new(batch), done)).await.map_err(|_| DiskError::Closed)?;
+        self.jobs
+            .send(Job::Write(Box::new(batch), done))
+            .await
+            .map_err(|_| DiskError::Closed)?;
         answer.await.map_err(|_| DiskError::Closed)?
     }
 
@@ -278,21 +304,37 @@ impl Disk {
 fn space_error(path: &Path) -> Option<DiskError> {
     // If the free space is unknown, the write is attempted anyway.
     let space = rustix::fs::statvfs(path).ok()?;
-    (space.f_bfree.saturating_mul(space.f_frsize) < FREE_BYTES_MIN).then(|| DiskError::Full { path: path.to_owned() })
+    (space.f_bfree.saturating_mul(space.f_frsize) < FREE_BYTES_MIN).then(|| DiskError::Full {
+        path: path.to_owned(),
+    })
 }
 
 fn lock(data_dir: &Path) -> Result<File, DiskError> {
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(data_dir);
+    let created = DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(data_dir);
     created.map_err(|source| io_error("create data directory", data_dir, source))?;
     let path = data_dir.join(LOCK_FILE);
-    let lock = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
+    let lock = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(&path);
     let lock = lock.map_err(|source| io_error("open", &path, source))?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match lock.try_lock() {
             Ok(()) => return Ok(lock),
-            Err(TryLockError::WouldBlock) if Instant::now() < deadline => std::thread::sleep(LOCK_RETRY_INTERVAL),
-            Err(TryLockError::WouldBlock) => return Err(DiskError::Locked { path: data_dir.to_owned() }),
+            Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
+                std::thread::sleep(LOCK_RETRY_INTERVAL)
+            }
+            Err(TryLockError::WouldBlock) => {
+                return Err(DiskError::Locked {
+                    path: data_dir.to_owned(),
+                });
+            }
             Err(TryLockError::Error(source)) => return Err(io_error("lock", &path, source)),
         }
     }
@@ -301,7 +343,8 @@ fn lock(data_dir: &Path) -> Result<File, DiskError> {
 /// Creates a store under another name and moves it into place, so that a crash never leaves an incomplete one.
 fn create(wrap: &FileWrapper, data_dir: &Path, path: &Path) -> Result<(), DiskError> {
     let new = data_dir.join(NEW_FILE);
-    let created = create_store(wrap, &new, layout::initialise).and_then(|()| rename_into_place(data_dir, &new, path));
+    let created = create_store(wrap, &new, layout::initialise)
+        .and_then(|()| rename_into_place(data_dir, &new, path));
     if created.is_err() {
         // The next attempt removes this file anyway, but until then it would take space.
         let _ = std::fs::remove_file(&new);
@@ -313,7 +356,9 @@ fn create(wrap: &FileWrapper, data_dir: &Path, path: &Path) -> Result<(), DiskEr
 fn remove_new(data_dir: &Path) -> Result<PathBuf, DiskError> {
     let new = data_dir.join(NEW_FILE);
     match std::fs::remove_file(&new) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error("remove", &new, error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(io_error("remove", &new, error))
+        }
         Ok(()) | Err(_) => Ok(new),
     }
 }
@@ -331,12 +376,23 @@ fn create_store(
     new: &Path,
     fill: impl FnOnce(&Database) -> Result<(), LayoutError>,
 ) -> Result<(), DiskError> {
-    let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(new);
-    let backend = Backend::live(wrap(file.map_err(|source| io_error("create", new, source))?));
-    let database = builder().create_with_backend(backend.clone()).map_err(|error| disk_error(new, error.into()))?;
+    let file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(new);
+    let backend = Backend::live(wrap(
+        file.map_err(|source| io_error("create", new, source))?,
+    ));
+    let database = builder()
+        .create_with_backend(backend.clone())
+        .map_err(|error| disk_error(new, error.into()))?;
     fill(&database).map_err(|error| disk_error(new, error))?;
     drop(database);
-    backend.finish().map_err(|source| io_error("sync", new, source))
+    backend
+        .finish()
+        .map_err(|source| io_error("sync", new, source))
 }
 
 /// Opens an existing store and reads it before any byte of the file is changed.
@@ -347,7 +403,10 @@ fn open_store<T>(
     read: impl FnOnce(&Database) -> Result<T, LayoutError>,
 ) -> Result<(OpenStore, T), DiskError> {
     let (opened, content) = open_buffered(wrap, path, verify, read)?;
-    opened.backend.replay().map_err(|source| io_error("write", path, source))?;
+    opened
+        .backend
+        .replay()
+        .map_err(|source| io_error("write", path, source))?;
     Ok((opened, content))
 }
 
@@ -360,7 +419,9 @@ fn open_buffered<T>(
 ) -> Result<(OpenStore, T), DiskError> {
     let file = OpenOptions::new().read(true).write(true).open(path);
     let file = file.map_err(|source| io_error("open", path, source))?;
-    let metadata = file.metadata().map_err(|source| io_error("read", path, source))?;
+    let metadata = file
+        .metadata()
+        .map_err(|source| io_error("read", path, source))?;
     if metadata.len() == 0 {
         return Err(corrupt(path, "it is empty".to_owned()));
     }
@@ -372,7 +433,9 @@ fn open_buffered<T>(
     let backend = Backend::buffered(wrap(file)).map_err(|source| io_error("read", path, source))?;
     let opened = catch_panic(|| {
         let mut builder = builder();
-        let database = builder.set_check_integrity_on_open(verify).create_with_backend(backend.clone())?;
+        let database = builder
+            .set_check_integrity_on_open(verify)
+            .create_with_backend(backend.clone())?;
         let content = read(&database)?;
         Ok((database, content))
     });
@@ -395,22 +458,32 @@ fn builder() -> Builder {
 
 /// Runs `operation` and turns a panic into an error: redb may panic on a file with unexpected content.
 fn catch_panic<T>(operation: impl FnOnce() -> Result<T, LayoutError>) -> Result<T, LayoutError> {
-    catch_unwind(AssertUnwindSafe(operation)).unwrap_or(Err(LayoutError::Malformed("the database's structure")))
+    catch_unwind(AssertUnwindSafe(operation))
+        .unwrap_or(Err(LayoutError::Malformed("the database's structure")))
 }
 
 fn disk_error(path: &Path, error: LayoutError) -> DiskError {
     match error {
         LayoutError::Backup(source) => io_error("back up", path, source),
-        LayoutError::Newer(version) => DiskError::Newer { path: path.to_owned(), version },
+        LayoutError::Newer(version) => DiskError::Newer {
+            path: path.to_owned(),
+            version,
+        },
         LayoutError::Encode { .. } | LayoutError::Database(redb::Error::ValueTooLarge(_)) => {
-            DiskError::Unstorable { reason: error.to_string() }
+            DiskError::Unstorable {
+                reason: error.to_string(),
+            }
         }
         LayoutError::Database(redb::Error::Io(source)) => match source.kind() {
             // The file is cut short or was never a store.
-            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => corrupt(path, source.to_string()),
+            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
+                corrupt(path, source.to_string())
+            }
             _ => io_error("use", path, source),
         },
-        LayoutError::Database(redb::Error::PreviousIo) => io_error("use", path, io::Error::other(error.to_string())),
+        LayoutError::Database(redb::Error::PreviousIo) => {
+            io_error("use", path, io::Error::other(error.to_string()))
+        }
         LayoutError::Database(_) | LayoutError::Decode { .. } | LayoutError::Malformed(_) => {
             corrupt(path, error.to_string())
         }
@@ -418,14 +491,28 @@ fn disk_error(path: &Path, error: LayoutError) -> DiskError {
 }
 
 fn corrupt(path: &Path, reason: String) -> DiskError {
-    DiskError::Corrupt { path: path.to_owned(), reason }
+    DiskError::Corrupt {
+        path: path.to_owned(),
+        reason,
+    }
 }
 
 fn io_error(what: &'static str, path: &Path, source: io::Error) -> DiskError {
     let path = path.to_owned();
-    if is_full(&source) { DiskError::Full { path } } else { DiskError::Io { what, path, source: Arc::new(source) } }
+    if is_full(&source) {
+        DiskError::Full { path }
+    } else {
+        DiskError::Io {
+            what,
+            path,
+            source: Arc::new(source),
+        }
+    }
 }
 
 fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
 }

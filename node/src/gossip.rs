@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use chitchat::{Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ProtocolVersion};
+use chitchat::{
+    Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ProtocolVersion,
+};
 use shoal_identity::NodeKey;
 use shoal_protocol::{ClusterId, NodeId};
 use tokio::sync::{Notify, mpsc, watch};
@@ -92,14 +94,35 @@ impl Gossip {
         let (targets, target_queue) = mpsc::channel(INBOUND_MAX);
         let is_paused = Arc::new(AtomicBool::new(false));
         let processed = Arc::new(Notify::new());
-        let shim = Shim::new(config.advertise, (receiver, outbound), is_paused.clone(), processed.clone());
+        let shim = Shim::new(
+            config.advertise,
+            (receiver, outbound),
+            is_paused.clone(),
+            processed.clone(),
+        );
         let (report, reports) = watch::channel(String::new());
         let chitchat = chitchat::spawn_chitchat(chitchat_config(&config), Vec::new(), &shim)
             .await
-            .map_err(|error| GossipError { reason: format!("{error:#}") })?;
+            .map_err(|error| GossipError {
+                reason: format!("{error:#}"),
+            })?;
         let stop = CancellationToken::new();
-        tokio::spawn(run(config, chitchat, target_queue, reports, processed, known, stop.clone()));
-        Ok(Self { targets, report, inbound, is_paused, _stop: Arc::new(stop.drop_guard()) })
+        tokio::spawn(run(
+            config,
+            chitchat,
+            target_queue,
+            reports,
+            processed,
+            known,
+            stop.clone(),
+        ));
+        Ok(Self {
+            targets,
+            report,
+            inbound,
+            is_paused,
+            _stop: Arc::new(stop.drop_guard()),
+        })
     }
 
     /// Pauses or resumes gossip. While paused, it neither sends nor receives.
@@ -126,7 +149,12 @@ impl Gossip {
 }
 
 fn chitchat_config(config: &GossipConfig) -> ChitchatConfig {
-    let GossipConfig { ref key, incarnation, advertise, cluster } = *config;
+    let GossipConfig {
+        ref key,
+        incarnation,
+        advertise,
+        cluster,
+    } = *config;
     ChitchatConfig {
         chitchat_id: ChitchatId::new(key.node_id().to_string(), incarnation, advertise),
         cluster_id: cluster.to_string(),
@@ -186,18 +214,31 @@ async fn run(
 fn advertised(me: NodeId, chitchat: &Chitchat, before: &Advertised) -> Advertised {
     let mut states: Vec<_> = chitchat.node_states().iter().collect();
     states.sort_by_key(|(id, _)| id.generation_id);
-    let newest: BTreeMap<NodeId, _> =
-        states.into_iter().filter_map(|(id, state)| Some((id.node_id.parse().ok()?, (id, state)))).collect();
-    let others = newest.into_iter().filter(|(node, _)| *node != me).map(|(node, (id, state))| {
-        let version = (id.generation_id, state.max_version());
-        let report = match before.get(&node).filter(|before| before.version == version) {
-            Some(before) => before.report.clone(),
-            None => {
-                state.get(REPORT_KEY).and_then(|text| signature::verify(node, id.generation_id, text)).map(Arc::from)
-            }
-        };
-        (node, Advertisement { address: id.gossip_advertise_addr, report, version })
-    });
+    let newest: BTreeMap<NodeId, _> = states
+        .into_iter()
+        .filter_map(|(id, state)| Some((id.node_id.parse().ok()?, (id, state))))
+        .collect();
+    let others = newest
+        .into_iter()
+        .filter(|(node, _)| *node != me)
+        .map(|(node, (id, state))| {
+            let version = (id.generation_id, state.max_version());
+            let report = match before.get(&node).filter(|before| before.version == version) {
+                Some(before) => before.report.clone(),
+                None => state
+                    .get(REPORT_KEY)
+                    .and_then(|text| signature::verify(node, id.generation_id, text))
+                    .map(Arc::from),
+            };
+            (
+                node,
+                Advertisement {
+                    address: id.gossip_advertise_addr,
+                    report,
+                    version,
+                },
+            )
+        });
     others.collect()
 }
 

@@ -133,7 +133,9 @@ impl fmt::Debug for IngressConfig {
 /// descriptors if that is less. Each flow to a task of this node takes a descriptor, and any client can begin flows.
 pub fn flows_max() -> usize {
     let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    descriptors.map_or(FLOWS_MAX, |all| FLOWS_MAX.min(usize::try_from(all / 4).unwrap_or(usize::MAX)))
+    descriptors.map_or(FLOWS_MAX, |all| {
+        FLOWS_MAX.min(usize::try_from(all / 4).unwrap_or(usize::MAX))
+    })
 }
 
 /// The state that all ports of a node share.
@@ -180,7 +182,9 @@ pub struct IngressHandle {
 
 impl fmt::Debug for IngressHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("IngressHandle").field("config", &self.shared.config).finish_non_exhaustive()
+        f.debug_struct("IngressHandle")
+            .field("config", &self.shared.config)
+            .finish_non_exhaustive()
     }
 }
 
@@ -206,7 +210,11 @@ impl Ingress {
         tokio::spawn(reconcile_ports(shared.clone(), changes));
         let (http, tables) = watch::channel(Arc::default());
         tokio::spawn(front_door::run(shared.clone(), tables));
-        IngressHandle { desired: Arc::new(desired), http, shared }
+        IngressHandle {
+            desired: Arc::new(desired),
+            http,
+            shared,
+        }
     }
 }
 
@@ -291,11 +299,22 @@ impl IngressHandle {
             return None;
         }
         let desired = self.desired.borrow();
-        let routes = desired.table.iter().filter(|(published, _)| published.transport == transport);
+        let routes = desired
+            .table
+            .iter()
+            .filter(|(published, _)| published.transport == transport);
         let http = self.http.borrow();
-        let upstreams = http.routes.iter().filter(|_| transport == Transport::Tcp).map(|(_, it)| &it.backends);
-        let mut backends = routes.map(|(_, route)| &route.backends).chain(upstreams).filter_map(|all| all.get(&task));
-        let backend = backends.find(|backend| backend.node == self.shared.config.node && backend.port == port)?;
+        let upstreams = http
+            .routes
+            .iter()
+            .filter(|_| transport == Transport::Tcp)
+            .map(|(_, it)| &it.backends);
+        let mut backends = routes
+            .map(|(_, route)| &route.backends)
+            .chain(upstreams)
+            .filter_map(|all| all.get(&task));
+        let backend = backends
+            .find(|backend| backend.node == self.shared.config.node && backend.port == port)?;
         Some(SocketAddr::new(backend.address, backend.port))
     }
 }
@@ -317,10 +336,15 @@ async fn reconcile_ports(shared: Arc<Shared>, mut changes: watch::Receiver<Desir
             .iter()
             .for_each(|port| shared.clear_port_error(*port));
         let stays = |published: &PublishedPort, open: &OpenPort| {
-            routes.get(published).is_some_and(|route| route.settings.address == open.port.address)
+            routes
+                .get(published)
+                .is_some_and(|route| route.settings.address == open.port.address)
         };
-        let unwanted: Vec<PublishedPort> =
-            open_ports.iter().filter(|(published, open)| !stays(published, open)).map(|(port, _)| *port).collect();
+        let unwanted: Vec<PublishedPort> = open_ports
+            .iter()
+            .filter(|(published, open)| !stays(published, open))
+            .map(|(port, _)| *port)
+            .collect();
         for published in unwanted {
             close(&shared, published, open_ports.remove(&published)).await;
         }
@@ -338,18 +362,29 @@ async fn reconcile_ports(shared: Arc<Shared>, mut changes: watch::Receiver<Desir
                     let port = Arc::new(Port::new(published, route, &shared.config));
                     let closing = CancellationToken::new();
                     let task = match published.transport {
-                        Transport::Udp => tokio::spawn(udp::listen(shared.clone(), port.clone(), closing.clone())),
-                        Transport::Tcp | Transport::Sctp => {
-                            tokio::spawn(listener::listen(shared.clone(), port.clone(), closing.clone()))
+                        Transport::Udp => {
+                            tokio::spawn(udp::listen(shared.clone(), port.clone(), closing.clone()))
                         }
+                        Transport::Tcp | Transport::Sctp => tokio::spawn(listener::listen(
+                            shared.clone(),
+                            port.clone(),
+                            closing.clone(),
+                        )),
                     };
-                    open_ports.insert(published, OpenPort { port, closing, task });
+                    open_ports.insert(
+                        published,
+                        OpenPort {
+                            port,
+                            closing,
+                            task,
+                        },
+                    );
                 }
             }
         }
-        shadowed
-            .iter()
-            .for_each(|port| shared.set_port_error(*port, "a standalone container has this port".to_owned()));
+        shadowed.iter().for_each(|port| {
+            shared.set_port_error(*port, "a standalone container has this port".to_owned())
+        });
         if wait_for_change(&shared, &mut changes).await.is_err() {
             break;
         }
@@ -380,13 +415,18 @@ async fn wait_for_change(
 
 impl DesiredPorts {
     fn has_datagrams(&self) -> bool {
-        let mut all = self.table.keys().chain(self.host.keys()).chain(self.standalone.keys());
+        let mut all = self
+            .table
+            .keys()
+            .chain(self.host.keys())
+            .chain(self.standalone.keys());
         all.any(|published| published.transport == Transport::Udp)
     }
 
     /// Returns the ports that a service publishes but a standalone container already holds.
     fn shadowed(&self) -> Vec<PublishedPort> {
-        let is_wanted = |port: &PublishedPort| self.table.contains_key(port) || self.host.contains_key(port);
+        let is_wanted =
+            |port: &PublishedPort| self.table.contains_key(port) || self.host.contains_key(port);
         self.standalone.keys().copied().filter(is_wanted).collect()
     }
 }
@@ -403,7 +443,9 @@ async fn close(shared: &Shared, published: PublishedPort, open_ports: Option<Ope
         drop(ended);
     }
     shared.clear_port_error(published);
-    shared.bind_results.send_if_modified(|results| results.remove(&published).is_some());
+    shared
+        .bind_results
+        .send_if_modified(|results| results.remove(&published).is_some());
     shared.metrics.close(published);
 }
 
@@ -411,17 +453,35 @@ async fn close(shared: &Shared, published: PublishedPort, open_ports: Option<Ope
 /// every node. A standalone container keeps its port, as it was there first.
 fn merge_routes(desired: &DesiredPorts, here: NodeId) -> RouteTable {
     let host_route = |address: Option<IpAddr>, to: &SocketAddr| {
-        let backend = Backend { name: HOST_NAME.into(), node: here, address: to.ip(), port: to.port(), suspect: false };
+        let backend = Backend {
+            name: HOST_NAME.into(),
+            node: here,
+            address: to.ip(),
+            port: to.port(),
+            suspect: false,
+        };
         Route {
             service: ServiceId::default(),
-            settings: PortSettings { address, ..PortSettings::default() },
+            settings: PortSettings {
+                address,
+                ..PortSettings::default()
+            },
             backends: BTreeMap::from([(HOST_TASK, backend)]),
             expects_backends: false,
         }
     };
-    let mut routes: RouteTable = desired.host.iter().map(|(port, to)| (*port, host_route(None, to))).collect();
+    let mut routes: RouteTable = desired
+        .host
+        .iter()
+        .map(|(port, to)| (*port, host_route(None, to)))
+        .collect();
     routes.extend(desired.table.clone());
-    routes.extend(desired.standalone.iter().map(|(port, (address, to))| (*port, host_route(*address, to))));
+    routes.extend(
+        desired
+            .standalone
+            .iter()
+            .map(|(port, (address, to))| (*port, host_route(*address, to))),
+    );
     routes
 }
 
@@ -433,19 +493,26 @@ impl Shared {
     /// Returns the source address for a client's connection to a task; `None` for the host's address. As with Docker,
     /// tasks behind host-mode ports see the client's address.
     fn transparent_source(&self, task: TaskId, client: SocketAddr) -> Option<SocketAddr> {
-        let containers = self.config.transparent_subnet.filter(|_| task == HOST_TASK)?;
+        let containers = self
+            .config
+            .transparent_subnet
+            .filter(|_| task == HOST_TASK)?;
         match client.ip().to_canonical() {
-            IpAddr::V4(ip) if !ip.is_loopback() && !containers.contains(ip) => Some((ip, client.port()).into()),
+            IpAddr::V4(ip) if !ip.is_loopback() && !containers.contains(ip) => {
+                Some((ip, client.port()).into())
+            }
             IpAddr::V4(_) | IpAddr::V6(_) => None,
         }
     }
 
     fn set_port_error(&self, port: PublishedPort, error: String) {
-        self.port_errors.send_if_modified(|errors| errors.insert(port, error.clone()) != Some(error));
+        self.port_errors
+            .send_if_modified(|errors| errors.insert(port, error.clone()) != Some(error));
     }
 
     fn clear_port_error(&self, port: PublishedPort) {
-        self.port_errors.send_if_modified(|errors| errors.remove(&port).is_some());
+        self.port_errors
+            .send_if_modified(|errors| errors.remove(&port).is_some());
     }
 }
 

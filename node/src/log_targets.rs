@@ -5,15 +5,37 @@ const MOVED_SINCE_0_2: &str = include_str!("log_targets/moved.txt");
 
 /// Modules of 0.1, when the daemon was one package, with their paths in 0.2.0. The first match counts.
 const MOVED_SINCE_0_1: [(&str, &[&str]); 9] = [
-    ("shoal_node::driver::embedded", &["shoal_containers::engine"]),
+    (
+        "shoal_node::driver::embedded",
+        &["shoal_containers::engine"],
+    ),
     ("shoal_node::driver::docker", &["shoal_containers::docker"]),
-    ("shoal_node::driver", &["shoal_containers::driver", "shoal_containers::docker", "shoal_containers::engine"]),
-    ("shoal_node::supervisor", &["shoal_containers::engine::supervisor"]),
+    (
+        "shoal_node::driver",
+        &[
+            "shoal_containers::driver",
+            "shoal_containers::docker",
+            "shoal_containers::engine",
+        ],
+    ),
+    (
+        "shoal_node::supervisor",
+        &["shoal_containers::engine::supervisor"],
+    ),
     ("shoal_node::moves", &["shoal_containers::moves"]),
     ("shoal_node::overlay", &["shoal_network::overlay"]),
     ("shoal_node::identity", &["shoal_identity"]),
     ("shoal_node::api", &["shoal_api"]),
-    ("shoal_node", &["shoal_node", "shoal_api", "shoal_containers", "shoal_identity", "shoal_network"]),
+    (
+        "shoal_node",
+        &[
+            "shoal_node",
+            "shoal_api",
+            "shoal_containers",
+            "shoal_identity",
+            "shoal_network",
+        ],
+    ),
 ];
 
 /// Returns a filter that selects the same messages as `filter` did in the release that it was written for. The daemon's
@@ -27,9 +49,12 @@ fn follow_moves(filter: &str, moves: &str) -> String {
     let directives: Vec<(&str, &str)> = filter.split(',').map(split_target).collect();
     let mut translated = vec![filter.to_owned()];
     for (former, current) in moves.lines().filter_map(|line| line.split_once(' ')) {
-        let names_current = |(target, _): &(&str, &str)| current.starts_with(target) && !former.starts_with(target);
+        let names_current =
+            |(target, _): &(&str, &str)| current.starts_with(target) && !former.starts_with(target);
         // As in `EnvFilter`, a target is a prefix, and the longest one counts.
-        let matching = directives.iter().filter(|(target, _)| former.starts_with(target));
+        let matching = directives
+            .iter()
+            .filter(|(target, _)| former.starts_with(target));
         if let Some((target, rest)) = matching.max_by_key(|(target, _)| target.len())
             && !current.starts_with(target)
             && !directives.iter().any(names_current)
@@ -41,7 +66,11 @@ fn follow_moves(filter: &str, moves: &str) -> String {
 }
 
 fn from_0_1(filter: &str) -> String {
-    filter.split(',').map(normalize).collect::<Vec<_>>().join(",")
+    filter
+        .split(',')
+        .map(normalize)
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// Splits a directive into its target and the rest.
@@ -52,9 +81,16 @@ fn split_target(directive: &str) -> (&str, &str) {
 
 /// Returns a word of a filter that is no level, and hardly a module. Alone, it would turn the log off.
 pub fn unknown_word(filter: &str) -> Option<&str> {
-    let is_level = |word: &str| normalize(word).parse::<tracing::level_filters::LevelFilter>().is_ok();
+    let is_level = |word: &str| {
+        normalize(word)
+            .parse::<tracing::level_filters::LevelFilter>()
+            .is_ok()
+    };
     let is_module = |word: &str| word.contains([':', '=', '[', '_']);
-    filter.split(',').map(str::trim).find(|word| !word.is_empty() && !is_level(word) && !is_module(word))
+    filter
+        .split(',')
+        .map(str::trim)
+        .find(|word| !word.is_empty() && !is_level(word) && !is_module(word))
 }
 
 fn normalize(directive: &str) -> String {
@@ -68,8 +104,16 @@ fn normalize(directive: &str) -> String {
     let (name, rest) = split_target(directive);
     for (former, present) in MOVED_SINCE_0_1 {
         match name.strip_prefix(former) {
-            Some("") => return present.iter().map(|name| format!("{name}{rest}")).collect::<Vec<_>>().join(","),
-            Some(inner) if inner.starts_with("::") => return format!("{}{inner}{rest}", present[0]),
+            Some("") => {
+                return present
+                    .iter()
+                    .map(|name| format!("{name}{rest}"))
+                    .collect::<Vec<_>>()
+                    .join(",");
+            }
+            Some(inner) if inner.starts_with("::") => {
+                return format!("{}{inner}{rest}", present[0]);
+            }
             _ => {}
         }
     }
@@ -101,21 +145,36 @@ mod tests {
             ("", ""),
             ("info", ""),
             ("a=debug", ",b::pull=debug"),
-            ("a::engine::pull=off,a::engine=trace", ",b::pull=off,a::embedded::logs=trace"),
+            (
+                "a::engine::pull=off,a::engine=trace",
+                ",b::pull=off,a::embedded::logs=trace",
+            ),
             ("a=info,b=debug", ""),
         ] {
             assert_eq!(follow_moves(filter, moves), format!("{filter}{added}"));
         }
-        assert!(translate("shoal_node::driver::embedded::pull=trace").contains(",shoal_images::pull"));
+        assert!(
+            translate("shoal_node::driver::embedded::pull=trace").contains(",shoal_images::pull")
+        );
     }
 
     #[test]
     fn moved_modules_are_where_the_table_says() {
-        for (_, current) in MOVED_SINCE_0_2.lines().map(|line| line.split_once(' ').unwrap()) {
+        for (_, current) in MOVED_SINCE_0_2
+            .lines()
+            .map(|line| line.split_once(' ').unwrap())
+        {
             let (package, module) = current.split_once("::").unwrap_or((current, "lib"));
             let folder = package.replace("shoal_node", ".").replace("shoal_", "");
-            let file = format!("{}/{folder}/src/{}.rs", env!("CARGO_MANIFEST_DIR"), module.replace("::", "/"));
-            assert!(std::fs::exists(file).unwrap(), "{current} has moved again: update moved.txt");
+            let file = format!(
+                "{}/{folder}/src/{}.rs",
+                env!("CARGO_MANIFEST_DIR"),
+                module.replace("::", "/")
+            );
+            assert!(
+                std::fs::exists(file).unwrap(),
+                "{current} has moved again: update moved.txt"
+            );
         }
     }
 
@@ -123,15 +182,30 @@ mod tests {
     fn former_names_of_modules_apply_to_the_present_ones() {
         for (filter, want) in [
             ("info", "info"),
-            ("info,shoal_node::transport=debug", "info,shoal_node::transport=debug"),
-            ("info,shoal_node::api=debug,warn", "info,shoal_api=debug,warn"),
-            ("shoal_node::driver::embedded::pull=trace", "shoal_containers::engine::pull=trace"),
-            ("shoal_node::driver::measured=debug", "shoal_containers::driver::measured=debug"),
+            (
+                "info,shoal_node::transport=debug",
+                "info,shoal_node::transport=debug",
+            ),
+            (
+                "info,shoal_node::api=debug,warn",
+                "info,shoal_api=debug,warn",
+            ),
+            (
+                "shoal_node::driver::embedded::pull=trace",
+                "shoal_containers::engine::pull=trace",
+            ),
+            (
+                "shoal_node::driver::measured=debug",
+                "shoal_containers::driver::measured=debug",
+            ),
             (
                 "shoal_node=debug",
                 "shoal_node=debug,shoal_api=debug,shoal_containers=debug,shoal_identity=debug,shoal_network=debug",
             ),
-            ("shoal_nodes=debug,shoal_control=trace", "shoal_nodes=debug,shoal_control=trace"),
+            (
+                "shoal_nodes=debug,shoal_control=trace",
+                "shoal_nodes=debug,shoal_control=trace",
+            ),
         ] {
             assert_eq!(from_0_1(filter), want, "{filter}");
         }

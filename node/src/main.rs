@@ -19,7 +19,9 @@ const THREADS: usize = 2;
 fn main() -> ExitCode {
     // A process that forks containers must never have had a second thread, so these subcommands run before anything
     // else.
-    let mut arguments = std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned());
+    let mut arguments = std::env::args_os()
+        .skip(1)
+        .map(|argument| argument.to_string_lossy().into_owned());
     match arguments.next().as_deref() {
         Some(shoal_containers::embedded::supervisor::SUBCOMMAND) => {
             return shoal_containers::embedded::supervisor::main(arguments);
@@ -38,7 +40,11 @@ fn main() -> ExitCode {
         print(verbose_version());
         return ExitCode::SUCCESS;
     }
-    let is_first = |name: &str| std::env::args_os().nth(1).is_some_and(|first| first == name);
+    let is_first = |name: &str| {
+        std::env::args_os()
+            .nth(1)
+            .is_some_and(|first| first == name)
+    };
     let is_show_config = is_first(ShowConfig::SUBCOMMAND);
     let is_end_containers = is_first(END_CONTAINERS);
     let loaded = if is_show_config || is_end_containers {
@@ -46,9 +52,17 @@ fn main() -> ExitCode {
         let (name, command) = if is_show_config {
             ("shoald config", ShowConfig::command())
         } else {
-            ("shoald end-containers", Config::command().name("shoald end-containers"))
+            (
+                "shoald end-containers",
+                Config::command().name("shoald end-containers"),
+            )
         };
-        load(command, std::iter::once(name.into()).chain(std::env::args_os().skip(2)).collect())
+        load(
+            command,
+            std::iter::once(name.into())
+                .chain(std::env::args_os().skip(2))
+                .collect(),
+        )
     } else {
         load(Config::command(), std::env::args_os().collect())
     };
@@ -83,7 +97,11 @@ const LICENCES: &str = include_str!("../licences.txt");
 /// Returns true if the arguments are `--version` and `--verbose`.
 fn is_verbose_version(arguments: impl Iterator<Item = OsString>) -> bool {
     let arguments: Vec<_> = arguments.collect();
-    let is = |names: &[&str]| arguments.iter().any(|argument| names.iter().any(|name| argument == name));
+    let is = |names: &[&str]| {
+        arguments
+            .iter()
+            .any(|argument| names.iter().any(|name| argument == name))
+    };
     arguments.len() == 2 && is(&["--version", "-V"]) && is(&["--verbose"])
 }
 
@@ -119,9 +137,12 @@ fn write_man(directory: Option<String>) -> ExitCode {
 /// Checks the configuration, then prints it or only that it is valid.
 fn show(loaded: &Loaded, wants_text: bool) -> ExitCode {
     let config = &loaded.config;
-    if let Err(error) =
-        log_filter(config).and_then(|_| Ok(config.tls_files().map(|files| Tls::read(&files)).transpose()?))
-    {
+    if let Err(error) = log_filter(config).and_then(|_| {
+        Ok(config
+            .tls_files()
+            .map(|files| Tls::read(&files))
+            .transpose()?)
+    }) {
         eprintln!("shoald: {error:#}");
         return ExitCode::from(2);
     }
@@ -135,9 +156,12 @@ fn show(loaded: &Loaded, wants_text: bool) -> ExitCode {
 
 /// Ends the containers that outlive the daemon.
 fn end_containers(config: &Config) -> ExitCode {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let ended =
-        runtime.map_err(anyhow::Error::new).and_then(|runtime| Ok(runtime.block_on(stop_all(&config.data_dir))?));
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let ended = runtime
+        .map_err(anyhow::Error::new)
+        .and_then(|runtime| Ok(runtime.block_on(stop_all(&config.data_dir))?));
     match ended {
         Ok(count) => {
             eprintln!("containers ended: {count}");
@@ -150,19 +174,31 @@ fn end_containers(config: &Config) -> ExitCode {
     }
 }
 
-fn run(Loaded { config, unknown, .. }: Loaded) -> ExitCode {
+fn run(
+    Loaded {
+        config, unknown, ..
+    }: Loaded,
+) -> ExitCode {
     if let Err(error) = log_to_stderr(&config) {
         eprintln!("shoald: {error:#}");
         return ExitCode::from(2);
     }
     // After a downgrade, the file may still have keys of the newer version.
-    unknown.iter().for_each(|error| tracing::warn!(%error, "a setting is ignored"));
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(THREADS).enable_all().build();
+    unknown
+        .iter()
+        .for_each(|error| tracing::warn!(%error, "a setting is ignored"));
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(THREADS)
+        .enable_all()
+        .build();
     let result = match runtime {
         Ok(runtime) => {
             let daemon = shoal_node::runtime::run(config);
-            let ended = catch_unwind(AssertUnwindSafe(|| main_thread::run(runtime.handle(), daemon)));
-            let result = ended.unwrap_or_else(|_| Err(anyhow::anyhow!("the daemon's main task failed")));
+            let ended = catch_unwind(AssertUnwindSafe(|| {
+                main_thread::run(runtime.handle(), daemon)
+            }));
+            let result =
+                ended.unwrap_or_else(|_| Err(anyhow::anyhow!("the daemon's main task failed")));
             // Only reads and transfers for clients still run in the background, and nothing depends on their end.
             runtime.shutdown_background();
             result
@@ -185,13 +221,15 @@ fn run(Loaded { config, unknown, .. }: Loaded) -> ExitCode {
 fn log_filter(config: &Config) -> anyhow::Result<EnvFilter> {
     let mut directives = log_targets::translate(&config.log_level);
     if let Some(word) = log_targets::unknown_word(&config.log_level) {
-        eprintln!("shoald: --log-level: '{word}' is not error, warn, info, debug or trace, and is taken for a module");
+        eprintln!(
+            "shoald: --log-level: '{word}' is not error, warn, info, debug or trace, and is taken for a module"
+        );
         directives.insert_str(0, "info,");
     } else if directives.is_empty() {
         directives.push_str("info");
     }
-    let filter =
-        EnvFilter::try_new(directives).map_err(|error| anyhow::anyhow!("--log-level {}: {error}", config.log_level))?;
+    let filter = EnvFilter::try_new(directives)
+        .map_err(|error| anyhow::anyhow!("--log-level {}: {error}", config.log_level))?;
     // This module prints whole messages, among them WireGuard's private key.
     let filter = filter.add_directive("netlink_proto::codecs=off".parse()?);
     // This library warns of every cgroup controller that the machine lacks, for every container.
@@ -200,8 +238,12 @@ fn log_filter(config: &Config) -> anyhow::Result<EnvFilter> {
 
 fn log_to_stderr(config: &Config) -> anyhow::Result<()> {
     let filter = log_filter(config)?;
-    let ansi = std::env::var_os("NO_COLOR").is_none() && std::io::IsTerminal::is_terminal(&std::io::stderr());
-    let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(ansi);
+    let ansi = std::env::var_os("NO_COLOR").is_none()
+        && std::io::IsTerminal::is_terminal(&std::io::stderr());
+    let logs = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .with_ansi(ansi);
     match config.log_format {
         LogFormat::Text => logs.init(),
         LogFormat::Json => logs.json().init(),
@@ -222,7 +264,9 @@ mod tests {
         let first = contents.lines().next().unwrap();
         assert_eq!(first, concat!("shoald ", env!("CARGO_PKG_VERSION")));
         let is_listed = |name: &str| {
-            let mut words = contents.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+            let mut words = contents
+                .lines()
+                .map(|line| line.split_whitespace().collect::<Vec<_>>());
             words.any(|words| words.len() >= 3 && words[0] == name)
         };
         assert!(is_listed("libp2p") && is_listed("redb"), "{contents}");

@@ -62,7 +62,11 @@ mod tests {
 
     #[test]
     fn the_earliest_timer_fires_while_the_only_worker_is_blocked() {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
         let (release, blocked) = std::sync::mpsc::channel();
         let after = |ms| sleep_until(Instant::now() + Duration::from_millis(ms));
         let answer = run(runtime.handle(), async {

@@ -130,19 +130,34 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let is_locked = locked.flag();
     let missing = pending_start.missing();
     let is_output_open = config.workers_read_all_logs;
-    let own = backend::Own { status, is_locked, missing, storage: storage.clone(), is_output_open };
+    let own = backend::Own {
+        status,
+        is_locked,
+        missing,
+        storage: storage.clone(),
+        is_output_open,
+    };
     image_gc::spawn(api_loop.clone(), config.image_rules());
-    let backend = Arc::new(backend::NodeBackend::new(api_loop.clone(), own, engine.clone(), events.clone()));
+    let backend = Arc::new(backend::NodeBackend::new(
+        api_loop.clone(),
+        own,
+        engine.clone(),
+        events.clone(),
+    ));
     alerts::spawn(api_loop.clone(), backend.clone());
     let router = shoal_api::router(backend, metrics);
     let shutdown = CancellationToken::new();
     let servers = api_server::serve(&config, tls, &router, &shutdown).await?;
-    std::fs::write(config.data_dir.join("shoald.pid"), format!("{}\n", std::process::id()))
-        .context("failed to write shoald.pid")?;
+    std::fs::write(
+        config.data_dir.join("shoald.pid"),
+        format!("{}\n", std::process::id()),
+    )
+    .context("failed to write shoald.pid")?;
 
-    let forwarders = Forwarders::start().context("failed to start the threads that forward connections")?;
-    let links =
-        DedicatedRuntime::start("links".to_owned()).context("failed to start the thread for links to other nodes")?;
+    let forwarders =
+        Forwarders::start().context("failed to start the threads that forward connections")?;
+    let links = DedicatedRuntime::start("links".to_owned())
+        .context("failed to start the thread for links to other nodes")?;
     let mut daemon = Daemon {
         event_loop: api_loop,
         config,
@@ -183,13 +198,22 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
 /// Returns the store of images and volumes, which is opened on first use.
 fn open_storage(config: &Config, hostname: &str, event_loop: &LoopHandle) -> Arc<LazyStorage> {
     let insecure = config.insecure_registries.clone();
-    let sources = config.image_sharing.then(|| Arc::new(layer_sources::LayerSources(event_loop.clone())) as _);
-    Arc::new(LazyStorage::new(&config.data_dir, hostname, insecure, sources))
+    let sources = config
+        .image_sharing
+        .then(|| Arc::new(layer_sources::LayerSources(event_loop.clone())) as _);
+    Arc::new(LazyStorage::new(
+        &config.data_dir,
+        hostname,
+        insecure,
+        sources,
+    ))
 }
 
 /// Reads the TLS files for the API over TCP. Logs an error if the certificate has expired.
 fn open_tls(config: &Config) -> anyhow::Result<Option<Tls>> {
-    let Some(files) = config.tls_files() else { return Ok(None) };
+    let Some(files) = config.tls_files() else {
+        return Ok(None);
+    };
     let tls = Tls::read(&files)?;
     if let Some(expires) = tls.expires.filter(|expires| *expires <= clock::now().wall) {
         tracing::error!(%expires, file = %files.cert.display(), "the certificate of --tlscert has expired: clients refuse it; replace the file");
@@ -262,11 +286,15 @@ impl Daemon {
     /// Begins or resumes the membership that the configuration or the disk asks for.
     async fn enter_cluster(&mut self, loaded: Loaded) -> anyhow::Result<()> {
         let is_member = loaded.cluster.is_some();
-        self.addresses = addresses::choose(&self.config, &self.settings, is_member).map_err(anyhow::Error::msg)?;
+        self.addresses = addresses::choose(&self.config, &self.settings, is_member)
+            .map_err(anyhow::Error::msg)?;
         if is_member {
-            self.resume_or_rejoin(StoredState::read(loaded, None)?).await
+            self.resume_or_rejoin(StoredState::read(loaded, None)?)
+                .await
         } else if self.config.init {
-            self.init(InitOptions::default()).await.map_err(|error| anyhow::anyhow!("{error}"))
+            self.init(InitOptions::default())
+                .await
+                .map_err(|error| anyhow::anyhow!("{error}"))
         } else {
             let token = self.token()?;
             Ok(self.join(&token, None)?)
@@ -290,7 +318,10 @@ impl Daemon {
             (None, Some(file)) => {
                 let failed = || format!("failed to read {}", file.display());
                 let bytes = std::fs::read(file).with_context(failed)?;
-                Ok(shoal_protocol::text::decode(&bytes).with_context(failed)?.trim().to_owned())
+                Ok(shoal_protocol::text::decode(&bytes)
+                    .with_context(failed)?
+                    .trim()
+                    .to_owned())
             }
             (None, None) => anyhow::bail!("--join needs --token or --token-file"),
         }
@@ -318,7 +349,9 @@ impl Daemon {
                 }
             }
             Input::NetworkChanged => self.handle_network_change().await,
-            Input::Terminate if self.is_shutting_down || !self.start_shutdown() => return Ok(false),
+            Input::Terminate if self.is_shutting_down || !self.start_shutdown() => {
+                return Ok(false);
+            }
             Input::Terminate => {}
         }
         let stop_reason = match &mut self.member {
@@ -337,7 +370,11 @@ impl Daemon {
         Ok(!self.is_shutting_down || !self.is_ready_to_exit())
     }
 
-    async fn next_input(&mut self, commands: &mut mpsc::Receiver<TracedCommand>, signals: &mut Signals) -> Input {
+    async fn next_input(
+        &mut self,
+        commands: &mut mpsc::Receiver<TracedCommand>,
+        signals: &mut Signals,
+    ) -> Input {
         let deadline = self.member.as_ref().map(Member::timeout);
         tokio::select! {
             () = signals.terminate() => Input::Terminate,
@@ -353,7 +390,9 @@ impl Daemon {
 
     async fn handle_command(&mut self, command: Command) {
         match command {
-            Command::ReadControl(read) => read(self.member.as_ref().map(Member::control), clock::now()),
+            Command::ReadControl(read) => {
+                read(self.member.as_ref().map(Member::control), clock::now())
+            }
             Command::WithMember(update) => update(self.member.as_mut()),
             Command::Init { founding, reply } => {
                 let result = self.init(founding).await;
@@ -372,7 +411,12 @@ impl Daemon {
                 let result = self.recover().await;
                 let _ = reply.send(result);
             }
-            Command::Restore { backup, availability, force, reply } => {
+            Command::Restore {
+                backup,
+                availability,
+                force,
+                reply,
+            } => {
                 let result = self.restore(*backup, availability, force).await;
                 let _ = reply.send(result);
             }
@@ -382,7 +426,11 @@ impl Daemon {
 }
 
 /// Creates the client of the Docker Engine once the driver that uses it is chosen.
-fn init_engine_client(engine: &OnceLock<Arc<DockerProxy>>, config: &Config, settings: &BTreeMap<String, String>) {
+fn init_engine_client(
+    engine: &OnceLock<Arc<DockerProxy>>,
+    config: &Config,
+    settings: &BTreeMap<String, String>,
+) {
     if !driver_choice::is_docker(config, settings) {
         return;
     }
@@ -403,7 +451,9 @@ async fn next_event(member: &mut Option<Member>) -> MemberEvent {
 
 async fn sleep_until(deadline: Option<Time>) {
     match deadline {
-        Some(deadline) => main_thread::sleep_until(Instant::now() + deadline.since(clock::now().time)).await,
+        Some(deadline) => {
+            main_thread::sleep_until(Instant::now() + deadline.since(clock::now().time)).await
+        }
         None => std::future::pending().await,
     }
 }

@@ -96,7 +96,10 @@ pub struct TransportConfig {
 pub enum TransportError {
     /// The address cannot be bound.
     #[error("failed to listen on {address}")]
-    Listen { address: SocketAddr, source: io::Error },
+    Listen {
+        address: SocketAddr,
+        source: io::Error,
+    },
     /// The key or the membership is damaged.
     #[error(transparent)]
     Identity(#[from] shoal_identity::IdentityError),
@@ -280,7 +283,11 @@ impl TransportHandle {
 
     /// Returns the linked nodes.
     pub fn peers(&self) -> Vec<PeerInfo> {
-        self.shared.links().iter().map(|link| state::peer_info(link)).collect()
+        self.shared
+            .links()
+            .iter()
+            .map(|link| state::peer_info(link))
+            .collect()
     }
 
     /// Records the round-trip time of a ping, for [`PeerInfo::round_trip`].
@@ -299,7 +306,11 @@ impl TransportHandle {
 
     /// Returns the present state of all links.
     pub fn sample_links(&self) -> BTreeMap<NodeId, LinkSample> {
-        self.shared.links().iter().map(|link| (link.node(), self.shared.sample(link))).collect()
+        self.shared
+            .links()
+            .iter()
+            .map(|link| (link.node(), self.shared.sample(link)))
+            .collect()
     }
 
     /// Replaces the nodes through which members are dialled if a direct attempt fails.
@@ -331,7 +342,8 @@ impl TransportHandle {
     /// Replaces the set of removed nodes. Their links are closed and their handshakes refused.
     pub fn set_banned(&self, banned: BTreeSet<NodeId>) {
         self.shared.admission_mut().banned = banned;
-        self.shared.change(|changes| changes.recheck_admission = true);
+        self.shared
+            .change(|changes| changes.recheck_admission = true);
     }
 
     /// Replaces this node's membership and presents the new certificate on all links, which stay. Links to members of
@@ -339,7 +351,11 @@ impl TransportHandle {
     pub fn set_membership(&self, membership: Option<Membership>) -> Result<(), TransportError> {
         self.shared.admission_mut().set_membership(membership)?;
         self.shared.change(|changes| {
-            (changes.recheck_admission, changes.retry, changes.refresh_certificate) = (true, true, true)
+            (
+                changes.recheck_admission,
+                changes.retry,
+                changes.refresh_certificate,
+            ) = (true, true, true)
         });
         Ok(())
     }
@@ -348,7 +364,8 @@ impl TransportHandle {
     /// longer admitted are closed.
     pub fn set_trust(&self, trust: shoal_control::core::Trust) -> Result<(), TransportError> {
         self.shared.admission_mut().set_replicated(trust)?;
-        self.shared.change(|changes| (changes.recheck_admission, changes.retry) = (true, true));
+        self.shared
+            .change(|changes| (changes.recheck_admission, changes.retry) = (true, true));
         Ok(())
     }
 
@@ -365,13 +382,29 @@ impl TransportHandle {
     }
 
     /// Dials an address with a new connection, on which `node` has to complete a handshake within `timeout`.
-    pub async fn probe(&self, node: NodeId, address: SocketAddr, timeout: Duration) -> ProbeOutcome {
+    pub async fn probe(
+        &self,
+        node: NodeId,
+        address: SocketAddr,
+        timeout: Duration,
+    ) -> ProbeOutcome {
         let answers = async {
             let (reply, answer) = oneshot::channel();
-            self.commands.send(Command::Probe { node, address, reply }).await.ok()?;
+            self.commands
+                .send(Command::Probe {
+                    node,
+                    address,
+                    reply,
+                })
+                .await
+                .ok()?;
             answer.await.ok()
         };
-        tokio::time::timeout(timeout, answers).await.ok().flatten().unwrap_or(ProbeOutcome::Silent)
+        tokio::time::timeout(timeout, answers)
+            .await
+            .ok()
+            .flatten()
+            .unwrap_or(ProbeOutcome::Silent)
     }
 
     /// Opens a tunnel to a linked node, for a connection to one of its tasks.
@@ -402,23 +435,41 @@ impl TransportHandle {
     }
 
     async fn open(&self, node: NodeId, protocol: libp2p::StreamProtocol) -> io::Result<PeerStream> {
-        let permit = self.shared.opened.try_acquire(node).ok_or(io::ErrorKind::QuotaExceeded)?;
+        let permit = self
+            .shared
+            .opened
+            .try_acquire(node)
+            .ok_or(io::ErrorKind::QuotaExceeded)?;
         let opening = async {
-            let link = self.link_to(node).await.ok_or(io::ErrorKind::NotConnected)?;
+            let link = self
+                .link_to(node)
+                .await
+                .ok_or(io::ErrorKind::NotConnected)?;
             let framed = protocols::framed(&protocol, link.level);
             let tie = link.register_stream(&protocol);
             let is_framed = framed.is_some();
-            let stream = self.open_on(link.peer_id, link.connection, vec![framed.unwrap_or(protocol)]).await?;
+            let stream = self
+                .open_on(
+                    link.peer_id,
+                    link.connection,
+                    vec![framed.unwrap_or(protocol)],
+                )
+                .await?;
             Ok(PeerStream::on_link(stream, tie, permit, is_framed))
         };
-        tokio::time::timeout(OPEN_TIMEOUT, opening).await.map_err(|_| io::ErrorKind::TimedOut)?
+        tokio::time::timeout(OPEN_TIMEOUT, opening)
+            .await
+            .map_err(|_| io::ErrorKind::TimedOut)?
     }
 
     /// Returns the link to a node. A far one is dialled if there is none.
     async fn link_to(&self, node: NodeId) -> Option<Arc<link::Link>> {
         if self.shared.link(node).is_none() {
             let (reply, finished) = oneshot::channel();
-            self.commands.send(Command::Link { node, reply }).await.ok()?;
+            self.commands
+                .send(Command::Link { node, reply })
+                .await
+                .ok()?;
             let _ = finished.await;
         }
         self.shared.link(node)
@@ -432,7 +483,15 @@ impl TransportHandle {
     ) -> io::Result<libp2p::Stream> {
         let gone = || io::Error::from(io::ErrorKind::NotConnected);
         let (reply, stream) = oneshot::channel();
-        self.commands.send(Command::Open { peer, connection, protocols, reply }).await.map_err(|_| gone())?;
+        self.commands
+            .send(Command::Open {
+                peer,
+                connection,
+                protocols,
+                reply,
+            })
+            .await
+            .map_err(|_| gone())?;
         stream.await.map_err(|_| gone())?.map(|(stream, _)| stream)
     }
 }

@@ -29,12 +29,21 @@ struct Kind {
 impl Kind {
     const fn new<T: Serialize + DeserializeOwned>(name: &'static str) -> Self {
         fn write<T: Serialize + DeserializeOwned>() -> Vec<Vec<u8>> {
-            sample::samples(|_: &T| true).iter().map(|message| codec::encode(message).unwrap()).collect()
+            sample::samples(|_: &T| true)
+                .iter()
+                .map(|message| codec::encode(message).unwrap())
+                .collect()
         }
         fn rewrite<T: Serialize + DeserializeOwned>(frame: &[u8]) -> Option<Vec<u8>> {
-            codec::decode::<T>(frame).ok().map(|message| codec::encode(&message).unwrap())
+            codec::decode::<T>(frame)
+                .ok()
+                .map(|message| codec::encode(&message).unwrap())
         }
-        Self { name, write: write::<T>, rewrite: rewrite::<T> }
+        Self {
+            name,
+            write: write::<T>,
+            rewrite: rewrite::<T>,
+        }
     }
 }
 
@@ -54,23 +63,40 @@ const KINDS: [Kind; 9] = [
 fn handshakes_of_released_versions_are_read_and_written_as_before() {
     if let Some(directory) = env::var_os("SHOAL_RELEASE") {
         let lines = |kind: &Kind| -> Vec<String> {
-            (kind.write)().iter().map(|frame| format!("{} {}\n", kind.name, hex::encode(frame))).collect()
+            (kind.write)()
+                .iter()
+                .map(|frame| format!("{} {}\n", kind.name, hex::encode(frame)))
+                .collect()
         };
         let text: String = KINDS.iter().flat_map(lines).collect();
         fs::write(PathBuf::from(directory).join("handshakes.txt"), text).unwrap();
         return;
     }
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/released");
-    let files = fs::read_dir(released).unwrap().map(|entry| entry.unwrap().path().join("handshakes.txt"));
+    let files = fs::read_dir(released)
+        .unwrap()
+        .map(|entry| entry.unwrap().path().join("handshakes.txt"));
     let mut read = BTreeSet::new();
     for file in files.filter(|file| file.exists()) {
         for line in fs::read_to_string(&file).unwrap().lines() {
             let (name, frame) = line.split_once(' ').unwrap();
-            let kind = KINDS.iter().find(|kind| kind.name == name).expect("the kind of message is gone");
+            let kind = KINDS
+                .iter()
+                .find(|kind| kind.name == name)
+                .expect("the kind of message is gone");
             let frame = hex::decode(frame).unwrap();
-            assert_eq!((kind.rewrite)(&frame), Some(frame), "{}: {line}", file.display());
+            assert_eq!(
+                (kind.rewrite)(&frame),
+                Some(frame),
+                "{}: {line}",
+                file.display()
+            );
             read.insert(kind.name);
         }
     }
-    assert_eq!(read.len(), KINDS.len(), "no released version has some of the messages: {read:?}");
+    assert_eq!(
+        read.len(),
+        KINDS.len(),
+        "no released version has some of the messages: {read:?}"
+    );
 }

@@ -52,7 +52,9 @@ impl Share {
     /// Returns the addresses of the block in ascending order.
     pub fn addresses(self) -> impl Iterator<Item = Ipv4Addr> {
         let first = u64::from(self.first.to_bits());
-        (first..first + self.count()).filter_map(|bits| u32::try_from(bits).ok()).map(Ipv4Addr::from_bits)
+        (first..first + self.count())
+            .filter_map(|bits| u32::try_from(bits).ok())
+            .map(Ipv4Addr::from_bits)
     }
 }
 
@@ -75,7 +77,9 @@ impl Shares {
 
     /// Returns true if an address is in a share of this node, so that no other node may have a container there.
     pub fn is_owner(&self, node: NodeId, address: Ipv4Addr) -> bool {
-        self.of_node(node).iter().any(|share| share.subnet().contains(address))
+        self.of_node(node)
+            .iter()
+            .any(|share| share.subnet().contains(address))
     }
 }
 
@@ -107,7 +111,10 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        let share = Share { first: Ipv4Addr::new(10, 0, 1, 8), prefix: 29 };
+        let share = Share {
+            first: Ipv4Addr::new(10, 0, 1, 8),
+            prefix: 29,
+        };
         let shares = Shares {
             nodes: BTreeMap::from([(NodeId(1), vec![share])]),
             services: BTreeMap::from([(ServiceId(2), Ipv4Addr::new(10, 0, 1, 254))]),
@@ -123,10 +130,19 @@ mod tests {
 
     #[test]
     fn a_share_lists_its_addresses_anywhere_in_the_address_space() {
-        let share = |first: [u8; 4], prefix| Share { first: first.into(), prefix };
+        let share = |first: [u8; 4], prefix| Share {
+            first: first.into(),
+            prefix,
+        };
         let last = share([255, 255, 255, 254], 31);
-        assert_eq!((last.count(), last.addresses().last()), (2, Some(Ipv4Addr::BROADCAST)));
-        assert_eq!(share([10, 0, 0, 9], 32).addresses().collect::<Vec<_>>(), [Ipv4Addr::new(10, 0, 0, 9)]);
+        assert_eq!(
+            (last.count(), last.addresses().last()),
+            (2, Some(Ipv4Addr::BROADCAST))
+        );
+        assert_eq!(
+            share([10, 0, 0, 9], 32).addresses().collect::<Vec<_>>(),
+            [Ipv4Addr::new(10, 0, 0, 9)]
+        );
         assert_eq!(share([0; 4], 0).count(), 1 << 32);
     }
 }

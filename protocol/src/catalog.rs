@@ -11,7 +11,9 @@ use crate::level::Level;
 use crate::record::{Record, Stamp};
 
 /// The position of one write in the history. It stays the same even if a later holder finishes the write.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct Position {
     /// The stamp of the write's records: the epoch that first proposed the write, and the number of the proposal in
     /// that epoch.
@@ -22,7 +24,9 @@ pub struct Position {
 }
 
 /// An attempt to get a write decided. The greater ballot wins, and each ballot stands for exactly one proposal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct Ballot {
     /// Epoch of the lease under which the write is proposed.
     pub epoch: u64,
@@ -46,7 +50,11 @@ pub struct Proposal {
 impl Proposal {
     /// Returns the lowest level at which a version can read the proposal.
     pub fn level(&self) -> Level {
-        self.records.iter().map(Record::level).max().unwrap_or(Level::FIRST)
+        self.records
+            .iter()
+            .map(Record::level)
+            .max()
+            .unwrap_or(Level::FIRST)
     }
 }
 

@@ -66,8 +66,11 @@ fn config() -> impl bincode::config::Config {
 /// Encodes `value` as one frame.
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
     let mut frame = vec![VERSION];
-    bincode::serde::encode_into_std_write(value, &mut frame, config())
-        .map_err(|error| CodecError::Malformed { reason: error.to_string() })?;
+    bincode::serde::encode_into_std_write(value, &mut frame, config()).map_err(|error| {
+        CodecError::Malformed {
+            reason: error.to_string(),
+        }
+    })?;
     if frame.len() > FRAME_BYTES_MAX {
         return Err(CodecError::TooLarge { bytes: frame.len() });
     }
@@ -79,7 +82,10 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
 pub fn encode_truncated<T: Serialize>(bytes: usize, value: &T) -> Result<Vec<u8>, CodecError> {
     let mut frame = encode(value)?;
     let cut = frame.split_off(frame.len().saturating_sub(bytes));
-    debug_assert!(cut.iter().all(|byte| *byte == 0), "a field that was left out has a value");
+    debug_assert!(
+        cut.iter().all(|byte| *byte == 0),
+        "a field that was left out has a value"
+    );
     Ok(frame)
 }
 
@@ -111,7 +117,9 @@ fn decode_with_trailing<T: DeserializeOwned>(frame: &[u8]) -> Result<(T, usize),
         Ok(value) => Ok((value, frame.trailing_bytes())),
         Err(error) => Err(match frame.unknown_variant() {
             Some(number) => CodecError::UnknownVariant { number },
-            None => CodecError::Malformed { reason: error.to_string() },
+            None => CodecError::Malformed {
+                reason: error.to_string(),
+            },
         }),
     }
 }
@@ -162,12 +170,21 @@ mod tests {
     }
 
     fn first() -> First {
-        First { id: [7; 16], name: "ab".to_owned(), list: vec![1, 0] }
+        First {
+            id: [7; 16],
+            name: "ab".to_owned(),
+            list: vec![1, 0],
+        }
     }
 
     fn second() -> Second {
         let First { id, name, list } = first();
-        Second { id, name, list, ..Second::default() }
+        Second {
+            id,
+            name,
+            list,
+            ..Second::default()
+        }
     }
 
     #[test]
@@ -176,15 +193,29 @@ mod tests {
         assert_eq!(decode(&frame), Ok(second()));
         assert_eq!(decode_lenient(&frame), Ok(second()));
         let added = encode(&second()).unwrap().len() - frame.len();
-        assert_eq!(encode_truncated(added, &second()), Ok(frame), "what older versions read");
+        assert_eq!(
+            encode_truncated(added, &second()),
+            Ok(frame),
+            "what older versions read"
+        );
     }
 
     #[test]
     fn fields_that_were_added_later_are_ignored_only_on_request() {
-        for newer in [second(), Second { at: 300, key: [1; 32], ..second() }] {
+        for newer in [
+            second(),
+            Second {
+                at: 300,
+                key: [1; 32],
+                ..second()
+            },
+        ] {
             let frame = encode(&newer).unwrap();
             let bytes = frame.len() - encode(&first()).unwrap().len();
-            assert_eq!(decode::<First>(&frame), Err(CodecError::UnknownFields { bytes }));
+            assert_eq!(
+                decode::<First>(&frame),
+                Err(CodecError::UnknownFields { bytes })
+            );
             assert_eq!(decode_lenient(&frame), Ok(first()));
         }
     }
@@ -194,7 +225,13 @@ mod tests {
         let named = |name: &str| name.to_owned();
         for (old, new) in [
             (Old::Plain, New::Plain),
-            (Old::Named { name: named("a") }, New::Named { name: named("a"), at: 0 }),
+            (
+                Old::Named { name: named("a") },
+                New::Named {
+                    name: named("a"),
+                    at: 0,
+                },
+            ),
             (Old::Inner(first()), New::Inner(Box::new(second()))),
         ] {
             assert_eq!(decode(&encode(&old).unwrap()), Ok(new.clone()));
@@ -213,28 +250,50 @@ mod tests {
         let ends = [1 + 16, 1 + 16 + 3, frame.len()];
         for length in 1..=frame.len() {
             let read = decode::<First>(&frame[..length]);
-            assert_eq!(read.is_ok(), ends.contains(&length), "{length} bytes: {read:?}");
+            assert_eq!(
+                read.is_ok(),
+                ends.contains(&length),
+                "{length} bytes: {read:?}"
+            );
         }
     }
 
     #[test]
     fn a_frame_survives_the_round_trip() {
         let value = (7u64, "hello".to_owned(), vec![1u8, 2]);
-        assert_eq!(decode::<(u64, String, Vec<u8>)>(&encode(&value).unwrap()).unwrap(), value);
+        assert_eq!(
+            decode::<(u64, String, Vec<u8>)>(&encode(&value).unwrap()).unwrap(),
+            value
+        );
     }
 
     #[test]
     fn golden_bytes() {
-        assert_eq!(encode(&(300u64, "ab".to_owned())).unwrap(), [1, 251, 44, 1, 2, b'a', b'b']);
+        assert_eq!(
+            encode(&(300u64, "ab".to_owned())).unwrap(),
+            [1, 251, 44, 1, 2, b'a', b'b']
+        );
     }
 
     #[test]
     fn bad_frames_are_refused() {
         assert_eq!(decode::<u8>(&[]), Err(CodecError::Empty));
-        assert_eq!(decode::<u8>(&[9, 1]), Err(CodecError::Version { theirs: 9 }));
-        assert_eq!(decode::<u8>(&[VERSION, 1, 2]), Err(CodecError::UnknownFields { bytes: 1 }));
-        assert!(matches!(decode::<u8>(&[VERSION]), Err(CodecError::Malformed { .. })));
-        assert!(matches!(decode::<u64>(&vec![VERSION; FRAME_BYTES_MAX + 1]), Err(CodecError::TooLarge { .. })));
+        assert_eq!(
+            decode::<u8>(&[9, 1]),
+            Err(CodecError::Version { theirs: 9 })
+        );
+        assert_eq!(
+            decode::<u8>(&[VERSION, 1, 2]),
+            Err(CodecError::UnknownFields { bytes: 1 })
+        );
+        assert!(matches!(
+            decode::<u8>(&[VERSION]),
+            Err(CodecError::Malformed { .. })
+        ));
+        assert!(matches!(
+            decode::<u64>(&vec![VERSION; FRAME_BYTES_MAX + 1]),
+            Err(CodecError::TooLarge { .. })
+        ));
         // A vector that claims 2^60 bytes is refused before anything is allocated.
         assert!(matches!(
             decode::<Vec<u8>>(&[VERSION, 253, 0, 0, 0, 0, 0, 0, 0, 16]),

@@ -20,11 +20,19 @@ impl FromStr for DetachKeys {
         let key = |key: &str| match key.as_bytes() {
             [char] => Some(*char),
             // Control characters are the 32 codes that start with that of '@'.
-            [b'c', b't', b'r', b'l', b'-', char @ (b'@' | b'a'..=b'z' | b'['..=b'_')] => Some(char & 0x1f),
+            [
+                b'c',
+                b't',
+                b'r',
+                b'l',
+                b'-',
+                char @ (b'@' | b'a'..=b'z' | b'['..=b'_'),
+            ] => Some(char & 0x1f),
             _ => None,
         };
         let keys: Option<Vec<u8>> = text.split(',').map(key).collect();
-        keys.map(Self).ok_or_else(|| "expected keys such as 'ctrl-p,ctrl-q' or 'ctrl-a,d'".to_owned())
+        keys.map(Self)
+            .ok_or_else(|| "expected keys such as 'ctrl-p,ctrl-q' or 'ctrl-a,d'".to_owned())
     }
 }
 
@@ -39,7 +47,10 @@ pub struct DetachDetector {
 impl DetachDetector {
     /// Returns a detector that has seen no key yet.
     pub fn new(keys: DetachKeys) -> Self {
-        Self { keys: keys.0, matched: 0 }
+        Self {
+            keys: keys.0,
+            matched: 0,
+        }
     }
 
     /// Returns the part of the input that has to be forwarded, and true if the detach keys followed it.
@@ -70,7 +81,10 @@ mod tests {
         for (text, want) in [
             ("ctrl-p,ctrl-q", Some(vec![16, 17])),
             ("ctrl-a,d", Some(vec![1, b'd'])),
-            ("ctrl-@,ctrl-[,ctrl-\\,ctrl-],ctrl-^,ctrl-_", Some(vec![0, 27, 28, 29, 30, 31])),
+            (
+                "ctrl-@,ctrl-[,ctrl-\\,ctrl-],ctrl-^,ctrl-_",
+                Some(vec![0, 27, 28, 29, 30, 31]),
+            ),
             ("", None),
             ("ctrl-", None),
             ("ctrl-A", None),
@@ -84,7 +98,11 @@ mod tests {
     #[test]
     fn all_input_but_the_detach_keys_is_forwarded() {
         for (keys, typed, want) in [
-            ("ctrl-p,ctrl-q", &[&b"ls\r"[..], b"\x10", b"x", b"\x10\x10", b"\x11y"][..], (&b"ls\r\x10x\x10"[..], true)),
+            (
+                "ctrl-p,ctrl-q",
+                &[&b"ls\r"[..], b"\x10", b"x", b"\x10\x10", b"\x11y"][..],
+                (&b"ls\r\x10x\x10"[..], true),
+            ),
             ("ctrl-p,ctrl-q", &[b"\x10\x10\x10"], (b"\x10\x10", false)),
             ("a,a,b", &[b"aaab"], (b"a", true)),
             ("x", &[b"abx"], (b"ab", true)),

@@ -57,7 +57,11 @@ struct Datagram {
 impl Announcement {
     /// Encodes the announcement for the members of a cluster.
     pub fn encode(&self, cluster: ClusterId) -> Result<Vec<u8>, CodecError> {
-        codec::encode(&Datagram { node: self.node, port: self.port, tag: self.tag(cluster) })
+        codec::encode(&Datagram {
+            node: self.node,
+            port: self.port,
+            tag: self.tag(cluster),
+        })
     }
 
     /// Decodes a datagram from a member of this cluster. Refuses those of other clusters.
@@ -109,7 +113,12 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        let bytes = Announcement { node: NodeId(2), port: 2377 }.encode(CLUSTER).unwrap();
+        let bytes = Announcement {
+            node: NodeId(2),
+            port: 2377,
+        }
+        .encode(CLUSTER)
+        .unwrap();
         let want = "01020000000000000000000000000000 00fb4909";
         let hex = hex::encode(&bytes);
         assert_eq!(&hex[..40], want.replace(' ', ""), "{hex}");
@@ -118,17 +127,34 @@ mod tests {
 
     #[test]
     fn announcements_of_other_clusters_are_refused() {
-        let announcement = Announcement { node: NodeId(2), port: 2377 };
+        let announcement = Announcement {
+            node: NodeId(2),
+            port: 2377,
+        };
         let bytes = announcement.encode(CLUSTER).unwrap();
-        assert_eq!(Announcement::decode(&bytes, ClusterId(8)), Err(AnnouncementError::Foreign));
+        assert_eq!(
+            Announcement::decode(&bytes, ClusterId(8)),
+            Err(AnnouncementError::Foreign)
+        );
         for at in 1..bytes.len() {
             let mut forged = bytes.clone();
             forged[at] ^= 1;
             assert!(Announcement::decode(&forged, CLUSTER).is_err(), "byte {at}");
         }
-        let nowhere = Announcement { port: 0, ..announcement }.encode(CLUSTER).unwrap();
-        assert_eq!(Announcement::decode(&nowhere, CLUSTER), Err(AnnouncementError::NoPort));
+        let nowhere = Announcement {
+            port: 0,
+            ..announcement
+        }
+        .encode(CLUSTER)
+        .unwrap();
+        assert_eq!(
+            Announcement::decode(&nowhere, CLUSTER),
+            Err(AnnouncementError::NoPort)
+        );
         let long = vec![codec::VERSION; DATAGRAM_BYTES_MAX + 1];
-        assert_eq!(Announcement::decode(&long, CLUSTER), Err(AnnouncementError::TooLarge { bytes: long.len() }));
+        assert_eq!(
+            Announcement::decode(&long, CLUSTER),
+            Err(AnnouncementError::TooLarge { bytes: long.len() })
+        );
     }
 }

@@ -27,18 +27,24 @@ pub use error::KnownError;
 pub use host_paths::{NodePaths, PathStatus};
 pub use links::{LinkPath, NodeLinks, PeerLink};
 pub use network::{Network, NetworkContainer, NetworkPeer, NetworkService, NetworkTask};
-pub use node::{Description, EngineDescription, ManagerStatus, Node, NodeState, NodeStatus, Plugin, Reachability};
+pub use node::{
+    Description, EngineDescription, ManagerStatus, Node, NodeState, NodeStatus, Plugin,
+    Reachability,
+};
 pub use object::{File, FileBody};
 pub use reachability::{NodeReachability, TaskReachability};
 pub use service::{
-    Endpoint, JobStatus, PlannedMove, RebalanceStatus, ScheduleStatus, Service, ServiceStatus, UpdateStatus, VirtualIp,
+    Endpoint, JobStatus, PlannedMove, RebalanceStatus, ScheduleStatus, Service, ServiceStatus,
+    UpdateStatus, VirtualIp,
 };
 pub use stats::{
-    BlockIo, BlockIoStats, ContainerStats, CpuStats, CpuUsage, InterfaceStats, MemoryStats, PidsStats, Throttling,
+    BlockIo, BlockIoStats, ContainerStats, CpuStats, CpuUsage, InterfaceStats, MemoryStats,
+    PidsStats, Throttling,
 };
 pub use swarm::{Info, JoinTokens, LocalNodeState, Peer, Swarm, SwarmInfo, TlsInfo};
 pub use task::{
-    ContainerStatus, Driver, PortStatus, Task, TaskNetwork, TaskNetworkAttachment, TaskNetworkSpec, TaskStatus,
+    ContainerStatus, Driver, PortStatus, Task, TaskNetwork, TaskNetworkAttachment, TaskNetworkSpec,
+    TaskStatus,
 };
 pub use upgrade::{NodeVersion, Upgrade};
 pub use usage::{NodeUsage, TaskUsage};

@@ -32,7 +32,8 @@ pub struct TcpEndpoint {
 impl TcpEndpoint {
     /// Returns the port, or Docker's default for connections with or without TLS if none was named.
     pub fn port(&self, with_tls: bool) -> u16 {
-        self.port.unwrap_or(if with_tls { PORT_TLS } else { PORT_PLAIN })
+        self.port
+            .unwrap_or(if with_tls { PORT_TLS } else { PORT_PLAIN })
     }
 }
 
@@ -47,7 +48,11 @@ impl fmt::Display for Endpoint {
 
 impl fmt::Display for TcpEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.host.contains(':') { write!(f, "[{}]", self.host) } else { f.write_str(&self.host) }?;
+        if self.host.contains(':') {
+            write!(f, "[{}]", self.host)
+        } else {
+            f.write_str(&self.host)
+        }?;
         self.port.map_or(Ok(()), |port| write!(f, ":{port}"))
     }
 }
@@ -58,19 +63,20 @@ impl FromStr for Endpoint {
     fn from_str(text: &str) -> Result<Self, String> {
         match text.split_once("://") {
             Some(("unix", path)) if path.starts_with('/') => Ok(Self::Unix(PathBuf::from(path))),
-            Some(("unix", _)) => {
-                Err("the path of a socket must be absolute, such as unix:///run/shoal/shoal.sock".to_owned())
-            }
+            Some(("unix", _)) => Err(
+                "the path of a socket must be absolute, such as unix:///run/shoal/shoal.sock"
+                    .to_owned(),
+            ),
             Some(("tcp", rest)) => rest.parse().map(Self::Tcp),
-            Some(("http" | "https", rest)) => {
-                Err(format!("expected unix://PATH or tcp://HOST[:PORT]: did you mean 'tcp://{rest}'?"))
-            }
-            Some((scheme @ ("ssh" | "fd" | "npipe"), _)) => {
-                Err(format!("{scheme}:// is not supported; use unix://PATH or tcp://HOST[:PORT]"))
-            }
-            None if text.starts_with('/') => {
-                Err(format!("expected unix://PATH or tcp://HOST[:PORT]: did you mean 'unix://{text}'?"))
-            }
+            Some(("http" | "https", rest)) => Err(format!(
+                "expected unix://PATH or tcp://HOST[:PORT]: did you mean 'tcp://{rest}'?"
+            )),
+            Some((scheme @ ("ssh" | "fd" | "npipe"), _)) => Err(format!(
+                "{scheme}:// is not supported; use unix://PATH or tcp://HOST[:PORT]"
+            )),
+            None if text.starts_with('/') => Err(format!(
+                "expected unix://PATH or tcp://HOST[:PORT]: did you mean 'unix://{text}'?"
+            )),
             _ => Err("expected unix://PATH or tcp://HOST[:PORT]".to_owned()),
         }
     }
@@ -86,17 +92,31 @@ impl FromStr for TcpEndpoint {
             Some(rest) => {
                 let (host, rest) = rest.split_once(']').ok_or_else(expected)?;
                 host.parse::<std::net::Ipv6Addr>().map_err(|_| expected())?;
-                (host, if rest.is_empty() { None } else { Some(rest.strip_prefix(':').ok_or_else(expected)?) })
+                (
+                    host,
+                    if rest.is_empty() {
+                        None
+                    } else {
+                        Some(rest.strip_prefix(':').ok_or_else(expected)?)
+                    },
+                )
             }
-            None => text.split_once(':').map_or((text, None), |(host, port)| (host, Some(port))),
+            None => text
+                .split_once(':')
+                .map_or((text, None), |(host, port)| (host, Some(port))),
         };
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
         if !text.starts_with('[') && !host.chars().all(is_plain) {
             return Err(expected());
         }
-        let port = port.map(|port| port.parse::<u16>().map_err(|_| expected())).transpose()?;
+        let port = port
+            .map(|port| port.parse::<u16>().map_err(|_| expected()))
+            .transpose()?;
         let host = if host.is_empty() { HOST_DEFAULT } else { host };
-        Ok(Self { host: host.to_owned(), port })
+        Ok(Self {
+            host: host.to_owned(),
+            port,
+        })
     }
 }
 
@@ -111,9 +131,17 @@ mod tests {
             ("tcp://", "tcp://localhost", Some((2375, 2376))),
             ("tcp://:4", "tcp://localhost:4", Some((4, 4))),
             ("tcp://192.0.2.1", "tcp://192.0.2.1", Some((2375, 2376))),
-            ("tcp://node-1.example:2377/", "tcp://node-1.example:2377", Some((2377, 2377))),
+            (
+                "tcp://node-1.example:2377/",
+                "tcp://node-1.example:2377",
+                Some((2377, 2377)),
+            ),
             ("tcp://[::1]", "tcp://[::1]", Some((2375, 2376))),
-            ("tcp://[2001:db8::1]:99", "tcp://[2001:db8::1]:99", Some((99, 99))),
+            (
+                "tcp://[2001:db8::1]:99",
+                "tcp://[2001:db8::1]:99",
+                Some((99, 99)),
+            ),
         ] {
             let endpoint: Endpoint = text.parse().unwrap();
             assert_eq!(endpoint.to_string(), want, "{text}");

@@ -58,8 +58,18 @@ impl RouteStatus {
             None if self.tls.parse() == Ok(TlsMode::Off) => "(no TLS)",
             None => "(pending)",
         };
-        let days = self.days_left.map(|days| days.to_string()).unwrap_or_default();
-        [self.name(), self.service.clone(), self.backends.to_string(), issuer.to_owned(), days, self.problem.clone()]
+        let days = self
+            .days_left
+            .map(|days| days.to_string())
+            .unwrap_or_default();
+        [
+            self.name(),
+            self.service.clone(),
+            self.backends.to_string(),
+            issuer.to_owned(),
+            days,
+            self.problem.clone(),
+        ]
     }
 }
 

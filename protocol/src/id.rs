@@ -38,7 +38,9 @@ fn encode(mut value: u128) -> [u8; ID_CHARS] {
 }
 
 fn decode(text: &str) -> Result<u128, InvalidId> {
-    let invalid = || InvalidId { text: text.chars().take(64).collect() };
+    let invalid = || InvalidId {
+        text: text.chars().take(64).collect(),
+    };
     if text.len() != ID_CHARS {
         return Err(invalid());
     }
@@ -48,7 +50,10 @@ fn decode(text: &str) -> Result<u128, InvalidId> {
             b'a'..=b'z' => byte - b'a' + 10,
             _ => return Err(invalid()),
         };
-        value.checked_mul(36).and_then(|value| value.checked_add(u128::from(digit))).ok_or_else(invalid)
+        value
+            .checked_mul(36)
+            .and_then(|value| value.checked_add(u128::from(digit)))
+            .ok_or_else(invalid)
     })
 }
 
@@ -135,7 +140,10 @@ impl ClusterId {
 }
 
 fn truncated_hash(domain: &[u8], bytes: &[u8]) -> u128 {
-    let hash = Sha256::new().chain_update(domain).chain_update(bytes).finalize();
+    let hash = Sha256::new()
+        .chain_update(domain)
+        .chain_update(bytes)
+        .finalize();
     u128::from_le_bytes(hash[..16].try_into().expect("SHA-256 has 32 bytes"))
 }
 
@@ -155,8 +163,13 @@ mod tests {
 
     #[test]
     fn malformed_ids_are_refused() {
-        for text in ["", "abc", "zzzzzzzzzzzzzzzzzzzzzzzzz", "ABCDEFGHIJKLMNOPQRSTUVWXY", "0000000000000000000000000é"]
-        {
+        for text in [
+            "",
+            "abc",
+            "zzzzzzzzzzzzzzzzzzzzzzzzz",
+            "ABCDEFGHIJKLMNOPQRSTUVWXY",
+            "0000000000000000000000000é",
+        ] {
             assert!(text.parse::<NodeId>().is_err(), "{text:?}");
         }
     }

@@ -37,11 +37,19 @@ impl Reference {
         // A colon before the last slash belongs to a registry's port.
         let name_start = rest.rfind('/').map_or(0, |at| at + 1);
         let (name, tag) = match rest[name_start..].split_once(':') {
-            Some((last, tag)) => (format!("{}{last}", &rest[..name_start]), Some(tag.to_owned())),
+            Some((last, tag)) => (
+                format!("{}{last}", &rest[..name_start]),
+                Some(tag.to_owned()),
+            ),
             None => (rest.to_owned(), None),
         };
-        let name = name.strip_prefix("docker.io/").or(name.strip_prefix("index.docker.io/")).unwrap_or(&name);
-        let short = name.strip_prefix("library/").filter(|rest| !rest.contains('/'));
+        let name = name
+            .strip_prefix("docker.io/")
+            .or(name.strip_prefix("index.docker.io/"))
+            .unwrap_or(&name);
+        let short = name
+            .strip_prefix("library/")
+            .filter(|rest| !rest.contains('/'));
         let name = short.unwrap_or(name).to_owned();
         let (host, path) = split_host(&name);
         // Docker takes a name of 64 hexadecimal digits for an image ID.
@@ -57,7 +65,11 @@ impl Reference {
     pub fn tagged(&self) -> Option<String> {
         match (&self.tag, &self.digest) {
             (None, Some(_)) => None,
-            (tag, _) => Some(format!("{}:{}", self.name, tag.as_deref().unwrap_or("latest"))),
+            (tag, _) => Some(format!(
+                "{}:{}",
+                self.name,
+                tag.as_deref().unwrap_or("latest")
+            )),
         }
     }
 
@@ -96,7 +108,10 @@ impl Reference {
 
     /// Returns the digest, else the tag, else `latest`: the name under which a registry finds the manifest.
     pub fn version(&self) -> &str {
-        self.digest.as_deref().or(self.tag.as_deref()).unwrap_or("latest")
+        self.digest
+            .as_deref()
+            .or(self.tag.as_deref())
+            .unwrap_or("latest")
     }
 }
 
@@ -116,8 +131,12 @@ impl fmt::Display for Reference {
 /// Returns true for a reference from [`Reference::built_as`]. Nodes get such an image from a manager, never from a
 /// registry.
 pub fn is_built(image: &str) -> bool {
-    let digits = image.rsplit_once(':').and_then(|(_, tag)| tag.strip_prefix(BUILT_TAG_PREFIX));
-    digits.is_some_and(|digits| digits.len() == BUILT_TAG_DIGITS && digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
+    let digits = image
+        .rsplit_once(':')
+        .and_then(|(_, tag)| tag.strip_prefix(BUILT_TAG_PREFIX));
+    digits.is_some_and(|digits| {
+        digits.len() == BUILT_TAG_DIGITS && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
+    })
 }
 
 /// Maps the kernel's name of an architecture to the one in images.
@@ -140,20 +159,25 @@ pub fn is_digest(text: &str) -> bool {
 /// Returns true for lower-case letters and digits, in groups separated by a dot, one or two underscores, or dashes.
 fn is_path_part(part: &str) -> bool {
     let is_word = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let is_separator = |text: &str| matches!(text, "" | "." | "_" | "__") || text.bytes().all(|byte| byte == b'-');
+    let is_separator =
+        |text: &str| matches!(text, "" | "." | "_" | "__") || text.bytes().all(|byte| byte == b'-');
     part.starts_with(is_word) && part.ends_with(is_word) && part.split(is_word).all(is_separator)
 }
 
 fn is_tag(tag: &str) -> bool {
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    tag.len() <= TAG_CHARS_MAX && tag.starts_with(is_word) && tag.chars().all(|c| is_word(c) || c == '.' || c == '-')
+    tag.len() <= TAG_CHARS_MAX
+        && tag.starts_with(is_word)
+        && tag.chars().all(|c| is_word(c) || c == '.' || c == '-')
 }
 
 /// Splits a name into the registry's host, if it has one, and the rest. A first part without a dot or a colon is a user
 /// of Docker Hub.
 fn split_host(name: &str) -> (Option<&str>, &str) {
     match name.split_once('/') {
-        Some((first, rest)) if first.contains(['.', ':']) || first == "localhost" => (Some(first), rest),
+        Some((first, rest)) if first.contains(['.', ':']) || first == "localhost" => {
+            (Some(first), rest)
+        }
         _ => (None, name),
     }
 }
@@ -161,18 +185,26 @@ fn split_host(name: &str) -> (Option<&str>, &str) {
 /// Returns true for `NAME`, `NAME:PORT`, `[IPV6]` or `[IPV6]:PORT`.
 fn is_host(host: &str) -> bool {
     let (name, port) = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        Some((address, rest)) if address.parse::<std::net::Ipv6Addr>().is_ok() => match rest.strip_prefix(':') {
-            Some(port) => ("v6", Some(port)),
-            None if rest.is_empty() => ("v6", None),
-            None => return false,
-        },
-        _ => host.split_once(':').map_or((host, None), |(name, port)| (name, Some(port))),
+        Some((address, rest)) if address.parse::<std::net::Ipv6Addr>().is_ok() => {
+            match rest.strip_prefix(':') {
+                Some(port) => ("v6", Some(port)),
+                None if rest.is_empty() => ("v6", None),
+                None => return false,
+            }
+        }
+        _ => host
+            .split_once(':')
+            .map_or((host, None), |(name, port)| (name, Some(port))),
     };
     let is_label = |label: &str| {
         let is_inner = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
-        !label.is_empty() && label.bytes().all(is_inner) && !label.starts_with('-') && !label.ends_with('-')
+        !label.is_empty()
+            && label.bytes().all(is_inner)
+            && !label.starts_with('-')
+            && !label.ends_with('-')
     };
-    name.split('.').all(is_label) && port.is_none_or(|port| port.parse::<u16>().is_ok_and(|port| port > 0))
+    name.split('.').all(is_label)
+        && port.is_none_or(|port| port.parse::<u16>().is_ok_and(|port| port > 0))
 }
 
 #[cfg(test)]
@@ -210,7 +242,13 @@ mod tests {
             (&"0123456789abcdef".repeat(4), None),
             (&format!("a:{}", "1".repeat(129)), None),
         ] {
-            assert_eq!(Reference::parse(text).and_then(|reference| reference.tagged()).as_deref(), want, "{text:?}");
+            assert_eq!(
+                Reference::parse(text)
+                    .and_then(|reference| reference.tagged())
+                    .as_deref(),
+                want,
+                "{text:?}"
+            );
         }
         let digest = format!("sha256:{}", "ab".repeat(32));
         let reference = Reference::parse(&format!("busybox@{digest}")).unwrap();
@@ -223,25 +261,72 @@ mod tests {
         let pinned = format!("a.example/b/c:1@{digest}");
         for (text, registry, repository, version, shown) in [
             ("nginx", HUB, "library/nginx", "latest", "nginx:latest"),
-            ("docker.io/library/nginx:1", HUB, "library/nginx", "1", "nginx:1"),
-            ("index.docker.io/nginx", HUB, "library/nginx", "latest", "nginx:latest"),
-            ("grafana/grafana:10", HUB, "grafana/grafana", "10", "grafana/grafana:10"),
-            ("library/a/b", HUB, "library/a/b", "latest", "library/a/b:latest"),
-            ("localhost/a", "localhost", "a", "latest", "localhost/a:latest"),
-            ("127.0.0.1:5000/a/b:2", "127.0.0.1:5000", "a/b", "2", "127.0.0.1:5000/a/b:2"),
+            (
+                "docker.io/library/nginx:1",
+                HUB,
+                "library/nginx",
+                "1",
+                "nginx:1",
+            ),
+            (
+                "index.docker.io/nginx",
+                HUB,
+                "library/nginx",
+                "latest",
+                "nginx:latest",
+            ),
+            (
+                "grafana/grafana:10",
+                HUB,
+                "grafana/grafana",
+                "10",
+                "grafana/grafana:10",
+            ),
+            (
+                "library/a/b",
+                HUB,
+                "library/a/b",
+                "latest",
+                "library/a/b:latest",
+            ),
+            (
+                "localhost/a",
+                "localhost",
+                "a",
+                "latest",
+                "localhost/a:latest",
+            ),
+            (
+                "127.0.0.1:5000/a/b:2",
+                "127.0.0.1:5000",
+                "a/b",
+                "2",
+                "127.0.0.1:5000/a/b:2",
+            ),
             (&pinned, "a.example", "b/c", &digest, &pinned),
         ] {
             let reference = Reference::parse(text).unwrap().with_default_tag();
-            let got = (reference.registry(), &*reference.repository(), reference.version(), &*reference.to_string());
+            let got = (
+                reference.registry(),
+                &*reference.repository(),
+                reference.version(),
+                &*reference.to_string(),
+            );
             assert_eq!(got, (registry, repository, version, shown), "{text}");
         }
     }
 
     #[test]
     fn a_built_image_is_recognised_by_its_tag() {
-        let built = Reference::parse("localhost:5000/app:1").unwrap().built_as(&"ab".repeat(32));
+        let built = Reference::parse("localhost:5000/app:1")
+            .unwrap()
+            .built_as(&"ab".repeat(32));
         assert_eq!(built, "localhost:5000/app:shoal-abababababab");
         assert!(is_built(&built));
-        assert!(!["app:shoal-1", "app:abababababab", "shoal-abababababab"].into_iter().any(is_built));
+        assert!(
+            !["app:shoal-1", "app:abababababab", "shoal-abababababab"]
+                .into_iter()
+                .any(is_built)
+        );
     }
 }

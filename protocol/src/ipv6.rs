@@ -32,11 +32,17 @@ impl Ipv6Subnet {
     /// Returns the default block of a network: a /64 of unique local addresses, derived from its identifier. Source:
     /// RFC 4193.
     pub fn default_for(network: ObjectId) -> Self {
-        let hash = Sha256::new().chain_update(b"shoal IPv6 subnet").chain_update(network.0.to_le_bytes()).finalize();
+        let hash = Sha256::new()
+            .chain_update(b"shoal IPv6 subnet")
+            .chain_update(network.0.to_le_bytes())
+            .finalize();
         let mut octets = [0; 16];
         octets[0] = 0xfd;
         octets[1..8].copy_from_slice(&hash[..7]);
-        Self { address: octets.into(), prefix: 64 }
+        Self {
+            address: octets.into(),
+            prefix: 64,
+        }
     }
 
     /// Returns the first address of the block.
@@ -67,7 +73,10 @@ impl Ipv6Subnet {
 
     /// Returns the part of the block that belongs to a block of IPv4 addresses.
     pub fn map_subnet(self, subnet: Subnet) -> Self {
-        Self { address: self.ipv6_of(subnet.host(0)), prefix: Self::PREFIX_MAX + subnet.prefix() }
+        Self {
+            address: self.ipv6_of(subnet.host(0)),
+            prefix: Self::PREFIX_MAX + subnet.prefix(),
+        }
     }
 }
 
@@ -83,10 +92,18 @@ impl FromStr for Ipv6Subnet {
         let invalid = || InvalidIpv6Subnet(text.chars().take(64).collect());
         let (address, prefix) = text.split_once('/').ok_or_else(invalid)?;
         let address: Ipv6Addr = address.parse().map_err(|_| invalid())?;
-        let prefix = prefix.parse().ok().filter(|prefix| *prefix <= 128).ok_or_else(invalid)?;
+        let prefix = prefix
+            .parse()
+            .ok()
+            .filter(|prefix| *prefix <= 128)
+            .ok_or_else(invalid)?;
         // As with IPv4, bits set after the prefix are more likely a mistake than intended.
         let subnet = Self { address, prefix };
-        if address.to_bits() & mask(prefix) == address.to_bits() { Ok(subnet) } else { Err(invalid()) }
+        if address.to_bits() & mask(prefix) == address.to_bits() {
+            Ok(subnet)
+        } else {
+            Err(invalid())
+        }
     }
 }
 
@@ -116,9 +133,16 @@ mod tests {
         let subnet: Ipv6Subnet = "fd00:1::/64".parse().unwrap();
         let ipv4 = Ipv4Addr::new(10, 0, 1, 2);
         let ipv6 = "fd00:1::a00:102".parse().unwrap();
-        assert_eq!((subnet.ipv6_of(ipv4), subnet.ipv4_of(ipv6)), (ipv6, Some(ipv4)));
+        assert_eq!(
+            (subnet.ipv6_of(ipv4), subnet.ipv4_of(ipv6)),
+            (ipv6, Some(ipv4))
+        );
         for elsewhere in ["fd00:2::a00:102", "fd00:1::1:a00:102", "fe80::1"] {
-            assert_eq!(subnet.ipv4_of(elsewhere.parse().unwrap()), None, "{elsewhere}");
+            assert_eq!(
+                subnet.ipv4_of(elsewhere.parse().unwrap()),
+                None,
+                "{elsewhere}"
+            );
         }
         let part = subnet.map_subnet("10.0.1.0/24".parse().unwrap());
         assert_eq!(part.to_string(), "fd00:1::a00:100/120");
@@ -135,7 +159,14 @@ mod tests {
 
     #[test]
     fn blocks_are_read_strictly() {
-        for text in ["fd00::", "fd00::1/64", "fd00::/129", "10.0.0.0/24", "x/64", ""] {
+        for text in [
+            "fd00::",
+            "fd00::1/64",
+            "fd00::/129",
+            "10.0.0.0/24",
+            "x/64",
+            "",
+        ] {
             assert!(text.parse::<Ipv6Subnet>().is_err(), "{text}");
         }
         assert_eq!("::/0".parse::<Ipv6Subnet>().unwrap().to_string(), "::/0");

@@ -7,8 +7,8 @@ use std::fmt;
 
 use serde::de::value::{MapDeserializer, SeqDeserializer, StringDeserializer};
 use serde::de::{
-    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, IntoDeserializer, MapAccess, Unexpected,
-    VariantAccess, Visitor,
+    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, IntoDeserializer,
+    MapAccess, Unexpected, VariantAccess, Visitor,
 };
 use serde::{Deserialize, Serialize, forward_to_deserialize_any};
 use serde_json::{Map, Value};
@@ -26,14 +26,22 @@ pub struct JsonError {
 
 impl JsonError {
     fn within(self, name: &str) -> Self {
-        let path = if self.path.is_empty() { name.to_owned() } else { format!("{name}.{}", self.path) };
+        let path = if self.path.is_empty() {
+            name.to_owned()
+        } else {
+            format!("{name}.{}", self.path)
+        };
         Self { path, ..self }
     }
 }
 
 impl fmt::Display for JsonError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.path.is_empty() { f.write_str(&self.reason) } else { write!(f, "{}: {}", self.path, self.reason) }
+        if self.path.is_empty() {
+            f.write_str(&self.reason)
+        } else {
+            write!(f, "{}: {}", self.path, self.reason)
+        }
     }
 }
 
@@ -41,7 +49,10 @@ impl std::error::Error for JsonError {}
 
 impl Error for JsonError {
     fn custom<T: fmt::Display>(reason: T) -> Self {
-        Self { path: String::new(), reason: reason.to_string() }
+        Self {
+            path: String::new(),
+            reason: reason.to_string(),
+        }
     }
 }
 
@@ -64,13 +75,20 @@ pub fn read_value<T: DeserializeOwned>(value: Value) -> Result<T, JsonError> {
 /// Removes a field from an object and returns it, ignoring the case of its name; `None` if it is absent or `null`.
 pub fn take(object: &mut Map<String, Value>, name: &str) -> Option<Value> {
     let same = |other: &&String| other.eq_ignore_ascii_case(name);
-    let found = if object.contains_key(name) { Some(name.to_owned()) } else { object.keys().find(same).cloned() };
+    let found = if object.contains_key(name) {
+        Some(name.to_owned())
+    } else {
+        object.keys().find(same).cloned()
+    };
     object.remove(&found?).filter(|value| !value.is_null())
 }
 
 /// Returns the API's word for a variant of an enum; an empty text if it does not serialize to a text.
 pub fn variant_name<T: Serialize>(value: &T) -> String {
-    serde_json::to_value(value).ok().and_then(|word| word.as_str().map(str::to_owned)).unwrap_or_default()
+    serde_json::to_value(value)
+        .ok()
+        .and_then(|word| word.as_str().map(str::to_owned))
+        .unwrap_or_default()
 }
 
 /// Returns true if a value is Go's zero value, or an object that only holds such values.
@@ -133,26 +151,43 @@ impl<'de> Deserializer<'de> for GoDeserializer {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, JsonError> {
-        if self.0.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
+        if self.0.is_null() {
+            visitor.visit_none()
+        } else {
+            visitor.visit_some(self)
+        }
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value, JsonError> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        visitor: V,
+    ) -> Result<V::Value, JsonError> {
         visitor.visit_newtype_struct(self)
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, JsonError> {
         match self.0 {
-            Value::Null => visitor.visit_seq(SeqDeserializer::new(std::iter::empty::<GoDeserializer>())),
-            Value::Array(items) => visitor.visit_seq(SeqDeserializer::new(items.into_iter().map(GoDeserializer))),
+            Value::Null => {
+                visitor.visit_seq(SeqDeserializer::new(std::iter::empty::<GoDeserializer>()))
+            }
+            Value::Array(items) => {
+                visitor.visit_seq(SeqDeserializer::new(items.into_iter().map(GoDeserializer)))
+            }
             other => Ok(other.deserialize_seq(visitor)?),
         }
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, JsonError> {
         match self.0 {
-            Value::Null => visitor.visit_map(MapDeserializer::new(std::iter::empty::<(String, GoDeserializer)>())),
+            Value::Null => visitor.visit_map(MapDeserializer::new(std::iter::empty::<(
+                String,
+                GoDeserializer,
+            )>())),
             Value::Object(entries) => {
-                let entries = entries.into_iter().map(|(name, entry)| (name, GoDeserializer(entry)));
+                let entries = entries
+                    .into_iter()
+                    .map(|(name, entry)| (name, GoDeserializer(entry)));
                 visitor.visit_map(MapDeserializer::new(entries))
             }
             other => Ok(other.deserialize_map(visitor)?),
@@ -172,7 +207,10 @@ impl<'de> Deserializer<'de> for GoDeserializer {
             Value::Array(_) => return Err(JsonError::invalid_type(Unexpected::Seq, &visitor)),
             other => return Ok(other.deserialize_struct(name, fields, visitor)?),
         };
-        visitor.visit_map(Fields { known: match_fields(members, fields).into_iter(), next: None })
+        visitor.visit_map(Fields {
+            known: match_fields(members, fields).into_iter(),
+            next: None,
+        })
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -186,7 +224,9 @@ impl<'de> Deserializer<'de> for GoDeserializer {
             Value::String(word) => word,
             other => return Ok(other.deserialize_enum(name, variants, visitor)?),
         };
-        let known = variants.iter().find(|variant| variant.eq_ignore_ascii_case(&word));
+        let known = variants
+            .iter()
+            .find(|variant| variant.eq_ignore_ascii_case(&word));
         visitor.visit_enum(VariantName(known.map_or(word, |known| (*known).to_owned())))
     }
 
@@ -197,10 +237,18 @@ impl<'de> Deserializer<'de> for GoDeserializer {
 
 /// Returns the members that are fields, under the names of the fields. A `null` member is dropped. If two names match
 /// one field, the exact one wins.
-fn match_fields(members: Map<String, Value>, fields: &'static [&'static str]) -> Vec<(&'static str, Value)> {
+fn match_fields(
+    members: Map<String, Value>,
+    fields: &'static [&'static str],
+) -> Vec<(&'static str, Value)> {
     let mut known: Vec<(&'static str, Value)> = Vec::new();
     for (name, value) in members.into_iter().filter(|(_, value)| !value.is_null()) {
-        let Some(field) = fields.iter().find(|field| field.eq_ignore_ascii_case(&name)) else { continue };
+        let Some(field) = fields
+            .iter()
+            .find(|field| field.eq_ignore_ascii_case(&name))
+        else {
+            continue;
+        };
         match known.iter_mut().find(|(other, _)| other == field) {
             None => known.push((field, value)),
             Some(place) if *field == name => place.1 = value,
@@ -219,15 +267,24 @@ struct Fields {
 impl<'de> MapAccess<'de> for Fields {
     type Error = JsonError;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, JsonError> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, JsonError> {
         self.next = self.known.next();
-        let Some((name, _)) = &self.next else { return Ok(None) };
+        let Some((name, _)) = &self.next else {
+            return Ok(None);
+        };
         seed.deserialize((*name).into_deserializer()).map(Some)
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, JsonError> {
-        let (name, value) = self.next.take().ok_or_else(|| JsonError::custom("a value without a name"))?;
-        seed.deserialize(GoDeserializer(value)).map_err(|error| error.within(name))
+        let (name, value) = self
+            .next
+            .take()
+            .ok_or_else(|| JsonError::custom("a value without a name"))?;
+        seed.deserialize(GoDeserializer(value))
+            .map_err(|error| error.within(name))
     }
 }
 
@@ -238,7 +295,10 @@ impl<'de> EnumAccess<'de> for VariantName {
     type Error = JsonError;
     type Variant = UnitVariant;
 
-    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, UnitVariant), JsonError> {
+    fn variant_seed<V: DeserializeSeed<'de>>(
+        self,
+        seed: V,
+    ) -> Result<(V::Value, UnitVariant), JsonError> {
         let word: StringDeserializer<JsonError> = self.0.into_deserializer();
         Ok((seed.deserialize(word)?, UnitVariant))
     }
@@ -262,7 +322,11 @@ impl<'de> VariantAccess<'de> for UnitVariant {
         Err(JsonError::invalid_type(Unexpected::UnitVariant, &visitor))
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, _: &'static [&'static str], visitor: V) -> Result<V::Value, JsonError> {
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, JsonError> {
         Err(JsonError::invalid_type(Unexpected::UnitVariant, &visitor))
     }
 }
@@ -276,7 +340,9 @@ pub struct Unsupported {
 
 impl<'de> Deserialize<'de> for Unsupported {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Value::deserialize(deserializer).map(|value| Self { is_set: !is_zero(&value) })
+        Value::deserialize(deserializer).map(|value| Self {
+            is_set: !is_zero(&value),
+        })
     }
 }
 
@@ -322,8 +388,10 @@ mod tests {
 
     #[test]
     fn objects_are_read_by_gos_rules() {
-        let inner =
-            |count: u64, words: &[&str]| Inner { count, words: words.iter().map(|&word| word.into()).collect() };
+        let inner = |count: u64, words: &[&str]| Inner {
+            count,
+            words: words.iter().map(|&word| word.into()).collect(),
+        };
         let some = |change: fn(&mut Outer)| {
             let mut outer = Outer::default();
             change(&mut outer);
@@ -338,12 +406,37 @@ mod tests {
             ),
             (
                 r#"{"name":"a","id":7,"KIND":"SECOND","ratio":1,"on":true}"#,
-                Outer { name: "a".into(), id: 7, kind: Kind::Second, ratio: 1.0, on: true, ..Outer::default() },
+                Outer {
+                    name: "a".into(),
+                    id: 7,
+                    kind: Kind::Second,
+                    ratio: 1.0,
+                    on: true,
+                    ..Outer::default()
+                },
             ),
-            (r#"{"name":"wrong","Name":"right","Unknown":{"a":[1]}}"#, some(|outer| outer.name = "right".into())),
-            (r#"{"inner":{"WORDS":["a",null],"Count":2}}"#, Outer { inner: inner(2, &["a", ""]), ..Outer::default() }),
-            (r#"{"Maybe":{}}"#, some(|outer| outer.maybe = Some(Inner::default()))),
-            (r#"{"List":[null,{"Count":1}]}"#, Outer { list: vec![inner(0, &[]), inner(1, &[])], ..Outer::default() }),
+            (
+                r#"{"name":"wrong","Name":"right","Unknown":{"a":[1]}}"#,
+                some(|outer| outer.name = "right".into()),
+            ),
+            (
+                r#"{"inner":{"WORDS":["a",null],"Count":2}}"#,
+                Outer {
+                    inner: inner(2, &["a", ""]),
+                    ..Outer::default()
+                },
+            ),
+            (
+                r#"{"Maybe":{}}"#,
+                some(|outer| outer.maybe = Some(Inner::default())),
+            ),
+            (
+                r#"{"List":[null,{"Count":1}]}"#,
+                Outer {
+                    list: vec![inner(0, &[]), inner(1, &[])],
+                    ..Outer::default()
+                },
+            ),
             (
                 r#"{"Map":{"a":null,"B":"c"}}"#,
                 some(|outer| {
@@ -352,7 +445,10 @@ mod tests {
             ),
             (r#"{"Kind":""}"#, Outer::default()),
             (r#"{"Other":{"a":[],"b":{"c":0}}}"#, Outer::default()),
-            (r#"{"Other":{"a":1}}"#, some(|outer| outer.other.is_set = true)),
+            (
+                r#"{"Other":{"a":1}}"#,
+                some(|outer| outer.other.is_set = true),
+            ),
         ] {
             assert_eq!(read::<Outer>(json).as_ref(), Ok(&want), "{json}");
         }
@@ -361,11 +457,26 @@ mod tests {
     #[test]
     fn errors_name_the_path_of_the_field() {
         for (json, want) in [
-            (r#"{"inner":{"words":["a",1]}}"#, "Inner.Words: invalid type: integer `1`, expected a string"),
-            (r#"{"ID":70000}"#, "ID: invalid value: integer `70000`, expected u16"),
-            (r#"{"ID":1.5}"#, "ID: invalid type: floating point `1.5`, expected u16"),
-            (r#"{"Kind":"third"}"#, "Kind: unknown variant `third`, expected one of"),
-            (r#"{"Map":[]}"#, "Map: invalid type: sequence, expected a map"),
+            (
+                r#"{"inner":{"words":["a",1]}}"#,
+                "Inner.Words: invalid type: integer `1`, expected a string",
+            ),
+            (
+                r#"{"ID":70000}"#,
+                "ID: invalid value: integer `70000`, expected u16",
+            ),
+            (
+                r#"{"ID":1.5}"#,
+                "ID: invalid type: floating point `1.5`, expected u16",
+            ),
+            (
+                r#"{"Kind":"third"}"#,
+                "Kind: unknown variant `third`, expected one of",
+            ),
+            (
+                r#"{"Map":[]}"#,
+                "Map: invalid type: sequence, expected a map",
+            ),
             ("[]", "invalid type: sequence, expected struct Outer"),
         ] {
             let error = read::<Outer>(json).unwrap_err().to_string();

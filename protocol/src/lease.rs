@@ -79,12 +79,20 @@ pub struct VoterSet {
 impl VoterSet {
     /// Returns the first set of a new cluster.
     pub fn first(node: NodeId) -> Self {
-        Self { version: 1, members: vec![node], previous: Vec::new() }
+        Self {
+            version: 1,
+            members: vec![node],
+            previous: Vec::new(),
+        }
     }
 
     /// Returns the first set of a later lineage, in which the cluster continues with this node alone.
     pub fn recovered(lineage: u64, node: NodeId) -> Self {
-        Self { version: SetVersion::from(lineage) << 64 | 1, members: vec![node], previous: Vec::new() }
+        Self {
+            version: SetVersion::from(lineage) << 64 | 1,
+            members: vec![node],
+            previous: Vec::new(),
+        }
     }
 
     /// Returns the lineage of the set; 0 before the first recovery.
@@ -97,7 +105,11 @@ impl VoterSet {
         let mut members: Vec<NodeId> = members.into_iter().collect();
         members.sort_unstable();
         members.dedup();
-        Self { version: self.version + 1, members, previous: self.members.clone() }
+        Self {
+            version: self.version + 1,
+            members,
+            previous: self.members.clone(),
+        }
     }
 
     /// Returns the number of voters that form a majority.
@@ -117,7 +129,8 @@ impl VoterSet {
 
     /// Returns true if the set can have been decided. Received sets may contain anything.
     pub fn is_valid(&self) -> bool {
-        let list_is_valid = |list: &[NodeId]| list.len() <= VOTERS_MAX && list.is_sorted_by(|a, b| a < b);
+        let list_is_valid =
+            |list: &[NodeId]| list.len() <= VOTERS_MAX && list.is_sorted_by(|a, b| a < b);
         let has_previous = !self.previous.is_empty();
         let change = self.version as u64;
         (1..u64::MAX).contains(&change)
@@ -133,7 +146,9 @@ fn majority(members: &[NodeId]) -> usize {
 }
 
 /// The ballot of an attempt to agree on the next voters. Source: Lamport, "Paxos Made Simple".
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct Ballot {
     /// Number of the attempt; a node that tries again raises it.
     pub round: u64,
@@ -317,7 +332,14 @@ mod tests {
     #[test]
     fn weights_are_part_of_the_protocol() {
         let weights = [0, 1, 16].map(|lease| LeaseId(lease).weight(NodeId(7)));
-        assert_eq!(weights, [11353180980408699535, 2177603846043800198, 13487590492547892727]);
+        assert_eq!(
+            weights,
+            [
+                11353180980408699535,
+                2177603846043800198,
+                13487590492547892727
+            ]
+        );
     }
 
     #[test]
@@ -331,8 +353,16 @@ mod tests {
         for (name, set, want) in [
             ("the first", first.clone(), true),
             ("after a recovery", VoterSet::recovered(7, NodeId(2)), true),
-            ("its successor", VoterSet::recovered(7, NodeId(2)).successor([1, 2, 3].map(NodeId)), true),
-            ("its successor", first.successor([3, 1, 2, 3].map(NodeId)), true),
+            (
+                "its successor",
+                VoterSet::recovered(7, NodeId(2)).successor([1, 2, 3].map(NodeId)),
+                true,
+            ),
+            (
+                "its successor",
+                first.successor([3, 1, 2, 3].map(NodeId)),
+                true,
+            ),
             ("unknown", VoterSet::default(), false),
             ("nobody", set(2, &[], &[1]), false),
             ("unsorted", set(2, &[2, 1], &[1]), false),

@@ -41,7 +41,13 @@ impl Lineage {
         let milliseconds = (latest.0 / 1_000_000).max((id >> 20) + 1);
         // A manager that has just joined may be recovered before it has any write.
         let former = former.into_iter().chain([(id, index.max(1))]).collect();
-        Self { id: milliseconds << 20 | random & 0xf_ffff, since: now, from, former }.truncated()
+        Self {
+            id: milliseconds << 20 | random & 0xf_ffff,
+            since: now,
+            from,
+            former,
+        }
+        .truncated()
     }
 
     /// Turns this into the lineage with which a live majority rejects `strays`. Its ID is greater than theirs, so all
@@ -54,7 +60,8 @@ impl Lineage {
     }
 
     fn truncated(mut self) -> Self {
-        self.former.drain(..self.former.len().saturating_sub(FORMER_LINEAGES_MAX));
+        self.former
+            .drain(..self.former.len().saturating_sub(FORMER_LINEAGES_MAX));
         self
     }
 
@@ -71,17 +78,25 @@ impl Lineage {
 
     /// Returns whether the live majority of the lineage `id` started this lineage or one of its ancestors.
     pub fn continues_majority_of(&self, id: u64) -> bool {
-        self.former.windows(2).any(|pair| pair[0].0 == id && pair[0].1 > 0 && pair[1].1 == 0)
+        self.former
+            .windows(2)
+            .any(|pair| pair[0].0 == id && pair[0].1 > 0 && pair[1].1 == 0)
     }
 
     /// Returns the index of the last write that this lineage has in common with another one, where `None` is the state
     /// before the first recovery; 0 if they have none in common.
     pub fn last_common_index(&self, other: Option<&Self>) -> u64 {
-        let (id, former) = other.map_or((0, [].as_slice()), |other| (other.id, other.former.as_slice()));
+        let (id, former) = other.map_or((0, [].as_slice()), |other| {
+            (other.id, other.former.as_slice())
+        });
         let taken = self.former.iter().rev().filter(|(_, index)| *index > 0);
         let mut common = taken.filter_map(|&(common, index)| {
-            let theirs = former.iter().find(|(former, index)| *former == common && *index > 0);
-            theirs.map(|(_, theirs)| index.min(*theirs)).or_else(|| (common == id).then_some(index))
+            let theirs = former
+                .iter()
+                .find(|(former, index)| *former == common && *index > 0);
+            theirs
+                .map(|(_, theirs)| index.min(*theirs))
+                .or_else(|| (common == id).then_some(index))
         });
         common.next().unwrap_or(0)
     }
@@ -94,16 +109,31 @@ mod tests {
     #[test]
     fn lineages_find_their_last_common_write() {
         let now = |milliseconds: u64| WallTime(milliseconds * 1_000_000);
-        let after = |last: Option<&Lineage>, index, at| Lineage::after(last, index, NodeId(1), (now(at), now(at)), 5);
+        let after = |last: Option<&Lineage>, index, at| {
+            Lineage::after(last, index, NodeId(1), (now(at), now(at)), 5)
+        };
         let one = after(None, 10, 100);
         let other = after(None, 12, 200);
         assert!(other.id > one.id);
-        assert_eq!((one.last_common_index(None), other.last_common_index(None)), (10, 12));
-        assert_eq!((one.last_common_index(Some(&other)), other.last_common_index(Some(&one))), (10, 10));
+        assert_eq!(
+            (one.last_common_index(None), other.last_common_index(None)),
+            (10, 12)
+        );
+        assert_eq!(
+            (
+                one.last_common_index(Some(&other)),
+                other.last_common_index(Some(&one))
+            ),
+            (10, 10)
+        );
         let later = after(Some(&one), 30, 50);
         assert!(later.id > one.id, "also where a clock was set back");
         assert_eq!(
-            (later.last_common_index(Some(&one)), later.last_common_index(None), later.last_common_index(Some(&other))),
+            (
+                later.last_common_index(Some(&one)),
+                later.last_common_index(None),
+                later.last_common_index(Some(&other))
+            ),
             (30, 10, 10)
         );
     }
@@ -111,7 +141,9 @@ mod tests {
     #[test]
     fn a_live_majority_starts_a_lineage_newer_than_the_stray_ones() {
         let now = |milliseconds: u64| WallTime(milliseconds * 1_000_000);
-        let after = |last: Option<&Lineage>, index, at| Lineage::after(last, index, NodeId(1), (now(at), now(at)), 5);
+        let after = |last: Option<&Lineage>, index, at| {
+            Lineage::after(last, index, NodeId(1), (now(at), now(at)), 5)
+        };
         let stray = after(None, 10, 900);
         let legitimate = after(None, 10, 100);
         let answer = after(None, 12, 100).rejecting(&BTreeSet::from([stray.id]));
@@ -123,12 +155,26 @@ mod tests {
                 && !answer.continues_majority_of(stray.id)
                 && !legitimate.continues_majority_of(0)
         );
-        assert_eq!((answer.last_common_index(Some(&stray)), answer.last_common_index(None)), (10, 12));
+        assert_eq!(
+            (
+                answer.last_common_index(Some(&stray)),
+                answer.last_common_index(None)
+            ),
+            (10, 12)
+        );
         // A manager of it is recovered later.
         let next = after(Some(&answer), 40, 1_000);
         assert!(
-            next.continues_majority_of(0) && !next.continues_majority_of(answer.id) && !next.is_started_by_majority()
+            next.continues_majority_of(0)
+                && !next.continues_majority_of(answer.id)
+                && !next.is_started_by_majority()
         );
-        assert_eq!((next.last_common_index(Some(&answer)), next.last_common_index(Some(&stray))), (40, 10));
+        assert_eq!(
+            (
+                next.last_common_index(Some(&answer)),
+                next.last_common_index(Some(&stray))
+            ),
+            (40, 10)
+        );
     }
 }

@@ -191,9 +191,13 @@ impl PeerMessage {
     pub fn encode(&self, level: Level) -> Result<Vec<u8>, CodecError> {
         match self {
             // Version 0.1 refuses fields that it does not know.
-            Self::Ping { digest, .. } if level < Level(3) => {
-                codec::encode_truncated(1, &Self::Ping { digest: *digest, clock: WallTime(0) })
-            }
+            Self::Ping { digest, .. } if level < Level(3) => codec::encode_truncated(
+                1,
+                &Self::Ping {
+                    digest: *digest,
+                    clock: WallTime(0),
+                },
+            ),
             _ => codec::encode(self),
         }
     }
@@ -203,20 +207,40 @@ impl PeerMessage {
         fn highest<'a>(keys: impl Iterator<Item = &'a Key>) -> Level {
             keys.map(Key::level).max().unwrap_or(Level::FIRST)
         }
-        let of_records = |records: &[Record]| records.iter().map(Record::level).max().unwrap_or(Level::FIRST);
+        let of_records = |records: &[Record]| {
+            records
+                .iter()
+                .map(Record::level)
+                .max()
+                .unwrap_or(Level::FIRST)
+        };
         match self {
-            Self::Delta(records) | Self::Decided { records, .. } | Self::Sync(SyncMessage::Records(records)) => {
-                of_records(records)
+            Self::Delta(records)
+            | Self::Decided { records, .. }
+            | Self::Sync(SyncMessage::Records(records)) => of_records(records),
+            Self::Sync(SyncMessage::Exchange { records, wanted }) => {
+                of_records(records).max(highest(wanted.iter()))
             }
-            Self::Sync(SyncMessage::Exchange { records, wanted }) => of_records(records).max(highest(wanted.iter())),
-            Self::Sync(SyncMessage::Summary { records, .. }) => highest(records.iter().map(|record| &record.key)),
+            Self::Sync(SyncMessage::Summary { records, .. }) => {
+                highest(records.iter().map(|record| &record.key))
+            }
             Self::Append(Append { proposal, .. }) => proposal.level(),
-            Self::Reported { report, .. } => report.pending.as_ref().map_or(Level::FIRST, Proposal::level),
+            Self::Reported { report, .. } => report
+                .pending
+                .as_ref()
+                .map_or(Level::FIRST, Proposal::level),
             Self::Tombstones { asked: keys } | Self::TombstonesHeld { held: keys } => {
                 highest(keys.iter().map(|(key, _)| key))
             }
-            Self::Write { write: Write::UpdateVolumes { .. }, .. } => Level::STANDBY,
-            Self::Write { write: Write::RaiseLevel { .. }, .. } | Self::Silent { .. } => Level(3),
+            Self::Write {
+                write: Write::UpdateVolumes { .. },
+                ..
+            } => Level::STANDBY,
+            Self::Write {
+                write: Write::RaiseLevel { .. },
+                ..
+            }
+            | Self::Silent { .. } => Level(3),
             Self::Follow { .. } | Self::Absent { .. } | Self::Inherited { .. } => Level::STAR,
             Self::LinkReport(_) => Level::RELAYS,
             Self::Write { .. }
@@ -315,9 +339,21 @@ mod tests {
 
     #[test]
     fn an_older_peer_gets_a_ping_without_the_clock() {
-        let ping = PeerMessage::Ping { digest: 5, clock: WallTime(7) };
+        let ping = PeerMessage::Ping {
+            digest: 5,
+            clock: WallTime(7),
+        };
         assert_eq!(ping.encode(Level::FIRST).unwrap(), [codec::VERSION, 0, 5]);
-        assert_eq!(codec::decode(&[codec::VERSION, 0, 5]), Ok(PeerMessage::Ping { digest: 5, clock: WallTime(0) }));
-        assert_eq!(codec::decode(&ping.encode(Level::CURRENT).unwrap()), Ok(ping));
+        assert_eq!(
+            codec::decode(&[codec::VERSION, 0, 5]),
+            Ok(PeerMessage::Ping {
+                digest: 5,
+                clock: WallTime(0)
+            })
+        );
+        assert_eq!(
+            codec::decode(&ping.encode(Level::CURRENT).unwrap()),
+            Ok(ping)
+        );
     }
 }

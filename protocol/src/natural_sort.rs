@@ -33,7 +33,9 @@ enum Part<'a> {
 }
 
 fn parts(name: &str) -> impl Iterator<Item = Part<'_>> {
-    let runs = name.as_bytes().chunk_by(|one, next| one.is_ascii_digit() == next.is_ascii_digit());
+    let runs = name
+        .as_bytes()
+        .chunk_by(|one, next| one.is_ascii_digit() == next.is_ascii_digit());
     runs.map(|run| {
         if !run[0].is_ascii_digit() {
             return Part::Text(run);
@@ -53,7 +55,11 @@ mod tests {
         let sorted: Vec<&str> = sorted.split(' ').collect();
         for (place, name) in sorted.iter().enumerate() {
             for (other_place, other) in sorted.iter().enumerate() {
-                assert_eq!(Natural(name).cmp(&Natural(other)), place.cmp(&other_place), "{name} and {other}");
+                assert_eq!(
+                    Natural(name).cmp(&Natural(other)),
+                    place.cmp(&other_place),
+                    "{name} and {other}"
+                );
             }
         }
     }

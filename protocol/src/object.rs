@@ -175,7 +175,9 @@ impl FileSpec {
 
     /// Returns true if the data are a template, which each task's node expands.
     pub fn is_template(&self) -> bool {
-        self.templating.as_ref().is_some_and(|driver| driver.name == TEMPLATE_DRIVER)
+        self.templating
+            .as_ref()
+            .is_some_and(|driver| driver.name == TEMPLATE_DRIVER)
     }
 }
 
@@ -183,7 +185,8 @@ impl FileSpec {
 pub fn check_data(kind: Kind, bytes: usize) -> Result<(), SpecError> {
     if bytes == 0 || bytes >= DATA_BYTES_LIMIT {
         let kind = kind.name();
-        let text = format!("{kind} data must be larger than 0 and less than {DATA_BYTES_LIMIT} bytes");
+        let text =
+            format!("{kind} data must be larger than 0 and less than {DATA_BYTES_LIMIT} bytes");
         return Err(SpecError::Invalid(text));
     }
     Ok(())
@@ -204,12 +207,33 @@ mod tests {
             name: "ab".to_owned(),
             spec: "{}".to_owned(),
         };
-        let object = Object { head, data: vec![7, 8] };
-        let want = [codec::VERSION, 1, 2, 3, 4, 2, b'a', b'b', 2, b'{', b'}', 2, 7, 8];
+        let object = Object {
+            head,
+            data: vec![7, 8],
+        };
+        let want = [
+            codec::VERSION,
+            1,
+            2,
+            3,
+            4,
+            2,
+            b'a',
+            b'b',
+            2,
+            b'{',
+            b'}',
+            2,
+            7,
+            8,
+        ];
         assert_eq!(codec::encode(&object).unwrap(), want);
         assert_eq!(codec::decode::<Object>(&want).unwrap(), object);
         for (number, kind) in Kind::ALL.into_iter().enumerate() {
-            assert_eq!(codec::encode(&kind).unwrap(), [codec::VERSION, number as u8]);
+            assert_eq!(
+                codec::encode(&kind).unwrap(),
+                [codec::VERSION, number as u8]
+            );
             assert_eq!(usize::from(kind.number()), number);
         }
     }
@@ -217,10 +241,16 @@ mod tests {
     #[test]
     fn specs_are_read_as_swarm_reads_them() {
         let long = format!(r#"{{"Name":"{}"}}"#, "a".repeat(65));
-        let large = format!(r#"{{"Name":"a","Labels":{{"a":"{}"}}}}"#, "b".repeat(SPEC_BYTES_MAX));
+        let large = format!(
+            r#"{{"Name":"a","Labels":{{"a":"{}"}}}}"#,
+            "b".repeat(SPEC_BYTES_MAX)
+        );
         for (json, want) in [
             (r#"{"Name":"sec1","Labels":{"a":"b"}}"#, None),
-            (r#"{"Name":"a.b-c_d","Labels":null,"Templating":null,"Driver":null}"#, None),
+            (
+                r#"{"Name":"a.b-c_d","Labels":null,"Templating":null,"Driver":null}"#,
+                None,
+            ),
             ("{}", Some("name must be provided")),
             (r#"{"Name":"-a"}"#, Some("invalid name, only 64")),
             (r#"{"Name":"a."}"#, Some("invalid name, only 64")),
@@ -229,30 +259,55 @@ mod tests {
             (&large, Some("is larger than the limit of 8192")),
             (r#"{"name":"a","LABELS":{"a":null}}"#, None),
             (r#"{"Name":1}"#, Some("spec is malformed: Name")),
-            (r#"{"Name":"a","Labels":{"a":1}}"#, Some("spec is malformed: Labels")),
-            (r#"{"Name":"a","Templating":{"Name":"golang","Options":{}}}"#, None),
-            (r#"{"Name":"a","Templating":{"Name":"x"}}"#, Some("the template driver 'x' is not supported yet")),
+            (
+                r#"{"Name":"a","Labels":{"a":1}}"#,
+                Some("spec is malformed: Labels"),
+            ),
+            (
+                r#"{"Name":"a","Templating":{"Name":"golang","Options":{}}}"#,
+                None,
+            ),
+            (
+                r#"{"Name":"a","Templating":{"Name":"x"}}"#,
+                Some("the template driver 'x' is not supported yet"),
+            ),
             (
                 r#"{"Name":"a","Templating":{"Name":"golang","Options":{"a":"b"}}}"#,
                 Some("options of the template driver are not supported yet"),
             ),
-            (r#"{"Name":"a","Templating":"golang"}"#, Some("spec is malformed: Templating")),
-            (r#"{"Name":"a","Driver":{"Name":"x"}}"#, Some("drivers of secrets are not supported yet")),
+            (
+                r#"{"Name":"a","Templating":"golang"}"#,
+                Some("spec is malformed: Templating"),
+            ),
+            (
+                r#"{"Name":"a","Driver":{"Name":"x"}}"#,
+                Some("drivers of secrets are not supported yet"),
+            ),
             (r#"{"Name":"a","Novelty":{}}"#, None),
             ("[]", Some("not a JSON object")),
             ("{", Some("spec is not JSON")),
         ] {
-            let got = FileSpec::parse(Kind::Secret, json).err().map(|error| error.to_string());
+            let got = FileSpec::parse(Kind::Secret, json)
+                .err()
+                .map(|error| error.to_string());
             match want {
                 None => assert_eq!(got, None, "{json}"),
-                Some(want) => assert!(got.as_ref().is_some_and(|got| got.contains(want)), "{json}: {got:?}"),
+                Some(want) => assert!(
+                    got.as_ref().is_some_and(|got| got.contains(want)),
+                    "{json}: {got:?}"
+                ),
             }
         }
     }
 
     #[test]
     fn data_is_limited() {
-        for (bytes, fits) in [(0, false), (1, true), (DATA_BYTES_LIMIT - 1, true), (DATA_BYTES_LIMIT, false)] {
+        for (bytes, fits) in [
+            (0, false),
+            (1, true),
+            (DATA_BYTES_LIMIT - 1, true),
+            (DATA_BYTES_LIMIT, false),
+        ] {
             assert_eq!(check_data(Kind::Config, bytes).is_ok(), fits, "{bytes}");
         }
         let want = "secret data must be larger than 0 and less than 512000 bytes";

@@ -71,7 +71,14 @@ impl PathKey {
 
     /// Derives the MAC address that one sender has to use from this key, the secret of a VXLAN device.
     pub fn mac_for(self, sender: NodeId) -> [u8; 6] {
-        Self(Sha256::new().chain_update(self.0).chain_update(sender.0.to_be_bytes()).finalize().into()).mac()
+        Self(
+            Sha256::new()
+                .chain_update(self.0)
+                .chain_update(sender.0.to_be_bytes())
+                .finalize()
+                .into(),
+        )
+        .mac()
     }
 }
 
@@ -129,12 +136,28 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        let listeners = [(PathKind::WireGuard, Listener { port: 9, key: PathKey([7; 32]) })].into();
-        let signal = Signal::Answer(Offer { listeners, mtu: None });
+        let listeners = [(
+            PathKind::WireGuard,
+            Listener {
+                port: 9,
+                key: PathKey([7; 32]),
+            },
+        )]
+        .into();
+        let signal = Signal::Answer(Offer {
+            listeners,
+            mtu: None,
+        });
         let want = [&[codec::VERSION, 1, 1, 1, 9][..], &[7; 32], &[0]].concat();
         assert_eq!(codec::encode(&signal).unwrap(), want);
         assert_eq!(codec::decode::<Signal>(&want).unwrap(), signal);
-        assert_eq!(PathKind::WireGuard.router_address(NodeId(u128::MAX)), Ipv4Addr::new(243, 255, 255, 255));
-        assert_eq!(PathKind::Vxlan.router_address(NodeId(1)), Ipv4Addr::new(244, 0, 0, 1));
+        assert_eq!(
+            PathKind::WireGuard.router_address(NodeId(u128::MAX)),
+            Ipv4Addr::new(243, 255, 255, 255)
+        );
+        assert_eq!(
+            PathKind::Vxlan.router_address(NodeId(1)),
+            Ipv4Addr::new(244, 0, 0, 1)
+        );
     }
 }

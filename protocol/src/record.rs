@@ -93,25 +93,50 @@ const TEMPLATE_TAG: u8 = 2;
 
 impl Key {
     /// The level of the cluster ([`crate::Level`]); absent while that is [`crate::Level::FIRST`].
-    pub const LEVEL: Key = Key::Other { tag: 1, about: 0, part: 0 };
+    pub const LEVEL: Key = Key::Other {
+        tag: 1,
+        about: 0,
+        part: 0,
+    };
 
     /// The alerts that were sent ([`crate::value::Alerts`]).
-    pub const ALERTS: Key = Key::Other { tag: 5, about: 0, part: 0 };
+    pub const ALERTS: Key = Key::Other {
+        tag: 5,
+        about: 0,
+        part: 0,
+    };
 
     /// Returns the key of a template that tasks of a service share. `hash` is that of its JSON: see
     /// [`crate::value::TemplateRef`].
     pub const fn template(service: ServiceId, hash: u128) -> Key {
-        Key::Other { tag: TEMPLATE_TAG, about: service.0, part: hash }
+        Key::Other {
+            tag: TEMPLATE_TAG,
+            about: service.0,
+            part: hash,
+        }
     }
 
     /// Returns the service whose tasks have this template; `None` for keys of other kinds.
     pub fn template_of(&self) -> Option<ServiceId> {
-        if let Self::Other { tag: TEMPLATE_TAG, about, .. } = *self { Some(ServiceId(about)) } else { None }
+        if let Self::Other {
+            tag: TEMPLATE_TAG,
+            about,
+            ..
+        } = *self
+        {
+            Some(ServiceId(about))
+        } else {
+            None
+        }
     }
 
     /// Returns the lowest level at which a version can read this key.
     pub fn level(&self) -> Level {
-        if matches!(self, Self::Other { .. }) { Level(3) } else { Level::FIRST }
+        if matches!(self, Self::Other { .. }) {
+            Level(3)
+        } else {
+            Level::FIRST
+        }
     }
 
     /// Returns the only node that may author this record, if it is a status; `None` for desired state, which managers
@@ -166,7 +191,9 @@ impl Key {
 ///
 /// Desired state: the lineage and epoch of the lease under which it was written, and a sequence number of the holder.
 /// Status: lineage 0, the node's incarnation, and a sequence number of the node. Voters: lineage and version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct Stamp {
     /// Identifier of the last recovery (see [`crate::lineage::Lineage`]); 0 before the first.
     pub lineage: u64,
@@ -235,7 +262,11 @@ impl Record {
                 part(body);
             }
         }
-        u128::from_le_bytes(hash.finalize()[..16].try_into().expect("SHA-256 has 32 bytes"))
+        u128::from_le_bytes(
+            hash.finalize()[..16]
+                .try_into()
+                .expect("SHA-256 has 32 bytes"),
+        )
     }
 }
 
@@ -254,7 +285,9 @@ impl Key {
                 push_ids(&mut bytes, 6, &[service.0]);
                 bytes.extend(number.to_be_bytes());
             }
-            Self::Slot(service, SlotName::Node(node)) => push_ids(&mut bytes, 7, &[service.0, node.0]),
+            Self::Slot(service, SlotName::Node(node)) => {
+                push_ids(&mut bytes, 7, &[service.0, node.0])
+            }
             Self::NodeStatus(node) => push_ids(&mut bytes, 8, &[node.0]),
             Self::TaskStatus(node, task) => push_ids(&mut bytes, 9, &[node.0, task.0]),
             Self::Object(kind, id) => {
@@ -284,12 +317,20 @@ fn push_ids(bytes: &mut Vec<u8>, tag: u8, ids: &[u128]) {
 mod optional_bytes {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    pub fn serialize<S: Serializer>(body: &Option<Vec<u8>>, serializer: S) -> Result<S::Ok, S::Error> {
-        body.as_deref().map(serde_bytes::Bytes::new).serialize(serializer)
+    pub fn serialize<S: Serializer>(
+        body: &Option<Vec<u8>>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        body.as_deref()
+            .map(serde_bytes::Bytes::new)
+            .serialize(serializer)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<u8>>, D::Error> {
-        Ok(Option::<serde_bytes::ByteBuf>::deserialize(deserializer)?.map(serde_bytes::ByteBuf::into_vec))
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<Vec<u8>>, D::Error> {
+        Ok(Option::<serde_bytes::ByteBuf>::deserialize(deserializer)?
+            .map(serde_bytes::ByteBuf::into_vec))
     }
 }
 
@@ -303,7 +344,11 @@ mod tests {
     fn record() -> Record {
         Record {
             key: Key::Slot(ServiceId(7), SlotName::Replica(3)),
-            stamp: Stamp { lineage: 1, epoch: 2, seq: 300 },
+            stamp: Stamp {
+                lineage: 1,
+                epoch: 2,
+                seq: 300,
+            },
             author: NodeId(9),
             schema: 1,
             body: Some(b"ab".to_vec()),
@@ -324,7 +369,10 @@ mod tests {
     // The expected values were computed independently with Python's hashlib.
     #[test]
     fn golden_hash_and_bucket() {
-        assert_eq!(record().hash(), 10_534_009_418_928_260_469_661_455_730_025_715_596);
+        assert_eq!(
+            record().hash(),
+            10_534_009_418_928_260_469_661_455_730_025_715_596
+        );
         assert_eq!(record().key.bucket(), 236);
     }
 
@@ -343,12 +391,25 @@ mod tests {
 
     #[test]
     fn golden_bytes_of_a_later_kind() {
-        let key = Key::Other { tag: 200, about: 300, part: 0 };
-        assert_eq!(codec::encode(&key).unwrap(), [codec::VERSION, 14, 200, 251, 44, 1, 0]);
+        let key = Key::Other {
+            tag: 200,
+            about: 300,
+            part: 0,
+        };
+        assert_eq!(
+            codec::encode(&key).unwrap(),
+            [codec::VERSION, 14, 200, 251, 44, 1, 0]
+        );
         let canonical = [&[15][..], &300u128.to_be_bytes(), &[0; 16], &[200]].concat();
         assert_eq!(key.canonical(), canonical);
-        assert_eq!((key.status_of(), key.is_collectable()), (Some(NodeId(300)), false));
-        assert_eq!((Key::LEVEL.status_of(), Key::LEVEL.is_collectable()), (None, true));
+        assert_eq!(
+            (key.status_of(), key.is_collectable()),
+            (Some(NodeId(300)), false)
+        );
+        assert_eq!(
+            (Key::LEVEL.status_of(), Key::LEVEL.is_collectable()),
+            (None, true)
+        );
     }
 
     #[test]
@@ -356,16 +417,49 @@ mod tests {
         let base = record();
         let all = [
             base.clone(),
-            Record { body: None, ..base.clone() },
-            Record { body: Some(Vec::new()), ..base.clone() },
-            Record { schema: 2, ..base.clone() },
-            Record { author: NodeId(8), ..base.clone() },
-            Record { stamp: Stamp { seq: 301, ..base.stamp }, ..base.clone() },
-            Record { key: Key::Slot(ServiceId(7), SlotName::Node(NodeId(3))), ..base.clone() },
-            Record { key: Key::Service(ServiceId(7)), ..base.clone() },
-            Record { key: Key::Object(Kind::Secret, ObjectId(7)), ..base.clone() },
-            Record { key: Key::Object(Kind::Config, ObjectId(7)), ..base },
+            Record {
+                body: None,
+                ..base.clone()
+            },
+            Record {
+                body: Some(Vec::new()),
+                ..base.clone()
+            },
+            Record {
+                schema: 2,
+                ..base.clone()
+            },
+            Record {
+                author: NodeId(8),
+                ..base.clone()
+            },
+            Record {
+                stamp: Stamp {
+                    seq: 301,
+                    ..base.stamp
+                },
+                ..base.clone()
+            },
+            Record {
+                key: Key::Slot(ServiceId(7), SlotName::Node(NodeId(3))),
+                ..base.clone()
+            },
+            Record {
+                key: Key::Service(ServiceId(7)),
+                ..base.clone()
+            },
+            Record {
+                key: Key::Object(Kind::Secret, ObjectId(7)),
+                ..base.clone()
+            },
+            Record {
+                key: Key::Object(Kind::Config, ObjectId(7)),
+                ..base
+            },
         ];
-        assert_eq!(all.iter().map(Record::hash).collect::<BTreeSet<_>>().len(), all.len());
+        assert_eq!(
+            all.iter().map(Record::hash).collect::<BTreeSet<_>>().len(),
+            all.len()
+        );
     }
 }

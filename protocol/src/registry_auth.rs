@@ -34,13 +34,25 @@ pub struct RegistryAuth {
 impl RegistryAuth {
     /// Returns true if there is neither a user name nor a password nor a token.
     pub fn is_empty(&self) -> bool {
-        let Self { username, password, serveraddress: _, identitytoken, registrytoken } = self;
-        [username, password, identitytoken, registrytoken].iter().all(|text| text.is_empty())
+        let Self {
+            username,
+            password,
+            serveraddress: _,
+            identitytoken,
+            registrytoken,
+        } = self;
+        [username, password, identitytoken, registrytoken]
+            .iter()
+            .all(|text| text.is_empty())
     }
 
     /// Returns the registry that the credentials name, as image references do; [`HUB`] if they name none.
     pub fn registry(&self) -> &str {
-        if self.serveraddress.is_empty() { HUB } else { canonical_host(&self.serveraddress) }
+        if self.serveraddress.is_empty() {
+            HUB
+        } else {
+            canonical_host(&self.serveraddress)
+        }
     }
 
     /// Returns true if the credentials may be sent to this registry, named as in image references. This keeps them from
@@ -54,7 +66,10 @@ impl RegistryAuth {
 
 /// Returns the host of a registry's address in a user's own configuration files, without scheme and path.
 pub fn host_of(address: &str) -> &str {
-    let rest = address.strip_prefix("https://").or_else(|| address.strip_prefix("http://")).unwrap_or(address);
+    let rest = address
+        .strip_prefix("https://")
+        .or_else(|| address.strip_prefix("http://"))
+        .unwrap_or(address);
     rest.split('/').next().unwrap_or_default()
 }
 
@@ -69,7 +84,9 @@ fn canonical_host(address: &str) -> &str {
 impl fmt::Debug for RegistryAuth {
     /// Leaves out everything that is secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RegistryAuth").field("serveraddress", &self.serveraddress).finish_non_exhaustive()
+        f.debug_struct("RegistryAuth")
+            .field("serveraddress", &self.serveraddress)
+            .finish_non_exhaustive()
     }
 }
 
@@ -83,7 +100,10 @@ mod tests {
             r#"{"username":"u","password":"hidden","auth":"","email":"a@b","serveraddress":"r:5000"}"#,
         )
         .unwrap();
-        assert_eq!((&*auth.username, &*auth.password, auth.is_empty()), ("u", "hidden", false));
+        assert_eq!(
+            (&*auth.username, &*auth.password, auth.is_empty()),
+            ("u", "hidden", false)
+        );
         assert!(!format!("{auth:?}").contains("hidden"));
         let nobody: RegistryAuth = serde_json::from_str(r#"{"serveraddress":"r:5000"}"#).unwrap();
         assert!(nobody.is_empty());

@@ -65,7 +65,11 @@ impl ClusterSettings {
 
     /// Returns the address ranges from which networks get their blocks, with the default if none are set.
     pub fn pools(&self) -> Vec<Subnet> {
-        if self.pools.is_empty() { vec![Subnet::new(POOL.0, POOL.1)] } else { self.pools.clone() }
+        if self.pools.is_empty() {
+            vec![Subnet::new(POOL.0, POOL.1)]
+        } else {
+            self.pools.clone()
+        }
     }
 
     /// Returns the address block of the network `ingress`: the first one of the first pool.
@@ -93,15 +97,24 @@ impl ClusterSettings {
 
     fn check_pools(&self) -> Result<(), String> {
         if self.pools.len() > POOLS_MAX {
-            return Err(format!("{} address pools exceed the limit of {POOLS_MAX}", self.pools.len()));
+            return Err(format!(
+                "{} address pools exceed the limit of {POOLS_MAX}",
+                self.pools.len()
+            ));
         }
         if !(1..=POOL_PREFIX_MAX).contains(&self.pool_prefix) {
-            return Err(format!("subnet size {} is out of range: 1 to {POOL_PREFIX_MAX}", self.pool_prefix));
+            return Err(format!(
+                "subnet size {} is out of range: 1 to {POOL_PREFIX_MAX}",
+                self.pool_prefix
+            ));
         }
         let pools = self.pools();
         for (at, pool) in pools.iter().enumerate() {
             if pool.prefix() > self.pool_prefix {
-                return Err(format!("address pool {pool} is smaller than one network of /{}", self.pool_prefix));
+                return Err(format!(
+                    "address pool {pool} is smaller than one network of /{}",
+                    self.pool_prefix
+                ));
             }
             if let Some(other) = pools[..at].iter().find(|other| other.overlaps(*pool)) {
                 return Err(format!("address pools overlap: {other} and {pool}"));
@@ -124,32 +137,70 @@ mod tests {
         let with = |change: fn(&mut ClusterSettings)| {
             let mut settings = ClusterSettings::default();
             change(&mut settings);
-            settings.check().map_err(|error| error.split(' ').next().unwrap_or_default().to_owned())
+            settings
+                .check()
+                .map_err(|error| error.split(' ').next().unwrap_or_default().to_owned())
         };
         let refused = |word: &str| Err(word.to_owned());
         assert_eq!(with(|_| {}), Ok(()));
         assert_eq!(with(|settings| settings.task_history = 0), Ok(()));
         assert_eq!(with(|settings| settings.task_history = 21), refused("a"));
-        assert_eq!(with(|settings| settings.certificate_ns = nanos(CERTIFICATE_MIN)), Ok(()));
-        assert_eq!(with(|settings| settings.certificate_ns = nanos(CERTIFICATE_MIN) - 1), refused("minimum"));
-        assert_eq!(with(|settings| settings.certificate_ns = u64::MAX), refused("maximum"));
-        let pools = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect::<Vec<Subnet>>();
+        assert_eq!(
+            with(|settings| settings.certificate_ns = nanos(CERTIFICATE_MIN)),
+            Ok(())
+        );
+        assert_eq!(
+            with(|settings| settings.certificate_ns = nanos(CERTIFICATE_MIN) - 1),
+            refused("minimum")
+        );
+        assert_eq!(
+            with(|settings| settings.certificate_ns = u64::MAX),
+            refused("maximum")
+        );
+        let pools = |texts: &[&str]| {
+            texts
+                .iter()
+                .map(|text| text.parse().unwrap())
+                .collect::<Vec<Subnet>>()
+        };
         let with = |texts: &[&str], pool_prefix| {
-            ClusterSettings { pools: pools(texts), pool_prefix, ..Default::default() }.check().is_ok()
+            ClusterSettings {
+                pools: pools(texts),
+                pool_prefix,
+                ..Default::default()
+            }
+            .check()
+            .is_ok()
         };
         assert!(with(&["10.1.0.0/16", "10.2.0.0/16"], 24));
         assert!(with(&["10.1.0.0/24"], 24));
         assert!(!with(&["10.1.0.0/25"], 24), "a pool smaller than a network");
-        assert!(!with(&["10.1.0.0/16", "10.1.2.0/24"], 24), "pools that overlap");
+        assert!(
+            !with(&["10.1.0.0/16", "10.1.2.0/24"], 24),
+            "pools that overlap"
+        );
         assert!(!with(&[], 30) && !with(&[], 0));
-        assert!(with(&[], 8) && !with(&[], 7), "nor is the pool that nobody named");
+        assert!(
+            with(&[], 8) && !with(&[], 7),
+            "nor is the pool that nobody named"
+        );
     }
 
     #[test]
     fn ingress_has_the_first_block() {
-        assert_eq!(ClusterSettings::default().ingress().to_string(), "10.0.0.0/24");
-        let pools = vec!["172.20.0.0/16".parse().unwrap(), "10.1.0.0/16".parse().unwrap()];
-        let settings = ClusterSettings { pools, pool_prefix: 26, ..Default::default() };
+        assert_eq!(
+            ClusterSettings::default().ingress().to_string(),
+            "10.0.0.0/24"
+        );
+        let pools = vec![
+            "172.20.0.0/16".parse().unwrap(),
+            "10.1.0.0/16".parse().unwrap(),
+        ];
+        let settings = ClusterSettings {
+            pools,
+            pool_prefix: 26,
+            ..Default::default()
+        };
         assert_eq!(settings.ingress().to_string(), "172.20.0.0/26");
     }
 }

@@ -99,12 +99,19 @@ impl ServiceSpec {
     /// Returns the networks that tasks are attached to: those of the task template, or those of the service if the
     /// template has none.
     pub fn networks(&self) -> &[NetworkAttachment] {
-        if self.task_template.networks.is_empty() { &self.networks } else { &self.task_template.networks }
+        if self.task_template.networks.is_empty() {
+            &self.networks
+        } else {
+            &self.task_template.networks
+        }
     }
 
     /// Returns the task template with the service's networks filled in.
     pub fn template(&self) -> TaskTemplate {
-        TaskTemplate { networks: self.networks().to_vec(), ..self.task_template.clone() }
+        TaskTemplate {
+            networks: self.networks().to_vec(),
+            ..self.task_template.clone()
+        }
     }
 
     /// Returns whether no task has to be replaced when one spec follows the other.
@@ -120,8 +127,18 @@ impl ServiceSpec {
     /// Returns the spec with the tasks of another one: their template, networks and ports.
     #[must_use]
     pub fn with_tasks_of(self, other: Self) -> Self {
-        let Self { task_template, networks, endpoint_spec, .. } = other;
-        Self { task_template, networks, endpoint_spec, ..self }
+        let Self {
+            task_template,
+            networks,
+            endpoint_spec,
+            ..
+        } = other;
+        Self {
+            task_template,
+            networks,
+            endpoint_spec,
+            ..self
+        }
     }
 
     /// Returns true for a service that is no job, but whose tasks are not restarted after they end with status 0.
@@ -131,12 +148,16 @@ impl ServiceSpec {
 
     /// Returns the policy for updates.
     pub fn update_policy(&self) -> UpdateConfig {
-        self.update_config.as_ref().map_or_else(UpdateConfig::swarm_default, UpdateConfig::with_defaults)
+        self.update_config
+            .as_ref()
+            .map_or_else(UpdateConfig::swarm_default, UpdateConfig::with_defaults)
     }
 
     /// Returns the policy for rollbacks.
     pub fn rollback_policy(&self) -> UpdateConfig {
-        self.rollback_config.as_ref().map_or_else(UpdateConfig::swarm_default, UpdateConfig::with_defaults)
+        self.rollback_config
+            .as_ref()
+            .map_or_else(UpdateConfig::swarm_default, UpdateConfig::with_defaults)
     }
 }
 
@@ -209,7 +230,9 @@ impl NodeNetwork {
     pub fn named(text: &str) -> Option<Self> {
         // Computing an identifier is costly, and this function is called for each service.
         let is_id = text.len() == 64;
-        Self::ALL.into_iter().find(|network| network.name() == text || is_id && network.id() == text)
+        Self::ALL
+            .into_iter()
+            .find(|network| network.name() == text || is_id && network.id() == text)
     }
 }
 
@@ -223,7 +246,10 @@ impl TaskTemplate {
 impl NodeNetwork {
     /// Returns the predefined network among these attachments; `bridge` if they name none.
     pub fn from_attachments(networks: &[NetworkAttachment]) -> Self {
-        networks.iter().find_map(|network| NodeNetwork::named(&network.target)).unwrap_or_default()
+        networks
+            .iter()
+            .find_map(|network| NodeNetwork::named(&network.target))
+            .unwrap_or_default()
     }
 }
 
@@ -369,7 +395,13 @@ impl Serialize for PortConfig {
     /// codec writes every field.
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         use serde::ser::SerializeStruct;
-        let Self { name, protocol, target_port, published_port, publish_mode } = self;
+        let Self {
+            name,
+            protocol,
+            target_port,
+            published_port,
+            publish_mode,
+        } = self;
         let has_name = !name.is_empty() || !serializer.is_human_readable();
         let has_published = *published_port != 0 || !serializer.is_human_readable();
         let count = 3 + usize::from(has_name) + usize::from(has_published);
@@ -431,6 +463,9 @@ mod tests {
         assert_eq!(spec.mode.kind(), ModeKind::Replicated { replicas: 3 });
         assert_eq!(spec.endpoint_spec.ports[0].published_port, 8080);
         assert_eq!(spec.update_policy().parallelism, 1);
-        assert_eq!(spec.task_template.restart_policy.condition, RestartCondition::Any);
+        assert_eq!(
+            spec.task_template.restart_policy.condition,
+            RestartCondition::Any
+        );
     }
 }

@@ -23,7 +23,10 @@ impl Subnet {
     /// Returns the block with this prefix length that contains the address.
     pub fn new(address: Ipv4Addr, prefix: u8) -> Self {
         let prefix = prefix.min(32);
-        Self { address: Ipv4Addr::from_bits(address.to_bits() & mask(prefix)), prefix }
+        Self {
+            address: Ipv4Addr::from_bits(address.to_bits() & mask(prefix)),
+            prefix,
+        }
     }
 
     /// Returns the prefix length.
@@ -65,10 +68,18 @@ impl FromStr for Subnet {
         let invalid = || InvalidSubnet(text.chars().take(64).collect());
         let (address, prefix) = text.split_once('/').ok_or_else(invalid)?;
         let address: Ipv4Addr = address.parse().map_err(|_| invalid())?;
-        let prefix = prefix.parse().ok().filter(|prefix| *prefix <= 32).ok_or_else(invalid)?;
+        let prefix = prefix
+            .parse()
+            .ok()
+            .filter(|prefix| *prefix <= 32)
+            .ok_or_else(invalid)?;
         let subnet = Self::new(address, prefix);
         // Bits set after the prefix are more likely a mistake than intended.
-        if subnet.address == address { Ok(subnet) } else { Err(invalid()) }
+        if subnet.address == address {
+            Ok(subnet)
+        } else {
+            Err(invalid())
+        }
     }
 }
 
@@ -99,7 +110,14 @@ mod tests {
 
     #[test]
     fn blocks_are_read_strictly() {
-        for text in ["10.212.0.0", "10.212.0.1/16", "10.212.0.0/33", "10.212.0.0/", "::/8", "x/24"] {
+        for text in [
+            "10.212.0.0",
+            "10.212.0.1/16",
+            "10.212.0.0/33",
+            "10.212.0.0/",
+            "::/8",
+            "x/24",
+        ] {
             assert!(text.parse::<Subnet>().is_err(), "{text}");
         }
         assert_eq!(subnet("0.0.0.0/0").to_string(), "0.0.0.0/0");

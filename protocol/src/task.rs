@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 /// The state of a task. A task only moves forward through the states, in the order of the variants.
 ///
 /// Source: Docker Engine API v1.50, `TaskState`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum TaskState {
     /// The task was created.
@@ -96,7 +98,10 @@ impl fmt::Display for TaskState {
 impl FromStr for TaskState {
     type Err = UnknownTaskState;
     fn from_str(text: &str) -> Result<Self, UnknownTaskState> {
-        Self::ALL.into_iter().find(|state| state.name() == text).ok_or_else(|| UnknownTaskState(text.to_owned()))
+        Self::ALL
+            .into_iter()
+            .find(|state| state.name() == text)
+            .ok_or_else(|| UnknownTaskState(text.to_owned()))
     }
 }
 

@@ -28,25 +28,44 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
         _ => utf8(bytes),
     }?;
-    Ok(if text.contains('\n') { text } else { Cow::Owned(text.replace('\r', "\n")) })
+    Ok(if text.contains('\n') {
+        text
+    } else {
+        Cow::Owned(text.replace('\r', "\n"))
+    })
 }
 
 fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
     if bytes.contains(&0) {
-        return Err(EncodingError { line: 0, cause: "the text has zero bytes, as UTF-16 does" });
+        return Err(EncodingError {
+            line: 0,
+            cause: "the text has zero bytes, as UTF-16 does",
+        });
     }
-    std::str::from_utf8(bytes).map(Cow::Borrowed).map_err(|error| {
-        let line = 1 + bytes[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count();
-        EncodingError { line, cause: "the text is not UTF-8" }
-    })
+    std::str::from_utf8(bytes)
+        .map(Cow::Borrowed)
+        .map_err(|error| {
+            let line = 1 + bytes[..error.valid_up_to()]
+                .iter()
+                .filter(|byte| **byte == b'\n')
+                .count();
+            EncodingError {
+                line,
+                cause: "the text is not UTF-8",
+            }
+        })
 }
 
 fn utf16(bytes: &[u8], join: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, EncodingError> {
     let (units, rest) = bytes.as_chunks::<2>();
-    let text = char::decode_utf16(units.iter().map(|unit| join(*unit))).collect::<Result<String, _>>();
+    let text =
+        char::decode_utf16(units.iter().map(|unit| join(*unit))).collect::<Result<String, _>>();
     match text {
         Ok(text) if rest.is_empty() => Ok(Cow::Owned(text)),
-        _ => Err(EncodingError { line: 0, cause: "the text is damaged UTF-16" }),
+        _ => Err(EncodingError {
+            line: 0,
+            cause: "the text is damaged UTF-16",
+        }),
     }
 }
 
@@ -56,9 +75,20 @@ mod tests {
 
     #[test]
     fn foreign_encodings_are_decoded_or_named_in_the_error() {
-        let little: Vec<u8> = "\u{feff}a: é\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let big: Vec<u8> = "\u{feff}a: é\r\n".encode_utf16().flat_map(u16::to_be_bytes).collect();
-        for bytes in ["a: é\r\n".as_bytes(), "\u{feff}a: é\r\n".as_bytes(), &little, &big] {
+        let little: Vec<u8> = "\u{feff}a: é\r\n"
+            .encode_utf16()
+            .flat_map(u16::to_le_bytes)
+            .collect();
+        let big: Vec<u8> = "\u{feff}a: é\r\n"
+            .encode_utf16()
+            .flat_map(u16::to_be_bytes)
+            .collect();
+        for bytes in [
+            "a: é\r\n".as_bytes(),
+            "\u{feff}a: é\r\n".as_bytes(),
+            &little,
+            &big,
+        ] {
             assert_eq!(decode(bytes).unwrap(), "a: é\r\n");
         }
         assert_eq!(decode(b"A=1\rB=2\r").unwrap(), "A=1\nB=2\n");
@@ -66,10 +96,17 @@ mod tests {
         for (bytes, line, want) in [
             (&little[2..], 0, "as UTF-16 does"),
             (&little[..7], 0, "damaged UTF-16"),
-            (b"a: b\nc: caf\xe9\n", 2, "save the file with the encoding UTF-8"),
+            (
+                b"a: b\nc: caf\xe9\n",
+                2,
+                "save the file with the encoding UTF-8",
+            ),
         ] {
             let error = decode(bytes).unwrap_err();
-            assert!(error.to_string().contains(want) && error.line == line, "{error:?}");
+            assert!(
+                error.to_string().contains(want) && error.line == line,
+                "{error:?}"
+            );
         }
     }
 }

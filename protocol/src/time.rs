@@ -24,19 +24,27 @@ impl Time {
 impl Add<Duration> for Time {
     type Output = Time;
     fn add(self, duration: Duration) -> Time {
-        Time(self.0.saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
+        Time(
+            self.0
+                .saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)),
+        )
     }
 }
 
 impl Sub<Duration> for Time {
     type Output = Time;
     fn sub(self, duration: Duration) -> Time {
-        Time(self.0.saturating_sub(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
+        Time(
+            self.0
+                .saturating_sub(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)),
+        )
     }
 }
 
 /// A wall-clock time in nanoseconds since 1970, UTC. For people and schedules: no lease depends on it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct WallTime(pub u64);
 
 impl WallTime {
@@ -48,22 +56,35 @@ impl WallTime {
 
     /// Parses a date of HTTP, such as `Wed, 21 Oct 2015 07:28:00 GMT`.
     pub fn parse_http(text: &str) -> Option<Self> {
-        u64::try_from(OffsetDateTime::parse(text, &Rfc2822).ok()?.unix_timestamp_nanos()).ok().map(Self)
+        u64::try_from(
+            OffsetDateTime::parse(text, &Rfc2822)
+                .ok()?
+                .unix_timestamp_nanos(),
+        )
+        .ok()
+        .map(Self)
     }
 
     /// Parses a time as Docker's client does: RFC 3339, in which everything after the date is optional, or seconds
     /// since 1970. A time without a zone is in UTC. Source: moby, `GetTimestamp`.
     pub fn parse_loosely(text: &str) -> Option<Self> {
         let (seconds, fraction) = text.split_once('.').unwrap_or((text, "0"));
-        if let (Ok(seconds), Some(Ok(nanos))) =
-            (seconds.parse::<u64>(), format!("{fraction:0<9}").get(..9).map(str::parse))
-        {
-            return seconds.checked_mul(1_000_000_000)?.checked_add(nanos).map(Self);
+        if let (Ok(seconds), Some(Ok(nanos))) = (
+            seconds.parse::<u64>(),
+            format!("{fraction:0<9}").get(..9).map(str::parse),
+        ) {
+            return seconds
+                .checked_mul(1_000_000_000)?
+                .checked_add(nanos)
+                .map(Self);
         }
         let (date, rest) = text.split_at_checked("2006-01-02".len())?;
         let (clock, zone) = rest.split_at(rest.find(['Z', '+', '-']).unwrap_or(rest.len()));
         let missing = "T00:00:00".get(clock.len()..).unwrap_or_default();
-        Self::parse(&format!("{date}{clock}{missing}{}", if zone.is_empty() { "Z" } else { zone }))
+        Self::parse(&format!(
+            "{date}{clock}{missing}{}",
+            if zone.is_empty() { "Z" } else { zone }
+        ))
     }
 
     /// Returns the time since `earlier`, or zero if it lies in the future.
@@ -76,7 +97,10 @@ impl Add<Duration> for WallTime {
     type Output = WallTime;
 
     fn add(self, duration: Duration) -> WallTime {
-        WallTime(self.0.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)))
+        WallTime(
+            self.0
+                .saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)),
+        )
     }
 }
 
@@ -90,19 +114,26 @@ impl fmt::Display for WallTime {
 
 /// Parses a time in RFC 3339 format and returns nanoseconds since 1970, negative for earlier times.
 pub fn parse_rfc3339(text: &str) -> Option<i128> {
-    OffsetDateTime::parse(text, &Rfc3339).ok().map(OffsetDateTime::unix_timestamp_nanos)
+    OffsetDateTime::parse(text, &Rfc3339)
+        .ok()
+        .map(OffsetDateTime::unix_timestamp_nanos)
 }
 
 /// Formats seconds since 1970 as Docker's client does in the UTC zone. Returns an empty text for years of more than
 /// four digits.
 pub fn utc(secs: i64) -> String {
-    OffsetDateTime::from_unix_timestamp(secs).map(|time| date_and_clock(time, ' ') + " +0000 UTC").unwrap_or_default()
+    OffsetDateTime::from_unix_timestamp(secs)
+        .map(|time| date_and_clock(time, ' ') + " +0000 UTC")
+        .unwrap_or_default()
 }
 
 fn date_and_clock(time: OffsetDateTime, separator: char) -> String {
     let (year, month, day) = time.to_calendar_date();
     let (hour, minute, second) = time.to_hms();
-    format!("{year:04}-{:02}-{day:02}{separator}{hour:02}:{minute:02}:{second:02}", u8::from(month))
+    format!(
+        "{year:04}-{:02}-{day:02}{separator}{hour:02}:{minute:02}:{second:02}",
+        u8::from(month)
+    )
 }
 
 /// Returns a duration in the words of Docker's client. Source: docker/go-units, `HumanDuration`.
@@ -149,7 +180,11 @@ mod tests {
             ("1.5h", None),
             ("yesterday at noon", None),
         ] {
-            assert_eq!(WallTime::parse_loosely(text), want.and_then(WallTime::parse), "{text}");
+            assert_eq!(
+                WallTime::parse_loosely(text),
+                want.and_then(WallTime::parse),
+                "{text}"
+            );
         }
     }
 
@@ -157,9 +192,15 @@ mod tests {
     fn times_are_read() {
         for (text, want) in [
             ("1970-01-01T00:00:00Z", Some(0)),
-            ("2000-02-29T00:00:00.000000001Z", Some(951_782_400_000_000_001)),
+            (
+                "2000-02-29T00:00:00.000000001Z",
+                Some(951_782_400_000_000_001),
+            ),
             ("2026-11-23T01:51:42.5Z", Some(1_795_398_702_500_000_000)),
-            ("2026-11-23T02:51:42.5+01:00", Some(1_795_398_702_500_000_000)),
+            (
+                "2026-11-23T02:51:42.5+01:00",
+                Some(1_795_398_702_500_000_000),
+            ),
             ("0001-01-01T00:00:00Z", None),
             ("9999-12-31T23:59:59Z", None),
             ("2026-02-29T00:00:00Z", None),
@@ -172,13 +213,19 @@ mod tests {
         ] {
             assert_eq!(WallTime::parse(text), want.map(WallTime), "{text}");
         }
-        assert_eq!(parse_rfc3339("0001-01-01T00:00:00Z"), Some(-62_135_596_800_000_000_000));
+        assert_eq!(
+            parse_rfc3339("0001-01-01T00:00:00Z"),
+            Some(-62_135_596_800_000_000_000)
+        );
     }
 
     #[test]
     fn times_are_written_as_docker_writes_them() {
         assert_eq!(WallTime(0).to_string(), "1970-01-01T00:00:00.000000000Z");
-        assert_eq!(WallTime(951_782_400_000_000_001).to_string(), "2000-02-29T00:00:00.000000001Z");
+        assert_eq!(
+            WallTime(951_782_400_000_000_001).to_string(),
+            "2000-02-29T00:00:00.000000001Z"
+        );
         for (secs, want) in [
             (1_795_398_702, "2026-11-23 01:51:42 +0000 UTC"),
             (-62_135_596_800, "0001-01-01 00:00:00 +0000 UTC"),

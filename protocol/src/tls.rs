@@ -150,11 +150,19 @@ pub struct Registration {
 
 /// Returns 128 bits of the SHA-256 of a text.
 pub fn digest(text: &str) -> u128 {
-    u128::from_le_bytes(Sha256::digest(text)[..16].try_into().expect("SHA-256 has 32 bytes"))
+    u128::from_le_bytes(
+        Sha256::digest(text)[..16]
+            .try_into()
+            .expect("SHA-256 has 32 bytes"),
+    )
 }
 
 const fn key(about: u128, part: u128) -> Key {
-    Key::Other { tag: TLS_TAG, about, part }
+    Key::Other {
+        tag: TLS_TAG,
+        about,
+        part,
+    }
 }
 
 impl TlsRecord {
@@ -172,7 +180,11 @@ impl TlsRecord {
 
     /// Returns the record if it is that of a site.
     pub fn site(&self) -> Option<&Site> {
-        if let Self::Site(site) = self { Some(site) } else { None }
+        if let Self::Site(site) = self {
+            Some(site)
+        } else {
+            None
+        }
     }
 
     /// Returns the private keys in the record.
@@ -180,7 +192,10 @@ impl TlsRecord {
         let keys = match self {
             Self::Root(root) => [Some(&root.key), None],
             Self::Account(account) => [account.registration.as_ref().map(|it| &it.key), None],
-            Self::Site(site) => [site.certificate.as_ref().map(|it| &it.key), site.order.as_ref().map(|it| &it.key)],
+            Self::Site(site) => [
+                site.certificate.as_ref().map(|it| &it.key),
+                site.order.as_ref().map(|it| &it.key),
+            ],
         };
         keys.into_iter().flatten()
     }
@@ -190,9 +205,10 @@ impl TlsRecord {
         let keys = match self {
             Self::Root(root) => [Some(&mut root.key), None],
             Self::Account(account) => [account.registration.as_mut().map(|it| &mut it.key), None],
-            Self::Site(site) => {
-                [site.certificate.as_mut().map(|it| &mut it.key), site.order.as_mut().map(|it| &mut it.key)]
-            }
+            Self::Site(site) => [
+                site.certificate.as_mut().map(|it| &mut it.key),
+                site.order.as_mut().map(|it| &mut it.key),
+            ],
         };
         keys.into_iter().flatten()
     }

@@ -16,7 +16,9 @@ const DIGEST_CHARS: usize = 50;
 const SECRET_CHARS: usize = 25;
 
 /// The role of a node in the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// The node only runs tasks.
@@ -42,7 +44,11 @@ pub struct RoleGrant {
 impl RoleGrant {
     /// Returns the grant of a node's first record, signed by the cluster's first root.
     pub fn first(role: Role) -> Self {
-        Self { role, index: 1, key_generation: 1 }
+        Self {
+            role,
+            index: 1,
+            key_generation: 1,
+        }
     }
 }
 
@@ -70,7 +76,9 @@ pub struct JoinSecret(String);
 
 /// Error for a text that is not a join token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("not a join token: expected {PREFIX}<{DIGEST_CHARS} characters>-<{SECRET_CHARS} characters> of 0-9 and a-z")]
+#[error(
+    "not a join token: expected {PREFIX}<{DIGEST_CHARS} characters>-<{SECRET_CHARS} characters> of 0-9 and a-z"
+)]
 pub struct InvalidToken;
 
 impl JoinSecret {
@@ -82,14 +90,22 @@ impl JoinSecret {
     /// Compares two secrets in constant time.
     pub fn matches(&self, other: &JoinSecret) -> bool {
         self.0.len() == other.0.len()
-            && self.0.bytes().zip(other.0.bytes()).fold(0, |difference, (a, b)| difference | (a ^ b)) == 0
+            && self
+                .0
+                .bytes()
+                .zip(other.0.bytes())
+                .fold(0, |difference, (a, b)| difference | (a ^ b))
+                == 0
     }
 }
 
 impl JoinToken {
     /// Creates the token from a root certificate in DER format and a role's secret.
     pub fn new(root_der: &[u8], secret: JoinSecret) -> Self {
-        Self { root_digest: Sha256::digest(root_der).into(), secret }
+        Self {
+            root_digest: Sha256::digest(root_der).into(),
+            secret,
+        }
     }
 
     /// Returns true if the token was created for this root certificate in DER format.
@@ -101,7 +117,12 @@ impl JoinToken {
 
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PREFIX}{}-{}", to_base36(&self.root_digest, DIGEST_CHARS), self.secret.0)
+        write!(
+            f,
+            "{PREFIX}{}-{}",
+            to_base36(&self.root_digest, DIGEST_CHARS),
+            self.secret.0
+        )
     }
 }
 
@@ -123,16 +144,28 @@ impl FromStr for JoinToken {
     fn from_str(text: &str) -> Result<Self, InvalidToken> {
         // Chat and mail programs insert line breaks and invisible characters into long words.
         let is_added = |char: char| {
-            char.is_whitespace() || matches!(char, '\u{ad}' | '\u{200b}'..='\u{200d}' | '\u{2060}' | '\u{feff}')
+            char.is_whitespace()
+                || matches!(
+                    char,
+                    '\u{ad}' | '\u{200b}'..='\u{200d}' | '\u{2060}' | '\u{feff}'
+                )
         };
         let text = text.replace(is_added, "");
-        let (digest, secret) = text.strip_prefix(PREFIX).and_then(|rest| rest.split_once('-')).ok_or(InvalidToken)?;
+        let (digest, secret) = text
+            .strip_prefix(PREFIX)
+            .and_then(|rest| rest.split_once('-'))
+            .ok_or(InvalidToken)?;
         if secret.len() != SECRET_CHARS
-            || !secret.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase())
+            || !secret
+                .bytes()
+                .all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase())
         {
             return Err(InvalidToken);
         }
-        Ok(Self { root_digest: from_base36(digest)?, secret: JoinSecret(secret.to_owned()) })
+        Ok(Self {
+            root_digest: from_base36(digest)?,
+            secret: JoinSecret(secret.to_owned()),
+        })
     }
 }
 
@@ -147,7 +180,10 @@ fn to_base36(bytes: &[u8], chars: usize) -> String {
             carry /= 36;
         }
     }
-    digits.into_iter().map(|digit| char::from_digit(u32::from(digit), 36).expect("below 36")).collect()
+    digits
+        .into_iter()
+        .map(|digit| char::from_digit(u32::from(digit), 36).expect("below 36"))
+        .collect()
 }
 
 fn from_base36(text: &str) -> Result<[u8; 32], InvalidToken> {

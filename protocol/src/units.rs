@@ -40,16 +40,25 @@ impl FromStr for Nanos {
             return Err(invalid());
         }
         while !rest.is_empty() {
-            let digits = rest.find(|char: char| !char.is_ascii_digit() && char != '.').ok_or_else(invalid)?;
+            let digits = rest
+                .find(|char: char| !char.is_ascii_digit() && char != '.')
+                .ok_or_else(invalid)?;
             let (value, tail) = rest.split_at(digits);
-            let unit_end = tail.find(|char: char| char.is_ascii_digit() || char == '.').unwrap_or(tail.len());
+            let unit_end = tail
+                .find(|char: char| char.is_ascii_digit() || char == '.')
+                .unwrap_or(tail.len());
             let (unit, tail) = tail.split_at(unit_end);
-            let (_, unit_nanos) = DURATION_UNITS.into_iter().find(|(name, _)| *name == unit).ok_or_else(invalid)?;
+            let (_, unit_nanos) = DURATION_UNITS
+                .into_iter()
+                .find(|(name, _)| *name == unit)
+                .ok_or_else(invalid)?;
             let nanos = scale(value, unit_nanos).ok_or_else(invalid)?;
             total = total.checked_add(nanos).ok_or_else(invalid)?;
             rest = tail;
         }
-        i64::try_from(total).map(|_| Self(total)).map_err(|_| invalid())
+        i64::try_from(total)
+            .map(|_| Self(total))
+            .map_err(|_| invalid())
     }
 }
 
@@ -60,7 +69,9 @@ impl FromStr for Bytes {
     fn from_str(text: &str) -> Result<Self, String> {
         let invalid = || "expected a size such as 512m or 1.5g".to_owned();
         let lower = text.trim().to_ascii_lowercase();
-        let digits = lower.find(|char: char| !char.is_ascii_digit() && char != '.').unwrap_or(lower.len());
+        let digits = lower
+            .find(|char: char| !char.is_ascii_digit() && char != '.')
+            .unwrap_or(lower.len());
         let (value, unit) = lower.split_at(digits);
         let power = match unit.trim().trim_end_matches('b').trim_end_matches('i') {
             "" => 0,
@@ -72,7 +83,9 @@ impl FromStr for Bytes {
             _ => return Err(invalid()),
         };
         let bytes = scale(value, 1024u64.pow(power)).ok_or_else(invalid)?;
-        i64::try_from(bytes).map(|_| Self(bytes)).map_err(|_| invalid())
+        i64::try_from(bytes)
+            .map(|_| Self(bytes))
+            .map_err(|_| invalid())
     }
 }
 
@@ -82,9 +95,13 @@ impl FromStr for NanoCpus {
     fn from_str(text: &str) -> Result<Self, String> {
         let fraction = text.split_once('.').map_or("", |(_, fraction)| fraction);
         if fraction.len() > 9 {
-            return Err("value is too precise: the smallest unit is a billionth of a core".to_owned());
+            return Err(
+                "value is too precise: the smallest unit is a billionth of a core".to_owned(),
+            );
         }
-        scale(text, 1_000_000_000).map(Self).ok_or_else(|| "expected a number of cores such as 0.5 or 2".to_owned())
+        scale(text, 1_000_000_000)
+            .map(Self)
+            .ok_or_else(|| "expected a number of cores such as 0.5 or 2".to_owned())
     }
 }
 
@@ -95,7 +112,11 @@ fn scale(value: &str, unit: u64) -> Option<u64> {
     if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
         return None;
     }
-    let mut total = if whole.is_empty() { 0 } else { u128::from(parse_digits(whole)?) * u128::from(unit) };
+    let mut total = if whole.is_empty() {
+        0
+    } else {
+        u128::from(parse_digits(whole)?) * u128::from(unit)
+    };
     let fraction = &fraction[..fraction.len().min(18)];
     if !fraction.is_empty() {
         let divisor = 10u128.pow(u32::try_from(fraction.len()).ok()?);
@@ -105,7 +126,10 @@ fn scale(value: &str, unit: u64) -> Option<u64> {
 }
 
 fn parse_digits(text: &str) -> Option<u64> {
-    text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok()).flatten()
+    text.bytes()
+        .all(|byte| byte.is_ascii_digit())
+        .then(|| text.parse().ok())
+        .flatten()
 }
 
 /// Formats nanoseconds in Go's notation. Source: Go, `time.Duration.String`.
@@ -172,7 +196,11 @@ fn scale_to_unit(bytes: u64, base: f64, units: &[&'static str]) -> (f64, &'stati
 fn significant(value: f64, digits: usize) -> String {
     let whole_digits = format!("{value:.0}").len();
     let text = format!("{value:.*}", digits.saturating_sub(whole_digits));
-    if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.').to_owned() } else { text }
+    if text.contains('.') {
+        text.trim_end_matches('0').trim_end_matches('.').to_owned()
+    } else {
+        text
+    }
 }
 
 #[cfg(test)]
@@ -223,9 +251,11 @@ mod tests {
 
     #[test]
     fn cores_are_read_and_written() {
-        for (text, nanos, written) in
-            [("0.5", 500_000_000, "0.5"), ("2", 2_000_000_000, "2"), (".1", 100_000_000, "0.1")]
-        {
+        for (text, nanos, written) in [
+            ("0.5", 500_000_000, "0.5"),
+            ("2", 2_000_000_000, "2"),
+            (".1", 100_000_000, "0.1"),
+        ] {
             assert_eq!(text.parse::<NanoCpus>(), Ok(NanoCpus(nanos)));
             assert_eq!(cpus(nanos), written);
         }

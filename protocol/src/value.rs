@@ -135,9 +135,13 @@ impl Value {
             Key::Demand(_) => Self::Demand(codec::decode_lenient(body)?),
             Key::Other { .. } if *key == Key::ALERTS => Self::Alerts(codec::decode(body)?),
             Key::Other { .. } if *key == Key::LEVEL => Self::Level(codec::decode(body)?),
-            Key::Other { .. } if key.template_of().is_some() => Self::Template(codec::decode(body)?),
+            Key::Other { .. } if key.template_of().is_some() => {
+                Self::Template(codec::decode(body)?)
+            }
             Key::Other { tag: TLS_TAG, .. } => Self::Tls(codec::decode(body)?),
-            Key::Other { tag: VOLUME_TAG, .. } => Self::Volume(codec::decode(body)?),
+            Key::Other {
+                tag: VOLUME_TAG, ..
+            } => Self::Volume(codec::decode(body)?),
             Key::Other { tag, .. } => return Err(ValueError::Kind(*tag)),
         };
         value.check(key)?;
@@ -146,22 +150,38 @@ impl Value {
 
     /// Checks the rules that the types do not express, for values from other nodes.
     pub fn check(&self, key: &Key) -> Result<(), ValueError> {
-        let rule = |holds: bool, broken| if holds { Ok(()) } else { Err(ValueError::Invalid(broken)) };
-        rule(self.matches_key(key), "value does not match the kind of its key")?;
+        let rule = |holds: bool, broken| {
+            if holds {
+                Ok(())
+            } else {
+                Err(ValueError::Invalid(broken))
+            }
+        };
+        rule(
+            self.matches_key(key),
+            "value does not match the kind of its key",
+        )?;
         match (self, key) {
             (Self::Voters(voters), _) => rule(voters.is_valid(), "voter set is invalid"),
-            (Self::Cluster(cluster), _) => {
-                rule(cluster.former_roots.len() <= FORMER_ROOTS_MAX, "cluster has too many former roots")
+            (Self::Cluster(cluster), _) => rule(
+                cluster.former_roots.len() <= FORMER_ROOTS_MAX,
+                "cluster has too many former roots",
+            ),
+            (Self::Claim(claim), Key::Claim(lease)) => {
+                rule(claim.lease == *lease, "claim is for another lease")
             }
-            (Self::Claim(claim), Key::Claim(lease)) => rule(claim.lease == *lease, "claim is for another lease"),
             (Self::Slot(slot), _) => {
-                rule(slot.tasks.len() <= SLOT_TASKS_MAX, "slot has too many tasks")?;
+                rule(
+                    slot.tasks.len() <= SLOT_TASKS_MAX,
+                    "slot has too many tasks",
+                )?;
                 let tasks: BTreeSet<_> = slot.tasks.iter().map(|task| task.id).collect();
                 rule(tasks.len() == slot.tasks.len(), "slot names a task twice")
             }
-            (Self::Template(json), Key::Other { part, .. }) => {
-                rule(TemplateRef::hash_of(json) == *part, "template does not match the hash in its key")
-            }
+            (Self::Template(json), Key::Other { part, .. }) => rule(
+                TemplateRef::hash_of(json) == *part,
+                "template does not match the hash in its key",
+            ),
             _ => Ok(()),
         }
     }
@@ -185,7 +205,13 @@ impl Value {
                 | (Self::Demand(_), Key::Demand(_))
                 | (Self::Alerts(_), &Key::ALERTS)
                 | (Self::Level(_), &Key::LEVEL)
-                | (Self::Volume(_), Key::Other { tag: VOLUME_TAG, .. })
+                | (
+                    Self::Volume(_),
+                    Key::Other {
+                        tag: VOLUME_TAG,
+                        ..
+                    }
+                )
         ) || matches!(self, Self::Template(_)) && key.template_of().is_some()
             || matches!(self, Self::Tls(record) if record.key() == *key)
     }
@@ -194,7 +220,9 @@ impl Value {
     /// zero, because that version refuses them.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
         match self {
-            Self::Cluster(value) => codec::encode_truncated(usize::from(value.shown.is_empty()), value),
+            Self::Cluster(value) => {
+                codec::encode_truncated(usize::from(value.shown.is_empty()), value)
+            }
             Self::Voters(value) => codec::encode(value),
             Self::Claim(value) => codec::encode(value),
             Self::Node(value) => codec::encode(value),
@@ -285,12 +313,20 @@ impl ServiceObject {
 
     /// Returns the registry credentials for tasks that were created when the service had this index.
     pub fn credentials_at(&self, index: u64) -> Option<&Sealed> {
-        if index >= self.update_index() { self.credentials.as_ref() } else { self.previous_credentials.as_ref() }
+        if index >= self.update_index() {
+            self.credentials.as_ref()
+        } else {
+            self.previous_credentials.as_ref()
+        }
     }
 
     /// Returns the oldest key generation that encrypted any of the service's credentials.
     pub fn oldest_key_generation(&self) -> Option<u64> {
-        self.credentials.iter().chain(&self.previous_credentials).map(|sealed| sealed.key_generation).min()
+        self.credentials
+            .iter()
+            .chain(&self.previous_credentials)
+            .map(|sealed| sealed.key_generation)
+            .min()
     }
 }
 
@@ -308,7 +344,11 @@ pub struct RequestLog {
 impl RequestLog {
     /// Returns the log with one more request, without answers that the node no longer waits for.
     pub fn next(log: Option<&Self>, request: RequestNumber, written: &Written) -> Self {
-        let RequestNumber { incarnation, number, waits_from } = request;
+        let RequestNumber {
+            incarnation,
+            number,
+            waits_from,
+        } = request;
         let log = log.filter(|log| log.incarnation == incarnation);
         let (waits_from, mut done) = match log {
             Some(log) => (log.waits_from.max(waits_from), log.done.clone()),
@@ -316,12 +356,18 @@ impl RequestLog {
         };
         done.insert(number, written.clone());
         done.retain(|number, _| *number >= waits_from);
-        Self { incarnation, waits_from, done }
+        Self {
+            incarnation,
+            waits_from,
+            done,
+        }
     }
 
     /// Returns the answer that a request got; `None` if it was not carried out.
     pub fn answer(&self, request: &RequestNumber) -> Option<&Written> {
-        self.done.get(&request.number).filter(|_| request.incarnation == self.incarnation)
+        self.done
+            .get(&request.number)
+            .filter(|_| request.incarnation == self.incarnation)
     }
 
     /// Returns true if the node no longer waits for a request, which must then not be carried out.
@@ -377,7 +423,9 @@ pub struct Slot {
 impl Slot {
     /// Returns the tasks that are meant to run.
     pub fn current(&self) -> impl Iterator<Item = &SlotTask> {
-        self.tasks.iter().filter(|task| task.desired <= TaskState::Running)
+        self.tasks
+            .iter()
+            .filter(|task| task.desired <= TaskState::Running)
     }
 }
 
@@ -449,13 +497,27 @@ mod tests {
     fn values_that_break_a_rule_are_not_read() {
         let voters = |members: &[u128]| {
             let members = members.iter().copied().map(NodeId).collect();
-            Value::Voters(VoterSet { version: 1, members, previous: Vec::new() })
+            Value::Voters(VoterSet {
+                version: 1,
+                members,
+                previous: Vec::new(),
+            })
         };
         let slot = |tasks: &[u128]| {
-            let task = |id: &u128| SlotTask { id: TaskId(*id), ..SlotTask::default() };
-            Value::Slot(Slot { tasks: tasks.iter().map(task).collect() })
+            let task = |id: &u128| SlotTask {
+                id: TaskId(*id),
+                ..SlotTask::default()
+            };
+            Value::Slot(Slot {
+                tasks: tasks.iter().map(task).collect(),
+            })
         };
-        let claim = |lease| Value::Claim(Claim { lease: LeaseId(lease), holder: NodeId(1) });
+        let claim = |lease| {
+            Value::Claim(Claim {
+                lease: LeaseId(lease),
+                holder: NodeId(1),
+            })
+        };
         let many: Vec<u128> = (0..=SLOT_TASKS_MAX as u128).collect();
         let slot_key = Key::Slot(ServiceId(1), SlotName::Replica(1));
         for (name, key, value, good) in [
@@ -463,18 +525,43 @@ mod tests {
             ("unsorted voters", Key::Voters, voters(&[2, 1]), false),
             ("a voter twice", Key::Voters, voters(&[1, 1]), false),
             ("no voters", Key::Voters, voters(&[]), false),
-            ("eight voters", Key::Voters, voters(&[1, 2, 3, 4, 5, 6, 7, 8]), false),
+            (
+                "eight voters",
+                Key::Voters,
+                voters(&[1, 2, 3, 4, 5, 6, 7, 8]),
+                false,
+            ),
             ("a claim", Key::Claim(LeaseId(3)), claim(3), true),
-            ("a claim of another lease", Key::Claim(LeaseId(3)), claim(4), false),
+            (
+                "a claim of another lease",
+                Key::Claim(LeaseId(3)),
+                claim(4),
+                false,
+            ),
             ("a slot", slot_key, slot(&[1, 2]), true),
             ("a task twice", slot_key, slot(&[1, 1]), false),
             ("too many tasks", slot_key, slot(&many), false),
-            ("a template", Key::template(ServiceId(1), TemplateRef::hash_of("{}")), Value::Template("{}".into()), true),
-            ("a template with a wrong hash", Key::template(ServiceId(1), 7), Value::Template("{}".into()), false),
+            (
+                "a template",
+                Key::template(ServiceId(1), TemplateRef::hash_of("{}")),
+                Value::Template("{}".into()),
+                true,
+            ),
+            (
+                "a template with a wrong hash",
+                Key::template(ServiceId(1), 7),
+                Value::Template("{}".into()),
+                false,
+            ),
         ] {
             assert_eq!(read(key, &value).is_ok(), good, "{name}");
         }
-        assert_eq!(claim(3).check(&Key::Voters), Err(ValueError::Invalid("value does not match the kind of its key")));
+        assert_eq!(
+            claim(3).check(&Key::Voters),
+            Err(ValueError::Invalid(
+                "value does not match the kind of its key"
+            ))
+        );
     }
 
     #[test]
@@ -486,7 +573,10 @@ mod tests {
             schema: SCHEMA + 1,
             body: Some(Vec::new()),
         };
-        assert_eq!(Value::from_record(&record), Err(ValueError::Schema(SCHEMA + 1)));
+        assert_eq!(
+            Value::from_record(&record),
+            Err(ValueError::Schema(SCHEMA + 1))
+        );
         record.body = None;
         assert_eq!(Value::from_record(&record), Ok(None));
     }
@@ -515,9 +605,18 @@ mod round_trip {
         };
         let want = [codec::VERSION, 1, 1, 2, 2, b'{', b'}', 0, 0, 0, 0, 0];
         assert_eq!(Value::Service(service).encode().unwrap(), want);
-        let cluster = ClusterObject::first(crate::ClusterId(1), NodeId(1), String::new(), Vec::new(), WallTime(0));
+        let cluster = ClusterObject::first(
+            crate::ClusterId(1),
+            NodeId(1),
+            String::new(),
+            Vec::new(),
+            WallTime(0),
+        );
         let whole = codec::encode(&cluster).unwrap();
-        assert_eq!(Value::Cluster(cluster).encode().unwrap(), whole[..whole.len() - 1]);
+        assert_eq!(
+            Value::Cluster(cluster).encode().unwrap(),
+            whole[..whole.len() - 1]
+        );
     }
 
     #[test]
@@ -528,28 +627,55 @@ mod round_trip {
             Value::decode(&key, SCHEMA, &body)
         };
         // The last field is there only if it says something.
-        let path_obstacles =
-            [((crate::overlay_path::PathKind::Vxlan, crate::overlay_path::Obstacle::Failed), None)].into();
-        let status = NodeStatus { hostname: "n1".to_owned(), path_obstacles, ..NodeStatus::default() };
+        let path_obstacles = [(
+            (
+                crate::overlay_path::PathKind::Vxlan,
+                crate::overlay_path::Obstacle::Failed,
+            ),
+            None,
+        )]
+        .into();
+        let status = NodeStatus {
+            hostname: "n1".to_owned(),
+            path_obstacles,
+            ..NodeStatus::default()
+        };
         let status = Value::NodeStatus(status);
         assert_eq!(read(Key::NodeStatus(NodeId(1)), &status), Ok(status));
         let later = Err(ValueError::Codec(CodecError::UnknownFields { bytes: 4 }));
-        let claim = Value::Claim(Claim { lease: LeaseId(3), holder: NodeId(1) });
+        let claim = Value::Claim(Claim {
+            lease: LeaseId(3),
+            holder: NodeId(1),
+        });
         assert_eq!(read(Key::Claim(LeaseId(3)), &claim), later);
         assert_eq!(read(Key::LEVEL, &Value::Level(Level(3))), later);
-        let unknown = Key::Other { tag: 99, about: 0, part: 0 };
-        assert_eq!(Value::decode(&unknown, SCHEMA, &[codec::VERSION]), Err(ValueError::Kind(99)));
+        let unknown = Key::Other {
+            tag: 99,
+            about: 0,
+            part: 0,
+        };
+        assert_eq!(
+            Value::decode(&unknown, SCHEMA, &[codec::VERSION]),
+            Err(ValueError::Kind(99))
+        );
     }
 
     #[test]
     fn golden_bytes_of_a_task() {
         let generic = GenericResources::parse(["gpu=u1"]).unwrap();
-        let task = SlotTask { node: Some(NodeId(2)), note: "n".to_owned(), generic, ..SlotTask::default() };
+        let task = SlotTask {
+            node: Some(NodeId(2)),
+            note: "n".to_owned(),
+            generic,
+            ..SlotTask::default()
+        };
         let mut want = vec![codec::VERSION];
         want.extend(0u128.to_le_bytes());
         want.push(1);
         want.extend(2u128.to_le_bytes());
-        want.extend([0, 0, 0, 0, 0, 1, b'n', 0, 1, 3, b'g', b'p', b'u', 1, 1, 2, b'u', b'1']);
+        want.extend([
+            0, 0, 0, 0, 0, 1, b'n', 0, 1, 3, b'g', b'p', b'u', 1, 1, 2, b'u', b'1',
+        ]);
         assert_eq!(codec::encode(&task), Ok(want.clone()));
         assert_eq!(codec::decode::<SlotTask>(&want), Ok(task));
     }
@@ -557,7 +683,11 @@ mod round_trip {
     /// The codec is positional: leaving out an empty field would shift all fields after it.
     #[test]
     fn stored_objects_with_empty_fields_are_read_back() {
-        let port = PortConfig { target_port: 80, published_port: 8080, ..PortConfig::default() };
+        let port = PortConfig {
+            target_port: 80,
+            published_port: 8080,
+            ..PortConfig::default()
+        };
         let service = ServiceObject {
             index: 1,
             created: WallTime(1),
@@ -566,25 +696,59 @@ mod round_trip {
             previous_spec: None,
             rolled_back: false,
             ports: vec![port.clone()],
-            credentials: Some(Sealed { key_generation: 1, data: vec![7] }),
+            credentials: Some(Sealed {
+                key_generation: 1,
+                data: vec![7],
+            }),
             previous_credentials: None,
             update: None,
             runs: None,
             rebalance: None,
         };
-        let scaled = ServiceObject { index: 2, update: Some(1), ..service.clone() };
+        let scaled = ServiceObject {
+            index: 2,
+            update: Some(1),
+            ..service.clone()
+        };
         let generic = GenericResources::parse(["gpu=2", "ssd=a", "ssd=b"]).unwrap();
-        let given = SlotTask { generic: generic.clone(), ..SlotTask::default() };
-        let task = SlotTask { id: TaskId(1), ports: vec![port], ..SlotTask::default() };
+        let given = SlotTask {
+            generic: generic.clone(),
+            ..SlotTask::default()
+        };
+        let task = SlotTask {
+            id: TaskId(1),
+            ports: vec![port],
+            ..SlotTask::default()
+        };
         let id = ServiceId(1);
         let ranges = vec!["10.0.0.0/24".parse().unwrap()];
         for (key, value) in [
             (Key::Service(id), Value::Service(service)),
             (Key::Service(id), Value::Service(scaled)),
-            (Key::Slot(id, SlotName::Replica(1)), Value::Slot(Slot { tasks: vec![task, given] })),
-            (Key::NodeStatus(NodeId(1)), Value::NodeStatus(NodeStatus::default())),
-            (Key::NodeStatus(NodeId(2)), Value::NodeStatus(NodeStatus { generic, ..NodeStatus::default() })),
-            (Key::NodeStatus(NodeId(3)), Value::NodeStatus(NodeStatus { ranges, ..NodeStatus::default() })),
+            (
+                Key::Slot(id, SlotName::Replica(1)),
+                Value::Slot(Slot {
+                    tasks: vec![task, given],
+                }),
+            ),
+            (
+                Key::NodeStatus(NodeId(1)),
+                Value::NodeStatus(NodeStatus::default()),
+            ),
+            (
+                Key::NodeStatus(NodeId(2)),
+                Value::NodeStatus(NodeStatus {
+                    generic,
+                    ..NodeStatus::default()
+                }),
+            ),
+            (
+                Key::NodeStatus(NodeId(3)),
+                Value::NodeStatus(NodeStatus {
+                    ranges,
+                    ..NodeStatus::default()
+                }),
+            ),
         ] {
             let body = value.encode().unwrap();
             assert_eq!(Value::decode(&key, SCHEMA, &body), Ok(value), "{key:?}");

@@ -24,8 +24,14 @@ pub const LABEL_SET_ASIDE: &str = "shoal.set-aside";
 impl Key {
     /// Returns the key of a volume's record.
     pub fn volume(name: &str) -> Key {
-        let hash = Sha256::digest(name)[..16].try_into().expect("SHA-256 has 32 bytes");
-        Key::Other { tag: VOLUME_TAG, about: u128::from_le_bytes(hash), part: 0 }
+        let hash = Sha256::digest(name)[..16]
+            .try_into()
+            .expect("SHA-256 has 32 bytes");
+        Key::Other {
+            tag: VOLUME_TAG,
+            about: u128::from_le_bytes(hash),
+            part: 0,
+        }
     }
 }
 
@@ -42,7 +48,10 @@ impl Identity {
     /// Returns the identity of the same data after a promotion or a move.
     #[must_use]
     pub fn next(self) -> Self {
-        Self { generation: self.generation.saturating_add(1), ..self }
+        Self {
+            generation: self.generation.saturating_add(1),
+            ..self
+        }
     }
 }
 

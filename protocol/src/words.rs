@@ -32,7 +32,10 @@ pub fn split(text: &str, dialect: Dialect) -> Result<Vec<String>, String> {
 pub fn parse(text: &str, dialect: Dialect) -> Result<CommandLine, String> {
     let is_compose = dialect == Dialect::Compose;
     let starts_comment = |index: usize| {
-        let stands_alone = text[index + 1..].chars().next().is_none_or(char::is_whitespace);
+        let stands_alone = text[index + 1..]
+            .chars()
+            .next()
+            .is_none_or(char::is_whitespace);
         let starts_line = text[..index].trim_end_matches([' ', '\t']).ends_with('\n');
         dialect == Dialect::Stack || is_compose && (stands_alone || starts_line)
     };
@@ -64,7 +67,9 @@ pub fn parse(text: &str, dialect: Dialect) -> Result<CommandLine, String> {
                 chars.find(|(_, char)| *char == '\n');
             }
             (None, ' ' | '\t' | '\r' | '\n') => line.words.extend(word.take()),
-            (None, _) if dialect == Dialect::Flag && char.is_whitespace() => line.words.extend(word.take()),
+            (None, _) if dialect == Dialect::Flag && char.is_whitespace() => {
+                line.words.extend(word.take())
+            }
             (None, _) => {
                 match char {
                     '`' if is_compose => closing = Some('`'),
@@ -90,14 +95,23 @@ mod tests {
     #[test]
     fn compose_keeps_more_together_than_docker_stack() {
         let text = r"a\nb `c d` $(e f) #g h";
-        assert_eq!(split(text, Dialect::Compose).unwrap(), ["a\nb", "`c d`", "$(e f)", "#g", "h"]);
-        assert_eq!(split(text, Dialect::Stack).unwrap(), ["anb", "`c", "d`", "$(e", "f)"]);
+        assert_eq!(
+            split(text, Dialect::Compose).unwrap(),
+            ["a\nb", "`c d`", "$(e f)", "#g", "h"]
+        );
+        assert_eq!(
+            split(text, Dialect::Stack).unwrap(),
+            ["anb", "`c", "d`", "$(e", "f)"]
+        );
     }
 
     #[test]
     fn words_are_split_as_a_shell_does() {
         let split = |text| split(text, Dialect::Flag);
-        assert_eq!(split(r#"sh -c 'a b' "c \"d" e\ f ''"#).unwrap(), ["sh", "-c", "a b", "c \"d", "e f", ""]);
+        assert_eq!(
+            split(r#"sh -c 'a b' "c \"d" e\ f ''"#).unwrap(),
+            ["sh", "-c", "a b", "c \"d", "e f", ""]
+        );
         assert_eq!(split("  ").unwrap(), Vec::<String>::new());
         assert!(split("'open").is_err());
         assert!(split("end\\").is_err());

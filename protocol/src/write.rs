@@ -200,19 +200,35 @@ impl Write {
     /// written.
     pub fn check(&self) -> Result<(), WriteError> {
         let checked = match self {
-            Self::CreateService { spec, .. } | Self::UpdateService { spec, rollback: false, .. } => {
-                ServiceSpec::parse(spec).map(drop)
-            }
+            Self::CreateService { spec, .. }
+            | Self::UpdateService {
+                spec,
+                rollback: false,
+                ..
+            } => ServiceSpec::parse(spec).map(drop),
             Self::UpdateNode { spec, .. } => NodeSpec::parse(spec).map(drop),
-            Self::CreateObject { kind: Kind::Network, spec, .. } => NetworkSpec::parse(spec).map(drop),
-            Self::CreateObject { kind: kind @ (Kind::Secret | Kind::Config), spec, .. }
-            | Self::UpdateObject { kind: kind @ (Kind::Secret | Kind::Config), spec, .. } => {
-                FileSpec::parse(*kind, spec).map(drop)
+            Self::CreateObject {
+                kind: Kind::Network,
+                spec,
+                ..
+            } => NetworkSpec::parse(spec).map(drop),
+            Self::CreateObject {
+                kind: kind @ (Kind::Secret | Kind::Config),
+                spec,
+                ..
             }
+            | Self::UpdateObject {
+                kind: kind @ (Kind::Secret | Kind::Config),
+                spec,
+                ..
+            } => FileSpec::parse(*kind, spec).map(drop),
             Self::UpdateCluster { cluster } => cluster.check().map_err(SpecError::Invalid),
             // The holder looks up and checks the spec that a rollback restores.
             Self::UpdateService { rollback: true, .. }
-            | Self::UpdateObject { kind: Kind::Network, .. }
+            | Self::UpdateObject {
+                kind: Kind::Network,
+                ..
+            }
             | Self::ResealCredentials { .. }
             | Self::RemoveService { .. }
             | Self::AdmitNode { .. }
@@ -233,24 +249,41 @@ impl Write {
 
     /// Returns the size of the user's data in bytes, for the limit on waiting writes.
     pub fn bytes(&self) -> usize {
-        let sealed = |sealed: &Option<Sealed>| sealed.as_ref().map_or(0, |sealed| sealed.data.len());
+        let sealed =
+            |sealed: &Option<Sealed>| sealed.as_ref().map_or(0, |sealed| sealed.data.len());
         match self {
-            Self::CreateService { spec, credentials, .. }
-            | Self::UpdateService { spec, credentials: CredentialsChange::Set(credentials), .. } => {
-                spec.len() + sealed(credentials)
+            Self::CreateService {
+                spec, credentials, ..
             }
-            Self::ResealCredentials { credentials, previous, .. } => sealed(credentials) + sealed(previous),
+            | Self::UpdateService {
+                spec,
+                credentials: CredentialsChange::Set(credentials),
+                ..
+            } => spec.len() + sealed(credentials),
+            Self::ResealCredentials {
+                credentials,
+                previous,
+                ..
+            } => sealed(credentials) + sealed(previous),
             Self::UpdateService {
-                spec, credentials: CredentialsChange::Keep | CredentialsChange::Previous, ..
+                spec,
+                credentials: CredentialsChange::Keep | CredentialsChange::Previous,
+                ..
             }
             | Self::UpdateNode { spec, .. }
             | Self::UpdateObject { spec, .. } => spec.len(),
             Self::CreateObject { spec, data, .. } => spec.len() + data.len(),
             Self::RecordAlerts { alerts } => alerts.bytes(),
             Self::ResealSecret { data, .. } => data.len(),
-            Self::UpdateTls { changes } => crate::codec::encode(changes).map_or(0, |bytes| bytes.len()),
+            Self::UpdateTls { changes } => {
+                crate::codec::encode(changes).map_or(0, |bytes| bytes.len())
+            }
             Self::UpdateCluster { cluster } => {
-                let roots = cluster.former_roots.iter().chain([&cluster.root_pem]).map(String::len);
+                let roots = cluster
+                    .former_roots
+                    .iter()
+                    .chain([&cluster.root_pem])
+                    .map(String::len);
                 cluster.sealed.len()
                     + cluster.shown.len()
                     + roots.sum::<usize>()

@@ -37,15 +37,26 @@ impl Browser {
         let mut command = match namespace {
             Some(path) => {
                 let mut command = Command::new("nsenter");
-                command.arg(format!("--net={}", path.display())).args(["--", "chromedriver"]);
+                command
+                    .arg(format!("--net={}", path.display()))
+                    .args(["--", "chromedriver"]);
                 command
             }
             None => Command::new("chromedriver"),
         };
-        command.arg("--port=0").env("TMPDIR", directory).env("HOME", directory);
+        command
+            .arg("--port=0")
+            .env("TMPDIR", directory)
+            .env("HOME", directory);
         // The browser's processes share the driver's process group, so one kill ends them all.
-        command.process_group(0).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut driver = command.spawn().context("run chromedriver: install Debian's chromium-driver")?;
+        command
+            .process_group(0)
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null());
+        let mut driver = command
+            .spawn()
+            .context("run chromedriver: install Debian's chromium-driver")?;
         let stdout = driver.stdout.take().context("no stdout")?;
         let mut browser = Self {
             namespace: namespace.map(Path::to_path_buf),
@@ -54,10 +65,20 @@ impl Browser {
             session: String::new(),
         };
         let profile = format!("--user-data-dir={}", directory.join("profile").display());
-        let flags = ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", &profile];
+        let flags = [
+            "--headless=new",
+            "--no-sandbox",
+            "--disable-gpu",
+            "--disable-dev-shm-usage",
+            &profile,
+        ];
         let options = json!({"browserName": "chrome", "goog:chromeOptions": {"args": flags}});
-        let answer =
-            browser.send("POST", "/session", &json!({"capabilities": {"alwaysMatch": options}}), START_WAIT)?;
+        let answer = browser.send(
+            "POST",
+            "/session",
+            &json!({"capabilities": {"alwaysMatch": options}}),
+            START_WAIT,
+        )?;
         browser.session = format!("/session/{}", text(&answer, "sessionId"));
         Ok(browser)
     }
@@ -70,7 +91,8 @@ impl Browser {
     /// Sets the size of the page's viewport in pixels. Widths below 600 emulate a mobile device.
     pub fn resize(&self, width: u32, height: u32) -> Result<()> {
         let size = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600});
-        self.devtools("Emulation.setDeviceMetricsOverride", &size).map(drop)
+        self.devtools("Emulation.setDeviceMetricsOverride", &size)
+            .map(drop)
     }
 
     /// Runs `script` as the body of a JavaScript function in the page and returns the function's result.
@@ -80,14 +102,22 @@ impl Browser {
 
     /// Returns the visible text of the page.
     pub fn text(&self) -> Result<String> {
-        Ok(self.run("return document.body.innerText")?.as_str().unwrap_or_default().to_owned())
+        Ok(self
+            .run("return document.body.innerText")?
+            .as_str()
+            .unwrap_or_default()
+            .to_owned())
     }
 
     /// Waits until the page's visible text satisfies `is_so`; fails after `limit` with the last text.
     pub fn wait(&self, what: &str, limit: Duration, is_so: impl Fn(&str) -> bool) -> Result<()> {
         wait_until(what, limit, || {
             let text = self.text()?;
-            if is_so(&text) { Ok(true) } else { bail!("the page shows\n{text}") }
+            if is_so(&text) {
+                Ok(true)
+            } else {
+                bail!("the page shows\n{text}")
+            }
         })
         .map(drop)
     }
@@ -95,11 +125,16 @@ impl Browser {
     /// Takes a screenshot of the viewport, as PNG.
     pub fn picture(&self) -> Result<Vec<u8>> {
         let data = self.devtools("Page.captureScreenshot", &json!({"format": "png"}))?;
-        STANDARD.decode(text(&data, "data")).context("the screenshot is not base64")
+        STANDARD
+            .decode(text(&data, "data"))
+            .context("the screenshot is not base64")
     }
 
     fn devtools(&self, method: &str, params: &Value) -> Result<Value> {
-        self.post("/goog/cdp/execute", &json!({"cmd": method, "params": params}))
+        self.post(
+            "/goog/cdp/execute",
+            &json!({"cmd": method, "params": params}),
+        )
     }
 
     fn post(&self, path: &str, body: &Value) -> Result<Value> {
@@ -111,8 +146,13 @@ impl Browser {
             http::request(self.address, method, path, &body.to_string(), limit)
         })
         .with_context(|| format!("browser: {method} {path}"))?;
-        let mut said: Value = serde_json::from_slice(&answer.body).context("the answer of chromedriver is not JSON")?;
-        ensure!(answer.status == 200, "browser: {method} {path}: {}", text(&said["value"], "message"));
+        let mut said: Value = serde_json::from_slice(&answer.body)
+            .context("the answer of chromedriver is not JSON")?;
+        ensure!(
+            answer.status == 200,
+            "browser: {method} {path}: {}",
+            text(&said["value"], "message")
+        );
         Ok(said["value"].take())
     }
 }
@@ -134,11 +174,13 @@ fn port(stdout: impl std::io::Read + Send + 'static) -> Result<u16> {
     std::thread::spawn(move || {
         for line in BufReader::new(stdout).lines().map_while(Result::ok) {
             let port = line.strip_prefix("ChromeDriver was started successfully on port ");
-            if let Some(port) = port.and_then(|port| port.trim_end_matches('.').parse::<u16>().ok()) {
+            if let Some(port) = port.and_then(|port| port.trim_end_matches('.').parse::<u16>().ok())
+            {
                 // The receiver is gone once the timeout has passed.
                 let _ = tell.send(port);
             }
         }
     });
-    told.recv_timeout(START_WAIT).context("chromedriver did not report a port in time")
+    told.recv_timeout(START_WAIT)
+        .context("chromedriver did not report a port in time")
 }

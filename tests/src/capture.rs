@@ -48,10 +48,17 @@ pub struct Capture {
 impl Capture {
     /// Starts to capture frames and to search them for `texts`.
     pub fn start(lab: &Lab, texts: &[&str]) -> Result<Self> {
-        let switch = lab.client_namespace().context("a test cluster on loopback has no switch")?;
+        let switch = lab
+            .client_namespace()
+            .context("a test cluster on loopback has no switch")?;
         let socket = http::in_namespace(Some(&switch), || {
             let flags = SocketFlags::CLOEXEC;
-            let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, flags, Some(eth::ALL))?;
+            let socket = socket_with(
+                AddressFamily::PACKET,
+                SocketType::RAW,
+                flags,
+                Some(eth::ALL),
+            )?;
             set_socket_recv_buffer_size_force(&socket, WAITING_BYTES_MAX)?;
             set_socket_timeout(&socket, Timeout::Recv, Some(TURN))?;
             Ok(socket)
@@ -67,17 +74,26 @@ impl Capture {
     /// Stops the capture and returns its result. Fails if any frame was lost.
     pub fn stop(self) -> Result<Captured> {
         self.stop.store(true, Ordering::Relaxed);
-        self.listener.join().unwrap_or_else(|_| Err(anyhow!("the listener panicked")))
+        self.listener
+            .join()
+            .unwrap_or_else(|_| Err(anyhow!("the listener panicked")))
     }
 }
 
 fn listen(socket: &OwnedFd, texts: &[Vec<u8>], stop: &AtomicBool) -> Result<Captured> {
-    let mut heard = Captured { hits: vec![0; texts.len()], ..Captured::default() };
+    let mut heard = Captured {
+        hits: vec![0; texts.len()],
+        ..Captured::default()
+    };
     let mut frame = vec![0; FRAME_BYTES_MAX];
     loop {
         // Frames sent before the stop are in the buffer already. They are still read, but no new ones are waited for.
         let ending = stop.load(Ordering::Relaxed);
-        let flags = if ending { RecvFlags::TRUNC | RecvFlags::DONTWAIT } else { RecvFlags::TRUNC };
+        let flags = if ending {
+            RecvFlags::TRUNC | RecvFlags::DONTWAIT
+        } else {
+            RecvFlags::TRUNC
+        };
         match recv(socket, &mut frame[..], flags) {
             Ok((_, length)) => {
                 ensure!(length <= frame.len(), "a frame has {length} bytes");
@@ -103,15 +119,28 @@ fn holds(frame: &[u8], text: &[u8]) -> bool {
 
 /// Returns the number of frames that were dropped since the last call. Source: packet(7), `PACKET_STATISTICS`.
 fn lost(socket: &OwnedFd) -> Result<u32> {
-    let mut statistics = libc::tpacket_stats { tp_packets: 0, tp_drops: 0 };
+    let mut statistics = libc::tpacket_stats {
+        tp_packets: 0,
+        tp_drops: 0,
+    };
     let mut length = u32::try_from(size_of_val(&statistics))?;
     // SAFETY: the pointers are to live values, and `length` says how large the first one is.
     let result = unsafe {
         let value = (&raw mut statistics).cast();
         let length = &raw mut length;
-        libc::getsockopt(socket.as_raw_fd(), libc::SOL_PACKET, libc::PACKET_STATISTICS, value, length)
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_PACKET,
+            libc::PACKET_STATISTICS,
+            value,
+            length,
+        )
     };
-    if result == 0 { Ok(statistics.tp_drops) } else { Err(io::Error::last_os_error()).context("ask for statistics") }
+    if result == 0 {
+        Ok(statistics.tp_drops)
+    } else {
+        Err(io::Error::last_os_error()).context("ask for statistics")
+    }
 }
 
 #[cfg(test)]
@@ -120,7 +149,13 @@ mod tests {
 
     #[test]
     fn texts_are_found_anywhere_in_a_frame() {
-        for (frame, want) in [("text", true), ("a text, or so", true), ("tex", false), ("a texx", false), ("", false)] {
+        for (frame, want) in [
+            ("text", true),
+            ("a text, or so", true),
+            ("tex", false),
+            ("a texx", false),
+            ("", false),
+        ] {
             assert_eq!(holds(frame.as_bytes(), b"text"), want, "{frame}");
         }
     }

@@ -19,7 +19,13 @@ use crate::wait::wait_until;
 pub const IMAGE: &str = "shoal/databases:latest";
 
 /// Arguments of `scripts/debian-image`: name of the image, then its Debian packages.
-pub const PACKAGES: [&str; 5] = ["databases", "postgresql-15", "postgresql-client-15", "redis-server", "redis-tools"];
+pub const PACKAGES: [&str; 5] = [
+    "databases",
+    "postgresql-15",
+    "postgresql-client-15",
+    "redis-server",
+    "redis-tools",
+];
 
 /// Environment variable with the directories of PostgreSQL's programs in the image.
 pub const PATHS: &str = "PATH=/usr/lib/postgresql/15/bin:/usr/bin:/bin";
@@ -44,11 +50,27 @@ pub struct Seen {
 
 /// Returns the flags of `service create` for the client, which writes to the directory `out` of its node.
 pub fn client_flags(out: &Path) -> Vec<String> {
-    let mut flags = ["--name", "client", "--network", "app", "--config", "source=client,target=/client"]
-        .map(str::to_owned)
-        .to_vec();
-    flags.extend(["--mount".to_owned(), format!("type=bind,source={},target=/out", out.display())]);
-    for variable in [PATHS, "PGHOST=db", "PGUSER=app", "PGDATABASE=postgres", "PGCONNECT_TIMEOUT=2"] {
+    let mut flags = [
+        "--name",
+        "client",
+        "--network",
+        "app",
+        "--config",
+        "source=client,target=/client",
+    ]
+    .map(str::to_owned)
+    .to_vec();
+    flags.extend([
+        "--mount".to_owned(),
+        format!("type=bind,source={},target=/out", out.display()),
+    ]);
+    for variable in [
+        PATHS,
+        "PGHOST=db",
+        "PGUSER=app",
+        "PGDATABASE=postgres",
+        "PGCONNECT_TIMEOUT=2",
+    ] {
         flags.extend(["--env".to_owned(), variable.to_owned()]);
     }
     flags
@@ -67,12 +89,22 @@ pub fn acknowledged(out: &Path) -> Result<BTreeSet<u32>> {
 pub fn check_rows(acknowledged: &BTreeSet<u32>, stored: &str) -> Result<()> {
     let stored = numbers(stored)?;
     let lost: Vec<&u32> = acknowledged.difference(&stored).collect();
-    ensure!(lost.is_empty(), "{} acknowledged rows are lost, the first is {}", lost.len(), lost[0]);
+    ensure!(
+        lost.is_empty(),
+        "{} acknowledged rows are lost, the first is {}",
+        lost.len(),
+        lost[0]
+    );
     Ok(())
 }
 
 fn numbers(text: &str) -> Result<BTreeSet<u32>> {
-    text.lines().map(|line| line.parse().with_context(|| format!("{line:?} is not the number of a row"))).collect()
+    text.lines()
+        .map(|line| {
+            line.parse()
+                .with_context(|| format!("{line:?} is not the number of a row"))
+        })
+        .collect()
 }
 
 /// Runs `action` and waits until the database acknowledges rows again, for at most `limit` after the action.
@@ -83,12 +115,21 @@ pub fn watch(out: &Path, limit: Duration, action: impl FnOnce() -> Result<()>) -
         let processes = scope.spawn(|| run_twice(&is_over));
         let done = action().and_then(|()| {
             let before = acknowledged(out)?.len();
-            wait_until("rows are acknowledged again", limit, || Ok(acknowledged(out)?.len() >= before + ROWS_AFTER))
+            wait_until("rows are acknowledged again", limit, || {
+                Ok(acknowledged(out)?.len() >= before + ROWS_AFTER)
+            })
         });
         is_over.store(true, Ordering::Relaxed);
-        let longest_silence = silence.join().map_err(|_| anyhow!("the client's file was not watched to the end"))?;
-        let ran_twice = processes.join().map_err(|_| anyhow!("the processes were not watched to the end"))?;
-        done.map(|_| Seen { longest_silence, ran_twice })
+        let longest_silence = silence
+            .join()
+            .map_err(|_| anyhow!("the client's file was not watched to the end"))?;
+        let ran_twice = processes
+            .join()
+            .map_err(|_| anyhow!("the processes were not watched to the end"))?;
+        done.map(|_| Seen {
+            longest_silence,
+            ran_twice,
+        })
     })
 }
 
@@ -113,7 +154,10 @@ fn longest_silence(acknowledged: &Path, is_over: &AtomicBool) -> Duration {
 fn run_twice(is_over: &AtomicBool) -> bool {
     while !is_over.load(Ordering::Relaxed) {
         let mut directories = BTreeSet::new();
-        if servers().into_iter().any(|directory| !directories.insert(directory)) {
+        if servers()
+            .into_iter()
+            .any(|directory| !directories.insert(directory))
+        {
             return true;
         }
         std::thread::sleep(LOOK_INTERVAL);
@@ -126,10 +170,15 @@ fn run_twice(is_over: &AtomicBool) -> bool {
 fn servers() -> Vec<(u64, u64)> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let server = |process: PathBuf| {
-        let is_server =
-            |process: &Path| fs::read_to_string(process.join("comm")).is_ok_and(|name| name == "postgres\n");
-        let status = fs::read_to_string(process.join("status")).ok().filter(|_| is_server(&process))?;
-        let parent = status.lines().find_map(|line| line.strip_prefix("PPid:\t"))?;
+        let is_server = |process: &Path| {
+            fs::read_to_string(process.join("comm")).is_ok_and(|name| name == "postgres\n")
+        };
+        let status = fs::read_to_string(process.join("status"))
+            .ok()
+            .filter(|_| is_server(&process))?;
+        let parent = status
+            .lines()
+            .find_map(|line| line.strip_prefix("PPid:\t"))?;
         let directory = fs::metadata(process.join("cwd")).ok()?;
         (!is_server(&Path::new("/proc").join(parent))).then_some((directory.dev(), directory.ino()))
     };

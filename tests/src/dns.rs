@@ -16,20 +16,48 @@ const AGAIN_AFTER: Duration = Duration::from_millis(250);
 
 /// Returns the IPv4 addresses of a name, asked from this thread's network namespace. Empty if the name is unknown.
 pub fn resolve(name: &str, limit: Duration) -> Result<BTreeSet<Ipv4Addr>> {
-    let address = |data: RData| if let RData::A(address) = data { Some(address.0) } else { None };
-    Ok(send_query(Name::from_ascii(name)?, RecordType::A, limit)?.into_iter().filter_map(address).collect())
+    let address = |data: RData| {
+        if let RData::A(address) = data {
+            Some(address.0)
+        } else {
+            None
+        }
+    };
+    Ok(send_query(Name::from_ascii(name)?, RecordType::A, limit)?
+        .into_iter()
+        .filter_map(address)
+        .collect())
 }
 
 /// Returns the IPv6 addresses of a name; otherwise as [`resolve`].
 pub fn resolve_ipv6(name: &str, limit: Duration) -> Result<BTreeSet<Ipv6Addr>> {
-    let address = |data: RData| if let RData::AAAA(address) = data { Some(address.0) } else { None };
-    Ok(send_query(Name::from_ascii(name)?, RecordType::AAAA, limit)?.into_iter().filter_map(address).collect())
+    let address = |data: RData| {
+        if let RData::AAAA(address) = data {
+            Some(address.0)
+        } else {
+            None
+        }
+    };
+    Ok(
+        send_query(Name::from_ascii(name)?, RecordType::AAAA, limit)?
+            .into_iter()
+            .filter_map(address)
+            .collect(),
+    )
 }
 
 /// Returns the name of an address, or `None` if it has none; otherwise as [`resolve`].
 pub fn name_of(address: impl Into<IpAddr>, limit: Duration) -> Result<Option<String>> {
-    let name = |data: RData| if let RData::PTR(name) = data { Some(name.0.to_ascii()) } else { None };
-    let found = send_query(Name::from(address.into()), RecordType::PTR, limit)?.into_iter().find_map(name);
+    let name = |data: RData| {
+        if let RData::PTR(name) = data {
+            Some(name.0.to_ascii())
+        } else {
+            None
+        }
+    };
+    let found = send_query(Name::from(address.into()), RecordType::PTR, limit)?
+        .into_iter()
+        .find_map(name);
     Ok(found.map(|name| name.trim_end_matches('.').to_owned()))
 }
 
@@ -52,7 +80,11 @@ fn send_query(name: Name, kind: RecordType, limit: Duration) -> Result<Vec<RData
             continue;
         };
         let answer = Message::from_vec(&buffer[..length]).context("parse the DNS answer")?;
-        return Ok(answer.answers.into_iter().map(|record| record.data).collect());
+        return Ok(answer
+            .answers
+            .into_iter()
+            .map(|record| record.data)
+            .collect());
     }
     bail!("no DNS answer for {name} within {limit:?}")
 }

@@ -34,8 +34,17 @@ impl Seen {
             bail!("status {}", answer.status);
         }
         let fields = answer.fields();
-        let field = |name: &str| fields.get(name).cloned().with_context(|| format!("answer has no {name}"));
-        Ok(Self { task: field("Task")?, slot: field("Slot")?, node: field("Node")? })
+        let field = |name: &str| {
+            fields
+                .get(name)
+                .cloned()
+                .with_context(|| format!("answer has no {name}"))
+        };
+        Ok(Self {
+            task: field("Task")?,
+            slot: field("Slot")?,
+            node: field("Node")?,
+        })
     }
 }
 
@@ -51,7 +60,8 @@ pub fn ask_all(lab: &Lab, index: usize, port: u16, replicas: usize) -> Result<BT
     http::in_namespace(lab.client_namespace().as_deref(), || {
         let mut seen = BTreeSet::new();
         for _ in 0..SAMPLES_PER_REPLICA * replicas.max(1) {
-            let answer = http::get(address, "/", REQUEST_WAIT).with_context(|| format!("node {index}"))?;
+            let answer =
+                http::get(address, "/", REQUEST_WAIT).with_context(|| format!("node {index}"))?;
             seen.insert(Seen::read(&answer)?);
             if seen.len() >= replicas {
                 break;
@@ -64,7 +74,9 @@ pub fn ask_all(lab: &Lab, index: usize, port: u16, replicas: usize) -> Result<BT
 /// Returns the tasks whose containers run, by node. Includes nodes whose daemon is dead, since containers may survive
 /// it.
 pub fn containers(lab: &Lab) -> BTreeMap<usize, BTreeSet<String>> {
-    lab.nodes().map(|node| (node.index, node.tasks().into_keys().collect())).collect()
+    lab.nodes()
+        .map(|node| (node.index, node.tasks().into_keys().collect()))
+        .collect()
 }
 
 /// Checks a service that should have `replicas` running replicas and publish `port`. Returns a description of each
@@ -86,7 +98,10 @@ pub fn faults_of(lab: &Lab, port: u16, replicas: usize, excused: &BTreeSet<usize
         }
     }
     if running.len() != replicas {
-        faults.push(format!("{} containers run instead of {replicas}", running.len()));
+        faults.push(format!(
+            "{} containers run instead of {replicas}",
+            running.len()
+        ));
         return faults;
     }
     for node in lab.running().filter(|node| !excused.contains(&node.index)) {
@@ -98,14 +113,25 @@ pub fn faults_of(lab: &Lab, port: u16, replicas: usize, excused: &BTreeSet<usize
     faults
 }
 
-fn faults_of_answers(index: usize, seen: &BTreeSet<Seen>, running: &BTreeSet<String>, replicas: usize) -> Vec<String> {
+fn faults_of_answers(
+    index: usize,
+    seen: &BTreeSet<Seen>,
+    running: &BTreeSet<String>,
+    replicas: usize,
+) -> Vec<String> {
     let mut faults = Vec::new();
     let slots: BTreeSet<&str> = seen.iter().map(|seen| seen.slot.as_str()).collect();
     if slots.len() != replicas || seen.len() != replicas {
-        faults.push(format!("through node {index}, {} tasks of {} slots answered", seen.len(), slots.len()));
+        faults.push(format!(
+            "through node {index}, {} tasks of {} slots answered",
+            seen.len(),
+            slots.len()
+        ));
     }
     faults.extend(
-        seen.iter().filter(|seen| !running.contains(&seen.task)).map(|seen| format!("task {} answers", seen.task)),
+        seen.iter()
+            .filter(|seen| !running.contains(&seen.task))
+            .map(|seen| format!("task {} answers", seen.task)),
     );
     faults
 }
@@ -113,7 +139,10 @@ fn faults_of_answers(index: usize, seen: &BTreeSet<Seen>, running: &BTreeSet<Str
 /// Returns the node that holds the most leases according to node `asked`, or `None` if no holder is known.
 pub fn holder_of_most(lab: &Lab, asked: usize) -> Result<Option<usize>> {
     let status = lab.node(asked).shoal().status()?;
-    let leases = status.get("Leases").and_then(serde_json::Value::as_array).context("status has no Leases")?;
+    let leases = status
+        .get("Leases")
+        .and_then(serde_json::Value::as_array)
+        .context("status has no Leases")?;
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for lease in leases {
         *counts.entry(text(lease, "Holder")).or_default() += 1;
@@ -122,7 +151,10 @@ pub fn holder_of_most(lab: &Lab, asked: usize) -> Result<Option<usize>> {
     for node in lab.running() {
         let id = node.id()?;
         // The status may show a holder by identifier or by name.
-        let count = counts.get(id.as_str()).or_else(|| counts.get(format!("n{}", node.index).as_str())).copied();
+        let count = counts
+            .get(id.as_str())
+            .or_else(|| counts.get(format!("n{}", node.index).as_str()))
+            .copied();
         most = most.max(count.map(|count| (count, node.index)));
     }
     Ok(most.map(|(_, index)| index))
@@ -131,6 +163,9 @@ pub fn holder_of_most(lab: &Lab, asked: usize) -> Result<Option<usize>> {
 /// Returns the `Replicas` column of a service, such as `2/2`, according to node `asked`.
 pub fn replicas(lab: &Lab, asked: usize, service: &str) -> Result<String> {
     let rows = lab.node(asked).shoal().json(&["service", "ls"])?;
-    let row = rows.iter().find(|row| text(row, "Name") == service).with_context(|| format!("no service {service}"))?;
+    let row = rows
+        .iter()
+        .find(|row| text(row, "Name") == service)
+        .with_context(|| format!("no service {service}"))?;
     Ok(text(row, "Replicas").to_owned())
 }

@@ -83,9 +83,17 @@ impl Fault {
                 change_role(lab, at, "demote");
                 Ok(done(()))
             }
-            Self::All => lab.nodes().try_for_each(|node| node.crash().map(drop)).map(done),
+            Self::All => lab
+                .nodes()
+                .try_for_each(|node| node.crash().map(drop))
+                .map(done),
         }?;
-        Ok(ActiveFault { lab, fault: self, at, onset })
+        Ok(ActiveFault {
+            lab,
+            fault: self,
+            at,
+            onset,
+        })
     }
 }
 
@@ -95,7 +103,9 @@ impl ActiveFault<'_> {
         let Self { lab, at, .. } = self;
         match self.fault {
             Fault::Cut => lab.heal(&[at]),
-            Fault::Kill | Fault::Restart | Fault::Crash => lab.node(at).start_and_wait(START_WAIT).map(drop),
+            Fault::Kill | Fault::Restart | Fault::Crash => {
+                lab.node(at).start_and_wait(START_WAIT).map(drop)
+            }
             Fault::Pause => lab.node(at).resume(),
             Fault::Link | Fault::Loss => rules(at, "delete table inet lost"),
             Fault::Role => {
@@ -104,7 +114,8 @@ impl ActiveFault<'_> {
             }
             Fault::All => {
                 lab.nodes().try_for_each(|node| node.start())?;
-                lab.nodes().try_for_each(|node| node.wait_answers(START_WAIT))
+                lab.nodes()
+                    .try_for_each(|node| node.wait_answers(START_WAIT))
             }
         }
     }
@@ -119,23 +130,39 @@ impl ActiveFault<'_> {
 /// Promotes or demotes a node that began as a manager, through any node. If none accepts that, the roles stay.
 fn change_role(lab: &Lab, at: usize, verb: &str) {
     let name = format!("n{}", at.min(lab.config.managers));
-    lab.nodes().any(|node| node.shoal().run(&["node", verb, &name]).is_ok_and(|output| output.code == 0));
+    lab.nodes().any(|node| {
+        node.shoal()
+            .run(&["node", verb, &name])
+            .is_ok_and(|output| output.code == 0)
+    });
 }
 
 /// Makes a node drop a percentage of the packets that another node sends it.
 fn lose(at: usize, other: usize, percent: u32) -> Result<()> {
-    rules(at, "add table inet lost; add chain inet lost input { type filter hook input priority 0; }")?;
+    rules(
+        at,
+        "add table inet lost; add chain inet lost input { type filter hook input priority 0; }",
+    )?;
     if at == other {
         return Ok(());
     }
     let from = network::SHOAL.address(other);
-    let share = if percent < 100 { format!("numgen random mod 100 < {percent} ") } else { String::new() };
-    rules(at, &format!("add rule inet lost input ip saddr {from} {share}drop"))
+    let share = if percent < 100 {
+        format!("numgen random mod 100 < {percent} ")
+    } else {
+        String::new()
+    };
+    rules(
+        at,
+        &format!("add rule inet lost input ip saddr {from} {share}drop"),
+    )
 }
 
 fn rules(at: usize, rules: &str) -> Result<()> {
     let namespace = network::SHOAL.namespace(at);
-    let status = Command::new("ip").args(["netns", "exec", &namespace, "nft", rules]).status()?;
+    let status = Command::new("ip")
+        .args(["netns", "exec", &namespace, "nft", rules])
+        .status()?;
     ensure!(status.success(), "failed to set packet rules of node {at}");
     Ok(())
 }

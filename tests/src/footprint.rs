@@ -29,15 +29,31 @@ impl Footprint {
     pub fn of(node: Node<'_>) -> Result<Self> {
         let pid = node.daemon().context("the daemon does not run")?;
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let number = |text: &str| anyhow::Ok(text.split_whitespace().next().context("no number")?.parse()?);
-        let field = |name: &str| number(status.split_once(name).with_context(|| format!("no {name}"))?.1);
+        let number = |text: &str| {
+            anyhow::Ok(
+                text.split_whitespace()
+                    .next()
+                    .context("no number")?
+                    .parse()?,
+            )
+        };
+        let field = |name: &str| {
+            number(
+                status
+                    .split_once(name)
+                    .with_context(|| format!("no {name}"))?
+                    .1,
+            )
+        };
         let mut du = Command::new("du");
         du.arg("-skx").arg(node.data_dir());
         Ok(Self {
             memory_kb: field("RssAnon:")?,
             descriptors: fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64,
             threads: field("Threads:")?,
-            mounts: fs::read_to_string(format!("/proc/{pid}/mountinfo"))?.lines().count() as u64,
+            mounts: fs::read_to_string(format!("/proc/{pid}/mountinfo"))?
+                .lines()
+                .count() as u64,
             // Its exit status is 1 if a file goes meanwhile.
             disk_kb: number(&run(du, Duration::from_secs(60))?.stdout)?,
         })

@@ -31,19 +31,40 @@ pub fn stand_apart() -> Result<()> {
     let outside = File::open("/proc/thread-self/ns/net").context("look at the network")?;
     OUTSIDE.get_or_init(|| outside);
     // SAFETY: file descriptor tables stay shared: only mounts and networks are separated.
-    unsafe { unshare_unsafe(UnshareFlags::NEWNS | UnshareFlags::NEWNET) }.context("make namespaces for a test")?;
-    mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).context("detach mounts")?;
+    unsafe { unshare_unsafe(UnshareFlags::NEWNS | UnshareFlags::NEWNET) }
+        .context("make namespaces for a test")?;
+    mount_change(
+        "/",
+        MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
+    )
+    .context("detach mounts")?;
     fs::create_dir_all(NAMES)?;
-    mount("tmpfs", NAMES, "tmpfs", MountFlags::empty(), None).with_context(|| format!("mount {NAMES}"))?;
-    let status = Command::new("ip").args(["link", "set", "lo", "up"]).status().context("run ip")?;
-    ensure!(status.success(), "failed to switch the loopback interface on");
+    mount("tmpfs", NAMES, "tmpfs", MountFlags::empty(), None)
+        .with_context(|| format!("mount {NAMES}"))?;
+    let status = Command::new("ip")
+        .args(["link", "set", "lo", "up"])
+        .status()
+        .context("run ip")?;
+    ensure!(
+        status.success(),
+        "failed to switch the loopback interface on"
+    );
     Ok(())
 }
 
 /// Returns a command that runs in the network of the machine, from where packages can be downloaded.
 pub fn outside(program: &Path) -> Command {
-    let Some(network) = OUTSIDE.get() else { return Command::new(program) };
+    let Some(network) = OUTSIDE.get() else {
+        return Command::new(program);
+    };
     let mut command = Command::new("nsenter");
-    command.arg(format!("--net=/proc/{}/fd/{}", std::process::id(), network.as_raw_fd())).arg("--").arg(program);
+    command
+        .arg(format!(
+            "--net=/proc/{}/fd/{}",
+            std::process::id(),
+            network.as_raw_fd()
+        ))
+        .arg("--")
+        .arg(program);
     command
 }

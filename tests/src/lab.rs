@@ -144,20 +144,43 @@ impl LabConfig {
 
     fn validate(&self) -> Result<()> {
         if self.nodes == 0 || self.nodes > NODES_MAX {
-            bail!("a test cluster has 1 to {NODES_MAX} nodes, not {}", self.nodes);
+            bail!(
+                "a test cluster has 1 to {NODES_MAX} nodes, not {}",
+                self.nodes
+            );
         }
         if self.managers == 0 || self.managers > self.nodes {
-            bail!("{} nodes have 1 to {} managers, not {}", self.nodes, self.nodes, self.managers);
+            bail!(
+                "{} nodes have 1 to {} managers, not {}",
+                self.nodes,
+                self.nodes,
+                self.managers
+            );
         }
-        if let Some(index) = self.nat.keys().find(|index| !(1..=self.nodes).contains(index)) {
-            bail!("there is no node {index} to put behind NAT, only 1 to {}", self.nodes);
+        if let Some(index) = self
+            .nat
+            .keys()
+            .find(|index| !(1..=self.nodes).contains(index))
+        {
+            bail!(
+                "there is no node {index} to put behind NAT, only 1 to {}",
+                self.nodes
+            );
         }
-        if !self.nat.is_empty() && (self.layout != Layout::Namespaces || self.nodes > nat::NODES_MAX) {
-            bail!("NAT needs namespaces with IPv4, and at most {} nodes", nat::NODES_MAX);
+        if !self.nat.is_empty()
+            && (self.layout != Layout::Namespaces || self.nodes > nat::NODES_MAX)
+        {
+            bail!(
+                "NAT needs namespaces with IPv4, and at most {} nodes",
+                nat::NODES_MAX
+            );
         }
         for binary in ["shoal", "shoald"] {
             if !self.bin_dir.join(binary).is_file() {
-                bail!("no {binary} in {}: run scripts/build", self.bin_dir.display());
+                bail!(
+                    "no {binary} in {}: run scripts/build",
+                    self.bin_dir.display()
+                );
             }
         }
         Ok(())
@@ -167,28 +190,38 @@ impl LabConfig {
 /// Returns the directory of the binaries under test: `SHOAL_BIN_DIR`, or else where `scripts/build` puts them.
 pub fn bin_dir() -> Result<PathBuf> {
     match std::env::var_os("SHOAL_BIN_DIR") {
-        Some(dir) => fs::canonicalize(&dir).with_context(|| format!("SHOAL_BIN_DIR {}", dir.display())),
+        Some(dir) => {
+            fs::canonicalize(&dir).with_context(|| format!("SHOAL_BIN_DIR {}", dir.display()))
+        }
         None => Ok(repository().join("target/debug")),
     }
 }
 
 /// Returns the root directory of the repository.
 pub fn repository() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap_or(Path::new(".")).to_path_buf()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .unwrap_or(Path::new("."))
+        .to_path_buf()
 }
 
 /// Builds the image `shoal/NAME` with `scripts/debian-image`, and returns the path of its archive.
 pub fn debian_image(name: &str, packages: &[&str]) -> Result<String> {
     let mut command = outside(&repository().join("scripts/debian-image"));
     command.arg(name).args(packages);
-    Ok(shoal::run(command, PACKAGES_WAIT)?.success()?.trim().to_owned())
+    Ok(shoal::run(command, PACKAGES_WAIT)?
+        .success()?
+        .trim()
+        .to_owned())
 }
 
 /// Returns the directory of the programs of a released commit, which `scripts/build-release` builds at the first time.
 pub fn released_programs(commit: &str) -> Result<PathBuf> {
     let mut command = outside(&repository().join("scripts/build-release"));
     command.arg(commit);
-    Ok(PathBuf::from(shoal::run(command, PROGRAMS_WAIT)?.success()?.trim()))
+    Ok(PathBuf::from(
+        shoal::run(command, PROGRAMS_WAIT)?.success()?.trim(),
+    ))
 }
 
 /// A test cluster. Its processes live on when this is dropped; see [`Guard`].
@@ -206,7 +239,8 @@ impl Lab {
         if let Ok(old) = Self::open(&config.dir) {
             old.down()?;
         }
-        fs::create_dir_all(&config.dir).with_context(|| format!("create {}", config.dir.display()))?;
+        fs::create_dir_all(&config.dir)
+            .with_context(|| format!("create {}", config.dir.display()))?;
         config.dir = fs::canonicalize(&config.dir)?;
         let lab = Self { config };
         let text = serde_json::to_vec_pretty(&lab.config)?;
@@ -217,7 +251,10 @@ impl Lab {
         if lab.config.layout.has_namespaces() {
             network::SHOAL.up(lab.config.nodes)?;
         }
-        lab.config.nat.iter().try_for_each(|(index, nat)| lab.node(*index).insert_router(*nat))?;
+        lab.config
+            .nat
+            .iter()
+            .try_for_each(|(index, nat)| lab.node(*index).insert_router(*nat))?;
         engine::up(&lab)?;
         Ok(lab)
     }
@@ -225,8 +262,10 @@ impl Lab {
     /// Opens an existing test cluster.
     pub fn open(dir: &Path) -> Result<Self> {
         let path = dir.join("lab.json");
-        let text = fs::read(&path).with_context(|| format!("no test cluster: {}", path.display()))?;
-        let mut config: LabConfig = serde_json::from_slice(&text).with_context(|| path.display().to_string())?;
+        let text =
+            fs::read(&path).with_context(|| format!("no test cluster: {}", path.display()))?;
+        let mut config: LabConfig =
+            serde_json::from_slice(&text).with_context(|| path.display().to_string())?;
         config.dir = fs::canonicalize(dir)?;
         Ok(Self { config })
     }
@@ -249,7 +288,10 @@ impl Lab {
     /// Starts all daemons and makes them one cluster. Returns when every node sees all nodes as ready.
     pub fn form(&self) -> Result<()> {
         self.start_all()?;
-        wait_until("all nodes are ready on all nodes", FORM_WAIT, || self.all_ready()).map(drop)
+        wait_until("all nodes are ready on all nodes", FORM_WAIT, || {
+            self.all_ready()
+        })
+        .map(drop)
     }
 
     /// Starts the first daemon, and then all others, which join it. Does not wait for them.
@@ -273,15 +315,22 @@ impl Lab {
     /// Loads the demo image on every node.
     pub fn load_image(&self) -> Result<()> {
         let archive = repository().join("target/demo/whoami.tar");
-        let path = archive.to_str().context("path of the repository is not UTF-8")?;
-        self.node(1).shoal().ok(&["image", "load", "-i", path, "--all"])?;
+        let path = archive
+            .to_str()
+            .context("path of the repository is not UTF-8")?;
+        self.node(1)
+            .shoal()
+            .ok(&["image", "load", "-i", path, "--all"])?;
         Ok(())
     }
 
     /// Builds an image with [`debian_image`], loads it on every node and returns its reference.
     pub fn load_packages(&self, name: &str, packages: &[&str]) -> Result<String> {
         let path = debian_image(name, packages)?;
-        self.node(1).shoal().run_within(&["image", "load", "-i", &path, "--all"], PACKAGES_WAIT)?.success()?;
+        self.node(1)
+            .shoal()
+            .run_within(&["image", "load", "-i", &path, "--all"], PACKAGES_WAIT)?
+            .success()?;
         Ok(format!("shoal/{name}:latest"))
     }
 
@@ -290,7 +339,10 @@ impl Lab {
         let want = self.running().count();
         for node in self.running() {
             let nodes = node.shoal().json(&["node", "ls"])?;
-            let ready = nodes.iter().filter(|row| text(row, "Status").eq_ignore_ascii_case("ready")).count();
+            let ready = nodes
+                .iter()
+                .filter(|row| text(row, "Status").eq_ignore_ascii_case("ready"))
+                .count();
             if ready != want {
                 return Ok(false);
             }
@@ -301,13 +353,17 @@ impl Lab {
     /// Sends `GET path` to a published port of node `index`, from a client outside the cluster.
     pub fn get(&self, index: usize, port: u16, path: &str, limit: Duration) -> Result<Answer> {
         let address = SocketAddr::new(self.node(index).address(), port);
-        http::in_namespace(self.client_namespace().as_deref(), || http::get(address, path, limit))
+        http::in_namespace(self.client_namespace().as_deref(), || {
+            http::get(address, path, limit)
+        })
     }
 
     /// Returns the network namespace of the clients: the switch's, which stays connected when cables are cut.
     pub fn client_namespace(&self) -> Option<PathBuf> {
         match self.config.layout {
-            Layout::Namespaces | Layout::NamespacesV6 => Some(http::namespace_path(&network::SHOAL.switch())),
+            Layout::Namespaces | Layout::NamespacesV6 => {
+                Some(http::namespace_path(&network::SHOAL.switch()))
+            }
             Layout::Loopback => None,
         }
     }
@@ -317,7 +373,9 @@ impl Lab {
         self.need_cables()?;
         match nodes {
             [index] => network::SHOAL.unplug(*index),
-            several => several.iter().try_for_each(|index| network::SHOAL.plug(*index, network::Side::Second)),
+            several => several
+                .iter()
+                .try_for_each(|index| network::SHOAL.plug(*index, network::Side::Second)),
         }
     }
 
@@ -326,7 +384,9 @@ impl Lab {
         self.need_cables()?;
         let all: Vec<usize> = (1..=self.config.nodes).collect();
         let nodes = if nodes.is_empty() { &all[..] } else { nodes };
-        nodes.iter().try_for_each(|index| network::SHOAL.plug(*index, network::Side::First))
+        nodes
+            .iter()
+            .try_for_each(|index| network::SHOAL.plug(*index, network::Side::First))
     }
 
     fn need_cables(&self) -> Result<()> {
@@ -364,10 +424,22 @@ impl Lab {
         const LIMIT: Duration = Duration::from_secs(20);
         for node in self.running() {
             let shoal = node.shoal();
-            let Ok(services) = shoal.json(&["service", "ls"]) else { continue };
-            let names: Vec<&str> = services.iter().map(|service| text(service, "Name")).collect();
-            let args: Vec<&str> = ["service", "rm"].into_iter().chain(names.iter().copied()).collect();
-            if names.is_empty() || shoal.run_within(&args, LIMIT).is_ok_and(|output| output.code == 0) {
+            let Ok(services) = shoal.json(&["service", "ls"]) else {
+                continue;
+            };
+            let names: Vec<&str> = services
+                .iter()
+                .map(|service| text(service, "Name"))
+                .collect();
+            let args: Vec<&str> = ["service", "rm"]
+                .into_iter()
+                .chain(names.iter().copied())
+                .collect();
+            if names.is_empty()
+                || shoal
+                    .run_within(&args, LIMIT)
+                    .is_ok_and(|output| output.code == 0)
+            {
                 break;
             }
         }
@@ -411,7 +483,11 @@ impl Lab {
     pub fn print_logs(&self) {
         const LINES: usize = 60;
         for node in self.nodes() {
-            eprintln!("--- end of the log of node {}\n{}", node.index, node.log_tail(LINES));
+            eprintln!(
+                "--- end of the log of node {}\n{}",
+                node.index,
+                node.log_tail(LINES)
+            );
         }
     }
 }
@@ -421,6 +497,11 @@ fn address(layout: Layout, index: usize) -> IpAddr {
     match layout {
         Layout::Namespaces => IpAddr::V4(network::SHOAL.address(index)),
         Layout::NamespacesV6 => IpAddr::V6(network::SHOAL.address_v6(index)),
-        Layout::Loopback => IpAddr::V4(Ipv4Addr::new(127, 0, 0, u8::try_from(index).unwrap_or(u8::MAX))),
+        Layout::Loopback => IpAddr::V4(Ipv4Addr::new(
+            127,
+            0,
+            0,
+            u8::try_from(index).unwrap_or(u8::MAX),
+        )),
     }
 }

@@ -49,7 +49,10 @@ impl Load {
     pub fn start(lab: &Lab, nodes: &[usize], port: u16, per_second: u32) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let sent = Arc::new(AtomicUsize::new(0));
-        let addresses: Vec<_> = nodes.iter().map(|node| SocketAddr::new(lab.node(*node).address(), port)).collect();
+        let addresses: Vec<_> = nodes
+            .iter()
+            .map(|node| SocketAddr::new(lab.node(*node).address(), port))
+            .collect();
         let start = Instant::now();
         let period = Duration::from_secs(1) / per_second;
         let sender = |number: u32| {
@@ -62,19 +65,31 @@ impl Load {
                 let mut requests = Vec::new();
                 let mut turn = number;
                 while !stop.load(Ordering::Relaxed) {
-                    std::thread::sleep((start + period * turn).saturating_duration_since(Instant::now()));
+                    std::thread::sleep(
+                        (start + period * turn).saturating_duration_since(Instant::now()),
+                    );
                     let begun = Instant::now();
                     let address = addresses[turn as usize % addresses.len()];
-                    let result = http::get(address, "/", REQUEST_WAIT).and_then(|answer| Seen::read(&answer));
+                    let result = http::get(address, "/", REQUEST_WAIT)
+                        .and_then(|answer| Seen::read(&answer));
                     let result = result.map_err(|error| format!("{error:#}"));
-                    requests.push(Request { to: address, begun, ended: Instant::now(), result });
+                    requests.push(Request {
+                        to: address,
+                        begun,
+                        ended: Instant::now(),
+                        result,
+                    });
                     sent.fetch_add(1, Ordering::Relaxed);
                     turn += SENDERS;
                 }
                 Ok(requests)
             })
         };
-        Self { senders: (0..SENDERS).map(sender).collect(), sent, stop }
+        Self {
+            senders: (0..SENDERS).map(sender).collect(),
+            sent,
+            stop,
+        }
     }
 
     /// Stops the load and returns all requests, ordered by their start.
@@ -82,7 +97,11 @@ impl Load {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = Vec::new();
         for sender in std::mem::take(&mut self.senders) {
-            all.extend(sender.join().unwrap_or_else(|_| anyhow::bail!("a sender panicked"))?);
+            all.extend(
+                sender
+                    .join()
+                    .unwrap_or_else(|_| anyhow::bail!("a sender panicked"))?,
+            );
         }
         all.sort_by_key(|request| request.begun);
         Ok(all)
@@ -92,11 +111,22 @@ impl Load {
 impl Load {
     /// Stops the load once it has sent `least` requests, and returns all of them. Fails if any request failed.
     pub fn stop_without_loss(self, least: usize) -> Result<Vec<Request>> {
-        wait_until("there was some load", LEAST_WAIT, || Ok(self.sent.load(Ordering::Relaxed) >= least))?;
+        wait_until("there was some load", LEAST_WAIT, || {
+            Ok(self.sent.load(Ordering::Relaxed) >= least)
+        })?;
         let requests = self.stop()?;
-        let failed: Vec<&String> = requests.iter().filter_map(|request| request.result.as_ref().err()).collect();
+        let failed: Vec<&String> = requests
+            .iter()
+            .filter_map(|request| request.result.as_ref().err())
+            .collect();
         println!("{} requests, {} failed", requests.len(), failed.len());
-        ensure!(failed.is_empty(), "{} of {} requests failed: {:?}", failed.len(), requests.len(), failed.first());
+        ensure!(
+            failed.is_empty(),
+            "{} of {} requests failed: {:?}",
+            failed.len(),
+            requests.len(),
+            failed.first()
+        );
         Ok(requests)
     }
 }
@@ -126,7 +156,10 @@ impl Tally {
     /// Counts requests by whether they ended before `onset`, were open then, or started later. The onset is a span, as
     /// the first process that is killed can reset a connection before the last one has got its signal.
     pub fn of(requests: &[Request], onset: &Range<Instant>) -> Self {
-        let mut tally = Self { all: requests.len(), ..Self::default() };
+        let mut tally = Self {
+            all: requests.len(),
+            ..Self::default()
+        };
         for request in requests {
             let failure = request.result.as_ref().err();
             if request.begun > onset.end {
@@ -144,8 +177,14 @@ impl Tally {
     /// Returns a description of each failure that the fault does not excuse: those of requests that were not open at
     /// its onset.
     pub fn faults(&self) -> Vec<String> {
-        let before = self.failed_before.iter().map(|error| format!("a request before the fault failed: {error}"));
-        let after = self.failed_after.iter().map(|error| format!("a request begun after the fault failed: {error}"));
+        let before = self
+            .failed_before
+            .iter()
+            .map(|error| format!("a request before the fault failed: {error}"));
+        let after = self
+            .failed_after
+            .iter()
+            .map(|error| format!("a request begun after the fault failed: {error}"));
         before.chain(after).collect()
     }
 }
@@ -163,7 +202,11 @@ mod tests {
             begun: at(begun),
             ended: at(ended),
             result: if ok {
-                Ok(Seen { task: "t".into(), slot: "1".into(), node: "n".into() })
+                Ok(Seen {
+                    task: "t".into(),
+                    slot: "1".into(),
+                    node: "n".into(),
+                })
             } else {
                 Err(format!("failed {begun}"))
             },

@@ -17,7 +17,8 @@ const TAG: &str = "latest";
 
 /// Writes the demo image with the program `binary` to `output`.
 pub fn run(binary: &Path, output: &Path) -> Result<()> {
-    let program = fs::read(binary).with_context(|| format!("failed to read {}", binary.display()))?;
+    let program =
+        fs::read(binary).with_context(|| format!("failed to read {}", binary.display()))?;
     let architecture = architecture(&program).map_err(|error| anyhow!(error))?;
     let archive = pack(REPOSITORY, &program, architecture)?;
     // A crash must not leave half an archive under the final name.
@@ -35,8 +36,16 @@ fn architecture(program: &[u8]) -> Result<&'static str, String> {
     if program.len() < HEADER_BYTES || !program.starts_with(b"\x7fELF\x02\x01") {
         return Err("not a 64-bit little-endian ELF program".to_owned());
     }
-    let u16_at = |at: usize| program.get(at..at + 2).map(|b| u16::from_le_bytes([b[0], b[1]]));
-    let u32_at = |at: usize| program.get(at..at + 4).map(|b| u32::from_le_bytes([b[0], b[1], b[2], b[3]]));
+    let u16_at = |at: usize| {
+        program
+            .get(at..at + 2)
+            .map(|b| u16::from_le_bytes([b[0], b[1]]))
+    };
+    let u32_at = |at: usize| {
+        program
+            .get(at..at + 4)
+            .map(|b| u32::from_le_bytes([b[0], b[1], b[2], b[3]]))
+    };
     let table = u32_at(32).unwrap_or_default() as usize;
     let size = u16_at(54).unwrap_or_default() as usize;
     let count = u16_at(56).unwrap_or_default() as usize;
@@ -79,9 +88,24 @@ pub(crate) fn pack(repository: &str, program: &[u8], architecture: &str) -> Resu
     }]);
 
     let mut archive = tar::Builder::new(Vec::new());
-    append(&mut archive, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#, 0o644)?;
-    append(&mut archive, "index.json", &serde_json::to_vec(&index)?, 0o644)?;
-    append(&mut archive, "manifest.json", &serde_json::to_vec(&docker_manifest)?, 0o644)?;
+    append(
+        &mut archive,
+        "oci-layout",
+        br#"{"imageLayoutVersion":"1.0.0"}"#,
+        0o644,
+    )?;
+    append(
+        &mut archive,
+        "index.json",
+        &serde_json::to_vec(&index)?,
+        0o644,
+    )?;
+    append(
+        &mut archive,
+        "manifest.json",
+        &serde_json::to_vec(&docker_manifest)?,
+        0o644,
+    )?;
     for blob in [&config, &manifest, &layer] {
         append(&mut archive, &blob_path(blob), blob, 0o644)?;
     }
@@ -117,7 +141,12 @@ fn blob_path(blob: &[u8]) -> String {
     format!("blobs/sha256/{}", hex::encode(Sha256::digest(blob)))
 }
 
-fn append(archive: &mut tar::Builder<Vec<u8>>, path: &str, bytes: &[u8], mode: u32) -> std::io::Result<()> {
+fn append(
+    archive: &mut tar::Builder<Vec<u8>>,
+    path: &str,
+    bytes: &[u8],
+    mode: u32,
+) -> std::io::Result<()> {
     let mut header = tar::Header::new_ustar();
     header.set_size(bytes.len() as u64);
     header.set_mode(mode);
@@ -146,7 +175,11 @@ mod tests {
     fn only_static_programs_are_packed() {
         assert_eq!(architecture(&elf(62, 1)), Ok("amd64"));
         assert_eq!(architecture(&elf(183, 1)), Ok("arm64"));
-        assert!(architecture(&elf(62, 3)).unwrap_err().contains("not static"));
+        assert!(
+            architecture(&elf(62, 3))
+                .unwrap_err()
+                .contains("not static")
+        );
         assert!(architecture(&elf(8, 1)).is_err());
         assert!(architecture(b"#!/bin/sh").is_err());
     }
@@ -156,10 +189,18 @@ mod tests {
         let archive = pack(REPOSITORY, b"program", "amd64").unwrap();
         assert_eq!(archive, pack(REPOSITORY, b"program", "amd64").unwrap());
         let mut reader = tar::Archive::new(archive.as_slice());
-        let paths: Vec<String> =
-            reader.entries().unwrap().map(|entry| entry.unwrap().path().unwrap().display().to_string()).collect();
+        let paths: Vec<String> = reader
+            .entries()
+            .unwrap()
+            .map(|entry| entry.unwrap().path().unwrap().display().to_string())
+            .collect();
         assert_eq!(paths[..3], ["oci-layout", "index.json", "manifest.json"]);
-        assert!(paths[3..].iter().all(|path| path.starts_with("blobs/sha256/")), "{paths:?}");
+        assert!(
+            paths[3..]
+                .iter()
+                .all(|path| path.starts_with("blobs/sha256/")),
+            "{paths:?}"
+        );
         assert_eq!(paths.len(), 6);
     }
 }

@@ -35,15 +35,19 @@ impl PacketPath {
     pub fn wait_for(self, node: Node<'_>, peers: u64) -> Result<Duration> {
         let kind = format!("{self:?}").to_lowercase();
         let series = format!("shoal_overlay_paths{{kind=\"{kind}\",state=\"up\"}}");
-        wait_until(&format!("node {} has {peers} paths by {kind}", node.index), WAIT, || {
-            Ok(node.metric(&series)? == peers)
-        })
+        wait_until(
+            &format!("node {} has {peers} paths by {kind}", node.index),
+            WAIT,
+            || Ok(node.metric(&series)? == peers),
+        )
     }
 }
 
 /// Returns whether the kernel can create WireGuard devices.
 pub fn has_kernel_wireguard() -> Result<bool> {
-    let output = Command::new("unshare").args(["--net", "ip", "link", "add", "wg0", "type", "wireguard"]).output()?;
+    let output = Command::new("unshare")
+        .args(["--net", "ip", "link", "add", "wg0", "type", "wireguard"])
+        .output()?;
     Ok(output.status.success())
 }
 
@@ -63,8 +67,13 @@ impl WireGuardGo {
             let socket = PathBuf::from(format!("/var/run/wireguard/{name}.sock"));
             let child = http::in_namespace(node.namespace().as_deref(), || {
                 let mut command = Command::new("wireguard-go");
-                command.args(["--foreground", &name]).stdout(Stdio::null()).stderr(Stdio::null());
-                command.spawn().context("failed to start wireguard-go: install the Debian package of that name")
+                command
+                    .args(["--foreground", &name])
+                    .stdout(Stdio::null())
+                    .stderr(Stdio::null());
+                command.spawn().context(
+                    "failed to start wireguard-go: install the Debian package of that name",
+                )
             })?;
             devices.0.push((child, socket.clone()));
             wait_until("wireguard-go listens", WAIT, || Ok(socket.exists()))?;

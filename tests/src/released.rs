@@ -37,7 +37,9 @@ impl Release {
     pub fn all() -> Result<Vec<Self>> {
         let root = repository().join("tests/released");
         let entries = fs::read_dir(&root).with_context(|| root.display().to_string())?;
-        let mut dirs = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+        let mut dirs = entries
+            .map(|entry| Ok(entry?.path()))
+            .collect::<Result<Vec<_>>>()?;
         dirs.retain(|path| path.is_dir());
         dirs.sort();
         Ok(dirs.into_iter().map(|dir| Self { dir }).collect())
@@ -45,7 +47,11 @@ impl Release {
 
     /// Returns the name of its commit.
     pub fn commit(&self) -> String {
-        self.dir.file_name().unwrap_or_default().to_string_lossy().into_owned()
+        self.dir
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned()
     }
 
     /// Returns the lines of one of its texts.
@@ -64,7 +70,14 @@ impl Release {
     pub fn pack(&self, index: usize, from: &Path) -> Result<()> {
         // Sockets, which cannot be packed, are left out with a warning.
         self.tar(
-            &["--create", "--sort=name", "--exclude=./images", "--exclude=./layers", "--warning=no-file-ignored", "."],
+            &[
+                "--create",
+                "--sort=name",
+                "--exclude=./images",
+                "--exclude=./layers",
+                "--warning=no-file-ignored",
+                ".",
+            ],
             index,
             from,
         )
@@ -72,7 +85,13 @@ impl Release {
 
     fn tar(&self, arguments: &[&str], index: usize, directory: &Path) -> Result<()> {
         let mut command = Command::new("tar");
-        command.arg("--gzip").arg("--file").arg(self.archive(index)).arg("--directory").arg(directory).args(arguments);
+        command
+            .arg("--gzip")
+            .arg("--file")
+            .arg(self.archive(index))
+            .arg("--directory")
+            .arg(directory)
+            .args(arguments);
         run(command, TAR_WAIT)?.success().map(drop)
     }
 

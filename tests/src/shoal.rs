@@ -45,7 +45,11 @@ pub fn run_with(mut command: Command, input: String, limit: Duration) -> Result<
     let start = Instant::now();
     let limit = patient(limit);
     let mut child = command
-        .stdin(if input.is_empty() { Stdio::null() } else { Stdio::piped() })
+        .stdin(if input.is_empty() {
+            Stdio::null()
+        } else {
+            Stdio::piped()
+        })
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
@@ -83,7 +87,12 @@ pub fn run_with(mut command: Command, input: String, limit: Duration) -> Result<
         if late {
             stderr.push_str(&format!("killed after {limit:?}"));
         }
-        Ok(Output { code: status.code().unwrap_or(-1), stdout, stderr, took })
+        Ok(Output {
+            code: status.code().unwrap_or(-1),
+            stdout,
+            stderr,
+            took,
+        })
     })
 }
 
@@ -110,13 +119,19 @@ impl Shoal {
     /// Returns the command `shoal ARGS`, for callers that read or feed it in another way.
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.binary);
-        command.arg("-H").arg(format!("unix://{}", self.socket.display())).args(args).env("NO_COLOR", "1");
+        command
+            .arg("-H")
+            .arg(format!("unix://{}", self.socket.display()))
+            .args(args)
+            .env("NO_COLOR", "1");
         command
     }
 
     /// Runs `shoal ARGS` and returns its standard output. Fails if the exit status is not 0.
     pub fn ok(&self, args: &[&str]) -> Result<String> {
-        self.run(args)?.success().with_context(|| format!("shoal {}", args.join(" ")))
+        self.run(args)?
+            .success()
+            .with_context(|| format!("shoal {}", args.join(" ")))
     }
 
     /// Runs `shoal ARGS --format json` and returns the objects it prints. Fails if the exit status is not 0.
@@ -129,18 +144,25 @@ impl Shoal {
     pub fn status(&self) -> Result<Value> {
         let output = self.run_within(&["status", "--format", "json"], Duration::from_secs(10))?;
         let mut lines = parse_lines(&output.stdout)?;
-        lines.pop().with_context(|| format!("status printed nothing: {}", output.stderr.trim()))
+        lines
+            .pop()
+            .with_context(|| format!("status printed nothing: {}", output.stderr.trim()))
     }
 }
 
 fn parse_lines(text: &str) -> Result<Vec<Value>> {
     let lines = text.lines().filter(|line| !line.trim().is_empty());
-    lines.map(|line| serde_json::from_str(line).with_context(|| format!("not JSON: {line}"))).collect()
+    lines
+        .map(|line| serde_json::from_str(line).with_context(|| format!("not JSON: {line}")))
+        .collect()
 }
 
 /// Returns a text field of a JSON object, or an empty text if the object has no such field.
 pub fn text<'a>(object: &'a Value, field: &str) -> &'a str {
-    object.get(field).and_then(Value::as_str).unwrap_or_default()
+    object
+        .get(field)
+        .and_then(Value::as_str)
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -152,13 +174,27 @@ mod tests {
         let mut command = Command::new("sh");
         command.args(["-c", "echo out; echo err >&2; exit 3"]);
         let output = run(command, Duration::from_secs(20)).unwrap();
-        assert_eq!((output.code, output.stdout.as_str(), output.stderr.as_str()), (3, "out\n", "err\n"));
-        assert!(output.success().unwrap_err().to_string().contains("exit status 3: out\nerr"));
+        assert_eq!(
+            (output.code, output.stdout.as_str(), output.stderr.as_str()),
+            (3, "out\n", "err\n")
+        );
+        assert!(
+            output
+                .success()
+                .unwrap_err()
+                .to_string()
+                .contains("exit status 3: out\nerr")
+        );
     }
 
     #[test]
     fn input_is_given() {
-        let output = run_with(Command::new("cat"), "in\n".to_owned(), Duration::from_secs(20)).unwrap();
+        let output = run_with(
+            Command::new("cat"),
+            "in\n".to_owned(),
+            Duration::from_secs(20),
+        )
+        .unwrap();
         assert_eq!(output.success().unwrap(), "in\n");
     }
 
@@ -174,7 +210,13 @@ mod tests {
     #[test]
     fn json_is_read_line_by_line() {
         let lines = parse_lines("{\"ID\":\"a\"}\n\n{\"ID\":\"b\"}\n").unwrap();
-        assert_eq!(lines.iter().map(|line| text(line, "ID")).collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(
+            lines
+                .iter()
+                .map(|line| text(line, "ID"))
+                .collect::<Vec<_>>(),
+            ["a", "b"]
+        );
         assert!(parse_lines("no").is_err());
     }
 }

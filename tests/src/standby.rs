@@ -9,14 +9,22 @@ use shoal_protocol::docker_api::StandbyStatus;
 use crate::lab::{Lab, repository};
 use crate::wait::wait_for;
 
-const PACKAGES: [&str; 5] =
-    ["postgresql-15", "postgresql-client-15", "mariadb-server-core", "mariadb-client-core", "sqlite3"];
+const PACKAGES: [&str; 5] = [
+    "postgresql-15",
+    "postgresql-client-15",
+    "mariadb-server-core",
+    "mariadb-client-core",
+    "sqlite3",
+];
 
 /// Loads the image and the script of the databases.
 pub fn prepare(lab: &Lab) -> Result<()> {
     lab.load_packages("standby", &PACKAGES)?;
     let script = repository().join("tests/stacks/database/standby.sh");
-    lab.node(1).shoal().ok(&["config", "create", "db", &script.to_string_lossy()]).map(drop)
+    lab.node(1)
+        .shoal()
+        .ok(&["config", "create", "db", &script.to_string_lossy()])
+        .map(drop)
 }
 
 /// Creates the service `kind` on n2, with the volumes `kind` and `kind-log`. It never runs on n1.
@@ -26,17 +34,32 @@ pub fn create(lab: &Lab, kind: &str, mode: &str, flags: &[&str]) -> Result<()> {
          --constraint node.hostname!=n1 --mount source={kind},target=/data --mount source={kind}-log,target=/log"
     );
     let common: Vec<&str> = common.split(' ').collect();
-    lab.node(1).shoal().ok(&[&common, flags, &["shoal/standby:latest", "sh", "/db", kind, mode]].concat()).map(drop)
+    lab.node(1)
+        .shoal()
+        .ok(&[
+            &common,
+            flags,
+            &["shoal/standby:latest", "sh", "/db", kind, mode],
+        ]
+        .concat())
+        .map(drop)
 }
 
 /// Runs the script in the task of a database.
 pub fn exec(lab: &Lab, kind: &str, arguments: &[&str], limit: Duration) -> Result<String> {
-    lab.node(1).shoal().run_within(&[&["exec", kind, "sh", "/db", kind], arguments].concat(), limit)?.success()
+    lab.node(1)
+        .shoal()
+        .run_within(
+            &[&["exec", kind, "sh", "/db", kind], arguments].concat(),
+            limit,
+        )?
+        .success()
 }
 
 /// Returns the standby copies as `shoal status` shows them on n1.
 pub fn copies(lab: &Lab) -> Result<Vec<StandbyStatus>> {
-    serde_json::from_value(lab.node(1).shoal().status()?["Standbys"].take()).context("no volume has a standby")
+    serde_json::from_value(lab.node(1).shoal().status()?["Standbys"].take())
+        .context("no volume has a standby")
 }
 
 /// Waits until `count` volumes have a copy of all that was written so far, and returns these.

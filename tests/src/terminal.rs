@@ -36,7 +36,11 @@ impl Terminal {
         unlockpt(&ours)?;
         let theirs = ioctl_tiocgptpeer(&ours, OpenptFlags::RDWR | OpenptFlags::NOCTTY)?;
         let mut command = Command::new("setsid");
-        command.arg("--ctty").arg("--wait").arg(program.get_program()).args(program.get_args());
+        command
+            .arg("--ctty")
+            .arg("--wait")
+            .arg(program.get_program())
+            .args(program.get_args());
         command.env("TERM", "xterm-256color").env_remove("NO_COLOR");
         for (name, value) in program.get_envs() {
             match value {
@@ -44,11 +48,16 @@ impl Terminal {
                 None => command.env_remove(name),
             };
         }
-        command.stdin(theirs.try_clone()?).stdout(theirs.try_clone()?).stderr(theirs.try_clone()?);
+        command
+            .stdin(theirs.try_clone()?)
+            .stdout(theirs.try_clone()?)
+            .stderr(theirs.try_clone()?);
         let mut terminal = Self {
             child: {
                 tcsetwinsize(&ours, window(columns, rows))?;
-                command.spawn().with_context(|| format!("run {command:?}"))?
+                command
+                    .spawn()
+                    .with_context(|| format!("run {command:?}"))?
             },
             ours: File::from(ours),
             theirs: File::from(theirs),
@@ -107,18 +116,26 @@ impl Terminal {
     pub fn wait(&self, what: &str, limit: Duration, is_so: impl Fn(&str) -> bool) -> Result<()> {
         wait_until(what, limit, || {
             let text = self.text();
-            if is_so(&text) { Ok(true) } else { bail!("the screen shows\n{text}") }
+            if is_so(&text) {
+                Ok(true)
+            } else {
+                bail!("the screen shows\n{text}")
+            }
         })
         .map(drop)
     }
 
     /// Waits until the program has ended and all its output was read. Returns its exit status.
     pub fn wait_end(&mut self, limit: Duration) -> Result<ExitStatus> {
-        wait_until("the program ends", limit, || Ok(self.child.try_wait()?.is_some()))?;
+        wait_until("the program ends", limit, || {
+            Ok(self.child.try_wait()?.is_some())
+        })?;
         self.theirs.write_all(LAST.as_bytes())?;
         wait_until("its output is read", limit, || {
             let mut written = self.written.lock();
-            let place = written.windows(LAST.len()).rposition(|bytes| bytes == LAST.as_bytes());
+            let place = written
+                .windows(LAST.len())
+                .rposition(|bytes| bytes == LAST.as_bytes());
             Ok(place.map(|place| written.truncate(place)).is_some())
         })?;
         Ok(self.child.wait()?)
@@ -141,7 +158,12 @@ impl Drop for Terminal {
 }
 
 fn window(columns: u16, rows: u16) -> Winsize {
-    Winsize { ws_col: columns, ws_row: rows, ws_xpixel: 0, ws_ypixel: 0 }
+    Winsize {
+        ws_col: columns,
+        ws_row: rows,
+        ws_xpixel: 0,
+        ws_ypixel: 0,
+    }
 }
 
 /// The screen as the program's output has drawn it.
@@ -166,15 +188,27 @@ struct Style {
 }
 
 impl Screen {
-    const EMPTY: Cell =
-        Cell { letter: ' ', style: Style { colour: None, is_bold: false, is_dim: false, is_reversed: false } };
+    const EMPTY: Cell = Cell {
+        letter: ' ',
+        style: Style {
+            colour: None,
+            is_bold: false,
+            is_dim: false,
+            is_reversed: false,
+        },
+    };
 
     /// Draws a program's output: letters, line breaks, cursor moves, clearing and colours. Other escape sequences are
     /// ignored.
     fn draw(written: &str, (columns, rows): (u16, u16)) -> Self {
         let columns = usize::from(columns);
-        let mut screen = Self { columns, cells: Vec::new() };
-        screen.cells.resize(usize::from(rows), vec![Self::EMPTY; columns]);
+        let mut screen = Self {
+            columns,
+            cells: Vec::new(),
+        };
+        screen
+            .cells
+            .resize(usize::from(rows), vec![Self::EMPTY; columns]);
         let mut x = 0;
         let mut y = 0;
         let mut style = Style::default();
@@ -193,8 +227,15 @@ impl Screen {
                         }
                         is_end
                     });
-                    let numbers: Vec<usize> = numbers.split(';').map(|number| number.parse().unwrap_or(0)).collect();
-                    let place = |index: usize| numbers.get(index).map_or(0, |number| number.saturating_sub(1));
+                    let numbers: Vec<usize> = numbers
+                        .split(';')
+                        .map(|number| number.parse().unwrap_or(0))
+                        .collect();
+                    let place = |index: usize| {
+                        numbers
+                            .get(index)
+                            .map_or(0, |number| number.saturating_sub(1))
+                    };
                     match end {
                         Some('H') => (y, x) = (place(0), place(1)),
                         Some('J') if numbers[0] == 0 => screen.clear_from(x, y),
@@ -227,13 +268,21 @@ impl Screen {
     /// Clears everything to the right of a position and below it.
     fn clear_from(&mut self, x: usize, y: usize) {
         for (index, row) in self.cells.iter_mut().enumerate().skip(y) {
-            row.iter_mut().skip(if index == y { x } else { 0 }).for_each(|cell| *cell = Self::EMPTY);
+            row.iter_mut()
+                .skip(if index == y { x } else { 0 })
+                .for_each(|cell| *cell = Self::EMPTY);
         }
     }
 
     fn text(&self) -> String {
-        let line =
-            |row: &Vec<Cell>| row.iter().map(|cell| cell.letter).collect::<String>().trim_end().to_owned() + "\n";
+        let line = |row: &Vec<Cell>| {
+            row.iter()
+                .map(|cell| cell.letter)
+                .collect::<String>()
+                .trim_end()
+                .to_owned()
+                + "\n"
+        };
         self.cells.iter().map(line).collect()
     }
 
@@ -277,9 +326,12 @@ impl Style {
     }
 
     fn css(self) -> String {
-        const COLOURS: [&str; 8] =
-            ["#11181d", "#ff8a80", "#4ccf9c", "#e3b341", "#7aa7ff", "#c79bff", "#67c3e6", "#d6e0e5"];
-        let colour = self.colour.map_or(COLOURS[7], |colour| COLOURS[usize::from(colour % 8)]);
+        const COLOURS: [&str; 8] = [
+            "#11181d", "#ff8a80", "#4ccf9c", "#e3b341", "#7aa7ff", "#c79bff", "#67c3e6", "#d6e0e5",
+        ];
+        let colour = self
+            .colour
+            .map_or(COLOURS[7], |colour| COLOURS[usize::from(colour % 8)]);
         let mut css = match self.is_reversed {
             true => format!("background:{colour};color:{}", COLOURS[0]),
             false => format!("color:{colour}"),
@@ -302,29 +354,44 @@ mod tests {
 
     #[test]
     fn escape_sequences_are_drawn() {
-        let written =
-            "lost\u{1b}[2J\u{1b}[1;1Hone\r\n\u{1b}[38;5;1;49mtwo\u{1b}[0m\u{1b}[2;6Hx\u{1b}[9;9Houtside\u{1b}[?25l";
+        let written = "lost\u{1b}[2J\u{1b}[1;1Hone\r\n\u{1b}[38;5;1;49mtwo\u{1b}[0m\u{1b}[2;6Hx\u{1b}[9;9Houtside\u{1b}[?25l";
         let screen = Screen::draw(written, (6, 2));
         assert_eq!(screen.text(), "one\ntwo  x\n");
         assert_eq!(screen.html().matches("<span").count(), 3);
-        assert_eq!(Screen::draw("one\r\ntwo\r\nlast\u{1b}[2;2H\u{1b}[J", (6, 3)).text(), "one\nt\n\n");
+        assert_eq!(
+            Screen::draw("one\r\ntwo\r\nlast\u{1b}[2;2H\u{1b}[J", (6, 3)).text(),
+            "one\nt\n\n"
+        );
     }
 
     #[test]
     fn a_line_break_in_the_last_row_scrolls() {
-        assert_eq!(Screen::draw("one\r\ntwo\r\nthree", (6, 2)).text(), "two\nthree\n");
+        assert_eq!(
+            Screen::draw("one\r\ntwo\r\nthree", (6, 2)).text(),
+            "two\nthree\n"
+        );
     }
 
     #[test]
     fn a_program_has_a_terminal_of_its_own() {
         let mut command = Command::new("sh");
-        command.args(["-c", "test -t 0 && stty size </dev/tty; stty raw -echo; read key; stty size; exit 3"]);
+        command.args([
+            "-c",
+            "test -t 0 && stty size </dev/tty; stty raw -echo; read key; stty size; exit 3",
+        ]);
         let mut terminal = Terminal::run(&command, 50, 7).unwrap();
-        terminal.wait("it knows its size", LIMIT, |text| text.contains("7 50")).unwrap();
-        wait_until("it takes the terminal over", LIMIT, || Ok(!terminal.is_as_found()?)).unwrap();
+        terminal
+            .wait("it knows its size", LIMIT, |text| text.contains("7 50"))
+            .unwrap();
+        wait_until("it takes the terminal over", LIMIT, || {
+            Ok(!terminal.is_as_found()?)
+        })
+        .unwrap();
         terminal.resize(60, 8).unwrap();
         terminal.press("x\n").unwrap();
         assert_eq!(terminal.wait_end(LIMIT).unwrap().code(), Some(3));
-        terminal.wait("it knows its new size", LIMIT, |text| text.contains("8 60")).unwrap();
+        terminal
+            .wait("it knows its new size", LIMIT, |text| text.contains("8 60"))
+            .unwrap();
     }
 }

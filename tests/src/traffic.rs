@@ -51,24 +51,43 @@ impl Route {
     pub fn new(client: &Path, server: &Path, address: IpAddr) -> Result<Self> {
         let listener = listen(server, 0)?;
         let address = SocketAddr::new(address, listener.local_addr()?.port());
-        Ok(Self { client: client.to_owned(), address, listener, is_download: false })
+        Ok(Self {
+            client: client.to_owned(),
+            address,
+            listener,
+            is_download: false,
+        })
     }
 
     /// Returns a route through a published port to the port `target` of the server. Transfers are downloads.
-    pub fn published(client: &Path, server: &Path, address: SocketAddr, target: u16) -> Result<Self> {
-        Ok(Self { client: client.to_owned(), address, listener: listen(server, target)?, is_download: true })
+    pub fn published(
+        client: &Path,
+        server: &Path,
+        address: SocketAddr,
+        target: u16,
+    ) -> Result<Self> {
+        Ok(Self {
+            client: client.to_owned(),
+            address,
+            listener: listen(server, target)?,
+            is_download: true,
+        })
     }
 
     /// Opens a connection. Returns the client's end and the server's.
     pub fn connect(&self) -> Result<[TcpStream; 2]> {
         let connect = || Ok(TcpStream::connect_timeout(&self.address, CONNECT_WAIT)?);
         let client = http::in_namespace(Some(&self.client), connect);
-        let mut client = configure(client.with_context(|| format!("connect to {}", self.address))?)?;
+        let mut client =
+            configure(client.with_context(|| format!("connect to {}", self.address))?)?;
         // The listener may also hold connections that a proxy or an earlier call has given up.
         let token = client.local_addr()?.port().to_be_bytes();
         client.write_all(&token)?;
         loop {
-            let (server, _) = self.listener.accept().with_context(|| format!("accept behind {}", self.address))?;
+            let (server, _) = self
+                .listener
+                .accept()
+                .with_context(|| format!("accept behind {}", self.address))?;
             let mut server = configure(server)?;
             let mut received = [0; 2];
             if server.read_exact(&mut received).is_ok() && received == token {
@@ -79,7 +98,9 @@ impl Route {
 }
 
 fn listen(namespace: &Path, port: u16) -> Result<TcpListener> {
-    let listener = http::in_namespace(Some(namespace), || Ok(TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))?))?;
+    let listener = http::in_namespace(Some(namespace), || {
+        Ok(TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))?)
+    })?;
     set_socket_timeout(&listener, Timeout::Recv, Some(CONNECT_WAIT))?;
     Ok(listener)
 }
@@ -91,7 +112,16 @@ fn configure(stream: TcpStream) -> Result<TcpStream> {
     let limit = std::ptr::from_ref(&UNSENT_BYTES_MAX).cast();
     let length = size_of_val(&UNSENT_BYTES_MAX) as libc::socklen_t;
     // SAFETY: the socket is open, and the kernel reads `length` bytes of a constant.
-    if unsafe { libc::setsockopt(stream.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, limit, length) } != 0 {
+    if unsafe {
+        libc::setsockopt(
+            stream.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            libc::TCP_NOTSENT_LOWAT,
+            limit,
+            length,
+        )
+    } != 0
+    {
         return Err(io::Error::last_os_error()).context("limit the unsent bytes");
     }
     stream.set_nodelay(true)?;
@@ -110,11 +140,21 @@ impl Transfer {
     /// Opens `flows` connections, and then starts all of them.
     pub fn start(route: &Route, flows: usize) -> Result<Self> {
         let mut transfer = Self::default();
-        for [client, server] in (0..flows).map(|_| route.connect()).collect::<Result<Vec<_>>>()? {
-            let [sender, receiver] = if route.is_download { [server, client] } else { [client, server] };
+        for [client, server] in (0..flows)
+            .map(|_| route.connect())
+            .collect::<Result<Vec<_>>>()?
+        {
+            let [sender, receiver] = if route.is_download {
+                [server, client]
+            } else {
+                [client, server]
+            };
             let bytes = transfer.bytes.clone();
             let mut buffer = vec![0; CHUNK_BYTES];
-            transfer.workers.spawn(sender, |mut stream| Ok(stream.write_all(&[0; CHUNK_BYTES])?));
+            transfer.workers.spawn(
+                sender,
+                |mut stream| Ok(stream.write_all(&[0; CHUNK_BYTES])?),
+            );
             transfer.workers.spawn(receiver, move |mut stream| {
                 let count = stream.read(&mut buffer)?;
                 ensure!(count > 0, "the connection was closed");
@@ -206,7 +246,11 @@ struct Workers {
 }
 
 impl Workers {
-    fn spawn(&mut self, stream: TcpStream, mut step: impl FnMut(&TcpStream) -> Result<()> + Send + 'static) {
+    fn spawn(
+        &mut self,
+        stream: TcpStream,
+        mut step: impl FnMut(&TcpStream) -> Result<()> + Send + 'static,
+    ) {
         let stream = Arc::new(stream);
         let shared = stream.clone();
         let is_stopped = self.is_stopped.clone();
@@ -233,7 +277,11 @@ impl Workers {
         for (stream, thread) in self.threads.drain(..) {
             // This wakes the thread. It fails only if the connection has ended, and then the thread is awake.
             let _: io::Result<()> = stream.shutdown(Shutdown::Both);
-            result = result.and(thread.join().unwrap_or_else(|_| Err(anyhow!("a thread panicked"))));
+            result = result.and(
+                thread
+                    .join()
+                    .unwrap_or_else(|_| Err(anyhow!("a thread panicked"))),
+            );
         }
         result
     }

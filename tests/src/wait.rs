@@ -9,7 +9,9 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// Returns a timeout for this machine: `SHOAL_PATIENCE` times as long, for emulated ones.
 pub fn patient(limit: Duration) -> Duration {
-    let factor = std::env::var("SHOAL_PATIENCE").ok().and_then(|text| text.parse().ok());
+    let factor = std::env::var("SHOAL_PATIENCE")
+        .ok()
+        .and_then(|text| text.parse().ok());
     limit * factor.unwrap_or(1)
 }
 
@@ -33,7 +35,10 @@ pub fn wait_for<T>(
         if start.elapsed() > limit {
             match reason {
                 None => bail!("{what}: timed out after {:.1} s", limit.as_secs_f64()),
-                Some(error) => bail!("{what}: timed out after {:.1} s: {error:#}", limit.as_secs_f64()),
+                Some(error) => bail!(
+                    "{what}: timed out after {:.1} s: {error:#}",
+                    limit.as_secs_f64()
+                ),
             }
         }
         std::thread::sleep(PAUSE);
@@ -41,14 +46,20 @@ pub fn wait_for<T>(
 }
 
 /// Waits until `condition` returns true, and returns the time it took. Fails after `limit` with the last error.
-pub fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut() -> Result<bool>) -> Result<Duration> {
+pub fn wait_until(
+    what: &str,
+    limit: Duration,
+    mut condition: impl FnMut() -> Result<bool>,
+) -> Result<Duration> {
     wait_for(what, limit, || Ok(condition()?.then_some(()))).map(|((), took)| took)
 }
 
 /// Parses a duration such as `120s`, `500ms` or `2m`, for command lines. A number without a unit is in seconds.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let number: u64 = digits.parse().map_err(|_| format!("'{text}' is not a duration such as 120s"))?;
+    let number: u64 = digits
+        .parse()
+        .map_err(|_| format!("'{text}' is not a duration such as 120s"))?;
     match &text[digits.len()..] {
         "s" | "" => Ok(Duration::from_secs(number)),
         "ms" => Ok(Duration::from_millis(number)),
@@ -78,7 +89,9 @@ mod tests {
 
     #[test]
     fn the_deadline_tells_the_last_reason() {
-        let error = wait_until("never", Duration::ZERO, || bail!("because")).unwrap_err().to_string();
+        let error = wait_until("never", Duration::ZERO, || bail!("because"))
+            .unwrap_err()
+            .to_string();
         assert_eq!(error, "never: timed out after 0.0 s: because");
     }
 

@@ -67,24 +67,40 @@ impl Report {
     fn run(&self, lab: &Lab, index: usize, args: &[&str]) -> Result<String> {
         self.detail(&format!("n{index}$ shoal {}", args.join(" ")));
         let output = lab.node(index).shoal().run(args)?;
-        output.stdout.lines().chain(output.stderr.lines()).for_each(|line| self.detail(&format!("   {line}")));
+        output
+            .stdout
+            .lines()
+            .chain(output.stderr.lines())
+            .for_each(|line| self.detail(&format!("   {line}")));
         self.measured("", output.took);
-        output.success().with_context(|| format!("shoal {}", args.join(" ")))
+        output
+            .success()
+            .with_context(|| format!("shoal {}", args.join(" ")))
     }
 }
 
 /// Prints a command and its table, whether the report is verbose or not.
 fn show(lab: &Lab, index: usize, args: &[&str]) -> Result<()> {
     println!("\n    n{index}$ shoal {}", args.join(" "));
-    lab.node(index).shoal().ok(args)?.lines().for_each(|line| println!("    {}", line.trim_end()));
+    lab.node(index)
+        .shoal()
+        .ok(args)?
+        .lines()
+        .for_each(|line| println!("    {}", line.trim_end()));
     println!();
     Ok(())
 }
 
 /// Runs all steps in a bare test cluster of three nodes. `archive` is the path of the demo image.
 pub fn walk(lab: &Lab, archive: &Path, is_verbose: bool) -> Result<()> {
-    ensure!(lab.config.nodes == 3 && lab.config.bare, "the walk needs three nodes that have not joined");
-    let report = &mut Report { is_verbose, steps: 0 };
+    ensure!(
+        lab.config.nodes == 3 && lab.config.bare,
+        "the walk needs three nodes that have not joined"
+    );
+    let report = &mut Report {
+        is_verbose,
+        steps: 0,
+    };
     form(lab, report).context("forming a cluster")?;
     create(lab, report, archive).context("creating a service")?;
     serve_https(lab, report).context("serving a name")?;
@@ -103,23 +119,33 @@ pub fn walk(lab: &Lab, archive: &Path, is_verbose: bool) -> Result<()> {
 fn form(lab: &Lab, report: &mut Report) -> Result<()> {
     for node in lab.nodes() {
         let took = node.start_and_wait(START_WAIT)?;
-        report.measured(&format!("n{} answers at {}", node.index, node.socket().display()), took);
+        report.measured(
+            &format!("n{} answers at {}", node.index, node.socket().display()),
+            took,
+        );
     }
     report.run(lab, 1, &["init"])?;
     let token = lab.node(1).shoal().ok(&["join-token", "-q", "manager"])?;
     let seed = format!("{}:{PORT}", lab.node(1).address());
     for index in [2, 3] {
         report.detail(&format!("n{index}$ shoal join --token SWMTKN-1-... {seed}"));
-        let output = lab.node(index).shoal().run(&["join", "--token", token.trim(), &seed])?;
+        let output = lab
+            .node(index)
+            .shoal()
+            .run(&["join", "--token", token.trim(), &seed])?;
         report.measured("joined", output.took);
         output.success().context("shoal join")?;
     }
-    let took = wait_until("three ready nodes on each node", SEE_WAIT, || lab.all_ready())?;
+    let took = wait_until("three ready nodes on each node", SEE_WAIT, || {
+        lab.all_ready()
+    })?;
     report.measured("every node sees three ready nodes", took);
     for index in [2, 3] {
         report.run(lab, index, &["node", "ls"])?;
     }
-    report.step("n1 makes a cluster, and n2 and n3 join with a token: each node sees three ready nodes.");
+    report.step(
+        "n1 makes a cluster, and n2 and n3 join with a token: each node sees three ready nodes.",
+    );
     show(lab, 1, &["node", "ls"])
 }
 
@@ -128,7 +154,21 @@ fn create(lab: &Lab, report: &mut Report, archive: &Path) -> Result<()> {
     report.run(lab, 1, &["image", "load", "-i", archive, "--all"])?;
     report.step("An image is loaded on n1 and reaches every node, without a registry.");
     let ports = format!("{PUBLISHED}:80");
-    report.run(lab, 1, &["service", "create", "--name", "http", "--replicas", "2", "-p", &ports, IMAGE])?;
+    report.run(
+        lab,
+        1,
+        &[
+            "service",
+            "create",
+            "--name",
+            "http",
+            "--replicas",
+            "2",
+            "-p",
+            &ports,
+            IMAGE,
+        ],
+    )?;
     wait_replicas(lab, report, 2)?;
     for node in lab.running() {
         let what = format!("both replicas answer through node {}", node.index);
@@ -136,46 +176,96 @@ fn create(lab: &Lab, report: &mut Report, archive: &Path) -> Result<()> {
             let seen = evidence::ask_all(lab, node.index, PUBLISHED, 2)?;
             Ok((seen.len() == 2).then_some(seen))
         })?;
-        let slots: Vec<_> = seen.iter().map(|seen| format!("slot {} on {}", seen.slot, seen.node)).collect();
-        report.measured(&format!("{}:{PUBLISHED} reaches {}", node.address(), slots.join(" and ")), took);
+        let slots: Vec<_> = seen
+            .iter()
+            .map(|seen| format!("slot {} on {}", seen.slot, seen.node))
+            .collect();
+        report.measured(
+            &format!(
+                "{}:{PUBLISHED} reaches {}",
+                node.address(),
+                slots.join(" and ")
+            ),
+            took,
+        );
     }
-    report.step(&format!("The service 'http' has two replicas: both answer on port {PUBLISHED} of every node."));
+    report.step(&format!(
+        "The service 'http' has two replicas: both answer on port {PUBLISHED} of every node."
+    ));
     Ok(())
 }
 
 /// Gives the service a name, and checks its certificate on every node against the root of the private CA.
 fn serve_https(lab: &Lab, report: &mut Report) -> Result<()> {
     let first = lab.node(1);
-    let bind = |port| in_namespace(first.namespace().as_deref(), || Ok(TcpListener::bind((first.address(), port))?));
+    let bind = |port| {
+        in_namespace(first.namespace().as_deref(), || {
+            Ok(TcpListener::bind((first.address(), port))?)
+        })
+    };
     if bind(80).and(bind(443)).is_err() {
         report.step("NOT SHOWN: HTTPS for a name needs ports 80 and 443, and another program uses one of them.");
         return Ok(());
     }
-    report.run(lab, 1, &["service", "update", "--detach", "--http-add", &format!("{SITE}:80,tls=internal"), "http"])?;
-    let (root, _) = wait_for("the private CA has a root", SEE_WAIT, || first.shoal().ok(&["route", "ca"]).map(Some))?;
+    report.run(
+        lab,
+        1,
+        &[
+            "service",
+            "update",
+            "--detach",
+            "--http-add",
+            &format!("{SITE}:80,tls=internal"),
+            "http",
+        ],
+    )?;
+    let (root, _) = wait_for("the private CA has a root", SEE_WAIT, || {
+        first.shoal().ok(&["route", "ca"]).map(Some)
+    })?;
     let client = TlsClient::new(&root)?;
     for node in lab.running() {
-        let get = || client.get(&mut TcpStream::connect((node.address(), 443))?, SITE, "/", SEE_WAIT);
+        let get = || {
+            client.get(
+                &mut TcpStream::connect((node.address(), 443))?,
+                SITE,
+                "/",
+                SEE_WAIT,
+            )
+        };
         let what = format!("both replicas answer https://{SITE} at {}", node.address());
         let mut slots = BTreeSet::new();
         let took = wait_until(&what, MOVE_WAIT, || {
-            slots.extend(in_namespace(lab.client_namespace().as_deref(), get)?.fields().remove("Slot"));
+            slots.extend(
+                in_namespace(lab.client_namespace().as_deref(), get)?
+                    .fields()
+                    .remove("Slot"),
+            );
             Ok(slots.len() == 2)
         })?;
         report.measured(&what, took);
     }
-    report.step(&format!("'http' gets a name: every node serves https://{SITE}, certified by the private CA."));
+    report.step(&format!(
+        "'http' gets a name: every node serves https://{SITE}, certified by the private CA."
+    ));
     show(lab, 1, &["route", "ls"])
 }
 
 fn inspect_cluster(lab: &Lab, report: &mut Report) -> Result<()> {
     let listed = report.run(lab, 2, &["service", "ps", "http"])?;
-    ensure!(listed.contains("http.1") && listed.contains("http.2"), "service ps does not list both replicas");
+    ensure!(
+        listed.contains("http.1") && listed.contains("http.2"),
+        "service ps does not list both replicas"
+    );
     let inspected = report.run(lab, 3, &["service", "inspect", "--pretty", "http"])?;
-    ensure!(inspected.contains(IMAGE), "service inspect does not show the image");
+    ensure!(
+        inspected.contains(IMAGE),
+        "service inspect does not show the image"
+    );
     report.run(lab, 1, &["node", "ps", "self"])?;
     report.run(lab, 1, &["node", "ps", &lab.node(3).id()?])?;
-    report.step("Any node answers for the cluster: n2 lists both replicas, and n3 shows their image.");
+    report.step(
+        "Any node answers for the cluster: n2 lists both replicas, and n3 shows their image.",
+    );
     Ok(())
 }
 
@@ -186,15 +276,49 @@ fn talk(lab: &Lab, report: &mut Report) -> Result<()> {
         return Ok(());
     }
     report.run(lab, 1, &["network", "create", "-d", "overlay", "shop"])?;
-    report.run(lab, 1, &["service", "create", "--name", "back", "--network", "shop", "--replicas", "2", IMAGE])?;
+    report.run(
+        lab,
+        1,
+        &[
+            "service",
+            "create",
+            "--name",
+            "back",
+            "--network",
+            "shop",
+            "--replicas",
+            "2",
+            IMAGE,
+        ],
+    )?;
     let ports = format!("{FRONT}:80");
-    report.run(lab, 1, &["service", "create", "--name", "front", "--network", "shop", "-p", &ports, IMAGE])?;
+    report.run(
+        lab,
+        1,
+        &[
+            "service",
+            "create",
+            "--name",
+            "front",
+            "--network",
+            "shop",
+            "-p",
+            &ports,
+            IMAGE,
+        ],
+    )?;
     let mut asked = 0;
     let mut seen = BTreeSet::new();
     let took = wait_until("both tasks of 'back' answer 'front'", SEE_WAIT, || {
         asked += 1;
-        let fields = lab.get(asked % 3 + 1, FRONT, "/ask?name=back", SEE_WAIT)?.fields();
-        let field = |name: &str| fields.get(name).with_context(|| format!("no {name} in {fields:?}"));
+        let fields = lab
+            .get(asked % 3 + 1, FRONT, "/ask?name=back", SEE_WAIT)?
+            .fields();
+        let field = |name: &str| {
+            fields
+                .get(name)
+                .with_context(|| format!("no {name} in {fields:?}"))
+        };
         ensure!(field("Service")? == "back", "another service answered");
         seen.insert(format!("slot {} on {}", field("Slot")?, field("Node")?));
         Ok(seen.len() == 2)
@@ -206,7 +330,9 @@ fn talk(lab: &Lab, report: &mut Report) -> Result<()> {
         Ok(lab.running().map(|node| node.tasks().len()).sum::<usize>() == 2)
     })?;
     report.run(lab, 1, &["network", "rm", "shop"])?;
-    report.step(&format!("On an overlay network 'front' calls http://back: {seen} answer."));
+    report.step(&format!(
+        "On an overlay network 'front' calls http://back: {seen} answer."
+    ));
     Ok(())
 }
 
@@ -218,9 +344,15 @@ fn scale(lab: &Lab, report: &Report, replicas: usize) -> Result<()> {
 
 fn wait_replicas(lab: &Lab, report: &Report, replicas: usize) -> Result<()> {
     let want = format!("{replicas}/{replicas}");
-    let took = wait_until(&format!("service ls shows {want} on every node"), SEE_WAIT, || {
-        lab.running().try_fold(true, |well, node| Ok(well && evidence::replicas(lab, node.index, "http")? == want))
-    })?;
+    let took = wait_until(
+        &format!("service ls shows {want} on every node"),
+        SEE_WAIT,
+        || {
+            lab.running().try_fold(true, |well, node| {
+                Ok(well && evidence::replicas(lab, node.index, "http")? == want)
+            })
+        },
+    )?;
     report.measured(&format!("service ls shows {want} on every node"), took);
     Ok(())
 }
@@ -229,16 +361,31 @@ fn wait_replicas(lab: &Lab, report: &Report, replicas: usize) -> Result<()> {
 fn wait_well(lab: &Lab, report: &Report, replicas: usize) -> Result<()> {
     let took = wait_until("containers and answers are as wanted", MOVE_WAIT, || {
         let faults = evidence::faults_of(lab, PUBLISHED, replicas, &BTreeSet::new());
-        if faults.is_empty() { Ok(true) } else { bail!(faults.join("; ")) }
+        if faults.is_empty() {
+            Ok(true)
+        } else {
+            bail!(faults.join("; "))
+        }
     })?;
-    report.measured(&format!("{replicas} containers run and answer through every node"), took);
+    report.measured(
+        &format!("{replicas} containers run and answer through every node"),
+        took,
+    );
     Ok(())
 }
 
 /// Kills node `victim` while requests go through the others. Returns the tasks that ran on it.
-fn kill_under_load(lab: &Lab, report: &mut Report, victim: usize, replicas: usize) -> Result<BTreeSet<String>> {
+fn kill_under_load(
+    lab: &Lab,
+    report: &mut Report,
+    victim: usize,
+    replicas: usize,
+) -> Result<BTreeSet<String>> {
     let lost: BTreeSet<String> = lab.node(victim).tasks().into_keys().collect();
-    ensure!(!lost.is_empty(), "node {victim} runs no task, so its death would show nothing");
+    ensure!(
+        !lost.is_empty(),
+        "node {victim} runs no task, so its death would show nothing"
+    );
     let survivors: Vec<usize> = (1..=3).filter(|index| *index != victim).collect();
     let load = Load::start(lab, &survivors, PUBLISHED, LOAD_PER_SECOND);
     // Sends some requests before the kill, to compare with.
@@ -248,7 +395,11 @@ fn kill_under_load(lab: &Lab, report: &mut Report, victim: usize, replicas: usiz
     report.detail(&format!("killed its daemon and {} tasks", lost.len()));
     let what = format!("{replicas} replicas run on the others");
     wait_until(&what, MOVE_WAIT, || {
-        Ok(survivors.iter().map(|index| lab.node(*index).tasks().len()).sum::<usize>() == replicas)
+        Ok(survivors
+            .iter()
+            .map(|index| lab.node(*index).tasks().len())
+            .sum::<usize>()
+            == replicas)
     })?;
     report.measured(&what, moment.elapsed());
     wait_well(lab, report, replicas)?;
@@ -276,12 +427,20 @@ fn kill_under_load(lab: &Lab, report: &mut Report, victim: usize, replicas: usiz
 fn come_back(lab: &Lab, report: &mut Report, index: usize, lost: BTreeSet<String>) -> Result<()> {
     let took = lab.node(index).start_and_wait(START_WAIT)?;
     report.measured("its daemon answers", took);
-    let took = wait_until("three ready nodes on each node", MOVE_WAIT, || lab.all_ready())?;
+    let took = wait_until("three ready nodes on each node", MOVE_WAIT, || {
+        lab.all_ready()
+    })?;
     report.measured("every node sees three ready nodes", took);
     let again = lab.node(index).tasks();
-    ensure!(!again.keys().any(|task| lost.contains(task)), "a task that was replaced runs again");
+    ensure!(
+        !again.keys().any(|task| lost.contains(task)),
+        "a task that was replaced runs again"
+    );
     scale(lab, report, 8)?;
-    ensure!(!lab.node(index).tasks().is_empty(), "node {index} got none of the new tasks");
+    ensure!(
+        !lab.node(index).tasks().is_empty(),
+        "node {index} got none of the new tasks"
+    );
     report.run(lab, 1, &["node", "ps", &lab.node(index).id()?])?;
     report.step(&format!(
         "n{index} comes back: it starts nothing that was replaced, and gets new tasks as 'http' grows to 8."
@@ -290,16 +449,23 @@ fn come_back(lab: &Lab, report: &mut Report, index: usize, lost: BTreeSet<String
 }
 
 fn kill_the_holder(lab: &Lab, report: &mut Report) -> Result<()> {
-    let (holder, _) = wait_for("leases are held", SEE_WAIT, || evidence::holder_of_most(lab, 1))?;
+    let (holder, _) = wait_for("leases are held", SEE_WAIT, || {
+        evidence::holder_of_most(lab, 1)
+    })?;
     report.run(lab, holder, &["status"])?;
     let moment = lab.node(holder).crash()?.start;
     report.detail(&format!("killed node {holder}"));
-    let asked = (1..=3).find(|index| *index != holder).context("no node is left")?;
+    let asked = (1..=3)
+        .find(|index| *index != holder)
+        .context("no node is left")?;
     report.run(lab, asked, &["service", "scale", "http=3"])?;
     let scaled = moment.elapsed().as_secs_f64();
     wait_well(lab, report, 3)?;
     let rows = lab.node(asked).shoal().json(&["node", "ls"])?;
-    let down = rows.iter().filter(|row| text(row, "Status").eq_ignore_ascii_case("down")).count();
+    let down = rows
+        .iter()
+        .filter(|row| text(row, "Status").eq_ignore_ascii_case("down"))
+        .count();
     ensure!(down == 1, "node ls shows {down} nodes as down instead of 1");
     report.step(&format!(
         "n{holder}, which holds most leases, is killed: {scaled:.1} s later n{asked} has scaled 'http' to 3."

@@ -53,7 +53,13 @@ pub enum Bulk {
 
 impl Bulk {
     /// All kinds.
-    pub const ALL: [Self; 5] = [Self::Overlay, Self::Download, Self::Image, Self::Volume, Self::Foreign];
+    pub const ALL: [Self; 5] = [
+        Self::Overlay,
+        Self::Download,
+        Self::Image,
+        Self::Volume,
+        Self::Foreign,
+    ];
 }
 
 /// What a disturbance has cost. The default is nothing.
@@ -94,29 +100,69 @@ impl<'a> Testbed<'a> {
     pub fn between(near: Node<'a>, far: Node<'a>, network_flags: &[&str]) -> Result<Self> {
         let lab = near.lab;
         let shoal = near.shoal();
-        shoal.ok(&[&["network", "create", "-d", "overlay"], network_flags, &[NETWORK]].concat())?;
-        shoal.ok(&["service", "create", "-d", "--name", CANARY, "--replicas", &lab.config.nodes.to_string(), IMAGE])?;
-        wait_until("each node runs a task", WAIT, || Ok(lab.nodes().all(|node| !node.tasks().is_empty())))?;
+        shoal.ok(&[
+            &["network", "create", "-d", "overlay"],
+            network_flags,
+            &[NETWORK],
+        ]
+        .concat())?;
+        shoal.ok(&[
+            "service",
+            "create",
+            "-d",
+            "--name",
+            CANARY,
+            "--replicas",
+            &lab.config.nodes.to_string(),
+            IMAGE,
+        ])?;
+        wait_until("each node runs a task", WAIT, || {
+            Ok(lab.nodes().all(|node| !node.tasks().is_empty()))
+        })?;
         let near_task = start_task(near, near, &["--name", "near"])?;
-        let far_task = start_task(near, far, &["--name", "far", "-p", &format!("{PORT}:{PORT}")])?;
-        let resolve = || http::in_namespace(Some(&far_task), || Ok(dns::resolve("tasks.near", WAIT)?.first().copied()));
+        let far_task = start_task(
+            near,
+            far,
+            &["--name", "far", "-p", &format!("{PORT}:{PORT}")],
+        )?;
+        let resolve = || {
+            http::in_namespace(Some(&far_task), || {
+                Ok(dns::resolve("tasks.near", WAIT)?.first().copied())
+            })
+        };
         let (address, _) = wait_for("the near task has a name", WAIT, resolve)?;
-        let clients = lab.client_namespace().context("the test cluster has no switch")?;
+        let clients = lab
+            .client_namespace()
+            .context("the test cluster has no switch")?;
         let overlay = Route::new(&far_task, &near_task, address.into())?;
-        let published = Route::published(&clients, &far_task, SocketAddr::new(near.address(), PORT), PORT)?;
+        let published = Route::published(
+            &clients,
+            &far_task,
+            SocketAddr::new(near.address(), PORT),
+            PORT,
+        )?;
         wait_until("the near node knows of the far task", WAIT, || {
             Ok(evidence::replicas(lab, near.index, "far")? == "1/1")
         })?;
         for route in [&overlay, &published] {
             wait_for("a route is open", WAIT, || route.connect().map(Some))?;
         }
-        Ok(Self { near, far, overlay, published, hosts: between_hosts(far, near, near.address())? })
+        Ok(Self {
+            near,
+            far,
+            overlay,
+            published,
+            hosts: between_hosts(far, near, near.address())?,
+        })
     }
 
     /// Joins the two hosts by the kernel's VXLAN, and returns the route through that. Neither may be behind NAT.
     pub fn vxlan(&self) -> Result<Route> {
         let address = |end| Ipv4Addr::new(10, 79, 0, end);
-        for (node, peer, own) in [(self.near, self.far, address(1)), (self.far, self.near, address(2))] {
+        for (node, peer, own) in [
+            (self.near, self.far, address(1)),
+            (self.far, self.near, address(2)),
+        ] {
             let remote = peer.address();
             let commands = format!(
                 "link add peer0 type vxlan id 1 remote {remote} dstport {VXLAN_PORT} dev eth0
@@ -137,10 +183,15 @@ impl<'a> Testbed<'a> {
         let leases_before = leases_lost()?;
         let tasks_before = self.tasks()?;
         let control = Requests::start(&self.hosts)?;
-        let kept = [("overlay", Requests::start(&self.overlay)?), ("published", Requests::start(&self.published)?)];
+        let kept = [
+            ("overlay", Requests::start(&self.overlay)?),
+            ("published", Requests::start(&self.published)?),
+        ];
         disturb()?;
         control.stop().context("between the hosts")?;
-        let error = |(name, requests): (&str, Requests)| Some(format!("{name}: {:#}", requests.stop().err()?));
+        let error = |(name, requests): (&str, Requests)| {
+            Some(format!("{name}: {:#}", requests.stop().err()?))
+        };
         let resets = kept.into_iter().filter_map(error).collect();
         wait_until("all nodes are ready", WAIT, || self.near.lab.all_ready())?;
         Ok(Harm {
@@ -153,7 +204,11 @@ impl<'a> Testbed<'a> {
 
     /// Sends as much as the far node's uplink carries in `length`. Traffic without an end of its own stops then.
     pub fn fill(&self, bulk: Bulk, length: Duration) -> Result<()> {
-        let mbit = self.far.link()?.up_mbit.context("an uplink without a limit cannot be filled")?;
+        let mbit = self
+            .far
+            .link()?
+            .up_mbit
+            .context("an uplink without a limit cannot be filled")?;
         let bytes = (mbit * 1e6 / 8.0 * length.as_secs_f64()) as u64;
         let route = match bulk {
             Bulk::Overlay => &self.overlay,
@@ -171,7 +226,9 @@ impl<'a> Testbed<'a> {
     pub fn move_volumes(&self, count: usize, bytes: u64) -> Result<Duration> {
         let shoal = &self.near.shoal();
         let data = noise(bytes)?;
-        let names: Vec<String> = (0..count).map(|_| Ok(hex::encode(noise(8)?))).collect::<Result<_>>()?;
+        let names: Vec<String> = (0..count)
+            .map(|_| Ok(hex::encode(noise(8)?)))
+            .collect::<Result<_>>()?;
         for name in &names {
             self.far.shoal().ok(&["volume", "create", name])?;
             fs::write(file_in_volume(self.far, name)?, &data)?;
@@ -179,36 +236,69 @@ impl<'a> Testbed<'a> {
         let to = &format!("n{}", self.near.index);
         let start = Instant::now();
         std::thread::scope(|scope| {
-            let moves = names.iter().map(|name| scope.spawn(move || shoal.ok(&["volume", "move", name, to])));
+            let moves = names
+                .iter()
+                .map(|name| scope.spawn(move || shoal.ok(&["volume", "move", name, to])));
             let moves: Vec<_> = moves.collect();
-            moves.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("a move panicked"))?.map(drop))
+            moves.into_iter().try_for_each(|thread| {
+                thread
+                    .join()
+                    .map_err(|_| anyhow!("a move panicked"))?
+                    .map(drop)
+            })
         })?;
         let took = start.elapsed();
         for name in &names {
-            ensure!(fs::read(file_in_volume(self.near, name)?)? == data, "volume {name} has changed on its way");
+            ensure!(
+                fs::read(file_in_volume(self.near, name)?)? == data,
+                "volume {name} has changed on its way"
+            );
         }
         Ok(took)
     }
 
     /// Silences the far node for good. Returns the time until another node runs a task in place of its own.
     pub fn lose_far_node(self) -> Result<Duration> {
-        let others = || self.near.lab.nodes().filter(|node| node.index != self.far.index);
+        let others = || {
+            self.near
+                .lab
+                .nodes()
+                .filter(|node| node.index != self.far.index)
+        };
         let count = || others().map(|node| node.tasks().len()).sum::<usize>();
         let before = count();
-        self.far.set_link(Link { outage: true, ..self.far.link()? })?;
-        wait_until("the far node's task is replaced", WAIT, || Ok(count() > before))
+        self.far.set_link(Link {
+            outage: true,
+            ..self.far.link()?
+        })?;
+        wait_until("the far node's task is replaced", WAIT, || {
+            Ok(count() > before)
+        })
     }
 
     fn send_image(&self, bytes: u64) -> Result<()> {
         let archive = self.far.dir().join("noise.tar");
-        fs::write(&archive, pack_image::pack("shoal/noise", &noise(bytes)?, "amd64")?)?;
-        let sender = if self.far.is_manager() { self.far } else { self.near };
-        sender.shoal().ok(&["image", "load", "--all", "-i", &archive.to_string_lossy()]).map(drop)
+        fs::write(
+            &archive,
+            pack_image::pack("shoal/noise", &noise(bytes)?, "amd64")?,
+        )?;
+        let sender = if self.far.is_manager() {
+            self.far
+        } else {
+            self.near
+        };
+        sender
+            .shoal()
+            .ok(&["image", "load", "--all", "-i", &archive.to_string_lossy()])
+            .map(drop)
     }
 
     /// Returns all tasks that the services have had.
     fn tasks(&self) -> Result<BTreeSet<String>> {
-        let tasks = self.near.shoal().ok(&["service", "ps", "-q", CANARY, "near", "far"])?;
+        let tasks = self
+            .near
+            .shoal()
+            .ok(&["service", "ps", "-q", CANARY, "near", "far"])?;
         Ok(tasks.lines().map(str::to_owned).collect())
     }
 
@@ -221,25 +311,55 @@ impl<'a> Testbed<'a> {
 fn start_task(manager: Node<'_>, node: Node<'_>, flags: &[&str]) -> Result<PathBuf> {
     let mark = format!("WAN_NODE={}", node.id()?);
     let place = format!("node.hostname==n{}", node.index);
-    let create = ["service", "create", "-d", "--network", NETWORK, "--on-node-loss", "wait", "--constraint", &place];
-    manager.shoal().ok(&[&create[..], flags, &["-e", &mark, IMAGE]].concat())?;
-    Ok(wait_for("a task runs", WAIT, || Ok(process::told(&mark).map(process::network)))?.0)
+    let create = [
+        "service",
+        "create",
+        "-d",
+        "--network",
+        NETWORK,
+        "--on-node-loss",
+        "wait",
+        "--constraint",
+        &place,
+    ];
+    manager
+        .shoal()
+        .ok(&[&create[..], flags, &["-e", &mark, IMAGE]].concat())?;
+    Ok(wait_for("a task runs", WAIT, || {
+        Ok(process::told(&mark).map(process::network))
+    })?
+    .0)
 }
 
 fn between_hosts(client: Node<'_>, server: Node<'_>, address: IpAddr) -> Result<Route> {
-    let (client, server) = client.namespace().zip(server.namespace()).context("the nodes have no namespaces")?;
+    let (client, server) = client
+        .namespace()
+        .zip(server.namespace())
+        .context("the nodes have no namespaces")?;
     Route::new(&client, &server, address)
 }
 
 fn file_in_volume(node: Node<'_>, volume: &str) -> Result<PathBuf> {
-    let answer = http::unix(&node.socket(), "GET", &format!("/volumes/{volume}"), "", WAIT)?;
-    ensure!(answer.status == 200, "node {} has no volume {volume}", node.index);
+    let answer = http::unix(
+        &node.socket(),
+        "GET",
+        &format!("/volumes/{volume}"),
+        "",
+        WAIT,
+    )?;
+    ensure!(
+        answer.status == 200,
+        "node {} has no volume {volume}",
+        node.index
+    );
     Ok(Path::new(text(&serde_json::from_slice(&answer.body)?, "Mountpoint")).join("noise"))
 }
 
 /// Returns bytes that no compression makes fewer.
 fn noise(bytes: u64) -> Result<Vec<u8>> {
     let mut noise = Vec::new();
-    File::open("/dev/urandom")?.take(bytes).read_to_end(&mut noise)?;
+    File::open("/dev/urandom")?
+        .take(bytes)
+        .read_to_end(&mut noise)?;
     Ok(noise)
 }

@@ -46,7 +46,11 @@ pub(crate) fn size(value: &Json) -> usize {
         Json::String(text) => VALUE_BYTES + text.len(),
         Json::Array(items) => VALUE_BYTES + items.iter().map(size).sum::<usize>(),
         Json::Object(entries) => {
-            MAPPING_BYTES + entries.iter().map(|(key, item)| key.len() + size(item)).sum::<usize>()
+            MAPPING_BYTES
+                + entries
+                    .iter()
+                    .map(|(key, item)| key.len() + size(item))
+                    .sum::<usize>()
         }
     }
 }

@@ -43,17 +43,21 @@ struct Context<'a> {
 
 pub(crate) fn convert(reader: &Reader<'_>, project: &Project) -> Result<Stack, Fault> {
     if project.name.is_empty() {
-        return Err(Fault::new("failed to name the stack after its directory; give it a name"));
+        return Err(Fault::new(
+            "failed to name the stack after its directory; give it a name",
+        ));
     }
     let tree = &project.tree;
-    let any_has = |key: &str| entries(&tree["services"]).any(|(_, service)| !service[key].is_null());
+    let any_has =
+        |key: &str| entries(&tree["services"]).any(|(_, service)| !service[key].is_null());
     let context = Context {
         reader,
         project,
         tree,
         one_shots: depends_on::one_shots(project),
         link_aliases: networks::link_aliases(reader, tree)?,
-        is_for_swarm: (text(&tree["version"]).starts_with('3') || any_has("deploy")) && !any_has("restart"),
+        is_for_swarm: (text(&tree["version"]).starts_with('3') || any_has("deploy"))
+            && !any_has("restart"),
     };
     let mut services = Vec::new();
     let mut keys = BTreeMap::new();
@@ -79,11 +83,20 @@ pub(crate) fn convert(reader: &Reader<'_>, project: &Project) -> Result<Stack, F
 
 fn inactive(context: &Context<'_>) -> Inactive {
     let services = &context.project.inactive;
-    let used =
-        |section| secrets::used_by(services, section).into_iter().map(|key| context.name(section, key)).collect();
+    let used = |section| {
+        secrets::used_by(services, section)
+            .into_iter()
+            .map(|key| context.name(section, key))
+            .collect()
+    };
     Inactive {
-        services: entries(services).map(|(key, _)| context.name("services", key)).collect(),
-        networks: networks::used_by(services).into_iter().map(|key| context.name("networks", key)).collect(),
+        services: entries(services)
+            .map(|(key, _)| context.name("services", key))
+            .collect(),
+        networks: networks::used_by(services)
+            .into_iter()
+            .map(|key| context.name("networks", key))
+            .collect(),
         secrets: used("secrets"),
         configs: used("configs"),
     }
@@ -95,16 +108,26 @@ impl Context<'_> {
         let name = self.tree[section][key]["name"].as_str();
         let name = name.map_or_else(|| format!("{}_{key}", self.project.name), str::to_owned);
         // Compose allows dots, but in a cluster these names are DNS labels.
-        if ["services", "networks"].contains(&section) { name.replace('.', "-") } else { name }
+        if ["services", "networks"].contains(&section) {
+            name.replace('.', "-")
+        } else {
+            name
+        }
     }
 
     /// Returns the top-level definition of an object that a service refers to, and charges its use.
     fn definition(&self, section: &str, key: &str) -> Result<&Json, Fault> {
         let Some(object) = self.tree[section].get(key) else {
             let kind = section.trim_end_matches('s');
-            return Err(Fault::new(format!("undefined {kind} '{key}': define it under the top-level {section}")));
+            return Err(Fault::new(format!(
+                "undefined {kind} '{key}': define it under the top-level {section}"
+            )));
         };
-        let copied = if section == "volumes" { object } else { &object["name"] };
+        let copied = if section == "volumes" {
+            object
+        } else {
+            &object["name"]
+        };
         self.reader.budget.charge(crate::budget::size(copied))?;
         Ok(object)
     }
@@ -123,7 +146,9 @@ impl Context<'_> {
 }
 
 fn same_name(other: &str, name: &str) -> Fault {
-    Fault::new(format!("{other} is also named {name} in the cluster; rename one of them"))
+    Fault::new(format!(
+        "{other} is also named {name} in the cluster; rename one of them"
+    ))
 }
 
 /// Returns the nanoseconds of a normalized duration; `null` if there is none.

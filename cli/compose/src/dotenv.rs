@@ -28,7 +28,13 @@ pub(crate) fn read(
     variables: &mut Variables,
 ) -> Result<(), Fault> {
     let content = reader.text(path)?;
-    evaluate(reader, path, parse(&content).map_err(|fault| fault.in_file(path))?, outer, variables)
+    evaluate(
+        reader,
+        path,
+        parse(&content).map_err(|fault| fault.in_file(path))?,
+        outer,
+        variables,
+    )
 }
 
 /// Parses a file. Values may have quotes, and a comment begins with ` #`.
@@ -48,17 +54,29 @@ pub(crate) fn parse(content: &str) -> Result<Vec<Statement<'_>>, Fault> {
             rest = split_line(rest).1;
             continue;
         }
-        rest = rest.strip_prefix("export").filter(|after| after.starts_with(is_blank)).unwrap_or(rest);
+        rest = rest
+            .strip_prefix("export")
+            .filter(|after| after.starts_with(is_blank))
+            .unwrap_or(rest);
         let (name, after) = rest.split_at(rest.find(['=', ':', '\n']).unwrap_or(rest.len()));
         let name = name.trim();
-        if name.is_empty() || !name.chars().all(|char| char.is_alphanumeric() || "_.-[]".contains(char)) {
-            return Err(Fault::on_line(line, format!("'{name}' is not a variable name, expected NAME=VALUE")));
+        if name.is_empty()
+            || !name
+                .chars()
+                .all(|char| char.is_alphanumeric() || "_.-[]".contains(char))
+        {
+            return Err(Fault::on_line(
+                line,
+                format!("'{name}' is not a variable name, expected NAME=VALUE"),
+            ));
         }
         rest = after;
         let mut template = None;
         if let Some(after) = after.strip_prefix(['=', ':']) {
-            let (value, after) = split_value(after.trim_start_matches(is_blank))
-                .ok_or_else(|| Fault::on_line(line, format!("the quote of {name} is not closed")))?;
+            let (value, after) =
+                split_value(after.trim_start_matches(is_blank)).ok_or_else(|| {
+                    Fault::on_line(line, format!("the quote of {name} is not closed"))
+                })?;
             if !interpolate::is_well_formed(&value) {
                 return Err(Fault::on_line(
                     line,
@@ -68,7 +86,11 @@ pub(crate) fn parse(content: &str) -> Result<Vec<Statement<'_>>, Fault> {
             template = Some(value);
             rest = after;
         }
-        statements.push(Statement { line, name, template });
+        statements.push(Statement {
+            line,
+            name,
+            template,
+        });
     }
 }
 
@@ -80,7 +102,12 @@ pub(crate) fn evaluate(
     outer: Lookup<'_, '_>,
     variables: &mut Variables,
 ) -> Result<(), Fault> {
-    for Statement { line, name, template } in statements {
+    for Statement {
+        line,
+        name,
+        template,
+    } in statements
+    {
         reader.budget.charge(VALUE_BYTES)?;
         let Some(template) = template else {
             if let Some(value) = outer(name) {
@@ -91,10 +118,16 @@ pub(crate) fn evaluate(
         };
         let lookup = |name: &str| outer(name).or_else(|| variables.get(name).map(String::as_str));
         let mut interpolator = Interpolator::new(&lookup, &reader.budget);
-        let value = interpolator.text(&template).map_err(|fault| Fault { line, ..fault }.in_file(path))?;
+        let value = interpolator
+            .text(&template)
+            .map_err(|fault| Fault { line, ..fault }.in_file(path))?;
         for unset in interpolator.unset {
             // What has lower-case letters is more likely the rest of a password, which must not be printed.
-            let unset = if unset.contains(char::is_lowercase) { "..." } else { &unset };
+            let unset = if unset.contains(char::is_lowercase) {
+                "..."
+            } else {
+                &unset
+            };
             reader.warn(format!(
                 "{path}:{line}: the value of {name} loses ${unset}, as that variable is not set; set it, or put the \
                  value in single quotes"
@@ -132,12 +165,22 @@ fn split_value(text: &str) -> Option<(String, &str)> {
             char => value.push(char),
         }
     }
-    Some((if quote == '"' { value } else { value.replace('$', "$$") }, chars.as_str()))
+    Some((
+        if quote == '"' {
+            value
+        } else {
+            value.replace('$', "$$")
+        },
+        chars.as_str(),
+    ))
 }
 
 /// Appends what a backslash and `escaped` stand for in double quotes.
 fn unescape(escaped: char, rest: &mut std::str::Chars<'_>, value: &mut String) {
-    let octal = rest.as_str().get(..3).and_then(|digits| u8::from_str_radix(digits, 8).ok());
+    let octal = rest
+        .as_str()
+        .get(..3)
+        .and_then(|digits| u8::from_str_radix(digits, 8).ok());
     match (escaped, octal) {
         ('a', _) => value.push('\u{7}'),
         ('b', _) => value.push('\u{8}'),
@@ -165,7 +208,12 @@ mod tests {
     fn parse(text: &str) -> Result<Variables, Fault> {
         let read_file = |_: &str| Ok(text.into());
         let mut variables = Variables::new();
-        read(&Reader::new(&read_file), "/.env", &|name| (name == "HOME").then_some("/root"), &mut variables)?;
+        read(
+            &Reader::new(&read_file),
+            "/.env",
+            &|name| (name == "HOME").then_some("/root"),
+            &mut variables,
+        )?;
         Ok(variables)
     }
 
@@ -185,7 +233,13 @@ mod tests {
             ("HOME", "/root"),
         ];
         let variables = parse(text).unwrap();
-        assert_eq!(variables.iter().map(|(name, value)| (&**name, &**value)).collect::<Vec<_>>(), want);
+        assert_eq!(
+            variables
+                .iter()
+                .map(|(name, value)| (&**name, &**value))
+                .collect::<Vec<_>>(),
+            want
+        );
         for (text, line, want) in [
             ("A=1\nB C=2", 2, "'B C' is not a variable name"),
             ("A=\"1\n2\"\n\nB='x", 4, "the quote of B is not closed"),
@@ -193,7 +247,10 @@ mod tests {
             ("A=${", 1, "invalid interpolation format"),
         ] {
             let fault = parse(text).unwrap_err();
-            assert!(fault.line == line && fault.reason.contains(want), "{text}: {fault:?}");
+            assert!(
+                fault.line == line && fault.reason.contains(want),
+                "{text}: {fault:?}"
+            );
         }
     }
 

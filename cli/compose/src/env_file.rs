@@ -25,7 +25,9 @@ pub(crate) fn apply(
         raw_variables.extend(raw.map_err(|fault| fault.within("env_file"))?);
     }
     if service.get("env_file").is_some() {
-        service["env_file"] = items(&service["env_file"]).map(|file| file["path"].clone()).collect();
+        service["env_file"] = items(&service["env_file"])
+            .map(|file| file["path"].clone())
+            .collect();
     }
     let mut legacy = legacy_variables(reader, service, raw_variables, project)?;
     add_defaults(service, "environment", variables);
@@ -36,7 +38,8 @@ pub(crate) fn apply(
         let path = paths::join(directory, path);
         let mut added = Variables::new();
         let earlier = |name: &str| labels.get(name).map(String::as_str);
-        dotenv::read(reader, &path, &earlier, &mut added).map_err(|fault| fault.within("label_file"))?;
+        dotenv::read(reader, &path, &earlier, &mut added)
+            .map_err(|fault| fault.within("label_file"))?;
         labels.extend(added);
     }
     add_defaults(service, "labels", labels);
@@ -51,13 +54,21 @@ fn legacy_variables(
     project: Lookup<'_, '_>,
 ) -> Result<Vec<LegacyVariable>, Fault> {
     let own = &service["environment"];
-    let from_files = raw.into_iter().filter_map(|(name, value)| match own.get(&name) {
-        None => Some((name, value, Rule::EnvFile)),
-        Some(_) => service.get(MERGED).map(|_| (name, value, Rule::Precedence)),
-    });
-    let empty = strings(own).into_iter().filter(|(_, value)| value.is_empty());
-    let empty = empty.chain(strings(&service[EMPTIED])).map(|(name, value)| (name, value, Rule::Empty));
-    let resolve = |(name, value, rule): (String, String, Rule)| match project(&name).filter(|_| value.is_empty()) {
+    let from_files = raw
+        .into_iter()
+        .filter_map(|(name, value)| match own.get(&name) {
+            None => Some((name, value, Rule::EnvFile)),
+            Some(_) => service.get(MERGED).map(|_| (name, value, Rule::Precedence)),
+        });
+    let empty = strings(own)
+        .into_iter()
+        .filter(|(_, value)| value.is_empty());
+    let empty = empty
+        .chain(strings(&service[EMPTIED]))
+        .map(|(name, value)| (name, value, Rule::Empty));
+    let resolve = |(name, value, rule): (String, String, Rule)| match project(&name)
+        .filter(|_| value.is_empty())
+    {
         Some(value) => reader.budget.charge(value.len()).map(|()| LegacyVariable {
             name,
             value: value.to_owned(),
@@ -101,16 +112,24 @@ fn read(
 }
 
 /// Parses `format: raw`, in which all that follows `=` is the value. Source: docker/cli, `kvfile`.
-fn parse_raw(reader: &Reader<'_>, content: &str, lookup: Lookup<'_, '_>) -> Result<Variables, Fault> {
+fn parse_raw(
+    reader: &Reader<'_>,
+    content: &str,
+    lookup: Lookup<'_, '_>,
+) -> Result<Variables, Fault> {
     let mut variables = Variables::new();
     for (index, line) in content.lines().map(str::trim_start).enumerate() {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let (name, value) =
-            line.split_once('=').map_or_else(|| (line, lookup(line)), |(name, value)| (name, Some(value)));
+        let (name, value) = line
+            .split_once('=')
+            .map_or_else(|| (line, lookup(line)), |(name, value)| (name, Some(value)));
         if name.is_empty() || name.contains([' ', '\t']) {
-            return Err(Fault::on_line(index + 1, format!("'{name}' is not a variable name, expected NAME=VALUE")));
+            return Err(Fault::on_line(
+                index + 1,
+                format!("'{name}' is not a variable name, expected NAME=VALUE"),
+            ));
         }
         if let Some(value) = value {
             reader.budget.charge(value.len())?;

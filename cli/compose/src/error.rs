@@ -6,7 +6,9 @@ use std::fmt;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ComposeError {
     /// No file was named, and none has a default name.
-    #[error("there is no compose.yaml in this directory or above it; specify a Compose file (with --compose-file)")]
+    #[error(
+        "there is no compose.yaml in this directory or above it; specify a Compose file (with --compose-file)"
+    )]
     NoFile,
     /// A file is unreadable or malformed, or asks for something unsupported.
     #[error(transparent)]
@@ -32,14 +34,23 @@ impl Fault {
     }
 
     pub(crate) fn on_line(line: usize, reason: impl Into<String>) -> Self {
-        Self { file: String::new(), line, path: String::new(), reason: reason.into() }
+        Self {
+            file: String::new(),
+            line,
+            path: String::new(),
+            reason: reason.into(),
+        }
     }
 
     /// Prepends a key to the path. A fault that has its file is complete, and stays as it is.
     #[must_use]
     pub(crate) fn within(mut self, key: &str) -> Self {
         if self.file.is_empty() {
-            let dot = if self.path.is_empty() || self.path.starts_with('[') { "" } else { "." };
+            let dot = if self.path.is_empty() || self.path.starts_with('[') {
+                ""
+            } else {
+                "."
+            };
             self.path = format!("{key}{dot}{}", self.path);
         }
         self
@@ -68,12 +79,21 @@ impl Fault {
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { file, line, path, reason } = self;
+        let Self {
+            file,
+            line,
+            path,
+            reason,
+        } = self;
         match (file.is_empty(), line) {
             (false, 0) => write!(f, "{file}: ")?,
             (false, line) => write!(f, "{file}:{line}: ")?,
             (true, _) => {}
         }
-        if path.is_empty() { f.write_str(reason) } else { write!(f, "{path}: {reason}") }
+        if path.is_empty() {
+            f.write_str(reason)
+        } else {
+            write!(f, "{path}: {reason}")
+        }
     }
 }

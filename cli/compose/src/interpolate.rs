@@ -38,14 +38,21 @@ enum Token<'a> {
 
 impl<'a, 'v> Interpolator<'a, 'v> {
     pub(crate) fn new(lookup: Lookup<'a, 'v>, budget: &'a Budget) -> Self {
-        Self { lookup, budget, unset: BTreeSet::new() }
+        Self {
+            lookup,
+            budget,
+            unset: BTreeSet::new(),
+        }
     }
 
     /// Interpolates all values of a tree. Keys stay as they are.
     pub(crate) fn tree(&mut self, node: &mut Node) -> Result<(), Fault> {
         match &mut node.value {
             Value::Text(text) if text.contains('$') => {
-                *text = self.text(text).map_err(|fault| Fault { line: node.line, ..fault })?;
+                *text = self.text(text).map_err(|fault| Fault {
+                    line: node.line,
+                    ..fault
+                })?;
             }
             Value::List(items) => {
                 for (index, item) in items.iter_mut().enumerate() {
@@ -57,7 +64,8 @@ impl<'a, 'v> Interpolator<'a, 'v> {
                     self.tree(item).map_err(|fault| fault.within(key))?;
                 }
             }
-            Value::Null | Value::Bool(_) | Value::Integer(_) | Value::Float(_) | Value::Text(_) => {}
+            Value::Null | Value::Bool(_) | Value::Integer(_) | Value::Float(_) | Value::Text(_) => {
+            }
         }
         Ok(())
     }
@@ -68,7 +76,9 @@ impl<'a, 'v> Interpolator<'a, 'v> {
 
     fn expand(&mut self, text: &str, depth: usize) -> Result<String, Fault> {
         if depth > DEPTH_MAX {
-            return Err(Fault::new(format!("more than {DEPTH_MAX} variables are nested")));
+            return Err(Fault::new(format!(
+                "more than {DEPTH_MAX} variables are nested"
+            )));
         }
         let mut expanded = String::new();
         let mut rest = text;
@@ -78,7 +88,11 @@ impl<'a, 'v> Interpolator<'a, 'v> {
             }
             match next_token(&mut rest) {
                 Some(Token::Literal(literal)) => expanded.push_str(literal),
-                Some(Token::Variable { name, operator, argument }) => {
+                Some(Token::Variable {
+                    name,
+                    operator,
+                    argument,
+                }) => {
                     expanded.push_str(&self.variable(name, operator, argument, depth)?);
                 }
                 None => {
@@ -91,8 +105,15 @@ impl<'a, 'v> Interpolator<'a, 'v> {
         Ok(expanded)
     }
 
-    fn variable(&mut self, name: &str, operator: &str, argument: &str, depth: usize) -> Result<String, Fault> {
-        let value = (self.lookup)(name).filter(|value| !value.is_empty() || !operator.starts_with(':'));
+    fn variable(
+        &mut self,
+        name: &str,
+        operator: &str,
+        argument: &str,
+        depth: usize,
+    ) -> Result<String, Fault> {
+        let value =
+            (self.lookup)(name).filter(|value| !value.is_empty() || !operator.starts_with(':'));
         match (operator.trim_start_matches(':'), value) {
             ("-", None) if is_password_hash(argument) => Ok(argument.to_owned()),
             ("-", None) | ("+", Some(_)) => self.expand(argument, depth + 1),
@@ -101,7 +122,9 @@ impl<'a, 'v> Interpolator<'a, 'v> {
             ("?", None) => {
                 let message = self.expand(argument, depth + 1)?;
                 let colon = if message.is_empty() { "" } else { ": " };
-                Err(Fault::new(format!("required variable {name} is missing a value{colon}{message}")))
+                Err(Fault::new(format!(
+                    "required variable {name} is missing a value{colon}{message}"
+                )))
             }
             (_, None) => {
                 self.unset.insert(name.to_owned());
@@ -126,13 +149,30 @@ fn next_token<'a>(text: &mut &'a str) -> Option<Token<'a>> {
         let (name, modifier) = split_name(&braced[..end])?;
         let operator = match modifier {
             "" => "",
-            _ => [":-", ":+", ":?", "-", "+", "?"].into_iter().find(|operator| modifier.starts_with(operator))?,
+            _ => [":-", ":+", ":?", "-", "+", "?"]
+                .into_iter()
+                .find(|operator| modifier.starts_with(operator))?,
         };
-        (Token::Variable { name, operator, argument: &modifier[operator.len()..] }, &braced[end + 1..])
+        (
+            Token::Variable {
+                name,
+                operator,
+                argument: &modifier[operator.len()..],
+            },
+            &braced[end + 1..],
+        )
     } else if let Some((name, rest)) = text.strip_prefix('$').and_then(split_name) {
-        (Token::Variable { name, operator: "", argument: "" }, rest)
+        (
+            Token::Variable {
+                name,
+                operator: "",
+                argument: "",
+            },
+            rest,
+        )
     } else {
-        let (literal, rest) = text.split_at(text.find('$').map_or(text.len(), |index| index.max(1)));
+        let (literal, rest) =
+            text.split_at(text.find('$').map_or(text.len(), |index| index.max(1)));
         (Token::Literal(literal), rest)
     };
     *text = rest;
@@ -141,7 +181,9 @@ fn next_token<'a>(text: &mut &'a str) -> Option<Token<'a>> {
 
 /// Splits a text after the name of a variable; `None` if it does not begin with one.
 fn split_name(text: &str) -> Option<(&str, &str)> {
-    let end = text.find(|char: char| !char.is_ascii_alphanumeric() && char != '_').unwrap_or(text.len());
+    let end = text
+        .find(|char: char| !char.is_ascii_alphanumeric() && char != '_')
+        .unwrap_or(text.len());
     (end > 0 && !text.starts_with(|first: char| first.is_ascii_digit())).then(|| text.split_at(end))
 }
 
@@ -162,7 +204,9 @@ fn closing_brace(text: &str) -> Option<usize> {
 /// Returns true for an unescaped hash in the format of crypt(5). Compose would destroy it, so it is from a file for
 /// `docker stack`, which takes defaults literally.
 fn is_password_hash(default: &str) -> bool {
-    const SCHEMES: [&str; 10] = ["1", "2a", "2b", "2y", "5", "6", "apr1", "argon2i", "argon2id", "y"];
+    const SCHEMES: [&str; 10] = [
+        "1", "2a", "2b", "2y", "5", "6", "apr1", "argon2i", "argon2id", "y",
+    ];
     matches!(default.splitn(4, '$').collect::<Vec<_>>()[..], [_, scheme, _, _] if SCHEMES.contains(&scheme))
 }
 
@@ -188,7 +232,10 @@ mod tests {
             ("${NO:-x y}|${EMPTY:-x}|${EMPTY-x}|${A:-x}", "x y|x||1"),
             ("${NO-}${NO}$NO.", "."),
             ("${NO:-${EMPTY:-${A}}}}", "1}"),
-            ("${A:+set}|${EMPTY:+set}|${EMPTY+set}|${NO+set}", "set||set|"),
+            (
+                "${A:+set}|${EMPTY:+set}|${EMPTY+set}|${NO+set}",
+                "set||set|",
+            ),
             ("${A:?gone}${EMPTY?gone}", "1"),
             ("${NO:-a:-b-c?d}", "a:-b-c?d"),
             ("^/a$|cost 5$ $1", "^/a$|cost 5$ $1"),
@@ -201,12 +248,18 @@ mod tests {
             assert_eq!(interpolate(text).as_deref(), Ok(want), "{text}");
         }
         for (text, want) in [
-            ("${NO:?set it}", "required variable NO is missing a value: set it"),
+            (
+                "${NO:?set it}",
+                "required variable NO is missing a value: set it",
+            ),
             ("${EMPTY:?}", "required variable EMPTY is missing a value"),
             ("${A", "write $$ for a plain $"),
             ("${}", "write $$ for a plain $"),
             ("${A b}", "write $$ for a plain $"),
-            (&format!("{}{}", "${NO:-".repeat(40), "}".repeat(40)), "more than 16 variables are nested"),
+            (
+                &format!("{}{}", "${NO:-".repeat(40), "}".repeat(40)),
+                "more than 16 variables are nested",
+            ),
         ] {
             let reason = interpolate(text).unwrap_err();
             assert!(reason.ends_with(want), "{text}: {reason}");

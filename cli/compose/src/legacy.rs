@@ -86,25 +86,50 @@ impl Legacy {
         let old = &running.task_template.container_spec;
         let new = &spec.task_template.container_spec;
         let mut changes = Vec::new();
-        let mut report =
-            |what: &str, why: &str| changes.push(format!("{}: {what} gets another value, as {why}", spec.name));
+        let mut report = |what: &str, why: &str| {
+            changes.push(format!(
+                "{}: {what} gets another value, as {why}",
+                spec.name
+            ))
+        };
         let dollars = "$$ in the default of a variable is read as $; write $$$$ to keep it";
         let is_unescaped = |old: &str, new: &str| old != new && old.replace("$$", "$") == new;
-        let variables: BTreeMap<&str, &str> = new.env.iter().filter_map(|entry| entry.split_once('=')).collect();
-        let rules: BTreeMap<_, _> = self.environment.iter().map(|old| ((&*old.name, &*old.value), old.rule)).collect();
+        let variables: BTreeMap<&str, &str> = new
+            .env
+            .iter()
+            .filter_map(|entry| entry.split_once('='))
+            .collect();
+        let rules: BTreeMap<_, _> = self
+            .environment
+            .iter()
+            .map(|old| ((&*old.name, &*old.value), old.rule))
+            .collect();
         for (name, value) in old.env.iter().filter_map(|entry| entry.split_once('=')) {
             if let Some(rule) = rules.get(&(name, value)) {
                 report(&format!("the variable {name}"), rule.explanation());
-            } else if variables.get(name).is_some_and(|new| is_unescaped(value, new)) {
+            } else if variables
+                .get(name)
+                .is_some_and(|new| is_unescaped(value, new))
+            {
                 report(&format!("the variable {name}"), dollars);
             }
         }
-        for mount in old.mounts.iter().filter(|mount| self.volumes.get(&mount.target) == Some(&mount.source)) {
-            let why = format!("an earlier file names it; to keep its data, give it 'name: {}'", mount.source);
+        for mount in old
+            .mounts
+            .iter()
+            .filter(|mount| self.volumes.get(&mount.target) == Some(&mount.source))
+        {
+            let why = format!(
+                "an earlier file names it; to keep its data, give it 'name: {}'",
+                mount.source
+            );
             report(&format!("the name of the volume at {}", mount.target), &why);
         }
         for (old, new) in [(&running.labels, &spec.labels), (&old.labels, &new.labels)] {
-            for (name, _) in old.iter().filter(|(name, old)| new.get(*name).is_some_and(|new| is_unescaped(old, new))) {
+            for (name, _) in old
+                .iter()
+                .filter(|(name, old)| new.get(*name).is_some_and(|new| is_unescaped(old, new)))
+            {
                 report(&format!("the label {name}"), dollars);
             }
         }
@@ -113,15 +138,28 @@ impl Legacy {
             ("command", &self.command, &old.args, &new.args),
         ] {
             if old.is_empty() && *new == [""] {
-                report(key, "an empty one replaces that of the image; remove the key to keep it");
+                report(
+                    key,
+                    "an empty one replaces that of the image; remove the key to keep it",
+                );
             } else if old != new && legacy.as_ref() == Some(old) {
-                report(key, "it is split into words as docker compose splits it; write it as a list to keep it");
+                report(
+                    key,
+                    "it is split into words as docker compose splits it; write it as a list to keep it",
+                );
             } else if is_unescaped(&old.join(" "), &new.join(" ")) {
                 report(key, dollars);
             }
         }
-        for (key, _) in self.ignored.iter().filter(|(_, effect)| effect.is_in(spec) && !effect.is_in(running)) {
-            changes.push(format!("{}: {key} takes effect now; docker stack and shoal 0.2 ignore it", spec.name));
+        for (key, _) in self
+            .ignored
+            .iter()
+            .filter(|(_, effect)| effect.is_in(spec) && !effect.is_in(running))
+        {
+            changes.push(format!(
+                "{}: {key} takes effect now; docker stack and shoal 0.2 ignore it",
+                spec.name
+            ));
         }
         changes.dedup();
         changes
@@ -132,12 +170,21 @@ impl Effect {
     fn is_in(&self, spec: &ServiceSpec) -> bool {
         let template = &spec.task_template;
         match self {
-            Self::Setting(pointer) => {
-                json!(template).pointer(pointer).is_some_and(|value| !value.is_null() && value != false && value != 0)
+            Self::Setting(pointer) => json!(template)
+                .pointer(pointer)
+                .is_some_and(|value| !value.is_null() && value != false && value != 0),
+            Self::Mount(target) => template
+                .container_spec
+                .mounts
+                .iter()
+                .any(|mount| mount.target == *target),
+            Self::Alias(alias) => spec
+                .networks()
+                .iter()
+                .any(|network| network.aliases.contains(alias)),
+            Self::NodeNetwork => {
+                template.node_network() != shoal_protocol::spec::NodeNetwork::Bridge
             }
-            Self::Mount(target) => template.container_spec.mounts.iter().any(|mount| mount.target == *target),
-            Self::Alias(alias) => spec.networks().iter().any(|network| network.aliases.contains(alias)),
-            Self::NodeNetwork => template.node_network() != shoal_protocol::spec::NodeNetwork::Bridge,
         }
     }
 }

@@ -31,7 +31,9 @@ pub use error::{ComposeError, Fault};
 pub use legacy::Legacy;
 pub use project::Request;
 pub use reader::{FILE_BYTES_MAX, ReadFile, STDIN};
-pub use stack::{Bind, Build, Condition, Dependency, IMAGE_LABEL, Inactive, NAMESPACE_LABEL, Stack, StackService};
+pub use stack::{
+    Bind, Build, Condition, Dependency, IMAGE_LABEL, Inactive, NAMESPACE_LABEL, Stack, StackService,
+};
 
 use crate::project::Project;
 use crate::reader::Reader;
@@ -43,7 +45,9 @@ pub fn config(request: &Request<'_>) -> Result<(String, Vec<String>), ComposeErr
 
 /// Returns the objects of the stack that the files describe, and warnings for the user.
 pub fn stack(request: &Request<'_>) -> Result<(Stack, Vec<String>), ComposeError> {
-    with_project(request, |reader, project| convert::convert(reader, &project))
+    with_project(request, |reader, project| {
+        convert::convert(reader, &project)
+    })
 }
 
 fn with_project<T>(

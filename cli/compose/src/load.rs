@@ -29,7 +29,11 @@ pub(crate) struct Scope {
 
 impl Scope {
     pub(crate) fn root(variables: Variables) -> Rc<Self> {
-        Rc::new(Self { id: 0, parent: None, variables })
+        Rc::new(Self {
+            id: 0,
+            parent: None,
+            variables,
+        })
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
@@ -66,12 +70,27 @@ enum Services<'a> {
 }
 
 impl<'a> Loader<'a> {
-    pub(crate) fn new(reader: &'a Reader<'a>, project_directory: &'a str, interpolates: bool) -> Self {
-        Self { reader, project_directory, interpolates, scopes: BTreeMap::new(), included: BTreeMap::new() }
+    pub(crate) fn new(
+        reader: &'a Reader<'a>,
+        project_directory: &'a str,
+        interpolates: bool,
+    ) -> Self {
+        Self {
+            reader,
+            project_directory,
+            interpolates,
+            scopes: BTreeMap::new(),
+            included: BTreeMap::new(),
+        }
     }
 
     /// Returns the files of a project as one tree. `depth` is the number of includes that lead to it.
-    pub(crate) fn load(&mut self, files: &[Rc<ComposeFile>], origin: Origin<'_>, depth: usize) -> Result<Json, Fault> {
+    pub(crate) fn load(
+        &mut self,
+        files: &[Rc<ComposeFile>],
+        origin: Origin<'_>,
+        depth: usize,
+    ) -> Result<Json, Fault> {
         let mut merged = Json::Null;
         for file in files {
             for document in &file.documents {
@@ -83,7 +102,9 @@ impl<'a> Loader<'a> {
                 }
                 for (key, _) in entries(&tree["services"]) {
                     // Merging goes through the earlier ports.
-                    self.reader.budget.charge(budget::size(&merged["services"][key]["ports"]))?;
+                    self.reader
+                        .budget
+                        .charge(budget::size(&merged["services"][key]["ports"]))?;
                 }
                 merge::reset(&mut merged, &document.resets);
                 merge::merge_object(&mut merged, tree, FILE);
@@ -94,20 +115,42 @@ impl<'a> Loader<'a> {
         Ok(merged)
     }
 
-    fn document(&mut self, root: &Node, resets: &Json, origin: Origin<'_>, depth: usize) -> Result<Json, Fault> {
+    fn document(
+        &mut self,
+        root: &Node,
+        resets: &Json,
+        origin: Origin<'_>,
+        depth: usize,
+    ) -> Result<Json, Fault> {
         if !matches!(root.value, Value::Map(_)) {
             return Err(Fault::new("top-level object must be a mapping"));
         }
-        let mut tree = Normalizer(&self.reader.budget).object(&self.interpolate(root, origin.scope)?, FILE)?;
+        let mut tree =
+            Normalizer(&self.reader.budget).object(&self.interpolate(root, origin.scope)?, FILE)?;
         self.resolver(origin).file(&mut tree)?;
         for (index, entry) in items(&remove(&mut tree, "include")).enumerate() {
-            let included = self.include(entry, origin, depth).map_err(|fault| fault.at(index).within("include"))?;
+            let included = self
+                .include(entry, origin, depth)
+                .map_err(|fault| fault.at(index).within("include"))?;
             merge::import(&mut tree, included, resets);
         }
         let mut extended = Vec::new();
-        for (key, _) in entries(&tree["services"]).filter(|(_, service)| !service["extends"].is_null()) {
-            let service = self.extend(Services::Loaded { tree: &tree, resets }, key, origin, 0);
-            extended.push((key.to_owned(), service.map_err(|fault| fault.within("extends").in_service(key))?));
+        for (key, _) in
+            entries(&tree["services"]).filter(|(_, service)| !service["extends"].is_null())
+        {
+            let service = self.extend(
+                Services::Loaded {
+                    tree: &tree,
+                    resets,
+                },
+                key,
+                origin,
+                0,
+            );
+            extended.push((
+                key.to_owned(),
+                service.map_err(|fault| fault.within("extends").in_service(key))?,
+            ));
         }
         for (key, service) in extended {
             tree["services"][key] = service;
@@ -118,25 +161,45 @@ impl<'a> Loader<'a> {
     /// Returns the project that an entry of `include` names.
     fn include(&mut self, entry: &Json, origin: Origin<'_>, depth: usize) -> Result<Json, Fault> {
         if depth >= DEPTH_MAX {
-            return Err(Fault::new(format!("more than {DEPTH_MAX} files include each other: is it a circle?")));
+            return Err(Fault::new(format!(
+                "more than {DEPTH_MAX} files include each other: is it a circle?"
+            )));
         }
         let resolver = self.resolver(origin);
-        let files = texts(&entry["path"]).map(|path| resolver.local_file(path)).collect::<Result<Vec<_>, _>>()?;
-        let first = files.first().ok_or_else(|| Fault::new("expected a path, or a mapping with a path"))?;
+        let files = texts(&entry["path"])
+            .map(|path| resolver.local_file(path))
+            .collect::<Result<Vec<_>, _>>()?;
+        let first = files
+            .first()
+            .ok_or_else(|| Fault::new("expected a path, or a mapping with a path"))?;
         let directory = match text(&entry["project_directory"]) {
             "" => paths::parent(first),
             path => resolver.absolute(path),
         };
-        let mut env_files: Vec<String> = texts(&entry["env_file"]).map(|path| resolver.absolute(path)).collect();
+        let mut env_files: Vec<String> = texts(&entry["env_file"])
+            .map(|path| resolver.absolute(path))
+            .collect();
         if env_files.is_empty() {
             env_files.extend(dotenv::default_file(self.reader, &directory)?);
         }
         let scope = self.scope(origin.scope, env_files)?;
         let key = (scope.id, directory.clone(), files.clone());
         if !self.included.contains_key(&key) {
-            let files = files.iter().map(|path| self.reader.parse(path, path)).collect::<Result<Vec<_>, _>>()?;
-            let mut tree = self.load(&files, Origin { directory: &directory, scope: &scope }, depth + 1)?;
-            for build in entries_mut(&mut tree, "services").filter_map(|(_, service)| service.get_mut("build")) {
+            let files = files
+                .iter()
+                .map(|path| self.reader.parse(path, path))
+                .collect::<Result<Vec<_>, _>>()?;
+            let mut tree = self.load(
+                &files,
+                Origin {
+                    directory: &directory,
+                    scope: &scope,
+                },
+                depth + 1,
+            )?;
+            for build in entries_mut(&mut tree, "services")
+                .filter_map(|(_, service)| service.get_mut("build"))
+            {
                 if build["context"].is_null() {
                     build["context"] = json!(directory);
                 }
@@ -158,20 +221,34 @@ impl<'a> Loader<'a> {
         }
         let scope = match variables.keys().all(|name| parent.get(name).is_some()) {
             true => Rc::clone(parent),
-            false => Rc::new(Scope { id: self.scopes.len() + 1, parent: Some(Rc::clone(parent)), variables }),
+            false => Rc::new(Scope {
+                id: self.scopes.len() + 1,
+                parent: Some(Rc::clone(parent)),
+                variables,
+            }),
         };
         self.scopes.insert(key, Rc::clone(&scope));
         Ok(scope)
     }
 
     /// Returns a service, merged over the one that it extends.
-    fn extend(&self, services: Services<'_>, key: &str, origin: Origin<'_>, depth: usize) -> Result<Json, Fault> {
+    fn extend(
+        &self,
+        services: Services<'_>,
+        key: &str,
+        origin: Origin<'_>,
+        depth: usize,
+    ) -> Result<Json, Fault> {
         if depth > DEPTH_MAX {
-            return Err(Fault::new(format!("more than {DEPTH_MAX} services extend each other: is it a circle?")));
+            return Err(Fault::new(format!(
+                "more than {DEPTH_MAX} services extend each other: is it a circle?"
+            )));
         }
         let (mut service, resets) = match services {
             Services::Loaded { tree, resets } => {
-                let service = tree["services"].get(key).ok_or_else(|| no_service(key, "this file"))?;
+                let service = tree["services"]
+                    .get(key)
+                    .ok_or_else(|| no_service(key, "this file"))?;
                 (self.reader.budget.copy(service)?, resets)
             }
             Services::InFile(file) => self.service_in_file(file, key, origin)?,
@@ -179,12 +256,19 @@ impl<'a> Loader<'a> {
         let extends = remove(&mut service, "extends");
         let mut base = match (text(&extends["service"]), text(&extends["file"])) {
             _ if extends.is_null() => return Ok(service),
-            ("", _) => return Err(Fault::new("expected the name of a service, or a mapping with service and file")),
+            ("", _) => {
+                return Err(Fault::new(
+                    "expected the name of a service, or a mapping with service and file",
+                ));
+            }
             (base, "") => self.extend(services, base, origin, depth + 1)?,
             (base, path) => {
                 let path = self.resolver(origin).local_file(path)?;
                 let file = self.reader.parse(&path, &path)?;
-                let origin = Origin { directory: &paths::parent(&path), ..origin };
+                let origin = Origin {
+                    directory: &paths::parent(&path),
+                    ..origin
+                };
                 self.extend(Services::InFile(&file), base, origin, depth + 1)?
             }
         };
@@ -205,10 +289,20 @@ impl<'a> Loader<'a> {
         let mut resets = None;
         self.reader.budget.charge(file.documents.len())?;
         for document in &file.documents {
-            let Some(node) = document.root.get("services").and_then(|services| services.get(key)) else { continue };
+            let Some(node) = document
+                .root
+                .get("services")
+                .and_then(|services| services.get(key))
+            else {
+                continue;
+            };
             let node = self.interpolate(node, origin.scope).map_err(in_file)?;
-            let mut service = Normalizer(&self.reader.budget).object(&node, SERVICE).map_err(in_file)?;
-            self.resolver(origin).service(&mut service).map_err(in_file)?;
+            let mut service = Normalizer(&self.reader.budget)
+                .object(&node, SERVICE)
+                .map_err(in_file)?;
+            self.resolver(origin)
+                .service(&mut service)
+                .map_err(in_file)?;
             merge::reset(&mut merged, &document.resets["services"][key]);
             merge::merge_definition(&mut merged, service, SERVICE);
             resets = Some(&document.resets);
@@ -235,7 +329,12 @@ impl<'a> Loader<'a> {
     }
 
     /// Fills in the variables that services, builds, secrets and configs name without a value.
-    fn resolve_variables(&self, tree: &mut Json, scope: &Scope, is_root: bool) -> Result<(), Fault> {
+    fn resolve_variables(
+        &self,
+        tree: &mut Json,
+        scope: &Scope,
+        is_root: bool,
+    ) -> Result<(), Fault> {
         let resolve = |name: &str, value: &mut Json| -> Result<(), Fault> {
             if let Some(found) = scope.get(name).filter(|_| value.is_null()) {
                 self.reader.budget.charge(found.len())?;
@@ -244,7 +343,8 @@ impl<'a> Loader<'a> {
             Ok(())
         };
         for (_, service) in entries_mut(tree, "services") {
-            entries_mut(service, "environment").try_for_each(|(name, value)| resolve(name, value))?;
+            entries_mut(service, "environment")
+                .try_for_each(|(name, value)| resolve(name, value))?;
             // Compose does not take build arguments from the `.env` of an included project.
             if let Some(build) = service.get_mut("build").filter(|_| is_root) {
                 entries_mut(build, "args").try_for_each(|(name, value)| resolve(name, value))?;

@@ -10,12 +10,19 @@ pub(crate) fn locate(reader: &Reader<'_>, fault: Fault) -> Fault {
         return fault;
     }
     let files = reader.parsed_files();
-    let files = files.iter().filter(|file| fault.file.is_empty() || file.name == fault.file);
-    let documents = files.flat_map(|file| file.documents.iter().map(move |document| (file, document)));
+    let files = files
+        .iter()
+        .filter(|file| fault.file.is_empty() || file.name == fault.file);
+    let documents =
+        files.flat_map(|file| file.documents.iter().map(move |document| (file, document)));
     let matches = documents.map(|(file, document)| (file, follow(&document.root, &fault.path)));
     match matches.max_by_key(|(file, (depth, _))| (*depth, file.index)) {
         // The name of a section alone says nothing about the file.
-        Some((file, (2.., line))) => Fault { file: file.name.clone(), line, ..fault },
+        Some((file, (2.., line))) => Fault {
+            file: file.name.clone(),
+            line,
+            ..fault
+        },
         _ => fault,
     }
 }
@@ -27,7 +34,11 @@ fn follow(root: &Node, path: &str) -> (usize, usize) {
     for key in path.split(['.', '[']).filter(|key| !key.is_empty()) {
         let next = match &node.value {
             Value::Map(entries) => entries.get(key),
-            Value::List(items) => key.trim_end_matches(']').parse().ok().and_then(|index: usize| items.get(index)),
+            Value::List(items) => key
+                .trim_end_matches(']')
+                .parse()
+                .ok()
+                .and_then(|index: usize| items.get(index)),
             _ => None,
         };
         let Some(next) = next else { break };

@@ -24,7 +24,12 @@ pub(crate) fn reset(base: &mut Json, resets: &Json) {
 
 /// Adds the objects of an included project. What the tree has already is merged over them.
 pub(crate) fn import(tree: &mut Json, mut included: Json, resets: &Json) {
-    for Field { name: section, kind, .. } in FILE {
+    for Field {
+        name: section,
+        kind,
+        ..
+    } in FILE
+    {
         let Kind::Named(fields) = kind else { continue };
         for (key, object) in entries_mut(&mut included, section) {
             let resets = &resets[section][key];
@@ -63,7 +68,8 @@ pub(crate) fn deduplicate(list: &mut Json, field: &Field) {
     let Json::Array(list) = list else { return };
     let mut indices = BTreeMap::new();
     for item in std::mem::take(list) {
-        match identity(&item, field).map(|identity| *indices.entry(identity).or_insert(list.len())) {
+        match identity(&item, field).map(|identity| *indices.entry(identity).or_insert(list.len()))
+        {
             Some(index) if index < list.len() => list[index] = item,
             _ => list.push(item),
         }
@@ -71,43 +77,66 @@ pub(crate) fn deduplicate(list: &mut Json, field: &Field) {
 }
 
 fn identity(item: &Json, field: &Field) -> Option<String> {
-    let file = || item["target"].as_str().unwrap_or_else(|| text(&item["source"]));
+    let file = || {
+        item["target"]
+            .as_str()
+            .unwrap_or_else(|| text(&item["source"]))
+    };
     Some(match field.name {
         "volumes" => clean_path(text(&item["target"])),
         "secrets" => file().trim_start_matches("/run/secrets/").to_owned(),
         "configs" => clean_path(file()),
         "env_file" => text(&item["path"]).to_owned(),
-        "ports" => format!("{} {} {:?}", item["host_ip"], item["target"], published(item)),
+        "ports" => format!(
+            "{} {} {:?}",
+            item["host_ip"],
+            item["target"],
+            published(item)
+        ),
         "devices" if matches!(field.kind, Kind::Devices) => text(&item["target"]).to_owned(),
         "tmpfs" => clean_path(text(item).split(':').next()?),
-        "aliases" | "cap_add" | "cap_drop" | "dns" | "dns_opt" | "dns_search" | "expose" | "extra_hosts"
-        | "label_file" | "links" | "profiles" | "tags" => text(item).to_owned(),
+        "aliases" | "cap_add" | "cap_drop" | "dns" | "dns_opt" | "dns_search" | "expose"
+        | "extra_hosts" | "label_file" | "links" | "profiles" | "tags" => text(item).to_owned(),
         _ => return None,
     })
 }
 
 fn published(port: &Json) -> (u64, String) {
-    (port["published"].as_u64().unwrap_or_default(), port["protocol"].as_str().unwrap_or("tcp").to_lowercase())
+    (
+        port["published"].as_u64().unwrap_or_default(),
+        port["protocol"].as_str().unwrap_or("tcp").to_lowercase(),
+    )
 }
 
 fn merge_field(old: &mut Json, mut new: Json, field: &Field) {
-    let has_other_driver = || old["driver"].is_string() && new["driver"].is_string() && old["driver"] != new["driver"];
+    let has_other_driver =
+        || old["driver"].is_string() && new["driver"].is_string() && old["driver"] != new["driver"];
     match field.kind {
         Kind::Command | Kind::HealthTest => *old = new,
         Kind::Environment | Kind::Ulimits => merge_entries(old, new, |_, old, new| *old = new),
         Kind::Object(_) if field.name == "logging" && has_other_driver() => *old = new,
         Kind::Object(fields) | Kind::Shorthand(fields) => merge_object(old, new, fields),
-        Kind::Named(fields) => merge_entries(old, new, |_, old, new| merge_definition(old, new, fields)),
+        Kind::Named(fields) => {
+            merge_entries(old, new, |_, old, new| merge_definition(old, new, fields))
+        }
         Kind::DependsOn if old.is_array() != new.is_array() => {
-            for list in [&mut *old, &mut new].into_iter().filter(|value| value.is_array()) {
+            for list in [&mut *old, &mut new]
+                .into_iter()
+                .filter(|value| value.is_array())
+            {
                 let started = serde_json::json!({"condition": "service_started", "required": true});
-                *list = items(list).map(|key| (text(key), started.clone())).collect();
+                *list = items(list)
+                    .map(|key| (text(key), started.clone()))
+                    .collect();
             }
             merge_any(old, new);
         }
         Kind::Ports => {
             // Compose keeps both uses of a published port and then fails to bind it; `docker stack` keeps the later.
-            let taken: BTreeSet<_> = items(&new).map(published).filter(|(number, _)| *number != 0).collect();
+            let taken: BTreeSet<_> = items(&new)
+                .map(published)
+                .filter(|(number, _)| *number != 0)
+                .collect();
             if let Json::Array(ports) = old {
                 ports.retain(|port| !taken.contains(&published(port)));
             }
@@ -115,9 +144,13 @@ fn merge_field(old: &mut Json, mut new: Json, field: &Field) {
         }
         // The later file lists all subnets of a network, and inherits the settings of those that it repeats.
         Kind::Objects(_) if field.name == "config" => {
-            let earlier: BTreeMap<&str, &Json> = items(old).map(|pool| (text(&pool["subnet"]), pool)).collect();
+            let earlier: BTreeMap<&str, &Json> = items(old)
+                .map(|pool| (text(&pool["subnet"]), pool))
+                .collect();
             for pool in new.as_array_mut().into_iter().flatten() {
-                let mut merged = earlier.get(text(&pool["subnet"])).map_or(Json::Null, |pool| (*pool).clone());
+                let mut merged = earlier
+                    .get(text(&pool["subnet"]))
+                    .map_or(Json::Null, |pool| (*pool).clone());
                 merge_any(&mut merged, pool.take());
                 *pool = merged;
             }

@@ -30,11 +30,18 @@ impl Normalizer<'_> {
         for (name, item) in entries {
             let kind = match find(fields, name) {
                 Some(field) => &field.kind,
-                None if name.starts_with("x-") || is_build() && !name.starts_with(INTERNAL_PREFIX) => &Kind::Any,
+                None if name.starts_with("x-")
+                    || is_build() && !name.starts_with(INTERNAL_PREFIX) =>
+                {
+                    &Kind::Any
+                }
                 None => return Err(Fault::on_line(item.line, unknown_key(name, fields))),
             };
             if item.value != Value::Null {
-                object.insert(name.clone(), self.value(item, kind).map_err(|fault| fault.within(name))?);
+                object.insert(
+                    name.clone(),
+                    self.value(item, kind).map_err(|fault| fault.within(name))?,
+                );
             } else if matches!(kind, Kind::Command | Kind::Any) {
                 // A null command overrides that of an earlier file.
                 object.insert(name.clone(), Json::Null);
@@ -47,7 +54,15 @@ impl Normalizer<'_> {
         let object = |item: &Node| self.object(item, kind.fields());
         match (kind, &node.value) {
             (Kind::Any, value) => Ok(value.to_json()),
-            (Kind::Text | Kind::TextOrNumber | Kind::OneOf(_) | Kind::Bool | Kind::Integer | Kind::FileMode, _)
+            (
+                Kind::Text
+                | Kind::TextOrNumber
+                | Kind::OneOf(_)
+                | Kind::Bool
+                | Kind::Integer
+                | Kind::FileMode,
+                _,
+            )
             | (Kind::Ratio | Kind::Duration | Kind::Size | Kind::Bytes, _) => scalar(node, kind),
             // Commands are split after merging, so that only those in use give warnings.
             (Kind::Command, Value::Text(text)) => Ok(json!(text)),
@@ -61,23 +76,31 @@ impl Normalizer<'_> {
             (Kind::Ports, _) => list(node, |item| self.ports(item)).map(flatten),
             (Kind::Mounts, _) => list(node, |item| self.mount(item)),
             (Kind::Devices, _) => list(node, |item| self.device(item)),
-            (Kind::Networks, Value::List(_)) => {
-                Ok(texts(&self.value(node, &Kind::Texts)?).map(|name| (name, Json::Null)).collect())
-            }
-            (Kind::Networks, _) => {
-                named(node, |item| if item.value == Value::Null { Ok(Json::Null) } else { object(item) })
-            }
+            (Kind::Networks, Value::List(_)) => Ok(texts(&self.value(node, &Kind::Texts)?)
+                .map(|name| (name, Json::Null))
+                .collect()),
+            (Kind::Networks, _) => named(node, |item| {
+                if item.value == Value::Null {
+                    Ok(Json::Null)
+                } else {
+                    object(item)
+                }
+            }),
             (Kind::Ulimits, _) => named(node, |item| match item.value {
                 Value::Map(_) => object(item),
                 _ => scalar(item, &Kind::Integer),
             }),
             (Kind::External, _) => external(node),
-            (Kind::Shorthand(fields), Value::Text(_)) => {
-                self.0.copy(&json!({fields[0].name: self.value(node, &fields[0].kind)?}))
-            }
+            (Kind::Shorthand(fields), Value::Text(_)) => self
+                .0
+                .copy(&json!({fields[0].name: self.value(node, &fields[0].kind)?})),
             (Kind::Object(_) | Kind::Shorthand(_), _) => object(node),
-            (Kind::Shorthands(fields), Value::List(_)) => list(node, |item| self.value(item, &Kind::Shorthand(fields))),
-            (Kind::Shorthands(fields), _) => Ok(json!([self.value(node, &Kind::Shorthand(fields))?])),
+            (Kind::Shorthands(fields), Value::List(_)) => {
+                list(node, |item| self.value(item, &Kind::Shorthand(fields)))
+            }
+            (Kind::Shorthands(fields), _) => {
+                Ok(json!([self.value(node, &Kind::Shorthand(fields))?]))
+            }
             (Kind::Objects(_), _) => list(node, object),
             (Kind::Named(_) | Kind::DependsOn, _) => named(node, object),
         }
@@ -86,25 +109,34 @@ impl Normalizer<'_> {
 
 /// Fills in the defaults of `depends_on` in a project. They must not override the values of its earlier files.
 pub(crate) fn add_defaults(tree: &mut Json) {
-    let dependencies = entries_mut(tree, "services").flat_map(|(_, service)| entries_mut(service, "depends_on"));
+    let dependencies =
+        entries_mut(tree, "services").flat_map(|(_, service)| entries_mut(service, "depends_on"));
     for dependency in dependencies.filter_map(|(_, dependency)| dependency.as_object_mut()) {
-        dependency.entry("condition").or_insert(json!("service_started"));
+        dependency
+            .entry("condition")
+            .or_insert(json!("service_started"));
         dependency.entry("required").or_insert(json!(true));
     }
 }
 
 /// Removes duplicates and values that say nothing from a merged object.
 pub(crate) fn finish(object: &mut Json, fields: &[Field]) {
-    let Json::Object(entries) = object else { return };
+    let Json::Object(entries) = object else {
+        return;
+    };
     entries.retain(|name, value| {
-        let Some(field) = find(fields, name) else { return true };
+        let Some(field) = find(fields, name) else {
+            return true;
+        };
         deduplicate(value, field);
         let nested = field.kind.fields();
         match (&field.kind, &mut *value) {
             // An empty item comes from a variable without a value.
             (Kind::TextsOrOne, Json::Array(items)) => items.retain(|item| item != ""),
             (_, Json::Array(items)) => items.iter_mut().for_each(|item| finish(item, nested)),
-            (kind, Json::Object(items)) if kind.is_keyed() => items.values_mut().for_each(|item| finish(item, nested)),
+            (kind, Json::Object(items)) if kind.is_keyed() => {
+                items.values_mut().for_each(|item| finish(item, nested))
+            }
             (_, value) => finish(value, nested),
         }
         !value.is_null() && (field.keeps_zero || !is_zero(value, &field.kind))
@@ -119,32 +151,60 @@ pub(crate) fn finish(object: &mut Json, fields: &[Field]) {
 
 /// Normalizes each item of a list.
 fn list(node: &Node, normalize: impl Fn(&Node) -> Result<Json, Fault>) -> Result<Json, Fault> {
-    let Value::List(items) = &node.value else { return Err(type_error(node.line, "a list", &node.value)) };
-    items.iter().enumerate().map(|(index, item)| normalize(item).map_err(|fault| fault.at(index))).collect()
+    let Value::List(items) = &node.value else {
+        return Err(type_error(node.line, "a list", &node.value));
+    };
+    items
+        .iter()
+        .enumerate()
+        .map(|(index, item)| normalize(item).map_err(|fault| fault.at(index)))
+        .collect()
 }
 
 /// Joins a list of lists.
 fn flatten(mut lists: Json) -> Json {
-    lists.as_array_mut().into_iter().flatten().filter_map(Json::as_array_mut).flat_map(std::mem::take).collect()
+    lists
+        .as_array_mut()
+        .into_iter()
+        .flatten()
+        .filter_map(Json::as_array_mut)
+        .flat_map(std::mem::take)
+        .collect()
 }
 
 /// Normalizes each value of a mapping whose keys are the user's names.
 fn named(node: &Node, normalize: impl Fn(&Node) -> Result<Json, Fault>) -> Result<Json, Fault> {
-    let Value::Map(entries) = &node.value else { return Err(type_error(node.line, "a mapping", &node.value)) };
+    let Value::Map(entries) = &node.value else {
+        return Err(type_error(node.line, "a mapping", &node.value));
+    };
     let mut object = Map::new();
     for (name, item) in entries {
-        if name.is_empty() || !name.chars().all(|char| char.is_ascii_alphanumeric() || "._-".contains(char)) {
-            let reason = format!("the name '{name}' may only have letters, digits, '.', '_' and '-'{}", hint(name));
+        if name.is_empty()
+            || !name
+                .chars()
+                .all(|char| char.is_ascii_alphanumeric() || "._-".contains(char))
+        {
+            let reason = format!(
+                "the name '{name}' may only have letters, digits, '.', '_' and '-'{}",
+                hint(name)
+            );
             return Err(Fault::on_line(item.line, reason));
         }
-        object.insert(name.clone(), normalize(item).map_err(|fault| fault.within(name))?);
+        object.insert(
+            name.clone(),
+            normalize(item).map_err(|fault| fault.within(name))?,
+        );
     }
     Ok(Json::Object(object))
 }
 
 /// Returns the end of a message about a text that looks right and is not.
 fn hint(text: &str) -> String {
-    if text.contains(NO_BREAK_SPACE) { format!("; it has {NO_BREAK_SPACE_HINT}") } else { String::new() }
+    if text.contains(NO_BREAK_SPACE) {
+        format!("; it has {NO_BREAK_SPACE_HINT}")
+    } else {
+        String::new()
+    }
 }
 
 /// Parses a duration. Compose also allows weeks and days before Go's units.
@@ -152,11 +212,19 @@ fn parse_duration(mut text: &str) -> Option<u64> {
     let mut total = 0u64;
     for (unit, hours) in [('w', 7 * 24), ('d', 24)] {
         if let Some((count, rest)) = text.split_once(unit) {
-            total = total.checked_add(format!("{count}h").parse::<Nanos>().ok()?.0.checked_mul(hours)?)?;
+            total = total.checked_add(
+                format!("{count}h")
+                    .parse::<Nanos>()
+                    .ok()?
+                    .0
+                    .checked_mul(hours)?,
+            )?;
             text = if rest.is_empty() { "0" } else { rest };
         }
     }
-    total.checked_add(text.parse::<Nanos>().ok()?.0).filter(|nanos| i64::try_from(*nanos).is_ok())
+    total
+        .checked_add(text.parse::<Nanos>().ok()?.0)
+        .filter(|nanos| i64::try_from(*nanos).is_ok())
 }
 
 /// Returns true for a value that Docker's client leaves out.
@@ -178,17 +246,27 @@ fn is_zero(value: &Json, kind: &Kind) -> bool {
 fn type_error(line: usize, expected: &str, value: &Value) -> Fault {
     Fault::on_line(
         line,
-        format!("expected {expected}, not {}{}", value.describe(), hint(&as_text(value).unwrap_or_default())),
+        format!(
+            "expected {expected}, not {}{}",
+            value.describe(),
+            hint(&as_text(value).unwrap_or_default())
+        ),
     )
 }
 
 fn unknown_key(name: &str, fields: &[Field]) -> String {
     let is_file = fields.iter().any(|field| field.name == "services");
-    let best = fields.iter().map(|field| (strsim::jaro(name, field.name), field.name));
+    let best = fields
+        .iter()
+        .map(|field| (strsim::jaro(name, field.name), field.name));
     match best.max_by(|one, other| one.0.total_cmp(&other.0)) {
         _ if name.contains(NO_BREAK_SPACE) => format!("unknown key '{name}'{}", hint(name)),
-        Some((similarity, known)) if similarity > 0.8 => format!("unknown key '{name}'; did you mean '{known}'?"),
-        _ if is_file => format!("unknown key '{name}'; if it is a service, it belongs below services"),
+        Some((similarity, known)) if similarity > 0.8 => {
+            format!("unknown key '{name}'; did you mean '{known}'?")
+        }
+        _ if is_file => {
+            format!("unknown key '{name}'; if it is a service, it belongs below services")
+        }
         _ => format!("unknown key '{name}'"),
     }
 }
@@ -196,11 +274,17 @@ fn unknown_key(name: &str, fields: &[Field]) -> String {
 fn scalar(node: &Node, kind: &Kind) -> Result<Json, Fault> {
     let line = node.line;
     let text = as_text(&node.value);
-    let read = |expected: &str, value: Option<Json>| value.ok_or_else(|| type_error(line, expected, &node.value));
+    let read = |expected: &str, value: Option<Json>| {
+        value.ok_or_else(|| type_error(line, expected, &node.value))
+    };
     match kind {
-        Kind::Bool => read("true or false", text.and_then(|text| parse_bool(&text)).map(Json::Bool)),
+        Kind::Bool => read(
+            "true or false",
+            text.and_then(|text| parse_bool(&text)).map(Json::Bool),
+        ),
         Kind::FileMode if matches!(node.value, Value::Text(_)) => {
-            let mode = text.and_then(|text| u32::from_str_radix(text.trim_start_matches("0o"), 8).ok());
+            let mode =
+                text.and_then(|text| u32::from_str_radix(text.trim_start_matches("0o"), 8).ok());
             read("an octal mode such as 0440", mode.map(Json::from))
         }
         // Docker takes -1 for no limit.
@@ -210,30 +294,47 @@ fn scalar(node: &Node, kind: &Kind) -> Result<Json, Fault> {
             read("a whole number", number.map(Json::from))
         }
         Kind::Ratio => {
-            let number = text.and_then(|text| text.parse::<f64>().ok()).filter(|number| number.is_finite());
+            let number = text
+                .and_then(|text| text.parse::<f64>().ok())
+                .filter(|number| number.is_finite());
             read("a number", number.map(Json::from))
         }
         Kind::Duration => {
             let nanos = text.and_then(|text| parse_duration(&text));
-            read("a duration such as 10s, 1m30s or 500ms", nanos.map(|nanos| go_duration(nanos).into()))
+            read(
+                "a duration such as 10s, 1m30s or 500ms",
+                nanos.map(|nanos| go_duration(nanos).into()),
+            )
         }
         Kind::Size | Kind::Bytes => {
-            let bytes = text.and_then(|text| text.parse::<Bytes>().ok()).map(|bytes| match kind {
-                Kind::Bytes => json!(bytes.0),
-                _ => json!(bytes.0.to_string()),
-            });
+            let bytes = text
+                .and_then(|text| text.parse::<Bytes>().ok())
+                .map(|bytes| match kind {
+                    Kind::Bytes => json!(bytes.0),
+                    _ => json!(bytes.0.to_string()),
+                });
             read("a size such as 512m or 1.5g", bytes)
         }
         Kind::OneOf(words) => {
             let word = text.filter(|text| text.is_empty() || words.contains(&text.as_str()));
-            read(&format!("one of {}", words.join(", ")), word.map(Json::from))
+            read(
+                &format!("one of {}", words.join(", ")),
+                word.map(Json::from),
+            )
         }
         Kind::TextOrNumber => read("a text or number", text.map(Json::from)),
         _ => match &node.value {
             Value::Text(text) => Ok(json!(text)),
             other => {
-                let quotes = if text.is_some() { "; put it in quotes" } else { "" };
-                Err(Fault::on_line(line, format!("expected a text, not {}{quotes}", other.describe())))
+                let quotes = if text.is_some() {
+                    "; put it in quotes"
+                } else {
+                    ""
+                };
+                Err(Fault::on_line(
+                    line,
+                    format!("expected a text, not {}{quotes}", other.describe()),
+                ))
             }
         },
     }
@@ -251,14 +352,27 @@ fn parse_bool(text: &str) -> Option<bool> {
 /// Normalizes a mapping to texts, or a list of `NAME=VALUE`. A variable without a value is `null`, a label empty.
 fn pairs(node: &Node, kind: &Kind) -> Result<Json, Fault> {
     let may_be_list = !matches!(kind, Kind::Options);
-    let empty = || if matches!(kind, Kind::Environment) { Json::Null } else { json!("") };
+    let empty = || {
+        if matches!(kind, Kind::Environment) {
+            Json::Null
+        } else {
+            json!("")
+        }
+    };
     let mut object = Map::new();
     match &node.value {
         Value::Map(entries) => {
             for (name, item) in entries {
-                let text =
-                    as_text(&item.value).ok_or_else(|| type_error(item.line, "a text", &item.value).within(name))?;
-                object.insert(name.clone(), if item.value == Value::Null { empty() } else { text.into() });
+                let text = as_text(&item.value)
+                    .ok_or_else(|| type_error(item.line, "a text", &item.value).within(name))?;
+                object.insert(
+                    name.clone(),
+                    if item.value == Value::Null {
+                        empty()
+                    } else {
+                        text.into()
+                    },
+                );
             }
         }
         Value::List(items) if may_be_list => {
@@ -266,8 +380,11 @@ fn pairs(node: &Node, kind: &Kind) -> Result<Json, Fault> {
                 let Value::Text(text) = &item.value else {
                     return Err(type_error(item.line, "NAME=VALUE", &item.value).at(index));
                 };
-                let (name, value) =
-                    text.split_once('=').map_or((text.as_str(), empty()), |(name, value)| (name, value.into()));
+                let (name, value) = text
+                    .split_once('=')
+                    .map_or((text.as_str(), empty()), |(name, value)| {
+                        (name, value.into())
+                    });
                 // An empty item comes from a variable without a value.
                 if !text.is_empty() {
                     object.insert(name.to_owned(), value);
@@ -275,7 +392,15 @@ fn pairs(node: &Node, kind: &Kind) -> Result<Json, Fault> {
             }
         }
         other => {
-            return Err(type_error(node.line, if may_be_list { "a mapping or a list" } else { "a mapping" }, other));
+            return Err(type_error(
+                node.line,
+                if may_be_list {
+                    "a mapping or a list"
+                } else {
+                    "a mapping"
+                },
+                other,
+            ));
         }
     }
     Ok(Json::Object(object))
@@ -284,9 +409,10 @@ fn pairs(node: &Node, kind: &Kind) -> Result<Json, Fault> {
 /// Returns `true`, or the name in the older form `external: {name: …}`.
 fn external(node: &Node) -> Result<Json, Fault> {
     match &node.value {
-        Value::Map(entries) => {
-            Ok(entries.get("name").and_then(|name| as_text(&name.value)).map_or(json!(true), Json::from))
-        }
+        Value::Map(entries) => Ok(entries
+            .get("name")
+            .and_then(|name| as_text(&name.value))
+            .map_or(json!(true), Json::from)),
         _ => scalar(node, &Kind::Bool),
     }
 }

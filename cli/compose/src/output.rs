@@ -11,7 +11,10 @@ const VERSION_DEFAULT: &str = "3.13";
 
 /// Returns the files as one document.
 pub(crate) fn print(mut tree: Json) -> String {
-    let version = tree["version"].as_str().filter(|version| !["", "3"].contains(version)).unwrap_or(VERSION_DEFAULT);
+    let version = tree["version"]
+        .as_str()
+        .filter(|version| !["", "3"].contains(version))
+        .unwrap_or(VERSION_DEFAULT);
     tree["version"] = json!(version);
     if tree["services"].is_null() {
         tree["services"] = json!({});
@@ -26,9 +29,16 @@ fn object(value: &Json, fields: &[Field]) -> Ordered {
             entries.push((field.name.to_owned(), ordered(item, &field.kind)));
         }
     }
-    let is_extension = |name: &str| find(fields, name).is_none() && !name.starts_with(INTERNAL_PREFIX);
-    let others = value.as_object().into_iter().flatten().filter(|(name, _)| is_extension(name));
-    let mut others: Vec<_> = others.map(|(name, item)| (name.clone(), ordered(item, &Kind::Any))).collect();
+    let is_extension =
+        |name: &str| find(fields, name).is_none() && !name.starts_with(INTERNAL_PREFIX);
+    let others = value
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(name, _)| is_extension(name));
+    let mut others: Vec<_> = others
+        .map(|(name, item)| (name.clone(), ordered(item, &Kind::Any)))
+        .collect();
     others.sort_by(|(one, _), (other, _)| compare_keys(one, other));
     entries.extend(others);
     Ordered::Map(entries)
@@ -52,7 +62,10 @@ fn ordered(value: &Json, kind: &Kind) -> Ordered {
         Json::Array(items) => items.iter().map(item).collect(),
         Json::Object(_) if !fields.is_empty() && !kind.is_keyed() => object(value, fields),
         Json::Object(entries) => {
-            let mut entries: Vec<_> = entries.iter().map(|(name, value)| (name.clone(), item(value))).collect();
+            let mut entries: Vec<_> = entries
+                .iter()
+                .map(|(name, value)| (name.clone(), item(value)))
+                .collect();
             entries.sort_by(|(one, _), (other, _)| compare_keys(one, other));
             Ordered::Map(entries)
         }

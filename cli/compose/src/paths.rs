@@ -20,13 +20,17 @@ pub(crate) struct Resolver<'a> {
 impl Resolver<'_> {
     pub(crate) fn file(&self, tree: &mut Json) -> Result<(), Fault> {
         for (key, service) in entries_mut(tree, "services") {
-            self.service(service).map_err(|fault| fault.in_service(key))?;
+            self.service(service)
+                .map_err(|fault| fault.in_service(key))?;
         }
         for section in ["secrets", "configs"] {
-            let mut files = entries_mut(tree, section).filter_map(|(_, object)| object.get_mut("file"));
+            let mut files =
+                entries_mut(tree, section).filter_map(|(_, object)| object.get_mut("file"));
             files.try_for_each(|path| self.resolve(path))?;
         }
-        for (_, volume) in entries_mut(tree, "volumes").filter(|(_, volume)| volume["driver_opts"]["o"] == "bind") {
+        for (_, volume) in
+            entries_mut(tree, "volumes").filter(|(_, volume)| volume["driver_opts"]["o"] == "bind")
+        {
             if let Some(device) = volume["driver_opts"].get_mut("device") {
                 self.resolve(device)?;
             }
@@ -35,18 +39,26 @@ impl Resolver<'_> {
     }
 
     pub(crate) fn service(&self, service: &mut Json) -> Result<(), Fault> {
-        for (index, mount) in items_mut(service, "volumes").enumerate().filter(|(_, mount)| mount["type"] == "bind") {
+        for (index, mount) in items_mut(service, "volumes")
+            .enumerate()
+            .filter(|(_, mount)| mount["type"] == "bind")
+        {
             if text(&mount["source"]).is_empty() {
-                return Err(Fault::new("a bind mount needs a source").at(index).within("volumes"));
+                return Err(Fault::new("a bind mount needs a source")
+                    .at(index)
+                    .within("volumes"));
             }
             mount[WRITTEN_SOURCE] = mount["source"].clone();
             self.resolve(&mut mount["source"])?;
         }
         let rebase = |path: &mut Json| {
-            let stays = is_remote(text(path)) || self.is_project_directory && !text(path).starts_with('~');
+            let stays =
+                is_remote(text(path)) || self.is_project_directory && !text(path).starts_with('~');
             if stays { Ok(()) } else { self.resolve(path) }
         };
-        items_mut(service, "env_file").filter_map(|file| file.get_mut("path")).try_for_each(rebase)?;
+        items_mut(service, "env_file")
+            .filter_map(|file| file.get_mut("path"))
+            .try_for_each(rebase)?;
         items_mut(service, "label_file").try_for_each(rebase)?;
         if let Some(build) = service.get_mut("build") {
             build.get_mut("context").map(rebase).transpose()?;
@@ -60,7 +72,9 @@ impl Resolver<'_> {
     /// Returns the absolute path of another Compose file.
     pub(crate) fn local_file(&self, path: &str) -> Result<String, Fault> {
         if is_remote(path) {
-            return Err(Fault::new(format!("remote files are not supported; download {path} and name the copy")));
+            return Err(Fault::new(format!(
+                "remote files are not supported; download {path} and name the copy"
+            )));
         }
         Ok(self.absolute(path))
     }
@@ -82,7 +96,10 @@ impl Resolver<'_> {
 
 /// Returns true for a URL, a Git repository, or the image of another service.
 pub(crate) fn is_remote(path: &str) -> bool {
-    path.contains("://") || ["github.com/", "git@", "service:"].iter().any(|prefix| path.starts_with(prefix))
+    path.contains("://")
+        || ["github.com/", "git@", "service:"]
+            .iter()
+            .any(|prefix| path.starts_with(prefix))
 }
 
 /// Returns true for an absolute path of Unix or Windows.
@@ -93,7 +110,11 @@ pub(crate) fn is_absolute(path: &str) -> bool {
 
 /// Returns a relative path as seen from a directory, without `.` and `..`. Absolute ones stay as they are.
 pub(crate) fn join(directory: &str, path: &str) -> String {
-    if is_absolute(path) { path.to_owned() } else { clean_path(&format!("{directory}/{path}")) }
+    if is_absolute(path) {
+        path.to_owned()
+    } else {
+        clean_path(&format!("{directory}/{path}"))
+    }
 }
 
 /// Returns the directory of a file.

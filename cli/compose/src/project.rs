@@ -16,10 +16,19 @@ use crate::tree::{entries, entries_mut, remove, texts};
 use crate::{budget, dotenv, env_file, normalize, paths, schema, yaml};
 
 /// The default names of a Compose file, by preference.
-const DEFAULT_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+const DEFAULT_FILES: [&str; 4] = [
+    "compose.yaml",
+    "compose.yml",
+    "docker-compose.yml",
+    "docker-compose.yaml",
+];
 /// The default names of the file that is merged over it.
-const OVERRIDE_FILES: [&str; 4] =
-    ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
+const OVERRIDE_FILES: [&str; 4] = [
+    "compose.override.yml",
+    "compose.override.yaml",
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+];
 const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 
 /// What to read. Paths may be relative to the working directory.
@@ -73,8 +82,13 @@ pub(crate) fn load(reader: &Reader<'_>, request: &Request<'_>) -> Result<Project
         name => reader.parse(&paths::join(request.working_directory, name), name),
     };
     let files = names.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
-    if let Some(empty) = files.first().filter(|_| files.iter().all(|file| file.documents.is_empty())) {
-        return Err(Fault::new("top-level object must be a mapping").in_file(&empty.name).into());
+    if let Some(empty) = files
+        .first()
+        .filter(|_| files.iter().all(|file| file.documents.is_empty()))
+    {
+        return Err(Fault::new("top-level object must be a mapping")
+            .in_file(&empty.name)
+            .into());
     }
     let name = project_name(reader, request, &files, &directory, &variables)?;
     // Unlike Compose, a name on the command line does not replace the user's variable: volumes may be named after it.
@@ -84,7 +98,10 @@ pub(crate) fn load(reader: &Reader<'_>, request: &Request<'_>) -> Result<Project
     }
     let profiles = flag_or_variable(request.profiles, variables.get("COMPOSE_PROFILES"), ",");
     let scope = Scope::root(variables);
-    let origin = Origin { directory: &directory, scope: &scope };
+    let origin = Origin {
+        directory: &directory,
+        scope: &scope,
+    };
     let mut tree = Loader::new(reader, &directory, request.interpolates).load(&files, origin, 0)?;
     normalize::finish(&mut tree, schema::FILE);
     name_external_objects(&mut tree)?;
@@ -95,17 +112,35 @@ pub(crate) fn load(reader: &Reader<'_>, request: &Request<'_>) -> Result<Project
     let mut legacy = BTreeMap::new();
     for (key, service) in entries_mut(&mut tree, "services") {
         let in_service = |fault: Fault| fault.in_service(key);
-        let environment = env_file::apply(reader, service, &directory, &|name| scope.get(name)).map_err(in_service)?;
+        let environment = env_file::apply(reader, service, &directory, &|name| scope.get(name))
+            .map_err(in_service)?;
         let entrypoint = split_command(reader, key, service, "entrypoint").map_err(in_service)?;
         let command = split_command(reader, key, service, "command").map_err(in_service)?;
-        legacy.insert(key.clone(), Legacy { environment, entrypoint, command, ..Legacy::default() });
+        legacy.insert(
+            key.clone(),
+            Legacy {
+                environment,
+                entrypoint,
+                command,
+                ..Legacy::default()
+            },
+        );
     }
-    Ok(Project { name, directory, tree, inactive, legacy })
+    Ok(Project {
+        name,
+        directory,
+        tree,
+        inactive,
+        legacy,
+    })
 }
 
 fn project_directory(request: &Request<'_>, files: &[String]) -> String {
     let absolute = |path: &str| paths::join(request.working_directory, path);
-    match (request.project_directory, files.first().filter(|name| *name != STDIN)) {
+    match (
+        request.project_directory,
+        files.first().filter(|name| *name != STDIN),
+    ) {
         (Some(directory), _) => paths::join(&absolute(directory), "."),
         (None, Some(file)) => paths::parent(&absolute(file)),
         (None, None) => request.working_directory.to_owned(),
@@ -114,8 +149,18 @@ fn project_directory(request: &Request<'_>, files: &[String]) -> String {
 
 /// Returns the values of a flag, or else those that a variable lists.
 fn flag_or_variable(flag: &[String], variable: Option<&String>, separator: &str) -> Vec<String> {
-    let listed = variable.into_iter().flat_map(|list| list.split(separator)).map(str::trim);
-    if flag.is_empty() { listed.filter(|item| !item.is_empty()).map(str::to_owned).collect() } else { flag.to_vec() }
+    let listed = variable
+        .into_iter()
+        .flat_map(|list| list.split(separator))
+        .map(str::trim);
+    if flag.is_empty() {
+        listed
+            .filter(|item| !item.is_empty())
+            .map(str::to_owned)
+            .collect()
+    } else {
+        flag.to_vec()
+    }
 }
 
 /// Adds the variables of `.env`, or of the files that replace it. Variables that are set keep their value.
@@ -125,15 +170,26 @@ fn read_env_files(
     directory: &str,
     variables: &mut Variables,
 ) -> Result<(), Fault> {
-    let mut files = flag_or_variable(request.env_files, request.environment.get("COMPOSE_ENV_FILES"), ",");
+    let mut files = flag_or_variable(
+        request.env_files,
+        request.environment.get("COMPOSE_ENV_FILES"),
+        ",",
+    );
     let disable = request.environment.get("COMPOSE_DISABLE_ENV_FILE");
-    if files.is_empty() && !disable.is_some_and(|value| value == "1" || value.eq_ignore_ascii_case("true")) {
+    if files.is_empty()
+        && !disable.is_some_and(|value| value == "1" || value.eq_ignore_ascii_case("true"))
+    {
         files.extend(dotenv::default_file(reader, directory)?);
     }
     let mut added = Variables::new();
     for file in files {
         let path = paths::join(request.working_directory, &file);
-        dotenv::read(reader, &path, &|name| variables.get(name).map(String::as_str), &mut added)?;
+        dotenv::read(
+            reader,
+            &path,
+            &|name| variables.get(name).map(String::as_str),
+            &mut added,
+        )?;
     }
     for (name, value) in added {
         variables.entry(name).or_insert(value);
@@ -148,15 +204,24 @@ fn file_names(
     start: &str,
     variables: &Variables,
 ) -> Result<Vec<String>, ComposeError> {
-    let separator = variables.get("COMPOSE_PATH_SEPARATOR").filter(|text| !text.is_empty());
-    let named = flag_or_variable(request.files, variables.get("COMPOSE_FILE"), separator.map_or(":", String::as_str));
+    let separator = variables
+        .get("COMPOSE_PATH_SEPARATOR")
+        .filter(|text| !text.is_empty());
+    let named = flag_or_variable(
+        request.files,
+        variables.get("COMPOSE_FILE"),
+        separator.map_or(":", String::as_str),
+    );
     if !named.is_empty() {
         return Ok(named);
     }
     let mut directory = start.to_owned();
     loop {
         if let Some(file) = first_existing(reader, &directory, &DEFAULT_FILES)? {
-            return Ok([file].into_iter().chain(first_existing(reader, &directory, &OVERRIDE_FILES)?).collect());
+            return Ok([file]
+                .into_iter()
+                .chain(first_existing(reader, &directory, &OVERRIDE_FILES)?)
+                .collect());
         }
         if directory == "/" {
             return Err(ComposeError::NoFile);
@@ -165,14 +230,20 @@ fn file_names(
     }
 }
 
-fn first_existing(reader: &Reader<'_>, directory: &str, names: &[&str]) -> Result<Option<String>, Fault> {
+fn first_existing(
+    reader: &Reader<'_>,
+    directory: &str,
+    names: &[&str],
+) -> Result<Option<String>, Fault> {
     let mut first = None;
     for name in names {
         let path = paths::join(directory, name);
         match (reader.exists(&path)?, &first) {
             (false, _) => {}
             (true, None) => first = Some(path),
-            (true, Some(first)) => reader.warn(format!("using {first} and not {name}; remove one, or choose with -c")),
+            (true, Some(first)) => reader.warn(format!(
+                "using {first} and not {name}; remove one, or choose with -c"
+            )),
         }
     }
     Ok(first)
@@ -190,27 +261,48 @@ fn project_name(
     }
     let lookup = |name: &str| variables.get(name).map(String::as_str);
     let mut documents = files.iter().flat_map(|file| &file.documents).rev();
-    let mut written =
-        documents.find_map(|document| yaml::as_text(&document.root.get("name")?.value)).unwrap_or_default();
+    let mut written = documents
+        .find_map(|document| yaml::as_text(&document.root.get("name")?.value))
+        .unwrap_or_default();
     if request.interpolates {
-        written = Interpolator::new(&lookup, &reader.budget).text(&written).map_err(|fault| fault.within("name"))?;
+        written = Interpolator::new(&lookup, &reader.budget)
+            .text(&written)
+            .map_err(|fault| fault.within("name"))?;
     }
     let sanitize = |name: &str| {
-        let name = name.to_lowercase().replace(|char: char| !char.is_ascii_alphanumeric() && !"_-".contains(char), "");
+        let name = name.to_lowercase().replace(
+            |char: char| !char.is_ascii_alphanumeric() && !"_-".contains(char),
+            "",
+        );
         name.trim_start_matches(['_', '-']).to_owned()
     };
-    let candidates = [lookup(PROJECT_NAME), Some(&written), directory.rsplit('/').next()];
-    Ok(candidates.into_iter().flatten().map(sanitize).find(|name| !name.is_empty()).unwrap_or_default())
+    let candidates = [
+        lookup(PROJECT_NAME),
+        Some(&written),
+        directory.rsplit('/').next(),
+    ];
+    Ok(candidates
+        .into_iter()
+        .flatten()
+        .map(sanitize)
+        .find(|name| !name.is_empty())
+        .unwrap_or_default())
 }
 
 /// Gives each external object its `name`: its key, or the name in the older form `external: {name: …}`.
 fn name_external_objects(tree: &mut Json) -> Result<(), Fault> {
     for section in ["networks", "volumes", "secrets", "configs"] {
-        for (key, object) in entries_mut(tree, section).filter(|(_, object)| !object["external"].is_null()) {
+        for (key, object) in
+            entries_mut(tree, section).filter(|(_, object)| !object["external"].is_null())
+        {
             let refuse = |reason: &str| Err(Fault::new(reason).within(key).within(section));
-            let setting = ["driver", "driver_opts", "labels"].into_iter().find(|setting| !object[setting].is_null());
+            let setting = ["driver", "driver_opts", "labels"]
+                .into_iter()
+                .find(|setting| !object[setting].is_null());
             if let Some(setting) = setting.filter(|_| section == "volumes") {
-                return refuse(&format!("an external volume keeps its own {setting}: remove that key, or external"));
+                return refuse(&format!(
+                    "an external volume keeps its own {setting}: remove that key, or external"
+                ));
             }
             object["name"] = match (object["external"].as_str(), object["name"].as_str()) {
                 (Some(old), Some(name)) if old != name => {
@@ -228,11 +320,16 @@ fn name_external_objects(tree: &mut Json) -> Result<(), Fault> {
 fn remove_inactive(tree: &mut Json, active: &[String]) -> Json {
     let active: BTreeSet<&str> = active.iter().map(String::as_str).collect();
     let is_active = |profiles: &Json| {
-        profiles.is_null() || active.contains("*") || texts(profiles).any(|profile| active.contains(profile))
+        profiles.is_null()
+            || active.contains("*")
+            || texts(profiles).any(|profile| active.contains(profile))
     };
-    let inactive = entries(&tree["services"]).filter(|(_, service)| !is_active(&service["profiles"]));
+    let inactive =
+        entries(&tree["services"]).filter(|(_, service)| !is_active(&service["profiles"]));
     let keys: Vec<String> = inactive.map(|(key, _)| key.to_owned()).collect();
-    keys.iter().map(|key| (key, remove(&mut tree["services"], key))).collect()
+    keys.iter()
+        .map(|key| (key, remove(&mut tree["services"], key)))
+        .collect()
 }
 
 /// Splits a `command` or `entrypoint` that is written as one text. Returns the words that `docker stack` finds in it.
@@ -242,8 +339,12 @@ fn split_command(
     service: &mut Json,
     field: &str,
 ) -> Result<Option<Vec<String>>, Fault> {
-    let Some(line) = service[field].as_str() else { return Ok(None) };
-    reader.budget.charge(line.split_whitespace().count() * budget::VALUE_BYTES)?;
+    let Some(line) = service[field].as_str() else {
+        return Ok(None);
+    };
+    reader
+        .budget
+        .charge(line.split_whitespace().count() * budget::VALUE_BYTES)?;
     let legacy = words::parse(line, Dialect::Stack);
     let split = words::parse(line, Dialect::Compose).or_else(|_| legacy.clone());
     let split = split.map_err(|reason| Fault::new(reason).within(field))?;
@@ -255,7 +356,9 @@ fn split_command(
         ));
     }
     if split.has_comment {
-        warn("has a comment after '#', which is dropped, while docker compose passes it on; remove it, or quote it");
+        warn(
+            "has a comment after '#', which is dropped, while docker compose passes it on; remove it, or quote it",
+        );
     }
     if line.contains(yaml::NO_BREAK_SPACE) {
         warn(

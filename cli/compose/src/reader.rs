@@ -57,7 +57,10 @@ impl<'a> Reader<'a> {
     pub(crate) fn bytes(&self, path: &str) -> Result<Rc<[u8]>, Fault> {
         self.open(path)?;
         match &self.contents.borrow()[path] {
-            Ok(content) => self.budget.charge(content.len()).map(|()| Rc::clone(content)),
+            Ok(content) => self
+                .budget
+                .charge(content.len())
+                .map(|()| Rc::clone(content)),
             Err(error) => Err(Fault::new(format!("failed to read {path}: {error}"))),
         }
     }
@@ -66,8 +69,14 @@ impl<'a> Reader<'a> {
     pub(crate) fn exists(&self, path: &str) -> Result<bool, Fault> {
         self.open(path)?;
         // Python's users have a directory named `.env`, which Compose skips, too.
-        let missing = [ErrorKind::NotFound, ErrorKind::NotADirectory, ErrorKind::IsADirectory];
-        Ok(!self.contents.borrow()[path].as_ref().is_err_and(|error| missing.contains(&error.kind())))
+        let missing = [
+            ErrorKind::NotFound,
+            ErrorKind::NotADirectory,
+            ErrorKind::IsADirectory,
+        ];
+        Ok(!self.contents.borrow()[path]
+            .as_ref()
+            .is_err_and(|error| missing.contains(&error.kind())))
     }
 
     /// Returns the text of a file with line feeds, in whichever encoding an editor has saved it.
@@ -84,9 +93,14 @@ impl<'a> Reader<'a> {
         if let Some(file) = parsed.get(path) {
             return Ok(Rc::clone(file));
         }
-        let documents = decode(&self.bytes(path)?).and_then(|text| yaml::parse(&text, &self.budget));
+        let documents =
+            decode(&self.bytes(path)?).and_then(|text| yaml::parse(&text, &self.budget));
         let documents = documents.map_err(|fault| fault.in_file(name))?;
-        let file = Rc::new(ComposeFile { name: name.to_owned(), index: parsed.len(), documents });
+        let file = Rc::new(ComposeFile {
+            name: name.to_owned(),
+            index: parsed.len(),
+            documents,
+        });
         parsed.insert(path.to_owned(), Rc::clone(&file));
         Ok(file)
     }
@@ -99,7 +113,11 @@ impl<'a> Reader<'a> {
     pub(crate) fn warn(&self, warning: String) {
         let mut warnings = self.warnings.borrow_mut();
         let fits = warnings.len() < WARNINGS_MAX && self.budget.charge(warning.len()).is_ok();
-        warnings.insert(if fits { warning } else { "there are more warnings; resolve these to see them".to_owned() });
+        warnings.insert(if fits {
+            warning
+        } else {
+            "there are more warnings; resolve these to see them".to_owned()
+        });
     }
 
     pub(crate) fn into_warnings(self) -> Vec<String> {
@@ -118,9 +136,12 @@ impl<'a> Reader<'a> {
 
 fn decode(bytes: &[u8]) -> Result<String, Fault> {
     if bytes.len() > FILE_BYTES_MAX {
-        return Err(Fault::new(format!("the file is larger than {FILE_BYTES_MAX} bytes")));
+        return Err(Fault::new(format!(
+            "the file is larger than {FILE_BYTES_MAX} bytes"
+        )));
     }
-    let text = text::decode(bytes).map_err(|error| Fault::on_line(error.line, error.to_string()))?;
+    let text =
+        text::decode(bytes).map_err(|error| Fault::on_line(error.line, error.to_string()))?;
     Ok(text.replace("\r\n", "\n"))
 }
 
@@ -130,7 +151,12 @@ mod tests {
 
     #[test]
     fn files_that_are_too_large_or_no_text_are_refused() {
-        assert!(decode(&vec![b' '; FILE_BYTES_MAX + 1]).unwrap_err().reason.contains("larger than 4194304 bytes"));
+        assert!(
+            decode(&vec![b' '; FILE_BYTES_MAX + 1])
+                .unwrap_err()
+                .reason
+                .contains("larger than 4194304 bytes")
+        );
         assert_eq!(decode(b"a: b\nc: caf\xe9\n").unwrap_err().line, 2);
     }
 }

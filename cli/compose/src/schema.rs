@@ -4,9 +4,10 @@
 //! `schema/compose-spec.json`.
 
 use Kind::{
-    Any, Bool, Bytes, Command, DependsOn, Devices, Duration, Environment, External, FileMode, HealthTest, Hosts,
-    Integer, Labels, Mounts, Named, Networks, Object, Objects, OneOf, Options, Ports, Ratio, Shorthand, Shorthands,
-    Size, Text, TextOrNumber, Texts, TextsOrNumbers, TextsOrOne, Ulimits,
+    Any, Bool, Bytes, Command, DependsOn, Devices, Duration, Environment, External, FileMode,
+    HealthTest, Hosts, Integer, Labels, Mounts, Named, Networks, Object, Objects, OneOf, Options,
+    Ports, Ratio, Shorthand, Shorthands, Size, Text, TextOrNumber, Texts, TextsOrNumbers,
+    TextsOrOne, Ulimits,
 };
 
 /// The type of a value, which decides the forms in which it may be written.
@@ -66,7 +67,8 @@ impl Kind {
     /// Returns the fields of the objects that a value consists of.
     pub(crate) fn fields(&self) -> &'static [Field] {
         match self {
-            Object(fields) | Objects(fields) | Named(fields) | Shorthand(fields) | Shorthands(fields) => fields,
+            Object(fields) | Objects(fields) | Named(fields) | Shorthand(fields)
+            | Shorthands(fields) => fields,
             DependsOn => DEPENDENCY,
             Devices => DEVICE,
             Mounts => MOUNT,
@@ -109,19 +111,33 @@ pub(crate) fn find<'a>(fields: &'a [Field], name: &str) -> Option<&'a Field> {
 }
 
 const fn field(name: &'static str, kind: Kind) -> Field {
-    Field { name, kind, keeps_zero: false, support: Support::Supported }
+    Field {
+        name,
+        kind,
+        keeps_zero: false,
+        support: Support::Supported,
+    }
 }
 
 const fn with_zero(name: &'static str, kind: Kind) -> Field {
-    Field { keeps_zero: true, ..field(name, kind) }
+    Field {
+        keeps_zero: true,
+        ..field(name, kind)
+    }
 }
 
 const fn ignored(name: &'static str, kind: Kind, remedy: &'static str) -> Field {
-    Field { support: Support::Ignored(remedy), ..field(name, kind) }
+    Field {
+        support: Support::Ignored(remedy),
+        ..field(name, kind)
+    }
 }
 
 const fn refused(name: &'static str, remedy: &'static str) -> Field {
-    Field { support: Support::Refused(remedy), ..field(name, Any) }
+    Field {
+        support: Support::Refused(remedy),
+        ..field(name, Any)
+    }
 }
 
 /// A whole file.
@@ -137,12 +153,19 @@ pub(crate) const FILE: &[Field] = &[
     field("models", Any),
 ];
 
-const INCLUDE: &[Field] = &[field("path", TextsOrOne), field("env_file", TextsOrOne), field("project_directory", Text)];
+const INCLUDE: &[Field] = &[
+    field("path", TextsOrOne),
+    field("env_file", TextsOrOne),
+    field("project_directory", Text),
+];
 
 const RESOURCES: &str = "set limits with deploy.resources";
-const LIMITS_ONLY: &str = "only CPUs, memory and processes can be limited; use deploy.resources, and remove the key";
-const NAMESPACES: &str = "tasks have namespaces of their own; remove the key, or start the container with docker run";
-const ADDRESSES: &str = "the cluster assigns addresses; call the service by its name, and remove the key";
+const LIMITS_ONLY: &str =
+    "only CPUs, memory and processes can be limited; use deploy.resources, and remove the key";
+const NAMESPACES: &str =
+    "tasks have namespaces of their own; remove the key, or start the container with docker run";
+const ADDRESSES: &str =
+    "the cluster assigns addresses; call the service by its name, and remove the key";
 const INTERFACES: &str = "the cluster names and orders a task's interfaces; remove the key";
 
 /// A service of a file.
@@ -166,7 +189,11 @@ pub(crate) const SERVICE: &[Field] = &[
     field("environment", Environment),
     field("env_file", Shorthands(ENV_FILE)),
     field("expose", TextsOrNumbers),
-    ignored("external_links", Texts, "join the network of the other service, and call it by its name"),
+    ignored(
+        "external_links",
+        Texts,
+        "join the network of the other service, and call it by its name",
+    ),
     field("extra_hosts", Hosts),
     field("hostname", Text),
     with_zero("healthcheck", Object(HEALTHCHECK)),
@@ -196,7 +223,11 @@ pub(crate) const SERVICE: &[Field] = &[
     field("tty", Bool),
     field("ulimits", Ulimits),
     field("user", Text),
-    ignored("userns_mode", Text, "tasks have the users of their node; remove the key"),
+    ignored(
+        "userns_mode",
+        Text,
+        "tasks have the users of their node; remove the key",
+    ),
     field("volumes", Mounts),
     field("working_dir", Text),
     // Docker's client does not know those below, or refuses them.
@@ -208,7 +239,10 @@ pub(crate) const SERVICE: &[Field] = &[
     field("pids_limit", Integer),
     with_zero("scale", Integer),
     field("profiles", Texts),
-    field("extends", Shorthand(&[field("service", Text), field("file", Text)])),
+    field(
+        "extends",
+        Shorthand(&[field("service", Text), field("file", Text)]),
+    ),
     field("label_file", TextsOrOne),
     field("oom_score_adj", Integer),
     ignored("annotations", Labels, "use labels"),
@@ -227,22 +261,50 @@ pub(crate) const SERVICE: &[Field] = &[
     field("platform", Text),
     field("pull_policy", Text),
     field("pull_refresh_after", Any),
-    ignored("runtime", Any, "tasks have the default runtime of their node; set it there, and remove the key"),
+    ignored(
+        "runtime",
+        Any,
+        "tasks have the default runtime of their node; set it there, and remove the key",
+    ),
     ignored("storage_opt", Any, LIMITS_ONLY),
     ignored("uts", Any, NAMESPACES),
     ignored("cpu_shares", Any, LIMITS_ONLY),
     ignored("memswap_limit", Any, LIMITS_ONLY),
     field("cpu_quota", Integer),
     refused("cpuset", RESOURCES),
-    refused("gpus", "reserve them with deploy.resources.reservations.generic_resources"),
-    refused("models", "language models are not run by a cluster: leave them out"),
-    refused("provider", "a cluster only runs containers: give the service an image"),
-    refused("post_start", "a cluster runs no hooks: put the command into the image's entrypoint"),
-    refused("pre_start", "a cluster runs no hooks: put the command into the image's entrypoint"),
-    refused("pre_stop", "a cluster runs no hooks: handle the stop signal in the program"),
+    refused(
+        "gpus",
+        "reserve them with deploy.resources.reservations.generic_resources",
+    ),
+    refused(
+        "models",
+        "language models are not run by a cluster: leave them out",
+    ),
+    refused(
+        "provider",
+        "a cluster only runs containers: give the service an image",
+    ),
+    refused(
+        "post_start",
+        "a cluster runs no hooks: put the command into the image's entrypoint",
+    ),
+    refused(
+        "pre_start",
+        "a cluster runs no hooks: put the command into the image's entrypoint",
+    ),
+    refused(
+        "pre_stop",
+        "a cluster runs no hooks: handle the stop signal in the program",
+    ),
     refused("use_api_socket", "mount the socket with volumes"),
-    refused("volume_driver", "define the volume under the top-level volumes, and name its driver there"),
-    refused("volumes_from", "define a volume under the top-level volumes, and mount it in both services"),
+    refused(
+        "volume_driver",
+        "define the volume under the top-level volumes, and name its driver there",
+    ),
+    refused(
+        "volumes_from",
+        "define a volume under the top-level volumes, and mount it in both services",
+    ),
 ];
 
 /// The `build` section. Other keys are kept unchecked, since they only matter to a build.
@@ -265,18 +327,37 @@ pub(crate) const BUILD: &[Field] = &[
     field("tags", Texts),
 ];
 
-const ENV_FILE: &[Field] = &[field("path", Text), with_zero("required", Bool), field("format", OneOf(&["raw"]))];
+const ENV_FILE: &[Field] = &[
+    field("path", Text),
+    with_zero("required", Bool),
+    field("format", OneOf(&["raw"])),
+];
 
 const DEPENDENCY: &[Field] = &[
-    field("condition", OneOf(&["service_started", "service_healthy", "service_completed_successfully"])),
+    field(
+        "condition",
+        OneOf(&[
+            "service_started",
+            "service_healthy",
+            "service_completed_successfully",
+        ]),
+    ),
     with_zero("required", Bool),
     field("restart", Bool),
 ];
 
 /// The long form of a device.
-pub(crate) const DEVICE: &[Field] = &[field("source", Text), field("target", Text), field("permissions", Text)];
+pub(crate) const DEVICE: &[Field] = &[
+    field("source", Text),
+    field("target", Text),
+    field("permissions", Text),
+];
 
-const CREDENTIALS: &[Field] = &[field("config", Text), field("file", Text), field("registry", Text)];
+const CREDENTIALS: &[Field] = &[
+    field("config", Text),
+    field("file", Text),
+    field("registry", Text),
+];
 
 const HEALTHCHECK: &[Field] = &[
     field("test", HealthTest),
@@ -296,7 +377,13 @@ const DEPLOY: &[Field] = &[
     field("labels", Labels),
     with_zero("update_config", Object(UPDATE)),
     with_zero("rollback_config", Object(UPDATE)),
-    field("resources", Object(&[with_zero("limits", Object(LIMITS)), with_zero("reservations", Object(RESERVATIONS))])),
+    field(
+        "resources",
+        Object(&[
+            with_zero("limits", Object(LIMITS)),
+            with_zero("reservations", Object(RESERVATIONS)),
+        ]),
+    ),
     with_zero("restart_policy", Object(RESTART)),
     field("placement", Object(PLACEMENT)),
     field("endpoint_mode", Text),
@@ -311,19 +398,36 @@ const UPDATE: &[Field] = &[
     field("order", OneOf(&["start-first", "stop-first"])),
 ];
 
-const LIMITS: &[Field] = &[field("cpus", TextOrNumber), field("memory", Size), field("pids", Integer)];
+const LIMITS: &[Field] = &[
+    field("cpus", TextOrNumber),
+    field("memory", Size),
+    field("pids", Integer),
+];
 
 const RESERVATIONS: &[Field] = &[
     field("cpus", TextOrNumber),
     field("memory", Size),
-    field("generic_resources", Objects(&[with_zero("discrete_resource_spec", Object(DISCRETE))])),
+    field(
+        "generic_resources",
+        Objects(&[with_zero("discrete_resource_spec", Object(DISCRETE))]),
+    ),
     refused("devices", "reserve devices with generic_resources"),
 ];
 
 const DISCRETE: &[Field] = &[with_zero("kind", Text), with_zero("value", Integer)];
 
 const RESTART: &[Field] = &[
-    field("condition", OneOf(&["none", "on-failure", "any", "no", "always", "unless-stopped"])),
+    field(
+        "condition",
+        OneOf(&[
+            "none",
+            "on-failure",
+            "any",
+            "no",
+            "always",
+            "unless-stopped",
+        ]),
+    ),
     with_zero("delay", Duration),
     with_zero("max_attempts", Integer),
     with_zero("window", Duration),
@@ -369,7 +473,12 @@ pub(crate) const MOUNT: &[Field] = &[
     with_zero(
         "bind",
         Object(&[
-            field("propagation", OneOf(&["private", "rprivate", "shared", "rshared", "slave", "rslave"])),
+            field(
+                "propagation",
+                OneOf(&[
+                    "private", "rprivate", "shared", "rshared", "slave", "rslave",
+                ]),
+            ),
             with_zero("create_host_path", Bool),
             field("selinux", Any),
             field("recursive", Text),
@@ -380,11 +489,18 @@ pub(crate) const MOUNT: &[Field] = &[
         Object(&[
             field("nocopy", Bool),
             field("subpath", Text),
-            ignored("labels", Labels, "label the volume under the top-level volumes"),
+            ignored(
+                "labels",
+                Labels,
+                "label the volume under the top-level volumes",
+            ),
         ]),
     ),
     with_zero("image", Object(&[field("subpath", Text)])),
-    with_zero("tmpfs", Object(&[field("size", Bytes), field("mode", FileMode)])),
+    with_zero(
+        "tmpfs",
+        Object(&[field("size", Bytes), field("mode", FileMode)]),
+    ),
     with_zero("cluster", Object(&[])),
 ];
 
@@ -425,7 +541,10 @@ const SUBNET: &[Field] = &[
     field("subnet", Text),
     field("ip_range", Text),
     field("gateway", Text),
-    refused("aux_addresses", "addresses for other devices are not supported: leave them out of ip_range"),
+    refused(
+        "aux_addresses",
+        "addresses for other devices are not supported: leave them out of ip_range",
+    ),
 ];
 
 const VOLUME: &[Field] = &[

@@ -19,9 +19,18 @@ struct Case {
 
 impl Case {
     fn of(texts: &[&str]) -> Self {
-        let files: Vec<String> = ('a'..='z').take(texts.len()).map(|letter| format!("{letter}.yml")).collect();
-        let contents = files.iter().zip(texts).map(|(name, text)| (format!("/srv/app/{name}"), Ok((*text).to_owned())));
-        Self { contents: contents.collect(), files }
+        let files: Vec<String> = ('a'..='z')
+            .take(texts.len())
+            .map(|letter| format!("{letter}.yml"))
+            .collect();
+        let contents = files
+            .iter()
+            .zip(texts)
+            .map(|(name, text)| (format!("/srv/app/{name}"), Ok((*text).to_owned())));
+        Self {
+            contents: contents.collect(),
+            files,
+        }
     }
 
     fn with(mut self, path: &str, text: &str) -> Self {
@@ -38,9 +47,18 @@ impl Case {
             name: Some("st"),
             project_directory: None,
             working_directory: "/srv/app",
-            environment: &environment.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+            environment: &environment
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .into(),
             interpolates: true,
-            read_file: &|path| Ok(self.contents.get(path).ok_or(ErrorKind::NotFound)?.clone()?.into_bytes()),
+            read_file: &|path| {
+                Ok(self
+                    .contents
+                    .get(path)
+                    .ok_or(ErrorKind::NotFound)?
+                    .clone()?
+                    .into_bytes())
+            },
         };
         load(&request).map_err(|error| error.to_string())
     }
@@ -60,7 +78,11 @@ impl Case {
     /// Asserts that a warning has this text; for an empty text, that there is none.
     fn assert_warning(&self, want: &str) {
         let warnings = self.warnings();
-        assert!(warnings.contains(want) && warnings.is_empty() == want.is_empty(), "{:?}: {warnings}", self.contents);
+        assert!(
+            warnings.contains(want) && warnings.is_empty() == want.is_empty(),
+            "{:?}: {warnings}",
+            self.contents
+        );
     }
 
     fn container(&self) -> Json {
@@ -75,23 +97,37 @@ impl Case {
     }
 
     fn refusal(&self) -> String {
-        self.stack().err().unwrap_or_else(|| panic!("accepted: {:?}", self.contents))
+        self.stack()
+            .err()
+            .unwrap_or_else(|| panic!("accepted: {:?}", self.contents))
     }
 }
 
 /// Returns a file with one service that has these further keys.
 fn web(keys: &str) -> String {
-    format!("services:\n  web:\n    image: a\n{}", keys.lines().map(|line| format!("    {line}\n")).collect::<String>())
+    format!(
+        "services:\n  web:\n    image: a\n{}",
+        keys.lines()
+            .map(|line| format!("    {line}\n"))
+            .collect::<String>()
+    )
 }
 
 /// The expected documents have the layout of `docker stack config` of client 28.5.2, and the values of Compose.
 #[test]
 fn files_are_printed_in_the_layout_of_dockers_client() {
-    let files = [include_str!("../tests/files/whole.yml"), include_str!("../tests/files/over.yml")];
+    let files = [
+        include_str!("../tests/files/whole.yml"),
+        include_str!("../tests/files/over.yml"),
+    ];
     let variables = "Q=1\nQUOTED=\"x y\"\n# none\nEMPTY=\n";
-    let whole = Case::of(&files[..1]).with("/srv/app/web.env", variables).config();
+    let whole = Case::of(&files[..1])
+        .with("/srv/app/web.env", variables)
+        .config();
     assert_eq!(whole, include_str!("../tests/files/whole.out"));
-    let merged = Case::of(&files).with("/srv/app/web.env", variables).config();
+    let merged = Case::of(&files)
+        .with("/srv/app/web.env", variables)
+        .config();
     assert_eq!(merged, include_str!("../tests/files/merged.out"));
     // What is printed says the same again.
     let again = Case::of(&[&whole.replace("    env_file:\n      - web.env\n", "")]).config();
@@ -109,13 +145,33 @@ fn fifty_stacks_are_read_as_by_dockers_client() {
     for (name, want) in printed.lines().filter_map(|line| line.split_once(' ')) {
         let files = &[format!("/srv/{name}")];
         let environment = &BTreeMap::from([("HOME".to_owned(), "/root".to_owned())]);
-        let loaded =
-            Case::of(&[]).load(|request| config(&Request { files, environment, read_file: &read, ..*request }));
+        let loaded = Case::of(&[]).load(|request| {
+            config(&Request {
+                files,
+                environment,
+                read_file: &read,
+                ..*request
+            })
+        });
         // Docker's client keeps `$$` in a default, which breaks the hash of a password.
-        let escape = |line: &str| if line.contains(":$apr1$") { line.replace('$', "$$") } else { line.to_owned() };
-        let text: String = loaded.unwrap().0.split_inclusive('\n').map(escape).collect();
+        let escape = |line: &str| {
+            if line.contains(":$apr1$") {
+                line.replace('$', "$$")
+            } else {
+                line.to_owned()
+            }
+        };
+        let text: String = loaded
+            .unwrap()
+            .0
+            .split_inclusive('\n')
+            .map(escape)
+            .collect();
         // Docker's client drops the address of a port.
-        let text: String = text.split_inclusive('\n').filter(|line| !line.contains(" host_ip: ")).collect();
+        let text: String = text
+            .split_inclusive('\n')
+            .filter(|line| !line.contains(" host_ip: "))
+            .collect();
         if hex::encode(Sha256::digest(&text)) != want {
             others.push(format!("{name}:\n{text}"));
         }
@@ -137,54 +193,130 @@ fn a_small_service_is_what_dockers_client_sends() {
 #[test]
 fn settings_reach_the_spec() {
     for (keys, pointer, want) in [
-        ("ports: ['443:4443', '80:8080/udp']", "/EndpointSpec/Ports/0/PublishedPort", json!(80)),
-        ("deploy: {endpoint_mode: dnsrr}", "/EndpointSpec/Mode", json!("dnsrr")),
+        (
+            "ports: ['443:4443', '80:8080/udp']",
+            "/EndpointSpec/Ports/0/PublishedPort",
+            json!(80),
+        ),
+        (
+            "deploy: {endpoint_mode: dnsrr}",
+            "/EndpointSpec/Mode",
+            json!("dnsrr"),
+        ),
         ("deploy: {mode: global}", "/Mode", json!({"Global": {}})),
-        ("deploy: {mode: replicated-job, replicas: 3}", "/Mode/ReplicatedJob/TotalCompletions", json!(3)),
+        (
+            "deploy: {mode: replicated-job, replicas: 3}",
+            "/Mode/ReplicatedJob/TotalCompletions",
+            json!(3),
+        ),
         ("scale: 4", "/Mode/Replicated/Replicas", json!(4)),
-        ("deploy: {update_config: {order: start-first}}", "/UpdateConfig/Parallelism", json!(1)),
+        (
+            "deploy: {update_config: {order: start-first}}",
+            "/UpdateConfig/Parallelism",
+            json!(1),
+        ),
         (
             "deploy: {resources: {limits: {cpus: '0.5'}}}",
             "/TaskTemplate/Resources/Limits",
             json!({"NanoCPUs": 500_000_000}),
         ),
-        ("mem_limit: 64m\ncpus: 2", "/TaskTemplate/Resources/Limits/MemoryBytes", json!(64 << 20)),
-        ("restart: on-failure:3", "/TaskTemplate/RestartPolicy/MaxAttempts", json!(3)),
-        ("restart: always", "/TaskTemplate/RestartPolicy/Condition", json!("any")),
-        ("logging: {driver: none}", "/TaskTemplate/LogDriver", json!({"Name": "none"})),
+        (
+            "mem_limit: 64m\ncpus: 2",
+            "/TaskTemplate/Resources/Limits/MemoryBytes",
+            json!(64 << 20),
+        ),
+        (
+            "restart: on-failure:3",
+            "/TaskTemplate/RestartPolicy/MaxAttempts",
+            json!(3),
+        ),
+        (
+            "restart: always",
+            "/TaskTemplate/RestartPolicy/Condition",
+            json!("any"),
+        ),
+        (
+            "logging: {driver: none}",
+            "/TaskTemplate/LogDriver",
+            json!({"Name": "none"}),
+        ),
         (
             "deploy: {placement: {preferences: [{spread: node.labels.a}]}}",
             "/TaskTemplate/Placement/Preferences/0/Spread/SpreadDescriptor",
             json!("node.labels.a"),
         ),
-        ("entrypoint: x y\ncommand: [z]", "/TaskTemplate/ContainerSpec/Command", json!(["x", "y"])),
+        (
+            "entrypoint: x y\ncommand: [z]",
+            "/TaskTemplate/ContainerSpec/Command",
+            json!(["x", "y"]),
+        ),
         (
             "cap_add: [net_admin, CAP_CHOWN]\ncap_drop: [ALL, CHOWN]",
             "/TaskTemplate/ContainerSpec/CapabilityDrop",
             json!(["ALL"]),
         ),
-        ("environment: [B=2, A, SET]", "/TaskTemplate/ContainerSpec/Env", json!(["A", "B=2", "SET=1"])),
-        ("extra_hosts: ['a:1.2.3.4', 'b=[::1]']", "/TaskTemplate/ContainerSpec/Hosts", json!(["1.2.3.4 a", "::1 b"])),
-        ("healthcheck: {disable: true}", "/TaskTemplate/ContainerSpec/Healthcheck/Test", json!(["NONE"])),
+        (
+            "environment: [B=2, A, SET]",
+            "/TaskTemplate/ContainerSpec/Env",
+            json!(["A", "B=2", "SET=1"]),
+        ),
+        (
+            "extra_hosts: ['a:1.2.3.4', 'b=[::1]']",
+            "/TaskTemplate/ContainerSpec/Hosts",
+            json!(["1.2.3.4 a", "::1 b"]),
+        ),
+        (
+            "healthcheck: {disable: true}",
+            "/TaskTemplate/ContainerSpec/Healthcheck/Test",
+            json!(["NONE"]),
+        ),
         (
             "healthcheck: {test: curl x, interval: 3s}",
             "/TaskTemplate/ContainerSpec/Healthcheck/Interval",
             json!(3_000_000_000u64),
         ),
-        ("stop_grace_period: 1m", "/TaskTemplate/ContainerSpec/StopGracePeriod", json!(60_000_000_000u64)),
-        ("init: false", "/TaskTemplate/ContainerSpec/Init", json!(false)),
+        (
+            "stop_grace_period: 1m",
+            "/TaskTemplate/ContainerSpec/StopGracePeriod",
+            json!(60_000_000_000u64),
+        ),
+        (
+            "init: false",
+            "/TaskTemplate/ContainerSpec/Init",
+            json!(false),
+        ),
         (
             "ulimits: {nofile: 5}",
             "/TaskTemplate/ContainerSpec/Ulimits",
             json!([{"Name": "nofile", "Soft": 5, "Hard": 5}]),
         ),
-        ("secrets: [{source: s, mode: '0440'}]", "/TaskTemplate/ContainerSpec/Secrets/0/File/Mode", json!(0o440)),
-        ("group_add: [12]", "/TaskTemplate/ContainerSpec/Groups", json!(["12"])),
-        ("volumes: ['./a:/b:ro']", "/TaskTemplate/ContainerSpec/Mounts/0/Source", json!("/srv/app/a")),
-        ("networks: {default: {aliases: [x]}}", "/TaskTemplate/Networks/0/Aliases", json!(["x", "web"])),
+        (
+            "secrets: [{source: s, mode: '0440'}]",
+            "/TaskTemplate/ContainerSpec/Secrets/0/File/Mode",
+            json!(0o440),
+        ),
+        (
+            "group_add: [12]",
+            "/TaskTemplate/ContainerSpec/Groups",
+            json!(["12"]),
+        ),
+        (
+            "volumes: ['./a:/b:ro']",
+            "/TaskTemplate/ContainerSpec/Mounts/0/Source",
+            json!("/srv/app/a"),
+        ),
+        (
+            "networks: {default: {aliases: [x]}}",
+            "/TaskTemplate/Networks/0/Aliases",
+            json!(["x", "web"]),
+        ),
     ] {
         let spec = Case::of(&[&(web(keys) + "secrets: {s: {external: true}}\n")]).spec();
-        assert_eq!(spec.pointer(pointer).unwrap_or(&Json::Null), &want, "{keys}: {spec}");
+        assert_eq!(
+            spec.pointer(pointer).unwrap_or(&Json::Null),
+            &want,
+            "{keys}: {spec}"
+        );
     }
 }
 
@@ -197,15 +329,31 @@ fn objects_have_the_names_and_labels_of_dockers_client() {
            volumes: {v: , w: {name: shared, driver_opts: {type: nfs}}, ext: {external: true}}\n";
     let case = Case::of(&[&text]).with("/srv/app/s", "secret");
     let (stack, _) = case.stack().unwrap();
-    assert_eq!(stack.networks.iter().map(|network| &*network.name).collect::<Vec<_>>(), ["st_default", "st_in"]);
+    assert_eq!(
+        stack
+            .networks
+            .iter()
+            .map(|network| &*network.name)
+            .collect::<Vec<_>>(),
+        ["st_default", "st_in"]
+    );
     assert_eq!(stack.networks[1].driver, "overlay");
     assert_eq!(stack.external_networks, ["host", "out"]);
     let [secret, config] = [&stack.secrets, &stack.configs].map(|files| json!(files));
     let stack_label = "com.docker.stack.namespace";
-    assert_eq!(secret, json!([{"Name": "st_s", "Labels": {stack_label: "st"}, "Data": "c2VjcmV0"}]));
-    assert_eq!(config, json!([{"Name": "c-2", "Labels": {"a": "b", stack_label: "st"}, "Data": "aGVsbG8="}]));
+    assert_eq!(
+        secret,
+        json!([{"Name": "st_s", "Labels": {stack_label: "st"}, "Data": "c2VjcmV0"}])
+    );
+    assert_eq!(
+        config,
+        json!([{"Name": "c-2", "Labels": {"a": "b", stack_label: "st"}, "Data": "aGVsbG8="}])
+    );
     let container = &json!(stack.services[0].spec)["TaskTemplate"]["ContainerSpec"];
-    assert_eq!(container["Secrets"][0]["File"], json!({"Name": "own", "UID": "0", "GID": "0", "Mode": 0o400}));
+    assert_eq!(
+        container["Secrets"][0]["File"],
+        json!({"Name": "own", "UID": "0", "GID": "0", "Mode": 0o400})
+    );
     assert_eq!(container["Secrets"][1]["SecretName"], "st_s");
     let mounts = json!([
         {"Type": "volume", "Source": "st_v", "Target": "/v", "VolumeOptions": {"Labels": {stack_label: "st"}}},
@@ -224,9 +372,18 @@ fn errors_say_where_and_what_to_do() {
     for (text, want) in [
         ("services: [", "a.yml:1: the YAML is malformed"),
         ("", "a.yml: top-level object must be a mapping"),
-        (&web("imagee: x"), "a.yml:4: services.web: unknown key 'imagee'; did you mean 'image'?"),
-        (&web("ports:\n  - 80\n  - web"), "a.yml:6: services.web.ports[1]: 'web' is not a port, expected"),
-        (&web("ports: ['1-3:1-2']"), "services.web.ports[0]: the ranges of '1-3:1-2' differ in length"),
+        (
+            &web("imagee: x"),
+            "a.yml:4: services.web: unknown key 'imagee'; did you mean 'image'?",
+        ),
+        (
+            &web("ports:\n  - 80\n  - web"),
+            "a.yml:6: services.web.ports[1]: 'web' is not a port, expected",
+        ),
+        (
+            &web("ports: ['1-3:1-2']"),
+            "services.web.ports[0]: the ranges of '1-3:1-2' differ in length",
+        ),
         (
             &web("command: [sleep, 5]"),
             "a.yml:4: services.web.command[1]: expected a text, not the number 5; put it in quotes",
@@ -235,9 +392,18 @@ fn errors_say_where_and_what_to_do() {
             &web("deploy:\n  replicas: many"),
             "a.yml:5: services.web.deploy.replicas: expected a whole number, not 'many'",
         ),
-        (&web("healthcheck: {interval: 5}"), "services.web.healthcheck.interval: expected a duration such as 10s"),
-        ("web: {image: a}", "a.yml:1: unknown key 'web'; if it is a service, it belongs below services"),
-        (&web("healthcheck:\n  test: [curl, x]"), "a.yml:5: services.web.healthcheck.test: a list begins with CMD or"),
+        (
+            &web("healthcheck: {interval: 5}"),
+            "services.web.healthcheck.interval: expected a duration such as 10s",
+        ),
+        (
+            "web: {image: a}",
+            "a.yml:1: unknown key 'web'; if it is a service, it belongs below services",
+        ),
+        (
+            &web("healthcheck:\n  test: [curl, x]"),
+            "a.yml:5: services.web.healthcheck.test: a list begins with CMD or",
+        ),
         (
             &web("deploy: {update_config: {order: start_first}}"),
             "deploy.update_config.order: expected one of start-first, stop-first, not 'start_first'",
@@ -251,10 +417,22 @@ fn errors_say_where_and_what_to_do() {
             &web("volumes: ['data:/x']"),
             "services.web.volumes[0]: undefined volume 'data': define it under the top-level volumes",
         ),
-        (&web("networks: [back]"), "services.web.networks: undefined network 'back'"),
-        (&web("secrets: [s]"), "services.web.secrets[0]: undefined secret 's'"),
-        (&web("cpuset: 5"), "services.web.cpuset: this key is not supported: set limits with deploy.resources"),
-        (&web("credential_spec: {file: x}"), "services.web: credential specs are not supported yet"),
+        (
+            &web("networks: [back]"),
+            "services.web.networks: undefined network 'back'",
+        ),
+        (
+            &web("secrets: [s]"),
+            "services.web.secrets[0]: undefined secret 's'",
+        ),
+        (
+            &web("cpuset: 5"),
+            "services.web.cpuset: this key is not supported: set limits with deploy.resources",
+        ),
+        (
+            &web("credential_spec: {file: x}"),
+            "services.web: credential specs are not supported yet",
+        ),
         (
             &web("volumes: [{type: image, source: a, target: /b}]"),
             "services.web.volumes[0]: mounts of type image are not supported",
@@ -263,16 +441,31 @@ fn errors_say_where_and_what_to_do() {
             &web("volumes: [{type: tmpfs, target: /b, bind: {propagation: shared}}]"),
             "bind options are incompatible with type tmpfs",
         ),
-        (&web("deploy: {mode: global, replicas: 2}"), "services.web.deploy: replicas can only be used with replicated"),
-        (&web("env_file: x"), "a.yml:4: services.web.env_file: failed to read /srv/app/x"),
+        (
+            &web("deploy: {mode: global, replicas: 2}"),
+            "services.web.deploy: replicas can only be used with replicated",
+        ),
+        (
+            &web("env_file: x"),
+            "a.yml:4: services.web.env_file: failed to read /srv/app/x",
+        ),
         ("services: {web: {}}", "services.web: no image specified"),
-        ("services: {'a b': {image: x}}", "services: the name 'a b' may only have"),
+        (
+            "services: {'a b': {image: x}}",
+            "services: the name 'a b' may only have",
+        ),
         (
             "services: {a: {image: x, depends_on: [b]}, b: {image: x, depends_on: [a]}}",
             "services: these depend on each other in a circle: a, b",
         ),
-        (&(web("secrets: [s]") + "secrets: {s: {driver: x}}"), "secrets.s: drivers of secrets are not supported yet"),
-        (&(web("secrets: [s]") + "secrets: {s: {environment: NO}}"), "secrets.s: the variable NO is not set"),
+        (
+            &(web("secrets: [s]") + "secrets: {s: {driver: x}}"),
+            "secrets.s: drivers of secrets are not supported yet",
+        ),
+        (
+            &(web("secrets: [s]") + "secrets: {s: {environment: NO}}"),
+            "secrets.s: the variable NO is not set",
+        ),
         (
             &(web("configs: [c]") + "configs: {c: {}}"),
             "configs.c: expected one of file, content, environment or external",
@@ -287,8 +480,14 @@ fn errors_say_where_and_what_to_do() {
 fn errors_in_merged_files_name_the_file_that_counts() {
     let base = web("volumes: ['data:/x']\nuser: x");
     for (over, want) in [
-        ("services: {}", "a.yml:4: services.web.volumes[0]: undefined volume 'data'"),
-        (&*web("\n\nvolumes: ['more:/a']"), "b.yml:6: services.web.volumes[0]: undefined volume 'more'"),
+        (
+            "services: {}",
+            "a.yml:4: services.web.volumes[0]: undefined volume 'data'",
+        ),
+        (
+            &*web("\n\nvolumes: ['more:/a']"),
+            "b.yml:6: services.web.volumes[0]: undefined volume 'more'",
+        ),
         (
             "volumes: {data: }\nsecrets:\n  s:\n    driver: x\nservices: {web: {secrets: [s]}}",
             "b.yml:3: secrets.s: drivers of secrets are not supported",
@@ -302,11 +501,26 @@ fn errors_in_merged_files_name_the_file_that_counts() {
 #[test]
 fn a_warning_is_given_only_where_the_user_has_something_to_do() {
     for (keys, want) in [
-        ("build: .\nprivileged: false\npull_policy: always\nipc: private\nports: [{target: 80, name: x}]", ""),
-        ("pid: host", "web: ignoring pid: tasks have namespaces of their own; remove the key"),
-        ("networks: {default: {ipv4_address: 10.0.0.9}}", "ignoring ipv4_address"),
-        ("network_mode: host\nports: ['81:80']", "ports have no effect"),
-        ("security_opt: [seccomp=own.json]", "ignoring security_opt seccomp=own.json"),
+        (
+            "build: .\nprivileged: false\npull_policy: always\nipc: private\nports: [{target: 80, name: x}]",
+            "",
+        ),
+        (
+            "pid: host",
+            "web: ignoring pid: tasks have namespaces of their own; remove the key",
+        ),
+        (
+            "networks: {default: {ipv4_address: 10.0.0.9}}",
+            "ignoring ipv4_address",
+        ),
+        (
+            "network_mode: host\nports: ['81:80']",
+            "ports have no effect",
+        ),
+        (
+            "security_opt: [seccomp=own.json]",
+            "ignoring security_opt seccomp=own.json",
+        ),
         ("user: $NO", "the variable NO is not set"),
     ] {
         Case::of(&[&web(keys)]).assert_warning(want);
@@ -316,22 +530,41 @@ fn a_warning_is_given_only_where_the_user_has_something_to_do() {
 #[test]
 fn a_port_keeps_its_address() {
     for (keys, want) in [
-        ("ports: ['127.0.0.1:80:80', '81:81']", Ok(json!({"80": "127.0.0.1"}))),
-        ("ports: ['[::1]:53-54:53-54/udp', '0.0.0.0:81:81']", Ok(json!({"53/udp": "::1", "54/udp": "::1"}))),
-        ("ports: [{target: 80, published: 80, host_ip: 10.0.0.1}]", Ok(json!({"80": "10.0.0.1"}))),
+        (
+            "ports: ['127.0.0.1:80:80', '81:81']",
+            Ok(json!({"80": "127.0.0.1"})),
+        ),
+        (
+            "ports: ['[::1]:53-54:53-54/udp', '0.0.0.0:81:81']",
+            Ok(json!({"53/udp": "::1", "54/udp": "::1"})),
+        ),
+        (
+            "ports: [{target: 80, published: 80, host_ip: 10.0.0.1}]",
+            Ok(json!({"80": "10.0.0.1"})),
+        ),
         (
             "ports: ['127.0.0.1:80:80']\ndeploy: {labels: {shoal.publish.80/tcp: 10.0.0.1}}",
             Ok(json!({"80/tcp": "10.0.0.1"})),
         ),
-        ("ports: ['127.0.0.1::80']", Err("would be open on all addresses")),
-        ("ports: [{target: 80, published: 80, host_ip: 127.0.0.1, mode: host}]", Err("would be open on all addresses")),
-        ("ports: [{target: 80, published: 80, host_ip: localhost}]", Err("is not an IP address")),
+        (
+            "ports: ['127.0.0.1::80']",
+            Err("would be open on all addresses"),
+        ),
+        (
+            "ports: [{target: 80, published: 80, host_ip: 127.0.0.1, mode: host}]",
+            Err("would be open on all addresses"),
+        ),
+        (
+            "ports: [{target: 80, published: 80, host_ip: localhost}]",
+            Err("is not an IP address"),
+        ),
     ] {
         match (Case::of(&[&web(keys)]).stack(), want) {
             (Ok((stack, _)), Ok(want)) => {
                 let labels = stack.services[0].spec.labels.iter();
-                let got: BTreeMap<_, _> =
-                    labels.filter_map(|(name, value)| Some((name.strip_prefix("shoal.publish.")?, value))).collect();
+                let got: BTreeMap<_, _> = labels
+                    .filter_map(|(name, value)| Some((name.strip_prefix("shoal.publish.")?, value)))
+                    .collect();
                 assert_eq!(json!(got), want, "{keys}");
             }
             (Err(error), Err(want)) => assert!(error.contains(want), "{keys}: {error}"),
@@ -342,12 +575,21 @@ fn a_port_keeps_its_address() {
 
 #[test]
 fn an_optional_file_that_cannot_be_read_is_an_error() {
-    for (path, keys) in [("/srv/app/.env", "user: a"), ("/srv/app/more", "env_file: [{path: more, required: false}]")] {
+    for (path, keys) in [
+        ("/srv/app/.env", "user: a"),
+        ("/srv/app/more", "env_file: [{path: more, required: false}]"),
+    ] {
         let mut case = Case::of(&[&web(keys)]);
-        case.contents.insert(path.to_owned(), Err(ErrorKind::NotFound));
+        case.contents
+            .insert(path.to_owned(), Err(ErrorKind::NotFound));
         assert!(case.stack().is_ok(), "{path}");
-        case.contents.insert(path.to_owned(), Err(ErrorKind::PermissionDenied));
-        assert!(case.stack().is_err_and(|error| error.contains("permission denied")), "{path}");
+        case.contents
+            .insert(path.to_owned(), Err(ErrorKind::PermissionDenied));
+        assert!(
+            case.stack()
+                .is_err_and(|error| error.contains("permission denied")),
+            "{path}"
+        );
     }
 }
 
@@ -356,23 +598,54 @@ fn services_come_after_what_they_depend_on() {
     let text = "services:\n  api: {image: x, depends_on: {db: {condition: service_healthy}, job: {condition: service_completed_successfully}}}\n  \
         db: {image: x}\n  job: {image: x, depends_on: [db]}\n  all: {image: x, depends_on: [api]}\n";
     let (stack, _) = Case::of(&[text]).stack().unwrap();
-    let names: Vec<&str> = stack.services.iter().map(|service| &*service.spec.name).collect();
+    let names: Vec<&str> = stack
+        .services
+        .iter()
+        .map(|service| &*service.spec.name)
+        .collect();
     assert_eq!(names, ["st_db", "st_job", "st_api", "st_all"]);
-    let after = |name: &str, condition| Dependency { service: name.to_owned(), condition, is_required: true };
-    assert_eq!(stack.services[2].after, [after("st_db", Condition::Healthy), after("st_job", Condition::Completed)]);
-    assert!(stack.services[1].after.is_empty(), "the short form only orders");
+    let after = |name: &str, condition| Dependency {
+        service: name.to_owned(),
+        condition,
+        is_required: true,
+    };
+    assert_eq!(
+        stack.services[2].after,
+        [
+            after("st_db", Condition::Healthy),
+            after("st_job", Condition::Completed)
+        ]
+    );
+    assert!(
+        stack.services[1].after.is_empty(),
+        "the short form only orders"
+    );
     let policy = &json!(stack.services[1].spec)["TaskTemplate"]["RestartPolicy"];
-    assert_eq!(policy["Condition"], "none", "it would never complete otherwise");
-    let actions = stack.services.iter().map(|service| json!(service.spec)["UpdateConfig"]["FailureAction"].clone());
-    assert!(actions.take(2).eq([Json::Null, json!("continue")]), "its end would pause its update otherwise");
+    assert_eq!(
+        policy["Condition"], "none",
+        "it would never complete otherwise"
+    );
+    let actions = stack
+        .services
+        .iter()
+        .map(|service| json!(service.spec)["UpdateConfig"]["FailureAction"].clone());
+    assert!(
+        actions.take(2).eq([Json::Null, json!("continue")]),
+        "its end would pause its update otherwise"
+    );
 }
 
 #[test]
 fn later_files_can_forget_what_earlier_ones_say() {
-    let base = web("ports: ['80:80']\nenvironment: {A: 1, B: 2}\ncommand: x\nuser: me") + "  gone: {image: x}\n";
+    let base = web("ports: ['80:80']\nenvironment: {A: 1, B: 2}\ncommand: x\nuser: me")
+        + "  gone: {image: x}\n";
     let over = "services:\n  web: {ports: !override ['81:81'], environment: {A: !reset null}, command: !reset [], user: !reset }\n  \
         gone: !reset null\n  late: {extends: web, ports: !reset []}\n";
-    let spec = Case::of(&[&base, &over.replace("  late: {extends: web, ports: !reset []}\n", "")]).spec();
+    let spec = Case::of(&[
+        &base,
+        &over.replace("  late: {extends: web, ports: !reset []}\n", ""),
+    ])
+    .spec();
     let container = &spec["TaskTemplate"]["ContainerSpec"];
     assert_eq!(spec["EndpointSpec"]["Ports"].as_array().unwrap().len(), 1);
     assert_eq!(
@@ -416,25 +689,45 @@ fn every_key_has_an_effect_or_a_warning() {
     let (base, none) = Case::of(&[&web("")]).stack().unwrap();
     assert!(none.is_empty(), "{none:?}");
     // These only matter together with another key, or to commands of Compose other than `up --detach`.
-    let silent =
-        ["attach", "cpu_period", "develop", "expose", "image", "platform", "pull_policy", "pull_refresh_after"];
-    for field in crate::schema::SERVICE.iter().filter(|field| !silent.contains(&field.name)) {
+    let silent = [
+        "attach",
+        "cpu_period",
+        "develop",
+        "expose",
+        "image",
+        "platform",
+        "pull_policy",
+        "pull_refresh_after",
+    ];
+    for field in crate::schema::SERVICE
+        .iter()
+        .filter(|field| !silent.contains(&field.name))
+    {
         let usual = match field.kind {
             Kind::Bool => "true",
             Kind::Integer | Kind::TextOrNumber => "5",
             Kind::Texts | Kind::TextsOrNumbers => "[CHOWN]",
             _ => "x",
         };
-        let value = values.iter().find(|(name, _)| *name == field.name).map_or(usual, |(_, value)| value);
+        let value = values
+            .iter()
+            .find(|(name, _)| *name == field.name)
+            .map_or(usual, |(_, value)| value);
         match Case::of(&[&web(&format!("{}: {value}", field.name))]).stack() {
             Ok((stack, warnings)) => {
-                let is_same = |service: &StackService| service.spec == base.services[0].spec && service.build.is_none();
+                let is_same = |service: &StackService| {
+                    service.spec == base.services[0].spec && service.build.is_none()
+                };
                 let has_effect = !stack.services.iter().any(is_same) || !warnings.is_empty();
                 assert!(has_effect, "{}: {value} is forgotten", field.name);
             }
             Err(reason) => {
                 let is_named = reason.contains(&format!("services.web.{}", field.name));
-                assert!(is_named || field.name == "credential_spec", "{}: {reason}", field.name);
+                assert!(
+                    is_named || field.name == "credential_spec",
+                    "{}: {reason}",
+                    field.name
+                );
             }
         }
     }
@@ -454,16 +747,34 @@ fn files_for_docker_compose_are_read() {
         )
         .with("/srv/app/sub/.env", "TAG=8");
     let (stack, _) = case.stack().unwrap();
-    let specs: BTreeMap<&str, Json> =
-        stack.services.iter().map(|service| (&*service.spec.name, json!(service.spec))).collect();
-    assert_eq!(specs.keys().copied().collect::<Vec<_>>(), ["st_late", "st_more", "st_web"]);
+    let specs: BTreeMap<&str, Json> = stack
+        .services
+        .iter()
+        .map(|service| (&*service.spec.name, json!(service.spec)))
+        .collect();
+    assert_eq!(
+        specs.keys().copied().collect::<Vec<_>>(),
+        ["st_late", "st_more", "st_web"]
+    );
     let container = |name: &str| &specs[name]["TaskTemplate"]["ContainerSpec"];
     assert_eq!(container("st_web")["Env"], json!(["A=1", "B=3", "TAG=7"]));
     assert_eq!(container("st_web")["Mounts"][0]["Source"], "/srv/app/lib/d");
     assert_eq!(container("st_late")["Image"], "late");
-    assert_eq!(container("st_more")["Image"], "more:7", "the variables of the whole come first");
-    assert_eq!(container("st_more")["Args"], json!(["p"]), "the user's own count most");
-    assert_eq!(container("st_more")["Mounts"][0]["Source"], "/srv/app/sub/d");
-    let circle = Case::of(&["services: {a: {image: x, extends: b}, b: {image: x, extends: a}}"]).refusal();
+    assert_eq!(
+        container("st_more")["Image"],
+        "more:7",
+        "the variables of the whole come first"
+    );
+    assert_eq!(
+        container("st_more")["Args"],
+        json!(["p"]),
+        "the user's own count most"
+    );
+    assert_eq!(
+        container("st_more")["Mounts"][0]["Source"],
+        "/srv/app/sub/d"
+    );
+    let circle =
+        Case::of(&["services: {a: {image: x, extends: b}, b: {image: x, extends: a}}"]).refusal();
     assert!(circle.contains("is it a circle?"), "{circle}");
 }

@@ -32,25 +32,45 @@ pub(crate) fn texts(list: &Json) -> impl Iterator<Item = &str> {
 }
 
 pub(crate) fn entries(mapping: &Json) -> impl Iterator<Item = (&str, &Json)> {
-    mapping.as_object().into_iter().flatten().map(|(key, value)| (key.as_str(), value))
+    mapping
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(|(key, value)| (key.as_str(), value))
 }
 
 /// Returns the entries of a mapping that have a text as their value.
 pub(crate) fn strings(mapping: &Json) -> BTreeMap<String, String> {
-    entries(mapping).filter_map(|(key, value)| Some((key.to_owned(), value.as_str()?.to_owned()))).collect()
+    entries(mapping)
+        .filter_map(|(key, value)| Some((key.to_owned(), value.as_str()?.to_owned())))
+        .collect()
 }
 
 /// Returns the items of the list under a key, without adding the key.
 pub(crate) fn items_mut<'a>(parent: &'a mut Json, key: &str) -> impl Iterator<Item = &'a mut Json> {
-    parent.get_mut(key).and_then(Json::as_array_mut).into_iter().flatten()
+    parent
+        .get_mut(key)
+        .and_then(Json::as_array_mut)
+        .into_iter()
+        .flatten()
 }
 
 /// Returns the entries of the mapping under a key, without adding the key.
-pub(crate) fn entries_mut<'a>(parent: &'a mut Json, key: &str) -> impl Iterator<Item = (&'a String, &'a mut Json)> {
-    parent.get_mut(key).and_then(Json::as_object_mut).into_iter().flatten()
+pub(crate) fn entries_mut<'a>(
+    parent: &'a mut Json,
+    key: &str,
+) -> impl Iterator<Item = (&'a String, &'a mut Json)> {
+    parent
+        .get_mut(key)
+        .and_then(Json::as_object_mut)
+        .into_iter()
+        .flatten()
 }
 
 /// Removes a key and returns its value.
 pub(crate) fn remove(parent: &mut Json, key: &str) -> Json {
-    parent.as_object_mut().and_then(|entries| entries.remove(key)).unwrap_or_default()
+    parent
+        .as_object_mut()
+        .and_then(|entries| entries.remove(key))
+        .unwrap_or_default()
 }

@@ -88,14 +88,21 @@ impl Value {
             Self::Float(number) => json!(number),
             Self::Text(text) => json!(text),
             Self::List(items) => items.iter().map(|item| item.value.to_json()).collect(),
-            Self::Map(entries) => entries.iter().map(|(key, item)| (key, item.value.to_json())).collect(),
+            Self::Map(entries) => entries
+                .iter()
+                .map(|(key, item)| (key, item.value.to_json()))
+                .collect(),
         }
     }
 }
 
 impl Node {
     pub(crate) fn get(&self, key: &str) -> Option<&Self> {
-        if let Value::Map(entries) = &self.value { entries.get(key) } else { None }
+        if let Value::Map(entries) = &self.value {
+            entries.get(key)
+        } else {
+            None
+        }
     }
 
     /// Returns the charge for a copy.
@@ -105,7 +112,11 @@ impl Node {
             Value::Text(text) => VALUE_BYTES + text.len(),
             Value::List(items) => VALUE_BYTES + items.iter().map(Self::size).sum::<usize>(),
             Value::Map(entries) => {
-                MAPPING_BYTES + entries.iter().map(|(key, item)| key.len() + item.size()).sum::<usize>()
+                MAPPING_BYTES
+                    + entries
+                        .iter()
+                        .map(|(key, item)| key.len() + item.size())
+                        .sum::<usize>()
             }
         }
     }
@@ -136,19 +147,29 @@ impl Node {
             }),
             _ => {}
         }
-        if matches!(self.role, Role::Reset | Role::Override) { true.into() } else { resets }
+        if matches!(self.role, Role::Reset | Role::Override) {
+            true.into()
+        } else {
+            resets
+        }
     }
 }
 
 /// Parses the documents of a file, and leaves out empty ones.
 pub(crate) fn parse(text: &str, budget: &Budget) -> Result<Vec<Document>, Fault> {
-    parse_strict(text, budget)
-        .or_else(|fault| lenient::to_strict(text).map_or(Err(fault), |text| parse_strict(&text, budget)))
+    parse_strict(text, budget).or_else(|fault| {
+        lenient::to_strict(text).map_or(Err(fault), |text| parse_strict(&text, budget))
+    })
 }
 
 fn parse_strict(text: &str, budget: &Budget) -> Result<Vec<Document>, Fault> {
     let mut parser = Parser::new_from_str(text);
-    let mut builder = Builder { budget, documents: Vec::new(), open: Vec::new(), anchors: BTreeMap::new() };
+    let mut builder = Builder {
+        budget,
+        documents: Vec::new(),
+        open: Vec::new(),
+        anchors: BTreeMap::new(),
+    };
     while let Some(event) = parser.next_event() {
         let (event, span) = event.map_err(|error| syntax_error(text, &error))?;
         builder.handle_event(event, span.start.line())?;
@@ -159,16 +180,28 @@ fn parse_strict(text: &str, budget: &Budget) -> Result<Vec<Document>, Fault> {
 fn syntax_error(text: &str, error: &ScanError) -> Fault {
     // A missing bracket is only noticed after the last line.
     let line = error.marker().line().min(text.lines().count());
-    let has_no_break_space =
-        |content: &str| content.split('#').next().is_some_and(|code| code.contains(NO_BREAK_SPACE));
-    let remedy = match (1..=line).zip(text.lines()).filter(|(_, content)| has_no_break_space(content)).last() {
+    let has_no_break_space = |content: &str| {
+        content
+            .split('#')
+            .next()
+            .is_some_and(|code| code.contains(NO_BREAK_SPACE))
+    };
+    let remedy = match (1..=line)
+        .zip(text.lines())
+        .filter(|(_, content)| has_no_break_space(content))
+        .last()
+    {
         _ if error.info().contains("tab") => "; indent with spaces".to_owned(),
         Some((suspect, _)) => format!("; line {suspect} has {NO_BREAK_SPACE_HINT}"),
         None => String::new(),
     };
     Fault::on_line(
         line,
-        format!("the YAML is malformed at column {}: {}{remedy}", error.marker().col() + 1, error.info()),
+        format!(
+            "the YAML is malformed at column {}: {}{remedy}",
+            error.marker().col() + 1,
+            error.info()
+        ),
     )
 }
 
@@ -191,41 +224,82 @@ struct Collection {
 
 impl Builder<'_> {
     fn handle_event(&mut self, event: Event<'_>, line: usize) -> Result<(), Fault> {
-        let too_deep = || Err(Fault::on_line(line, format!("the file has more than {DEPTH_MAX} levels")));
+        let too_deep = || {
+            Err(Fault::on_line(
+                line,
+                format!("the file has more than {DEPTH_MAX} levels"),
+            ))
+        };
         match event {
-            Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentStart(_) | Event::DocumentEnd => {
-                Ok(())
-            }
+            Event::Nothing
+            | Event::StreamStart
+            | Event::StreamEnd
+            | Event::DocumentStart(_)
+            | Event::DocumentEnd => Ok(()),
             Event::Alias(anchor) => {
                 let node = self.anchors.get(&anchor);
-                let node = node.ok_or_else(|| Fault::on_line(line, "the alias is part of what it stands for"))?;
+                let node = node.ok_or_else(|| {
+                    Fault::on_line(line, "the alias is part of what it stands for")
+                })?;
                 self.budget.charge(node.size())?;
                 if self.open.len() + node.depth() > DEPTH_MAX {
                     return too_deep();
                 }
-                self.add(Node { line, ..node.clone() }, 0)
+                self.add(
+                    Node {
+                        line,
+                        ..node.clone()
+                    },
+                    0,
+                )
             }
             Event::Scalar(text, style, anchor, tag) => {
                 let is_plain = style == ScalarStyle::Plain;
                 let (tag, role) = split_tag(tag.as_deref());
-                let role = if is_plain && tag.is_none() && text == "<<" { Role::MergeKey } else { role };
+                let role = if is_plain && tag.is_none() && text == "<<" {
+                    Role::MergeKey
+                } else {
+                    role
+                };
                 self.budget.charge(VALUE_BYTES)?;
-                let value =
-                    scalar::resolve(text.into_owned(), is_plain, tag).map_err(|reason| Fault::on_line(line, reason))?;
+                let value = scalar::resolve(text.into_owned(), is_plain, tag)
+                    .map_err(|reason| Fault::on_line(line, reason))?;
                 self.add(Node { line, value, role }, anchor)
             }
-            Event::SequenceStart(..) | Event::MappingStart(..) if self.open.len() >= DEPTH_MAX => too_deep(),
+            Event::SequenceStart(..) | Event::MappingStart(..) if self.open.len() >= DEPTH_MAX => {
+                too_deep()
+            }
             Event::SequenceStart(anchor, tag) | Event::MappingStart(anchor, tag) => {
                 let (tag, role) = split_tag(tag.as_deref());
                 if let Some(tag) = tag.filter(|tag| !tag.is_yaml_core_schema()) {
-                    return Err(Fault::on_line(line, format!("the tag {tag} is not supported")));
+                    return Err(Fault::on_line(
+                        line,
+                        format!("the tag {tag} is not supported"),
+                    ));
                 }
-                self.open.push(Collection { line, anchor, role, children: Vec::new() });
+                self.open.push(Collection {
+                    line,
+                    anchor,
+                    role,
+                    children: Vec::new(),
+                });
                 self.budget.charge(MAPPING_BYTES)
             }
             Event::SequenceEnd | Event::MappingEnd => {
-                let Some(Collection { line, anchor, role, children }) = self.open.pop() else { return Ok(()) };
-                let value = if event == Event::SequenceEnd { Value::List(children) } else { mapping(children)? };
+                let Some(Collection {
+                    line,
+                    anchor,
+                    role,
+                    children,
+                }) = self.open.pop()
+                else {
+                    return Ok(());
+                };
+                let value = if event == Event::SequenceEnd {
+                    Value::List(children)
+                } else {
+                    mapping(children)?
+                };
                 self.add(Node { line, value, role }, anchor)
             }
         }
@@ -240,7 +314,10 @@ impl Builder<'_> {
         match self.open.last_mut() {
             Some(parent) => parent.children.push(node),
             None if node.value == Value::Null => {}
-            None => self.documents.push(Document { resets: node.take_resets(), root: node }),
+            None => self.documents.push(Document {
+                resets: node.take_resets(),
+                root: node,
+            }),
         }
         Ok(())
     }
@@ -264,24 +341,39 @@ fn mapping(children: Vec<Node>) -> Result<Value, Fault> {
     let mut children = children.into_iter();
     while let Some((key, node)) = children.next().zip(children.next()) {
         let fault = |reason: String| Fault::on_line(key.line, reason);
-        let name = as_text(&key.value).ok_or_else(|| fault(format!("{} cannot be a key", key.value.describe())))?;
+        let name = as_text(&key.value)
+            .ok_or_else(|| fault(format!("{} cannot be a key", key.value.describe())))?;
         // People look at the line of the key, even if the value begins below it.
-        let node = Node { line: key.line, ..node };
-        let earlier =
-            if key.role == Role::MergeKey { merged.replace(node) } else { entries.insert(name.clone(), node) };
+        let node = Node {
+            line: key.line,
+            ..node
+        };
+        let earlier = if key.role == Role::MergeKey {
+            merged.replace(node)
+        } else {
+            entries.insert(name.clone(), node)
+        };
         if earlier.is_some() {
-            return Err(fault(format!("the key {name} is there twice: keep one of them")));
+            return Err(fault(format!(
+                "the key {name} is there twice: keep one of them"
+            )));
         }
     }
     let sources = match merged {
-        Some(Node { value: Value::List(items), .. }) => items,
+        Some(Node {
+            value: Value::List(items),
+            ..
+        }) => items,
         other => Vec::from_iter(other),
     };
     for Node { line, value, .. } in sources {
         let Value::Map(inherited) = value else {
             return Err(Fault::on_line(
                 line,
-                format!("<< expects a mapping or a list of them, not {}", value.describe()),
+                format!(
+                    "<< expects a mapping or a list of them, not {}",
+                    value.describe()
+                ),
             ));
         };
         for (name, node) in inherited {

@@ -40,7 +40,9 @@ pub(super) async fn connect(name: &str) -> Result<ForwardedSocket, CliError> {
         }
     }
     let (index, forwarded) = chosen.ok_or_else(|| {
-        CliError::Failed(format!("no manager of the context '{name}' answers; name a node with -H ssh://USER@HOST"))
+        CliError::Failed(format!(
+            "no manager of the context '{name}' answers; name a node with -H ssh://USER@HOST"
+        ))
     })?;
     if index > 0 {
         eprintln!("Using the manager {}.", forwarded.remote().authority());
@@ -53,12 +55,16 @@ pub(super) async fn connect(name: &str) -> Result<ForwardedSocket, CliError> {
 }
 
 async fn attempt(host: &str, cluster: &str) -> Result<(ForwardedSocket, Status), CliError> {
-    let remote: Remote = host.parse().map_err(|why| CliError::Failed(format!("'{host}': {why}")))?;
+    let remote: Remote = host
+        .parse()
+        .map_err(|why| CliError::Failed(format!("'{host}': {why}")))?;
     let forwarded = ForwardedSocket::open("ssh".as_ref(), &remote, ATTEMPT_TIMEOUT).await?;
     let info: Info = get(&forwarded, "/info").await?;
     // Only managers tell their cluster. The machine may have been given to another one since it was remembered.
     if info.swarm.cluster.is_none_or(|swarm| swarm.id != cluster) {
-        return Err(CliError::Failed(format!("{host} is locked, or is not a manager of this cluster")));
+        return Err(CliError::Failed(format!(
+            "{host} is locked, or is not a manager of this cluster"
+        )));
     }
     let status: Status = get(&forwarded, "/shoal/status").await?;
     Ok((forwarded, status))
@@ -67,6 +73,8 @@ async fn attempt(host: &str, cluster: &str) -> Result<(ForwardedSocket, Status),
 async fn get<T: DeserializeOwned>(forwarded: &ForwardedSocket, path: &str) -> Result<T, CliError> {
     let client = Client::new(Target::Ssh(forwarded.remote().clone()));
     let stream = client.connect_unix(forwarded.socket()).await?;
-    let response = client.exchange(stream, &[], Method::GET, path, empty(), ATTEMPT_TIMEOUT).await?;
+    let response = client
+        .exchange(stream, &[], Method::GET, path, empty(), ATTEMPT_TIMEOUT)
+        .await?;
     decode(&collect(response).await?)
 }

@@ -26,7 +26,8 @@ const GREETING_BYTES_MAX: u64 = 64 << 10;
 const READY: &str = "shoal-is-connected";
 
 /// Runs its further arguments and then removes the directory `$1`, however this program has ended.
-const CLEANUP_SCRIPT: &str = r#"directory=$1; shift; trap 'rm -rf "$directory"' EXIT; trap exit HUP INT TERM; "$@""#;
+const CLEANUP_SCRIPT: &str =
+    r#"directory=$1; shift; trap 'rm -rf "$directory"' EXIT; trap exit HUP INT TERM; "$@""#;
 
 /// A socket on another machine: `ssh://[USER@]HOST[:PORT][/PATH]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,7 +51,10 @@ impl Remote {
         if path.contains(':') {
             return Err("ssh cannot forward a socket with ':' in its path");
         }
-        Ok(Self { authority: authority.to_owned(), socket: if path.len() > 1 { path } else { socket }.to_owned() })
+        Ok(Self {
+            authority: authority.to_owned(),
+            socket: if path.len() > 1 { path } else { socket }.to_owned(),
+        })
     }
 
     pub(crate) fn authority(&self) -> &str {
@@ -91,21 +95,50 @@ pub(super) struct ForwardedSocket {
 
 impl ForwardedSocket {
     /// Logs in with `program`, which prints its own errors and questions.
-    pub(super) async fn open(program: &Path, remote: &Remote, connect_timeout: Duration) -> Result<Self, CliError> {
-        let failed = |why: &dyn fmt::Display| CliError::Failed(format!("failed to connect to {remote}: {why}"));
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
-        let directory = std::env::temp_dir().join(format!("shoal-{}-{}", std::process::id(), now.subsec_nanos()));
+    pub(super) async fn open(
+        program: &Path,
+        remote: &Remote,
+        connect_timeout: Duration,
+    ) -> Result<Self, CliError> {
+        let failed = |why: &dyn fmt::Display| {
+            CliError::Failed(format!("failed to connect to {remote}: {why}"))
+        };
+        let now = SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or(Duration::ZERO);
+        let directory = std::env::temp_dir().join(format!(
+            "shoal-{}-{}",
+            std::process::id(),
+            now.subsec_nanos()
+        ));
         // Other users must not reach the socket. This fails if one of them has made the directory.
-        DirBuilder::new().mode(0o700).create(&directory).map_err(|error| failed(&error))?;
+        DirBuilder::new()
+            .mode(0o700)
+            .create(&directory)
+            .map_err(|error| failed(&error))?;
         let socket = directory.join("socket");
         let mut ssh = Command::new("sh");
-        ssh.args(["-c", CLEANUP_SCRIPT, "sh"]).arg(&directory).arg(program);
+        ssh.args(["-c", CLEANUP_SCRIPT, "sh"])
+            .arg(&directory)
+            .arg(program);
         // A shared connection would keep the forwarding after this command has ended.
         ssh.args(["-T", "-S", "none", "-o", "ExitOnForwardFailure=yes"]);
-        ssh.args(["-o", &format!("ConnectTimeout={}", connect_timeout.as_secs())]);
-        ssh.arg("-L").arg(format!("{}:{}", socket.display(), remote.socket));
-        ssh.args(["--", &format!("ssh://{}", remote.authority), &format!("echo {READY} && cat")]);
-        let mut ssh = ssh.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map_err(|error| failed(&error))?;
+        ssh.args([
+            "-o",
+            &format!("ConnectTimeout={}", connect_timeout.as_secs()),
+        ]);
+        ssh.arg("-L")
+            .arg(format!("{}:{}", socket.display(), remote.socket));
+        ssh.args([
+            "--",
+            &format!("ssh://{}", remote.authority),
+            &format!("echo {READY} && cat"),
+        ]);
+        let mut ssh = ssh
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .map_err(|error| failed(&error))?;
         let output = ssh.stdout.as_mut().expect("it is a pipe");
         let mut lines = BufReader::new(output.take(GREETING_BYTES_MAX)).split(b'\n');
         let ready = async {
@@ -118,9 +151,19 @@ impl ForwardedSocket {
         };
         let ready = tokio::time::timeout(LOGIN_TIMEOUT, ready).await;
         match ready {
-            Ok(true) => Ok(Self { socket, remote: remote.clone(), _ssh: ssh }),
-            Ok(false) => Err(failed(&format!("ssh has ended; try 'ssh ssh://{}' alone", remote.authority))),
-            Err(_) => Err(failed(&format!("no login within {} s", LOGIN_TIMEOUT.as_secs()))),
+            Ok(true) => Ok(Self {
+                socket,
+                remote: remote.clone(),
+                _ssh: ssh,
+            }),
+            Ok(false) => Err(failed(&format!(
+                "ssh has ended; try 'ssh ssh://{}' alone",
+                remote.authority
+            ))),
+            Err(_) => Err(failed(&format!(
+                "no login within {} s",
+                LOGIN_TIMEOUT.as_secs()
+            ))),
         }
     }
 
@@ -142,20 +185,39 @@ mod tests {
         for (text, want) in [
             ("n1", Ok("ssh://n1/run/s")),
             ("me@n1:2222/", Ok("ssh://me@n1:2222/run/s")),
-            ("me@[::1]/tmp/other.sock", Ok("ssh://me@[::1]/tmp/other.sock")),
+            (
+                "me@[::1]/tmp/other.sock",
+                Ok("ssh://me@[::1]/tmp/other.sock"),
+            ),
             ("", Err("expected ssh://[USER@]HOST[:PORT][/PATH]")),
-            ("me@-oProxyCommand=x", Err("expected ssh://[USER@]HOST[:PORT][/PATH]")),
-            ("me:secret@n1", Err("a password cannot be given there; use a key")),
+            (
+                "me@-oProxyCommand=x",
+                Err("expected ssh://[USER@]HOST[:PORT][/PATH]"),
+            ),
+            (
+                "me:secret@n1",
+                Err("a password cannot be given there; use a key"),
+            ),
         ] {
-            assert_eq!(Remote::parse(text, "/run/s").map(|remote| remote.to_string()), want.map(str::to_owned));
+            assert_eq!(
+                Remote::parse(text, "/run/s").map(|remote| remote.to_string()),
+                want.map(str::to_owned)
+            );
         }
     }
 
     #[tokio::test]
     async fn a_failed_login_is_an_error_that_names_the_machine() {
-        let error = ForwardedSocket::open(Path::new("false"), &Remote::parse("n1", "/s").unwrap(), LOGIN_TIMEOUT)
-            .await
-            .unwrap_err();
-        assert_eq!(error.to_string(), "failed to connect to ssh://n1/s: ssh has ended; try 'ssh ssh://n1' alone");
+        let error = ForwardedSocket::open(
+            Path::new("false"),
+            &Remote::parse("n1", "/s").unwrap(),
+            LOGIN_TIMEOUT,
+        )
+        .await
+        .unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "failed to connect to ssh://n1/s: ssh has ended; try 'ssh ssh://n1' alone"
+        );
     }
 }

@@ -91,7 +91,11 @@ impl Target {
     pub(crate) fn authority(&self) -> String {
         match self {
             Self::Unix(_) | Self::Ssh(_) | Self::Context(_) => "shoal".to_owned(),
-            Self::Tcp(tcp, tls) => TcpEndpoint { port: Some(tcp.port(tls.is_some())), ..tcp.clone() }.to_string(),
+            Self::Tcp(tcp, tls) => TcpEndpoint {
+                port: Some(tcp.port(tls.is_some())),
+                ..tcp.clone()
+            }
+            .to_string(),
         }
     }
 }
@@ -106,13 +110,21 @@ impl TargetArgs {
         let set = |name| Some((name, variable(name).filter(|value| !value.is_empty())?));
         let named = OVERRIDING_VARIABLES.into_iter().find_map(set);
         let context = match (&self.host, &self.context, &named) {
-            (None, Some(name), _) | (None, None, Some((CONTEXT_VARIABLE, name))) => Some(name.clone()),
-            (Some(host), ..) | (None, None, Some((_, host))) => return self.target_at(host, SOCKET_DEFAULT, variable),
+            (None, Some(name), _) | (None, None, Some((CONTEXT_VARIABLE, name))) => {
+                Some(name.clone())
+            }
+            (Some(host), ..) | (None, None, Some((_, host))) => {
+                return self.target_at(host, SOCKET_DEFAULT, variable);
+            }
             (None, None, None) => current_context()?,
         };
         match context.filter(|name| name != context::DEFAULT) {
             Some(name) => self.without_tls(Target::Context(name.clone()), &name),
-            None => self.target_at(&format!("unix://{SOCKET_DEFAULT}"), SOCKET_DEFAULT, variable),
+            None => self.target_at(
+                &format!("unix://{SOCKET_DEFAULT}"),
+                SOCKET_DEFAULT,
+                variable,
+            ),
         }
     }
 
@@ -124,10 +136,13 @@ impl TargetArgs {
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<Target, CliError> {
         let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
-        let invalid =
-            |why: &dyn fmt::Display| CliError::Misused(format!("'{host}' is not the address of a daemon: {why}"));
+        let invalid = |why: &dyn fmt::Display| {
+            CliError::Misused(format!("'{host}' is not the address of a daemon: {why}"))
+        };
         let target = match host.strip_prefix("ssh://") {
-            Some(remote) => Target::Ssh(Remote::parse(remote, socket).map_err(|why| invalid(&why))?),
+            Some(remote) => {
+                Target::Ssh(Remote::parse(remote, socket).map_err(|why| invalid(&why))?)
+            }
             None => match host.parse::<Endpoint>().map_err(|why| invalid(&why))? {
                 Endpoint::Unix(path) => Target::Unix(path),
                 Endpoint::Tcp(tcp) => return Ok(Target::Tcp(tcp, self.tls(variable)?)),
@@ -140,9 +155,9 @@ impl TargetArgs {
     fn without_tls(&self, target: Target, host: &str) -> Result<Target, CliError> {
         match self.flag_for_tcp() {
             None => Ok(target),
-            Some(flag) => {
-                Err(CliError::Misused(format!("{flag} is for a daemon at tcp://HOST[:PORT], not for '{host}'")))
-            }
+            Some(flag) => Err(CliError::Misused(format!(
+                "{flag} is for a daemon at tcp://HOST[:PORT], not for '{host}'"
+            ))),
         }
     }
 
@@ -155,25 +170,36 @@ impl TargetArgs {
             ("--tlscert", self.tlscert.is_some()),
             ("--tlskey", self.tlskey.is_some()),
         ];
-        flags.into_iter().find_map(|(flag, set)| set.then_some(flag))
+        flags
+            .into_iter()
+            .find_map(|(flag, set)| set.then_some(flag))
     }
 
     fn tls(&self, variable: impl Fn(&str) -> Option<String>) -> Result<Option<TlsFiles>, CliError> {
         // As in Docker's client, any value of the variables enables TLS, and so does --tlsverify=false, without
         // verifying the daemon.
-        let verify = self.tlsverify.unwrap_or_else(|| variable("DOCKER_TLS_VERIFY").is_some());
-        let uses_tls =
-            verify || self.tlsverify.is_some() || self.tls.unwrap_or_else(|| variable("DOCKER_TLS").is_some());
+        let verify = self
+            .tlsverify
+            .unwrap_or_else(|| variable("DOCKER_TLS_VERIFY").is_some());
+        let uses_tls = verify
+            || self.tlsverify.is_some()
+            || self.tls.unwrap_or_else(|| variable("DOCKER_TLS").is_some());
         if !uses_tls {
             return match self.flag_for_tcp() {
                 None => Ok(None),
-                Some(flag) => Err(CliError::Misused(format!("{flag} needs --tlsverify (or --tls)"))),
+                Some(flag) => Err(CliError::Misused(format!(
+                    "{flag} needs --tlsverify (or --tls)"
+                ))),
             };
         }
         let home = || variable("HOME").map(|home| PathBuf::from(home).join(".docker"));
-        let directory = variable("DOCKER_CERT_PATH").or_else(|| variable("DOCKER_CONFIG")).map(PathBuf::from);
+        let directory = variable("DOCKER_CERT_PATH")
+            .or_else(|| variable("DOCKER_CONFIG"))
+            .map(PathBuf::from);
         let directory = directory.or_else(home).unwrap_or_default();
-        let or = |file: &Option<PathBuf>, name: &str| file.clone().unwrap_or_else(|| directory.join(name));
+        let or = |file: &Option<PathBuf>, name: &str| {
+            file.clone().unwrap_or_else(|| directory.join(name))
+        };
         Ok(Some(TlsFiles {
             ca: verify.then(|| or(&self.tlscacert, "ca.pem")),
             pair: KeyPair {
@@ -200,8 +226,14 @@ mod tests {
     fn target(flags: &[&str], variables: &[(&str, &str)]) -> Result<Target, CliError> {
         let flags = Flags::try_parse_from([&["shoal"], flags].concat()).unwrap();
         let all = [variables, &[("HOME", "/root")]].concat();
-        let variable = |name: &str| all.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned());
-        flags.target.target(variable, || Ok(variable("current context")))
+        let variable = |name: &str| {
+            all.iter()
+                .find(|(key, _)| *key == name)
+                .map(|(_, value)| (*value).to_owned())
+        };
+        flags
+            .target
+            .target(variable, || Ok(variable("current context")))
     }
 
     #[test]
@@ -209,54 +241,125 @@ mod tests {
         for (flags, variables, want) in [
             (&[][..], &[][..], "unix:///run/shoal/shoal.sock"),
             (&[], &[("DOCKER_HOST", "unix:///d.sock")], "unix:///d.sock"),
-            (&[], &[("DOCKER_HOST", "unix:///d.sock"), ("SHOAL_HOST", "unix:///s.sock")], "unix:///s.sock"),
-            (&[], &[("SHOAL_HOST", ""), ("DOCKER_TLS_VERIFY", "1")], "unix:///run/shoal/shoal.sock"),
-            (&["-H", "tcp://"], &[("SHOAL_HOST", "unix:///s.sock")], "tcp://localhost:2375"),
-            (&[], &[("DOCKER_HOST", "ssh://me@h")], "ssh://me@h/run/shoal/shoal.sock"),
+            (
+                &[],
+                &[
+                    ("DOCKER_HOST", "unix:///d.sock"),
+                    ("SHOAL_HOST", "unix:///s.sock"),
+                ],
+                "unix:///s.sock",
+            ),
+            (
+                &[],
+                &[("SHOAL_HOST", ""), ("DOCKER_TLS_VERIFY", "1")],
+                "unix:///run/shoal/shoal.sock",
+            ),
+            (
+                &["-H", "tcp://"],
+                &[("SHOAL_HOST", "unix:///s.sock")],
+                "tcp://localhost:2375",
+            ),
+            (
+                &[],
+                &[("DOCKER_HOST", "ssh://me@h")],
+                "ssh://me@h/run/shoal/shoal.sock",
+            ),
             (&["-H", "tcp://[::1]", "--tls"], &[], "tcp://[::1]:2376"),
-            (&[], &[("DOCKER_HOST", "tcp://h"), ("DOCKER_TLS_VERIFY", "0")], "tcp://h:2376"),
-            (&["--tlsverify=false"], &[("DOCKER_HOST", "tcp://h:9")], "tcp://h:9"),
+            (
+                &[],
+                &[("DOCKER_HOST", "tcp://h"), ("DOCKER_TLS_VERIFY", "0")],
+                "tcp://h:2376",
+            ),
+            (
+                &["--tlsverify=false"],
+                &[("DOCKER_HOST", "tcp://h:9")],
+                "tcp://h:9",
+            ),
             (&[], &[("current context", "a")], "the context 'a'"),
-            (&[], &[("current context", "a"), ("DOCKER_HOST", "unix:///d.sock")], "unix:///d.sock"),
-            (&[], &[("SHOAL_CONTEXT", "b"), ("DOCKER_HOST", "unix:///d.sock")], "the context 'b'"),
-            (&["-c", "c"], &[("SHOAL_HOST", "unix:///s.sock")], "the context 'c'"),
-            (&["-c", "default"], &[("current context", "a")], "unix:///run/shoal/shoal.sock"),
+            (
+                &[],
+                &[("current context", "a"), ("DOCKER_HOST", "unix:///d.sock")],
+                "unix:///d.sock",
+            ),
+            (
+                &[],
+                &[("SHOAL_CONTEXT", "b"), ("DOCKER_HOST", "unix:///d.sock")],
+                "the context 'b'",
+            ),
+            (
+                &["-c", "c"],
+                &[("SHOAL_HOST", "unix:///s.sock")],
+                "the context 'c'",
+            ),
+            (
+                &["-c", "default"],
+                &[("current context", "a")],
+                "unix:///run/shoal/shoal.sock",
+            ),
         ] {
-            assert_eq!(target(flags, variables).unwrap().to_string(), want, "{flags:?} {variables:?}");
+            assert_eq!(
+                target(flags, variables).unwrap().to_string(),
+                want,
+                "{flags:?} {variables:?}"
+            );
         }
     }
 
     #[test]
     fn certificates_are_where_docker_has_them() {
-        let files =
-            |flags: &[&str], variables: &[(&str, &str)]| match target(&[&["-H", "tcp://h"], flags].concat(), variables)
-                .unwrap()
-            {
-                Target::Tcp(_, tls) => tls,
-                Target::Unix(_) | Target::Ssh(_) | Target::Context(_) => panic!("no socket was asked for"),
-            };
+        let files = |flags: &[&str], variables: &[(&str, &str)]| match target(
+            &[&["-H", "tcp://h"], flags].concat(),
+            variables,
+        )
+        .unwrap()
+        {
+            Target::Tcp(_, tls) => tls,
+            Target::Unix(_) | Target::Ssh(_) | Target::Context(_) => {
+                panic!("no socket was asked for")
+            }
+        };
         assert_eq!(files(&[], &[]), None);
         assert_eq!(files(&["--tls=false"], &[("DOCKER_TLS", "1")]), None);
         let usual = files(&["--tlsverify"], &[]).unwrap();
         assert_eq!(usual.ca, Some("/root/.docker/ca.pem".into()));
-        assert_eq!((usual.pair.cert, usual.pair.named), ("/root/.docker/cert.pem".into(), false));
-        let other = files(&["--tlskey", "k"], &[("DOCKER_TLS_VERIFY", "1"), ("DOCKER_CERT_PATH", "/certs")]).unwrap();
+        assert_eq!(
+            (usual.pair.cert, usual.pair.named),
+            ("/root/.docker/cert.pem".into(), false)
+        );
+        let other = files(
+            &["--tlskey", "k"],
+            &[("DOCKER_TLS_VERIFY", "1"), ("DOCKER_CERT_PATH", "/certs")],
+        )
+        .unwrap();
         assert_eq!(other.ca, Some("/certs/ca.pem".into()));
         assert_eq!((other.pair.key, other.pair.named), ("k".into(), true));
         for flags in [&["--tls"][..], &["--tlsverify=false"]] {
-            assert_eq!(files(flags, &[("DOCKER_TLS_VERIFY", "")]).unwrap().ca, None, "{flags:?}");
+            assert_eq!(
+                files(flags, &[("DOCKER_TLS_VERIFY", "")]).unwrap().ca,
+                None,
+                "{flags:?}"
+            );
         }
     }
 
     #[test]
     fn hosts_and_flags_that_cannot_work_are_refused() {
         for (flags, want) in [
-            (&["--tlsverify"][..], "--tlsverify is for a daemon at tcp://"),
-            (&["-H", "tcp://h", "--tlscert", "c"], "--tlscert needs --tlsverify"),
+            (
+                &["--tlsverify"][..],
+                "--tlsverify is for a daemon at tcp://",
+            ),
+            (
+                &["-H", "tcp://h", "--tlscert", "c"],
+                "--tlscert needs --tlsverify",
+            ),
             (&["-H", "/run/x.sock"], "did you mean 'unix:///run/x.sock'?"),
             (&["-H", "unix://relative"], "must be absolute"),
             (&["-H", "ssh://"], "expected ssh://[USER@]HOST"),
-            (&["-H", "ssh://h", "--tls"], "--tls is for a daemon at tcp://"),
+            (
+                &["-H", "ssh://h", "--tls"],
+                "--tls is for a daemon at tcp://",
+            ),
         ] {
             let error = target(flags, &[]).unwrap_err();
             assert_eq!(error.exit_status(), 2, "{flags:?}");

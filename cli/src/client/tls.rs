@@ -21,28 +21,38 @@ pub(super) fn config(files: &TlsFiles) -> Result<ClientConfig, CliError> {
         Some(path) => {
             let mut roots = RootCertStore::empty();
             for certificate in certificates("CA certificate", path)? {
-                roots.add(certificate).map_err(|error| unusable("CA certificate", path, &error))?;
+                roots
+                    .add(certificate)
+                    .map_err(|error| unusable("CA certificate", path, &error))?;
             }
             client_builder().with_root_certificates(roots)
         }
-        None => client_builder().dangerous().with_custom_certificate_verifier(NoVerifier::new()),
+        None => client_builder()
+            .dangerous()
+            .with_custom_certificate_verifier(NoVerifier::new()),
     };
     let config = match read_key_pair(&files.pair)? {
         None => builder.with_no_client_auth(),
-        Some((chain, key)) => builder.with_client_auth_cert(chain, key).map_err(|error| match error {
-            rustls::Error::InconsistentKeys(_) => CliError::Failed(format!(
-                "failed to use TLS key {}: it is not the key of {}",
-                files.pair.key.display(),
-                files.pair.cert.display()
-            )),
-            error => unusable("TLS certificate", &files.pair.cert, &error),
-        })?,
+        Some((chain, key)) => {
+            builder
+                .with_client_auth_cert(chain, key)
+                .map_err(|error| match error {
+                    rustls::Error::InconsistentKeys(_) => CliError::Failed(format!(
+                        "failed to use TLS key {}: it is not the key of {}",
+                        files.pair.key.display(),
+                        files.pair.cert.display()
+                    )),
+                    error => unusable("TLS certificate", &files.pair.cert, &error),
+                })?
+        }
     };
     Ok(with_http1(config))
 }
 
 /// Reads this client's certificate and key; `None` if the user named none and the default files do not exist.
-fn read_key_pair(pair: &KeyPair) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, CliError> {
+fn read_key_pair(
+    pair: &KeyPair,
+) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, CliError> {
     let exists = |path: &Path| path.try_exists().unwrap_or(true);
     if !pair.named && !exists(&pair.cert) && !exists(&pair.key) {
         return Ok(None);
@@ -51,7 +61,11 @@ fn read_key_pair(pair: &KeyPair) -> Result<Option<(Vec<CertificateDer<'static>>,
     let bytes = read("TLS key", &pair.key)?;
     let key = PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| {
         if bytes.windows(9).any(|window| window == b"ENCRYPTED") {
-            return unusable("TLS key", &pair.key, &"it is encrypted, which is not supported");
+            return unusable(
+                "TLS key",
+                &pair.key,
+                &"it is encrypted, which is not supported",
+            );
         }
         unusable("TLS key", &pair.key, &error)
     })?;
@@ -62,14 +76,24 @@ fn certificates(what: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>,
     let bytes = read(what, path)?;
     let found: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(&bytes).collect();
     let found = found.map_err(|error| unusable(what, path, &error))?;
-    if found.is_empty() { Err(unusable(what, path, &"it holds no certificate in PEM")) } else { Ok(found) }
+    if found.is_empty() {
+        Err(unusable(what, path, &"it holds no certificate in PEM"))
+    } else {
+        Ok(found)
+    }
 }
 
 fn read(what: &str, path: &Path) -> Result<Vec<u8>, CliError> {
     let bytes = std::fs::metadata(path).and_then(|metadata| {
-        if metadata.len() > FILE_BYTES_MAX { Err(io::ErrorKind::FileTooLarge.into()) } else { std::fs::read(path) }
+        if metadata.len() > FILE_BYTES_MAX {
+            Err(io::ErrorKind::FileTooLarge.into())
+        } else {
+            std::fs::read(path)
+        }
     });
-    bytes.map_err(|error| CliError::Failed(format!("failed to read {what} {}: {error}", path.display())))
+    bytes.map_err(|error| {
+        CliError::Failed(format!("failed to read {what} {}: {error}", path.display()))
+    })
 }
 
 fn unusable(what: &str, path: &Path, error: &dyn std::fmt::Display) -> CliError {
@@ -90,7 +114,9 @@ pub(super) fn explain(source: &(dyn Error + 'static), files: &TlsFiles) -> Optio
                 "the daemon's certificate is not valid yet: do the clocks agree?".to_owned()
             }
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                format!("the daemon's certificate is signed by an unknown authority: {ca} did not sign it")
+                format!(
+                    "the daemon's certificate is signed by an unknown authority: {ca} did not sign it"
+                )
             }
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
                 format!("the daemon's certificate is for other names: {reason}")
@@ -99,12 +125,15 @@ pub(super) fn explain(source: &(dyn Error + 'static), files: &TlsFiles) -> Optio
         },
         rustls::Error::AlertReceived(alert) => match alert {
             AlertDescription::CertificateRequired => {
-                "the daemon requires a client certificate; name it with --tlscert and --tlskey".to_owned()
+                "the daemon requires a client certificate; name it with --tlscert and --tlskey"
+                    .to_owned()
             }
             AlertDescription::UnknownCA => {
                 format!("the daemon does not know who signed this client's certificate {cert}")
             }
-            AlertDescription::CertificateExpired => format!("this client's certificate {cert} has expired"),
+            AlertDescription::CertificateExpired => {
+                format!("this client's certificate {cert} has expired")
+            }
             AlertDescription::BadCertificate
             | AlertDescription::CertificateUnknown
             | AlertDescription::UnsupportedCertificate

@@ -28,8 +28,12 @@ pub(crate) async fn run(client: &Client, args: AttachArgs) -> Result<(), CliErro
     let container = &task.spec.container_spec;
     let is_typed = container.open_stdin && !args.no_stdin;
     session::check_input(is_typed, container.tty)?;
-    let attached =
-        AttachedTask::new(client, &task, container.tty, is_typed.then(|| args.detach_keys.unwrap_or_default()));
+    let attached = AttachedTask::new(
+        client,
+        &task,
+        container.tty,
+        is_typed.then(|| args.detach_keys.unwrap_or_default()),
+    );
     match attached.attach(false).await? {
         Some(outcome) => outcome.report(),
         // As with Docker, the connection ends with the input from a pipe.

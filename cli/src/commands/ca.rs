@@ -38,7 +38,10 @@ pub(crate) async fn run(client: &Client, args: CaArgs) -> Result<(), CliError> {
         let mut swarm: Swarm = client.get("/swarm").await?;
         let ca = &mut swarm.spec.ca_config;
         ca.force_rotate = ca.force_rotate.wrapping_add(1);
-        set(&mut ca.node_cert_expiry, args.cert_expiry.map(|expiry| expiry.0));
+        set(
+            &mut ca.node_cert_expiry,
+            args.cert_expiry.map(|expiry| expiry.0),
+        );
         let wanted = ca.force_rotate;
         client.update_swarm(&swarm, "").await?;
         if args.detach {
@@ -83,5 +86,7 @@ async fn converge(client: &Client, wanted: u64, display: &ProgressBar) -> Result
 
 fn style() -> ProgressStyle {
     let template = "  rotated TLS certificates:  {pos}/{len} nodes [{bar:40}]";
-    ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("=> ")
+    ProgressStyle::with_template(template)
+        .unwrap_or_else(|_| ProgressStyle::default_bar())
+        .progress_chars("=> ")
 }

@@ -42,12 +42,26 @@ fn script(shell: ShellName) -> Result<String, CliError> {
 fn visible(command: &Command) -> Command {
     let copy = Command::new(command.get_name().to_owned())
         .about(command.get_about().cloned().unwrap_or_default())
-        .visible_aliases(command.get_visible_aliases().map(str::to_owned).collect::<Vec<_>>())
+        .visible_aliases(
+            command
+                .get_visible_aliases()
+                .map(str::to_owned)
+                .collect::<Vec<_>>(),
+        )
         .version(command.get_version().unwrap_or_default().to_owned())
         .disable_version_flag(command.get_version().is_none())
         .disable_help_subcommand(true)
-        .args(command.get_arguments().filter(|argument| !argument.is_hide_set()));
-    copy.subcommands(command.get_subcommands().filter(|one| !one.is_hide_set()).map(visible))
+        .args(
+            command
+                .get_arguments()
+                .filter(|argument| !argument.is_hide_set()),
+        );
+    copy.subcommands(
+        command
+            .get_subcommands()
+            .filter(|one| !one.is_hide_set())
+            .map(visible),
+    )
 }
 
 #[cfg(test)]
@@ -56,9 +70,11 @@ mod tests {
 
     #[test]
     fn scripts_know_commands_and_flags_but_not_what_is_hidden() {
-        for (shell, begin) in
-            [(ShellName::Bash, "_shoal()"), (ShellName::Zsh, "#compdef shoal"), (ShellName::Fish, "# Print")]
-        {
+        for (shell, begin) in [
+            (ShellName::Bash, "_shoal()"),
+            (ShellName::Zsh, "#compdef shoal"),
+            (ShellName::Fish, "# Print"),
+        ] {
             let script = script(shell).unwrap();
             assert!(script.starts_with(begin), "{shell:?}: {}", &script[..100]);
             for word in ["join-token", "replicas-max-per-node", "availability"] {

@@ -36,7 +36,12 @@ pub(crate) enum ContextCommand {
 
 const CONTEXTS: Listing = Listing {
     table: r"{{.Name}}\t{{.Current}}\t{{.Machines}}",
-    headings: &[("Name", "NAME"), ("Current", "CURRENT"), ("Cluster", "CLUSTER"), ("Machines", "MACHINES")],
+    headings: &[
+        ("Name", "NAME"),
+        ("Current", "CURRENT"),
+        ("Cluster", "CLUSTER"),
+        ("Machines", "MACHINES"),
+    ],
 };
 
 impl ContextCommand {
@@ -46,8 +51,19 @@ impl ContextCommand {
         match self {
             Self::Ls { quiet, format } => {
                 let current = store.current()?;
-                let rows: Vec<_> = store.list().iter().map(|context| row(context, current.as_deref())).collect();
-                print(&CONTEXTS.render(&rows, if quiet && format == TABLE { "{{.Name}}" } else { &format })?)
+                let rows: Vec<_> = store
+                    .list()
+                    .iter()
+                    .map(|context| row(context, current.as_deref()))
+                    .collect();
+                print(&CONTEXTS.render(
+                    &rows,
+                    if quiet && format == TABLE {
+                        "{{.Name}}"
+                    } else {
+                        &format
+                    },
+                )?)
             }
             Self::Use { context } => select(&store, &context),
             Self::Rm { context } => {
@@ -67,14 +83,20 @@ pub(super) fn select(store: &ContextStore, name: &str) -> Result<(), CliError> {
     eprintln!("The current context is now '{name}'.");
     for variable in OVERRIDING_VARIABLES {
         if std::env::var_os(variable).is_some_and(|value| !value.is_empty()) {
-            eprintln!("WARNING: {variable} overrides the current context; unset it, or use 'shoal --context {name}'");
+            eprintln!(
+                "WARNING: {variable} overrides the current context; unset it, or use 'shoal --context {name}'"
+            );
         }
     }
     Ok(())
 }
 
 fn row(context: &Context, current: Option<&str>) -> Value {
-    let remotes: Vec<Remote> = context.machines.iter().filter_map(|machine| machine.host.parse().ok()).collect();
+    let remotes: Vec<Remote> = context
+        .machines
+        .iter()
+        .filter_map(|machine| machine.host.parse().ok())
+        .collect();
     let machines: Vec<&str> = remotes.iter().map(Remote::authority).collect();
     json!({
         "Name": context.name,

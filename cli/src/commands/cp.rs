@@ -51,17 +51,32 @@ pub(crate) struct CpArgs {
 /// Copies files out of a task's container or into it.
 pub(crate) async fn run(client: &Client, args: CpArgs) -> Result<(), CliError> {
     let misused = |text: &str| Err(CliError::Misused(text.to_owned()));
-    let summary = match (split_task_path(&args.source), split_task_path(&args.destination)) {
+    let summary = match (
+        split_task_path(&args.source),
+        split_task_path(&args.destination),
+    ) {
         (Some((task, path)), None) => {
-            let bytes = ContainerFiles::for_task(client, task).await?.fetch(path, &args).await?;
-            format!("Successfully copied {} to {}", human_size(bytes), args.destination)
+            let bytes = ContainerFiles::for_task(client, task)
+                .await?
+                .fetch(path, &args)
+                .await?;
+            format!(
+                "Successfully copied {} to {}",
+                human_size(bytes),
+                args.destination
+            )
         }
         (None, Some((task, path))) => {
-            ContainerFiles::for_task(client, task).await?.send(path, &args).await?;
+            ContainerFiles::for_task(client, task)
+                .await?
+                .send(path, &args)
+                .await?;
             format!("Successfully copied to {}", args.destination)
         }
         (Some(_), Some(_)) => {
-            return misused("copying between tasks is not supported: pipe 'cp A:PATH -' to 'cp - B:DIR'");
+            return misused(
+                "copying between tasks is not supported: pipe 'cp A:PATH -' to 'cp - B:DIR'",
+            );
         }
         (None, None) => return misused("either the source or the destination must be TASK:PATH"),
     };
@@ -73,7 +88,9 @@ pub(crate) async fn run(client: &Client, args: CpArgs) -> Result<(), CliError> {
 
 /// Splits `TASK:PATH`. A local path with a colon has to begin with `/` or `.`.
 fn split_task_path(argument: &str) -> Option<(&str, &str)> {
-    argument.split_once(':').filter(|_| !argument.starts_with(['/', '.', ':']))
+    argument
+        .split_once(':')
+        .filter(|_| !argument.starts_with(['/', '.', ':']))
 }
 
 /// A path of a container, as the daemon describes it.
@@ -86,7 +103,11 @@ struct PathStat {
 
 impl PathStat {
     fn kind(&self) -> Kind {
-        if self.mode & DIRECTORY == 0 { Kind::Other } else { Kind::Directory }
+        if self.mode & DIRECTORY == 0 {
+            Kind::Other
+        } else {
+            Kind::Directory
+        }
     }
 }
 
@@ -99,23 +120,40 @@ struct ContainerFiles<'a> {
 impl<'a> ContainerFiles<'a> {
     async fn for_task(client: &'a Client, task: &str) -> Result<Self, CliError> {
         let task = short_names::task(client, task).await?;
-        Ok(Self { client, task: task.id })
+        Ok(Self {
+            client,
+            task: task.id,
+        })
     }
 
     fn route(&self, path: &str) -> String {
-        format!("/tasks/{}/archive?path={}", escape(&self.task), escape(path))
+        format!(
+            "/tasks/{}/archive?path={}",
+            escape(&self.task),
+            escape(path)
+        )
     }
 
     async fn status(&self, path: &str) -> Result<PathStat, CliError> {
         let header = match self.client.header(&self.route(path), STATUS_HEADER).await {
             // An answer to HEAD has no message, so the same is asked for in full.
-            Err(bare @ CliError::Daemon { .. }) => {
-                Err(self.client.stream(&self.route(path)).await.err().unwrap_or(bare))
-            }
+            Err(bare @ CliError::Daemon { .. }) => Err(self
+                .client
+                .stream(&self.route(path))
+                .await
+                .err()
+                .unwrap_or(bare)),
             header => header,
         };
-        let status = STANDARD.decode(header?).ok().and_then(|status| serde_json::from_slice(&status).ok());
-        status.ok_or_else(|| CliError::Failed(format!("failed to decode what the daemon says about {path}")))
+        let status = STANDARD
+            .decode(header?)
+            .ok()
+            .and_then(|status| serde_json::from_slice(&status).ok());
+        status.ok_or_else(|| {
+            CliError::Failed(format!(
+                "failed to decode what the daemon says about {path}"
+            ))
+        })
     }
 
     /// Returns the path to which a link leads, or the path itself, and what is there.
@@ -140,17 +178,26 @@ impl<'a> ContainerFiles<'a> {
         if args.follow_link && !status.link_target.is_empty() {
             let target = status.link_target;
             status = self.status(&target).await?;
-            path = if status.kind() == Kind::Directory { format!("{given}/") } else { target };
+            path = if status.kind() == Kind::Directory {
+                format!("{given}/")
+            } else {
+                target
+            };
         }
         if args.destination == "-" {
-            return self.client.get_to(&self.route(&path), &mut io::stdout()).await;
+            return self
+                .client
+                .get_to(&self.route(&path), &mut io::stdout())
+                .await;
         }
         let (destination, there) = local::resolve_link(&args.destination)?;
         let destination = Destination::choose((given, status.kind()), (&destination, there))?;
         let (archive, mut arriving) = io::pipe().map_err(failed("make a pipe"))?;
         let name = base_name(&path).to_owned();
         let keeps_owners = args.archive;
-        let unpacking = tokio::task::spawn_blocking(move || local::unpack(archive, &name, &destination, keeps_owners));
+        let unpacking = tokio::task::spawn_blocking(move || {
+            local::unpack(archive, &name, &destination, keeps_owners)
+        });
         let fetched = self.client.get_to(&self.route(&path), &mut arriving).await;
         drop(arriving);
         let unpacked = unpacking.await.map_err(io::Error::other).flatten();
@@ -167,15 +214,27 @@ impl<'a> ContainerFiles<'a> {
     async fn send(&self, given: &str, args: &CpArgs) -> Result<(), CliError> {
         let (destination, there) = self.resolve_link(given).await?;
         if args.source == "-" {
-            let input = io::stdin().as_fd().try_clone_to_owned().map_err(failed("read standard input"))?;
+            let input = io::stdin()
+                .as_fd()
+                .try_clone_to_owned()
+                .map_err(failed("read standard input"))?;
             return self.put(&destination, input, args).await;
         }
         let unread = format!("read {}", args.source);
-        let source = if args.follow_link { fs::canonicalize(&args.source) } else { Ok(PathBuf::from(&args.source)) };
+        let source = if args.follow_link {
+            fs::canonicalize(&args.source)
+        } else {
+            Ok(PathBuf::from(&args.source))
+        };
         let source = source.map_err(failed(&unread))?;
         let is_directory = source.symlink_metadata().map_err(failed(&unread))?.is_dir();
-        let kind = if is_directory { Kind::Directory } else { Kind::Other };
-        let Destination { directory, name } = Destination::choose((&args.source, kind), (&destination, there))?;
+        let kind = if is_directory {
+            Kind::Directory
+        } else {
+            Kind::Other
+        };
+        let Destination { directory, name } =
+            Destination::choose((&args.source, kind), (&destination, there))?;
         let (archive, leaving) = io::pipe().map_err(failed("make a pipe"))?;
         let packing = tokio::task::spawn_blocking(move || local::pack(&source, &name, leaving));
         let sent = self.put(&directory, archive.into(), args).await;
@@ -188,17 +247,33 @@ impl<'a> ContainerFiles<'a> {
     async fn put(&self, directory: &str, archive: OwnedFd, args: &CpArgs) -> Result<(), CliError> {
         // A daemon that refuses at once closes the connection while the archive is sent, and its reason would be lost.
         self.status(directory).await?;
-        let route = format!("{}&noOverwriteDirNonDir=1&copyUIDGID={}", self.route(directory), u8::from(args.archive));
-        self.client.upload(Method::PUT, &route, tokio::fs::File::from_std(File::from(archive))).await.map(drop)
+        let route = format!(
+            "{}&noOverwriteDirNonDir=1&copyUIDGID={}",
+            self.route(directory),
+            u8::from(args.archive)
+        );
+        self.client
+            .upload(
+                Method::PUT,
+                &route,
+                tokio::fs::File::from_std(File::from(archive)),
+            )
+            .await
+            .map(drop)
     }
 }
 
 fn failed(what: &str) -> impl FnOnce(io::Error) -> CliError {
     move |error| {
-        let causes = std::iter::successors(Some::<&dyn std::error::Error>(&error), |error| error.source());
+        let causes = std::iter::successors(Some::<&dyn std::error::Error>(&error), |error| {
+            error.source()
+        });
         CliError::Failed(format!(
             "failed to {what}: {}",
-            causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+            causes
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join(": ")
         ))
     }
 }
@@ -209,7 +284,10 @@ mod tests {
 
     #[test]
     fn a_path_with_a_colon_is_local_if_it_begins_like_a_path() {
-        assert_eq!(split_task_path("web.1:/etc/a:b"), Some(("web.1", "/etc/a:b")));
+        assert_eq!(
+            split_task_path("web.1:/etc/a:b"),
+            Some(("web.1", "/etc/a:b"))
+        );
         for local in ["a", "./a:b", "/a:b", "-", ":a"] {
             assert_eq!(split_task_path(local), None, "{local}");
         }

@@ -47,8 +47,9 @@ impl Format {
     }
 
     fn write(&self, line: &[u8]) -> Result<String, CliError> {
-        let event: Value = serde_json::from_slice(line)
-            .map_err(|error| CliError::Failed(format!("failed to decode the daemon's answer: {error}")))?;
+        let event: Value = serde_json::from_slice(line).map_err(|error| {
+            CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
+        })?;
         match self {
             Self::Text => Ok(text(&event)),
             Self::Json => Ok(format!("{event}\n")),
@@ -61,10 +62,16 @@ impl Format {
 pub(crate) async fn run(client: &Client, args: EventsArgs) -> Result<(), CliError> {
     let format = Format::parse(args.format.as_deref())?;
     let moment = |name: &str, moment: &Option<String>| {
-        moment.as_ref().map_or_else(String::new, |moment| format!("{name}={moment}&"))
+        moment
+            .as_ref()
+            .map_or_else(String::new, |moment| format!("{name}={moment}&"))
     };
-    let path =
-        format!("/events?{}{}{}", moment("since", &args.since), moment("until", &args.until), query(&args.filter));
+    let path = format!(
+        "/events?{}{}{}",
+        moment("since", &args.since),
+        moment("until", &args.until),
+        query(&args.filter)
+    );
     let mut lines = Lines::new(client.stream(&path).await?);
     while let Some(line) = lines.next().await? {
         let text = format.write(&line)?;
@@ -85,7 +92,12 @@ pub(crate) async fn run(client: &Client, args: EventsArgs) -> Result<(), CliErro
 fn overflow(line: &[u8]) -> Option<String> {
     let event: Value = serde_json::from_slice(line).ok()?;
     let is_overflow = event["Type"] == "daemon" && event["Action"] == "overflow";
-    is_overflow.then(|| event["Actor"]["Attributes"]["error"].as_str().unwrap_or_default().to_owned())
+    is_overflow.then(|| {
+        event["Actor"]["Attributes"]["error"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned()
+    })
 }
 
 /// Formats an event as Docker's client does, in UTC.
@@ -101,7 +113,9 @@ fn text(event: &Value) -> String {
         or_empty(&actor["ID"])
     );
     let attributes = actor["Attributes"].as_object().into_iter().flatten();
-    let attributes: Vec<String> = attributes.map(|(name, value)| format!("{name}={}", or_empty(value))).collect();
+    let attributes: Vec<String> = attributes
+        .map(|(name, value)| format!("{name}={}", or_empty(value)))
+        .collect();
     if !attributes.is_empty() {
         // Writing to a String cannot fail.
         let _ = write!(line, " ({})", attributes.join(", "));
@@ -136,19 +150,28 @@ mod tests {
     const EVENT: &[u8] = br#"{"Type":"service","Action":"update","Actor":{"ID":"abc","Attributes":{"name":"web","replicas.new":"3"}},"scope":"swarm","time":1795398718,"timeNano":1795398718057867389}"#;
 
     fn written(format: Option<&str>) -> Result<String, String> {
-        Format::parse(format).and_then(|format| format.write(EVENT)).map_err(|error| error.to_string())
+        Format::parse(format)
+            .and_then(|format| format.write(EVENT))
+            .map_err(|error| error.to_string())
     }
 
     #[test]
     fn events_are_written_as_docker_writes_them() {
         let line = "2026-11-23T01:51:58.057867389Z service update abc (name=web, replicas.new=3)\n";
         assert_eq!(written(None).unwrap(), line);
-        assert_eq!(written(Some("{{.Scope}} {{.Type}} {{.Actor.Attributes.name}}")).unwrap(), "swarm service web\n");
+        assert_eq!(
+            written(Some("{{.Scope}} {{.Type}} {{.Actor.Attributes.name}}")).unwrap(),
+            "swarm service web\n"
+        );
         assert_eq!(
             written(Some("{{.TimeNano}}{{.From}}{{.Actor.Attributes.image}}")).unwrap(),
             "1795398718057867389<no value>\n"
         );
-        assert!(written(Some("json")).unwrap().contains(r#""scope":"swarm""#));
+        assert!(
+            written(Some("json"))
+                .unwrap()
+                .contains(r#""scope":"swarm""#)
+        );
         assert!(written(Some("{{.Nosuch}}")).is_err());
         assert!(Format::parse(Some("{{")).is_err());
     }
@@ -156,7 +179,8 @@ mod tests {
     #[test]
     fn a_dropped_reader_gets_the_reason() {
         assert_eq!(overflow(EVENT), None);
-        let last = br#"{"Type":"daemon","Action":"overflow","Actor":{"Attributes":{"error":"too slow"}}}"#;
+        let last =
+            br#"{"Type":"daemon","Action":"overflow","Actor":{"Attributes":{"error":"too slow"}}}"#;
         assert_eq!(overflow(last).as_deref(), Some("too slow"));
     }
 }

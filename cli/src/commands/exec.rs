@@ -37,16 +37,33 @@ pub(crate) struct ExecArgs {
     #[arg(short, long)]
     tty: bool,
     /// Username or UID (format: "<name|uid>[:<group|gid>]")
-    #[arg(short, long, default_value = "", hide_default_value = true, value_name = "USER")]
+    #[arg(
+        short,
+        long,
+        default_value = "",
+        hide_default_value = true,
+        value_name = "USER"
+    )]
     user: String,
     /// Working directory inside the container
-    #[arg(short, long, default_value = "", hide_default_value = true, value_name = "DIR")]
+    #[arg(
+        short,
+        long,
+        default_value = "",
+        hide_default_value = true,
+        value_name = "DIR"
+    )]
     workdir: String,
     /// Task name (SERVICE.SLOT) or ID, container ID, or name of a service for its first running task
     #[arg(value_name = "TASK")]
     task: String,
     /// Command to run, with its arguments
-    #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
+    #[arg(
+        required = true,
+        trailing_var_arg = true,
+        allow_hyphen_values = true,
+        value_name = "COMMAND"
+    )]
     command: Vec<String>,
 }
 
@@ -75,19 +92,38 @@ pub(crate) async fn run(client: &Client, args: ExecArgs) -> Result<(), CliError>
     });
     let path = format!("/tasks/{}/exec", escape(&task.id));
     let created: Value = client.post(&path, &program).await?;
-    let id = created["Id"].as_str().ok_or_else(|| CliError::Failed("the daemon's answer has no ID".to_owned()))?;
+    let id = created["Id"]
+        .as_str()
+        .ok_or_else(|| CliError::Failed("the daemon's answer has no ID".to_owned()))?;
     let path = format!("{path}/{}", escape(id));
     let start = json!({"Detach": args.detach, "Tty": args.tty, "ConsoleSize": size});
     if args.detach {
-        return client.post::<_, Value>(&format!("{path}/start"), &start).await.map(drop);
+        return client
+            .post::<_, Value>(&format!("{path}/start"), &start)
+            .await
+            .map(drop);
     }
-    let session = Session { client, path, tty: args.tty, keys: typed.then(|| args.detach_keys.unwrap_or_default()) };
-    session.relay(client.upgrade(&format!("{}/start", session.path), &start).await?, || ()).await?;
+    let session = Session {
+        client,
+        path,
+        tty: args.tty,
+        keys: typed.then(|| args.detach_keys.unwrap_or_default()),
+    };
+    session
+        .relay(
+            client
+                .upgrade(&format!("{}/start", session.path), &start)
+                .await?,
+            || (),
+        )
+        .await?;
     let program: Value = client.get(&format!("{}/json", session.path)).await?;
     match program["ExitCode"].as_i64() {
         Some(0) => Ok(()),
         // An exit status has only eight bits.
         Some(code) => Err(CliError::Exited((code & 0xff) as u8)),
-        None => Err(CliError::Failed("the connection ended before the command did".to_owned())),
+        None => Err(CliError::Failed(
+            "the connection ended before the command did".to_owned(),
+        )),
     }
 }

@@ -29,7 +29,11 @@ const ENGINE_SOCKET: &str = "/var/run/docker.sock";
 #[derive(Debug, clap::Args)]
 pub(crate) struct ImportArgs {
     /// Socket of a manager of the swarm, such as ssh://root@manager
-    #[arg(long, value_name = "URL", default_value = "unix:///var/run/docker.sock")]
+    #[arg(
+        long,
+        value_name = "URL",
+        default_value = "unix:///var/run/docker.sock"
+    )]
     from: String,
     /// Show what would be created, and change nothing
     #[arg(long)]
@@ -44,33 +48,56 @@ pub(crate) struct ImportArgs {
 
 /// Creates what this cluster lacks, and prints what is left to the user. Fails if a service is still missing then.
 pub(crate) async fn run(client: &Client, args: ImportArgs) -> Result<(), CliError> {
-    let swarm =
-        Client::new(TargetArgs::default().target_at(&args.from, ENGINE_SOCKET, |name| std::env::var(name).ok())?);
+    let swarm = Client::new(TargetArgs::default().target_at(
+        &args.from,
+        ENGINE_SOCKET,
+        |name| std::env::var(name).ok(),
+    )?);
     let source = read(&swarm).await.map_err(|error| match error {
-        CliError::Unreachable { daemon, source } => {
-            CliError::Failed(format!("failed to read the swarm at {daemon}: {source}; name a manager with --from"))
-        }
-        error => CliError::Failed(format!("failed to read the swarm at {}: {error}", args.from)),
+        CliError::Unreachable { daemon, source } => CliError::Failed(format!(
+            "failed to read the swarm at {daemon}: {source}; name a manager with --from"
+        )),
+        error => CliError::Failed(format!(
+            "failed to read the swarm at {}: {error}",
+            args.from
+        )),
     })?;
     let mut existing = existing(client).await?;
     let plan = plan::make(&source, &existing, &args.names).map_err(CliError::Failed)?;
     let mut failures = 0;
     for (kind, spec) in plan.objects() {
         let name = text(&spec["Name"]);
-        print(&printable(&format!("{} {kind} {name}\n", if args.dry_run { "Would create" } else { "Creating" })))?;
+        print(&printable(&format!(
+            "{} {kind} {name}\n",
+            if args.dry_run {
+                "Would create"
+            } else {
+                "Creating"
+            }
+        )))?;
         if !args.dry_run
             && let Err(error) = create(client, &args, kind, spec.clone(), &mut existing).await
         {
-            eprintln!("{}", printable(&format!("failed to create {kind} {name}: {error}")));
+            eprintln!(
+                "{}",
+                printable(&format!("failed to create {kind} {name}: {error}"))
+            );
             failures += 1;
         }
     }
-    let Plan { advice, waiting, .. } = plan;
-    print(&printable(&advice.iter().map(|advice| format!("\n{advice}")).collect::<String>()))?;
+    let Plan {
+        advice, waiting, ..
+    } = plan;
+    print(&printable(
+        &advice
+            .iter()
+            .map(|advice| format!("\n{advice}"))
+            .collect::<String>(),
+    ))?;
     match failures + waiting {
-        left if left > 0 && !args.dry_run => {
-            Err(CliError::Failed(format!("\nnot imported yet: {left}; run this command again after the steps above")))
-        }
+        left if left > 0 && !args.dry_run => Err(CliError::Failed(format!(
+            "\nnot imported yet: {left}; run this command again after the steps above"
+        ))),
         _ => Ok(()),
     }
 }
@@ -96,8 +123,15 @@ async fn read(swarm: &Client) -> Result<Source, CliError> {
 async fn existing(client: &Client) -> Result<Existing, CliError> {
     let by_name = async |path| {
         let objects: Vec<Value> = client.get(path).await?;
-        let name = |object: &Value| text(object.pointer("/Spec/Name").unwrap_or(&object["Name"])).to_owned();
-        Ok::<BTreeMap<_, _>, CliError>(objects.into_iter().map(|object| (name(&object), object)).collect())
+        let name = |object: &Value| {
+            text(object.pointer("/Spec/Name").unwrap_or(&object["Name"])).to_owned()
+        };
+        Ok::<BTreeMap<_, _>, CliError>(
+            objects
+                .into_iter()
+                .map(|object| (name(&object), object))
+                .collect(),
+        )
     };
     Ok(Existing {
         networks: by_name("/networks").await?,
@@ -119,19 +153,33 @@ async fn create(
     match kind {
         "network" => {
             // The swarm does not tell whether it chose a subnet itself, and one of that kind may be in use here.
-            let Err(refusal) = client.post::<_, Value>(&path, &spec).await else { return Ok(()) };
+            let Err(refusal) = client.post::<_, Value>(&path, &spec).await else {
+                return Ok(());
+            };
             spec["IPAM"] = Value::Null;
             client.post::<_, Value>(&path, &spec).await?;
-            warn(&[format!("network {} has other addresses than in the swarm: {refusal}", text(&spec["Name"]))]);
+            warn(&[format!(
+                "network {} has other addresses than in the swarm: {refusal}",
+                text(&spec["Name"])
+            )]);
         }
         "config" => {
             let created: Value = client.post(&path, &spec).await?;
-            existing.configs.insert(text(&spec["Name"]).to_owned(), created);
+            existing
+                .configs
+                .insert(text(&spec["Name"]).to_owned(), created);
         }
         _ => {
             existing.fill_ids(&mut spec).map_err(CliError::Failed)?;
-            let registry = RegistryArgs { with_registry_auth: args.with_registry_auth, no_resolve_image: true };
-            let auth = registry::header(text(&spec["TaskTemplate"]["ContainerSpec"]["Image"]), registry).await?;
+            let registry = RegistryArgs {
+                with_registry_auth: args.with_registry_auth,
+                no_resolve_image: true,
+            };
+            let auth = registry::header(
+                text(&spec["TaskTemplate"]["ContainerSpec"]["Image"]),
+                registry,
+            )
+            .await?;
             let created: Created = client.post_as(auth.as_deref(), &path, &spec).await?;
             warn(&created.warnings);
         }

@@ -100,11 +100,18 @@ async fn restore(client: &Client, file: &Path, args: &InitArgs) -> Result<(), Cl
     let failed = |error| CliError::Failed(format!("failed to read {}: {error}", file.display()));
     let mut backup = tokio::fs::File::open(file).await.map_err(failed)?;
     let mut passphrases = args.passphrase.for_opening()?.into_iter().peekable();
-    let force = if args.force_new_cluster { "&force=1" } else { "" };
+    let force = if args.force_new_cluster {
+        "&force=1"
+    } else {
+        ""
+    };
     let path = format!("/shoal/restore?availability={}{force}", args.availability);
     let answer = loop {
         let passphrase = Cursor::new(format!("{}\n", passphrases.next().expect("one is left")));
-        match client.upload(hyper::Method::POST, &path, passphrase.chain(backup)).await {
+        match client
+            .upload(hyper::Method::POST, &path, passphrase.chain(backup))
+            .await
+        {
             Err(error) if passphrases.peek().is_some() && error.is(KnownError::WrongPassphrase) => {
                 backup = tokio::fs::File::open(file).await.map_err(failed)?;
             }
@@ -124,13 +131,17 @@ async fn restore(client: &Client, file: &Path, args: &InitArgs) -> Result<(), Cl
 
 /// Returns the address at which a manager accepts new nodes.
 pub(crate) fn manager_address(node: &Node) -> String {
-    node.manager_status.as_ref().map_or_else(|| node.status.addr.clone(), |status| status.addr.clone())
+    node.manager_status
+        .as_ref()
+        .map_or_else(|| node.status.addr.clone(), |status| status.addr.clone())
 }
 
 /// Returns what to change in a join command with a private address. A machine behind 1:1 NAT does not know its public
 /// one.
 pub(crate) fn nat_hint(address: &str) -> Option<String> {
-    let SocketAddr::V4(address) = address.parse().ok()? else { return None };
+    let SocketAddr::V4(address) = address.parse().ok()? else {
+        return None;
+    };
     let ip = address.ip();
     let is_shared = matches!(ip.octets(), [100, 64..128, ..]); // RFC 6598
     (ip.is_private() || is_shared).then(|| {

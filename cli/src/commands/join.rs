@@ -33,7 +33,11 @@ pub(crate) struct JoinArgs {
 
 /// Joins the node to a cluster.
 pub(crate) async fn run(client: &Client, args: JoinArgs) -> Result<(), CliError> {
-    let addresses: Vec<String> = args.addresses.iter().map(|address| with_port(address)).collect();
+    let addresses: Vec<String> = args
+        .addresses
+        .iter()
+        .map(|address| with_port(address))
+        .collect();
     let malformed = args.token.parse::<shoal_protocol::token::JoinToken>().err();
     let request = JoinRequest {
         listen_addr: args.listen_addr.unwrap_or_default(),
@@ -43,14 +47,23 @@ pub(crate) async fn run(client: &Client, args: JoinArgs) -> Result<(), CliError>
         join_token: args.token,
         ..JoinRequest::default()
     };
-    match (client.post::<_, Value>("/swarm/join", &request).await, malformed) {
+    match (
+        client.post::<_, Value>("/swarm/join", &request).await,
+        malformed,
+    ) {
         (Err(error @ CliError::Daemon { status: 400, .. }), Some(why)) => {
-            return Err(CliError::Failed(format!("{error}\n{why}; copy it again, without quotes")));
+            return Err(CliError::Failed(format!(
+                "{error}\n{why}; copy it again, without quotes"
+            )));
         }
         (answer, _) => drop(answer?),
     }
     let info: Info = client.get("/info").await?;
-    let role = if info.swarm.control_available { "manager" } else { "worker" };
+    let role = if info.swarm.control_available {
+        "manager"
+    } else {
+        "worker"
+    };
     print(&format!("This node joined a swarm as a {role}.\n"))
 }
 

@@ -19,7 +19,11 @@ pub(crate) struct LeaveArgs {
 
 /// Removes this node from its cluster.
 pub(crate) async fn run(client: &Client, args: LeaveArgs) -> Result<(), CliError> {
-    let path = if args.force { "/swarm/leave?force=1" } else { "/swarm/leave" };
+    let path = if args.force {
+        "/swarm/leave?force=1"
+    } else {
+        "/swarm/leave"
+    };
     client.post_and_wait(path, LEAVE_TIMEOUT).await?;
     print("Node left the swarm.\n")
 }

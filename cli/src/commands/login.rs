@@ -21,7 +21,12 @@ pub(crate) struct LoginArgs {
     #[arg(short, long, value_name = "NAME")]
     username: Option<String>,
     /// Password or Personal Access Token (PAT)
-    #[arg(short, long, value_name = "PASSWORD", conflicts_with = "password_stdin")]
+    #[arg(
+        short,
+        long,
+        value_name = "PASSWORD",
+        conflicts_with = "password_stdin"
+    )]
     password: Option<String>,
     /// Take the Password or Personal Access Token (PAT) from stdin
     #[arg(long, requires = "username")]
@@ -47,7 +52,9 @@ pub(crate) async fn run(client: &Client, args: LoginArgs) -> Result<(), CliError
             eprintln!("Authenticating with existing credentials...");
             match client.post::<_, Answer>("/auth", &stored).await {
                 Ok(answer) => return print(&format!("{}\n", answer.status)),
-                Err(error @ CliError::Daemon { status: 401, .. }) => eprintln!("Login did not succeed, error: {error}"),
+                Err(error @ CliError::Daemon { status: 401, .. }) => {
+                    eprintln!("Login did not succeed, error: {error}")
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -75,11 +82,14 @@ fn credentials(args: LoginArgs) -> Result<RegistryAuth, CliError> {
     let is_complete = args.username.is_some() && (args.password.is_some() || args.password_stdin);
     if !is_complete && !stdin().is_terminal() {
         return Err(CliError::Failed(
-            "cannot ask for the login without a terminal: use --username with --password-stdin".to_owned(),
+            "cannot ask for the login without a terminal: use --username with --password-stdin"
+                .to_owned(),
         ));
     }
     let mut auth = RegistryAuth::default();
-    auth.username = args.username.map_or_else(|| read_shown("Username").map_err(failed), Ok)?;
+    auth.username = args
+        .username
+        .map_or_else(|| read_shown("Username").map_err(failed), Ok)?;
     auth.password = match args.password {
         Some(password) => {
             eprintln!("WARNING! Using --password via the CLI is insecure. Use --password-stdin.");
@@ -87,9 +97,15 @@ fn credentials(args: LoginArgs) -> Result<RegistryAuth, CliError> {
         }
         None if args.password_stdin => {
             let mut text = String::new();
-            stdin().lock().take(PASSWORD_BYTES_MAX + 1).read_to_string(&mut text).map_err(failed)?;
+            stdin()
+                .lock()
+                .take(PASSWORD_BYTES_MAX + 1)
+                .read_to_string(&mut text)
+                .map_err(failed)?;
             if text.len() as u64 > PASSWORD_BYTES_MAX {
-                return Err(CliError::Failed(format!("the password is larger than {PASSWORD_BYTES_MAX} bytes")));
+                return Err(CliError::Failed(format!(
+                    "the password is larger than {PASSWORD_BYTES_MAX} bytes"
+                )));
             }
             let line = text.strip_suffix('\n').unwrap_or(&text);
             line.strip_suffix('\r').unwrap_or(line).to_owned()
@@ -97,7 +113,9 @@ fn credentials(args: LoginArgs) -> Result<RegistryAuth, CliError> {
         None => read_hidden("Password").map_err(failed)?,
     };
     if auth.username.is_empty() || auth.password.is_empty() {
-        return Err(CliError::Failed("a login needs a user name and a password".to_owned()));
+        return Err(CliError::Failed(
+            "a login needs a user name and a password".to_owned(),
+        ));
     }
     Ok(auth)
 }

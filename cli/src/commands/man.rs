@@ -17,8 +17,12 @@ pub(crate) struct ManArgs {
 
 /// Writes a manual page for each command. Does not contact a daemon.
 pub(crate) fn run(args: &ManArgs) -> Result<(), CliError> {
-    clap_mangen::generate_to(Cli::command(), &args.directory)
-        .map_err(|error| CliError::Failed(format!("failed to write to {}: {error}", args.directory.display())))
+    clap_mangen::generate_to(Cli::command(), &args.directory).map_err(|error| {
+        CliError::Failed(format!(
+            "failed to write to {}: {error}",
+            args.directory.display()
+        ))
+    })
 }
 
 #[cfg(test)]
@@ -28,7 +32,10 @@ mod tests {
     #[test]
     fn every_command_has_a_page_but_hidden_ones() {
         let directory = tempfile::tempdir().unwrap();
-        run(&ManArgs { directory: directory.path().to_owned() }).unwrap();
+        run(&ManArgs {
+            directory: directory.path().to_owned(),
+        })
+        .unwrap();
         let page = |name: &str| std::fs::read_to_string(directory.path().join(name));
         assert!(page("shoal.1").unwrap().contains("SHOAL_HOST"));
         assert!(page("shoal-service-create.1").unwrap().contains("replicas"));

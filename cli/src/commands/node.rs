@@ -62,7 +62,9 @@ async fn resolve(client: &Client, name: &str) -> Result<String, CliError> {
     }
     let info: Info = client.get("/info").await?;
     if info.swarm.node_id.is_empty() {
-        return Err(CliError::Failed("node ID not found in /info: this node is not part of a swarm".to_owned()));
+        return Err(CliError::Failed(
+            "node ID not found in /info: this node is not part of a swarm".to_owned(),
+        ));
     }
     Ok(info.swarm.node_id)
 }
@@ -75,6 +77,10 @@ async fn read(client: &Client, name: &str) -> Result<Node, CliError> {
 
 /// Writes the spec of a node. Fails if it was changed after it was read.
 async fn write(client: &Client, node: &Node) -> Result<(), CliError> {
-    let path = format!("/nodes/{}/update?version={}", escape(&node.id), node.version.index);
+    let path = format!(
+        "/nodes/{}/update?version={}",
+        escape(&node.id),
+        node.version.index
+    );
     client.post::<_, Value>(&path, &node.spec).await.map(drop)
 }

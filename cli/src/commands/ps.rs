@@ -24,7 +24,13 @@ pub(crate) struct PsArgs {
 /// Lists the tasks of all services.
 pub(crate) async fn run(client: &Client, args: PsArgs) -> Result<(), CliError> {
     let mut tasks = tasks::find(client, &args.list, &[]).await?;
-    if !args.all && !args.list.filter.iter().any(|filter| filter.key == "desired-state") {
+    if !args.all
+        && !args
+            .list
+            .filter
+            .iter()
+            .any(|filter| filter.key == "desired-state")
+    {
         tasks.retain(is_current);
     }
     tasks::show(client, tasks, &args.list, args.no_resolve).await

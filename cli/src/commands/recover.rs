@@ -51,9 +51,14 @@ pub(crate) async fn run(client: &Client, args: RecoverArgs) -> Result<(), CliErr
         }
     }
     let answer: Recovered = client.post("/shoal/recover", &json!(null)).await?;
-    let mut text = format!("Cluster recovered from the state of this manager ({}).\n", answer.node);
+    let mut text = format!(
+        "Cluster recovered from the state of this manager ({}).\n",
+        answer.node
+    );
     for write in answer.unsure {
-        text.push_str(&format!("Kept, although its client may not have received an answer: {write}\n"));
+        text.push_str(&format!(
+            "Kept, although its client may not have received an answer: {write}\n"
+        ));
     }
     print(&text)
 }

@@ -60,10 +60,22 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "PROGRAM")]
     entrypoint: Option<String>,
     /// Username or UID (format: "<name|uid>[:<group|gid>]")
-    #[arg(short, long, default_value = "", hide_default_value = true, value_name = "USER")]
+    #[arg(
+        short,
+        long,
+        default_value = "",
+        hide_default_value = true,
+        value_name = "USER"
+    )]
     user: String,
     /// Working directory inside the container
-    #[arg(short, long, default_value = "", hide_default_value = true, value_name = "DIR")]
+    #[arg(
+        short,
+        long,
+        default_value = "",
+        hide_default_value = true,
+        value_name = "DIR"
+    )]
     workdir: String,
     /// Placement constraints (e.g. node.labels.zone==a)
     #[arg(long, value_name = "EXPRESSION")]
@@ -89,7 +101,11 @@ pub(crate) struct RunArgs {
     /// Image to run, or the service with --service
     image: String,
     /// Command and arguments that replace those of the image
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
+    #[arg(
+        trailing_var_arg = true,
+        allow_hyphen_values = true,
+        value_name = "COMMAND"
+    )]
     args: Vec<String>,
 }
 
@@ -116,7 +132,9 @@ pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> 
         },
     };
     if !is_kept {
-        client.delete(&format!("/services/{}", escape(&job))).await?;
+        client
+            .delete(&format!("/services/{}", escape(&job)))
+            .await?;
     }
     result
 }
@@ -125,7 +143,11 @@ pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> 
 async fn create(client: &Client, args: &RunArgs) -> Result<String, CliError> {
     let mut spec = build(args, base_spec(client, args).await?)?;
     let template = &mut spec.task_template;
-    networks::change(&mut template.networks, &[], networks::resolve(client, &args.network).await?)?;
+    networks::change(
+        &mut template.networks,
+        &[],
+        networks::resolve(client, &args.network).await?,
+    )?;
     secrets::change_secrets(
         &mut template.container_spec,
         &[],
@@ -141,8 +163,16 @@ async fn create(client: &Client, args: &RunArgs) -> Result<String, CliError> {
         true => None,
         false => registry::pin(client, template, args.registry, auth.as_deref()).await?,
     };
-    let created: Created = client.post_as(auth.as_deref(), "/services/create", &spec).await?;
-    warn(&unpinned.iter().map(ToString::to_string).chain(created.warnings).collect::<Vec<_>>());
+    let created: Created = client
+        .post_as(auth.as_deref(), "/services/create", &spec)
+        .await?;
+    warn(
+        &unpinned
+            .iter()
+            .map(ToString::to_string)
+            .chain(created.warnings)
+            .collect::<Vec<_>>(),
+    );
     Ok(created.id)
 }
 
@@ -150,7 +180,10 @@ async fn create(client: &Client, args: &RunArgs) -> Result<String, CliError> {
 async fn base_spec(client: &Client, args: &RunArgs) -> Result<ServiceSpec, CliError> {
     if !args.service {
         let mut spec = ServiceSpec::default();
-        spec.task_template.container_spec.image.clone_from(&args.image);
+        spec.task_template
+            .container_spec
+            .image
+            .clone_from(&args.image);
         return Ok(spec);
     }
     let name = short_names::resolve(client, &args.image).await?;
@@ -162,23 +195,40 @@ async fn base_spec(client: &Client, args: &RunArgs) -> Result<ServiceSpec, CliEr
 fn one_off(spec: ServiceSpec) -> ServiceSpec {
     // If each replica has volumes of its own, those of any replica will do.
     let is_split = !spec.shares_volumes() && spec.common_mounts().next().is_some();
-    let labels = is_split.then(|| (VOLUMES.to_owned(), PER_REPLICA.to_owned())).into_iter().collect();
+    let labels = is_split
+        .then(|| (VOLUMES.to_owned(), PER_REPLICA.to_owned()))
+        .into_iter()
+        .collect();
     let mut template = spec.task_template;
     if template.networks.is_empty() {
         template.networks = spec.networks;
     }
     // The job must not get the service's requests, nor be killed for failing its health check.
-    template.networks.iter_mut().for_each(|network| network.aliases.clear());
+    template
+        .networks
+        .iter_mut()
+        .for_each(|network| network.aliases.clear());
     let container = &mut template.container_spec;
     container.hostname.clear();
     container.healthcheck.get_or_insert_default().test = vec!["NONE".to_owned()];
     container.labels.remove(NAMESPACE_LABEL);
-    ServiceSpec { labels, task_template: template, ..ServiceSpec::default() }
+    ServiceSpec {
+        labels,
+        task_template: template,
+        ..ServiceSpec::default()
+    }
 }
 
 fn build(args: &RunArgs, base: ServiceSpec) -> Result<ServiceSpec, CliError> {
-    let mode = Mode { replicated_job: Some(ReplicatedJob::default()), ..Mode::default() };
-    let mut spec = ServiceSpec { name: args.name.clone(), mode, ..base };
+    let mode = Mode {
+        replicated_job: Some(ReplicatedJob::default()),
+        ..Mode::default()
+    };
+    let mut spec = ServiceSpec {
+        name: args.name.clone(),
+        mode,
+        ..base
+    };
     // A migration must not run twice: neither after it failed, nor beside itself on a node that is only cut off.
     spec.labels.insert(ON_NODE_LOSS.to_owned(), WAIT.to_owned());
     let template = &mut spec.task_template;
@@ -191,7 +241,10 @@ fn build(args: &RunArgs, base: ServiceSpec) -> Result<ServiceSpec, CliError> {
     if args.entrypoint.is_some() || !args.args.is_empty() {
         container.args.clone_from(&args.args);
     }
-    for (field, flag) in [(&mut container.user, &args.user), (&mut container.dir, &args.workdir)] {
+    for (field, flag) in [
+        (&mut container.user, &args.user),
+        (&mut container.dir, &args.workdir),
+    ] {
         if !flag.is_empty() {
             field.clone_from(flag);
         }
@@ -200,15 +253,23 @@ fn build(args: &RunArgs, base: ServiceSpec) -> Result<ServiceSpec, CliError> {
     container.open_stdin = args.interactive;
     // As with `docker run`, the program's input ends with this command's. Docker Engine would end a terminal, too.
     if args.interactive && !args.tty && !args.detach {
-        container.labels.insert(STDIN_ONCE.to_owned(), true.to_string());
+        container
+            .labels
+            .insert(STDIN_ONCE.to_owned(), true.to_string());
     }
     if !args.detach {
-        container.labels.insert(AWAIT_CLIENT.to_owned(), true.to_string());
+        container
+            .labels
+            .insert(AWAIT_CLIENT.to_owned(), true.to_string());
     }
     for file in &args.env_file {
         service::change_env(&mut container.env, &[], &service::env_from_file(file)?);
     }
-    service::change_env(&mut container.env, &[], &service::env_from_flags(&args.env)?);
+    service::change_env(
+        &mut container.env,
+        &[],
+        &service::env_from_flags(&args.env)?,
+    );
     mounts::change(&mut container.mounts, &[], &args.mount)?;
     Ok(spec)
 }
@@ -219,8 +280,12 @@ async fn attach_to_job(client: &Client, job: &str, args: &RunArgs) -> Result<Out
     if let Some(outcome @ Outcome::NotRun(_)) = attach::outcome(&task) {
         return Ok(outcome);
     }
-    let keys = args.interactive.then(|| args.detach_keys.clone().unwrap_or_default());
-    AttachedTask::new(client, &task, args.tty, keys).attach_from_start(began).await
+    let keys = args
+        .interactive
+        .then(|| args.detach_keys.clone().unwrap_or_default());
+    AttachedTask::new(client, &task, args.tty, keys)
+        .attach_from_start(began)
+        .await
 }
 
 /// Waits until the job's task is being started, and says what it waits for. Also returns the time of the previous poll.
@@ -231,7 +296,10 @@ async fn wait_for_start(client: &Client, job: &str) -> Result<(Task, Instant), C
     loop {
         let before = std::mem::replace(&mut polled, Instant::now());
         let tasks: Vec<Task> = client.get(&path).await?;
-        match tasks.into_iter().min_by_key(|task| shoal_protocol::WallTime::parse(&task.created_at)) {
+        match tasks
+            .into_iter()
+            .min_by_key(|task| shoal_protocol::WallTime::parse(&task.created_at))
+        {
             Some(task) if task.status.state >= TaskState::Starting => return Ok((task, before)),
             Some(task) if !remark(&task).is_empty() && remark(&task) != message => {
                 message = remark(&task).to_owned();

@@ -85,7 +85,11 @@ struct WaitArgs {
 }
 
 /// Refuses a new schedule in an older cluster, which would run the job at once and never again.
-async fn check_schedule(client: &Client, spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), CliError> {
+async fn check_schedule(
+    client: &Client,
+    spec: &ServiceSpec,
+    before: Option<&ServiceSpec>,
+) -> Result<(), CliError> {
     if schedule::is_changed(spec, before) {
         upgrade::require_level(client, Level::SCHEDULES, "a schedule").await?;
     }
@@ -106,11 +110,18 @@ pub(crate) fn warn_of_split_volumes(spec: &ServiceSpec, old: Option<&ServiceSpec
 pub(crate) fn split_volume_warnings(spec: &ServiceSpec, old: Option<&ServiceSpec>) -> Vec<String> {
     let known = old.map(ServiceSpec::split_volumes).unwrap_or_default();
     let warning = |volume: &&str| {
-        let name = if spec.name.is_empty() { "the service" } else { &spec.name };
+        let name = if spec.name.is_empty() {
+            "the service"
+        } else {
+            &spec.name
+        };
         format!(
             "replicas of {name} on different nodes each get a volume {volume} with files of its own; the label \
              {VOLUMES}={SHARED} keeps them on one node, and {VOLUMES}={PER_REPLICA} says that this is wanted"
         )
     };
-    spec.split_volumes().difference(&known).map(warning).collect()
+    spec.split_volumes()
+        .difference(&known)
+        .map(warning)
+        .collect()
 }

@@ -71,8 +71,14 @@ impl StackCommand {
 
 /// Reads the name of a stack.
 fn stack_name(text: &str) -> Result<String, String> {
-    let is_blank = text.chars().all(|char| char.is_whitespace() || "'\"".contains(char));
-    if is_blank { Err(format!("invalid stack name: {text:?}")) } else { Ok(text.to_owned()) }
+    let is_blank = text
+        .chars()
+        .all(|char| char.is_whitespace() || "'\"".contains(char));
+    if is_blank {
+        Err(format!("invalid stack name: {text:?}"))
+    } else {
+        Ok(text.to_owned())
+    }
 }
 
 /// Returns the filter for the objects of a stack.
@@ -82,7 +88,9 @@ fn of_stack(name: &str) -> Filter {
 
 /// Returns true for the labels of an object that belongs to a stack.
 fn belongs(labels: &BTreeMap<String, String>, name: &str) -> bool {
-    labels.get(NAMESPACE_LABEL).is_some_and(|stack| stack == name)
+    labels
+        .get(NAMESPACE_LABEL)
+        .is_some_and(|stack| stack == name)
 }
 
 /// Returns a name for a secret or config that ends with a suffix. A name that would get too long is shortened, and
@@ -92,7 +100,10 @@ fn suffixed_name(name: &str, suffix: &str) -> String {
         return format!("{name}{suffix}");
     }
     let end = format!("-{}{suffix}", short_hash(name));
-    name.chars().take(NAME_CHARS_MAX - end.len()).chain(end.chars()).collect()
+    name.chars()
+        .take(NAME_CHARS_MAX - end.len())
+        .chain(end.chars())
+        .collect()
 }
 
 fn short_hash(text: &str) -> String {

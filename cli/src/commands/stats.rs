@@ -85,7 +85,11 @@ pub(crate) async fn run(client: &Client, args: StatsArgs) -> Result<(), CliError
     moments.set_missed_tick_behavior(MissedTickBehavior::Delay);
     moments.tick().await;
     let mut usages = Usages::default().refresh(client).await?;
-    if let Some(name) = args.names.iter().find(|name| !usages.tasks().any(|(_, task)| matches_name(task, name))) {
+    if let Some(name) = args
+        .names
+        .iter()
+        .find(|name| !usages.tasks().any(|(_, task)| matches_name(task, name)))
+    {
         return Err(CliError::Failed(format!("no such task or service: {name}")));
     }
     let is_screen = !args.no_stream && io::stdout().is_terminal();
@@ -95,10 +99,16 @@ pub(crate) async fn run(client: &Client, args: StatsArgs) -> Result<(), CliError
         moments.tick().await;
         usages = usages.refresh(client).await?;
         let text = render(&usages, &args)?;
-        let warnings = usages.nodes.iter().filter(|node| !node.error.is_empty()).map(warning);
+        let warnings = usages
+            .nodes
+            .iter()
+            .filter(|node| !node.error.is_empty())
+            .map(warning);
         if is_screen {
             let lines = text.lines().map(str::to_owned).chain(warnings);
-            let lines: String = lines.map(|line| format!("{line}{CLEAR_LINE}\r\n")).collect();
+            let lines: String = lines
+                .map(|line| format!("{line}{CLEAR_LINE}\r\n"))
+                .collect();
             print(&format!("{HOME}{lines}{CLEAR_BELOW}"))?;
         } else {
             print(&text)?;
@@ -113,7 +123,10 @@ pub(crate) async fn run(client: &Client, args: StatsArgs) -> Result<(), CliError
 }
 
 fn warning(node: &NodeUsage) -> String {
-    format!("WARNING: node {} did not answer: {}", node.hostname, node.error)
+    format!(
+        "WARNING: node {} did not answer: {}",
+        node.hostname, node.error
+    )
 }
 
 /// Returns true if a name refers to a task: the name of its service, its own, or the start of an identifier.
@@ -124,21 +137,32 @@ fn matches_name(task: &TaskUsage, name: &str) -> bool {
 }
 
 fn render(usages: &Usages, args: &StatsArgs) -> Result<String, CliError> {
-    let wanted = usages
-        .tasks()
-        .filter(|(_, task)| args.names.is_empty() || args.names.iter().any(|name| matches_name(task, name)));
-    let mut rows: Vec<Row> = wanted.map(|(node, task)| row(usages, node, task, args.no_trunc)).collect();
+    let wanted = usages.tasks().filter(|(_, task)| {
+        args.names.is_empty() || args.names.iter().any(|name| matches_name(task, name))
+    });
+    let mut rows: Vec<Row> = wanted
+        .map(|(node, task)| row(usages, node, task, args.no_trunc))
+        .collect();
     rows.sort_by(|a, b| (Natural(&a.name), &a.id).cmp(&(Natural(&b.name), &b.id)));
     LISTING.render(&rows, &args.format)
 }
 
 fn row(usages: &Usages, node: &NodeUsage, task: &TaskUsage, no_trunc: bool) -> Row {
-    let id = |id: &str| if no_trunc { id.to_owned() } else { short_id(id).to_owned() };
+    let id = |id: &str| {
+        if no_trunc {
+            id.to_owned()
+        } else {
+            short_id(id).to_owned()
+        }
+    };
     let pair = |one: Option<u64>, other: Option<u64>, write: fn(u64) -> String| {
         let write = |bytes: Option<u64>| bytes.map_or_else(|| UNKNOWN.to_owned(), write);
         format!("{} / {}", write(one), write(other))
     };
-    let share = task.memory_bytes.zip(task.memory_limit_bytes).filter(|(_, limit)| *limit > 0);
+    let share = task
+        .memory_bytes
+        .zip(task.memory_limit_bytes)
+        .filter(|(_, limit)| *limit > 0);
     let share = share.map(|(bytes, limit)| percent(bytes as f64 / limit as f64));
     let unknown = || UNKNOWN.to_owned();
     Row {
@@ -151,7 +175,9 @@ fn row(usages: &Usages, node: &NodeUsage, task: &TaskUsage, no_trunc: bool) -> R
         name: task.name.clone(),
         net_io: pair(task.received_bytes, task.sent_bytes, human_size),
         node: node.hostname.clone(),
-        pids: task.processes.map_or_else(unknown, |count| count.to_string()),
+        pids: task
+            .processes
+            .map_or_else(unknown, |count| count.to_string()),
     }
 }
 
@@ -179,7 +205,11 @@ mod tests {
     }
 
     fn reading(busy_ns: u64) -> Vec<NodeUsage> {
-        let node = |hostname: &str, tasks| NodeUsage { hostname: hostname.to_owned(), tasks, ..NodeUsage::default() };
+        let node = |hostname: &str, tasks| NodeUsage {
+            hostname: hostname.to_owned(),
+            tasks,
+            ..NodeUsage::default()
+        };
         let web = task("zw28l6ocpszcx94qkcx0wpr9u", "web", 2, busy_ns);
         let db = task("ax71cpsr0tts8rho76677b555", "db", 1, 0);
         vec![node("n1", vec![web]), node("n2", vec![db])]
@@ -193,14 +223,28 @@ mod tests {
             format: format.to_owned(),
             names: names.iter().map(|name| (*name).to_owned()).collect(),
         };
-        let usages = Usages::default().next(reading(0)).next(reading(500_000_000));
+        let usages = Usages::default()
+            .next(reading(0))
+            .next(reading(500_000_000));
         let text = render(&usages, &args(&[], TABLE)).unwrap();
         snapshot::check("output/stats.txt", &text);
-        assert!(text.contains("web.2") && text.contains("100.00%") && text.contains("5MiB / 64MiB"), "{text}");
+        assert!(
+            text.contains("web.2") && text.contains("100.00%") && text.contains("5MiB / 64MiB"),
+            "{text}"
+        );
         let json = render(&usages, &args(&["web"], "json")).unwrap();
         snapshot::check("output/stats.json", &json);
-        for (name, want) in [("db.1", "db.1\n"), ("ax71", "db.1\n"), ("c0ffeezw", "web.2\n"), ("web.1", "")] {
-            assert_eq!(render(&usages, &args(&[name], "{{.Name}}")).unwrap(), want, "{name}");
+        for (name, want) in [
+            ("db.1", "db.1\n"),
+            ("ax71", "db.1\n"),
+            ("c0ffeezw", "web.2\n"),
+            ("web.1", ""),
+        ] {
+            assert_eq!(
+                render(&usages, &args(&[name], "{{.Name}}")).unwrap(),
+                want,
+                "{name}"
+            );
         }
     }
 }

@@ -21,9 +21,11 @@ const SYNC_POLL: Duration = Duration::from_millis(100);
 
 /// Flags of `status`.
 #[derive(Debug, clap::Args)]
-#[command(after_long_help = "Exit status: 0 if the cluster is well, 1 if it is not or does not answer.\n\
+#[command(
+    after_long_help = "Exit status: 0 if the cluster is well, 1 if it is not or does not answer.\n\
                         Services that lack tasks are listed with the reason. They change the exit status only with --services: to 3 if the \
-                        cluster is well.")]
+                        cluster is well."
+)]
 pub(crate) struct StatusArgs {
     /// Exit with status 3 if a service lacks tasks, or runs on one of two volumes of a name
     #[arg(long)]
@@ -40,8 +42,9 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<(), CliErro
         TABLE => String::new(),
         format => inspect::render::<Status>(std::slice::from_ref(&value), Some(format))?,
     };
-    let status: Status = serde_json::from_value(value)
-        .map_err(|error| CliError::Failed(format!("failed to decode the daemon's answer: {error}")))?;
+    let status: Status = serde_json::from_value(value).map_err(|error| {
+        CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
+    })?;
     if text.is_empty() {
         print(&render(&status))?
     } else {
@@ -50,10 +53,12 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<(), CliErro
     // The problems were printed; the exit status only reports that there are some.
     match (status.is_healthy(), &status.services) {
         (false, _) => Err(CliError::Failed(String::new())),
-        (true, None) if args.services => {
-            Err(CliError::Failed("the daemon does not tell about services: upgrade it".to_owned()))
+        (true, None) if args.services => Err(CliError::Failed(
+            "the daemon does not tell about services: upgrade it".to_owned(),
+        )),
+        (true, Some(lacking)) if args.services && !lacking.is_empty() => {
+            Err(CliError::Exited(EXIT_UNDER_REPLICATED))
         }
-        (true, Some(lacking)) if args.services && !lacking.is_empty() => Err(CliError::Exited(EXIT_UNDER_REPLICATED)),
         (true, _) => Ok(()),
     }
 }
@@ -63,7 +68,10 @@ async fn settled_status(client: &Client) -> Result<Value, CliError> {
     let began = Instant::now();
     loop {
         let value: Value = client.get("/shoal/status").await?;
-        if value["Agree"] != false || value["Warnings"] != json!([]) || began.elapsed() >= SYNC_TIMEOUT {
+        if value["Agree"] != false
+            || value["Warnings"] != json!([])
+            || began.elapsed() >= SYNC_TIMEOUT
+        {
             return Ok(value);
         }
         tokio::time::sleep(SYNC_POLL).await;
@@ -99,13 +107,40 @@ fn render(status: &Status) -> String {
             let (link, round_trip) = link(node, &status.node);
             let digest = short_id(&node.digest).to_owned();
             let held = status.held_by(&node.id);
-            [node.id.clone(), node.hostname.clone(), node.state.clone(), link, round_trip, digest, held]
+            [
+                node.id.clone(),
+                node.hostname.clone(),
+                node.state.clone(),
+                link,
+                round_trip,
+                digest,
+                held,
+            ]
         })
         .collect();
-    text.push_str(&table::render(["ID", "HOSTNAME", "STATE", "LINK", "ROUND TRIP", "DIGEST", "LEASES"], &rows));
-    let free = status.leases.iter().filter(|lease| lease.holder.is_empty()).count();
+    text.push_str(&table::render(
+        [
+            "ID",
+            "HOSTNAME",
+            "STATE",
+            "LINK",
+            "ROUND TRIP",
+            "DIGEST",
+            "LEASES",
+        ],
+        &rows,
+    ));
+    let free = status
+        .leases
+        .iter()
+        .filter(|lease| lease.holder.is_empty())
+        .count();
     if free > 0 {
-        let have = if free == 1 { "lease has" } else { "leases have" };
+        let have = if free == 1 {
+            "lease has"
+        } else {
+            "leases have"
+        };
         text.push_str(&format!("\n{free} {have} no holder.\n"));
     }
     if let Some(epoch) = status.leases.iter().map(|lease| lease.epoch).max() {
@@ -115,10 +150,16 @@ fn render(status: &Status) -> String {
     let mut lacking: Vec<_> = status.services.iter().flatten().collect();
     if !lacking.is_empty() {
         sort_by_name(&mut lacking, |service| &service.name);
-        let tasks = |service: &UnderReplicatedService| format!("{}/{}", service.running, service.desired);
-        let row = |service: &UnderReplicatedService| [service.name.clone(), tasks(service), service.reason.clone()];
+        let tasks =
+            |service: &UnderReplicatedService| format!("{}/{}", service.running, service.desired);
+        let row = |service: &UnderReplicatedService| {
+            [service.name.clone(), tasks(service), service.reason.clone()]
+        };
         let rows: Vec<[String; 3]> = lacking.into_iter().map(row).collect();
-        text.push_str(&format!("\n{}\n", table::render(["SERVICE", "RUNNING", "REASON"], &rows)));
+        text.push_str(&format!(
+            "\n{}\n",
+            table::render(["SERVICE", "RUNNING", "REASON"], &rows)
+        ));
     }
     text.push_str(&super::volume::standby_table(&status.standbys));
     for warning in &status.warnings {
@@ -136,7 +177,8 @@ fn link(node: &Node, asked: &str) -> (String, String) {
     match &node.link {
         Some(link) => (
             link.address.clone(),
-            link.round_trip_ms.map_or_else(String::new, |round_trip| format!("{round_trip:.1} ms")),
+            link.round_trip_ms
+                .map_or_else(String::new, |round_trip| format!("{round_trip:.1} ms")),
         ),
         None if node.id == asked => Default::default(),
         None => ("none".to_owned(), String::new()),
@@ -167,12 +209,19 @@ mod tests {
         );
         assert!(text.contains("1 lease has no holder"));
         snapshot::check("output/status.txt", &text);
-        status.notes.push("containers reach no other networks".to_owned());
-        assert!(status.is_healthy() && render(&status).ends_with("\nNote: containers reach no other networks\n"));
-        let lacking =
-            json!([{"ID": "s", "Name": "web", "Running": 1, "Desired": 2, "Reason": "web.2: no suitable node"}]);
+        status
+            .notes
+            .push("containers reach no other networks".to_owned());
+        assert!(
+            status.is_healthy()
+                && render(&status).ends_with("\nNote: containers reach no other networks\n")
+        );
+        let lacking = json!([{"ID": "s", "Name": "web", "Running": 1, "Desired": 2, "Reason": "web.2: no suitable node"}]);
         status.services = Some(serde_json::from_value(lacking).unwrap());
-        assert!(status.is_healthy(), "scripts wait for a cluster, not for its services");
+        assert!(
+            status.is_healthy(),
+            "scripts wait for a cluster, not for its services"
+        );
         snapshot::check("output/status-services.txt", &render(&status));
         status.warnings.push("node n2 is down".to_owned());
         assert!(!status.is_healthy());

@@ -34,8 +34,15 @@ pub(crate) struct SettingsArgs {
 impl SettingsArgs {
     /// Copies the given settings into a spec.
     pub(crate) fn apply(&self, spec: &mut ClusterSpec) {
-        set(&mut spec.ca_config.node_cert_expiry, self.cert_expiry.map(|expiry| expiry.0));
-        set(&mut spec.dispatcher, self.dispatcher_heartbeat.map(|period| Dispatcher::choose(period.0)));
+        set(
+            &mut spec.ca_config.node_cert_expiry,
+            self.cert_expiry.map(|expiry| expiry.0),
+        );
+        set(
+            &mut spec.dispatcher,
+            self.dispatcher_heartbeat
+                .map(|period| Dispatcher::choose(period.0)),
+        );
         set(&mut spec.on_node_loss, self.on_node_loss.clone());
         let limit = &mut spec.orchestration.task_history_retention_limit;
         *limit = self.task_history_limit.or(*limit);
@@ -67,7 +74,8 @@ pub(crate) struct UpdateArgs {
 pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliError> {
     let mut swarm: Swarm = client.get("/swarm").await?;
     args.settings.apply(&mut swarm.spec);
-    if args.alert_delay.is_some() || args.alert_heartbeat.is_some() || args.alert_webhook.is_some() {
+    if args.alert_delay.is_some() || args.alert_heartbeat.is_some() || args.alert_webhook.is_some()
+    {
         upgrade::require_level(client, Level::ALERTS, "sending alerts").await?;
     }
     // The API takes 0 for "as before", and refuses 1 ns with the range.

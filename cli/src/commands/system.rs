@@ -48,22 +48,33 @@ impl SystemCommand {
             Self::DialStdio => return dial_stdio(client).await,
         };
         if !args.force && !is_confirmed(&warning(&args))? {
-            return Err(CliError::Failed("system prune has been cancelled".to_owned()));
+            return Err(CliError::Failed(
+                "system prune has been cancelled".to_owned(),
+            ));
         }
         let bytes = prune(client, "Containers", &args.filter).await?;
         // With a time, the daemon spares the cluster's networks, which are not this node's to remove.
         let mut local = args.filter.clone();
-        local.extend((!local.iter().any(|filter| filter.key == "until")).then(|| Filter::new("until", "0s")));
+        local.extend(
+            (!local.iter().any(|filter| filter.key == "until")).then(|| Filter::new("until", "0s")),
+        );
         prune(client, "Networks", &local).await?;
         let (images, of_images) = image::prune::prune(client, args.filter, args.all).await?;
-        print(&format!("{images}Total reclaimed space: {}\n", human_size(bytes + of_images)))
+        print(&format!(
+            "{images}Total reclaimed space: {}\n",
+            human_size(bytes + of_images)
+        ))
     }
 }
 
 /// Relays one connection until the daemon ends it. Output may follow the end of the input.
 async fn dial_stdio(client: &Client) -> Result<(), CliError> {
     let failed = |error| CliError::Failed(format!("failed to relay the connection: {error}"));
-    let open = |stream: BorrowedFd<'_>| stream.try_clone_to_owned().map(|owned| File::from_std(owned.into()));
+    let open = |stream: BorrowedFd<'_>| {
+        stream
+            .try_clone_to_owned()
+            .map(|owned| File::from_std(owned.into()))
+    };
     let mut input = open(io::stdin().as_fd()).map_err(failed)?;
     let mut output = open(io::stdout().as_fd()).map_err(failed)?;
     let (mut from, mut to) = split(client.connect().await?);
@@ -76,7 +87,11 @@ async fn dial_stdio(client: &Client) -> Result<(), CliError> {
 }
 
 fn warning(args: &PruneArgs) -> String {
-    let images = if args.all { "images that no container uses" } else { "dangling images" };
+    let images = if args.all {
+        "images that no container uses"
+    } else {
+        "dangling images"
+    };
     format!(
         "WARNING! This will remove from this node:\n  - all stopped containers\n  - all its own networks that no \
          container uses\n  - all {images}\n"
@@ -85,9 +100,18 @@ fn warning(args: &PruneArgs) -> String {
 
 /// Removes the unused objects of a kind, and lists them. Returns their size in bytes.
 async fn prune(client: &Client, kind: &str, filters: &[Filter]) -> Result<u64, CliError> {
-    let pruned: Value = client.post(&format!("/{}/prune?{}", kind.to_lowercase(), query(filters)), &json!({})).await?;
-    let names: Vec<&str> =
-        pruned[format!("{kind}Deleted")].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    let pruned: Value = client
+        .post(
+            &format!("/{}/prune?{}", kind.to_lowercase(), query(filters)),
+            &json!({}),
+        )
+        .await?;
+    let names: Vec<&str> = pruned[format!("{kind}Deleted")]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+        .collect();
     if !names.is_empty() {
         print(&format!("Deleted {kind}:\n{}\n\n", names.join("\n")))?;
     }

@@ -49,12 +49,21 @@ const LISTING: Listing = Listing {
 };
 
 /// Prints the tasks that match the filters of `args` and `extra`.
-pub(crate) async fn list(client: &Client, args: &ListArgs, no_resolve: bool, extra: &[Filter]) -> Result<(), CliError> {
+pub(crate) async fn list(
+    client: &Client,
+    args: &ListArgs,
+    no_resolve: bool,
+    extra: &[Filter],
+) -> Result<(), CliError> {
     show(client, find(client, args, extra).await?, args, no_resolve).await
 }
 
 /// Returns the tasks that match the filters of `args` and `extra`.
-pub(crate) async fn find(client: &Client, args: &ListArgs, extra: &[Filter]) -> Result<Vec<Task>, CliError> {
+pub(crate) async fn find(
+    client: &Client,
+    args: &ListArgs,
+    extra: &[Filter],
+) -> Result<Vec<Task>, CliError> {
     let filters: Vec<Filter> = args.filter.iter().chain(extra).cloned().collect();
     client.get(&format!("/tasks?{}", query(&filters))).await
 }
@@ -72,7 +81,10 @@ pub(crate) async fn show(
         BTreeMap::new()
     } else {
         let services: Vec<Service> = client.get("/services").await?;
-        services.into_iter().map(|service| (service.id, service.spec.name)).collect()
+        services
+            .into_iter()
+            .map(|service| (service.id, service.spec.name))
+            .collect()
     };
     print(&render(&mut tasks, &services, args, time::now_nanos())?)
 }
@@ -83,8 +95,16 @@ fn render(
     args: &ListArgs,
     now: i128,
 ) -> Result<String, CliError> {
-    tasks.sort_by(|a, b| sort_key(name(services, &a.service_id), a).cmp(&sort_key(name(services, &b.service_id), b)));
-    let id_of = |task: &Task| if args.no_trunc { task.id.clone() } else { short_id(&task.id).to_owned() };
+    tasks.sort_by(|a, b| {
+        sort_key(name(services, &a.service_id), a).cmp(&sort_key(name(services, &b.service_id), b))
+    });
+    let id_of = |task: &Task| {
+        if args.no_trunc {
+            task.id.clone()
+        } else {
+            short_id(&task.id).to_owned()
+        }
+    };
     if args.is_quiet() {
         // Docker's client only shortens IDs in the table.
         return Ok(tasks.iter().map(|task| format!("{}\n", task.id)).collect());
@@ -99,7 +119,11 @@ fn render(
             desired_state: capital(task.desired_state.name()),
             current_state: current_state(task, now),
             error: error_text(task, args.no_trunc),
-            ports: ports::show(&task.status.port_status.ports, PublishMode::Host, &Default::default()),
+            ports: ports::show(
+                &task.status.port_status.ports,
+                PublishMode::Host,
+                &Default::default(),
+            ),
         })
         .collect();
     if args.format.starts_with(TABLE) {
@@ -115,7 +139,11 @@ fn name<'a>(names: &'a BTreeMap<String, String>, id: &'a str) -> &'a str {
 
 /// Returns the place of a task in a list: by service, then by slot or node, and the newest first.
 pub(crate) fn sort_key<'a>(service: &'a str, task: &'a Task) -> impl Ord + use<'a> {
-    let node = if task.slot.is_none() { task.node_id.as_str() } else { "" };
+    let node = if task.slot.is_none() {
+        task.node_id.as_str()
+    } else {
+        ""
+    };
     (Natural(service), task.slot, node, Reverse(&task.created_at))
 }
 
@@ -144,7 +172,8 @@ fn indent_history(rows: &mut [Row]) {
 
 /// Returns the number of a task's slot, or the identifier of its node for a global service.
 pub(crate) fn slot_name(task: &Task) -> String {
-    task.slot.map_or_else(|| task.node_id.clone(), |slot| slot.to_string())
+    task.slot
+        .map_or_else(|| task.node_id.clone(), |slot| slot.to_string())
 }
 
 /// Returns an image reference without its digest if it has a tag.
@@ -170,7 +199,12 @@ mod tests {
     use serde_json::json;
 
     fn args() -> ListArgs {
-        ListArgs { quiet: false, no_trunc: false, filter: Vec::new(), format: TABLE.to_owned() }
+        ListArgs {
+            quiet: false,
+            no_trunc: false,
+            filter: Vec::new(),
+            format: TABLE.to_owned(),
+        }
     }
 
     fn task(id: &str, slot: u64, state: &str, created: &str, error: &str) -> Task {
@@ -186,16 +220,49 @@ mod tests {
     #[test]
     fn tasks_are_listed_as_docker_lists_them() {
         let mut tasks = [
-            task("lost1psr0tts8rho76677b555", 3, "orphaned", "2026-11-23T01:52:33.3Z", "the node is down"),
-            task("ax71cpsr0tts8rho76677b555", 2, "running", "2026-11-23T01:52:35.3Z", ""),
-            task("old1cpsr0tts8rho76677b555", 1, "failed", "2026-11-23T01:52:34.3Z", "task: non-zero exit (1)"),
-            task("new1cpsr0tts8rho76677b555", 1, "running", "2026-11-23T01:52:36.3Z", ""),
+            task(
+                "lost1psr0tts8rho76677b555",
+                3,
+                "orphaned",
+                "2026-11-23T01:52:33.3Z",
+                "the node is down",
+            ),
+            task(
+                "ax71cpsr0tts8rho76677b555",
+                2,
+                "running",
+                "2026-11-23T01:52:35.3Z",
+                "",
+            ),
+            task(
+                "old1cpsr0tts8rho76677b555",
+                1,
+                "failed",
+                "2026-11-23T01:52:34.3Z",
+                "task: non-zero exit (1)",
+            ),
+            task(
+                "new1cpsr0tts8rho76677b555",
+                1,
+                "running",
+                "2026-11-23T01:52:36.3Z",
+                "",
+            ),
         ];
         let services = BTreeMap::from([("svc".to_owned(), "web".to_owned())]);
         let now = time::parse_rfc3339("2026-11-23T01:52:48.5Z").unwrap();
         let text = render(&mut tasks, &services, &args(), now).unwrap();
         snapshot::check("output/service-ps.txt", &text);
-        let quiet = render(&mut tasks, &services, &ListArgs { quiet: true, ..args() }, now).unwrap();
+        let quiet = render(
+            &mut tasks,
+            &services,
+            &ListArgs {
+                quiet: true,
+                ..args()
+            },
+            now,
+        )
+        .unwrap();
         assert_eq!(quiet.lines().next(), Some("new1cpsr0tts8rho76677b555"));
         let want = [
             "ID             NAME        IMAGE       NODE      DESIRED STATE   CURRENT STATE            ERROR                       PORTS",
@@ -205,7 +272,16 @@ mod tests {
             "lost1psr0tts   web.3       lab/web:1   n1        Running         Orphaned                 \"the node is down\"          ",
         ];
         assert_eq!(text.lines().collect::<Vec<_>>(), want);
-        let json = render(&mut tasks, &services, &ListArgs { format: "json".to_owned(), ..args() }, now).unwrap();
+        let json = render(
+            &mut tasks,
+            &services,
+            &ListArgs {
+                format: "json".to_owned(),
+                ..args()
+            },
+            now,
+        )
+        .unwrap();
         snapshot::check("output/service-ps.json", &json);
         let first: serde_json::Value = serde_json::from_str(json.lines().next().unwrap()).unwrap();
         assert_eq!(first["CurrentState"], "Running 11 seconds ago");

@@ -24,16 +24,27 @@ fn only_commands_that_change_nothing_guess_what_was_meant() {
     let mut guesses = 0;
     for call in calls() {
         let (outcome, requests) = daemon.run(&call);
-        let changed = requests.iter().find(|request| !is_read(request) && request.contains(MEANT));
-        assert_eq!(changed, None, "{call:?} acts on an object that was not named");
-        let message = outcome.err().map(|error| error.to_string()).unwrap_or_default();
+        let changed = requests
+            .iter()
+            .find(|request| !is_read(request) && request.contains(MEANT));
+        assert_eq!(
+            changed, None,
+            "{call:?} acts on an object that was not named"
+        );
+        let message = outcome
+            .err()
+            .map(|error| error.to_string())
+            .unwrap_or_default();
         if !message.contains(MEANT) {
             continue;
         }
         guesses += 1;
         for other in &others {
             let (outcome, requests) = other.run(&call);
-            assert!(requests.iter().all(|request| is_read(request)), "{call:?} changes something, but says: {message}");
+            assert!(
+                requests.iter().all(|request| is_read(request)),
+                "{call:?} changes something, but says: {message}"
+            );
             assert!(outcome.is_ok(), "{call:?}: {outcome:?}");
         }
     }
@@ -53,10 +64,19 @@ fn calls() -> Vec<Vec<String>> {
         if matches!(command.get_name(), "machine" | "context") {
             continue;
         }
-        for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
-            left.push(([&words[..], &[below.get_name().to_owned()]].concat(), below.clone()));
+        for below in command
+            .get_subcommands()
+            .filter(|below| !below.is_hide_set())
+        {
+            left.push((
+                [&words[..], &[below.get_name().to_owned()]].concat(),
+                below.clone(),
+            ));
         }
-        if command.get_positionals().any(|arg| arg.get_possible_values().is_empty()) {
+        if command
+            .get_positionals()
+            .any(|arg| arg.get_possible_values().is_empty())
+        {
             calls.push(words.into_iter().chain(arguments(&command)).collect());
         }
     }
@@ -97,13 +117,19 @@ impl Daemon {
                 let _ = serve(&stream.unwrap(), (name, role), &heard);
             }
         });
-        Self { socket, requests, _dir: dir }
+        Self {
+            socket,
+            requests,
+            _dir: dir,
+        }
     }
 
     /// Runs a command. Returns its result and the requests that it sent.
     fn run(&self, call: &[String]) -> (Result<(), CliError>, Vec<String>) {
         let host = format!("unix://{}", self.socket.display());
-        let words = ["shoal", "-H", &host].into_iter().chain(call.iter().map(String::as_str));
+        let words = ["shoal", "-H", &host]
+            .into_iter()
+            .chain(call.iter().map(String::as_str));
         let cli = Cli::try_parse_from(words).unwrap_or_else(|error| panic!("{call:?}: {error}"));
         let outcome = crate::run(cli);
         (outcome, std::mem::take(&mut *self.requests.lock().unwrap()))
@@ -124,10 +150,17 @@ fn serve(stream: &UnixStream, object: (&str, &str), heard: &Mutex<Vec<String>>) 
     }
     reader.take(length).read_to_string(&mut request)?;
     let target = request.split([' ', '?']).nth(1).unwrap_or_default();
-    let path: Vec<&str> = target.split('/').filter(|part| !["", "shoal"].contains(part)).collect();
+    let path: Vec<&str> = target
+        .split('/')
+        .filter(|part| !["", "shoal"].contains(part))
+        .collect();
     let (status, body) = answer(is_read(&request), &path, object);
     heard.lock().unwrap().push(request);
-    write!(&*stream, "HTTP/1.1 {status} -\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len())
+    write!(
+        &*stream,
+        "HTTP/1.1 {status} -\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
+        body.len()
+    )
 }
 
 fn answer(is_read: bool, path: &[&str], (name, role): (&str, &str)) -> (u16, String) {
@@ -138,9 +171,11 @@ fn answer(is_read: bool, path: &[&str], (name, role): (&str, &str)) -> (u16, Str
         [_] if is_read => (200, object.to_string()),
         [_, wanted] if is_read && *wanted == name => (200, object.to_string()),
         [_, wanted, _, ..] if is_read && *wanted == name => (200, String::new()),
-        [kind, wanted, ..] => {
-            (404, json!({"message": format!("{} {wanted} not found", kind.trim_end_matches('s'))}).to_string())
-        }
+        [kind, wanted, ..] => (
+            404,
+            json!({"message": format!("{} {wanted} not found", kind.trim_end_matches('s'))})
+                .to_string(),
+        ),
         _ => (404, json!({"message": "page not found"}).to_string()),
     }
 }

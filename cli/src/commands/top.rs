@@ -16,7 +16,8 @@ use crate::top::state::{Next, State};
 use shoal_protocol::units::Nanos;
 
 /// The allowed intervals between two requests.
-const INTERVALS: std::ops::RangeInclusive<Duration> = Duration::from_millis(200)..=Duration::from_secs(3600);
+const INTERVALS: std::ops::RangeInclusive<Duration> =
+    Duration::from_millis(200)..=Duration::from_secs(3600);
 /// Upper bound on the updates that wait to be drawn. While the queue is full, no further answers are read.
 const QUEUED_UPDATES_MAX: usize = 256;
 /// Time between two redraws if nothing but the time has changed.
@@ -32,10 +33,21 @@ pub(crate) struct TopArgs {
 
 /// Parses a duration. A number without a unit means seconds, as for `watch`.
 fn read_interval(text: &str) -> Result<Duration, String> {
-    let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    let nanos: Nanos = if is_number { format!("{text}s").parse()? } else { text.parse()? };
+    let is_number = !text.is_empty()
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_digit() || byte == b'.');
+    let nanos: Nanos = if is_number {
+        format!("{text}s").parse()?
+    } else {
+        text.parse()?
+    };
     let interval = Duration::from_nanos(nanos.0);
-    if INTERVALS.contains(&interval) { Ok(interval) } else { Err("expected 200ms to 1h".to_owned()) }
+    if INTERVALS.contains(&interval) {
+        Ok(interval)
+    } else {
+        Err("expected 200ms to 1h".to_owned())
+    }
 }
 
 /// Shows the cluster until the user quits.
@@ -129,7 +141,11 @@ mod tests {
             ("soon", None),
             ("-1", None),
         ] {
-            assert_eq!(read_interval(text).ok(), want.map(Duration::from_millis), "{text}");
+            assert_eq!(
+                read_interval(text).ok(),
+                want.map(Duration::from_millis),
+                "{text}"
+            );
         }
     }
 }

@@ -17,12 +17,19 @@ pub(crate) async fn run(client: &Client, _: UnlockArgs) -> Result<(), CliError> 
     // Docker's client starts these texts with "Error: " as well.
     match info.swarm.local_node_state {
         LocalNodeState::Locked => {}
-        LocalNodeState::Inactive => return Err(CliError::Failed("Error: This node is not part of a swarm".to_owned())),
+        LocalNodeState::Inactive => {
+            return Err(CliError::Failed(
+                "Error: This node is not part of a swarm".to_owned(),
+            ));
+        }
         LocalNodeState::Pending | LocalNodeState::Active | LocalNodeState::Error => {
             return Err(CliError::Failed("Error: swarm is not locked".to_owned()));
         }
     }
     let key = read_hidden("Enter unlock key")
         .map_err(|error| CliError::Failed(format!("failed to read the unlock key: {error}")))?;
-    client.post::<_, Value>("/swarm/unlock", &json!({"UnlockKey": key})).await.map(|_| ())
+    client
+        .post::<_, Value>("/swarm/unlock", &json!({"UnlockKey": key}))
+        .await
+        .map(|_| ())
 }

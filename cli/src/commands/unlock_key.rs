@@ -30,9 +30,13 @@ pub(crate) async fn run(client: &Client, args: UnlockKeyArgs) -> Result<(), CliE
     if args.rotate {
         let swarm: Swarm = client.get("/swarm").await?;
         if swarm.spec.encryption_config.auto_lock_managers != Some(true) {
-            return Err(CliError::Failed("cannot rotate because autolock is not turned on".to_owned()));
+            return Err(CliError::Failed(
+                "cannot rotate because autolock is not turned on".to_owned(),
+            ));
         }
-        client.update_swarm(&swarm, "&rotateManagerUnlockKey=true").await?;
+        client
+            .update_swarm(&swarm, "&rotateManagerUnlockKey=true")
+            .await?;
         if !args.quiet {
             print("Successfully rotated manager unlock key.\n\n")?;
         }

@@ -34,9 +34,15 @@ enum UpgradeCommand {
 }
 
 /// Fails if the cluster is below the level of a setting. An older daemon would accept the setting and ignore it.
-pub(super) async fn require_level(client: &Client, needed: Level, setting: &str) -> Result<(), CliError> {
+pub(super) async fn require_level(
+    client: &Client,
+    needed: Level,
+    setting: &str,
+) -> Result<(), CliError> {
     let level = match client.get::<Upgrade>("/shoal/upgrade").await {
-        Err(CliError::Daemon { status: 404 | 501, .. }) => None,
+        Err(CliError::Daemon {
+            status: 404 | 501, ..
+        }) => None,
         upgrade => Level::from_version(&upgrade?.level),
     };
     if level.is_none_or(|level| level < needed) {
@@ -51,31 +57,58 @@ pub(super) async fn require_level(client: &Client, needed: Level, setting: &str)
 pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> Result<(), CliError> {
     if let Some(UpgradeCommand::Finish) = args.command {
         let upgrade: Upgrade = client.get("/shoal/upgrade").await?;
-        client.post::<_, Value>("/shoal/upgrade", &json!(null)).await?;
-        let version = if upgrade.next.is_empty() { upgrade.level } else { upgrade.next };
+        client
+            .post::<_, Value>("/shoal/upgrade", &json!(null))
+            .await?;
+        let version = if upgrade.next.is_empty() {
+            upgrade.level
+        } else {
+            upgrade.next
+        };
         return print(&format!("The upgrade to {version} is finished.\n"));
     }
     let value: Value = client.get("/shoal/upgrade").await?;
     if args.format != TABLE {
-        return print(&inspect::render::<Upgrade>(std::slice::from_ref(&value), Some(&args.format))?);
+        return print(&inspect::render::<Upgrade>(
+            std::slice::from_ref(&value),
+            Some(&args.format),
+        )?);
     }
-    let upgrade = serde_json::from_value(value)
-        .map_err(|error| CliError::Failed(format!("failed to decode the daemon's answer: {error}")))?;
+    let upgrade = serde_json::from_value(value).map_err(|error| {
+        CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
+    })?;
     print(&render(upgrade))
 }
 
 fn render(mut upgrade: Upgrade) -> String {
     sort_by_name(&mut upgrade.nodes, |node| &node.hostname);
-    let version =
-        |node: &NodeVersion| if node.version.is_empty() { "unknown".to_owned() } else { node.version.clone() };
-    let rows: Vec<[String; 3]> =
-        upgrade.nodes.iter().map(|node| [node.id.clone(), node.hostname.clone(), version(node)]).collect();
+    let version = |node: &NodeVersion| {
+        if node.version.is_empty() {
+            "unknown".to_owned()
+        } else {
+            node.version.clone()
+        }
+    };
+    let rows: Vec<[String; 3]> = upgrade
+        .nodes
+        .iter()
+        .map(|node| [node.id.clone(), node.hostname.clone(), version(node)])
+        .collect();
     let behind = upgrade.nodes.iter().filter(|node| node.is_behind);
-    let behind: Vec<&str> =
-        behind.map(|node| if node.hostname.is_empty() { &*node.id } else { &*node.hostname }).collect();
+    let behind: Vec<&str> = behind
+        .map(|node| {
+            if node.hostname.is_empty() {
+                &*node.id
+            } else {
+                &*node.hostname
+            }
+        })
+        .collect();
     let Upgrade { level, next, .. } = &upgrade;
     let progress = match (next.as_str(), behind.as_slice()) {
-        ("", _) => format!("No upgrade is under way. No node can go back to a version before {level}."),
+        ("", _) => {
+            format!("No upgrade is under way. No node can go back to a version before {level}.")
+        }
         (next, []) => format!(
             "All nodes run {next}, and every one can still go back to {level}. 'shoal upgrade finish' turns on what is new \
              and ends that."
@@ -85,7 +118,10 @@ fn render(mut upgrade: Upgrade) -> String {
             behind.join(", ")
         ),
     };
-    format!("{}\n{progress}\n", table::render(["ID", "HOSTNAME", "VERSION"], &rows))
+    format!(
+        "{}\n{progress}\n",
+        table::render(["ID", "HOSTNAME", "VERSION"], &rows)
+    )
 }
 
 #[cfg(test)]
@@ -102,9 +138,17 @@ mod tests {
         };
         let upgrade = |next: &str, nodes| {
             let level = if next.is_empty() { "0.2" } else { "0.1" };
-            render(Upgrade { level: level.to_owned(), next: next.to_owned(), nodes })
+            render(Upgrade {
+                level: level.to_owned(),
+                next: next.to_owned(),
+                nodes,
+            })
         };
-        let mixed = vec![node("n10", "", true), node("n2", "0.1.0", true), node("n1", "0.2.0", false)];
+        let mixed = vec![
+            node("n10", "", true),
+            node("n2", "0.1.0", true),
+            node("n1", "0.2.0", false),
+        ];
         let want = "ID          HOSTNAME   VERSION\n\
                     id-of-n1    n1         0.2.0\n\
                     id-of-n2    n2         0.1.0\n\

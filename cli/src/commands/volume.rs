@@ -65,23 +65,42 @@ impl VolumeCommand {
 pub(super) fn standby_table(copies: &[StandbyStatus]) -> String {
     let row = |copy: &StandbyStatus| {
         let last = match (copy.error.as_str(), copy.age_seconds) {
-            ("", Some(_)) => format!("paused {} ms, sent {}", copy.pause_ms, human_size(copy.sent_bytes)),
+            ("", Some(_)) => format!(
+                "paused {} ms, sent {}",
+                copy.pause_ms,
+                human_size(copy.sent_bytes)
+            ),
             (error, _) => error.to_owned(),
         };
-        [copy.volume.clone(), copy.primary.clone(), copy.node.clone(), copy.age(), last]
+        [
+            copy.volume.clone(),
+            copy.primary.clone(),
+            copy.node.clone(),
+            copy.age(),
+            last,
+        ]
     };
     let rows: Vec<[String; 5]> = copies.iter().map(row).collect();
     let headings = ["VOLUME", "NODE", "STANDBY", "COPY AGE", "LAST ROUND"];
-    if rows.is_empty() { String::new() } else { format!("\n{}\n", crate::table::render(headings, &rows)) }
+    if rows.is_empty() {
+        String::new()
+    } else {
+        format!("\n{}\n", crate::table::render(headings, &rows))
+    }
 }
 
 /// Lists the volumes of all nodes, ordered by host name. With `sizes`, the files are counted. Prints a warning for each
 /// node that does not answer.
 async fn list_on_all_nodes(client: &Client, sizes: bool) -> Result<Vec<NodeVolumes>, CliError> {
-    let mut nodes: Vec<NodeVolumes> = client.get(&format!("/shoal/volumes?size={}", u8::from(sizes))).await?;
+    let mut nodes: Vec<NodeVolumes> = client
+        .get(&format!("/shoal/volumes?size={}", u8::from(sizes)))
+        .await?;
     sort_by_name(&mut nodes, |node| &node.hostname);
     for node in nodes.iter().filter(|node| !node.error.is_empty()) {
-        let warning = format!("WARNING: failed to list the volumes of node {}: {}", node.hostname, node.error);
+        let warning = format!(
+            "WARNING: failed to list the volumes of node {}: {}",
+            node.hostname, node.error
+        );
         eprintln!("{}", crate::table::printable(&warning));
     }
     Ok(nodes)
@@ -91,18 +110,30 @@ async fn list_on_all_nodes(client: &Client, sizes: bool) -> Result<Vec<NodeVolum
 async fn owning_node(client: &Client, name: &str, node: Option<&str>) -> Result<String, CliError> {
     match node {
         Some(node) => Ok(node.to_owned()),
-        None => Ok(find(&list_on_all_nodes(client, false).await?, name)?.0.id.clone()),
+        None => Ok(find(&list_on_all_nodes(client, false).await?, name)?
+            .0
+            .id
+            .clone()),
     }
 }
 
 /// Returns the API path of a volume on a node, with `what` appended to its name.
 fn path(name: &str, what: &str, node: &str) -> String {
-    format!("/shoal/volumes/{}{what}?node={}", escape(name), escape(node))
+    format!(
+        "/shoal/volumes/{}{what}?node={}",
+        escape(name),
+        escape(node)
+    )
 }
 
 /// Returns the volume of a name with its node. Fails if no node or more than one has such a volume.
-fn find<'a>(nodes: &'a [NodeVolumes], name: &str) -> Result<(&'a NodeVolumes, &'a NodeVolume), CliError> {
-    let all = nodes.iter().flat_map(|node| node.volumes.iter().map(move |volume| (node, volume)));
+fn find<'a>(
+    nodes: &'a [NodeVolumes],
+    name: &str,
+) -> Result<(&'a NodeVolumes, &'a NodeVolume), CliError> {
+    let all = nodes
+        .iter()
+        .flat_map(|node| node.volumes.iter().map(move |volume| (node, volume)));
     let found: Vec<_> = all.filter(|(_, volume)| volume.name == name).collect();
     match found[..] {
         [one] => Ok(one),
@@ -125,13 +156,26 @@ mod tests {
     fn a_volume_is_found_if_there_is_one_of_its_name() {
         let node = |hostname: &str, names: &[&str]| NodeVolumes {
             hostname: hostname.to_owned(),
-            volumes: names.iter().map(|name| NodeVolume { name: (*name).to_owned(), ..Default::default() }).collect(),
+            volumes: names
+                .iter()
+                .map(|name| NodeVolume {
+                    name: (*name).to_owned(),
+                    ..Default::default()
+                })
+                .collect(),
             ..NodeVolumes::default()
         };
         let nodes = [node("n1", &["a", "b"]), node("n2", &["b"])];
-        let found = |name: &str| find(&nodes, name).map(|(node, _)| &*node.hostname).map_err(|error| error.to_string());
+        let found = |name: &str| {
+            find(&nodes, name)
+                .map(|(node, _)| &*node.hostname)
+                .map_err(|error| error.to_string())
+        };
         assert_eq!(found("a"), Ok("n1"));
-        assert_eq!(found("b"), Err("several nodes have a volume b: n1, n2; say which with --node".to_owned()));
+        assert_eq!(
+            found("b"),
+            Err("several nodes have a volume b: n1, n2; say which with --node".to_owned())
+        );
         assert_eq!(found("c"), Err("get c: no such volume".to_owned()));
     }
 }

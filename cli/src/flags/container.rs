@@ -164,11 +164,17 @@ impl FromStr for HostEntry {
         let Some((name, address)) = split.filter(|(name, _)| !name.is_empty()) else {
             return Err(format!("bad format for add-host: \"{text}\""));
         };
-        let address = address.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')).unwrap_or(address);
+        let address = address
+            .strip_prefix('[')
+            .and_then(|inner| inner.strip_suffix(']'))
+            .unwrap_or(address);
         if address != HOST_GATEWAY && address.parse::<IpAddr>().is_err() {
             return Err(format!("invalid IP address in add-host: \"{address}\""));
         }
-        Ok(Self { name: name.to_owned(), address: address.to_owned() })
+        Ok(Self {
+            name: name.to_owned(),
+            address: address.to_owned(),
+        })
     }
 }
 
@@ -187,9 +193,15 @@ impl FromStr for UlimitFlag {
         let soft = number(soft)?;
         let hard = number(hard)?;
         if hard != -1 && (soft == -1 || soft > hard) {
-            return Err(format!("ulimit soft limit must be less than or equal to hard limit: {soft} > {hard}"));
+            return Err(format!(
+                "ulimit soft limit must be less than or equal to hard limit: {soft} > {hard}"
+            ));
         }
-        Ok(Self(Ulimit { name: name.to_owned(), soft, hard }))
+        Ok(Self(Ulimit {
+            name: name.to_owned(),
+            soft,
+            hard,
+        }))
     }
 }
 
@@ -206,8 +218,15 @@ impl SettingArgs {
             option.apply(container.privileges.get_or_insert_default());
         }
         if let Some(name) = self.log_driver.as_ref().filter(|name| !name.is_empty()) {
-            let options = self.log_opt.iter().map(|Pair(name, value)| (name.clone(), value.clone())).collect();
-            template.log_driver = Some(LogDriver { name: name.clone(), options });
+            let options = self
+                .log_opt
+                .iter()
+                .map(|Pair(name, value)| (name.clone(), value.clone()))
+                .collect();
+            template.log_driver = Some(LogDriver {
+                name: name.clone(),
+                options,
+            });
         }
     }
 
@@ -237,9 +256,16 @@ impl SettingArgs {
                 added.insert(name);
             }
         }
-        for (place, names) in [(&mut container.capability_add, added), (&mut container.capability_drop, dropped)] {
+        for (place, names) in [
+            (&mut container.capability_add, added),
+            (&mut container.capability_drop, dropped),
+        ] {
             let is_all = names.contains(CAPABILITY_ALL);
-            *place = if is_all { vec![CAPABILITY_ALL.to_owned()] } else { names.into_iter().collect() };
+            *place = if is_all {
+                vec![CAPABILITY_ALL.to_owned()]
+            } else {
+                names.into_iter().collect()
+            };
         }
     }
 }
@@ -248,8 +274,13 @@ impl SettingArgs {
 fn capabilities(names: &[String]) -> BTreeSet<String> {
     let normal = |name: &String| {
         let name = name.trim().to_ascii_uppercase();
-        let is_whole = [CAPABILITY_ALL, CAPABILITY_RESET].contains(&name.as_str()) || name.starts_with("CAP_");
-        if is_whole { name } else { format!("CAP_{name}") }
+        let is_whole =
+            [CAPABILITY_ALL, CAPABILITY_RESET].contains(&name.as_str()) || name.starts_with("CAP_");
+        if is_whole {
+            name
+        } else {
+            format!("CAP_{name}")
+        }
     };
     names.iter().map(normal).collect()
 }
@@ -278,17 +309,36 @@ impl ChangedSettingArgs {
         change_sorted(&mut container.groups, &self.group_rm, &self.group_add);
         let servers: Vec<String> = self.dns_add.iter().map(ToString::to_string).collect();
         change_sorted(&mut container.dns.nameservers, &self.dns_rm, &servers);
-        change_sorted(&mut container.dns.search, &self.dns_search_rm, &self.dns_search_add);
-        change_sorted(&mut container.dns.options, &self.dns_option_rm, &self.dns_option_add);
+        change_sorted(
+            &mut container.dns.search,
+            &self.dns_search_rm,
+            &self.dns_search_add,
+        );
+        change_sorted(
+            &mut container.dns.options,
+            &self.dns_option_rm,
+            &self.dns_option_add,
+        );
         self.apply_hosts(&mut container.hosts);
-        container.sysctls.extend(self.sysctl_add.iter().map(|Pair(name, value)| (name.clone(), value.clone())));
-        container.sysctls.retain(|name, _| !self.sysctl_rm.contains(name));
+        container.sysctls.extend(
+            self.sysctl_add
+                .iter()
+                .map(|Pair(name, value)| (name.clone(), value.clone())),
+        );
+        container
+            .sysctls
+            .retain(|name, _| !self.sysctl_rm.contains(name));
         self.apply_ulimits(&mut container.ulimits);
         self.apply_devices(&mut container.devices);
     }
 
     fn apply_devices(&self, devices: &mut Vec<DeviceMapping>) {
-        devices.retain(|device| !self.device_rm.iter().any(|target| clean_path(target) == device.target()));
+        devices.retain(|device| {
+            !self
+                .device_rm
+                .iter()
+                .any(|target| clean_path(target) == device.target())
+        });
         for new in &self.device_add {
             devices.retain(|device| device.target() != new.target());
             devices.push(new.clone());
@@ -391,8 +441,16 @@ mod tests {
     #[test]
     fn an_update_changes_items() {
         for (before, line, want) in [
-            (json!({"Init": true}), "--init=false", json!({"Init": false})),
-            (json!({"Groups": ["b", "c"]}), "--group-rm c --group-add a", json!({"Groups": ["a", "b"]})),
+            (
+                json!({"Init": true}),
+                "--init=false",
+                json!({"Init": false}),
+            ),
+            (
+                json!({"Groups": ["b", "c"]}),
+                "--group-rm c --group-add a",
+                json!({"Groups": ["a", "b"]}),
+            ),
             (json!({"Groups": ["c"]}), "--group-rm c", json!({})),
             (json!({"Privileged": true}), "--privileged=false", json!({})),
             (
@@ -405,7 +463,11 @@ mod tests {
                 "--host-rm a:2.2.2.2 --host-rm b --host-add c:4.4.4.4",
                 json!({"Hosts": ["1.1.1.1 a", "4.4.4.4 c"]}),
             ),
-            (json!({"Hosts": ["1.1.1.1 a", "2.2.2.2 a"]}), "--host-rm a", json!({})),
+            (
+                json!({"Hosts": ["1.1.1.1 a", "2.2.2.2 a"]}),
+                "--host-rm a",
+                json!({}),
+            ),
             (
                 json!({"DNSConfig": {"Nameservers": ["1.1.1.1"], "Search": ["x"]}}),
                 "--dns-add 2.2.2.2 --dns-rm 1.1.1.1 --dns-search-rm x --dns-option-add rotate",
@@ -422,7 +484,11 @@ mod tests {
                 json!({"Ulimits": [{"Name": "nofile", "Soft": 3, "Hard": 3}]}),
             ),
         ] {
-            assert_eq!(update(before, &line.split(' ').collect::<Vec<_>>()), read_value(want).unwrap(), "{line}");
+            assert_eq!(
+                update(before, &line.split(' ').collect::<Vec<_>>()),
+                read_value(want).unwrap(),
+                "{line}"
+            );
         }
     }
 
@@ -438,13 +504,37 @@ mod tests {
             Value::Object(lists)
         };
         for (before, line, want) in [
-            (lists(&["CAP_A"], &["CAP_B"]), "--cap-drop a --cap-add b", lists(&[], &[])),
-            (lists(&[], &[]), "--cap-add A --cap-drop CAP_A --cap-drop c", lists(&["CAP_A"], &["CAP_C"])),
-            (lists(&["CAP_A"], &["CAP_B"]), "--cap-add reset --cap-add d", lists(&["CAP_D"], &["CAP_B"])),
-            (lists(&["CAP_A"], &["CAP_B"]), "--cap-drop RESET --cap-drop ALL", lists(&["CAP_A"], &["ALL"])),
-            (lists(&["CAP_A"], &[]), "--cap-add all", lists(&["ALL"], &[])),
+            (
+                lists(&["CAP_A"], &["CAP_B"]),
+                "--cap-drop a --cap-add b",
+                lists(&[], &[]),
+            ),
+            (
+                lists(&[], &[]),
+                "--cap-add A --cap-drop CAP_A --cap-drop c",
+                lists(&["CAP_A"], &["CAP_C"]),
+            ),
+            (
+                lists(&["CAP_A"], &["CAP_B"]),
+                "--cap-add reset --cap-add d",
+                lists(&["CAP_D"], &["CAP_B"]),
+            ),
+            (
+                lists(&["CAP_A"], &["CAP_B"]),
+                "--cap-drop RESET --cap-drop ALL",
+                lists(&["CAP_A"], &["ALL"]),
+            ),
+            (
+                lists(&["CAP_A"], &[]),
+                "--cap-add all",
+                lists(&["ALL"], &[]),
+            ),
         ] {
-            assert_eq!(update(before, &line.split(' ').collect::<Vec<_>>()), read_value(want).unwrap(), "{line}");
+            assert_eq!(
+                update(before, &line.split(' ').collect::<Vec<_>>()),
+                read_value(want).unwrap(),
+                "{line}"
+            );
         }
     }
 
@@ -461,7 +551,10 @@ mod tests {
             ("--sysctl", "=1"),
             ("--log-opt", "a=b"),
         ] {
-            assert!(Create::try_parse_from(["create", flag, value]).is_err(), "{flag} {value}");
+            assert!(
+                Create::try_parse_from(["create", flag, value]).is_err(),
+                "{flag} {value}"
+            );
         }
     }
 }

@@ -38,12 +38,21 @@ const NONE: &str = "NONE";
 impl HealthArgs {
     /// Applies the flags to a spec. Empty and zero values leave the setting to the image.
     pub(crate) fn apply(&self, container: &mut ContainerSpec) -> Result<(), CliError> {
-        let is_given = *self != Self { no_healthcheck: self.no_healthcheck, ..Self::default() };
+        let is_given = *self
+            != Self {
+                no_healthcheck: self.no_healthcheck,
+                ..Self::default()
+            };
         if self.no_healthcheck && is_given {
-            return Err(CliError::Misused("--no-healthcheck conflicts with --health-* options".to_owned()));
+            return Err(CliError::Misused(
+                "--no-healthcheck conflicts with --health-* options".to_owned(),
+            ));
         }
         if self.no_healthcheck {
-            container.healthcheck = Some(Healthcheck { test: vec![NONE.to_owned()], ..Healthcheck::default() });
+            container.healthcheck = Some(Healthcheck {
+                test: vec![NONE.to_owned()],
+                ..Healthcheck::default()
+            });
         }
         if !is_given {
             return Ok(());
@@ -53,12 +62,25 @@ impl HealthArgs {
             check.test.clear();
         }
         if let Some(line) = &self.health_cmd {
-            check.test = if line.is_empty() { Vec::new() } else { vec!["CMD-SHELL".to_owned(), line.clone()] };
+            check.test = if line.is_empty() {
+                Vec::new()
+            } else {
+                vec!["CMD-SHELL".to_owned(), line.clone()]
+            };
         }
-        set(&mut check.interval, self.health_interval.map(|nanos| nanos.0));
+        set(
+            &mut check.interval,
+            self.health_interval.map(|nanos| nanos.0),
+        );
         set(&mut check.timeout, self.health_timeout.map(|nanos| nanos.0));
-        set(&mut check.start_period, self.health_start_period.map(|nanos| nanos.0));
-        set(&mut check.start_interval, self.health_start_interval.map(|nanos| nanos.0));
+        set(
+            &mut check.start_period,
+            self.health_start_period.map(|nanos| nanos.0),
+        );
+        set(
+            &mut check.start_interval,
+            self.health_start_interval.map(|nanos| nanos.0),
+        );
         set(&mut check.retries, self.health_retries);
         Ok(())
     }
@@ -77,15 +99,33 @@ mod tests {
     #[test]
     fn flags_change_the_check_as_dockers_client_does() {
         let of = |before: Value, args: HealthArgs| {
-            let mut container = shoal_protocol::json::read_value(json!({"Healthcheck": before})).unwrap();
-            args.apply(&mut container).map(|()| json!(container.healthcheck))
+            let mut container =
+                shoal_protocol::json::read_value(json!({"Healthcheck": before})).unwrap();
+            args.apply(&mut container)
+                .map(|()| json!(container.healthcheck))
         };
-        let cmd = |line: &str| HealthArgs { health_cmd: Some(line.to_owned()), ..HealthArgs::default() };
-        let none = || HealthArgs { no_healthcheck: true, ..HealthArgs::default() };
+        let cmd = |line: &str| HealthArgs {
+            health_cmd: Some(line.to_owned()),
+            ..HealthArgs::default()
+        };
+        let none = || HealthArgs {
+            no_healthcheck: true,
+            ..HealthArgs::default()
+        };
         for (name, before, args, want) in [
             ("nothing", Value::Null, HealthArgs::default(), Value::Null),
-            ("a command", Value::Null, cmd("a b"), json!({"Test": ["CMD-SHELL", "a b"]})),
-            ("the image's command", json!({"Test": ["CMD", "a"], "Retries": 2}), cmd(""), json!({"Retries": 2})),
+            (
+                "a command",
+                Value::Null,
+                cmd("a b"),
+                json!({"Test": ["CMD-SHELL", "a b"]}),
+            ),
+            (
+                "the image's command",
+                json!({"Test": ["CMD", "a"], "Retries": 2}),
+                cmd(""),
+                json!({"Retries": 2}),
+            ),
             (
                 "times",
                 json!({"Test": ["CMD", "a"], "Timeout": 5}),
@@ -100,18 +140,39 @@ mod tests {
                 json!({"Test": ["CMD", "a"], "Interval": 2_000_000_000u64, "StartPeriod": 3_000_000_000u64,
                     "StartInterval": 1_000_000, "Retries": 4}),
             ),
-            ("none", json!({"Test": ["CMD", "a"], "Retries": 2}), none(), json!({"Test": ["NONE"]})),
-            ("some again", json!({"Test": ["NONE"]}), cmd("a"), json!({"Test": ["CMD-SHELL", "a"]})),
+            (
+                "none",
+                json!({"Test": ["CMD", "a"], "Retries": 2}),
+                none(),
+                json!({"Test": ["NONE"]}),
+            ),
+            (
+                "some again",
+                json!({"Test": ["NONE"]}),
+                cmd("a"),
+                json!({"Test": ["CMD-SHELL", "a"]}),
+            ),
             (
                 "the image's again",
                 json!({"Test": ["NONE"]}),
-                HealthArgs { health_retries: Some(1), ..HealthArgs::default() },
+                HealthArgs {
+                    health_retries: Some(1),
+                    ..HealthArgs::default()
+                },
                 json!({"Retries": 1}),
             ),
         ] {
             assert_eq!(of(before, args).unwrap(), want, "{name}");
         }
-        let both = HealthArgs { no_healthcheck: true, ..cmd("a") };
-        assert!(of(Value::Null, both).unwrap_err().to_string().contains("conflicts with --health-* options"));
+        let both = HealthArgs {
+            no_healthcheck: true,
+            ..cmd("a")
+        };
+        assert!(
+            of(Value::Null, both)
+                .unwrap_err()
+                .to_string()
+                .contains("conflicts with --health-* options")
+        );
     }
 }

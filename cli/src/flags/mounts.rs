@@ -20,9 +20,14 @@ impl FromStr for MountFlag {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut mount = Mount { kind: MountKind::Volume, ..Mount::default() };
+        let mut mount = Mount {
+            kind: MountKind::Volume,
+            ..Mount::default()
+        };
         for field in fields(text)? {
-            let (key, value) = field.split_once('=').map_or((&*field, None), |(key, value)| (key, Some(value)));
+            let (key, value) = field
+                .split_once('=')
+                .map_or((&*field, None), |(key, value)| (key, Some(value)));
             let key = key.to_lowercase();
             read_field(&mut mount, &field, &key, value)?;
         }
@@ -40,10 +45,14 @@ impl FromStr for MountFlag {
             if has_options && mount.kind != owner {
                 let owner = owner.name();
                 let kind = mount.kind.name();
-                return Err(format!("cannot mix '{owner}-*' options with mount type '{kind}'"));
+                return Err(format!(
+                    "cannot mix '{owner}-*' options with mount type '{kind}'"
+                ));
             }
         }
-        mount.refuse_unsupported().map_err(|error| error.to_string())?;
+        mount
+            .refuse_unsupported()
+            .map_err(|error| error.to_string())?;
         Ok(Self(mount))
     }
 }
@@ -51,7 +60,12 @@ impl FromStr for MountFlag {
 /// Marks an unsupported option as given.
 const GIVEN: Unsupported = Unsupported { is_set: true };
 
-fn read_field(mount: &mut Mount, field: &str, key: &str, value: Option<&str>) -> Result<(), String> {
+fn read_field(
+    mount: &mut Mount,
+    field: &str,
+    key: &str,
+    value: Option<&str>,
+) -> Result<(), String> {
     let invalid = || format!("invalid value for {key}: {}", value.unwrap_or_default());
     let flag = || value.map_or(Some(true), bool_value).ok_or_else(invalid);
     let text = || value.ok_or_else(|| format!("invalid field '{field}' must be a key=value pair"));
@@ -67,7 +81,9 @@ fn read_field(mount: &mut Mount, field: &str, key: &str, value: Option<&str>) ->
             match (key, value) {
                 ("bind-nonrecursive", _) => options.non_recursive = flag()?,
                 ("bind-create-src", _) => options.create_mountpoint = flag()?,
-                ("bind-propagation", _) => options.propagation = word(text()?).ok_or_else(invalid)?,
+                ("bind-propagation", _) => {
+                    options.propagation = word(text()?).ok_or_else(invalid)?
+                }
                 ("bind-recursive", Some("enabled")) => options.non_recursive = false,
                 ("bind-recursive", Some("disabled")) => options.non_recursive = true,
                 ("bind-recursive", Some("writable")) => options.read_only_non_recursive = GIVEN,
@@ -85,16 +101,25 @@ fn read_field(mount: &mut Mount, field: &str, key: &str, value: Option<&str>) ->
                 "volume-nocopy" => options.no_copy = flag()?,
                 "volume-subpath" => text()?.clone_into(&mut options.subpath),
                 "volume-label" => add_pair(&mut options.labels, text()?),
-                "volume-driver" => text()?.clone_into(&mut options.driver_config.get_or_insert_default().name),
-                "volume-opt" => add_pair(&mut options.driver_config.get_or_insert_default().options, text()?),
+                "volume-driver" => {
+                    text()?.clone_into(&mut options.driver_config.get_or_insert_default().name)
+                }
+                "volume-opt" => add_pair(
+                    &mut options.driver_config.get_or_insert_default().options,
+                    text()?,
+                ),
                 _ => return Err(unknown(field, key, value)),
             }
         }
         _ if key.starts_with("tmpfs-") => {
             let options = mount.tmpfs_options.get_or_insert_default();
             match key {
-                "tmpfs-size" => options.size_bytes = text()?.parse::<Bytes>().map_err(|_| invalid())?.0,
-                "tmpfs-mode" => options.mode = u32::from_str_radix(text()?, 8).map_err(|_| invalid())?,
+                "tmpfs-size" => {
+                    options.size_bytes = text()?.parse::<Bytes>().map_err(|_| invalid())?.0
+                }
+                "tmpfs-mode" => {
+                    options.mode = u32::from_str_radix(text()?, 8).map_err(|_| invalid())?
+                }
                 _ => return Err(unknown(field, key, value)),
             }
         }
@@ -134,7 +159,10 @@ fn bool_value(text: &str) -> Option<bool> {
 /// Returns an absolute path for a source that is relative to the working directory, and any other source unchanged.
 fn source(text: &str) -> String {
     if text == "." || text.starts_with("./") {
-        return std::path::absolute(text).map_or_else(|_| text.to_owned(), |path| path.to_string_lossy().into_owned());
+        return std::path::absolute(text).map_or_else(
+            |_| text.to_owned(),
+            |path| path.to_string_lossy().into_owned(),
+        );
     }
     text.to_owned()
 }
@@ -182,7 +210,11 @@ fn quoted_field(text: &str) -> Result<(String, &str), String> {
 
 /// Removes mounts by target, then adds others, which replace any mount with the same target. Source: docker/cli,
 /// `updateMounts`.
-pub(crate) fn change(mounts: &mut Vec<Mount>, remove: &[String], add: &[MountFlag]) -> Result<(), CliError> {
+pub(crate) fn change(
+    mounts: &mut Vec<Mount>,
+    remove: &[String],
+    add: &[MountFlag],
+) -> Result<(), CliError> {
     let added: BTreeSet<&String> = add.iter().map(|mount| &mount.0.target).collect();
     if added.len() < add.len() {
         return Err(CliError::Misused("duplicate mount target".to_owned()));
@@ -229,7 +261,10 @@ mod tests {
                 json!({"Type": "volume", "Source": "vv", "Target": "/v", "VolumeOptions": {"Subpath": "a/b",
                     "DriverConfig": {"Options": {"type": "tmpfs", "device": "tmpfs"}}}}),
             ),
-            ("dst=/anonymous", json!({"Type": "volume", "Target": "/anonymous"})),
+            (
+                "dst=/anonymous",
+                json!({"Type": "volume", "Target": "/anonymous"}),
+            ),
             (
                 "TYPE=Bind,\"src=/a,b\",dst=/b,bind-recursive=disabled",
                 json!({"Type": "bind", "Source": "/a,b", "Target": "/b", "BindOptions": {"NonRecursive": true}}),
@@ -241,8 +276,14 @@ mod tests {
         ] {
             assert_eq!(read(text), Ok(want), "{text}");
         }
-        let here = std::env::current_dir().unwrap().to_string_lossy().into_owned();
-        assert_eq!(read("type=bind,src=.,dst=/b").unwrap()["Source"], json!(here));
+        let here = std::env::current_dir()
+            .unwrap()
+            .to_string_lossy()
+            .into_owned();
+        assert_eq!(
+            read("type=bind,src=.,dst=/b").unwrap()["Source"],
+            json!(here)
+        );
     }
 
     #[test]
@@ -258,11 +299,26 @@ mod tests {
             ("dst=/a,foo", "invalid field 'foo' must be a key=value pair"),
             ("dst=/a,foo=b", "unexpected key 'foo' in 'foo=b'"),
             ("dst=/a,ro=maybe", "invalid value for ro: maybe"),
-            ("type=tmpfs,dst=/a,tmpfs-mode=9", "invalid value for tmpfs-mode: 9"),
-            ("type=tmpfs,dst=/a,tmpfs-size=x", "invalid value for tmpfs-size: x"),
-            ("type=tmpfs,dst=/a,bind-propagation=shared", "cannot mix 'bind-*' options with mount type 'tmpfs'"),
-            ("type=bind,src=/a,dst=/a,volume-nocopy=false", "cannot mix 'volume-*' options with mount type 'bind'"),
-            ("dst=/a,tmpfs-size=1m", "cannot mix 'tmpfs-*' options with mount type 'volume'"),
+            (
+                "type=tmpfs,dst=/a,tmpfs-mode=9",
+                "invalid value for tmpfs-mode: 9",
+            ),
+            (
+                "type=tmpfs,dst=/a,tmpfs-size=x",
+                "invalid value for tmpfs-size: x",
+            ),
+            (
+                "type=tmpfs,dst=/a,bind-propagation=shared",
+                "cannot mix 'bind-*' options with mount type 'tmpfs'",
+            ),
+            (
+                "type=bind,src=/a,dst=/a,volume-nocopy=false",
+                "cannot mix 'volume-*' options with mount type 'bind'",
+            ),
+            (
+                "dst=/a,tmpfs-size=1m",
+                "cannot mix 'tmpfs-*' options with mount type 'volume'",
+            ),
             (
                 "type=bind,src=/a,dst=/a,bind-recursive=x",
                 "invalid value for bind-recursive: x (must be \"enabled\", \"disabled\", \"writable\", or \"readonly\")",
@@ -279,9 +335,19 @@ mod tests {
         let flag = |text: &str| text.parse::<MountFlag>().unwrap();
         let list = |texts: &[&str]| texts.iter().map(|text| flag(text).0).collect::<Vec<_>>();
         let mut mounts = list(&["src=aa,dst=/a", "src=bb,dst=/b"]);
-        change(&mut mounts, &["/c".to_owned()], &[flag("src=b2,dst=/b"), flag("src=cc,dst=/c")]).unwrap();
+        change(
+            &mut mounts,
+            &["/c".to_owned()],
+            &[flag("src=b2,dst=/b"), flag("src=cc,dst=/c")],
+        )
+        .unwrap();
         assert_eq!(mounts, list(&["src=aa,dst=/a", "src=b2,dst=/b"]));
         let twice = change(&mut mounts, &[], &[flag("src=b2,dst=/b"), flag("dst=/b")]);
-        assert!(twice.unwrap_err().to_string().contains("duplicate mount target"));
+        assert!(
+            twice
+                .unwrap_err()
+                .to_string()
+                .contains("duplicate mount target")
+        );
     }
 }

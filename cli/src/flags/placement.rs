@@ -46,13 +46,19 @@ impl FromStr for PreferenceFlag {
     fn from_str(text: &str) -> Result<Self, String> {
         match text.split_once('=') {
             Some(("spread", label)) => {
-                let spread = Spread { spread_descriptor: label.to_owned() };
-                Ok(Self(Preference { spread: Some(spread) }))
+                let spread = Spread {
+                    spread_descriptor: label.to_owned(),
+                };
+                Ok(Self(Preference {
+                    spread: Some(spread),
+                }))
             }
-            None | Some(("", _)) => Err(r#"placement preference must be of the format "<strategy>=<arg>""#.to_owned()),
-            Some((strategy, _)) => {
-                Err(format!("unsupported placement preference {strategy} (only spread is supported)"))
+            None | Some(("", _)) => {
+                Err(r#"placement preference must be of the format "<strategy>=<arg>""#.to_owned())
             }
+            Some((strategy, _)) => Err(format!(
+                "unsupported placement preference {strategy} (only spread is supported)"
+            )),
         }
     }
 }
@@ -60,15 +66,26 @@ impl FromStr for PreferenceFlag {
 impl NewPlacementArgs {
     /// Applies the flags to a task template.
     pub(crate) fn apply(&self, template: &mut TaskTemplate) -> Result<(), CliError> {
-        change_preferences(&mut template.placement.preferences, &[], &self.placement_pref);
-        add_resources(&mut template.resources.reservations.generic_resources, &self.generic_resource)
+        change_preferences(
+            &mut template.placement.preferences,
+            &[],
+            &self.placement_pref,
+        );
+        add_resources(
+            &mut template.resources.reservations.generic_resources,
+            &self.generic_resource,
+        )
     }
 }
 
 impl ChangedPlacementArgs {
     /// Applies the flags to a task template.
     pub(crate) fn apply(&self, template: &mut TaskTemplate) -> Result<(), CliError> {
-        change_preferences(&mut template.placement.preferences, &self.placement_pref_rm, &self.placement_pref_add);
+        change_preferences(
+            &mut template.placement.preferences,
+            &self.placement_pref_rm,
+            &self.placement_pref_add,
+        );
         let resources = &mut template.resources.reservations.generic_resources;
         add_resources(resources, &self.generic_resource_add)?;
         remove_resources(resources, &self.generic_resource_rm)
@@ -76,7 +93,11 @@ impl ChangedPlacementArgs {
 }
 
 /// Removes preferences, then adds others. Preferences are nested in their order, so the added ones are the innermost.
-fn change_preferences(preferences: &mut Vec<Preference>, remove: &[PreferenceFlag], add: &[PreferenceFlag]) {
+fn change_preferences(
+    preferences: &mut Vec<Preference>,
+    remove: &[PreferenceFlag],
+    add: &[PreferenceFlag],
+) {
     preferences.retain(|preference| !remove.iter().any(|gone| gone.0 == *preference));
     preferences.extend(add.iter().map(|flag| flag.0.clone()));
 }
@@ -87,7 +108,10 @@ fn add_resources(resources: &mut Vec<GenericResource>, add: &[String]) -> Result
         Ok(added) => added.list(),
         Err(error) => return misused(format!("invalid generic resource specification: {error}")),
     };
-    if let Some(named) = added.iter().find_map(|resource| resource.named_resource_spec.as_ref()) {
+    if let Some(named) = added
+        .iter()
+        .find_map(|resource| resource.named_resource_spec.as_ref())
+    {
         return misused(format!(
             "invalid generic-resource request `{}={}`, Named Generic Resources is not supported for service create or update",
             named.kind, named.value
@@ -102,12 +126,17 @@ fn add_resources(resources: &mut Vec<GenericResource>, add: &[String]) -> Result
     Ok(())
 }
 
-fn remove_resources(resources: &mut Vec<GenericResource>, remove: &[String]) -> Result<(), CliError> {
+fn remove_resources(
+    resources: &mut Vec<GenericResource>,
+    remove: &[String],
+) -> Result<(), CliError> {
     for gone in remove {
         let count = resources.len();
         resources.retain(|resource| kind(resource) != gone);
         if resources.len() == count {
-            return Err(CliError::Misused(format!("could not find generic-resource `{gone}` to remove it")));
+            return Err(CliError::Misused(format!(
+                "could not find generic-resource `{gone}` to remove it"
+            )));
         }
     }
     Ok(())
@@ -115,7 +144,10 @@ fn remove_resources(resources: &mut Vec<GenericResource>, remove: &[String]) -> 
 
 /// Formats generic resources for people.
 pub(crate) fn generic(resources: &[GenericResource]) -> String {
-    let one = |resource: &GenericResource| match (&resource.named_resource_spec, &resource.discrete_resource_spec) {
+    let one = |resource: &GenericResource| match (
+        &resource.named_resource_spec,
+        &resource.discrete_resource_spec,
+    ) {
         (Some(named), _) => format!("{}={}", named.kind, named.value),
         (None, Some(discrete)) => format!("{}={}", discrete.kind, discrete.value),
         (None, None) => String::new(),
@@ -124,7 +156,10 @@ pub(crate) fn generic(resources: &[GenericResource]) -> String {
 }
 
 fn kind(resource: &GenericResource) -> &str {
-    resource.discrete_resource_spec.as_ref().map_or("", |discrete| &discrete.kind)
+    resource
+        .discrete_resource_spec
+        .as_ref()
+        .map_or("", |discrete| &discrete.kind)
 }
 
 #[cfg(test)]
@@ -148,18 +183,25 @@ mod tests {
     }
 
     fn words(line: &str) -> Vec<&str> {
-        std::iter::once("x").chain(line.split_whitespace()).collect()
+        std::iter::once("x")
+            .chain(line.split_whitespace())
+            .collect()
     }
 
     fn create(line: &str) -> Result<TaskTemplate, String> {
-        let args = Create::try_parse_from(words(line)).map_err(|error| error.to_string())?.args;
+        let args = Create::try_parse_from(words(line))
+            .map_err(|error| error.to_string())?
+            .args;
         let mut template = TaskTemplate::default();
-        args.apply(&mut template).map_err(|error| error.to_string())?;
+        args.apply(&mut template)
+            .map_err(|error| error.to_string())?;
         Ok(template)
     }
 
     fn update(template: &mut TaskTemplate, line: &str) -> Result<(), String> {
-        let args = Update::try_parse_from(words(line)).map_err(|error| error.to_string())?.args;
+        let args = Update::try_parse_from(words(line))
+            .map_err(|error| error.to_string())?
+            .args;
         args.apply(template).map_err(|error| error.to_string())
     }
 
@@ -183,25 +225,60 @@ mod tests {
     #[test]
     fn an_update_changes_what_it_names() {
         let mut spec = TaskTemplate::default();
-        update(&mut spec, "--placement-pref-add spread=node.labels.a --placement-pref-add spread=node.labels.b")
-            .unwrap();
-        update(&mut spec, "--placement-pref-rm spread=node.labels.a --placement-pref-add spread=node.labels.c")
-            .unwrap();
-        assert_eq!(json!(spec.placement.preferences), json!([spread("node.labels.b"), spread("node.labels.c")]));
-        update(&mut spec, "--generic-resource-add gpu=2 --generic-resource-add ssd=1").unwrap();
-        update(&mut spec, "--generic-resource-add gpu=3 --generic-resource-rm ssd").unwrap();
-        assert_eq!(json!(spec.resources.reservations.generic_resources), json!([discrete("gpu", 3)]));
+        update(
+            &mut spec,
+            "--placement-pref-add spread=node.labels.a --placement-pref-add spread=node.labels.b",
+        )
+        .unwrap();
+        update(
+            &mut spec,
+            "--placement-pref-rm spread=node.labels.a --placement-pref-add spread=node.labels.c",
+        )
+        .unwrap();
+        assert_eq!(
+            json!(spec.placement.preferences),
+            json!([spread("node.labels.b"), spread("node.labels.c")])
+        );
+        update(
+            &mut spec,
+            "--generic-resource-add gpu=2 --generic-resource-add ssd=1",
+        )
+        .unwrap();
+        update(
+            &mut spec,
+            "--generic-resource-add gpu=3 --generic-resource-rm ssd",
+        )
+        .unwrap();
+        assert_eq!(
+            json!(spec.resources.reservations.generic_resources),
+            json!([discrete("gpu", 3)])
+        );
         let error = update(&mut spec, "--generic-resource-rm ssd").unwrap_err();
-        assert!(error.contains("could not find generic-resource `ssd` to remove it"), "{error}");
+        assert!(
+            error.contains("could not find generic-resource `ssd` to remove it"),
+            "{error}"
+        );
     }
 
     #[test]
     fn malformed_placement_flags_are_refused() {
         for (line, reason) in [
-            ("--placement-pref zone", r#"placement preference must be of the format "<strategy>=<arg>""#),
-            ("--placement-pref pack=node.labels.a", "unsupported placement preference pack (only spread is supported)"),
-            ("--generic-resource gpu", "incorrect term gpu, missing '=' or malformed expression"),
-            ("--generic-resource gpu=UUID", "Named Generic Resources is not supported for service create or update"),
+            (
+                "--placement-pref zone",
+                r#"placement preference must be of the format "<strategy>=<arg>""#,
+            ),
+            (
+                "--placement-pref pack=node.labels.a",
+                "unsupported placement preference pack (only spread is supported)",
+            ),
+            (
+                "--generic-resource gpu",
+                "incorrect term gpu, missing '=' or malformed expression",
+            ),
+            (
+                "--generic-resource gpu=UUID",
+                "Named Generic Resources is not supported for service create or update",
+            ),
         ] {
             let error = create(line).unwrap_err();
             assert!(error.contains(reason), "{line}: {error}");

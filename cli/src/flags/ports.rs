@@ -18,8 +18,13 @@ pub(crate) struct Publish(pub(crate) Vec<PortConfig>, PortSettings);
 impl Publish {
     /// Returns the labels that express these settings.
     pub(crate) fn labels(&self) -> Vec<String> {
-        let labels = self.0.iter().flat_map(|port| self.1.labels(port.published()));
-        labels.map(|(name, value)| format!("{name}={value}")).collect()
+        let labels = self
+            .0
+            .iter()
+            .flat_map(|port| self.1.labels(port.published()));
+        labels
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect()
     }
 }
 
@@ -34,7 +39,13 @@ impl FromStr for Publish {
             if address.is_some() && ports.iter().any(|port| port.published_port == 0) {
                 return Err("an address to publish on also needs a published port".to_owned());
             }
-            Ok(Self(ports, PortSettings { address, ..PortSettings::default() }))
+            Ok(Self(
+                ports,
+                PortSettings {
+                    address,
+                    ..PortSettings::default()
+                },
+            ))
         }
     }
 }
@@ -45,18 +56,30 @@ fn long(text: &str) -> Result<(PortConfig, PortSettings), String> {
     let mut settings = PortSettings::default();
     let mut port = PortConfig::default();
     for field in text.split(',') {
-        let (key, value) = field.split_once('=').ok_or_else(|| format!("'{field}' is not KEY=VALUE"))?;
+        let (key, value) = field
+            .split_once('=')
+            .ok_or_else(|| format!("'{field}' is not KEY=VALUE"))?;
         match key.trim().to_ascii_lowercase().as_str() {
             "target" => port.target_port = number(value)?,
             "published" => port.published_port = if value == "0" { 0 } else { number(value)? },
             "protocol" => port.protocol = protocol(value)?,
-            "proxy" => settings.proxy = Some(value.parse().map_err(|error: SpecError| error.to_string())?),
+            "proxy" => {
+                settings.proxy = Some(
+                    value
+                        .parse()
+                        .map_err(|error: SpecError| error.to_string())?,
+                )
+            }
             "connections" => settings.connections = Some(connections(value)?),
             "mode" => {
                 port.publish_mode = match value.to_ascii_lowercase().as_str() {
                     "ingress" => PublishMode::Ingress,
                     "host" => PublishMode::Host,
-                    _ => return Err(format!("'{value}' is not a publish mode: expected ingress or host")),
+                    _ => {
+                        return Err(format!(
+                            "'{value}' is not a publish mode: expected ingress or host"
+                        ));
+                    }
                 }
             }
             other => {
@@ -69,7 +92,8 @@ fn long(text: &str) -> Result<(PortConfig, PortSettings), String> {
     if port.target_port == 0 {
         return Err("missing mandatory field target".to_owned());
     }
-    let is_ingress_tcp = port.protocol == Transport::Tcp && port.publish_mode == PublishMode::Ingress;
+    let is_ingress_tcp =
+        port.protocol == Transport::Tcp && port.publish_mode == PublishMode::Ingress;
     if settings != PortSettings::default() && !(is_ingress_tcp && port.published_port != 0) {
         return Err("proxy and connections need a published TCP port in mode ingress".to_owned());
     }
@@ -77,7 +101,8 @@ fn long(text: &str) -> Result<(PortConfig, PortSettings), String> {
 }
 
 fn connections(text: &str) -> Result<NonZeroU32, String> {
-    text.parse().map_err(|_| format!("'{text}' is not a number of connections: expected 1 or more"))
+    text.parse()
+        .map_err(|_| format!("'{text}' is not a number of connections: expected 1 or more"))
 }
 
 /// Parses `[[address:]published:]target[/protocol]`, where both ports may be ranges of the same length. The address is
@@ -105,7 +130,9 @@ fn short(text: &str) -> Result<(Vec<PortConfig>, Option<IpAddr>), String> {
         || (to != 1 && from != 1 && to != from)
         || (to != 1 && from == 1 && published != (0..=0))
     {
-        return Err(format!("both port ranges must have the same length, at most {RANGE_MAX} ports"));
+        return Err(format!(
+            "both port ranges must have the same length, at most {RANGE_MAX} ports"
+        ));
     }
     let port = |number: usize| PortConfig {
         protocol,
@@ -117,24 +144,36 @@ fn short(text: &str) -> Result<(Vec<PortConfig>, Option<IpAddr>), String> {
 }
 
 fn read_address(text: &str) -> Result<IpAddr, String> {
-    let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
+    let bare = text
+        .strip_prefix('[')
+        .and_then(|text| text.strip_suffix(']'));
     let address = match bare {
         Some(bare) => bare.parse().ok().filter(IpAddr::is_ipv6),
         None => text.parse().ok().filter(IpAddr::is_ipv4),
     };
-    address.ok_or_else(|| format!("'{text}' is not an address to publish on: use one such as 127.0.0.1 or [::1]"))
+    address.ok_or_else(|| {
+        format!("'{text}' is not an address to publish on: use one such as 127.0.0.1 or [::1]")
+    })
 }
 
 /// Parses the published ports. `None` for an empty text or 0, which let the cluster choose.
 fn open_range(text: &str) -> Result<Option<RangeInclusive<u16>>, String> {
-    if matches!(text, "" | "0") { Ok(None) } else { range(text).map(Some) }
+    if matches!(text, "" | "0") {
+        Ok(None)
+    } else {
+        range(text).map(Some)
+    }
 }
 
 fn range(text: &str) -> Result<RangeInclusive<u16>, String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let first = number(first)?;
     let last = number(last)?;
-    if first > last { Err(format!("'{text}' is not a range of ports")) } else { Ok(first..=last) }
+    if first > last {
+        Err(format!("'{text}' is not a range of ports"))
+    } else {
+        Ok(first..=last)
+    }
 }
 
 fn number(text: &str) -> Result<u16, String> {
@@ -154,16 +193,28 @@ fn protocol(text: &str) -> Result<Transport, String> {
 }
 
 /// Formats published ports as `service ls` and `service ps` do. `labels` are those of their service.
-pub(crate) fn show(ports: &[PortConfig], mode: PublishMode, labels: &BTreeMap<String, String>) -> String {
+pub(crate) fn show(
+    ports: &[PortConfig],
+    mode: PublishMode,
+    labels: &BTreeMap<String, String>,
+) -> String {
     let settings = PortSettings::from_labels(labels);
-    let address = |port: &PortConfig| match settings.get(&port.published()).and_then(|settings| settings.address) {
+    let address = |port: &PortConfig| match settings
+        .get(&port.published())
+        .and_then(|settings| settings.address)
+    {
         Some(address) => SocketAddr::new(address, port.published_port).to_string(),
         None => format!("*:{}", port.published_port),
     };
-    let mut shown: Vec<&PortConfig> = ports.iter().filter(|port| port.publish_mode == mode).collect();
+    let mut shown: Vec<&PortConfig> = ports
+        .iter()
+        .filter(|port| port.publish_mode == mode)
+        .collect();
     shown.sort_by_key(|port| (port.published_port, port.target_port, port.protocol));
-    let texts: Vec<String> =
-        shown.into_iter().map(|port| format!("{}->{}/{}", address(port), port.target_port, port.protocol)).collect();
+    let texts: Vec<String> = shown
+        .into_iter()
+        .map(|port| format!("{}->{}/{}", address(port), port.target_port, port.protocol))
+        .collect();
     texts.join(", ")
 }
 
@@ -173,7 +224,10 @@ mod tests {
 
     fn read(text: &str) -> Vec<(u16, u16, PublishMode)> {
         let ports = text.parse::<Publish>().unwrap().0;
-        ports.iter().map(|port| (port.published_port, port.target_port, port.publish_mode)).collect()
+        ports
+            .iter()
+            .map(|port| (port.published_port, port.target_port, port.publish_mode))
+            .collect()
     }
 
     #[test]
@@ -182,12 +236,28 @@ mod tests {
         assert_eq!(read("8080:80"), [(8080, 80, Ingress)]);
         assert_eq!(read("80"), [(0, 80, Ingress)]);
         assert_eq!(read("80/tcp"), [(0, 80, Ingress)]);
-        assert_eq!(read("8000-8001:80-81"), [(8000, 80, Ingress), (8001, 81, Ingress)]);
-        assert_eq!(read("8000-8002:80"), [(8000, 80, Ingress), (8001, 80, Ingress), (8002, 80, Ingress)]);
-        assert_eq!((read("0:80"), read(":80")), (vec![(0, 80, Ingress)], vec![(0, 80, Ingress)]));
+        assert_eq!(
+            read("8000-8001:80-81"),
+            [(8000, 80, Ingress), (8001, 81, Ingress)]
+        );
+        assert_eq!(
+            read("8000-8002:80"),
+            [
+                (8000, 80, Ingress),
+                (8001, 80, Ingress),
+                (8002, 80, Ingress)
+            ]
+        );
+        assert_eq!(
+            (read("0:80"), read(":80")),
+            (vec![(0, 80, Ingress)], vec![(0, 80, Ingress)])
+        );
         assert_eq!(read("80-81"), [(0, 80, Ingress), (0, 81, Ingress)]);
         assert_eq!(read("published=0,target=80,mode=HOST"), [(0, 80, Host)]);
-        assert_eq!(read("mode=host,published=9090,target=8080"), [(9090, 8080, Host)]);
+        assert_eq!(
+            read("mode=host,published=9090,target=8080"),
+            [(9090, 8080, Host)]
+        );
         assert_eq!(read("target=80"), [(0, 80, Ingress)]);
     }
 
@@ -200,7 +270,11 @@ mod tests {
             ("53:53", "*:53->53/tcp"),
         ] {
             let ports = text.parse::<Publish>().unwrap().0;
-            assert_eq!(show(&ports, PublishMode::Ingress, &BTreeMap::new()), want, "{text}");
+            assert_eq!(
+                show(&ports, PublishMode::Ingress, &BTreeMap::new()),
+                want,
+                "{text}"
+            );
         }
     }
 
@@ -208,20 +282,32 @@ mod tests {
     fn a_port_is_shown_with_its_address() {
         let labels = BTreeMap::from([("shoal.publish.80".to_owned(), "::1".to_owned())]);
         let ports = "80-81:80-81".parse::<Publish>().unwrap().0;
-        assert_eq!(show(&ports, PublishMode::Ingress, &labels), "[::1]:80->80/tcp, *:81->81/tcp");
+        assert_eq!(
+            show(&ports, PublishMode::Ingress, &labels),
+            "[::1]:80->80/tcp, *:81->81/tcp"
+        );
     }
 
     #[test]
     fn options_of_ports_that_docker_lacks_become_labels() {
         let labels = |text: &str| text.parse::<Publish>().unwrap().labels();
-        assert_eq!(labels("published=8080,target=80,proxy=v2"), ["shoal.proxy.8080=v2"]);
+        assert_eq!(
+            labels("published=8080,target=80,proxy=v2"),
+            ["shoal.proxy.8080=v2"]
+        );
         assert_eq!(
             labels("published=80,target=80,connections=9,proxy=v1"),
             ["shoal.proxy.80=v1", "shoal.connections.80=9"]
         );
         assert_eq!(labels("published=8080,target=80"), [""; 0]);
-        assert_eq!(labels("127.0.0.1:8080:80"), ["shoal.publish.8080=127.0.0.1"]);
-        assert_eq!(labels("[::1]:53-54:53-54/udp"), ["shoal.publish.53/udp=::1", "shoal.publish.54/udp=::1"]);
+        assert_eq!(
+            labels("127.0.0.1:8080:80"),
+            ["shoal.publish.8080=127.0.0.1"]
+        );
+        assert_eq!(
+            labels("[::1]:53-54:53-54/udp"),
+            ["shoal.publish.53/udp=::1", "shoal.publish.54/udp=::1"]
+        );
     }
 
     #[test]
@@ -231,7 +317,10 @@ mod tests {
             ("0-1:80", "not a port"),
             ("8000:80-81", "the same length"),
             ("80:70000", "not a port"),
-            ("localhost:80:80", "'localhost' is not an address to publish on"),
+            (
+                "localhost:80:80",
+                "'localhost' is not an address to publish on",
+            ),
             ("::1:80:80", "'::1' is not an address to publish on"),
             ("[127.0.0.1]:80:80", "is not an address to publish on"),
             ("127.0.0.1::80", "also needs a published port"),
@@ -242,11 +331,23 @@ mod tests {
             ("published=80", "missing mandatory field target"),
             ("target=80,mode=x", "not a publish mode"),
             ("target=80,published=80,proxy=v3", "expected v1 or v2"),
-            ("target=80,published=80,connections=0", "'0' is not a number of connections"),
-            ("target=80,published=80,mode=host,connections=1", "need a published TCP port"),
+            (
+                "target=80,published=80,connections=0",
+                "'0' is not a number of connections",
+            ),
+            (
+                "target=80,published=80,mode=host,connections=1",
+                "need a published TCP port",
+            ),
             ("target=80,proxy=v2", "need a published TCP port"),
-            ("target=53,published=53,protocol=udp,proxy=v2", "need a published TCP port"),
-            ("target=80,published=80,mode=host,proxy=v1", "need a published TCP port"),
+            (
+                "target=53,published=53,protocol=udp,proxy=v2",
+                "need a published TCP port",
+            ),
+            (
+                "target=80,published=80,mode=host,proxy=v1",
+                "need a published TCP port",
+            ),
             ("target=80,colour=x", "not a field"),
         ] {
             let error = text.parse::<Publish>().unwrap_err();

@@ -29,10 +29,22 @@ impl ScheduleArgs {
             labels.retain(|label, _| !LABELS.contains(&label.as_str()));
         }
         for (label, value) in [
-            (SCHEDULE, self.schedule.clone().filter(|expression| !expression.is_empty())),
+            (
+                SCHEDULE,
+                self.schedule
+                    .clone()
+                    .filter(|expression| !expression.is_empty()),
+            ),
             (ZONE, self.schedule_zone.clone()),
-            (TIMEOUT, self.schedule_timeout.map(|timeout| go_duration(timeout.0))),
-            (DEADLINE, self.schedule_deadline.map(|deadline| go_duration(deadline.0))),
+            (
+                TIMEOUT,
+                self.schedule_timeout.map(|timeout| go_duration(timeout.0)),
+            ),
+            (
+                DEADLINE,
+                self.schedule_deadline
+                    .map(|deadline| go_duration(deadline.0)),
+            ),
         ] {
             labels.extend(value.map(|value| (label.to_owned(), value)));
         }

@@ -36,8 +36,16 @@ pub(crate) fn config(text: &str) -> Result<FileFlag, String> {
 fn read(kind: Kind, text: &str) -> Result<FileFlag, String> {
     let fields = mounts::fields(text)?;
     let zero = || "0".to_owned();
-    let target = FileTarget { name: String::new(), uid: zero(), gid: zero(), mode: Some(MODE_DEFAULT) };
-    let mut flag = FileFlag { source: String::new(), target };
+    let target = FileTarget {
+        name: String::new(),
+        uid: zero(),
+        gid: zero(),
+        mode: Some(MODE_DEFAULT),
+    };
+    let mut flag = FileFlag {
+        source: String::new(),
+        target,
+    };
     if let [name] = &fields[..]
         && !name.contains('=')
     {
@@ -54,7 +62,8 @@ fn read(kind: Kind, text: &str) -> Result<FileFlag, String> {
                 "uid" => value.clone_into(&mut flag.target.uid),
                 "gid" => value.clone_into(&mut flag.target.gid),
                 "mode" => {
-                    let mode = number(value).ok_or_else(|| format!("invalid mode specified: {value}"))?;
+                    let mode =
+                        number(value).ok_or_else(|| format!("invalid mode specified: {value}"))?;
                     flag.target.mode = Some(mode);
                 }
                 _ => return Err(format!("invalid field in {} request: {key}", kind.name())),
@@ -81,7 +90,9 @@ fn number(text: &str) -> Option<u32> {
         [b'0', _, ..] => (&lower[1..], 8),
         _ => (&lower[..], 10),
     };
-    u32::from_str_radix(digits, base).ok().filter(|_| !digits.starts_with('+'))
+    u32::from_str_radix(digits, base)
+        .ok()
+        .filter(|_| !digits.starts_with('+'))
 }
 
 /// An existing secret or config with the flag that names it.
@@ -92,7 +103,11 @@ pub(crate) struct ResolvedFile {
 }
 
 /// Looks up the secrets or configs that flags name. Fails if one does not exist.
-pub(crate) async fn resolve(client: &Client, kind: Kind, flags: &[FileFlag]) -> Result<Vec<ResolvedFile>, CliError> {
+pub(crate) async fn resolve(
+    client: &Client,
+    kind: Kind,
+    flags: &[FileFlag],
+) -> Result<Vec<ResolvedFile>, CliError> {
     if flags.is_empty() {
         return Ok(Vec::new());
     }
@@ -100,15 +115,26 @@ pub(crate) async fn resolve(client: &Client, kind: Kind, flags: &[FileFlag]) -> 
     let mut targets = BTreeSet::new();
     for flag in flags {
         if !targets.insert(&flag.target.name) {
-            return Err(CliError::Misused(format!("duplicate {name} target for {} not allowed", flag.source)));
+            return Err(CliError::Misused(format!(
+                "duplicate {name} target for {} not allowed",
+                flag.source
+            )));
         }
     }
-    let filters: Vec<Filter> = flags.iter().map(|flag| Filter::new("name", &flag.source)).collect();
+    let filters: Vec<Filter> = flags
+        .iter()
+        .map(|flag| Filter::new("name", &flag.source))
+        .collect();
     let known: Vec<File> = client.get(&format!("/{name}s?{}", query(&filters))).await?;
     for FileFlag { source, .. } in flags {
-        let versions = known.iter().filter(|file| file.spec.labels.get(VERSION_OF_LABEL) == Some(source));
+        let versions = known
+            .iter()
+            .filter(|file| file.spec.labels.get(VERSION_OF_LABEL) == Some(source));
         if let Some(newest) = versions.max_by_key(|file| file.version.index) {
-            eprintln!("{name} {source} was edited in its stack; name {} to get its newest version", newest.spec.name);
+            eprintln!(
+                "{name} {source} was edited in its stack; name {} to get its newest version",
+                newest.spec.name
+            );
         }
     }
     flags.iter().map(|flag| find(kind, flag, &known)).collect()
@@ -116,29 +142,51 @@ pub(crate) async fn resolve(client: &Client, kind: Kind, flags: &[FileFlag]) -> 
 
 fn find(kind: Kind, flag: &FileFlag, known: &[File]) -> Result<ResolvedFile, CliError> {
     let file = known.iter().find(|file| file.spec.name == flag.source);
-    let file = file.ok_or_else(|| CliError::Failed(format!("{} not found: {}", kind.name(), flag.source)))?;
-    Ok(ResolvedFile { id: file.id.clone(), flag: flag.clone() })
+    let file = file
+        .ok_or_else(|| CliError::Failed(format!("{} not found: {}", kind.name(), flag.source)))?;
+    Ok(ResolvedFile {
+        id: file.id.clone(),
+        flag: flag.clone(),
+    })
 }
 
 /// Removes secrets from a container by name, then adds others.
-pub(crate) fn change_secrets(container: &mut ContainerSpec, remove: &[String], add: Vec<ResolvedFile>) {
-    container.secrets.retain(|secret| !remove.contains(&secret.secret_name));
-    container.secrets.extend(add.into_iter().map(|ResolvedFile { id, flag }| SecretReference {
-        file: Some(flag.target),
-        secret_id: id,
-        secret_name: flag.source,
-    }));
+pub(crate) fn change_secrets(
+    container: &mut ContainerSpec,
+    remove: &[String],
+    add: Vec<ResolvedFile>,
+) {
+    container
+        .secrets
+        .retain(|secret| !remove.contains(&secret.secret_name));
+    container.secrets.extend(
+        add.into_iter()
+            .map(|ResolvedFile { id, flag }| SecretReference {
+                file: Some(flag.target),
+                secret_id: id,
+                secret_name: flag.source,
+            }),
+    );
 }
 
 /// Removes configs from a container by name, then adds others.
-pub(crate) fn change_configs(container: &mut ContainerSpec, remove: &[String], add: Vec<ResolvedFile>) {
-    container.configs.retain(|config| !remove.contains(&config.config_name));
-    container.configs.extend(add.into_iter().map(|ResolvedFile { id, flag }| ConfigReference {
-        file: Some(flag.target),
-        config_id: id,
-        config_name: flag.source,
-        ..ConfigReference::default()
-    }));
+pub(crate) fn change_configs(
+    container: &mut ContainerSpec,
+    remove: &[String],
+    add: Vec<ResolvedFile>,
+) {
+    container
+        .configs
+        .retain(|config| !remove.contains(&config.config_name));
+    container.configs.extend(
+        add.into_iter()
+            .map(|ResolvedFile { id, flag }| ConfigReference {
+                file: Some(flag.target),
+                config_id: id,
+                config_name: flag.source,
+                ..ConfigReference::default()
+            }),
+    );
 }
 
 #[cfg(test)]
@@ -150,25 +198,51 @@ mod tests {
 
     fn flag(source: &str, target: &str, uid: &str, gid: &str, mode: u32) -> FileFlag {
         let [source, name, uid, gid] = [source, target, uid, gid].map(str::to_owned);
-        FileFlag { source, target: FileTarget { name, uid, gid, mode: Some(mode) } }
+        FileFlag {
+            source,
+            target: FileTarget {
+                name,
+                uid,
+                gid,
+                mode: Some(mode),
+            },
+        }
     }
 
     #[test]
     fn flags_are_read_as_docker_reads_them() {
         for (text, want) in [
             ("sec1", Ok(flag("sec1", "sec1", "0", "0", 0o444))),
-            ("source=sec1,target=/run/s,uid=1,gid=2,mode=0400", Ok(flag("sec1", "/run/s", "1", "2", 0o400))),
-            ("src=sec1,MODE=256", Ok(flag("sec1", "sec1", "0", "0", 0o400))),
-            ("source=sec1,mode=0o640", Ok(flag("sec1", "sec1", "0", "0", 0o640))),
+            (
+                "source=sec1,target=/run/s,uid=1,gid=2,mode=0400",
+                Ok(flag("sec1", "/run/s", "1", "2", 0o400)),
+            ),
+            (
+                "src=sec1,MODE=256",
+                Ok(flag("sec1", "sec1", "0", "0", 0o400)),
+            ),
+            (
+                "source=sec1,mode=0o640",
+                Ok(flag("sec1", "sec1", "0", "0", 0o640)),
+            ),
             ("source=\"a,b\"", Err("bare \" in non-quoted field")),
             ("target=x", Err("source is required")),
             ("source=sec1,mode=rw", Err("invalid mode specified: rw")),
-            ("source=sec1,colour=red", Err("invalid field in secret request: colour")),
-            ("sec1,target=x", Err("invalid field 'sec1' must be a key=value pair")),
+            (
+                "source=sec1,colour=red",
+                Err("invalid field in secret request: colour"),
+            ),
+            (
+                "sec1,target=x",
+                Err("invalid field 'sec1' must be a key=value pair"),
+            ),
         ] {
             assert_eq!(secret(text), want.map_err(str::to_owned), "{text}");
         }
-        assert_eq!(config("source=c,x=y"), Err("invalid field in config request: x".to_owned()));
+        assert_eq!(
+            config("source=c,x=y"),
+            Err("invalid field in config request: x".to_owned())
+        );
     }
 
     #[test]
@@ -179,7 +253,10 @@ mod tests {
         let mut container = ContainerSpec::default();
         change_secrets(&mut container, &[], vec![found]);
         let file = json!({"Name": "sec1", "UID": "0", "GID": "0", "Mode": 292});
-        assert_eq!(json!(container.secrets), json!([{"File": file, "SecretID": "a1", "SecretName": "sec1"}]));
+        assert_eq!(
+            json!(container.secrets),
+            json!([{"File": file, "SecretID": "a1", "SecretName": "sec1"}])
+        );
         let missing = find(Kind::Config, &config("con1").unwrap(), &known).unwrap_err();
         assert_eq!(missing.to_string(), "config not found: con1");
     }
@@ -187,7 +264,10 @@ mod tests {
     #[test]
     fn references_change_by_name() {
         let configs = |names: &[&str]| -> ContainerSpec {
-            let configs: Vec<_> = names.iter().map(|name| json!({"ConfigID": *name, "ConfigName": *name})).collect();
+            let configs: Vec<_> = names
+                .iter()
+                .map(|name| json!({"ConfigID": *name, "ConfigName": *name}))
+                .collect();
             read_value(json!({"Configs": configs})).unwrap()
         };
         let mut container = configs(&["one", "two"]);

@@ -2,7 +2,9 @@
 
 use std::str::FromStr;
 
-use shoal_protocol::spec::container::{AppArmor, AppArmorMode, Privileges, Seccomp, SeccompMode, SelinuxContext};
+use shoal_protocol::spec::container::{
+    AppArmor, AppArmorMode, Privileges, Seccomp, SeccompMode, SelinuxContext,
+};
 
 /// One option of a container's security.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,10 +20,18 @@ impl SecurityOption {
     pub(crate) fn apply(self, privileges: &mut Privileges) {
         match self {
             Self::NoNewPrivileges(is_on) => privileges.no_new_privileges = is_on,
-            Self::Seccomp(mode) => privileges.seccomp = Some(Seccomp { mode, ..Seccomp::default() }),
+            Self::Seccomp(mode) => {
+                privileges.seccomp = Some(Seccomp {
+                    mode,
+                    ..Seccomp::default()
+                })
+            }
             Self::AppArmor(mode) => privileges.app_armor = Some(AppArmor { mode }),
             Self::NoLabel => {
-                privileges.selinux_context = Some(SelinuxContext { disable: true, ..SelinuxContext::default() });
+                privileges.selinux_context = Some(SelinuxContext {
+                    disable: true,
+                    ..SelinuxContext::default()
+                });
             }
         }
     }
@@ -41,7 +51,10 @@ impl FromStr for SecurityOption {
             ("apparmor", "unconfined") => Ok(Self::AppArmor(AppArmorMode::Disabled)),
             ("apparmor", "default") => Ok(Self::AppArmor(AppArmorMode::Default)),
             ("label", "disable") => Ok(Self::NoLabel),
-            _ => Err("use no-new-privileges, seccomp=unconfined, apparmor=unconfined or label=disable".to_owned()),
+            _ => Err(
+                "use no-new-privileges, seccomp=unconfined, apparmor=unconfined or label=disable"
+                    .to_owned(),
+            ),
         }
     }
 }
@@ -56,21 +69,37 @@ mod tests {
     fn options_are_what_docker_run_takes() {
         let given = |texts: &[&str]| {
             let mut privileges = Privileges::default();
-            texts.iter().for_each(|text| SecurityOption::from_str(text).unwrap().apply(&mut privileges));
+            texts.iter().for_each(|text| {
+                SecurityOption::from_str(text)
+                    .unwrap()
+                    .apply(&mut privileges)
+            });
             serde_json::to_value(privileges).unwrap()
         };
         for (texts, want) in [
             (&["no-new-privileges"][..], json!({"NoNewPrivileges": true})),
-            (&["no-new-privileges:true", "no-new-privileges=false"], json!({})),
+            (
+                &["no-new-privileges:true", "no-new-privileges=false"],
+                json!({}),
+            ),
             (
                 &["seccomp=unconfined", "apparmor:unconfined"],
                 json!({"Seccomp": {"Mode": "unconfined"}, "AppArmor": {"Mode": "disabled"}}),
             ),
-            (&["label=disable"], json!({"SELinuxContext": {"Disable": true}})),
+            (
+                &["label=disable"],
+                json!({"SELinuxContext": {"Disable": true}}),
+            ),
         ] {
             assert_eq!(given(texts), want, "{texts:?}");
         }
-        for text in ["", "seccomp", "seccomp=/profile.json", "apparmor=own", "systempaths=unconfined"] {
+        for text in [
+            "",
+            "seccomp",
+            "seccomp=/profile.json",
+            "apparmor=own",
+            "systempaths=unconfined",
+        ] {
             assert!(SecurityOption::from_str(text).is_err(), "{text}");
         }
     }

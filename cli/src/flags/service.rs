@@ -13,7 +13,8 @@ use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, PROMOTE, RESCHEDULE, TIMEOUT
 use shoal_protocol::spec::standby::STANDBY;
 use shoal_protocol::spec::{
     ContainerSpec, EndpointMode, FailureAction, ModeKind, PortConfig, PortSettings, PublishedPort,
-    RESTART_DELAY_NANOS_DEFAULT, RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig, UpdateOrder,
+    RESTART_DELAY_NANOS_DEFAULT, RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig,
+    UpdateOrder,
 };
 use shoal_protocol::units::{Bytes, NanoCpus, Nanos, go_duration};
 use shoal_protocol::words::{self, Dialect};
@@ -152,7 +153,8 @@ pub(crate) fn one_of<T>(words: &'static [&'static str]) -> impl TypedValueParser
 where
     T: DeserializeOwned + Clone + Send + Sync + 'static,
 {
-    PossibleValuesParser::new(words.iter().copied()).try_map(|word| json::read_value(Value::String(word)))
+    PossibleValuesParser::new(words.iter().copied())
+        .try_map(|word| json::read_value(Value::String(word)))
 }
 
 fn ratio(text: &str) -> Result<f64, String> {
@@ -211,12 +213,17 @@ impl SpecArgs {
 
     fn apply_mode(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
         let misused = |text: &str| Err(CliError::Misused(text.to_owned()));
-        let is_counted = matches!(spec.mode.kind(), ModeKind::Replicated { .. } | ModeKind::ReplicatedJob { .. });
+        let is_counted = matches!(
+            spec.mode.kind(),
+            ModeKind::Replicated { .. } | ModeKind::ReplicatedJob { .. }
+        );
         if !is_counted && self.replicas.is_some() {
             return misused("replicas can only be used with replicated or replicated-job mode");
         }
         if !is_counted && self.replicas_max_per_node.is_some_and(|most| most > 0) {
-            return misused("replicas-max-per-node can only be used with replicated or replicated-job mode");
+            return misused(
+                "replicas-max-per-node can only be used with replicated or replicated-job mode",
+            );
         }
         match &mut spec.mode.replicated_job {
             Some(job) => job.max_concurrent = self.max_concurrent.or(job.max_concurrent),
@@ -228,17 +235,32 @@ impl SpecArgs {
         if let Some(count) = self.replicas {
             spec.mode.scale(count);
         }
-        set(&mut spec.task_template.placement.max_replicas, self.replicas_max_per_node);
+        set(
+            &mut spec.task_template.placement.max_replicas,
+            self.replicas_max_per_node,
+        );
         Ok(())
     }
 
     fn apply_resources(&self, spec: &mut ServiceSpec) {
         let resources = &mut spec.task_template.resources;
-        set(&mut resources.limits.nano_cpus, self.limit_cpu.map(|cpus| cpus.0));
-        set(&mut resources.limits.memory_bytes, self.limit_memory.map(|bytes| bytes.0));
+        set(
+            &mut resources.limits.nano_cpus,
+            self.limit_cpu.map(|cpus| cpus.0),
+        );
+        set(
+            &mut resources.limits.memory_bytes,
+            self.limit_memory.map(|bytes| bytes.0),
+        );
         set(&mut resources.limits.pids, self.limit_pids);
-        set(&mut resources.reservations.nano_cpus, self.reserve_cpu.map(|cpus| cpus.0));
-        set(&mut resources.reservations.memory_bytes, self.reserve_memory.map(|bytes| bytes.0));
+        set(
+            &mut resources.reservations.nano_cpus,
+            self.reserve_cpu.map(|cpus| cpus.0),
+        );
+        set(
+            &mut resources.reservations.memory_bytes,
+            self.reserve_memory.map(|bytes| bytes.0),
+        );
     }
 
     fn apply_restart(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
@@ -250,14 +272,27 @@ impl SpecArgs {
         }
         let delay = self.restart_delay.map(|delay| delay.0);
         let window = self.restart_window.map(|window| window.0);
-        if condition.is_none() && delay.is_none() && window.is_none() && self.restart_max_attempts.is_none() {
+        if condition.is_none()
+            && delay.is_none()
+            && window.is_none()
+            && self.restart_max_attempts.is_none()
+        {
             return Ok(());
         }
         let policy = &mut spec.task_template.restart_policy;
         if policy.is_absent() {
-            let condition = if is_job { RestartCondition::OnFailure } else { RestartCondition::Any };
+            let condition = if is_job {
+                RestartCondition::OnFailure
+            } else {
+                RestartCondition::Any
+            };
             let delay = Some(RESTART_DELAY_NANOS_DEFAULT);
-            *policy = RestartPolicy { condition, delay, ..RestartPolicy::default() }.into();
+            *policy = RestartPolicy {
+                condition,
+                delay,
+                ..RestartPolicy::default()
+            }
+            .into();
         }
         set(&mut policy.condition, condition);
         policy.delay = delay.or(policy.delay);
@@ -305,15 +340,19 @@ impl SpecArgs {
     }
 
     fn apply_container(&self, container: &mut ContainerSpec) -> Result<(), CliError> {
-        container.stop_grace_period = self.stop_grace_period.map(|grace| grace.0).or(container.stop_grace_period);
+        container.stop_grace_period = self
+            .stop_grace_period
+            .map(|grace| grace.0)
+            .or(container.stop_grace_period);
         set(&mut container.stop_signal, self.stop_signal.clone());
         set(&mut container.dir, self.workdir.clone());
         set(&mut container.user, self.user.clone());
         set(&mut container.hostname, self.hostname.clone());
         set(&mut container.read_only, self.read_only);
         if let Some(entrypoint) = &self.entrypoint {
-            container.command = words::split(entrypoint, Dialect::Flag)
-                .map_err(|reason| CliError::Misused(format!("--entrypoint '{entrypoint}': {reason}")))?;
+            container.command = words::split(entrypoint, Dialect::Flag).map_err(|reason| {
+                CliError::Misused(format!("--entrypoint '{entrypoint}': {reason}"))
+            })?;
         }
         Ok(())
     }
@@ -331,7 +370,12 @@ pub(crate) fn change_list(list: &mut Vec<String>, remove: &[String], add: &[Stri
 
 /// Removes variables by name, then adds others. A `NAME=VALUE` replaces the variable of that name.
 pub(crate) fn change_env(list: &mut Vec<String>, remove: &[String], add: &[String]) {
-    let name_of = |variable: &str| variable.split_once('=').map_or(variable, |(name, _)| name).to_owned();
+    let name_of = |variable: &str| {
+        variable
+            .split_once('=')
+            .map_or(variable, |(name, _)| name)
+            .to_owned()
+    };
     list.retain(|variable| !remove.contains(&name_of(variable)));
     for variable in add {
         let name = name_of(variable);
@@ -343,7 +387,11 @@ pub(crate) fn change_env(list: &mut Vec<String>, remove: &[String], add: &[Strin
 }
 
 /// Adds labels given as `NAME=VALUE` or `NAME`, then removes others by name.
-pub(crate) fn change_labels(labels: &mut BTreeMap<String, String>, remove: &[String], add: &[String]) {
+pub(crate) fn change_labels(
+    labels: &mut BTreeMap<String, String>,
+    remove: &[String],
+    add: &[String],
+) {
     for label in add {
         let (name, value) = label.split_once('=').unwrap_or((label, ""));
         labels.insert(name.to_owned(), value.to_owned());
@@ -360,7 +408,8 @@ fn is_named(port: &PortConfig, by_target: &[PortConfig]) -> bool {
 /// Removes the labels with settings of these published ports.
 fn forget_settings(labels: &mut BTreeMap<String, String>, ports: &[PortConfig]) {
     let gone: Vec<PublishedPort> = ports.iter().map(PortConfig::published).collect();
-    labels.retain(|label, _| !PortSettings::port_of(label).is_some_and(|port| gone.contains(&port)));
+    labels
+        .retain(|label, _| !PortSettings::port_of(label).is_some_and(|port| gone.contains(&port)));
 }
 
 /// Removes published ports by target, then adds others with their labels. Labels of an earlier publication do not apply
@@ -368,14 +417,20 @@ fn forget_settings(labels: &mut BTreeMap<String, String>, ports: &[PortConfig]) 
 pub(crate) fn change_ports(spec: &mut ServiceSpec, remove: &[PortConfig], add: &[Publish]) {
     let added: Vec<PortConfig> = add.iter().flat_map(|publish| publish.0.clone()).collect();
     let ports = &mut spec.endpoint_spec.ports;
-    let gone: Vec<PortConfig> = ports.extract_if(.., |port| is_named(port, remove)).collect();
+    let gone: Vec<PortConfig> = ports
+        .extract_if(.., |port| is_named(port, remove))
+        .collect();
     for port in &added {
         if !ports.contains(port) {
             ports.push(port.clone());
         }
     }
     forget_settings(&mut spec.labels, &[gone, added].concat());
-    change_labels(&mut spec.labels, &[], &add.iter().flat_map(Publish::labels).collect::<Vec<_>>());
+    change_labels(
+        &mut spec.labels,
+        &[],
+        &add.iter().flat_map(Publish::labels).collect::<Vec<_>>(),
+    );
 }
 
 /// Returns `NAME=VALUE` with the value of this process's environment variable; `None` if it is not set.
@@ -383,7 +438,9 @@ fn from_environment(name: &str) -> Result<Option<String>, CliError> {
     match std::env::var(name) {
         Ok(value) => Ok(Some(format!("{name}={value}"))),
         Err(VarError::NotPresent) => Ok(None),
-        Err(VarError::NotUnicode(_)) => Err(CliError::Misused(format!("the variable {name} is not valid UTF-8"))),
+        Err(VarError::NotUnicode(_)) => Err(CliError::Misused(format!(
+            "the variable {name} is not valid UTF-8"
+        ))),
     }
 }
 
@@ -391,8 +448,12 @@ fn from_environment(name: &str) -> Result<Option<String>, CliError> {
 /// removes the image's variable. Source: docker/cli, `opts.ValidateEnv`.
 pub(crate) fn env_from_flags(flags: &[String]) -> Result<Vec<String>, CliError> {
     let read = |flag: &String| match flag.split_once('=') {
-        Some(("", _)) => Err(CliError::Misused(format!("invalid environment variable: {flag}"))),
-        None if flag.is_empty() => Err(CliError::Misused("invalid environment variable: ".to_owned())),
+        Some(("", _)) => Err(CliError::Misused(format!(
+            "invalid environment variable: {flag}"
+        ))),
+        None if flag.is_empty() => Err(CliError::Misused(
+            "invalid environment variable: ".to_owned(),
+        )),
         Some(_) => Ok(flag.clone()),
         None => Ok(from_environment(flag)?.unwrap_or_else(|| flag.clone())),
     };
@@ -402,18 +463,28 @@ pub(crate) fn env_from_flags(flags: &[String]) -> Result<Vec<String>, CliError> 
 /// Reads variables from a file with one per line. Skips empty lines, comments that start with `#`, and a `NAME` alone
 /// that is not set in this process. Source: docker/cli, `kvfile`.
 pub(crate) fn env_from_file(path: &Path) -> Result<Vec<String>, CliError> {
-    let failed = |error: &dyn std::fmt::Display| CliError::Failed(format!("{}: {error}", path.display()));
+    let failed =
+        |error: &dyn std::fmt::Display| CliError::Failed(format!("{}: {error}", path.display()));
     let file = std::fs::File::open(path).map_err(|error| failed(&error))?;
     let mut bytes = Vec::new();
     // The size of a device is not known in advance.
-    let size = file.take(ENV_FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| failed(&error))?;
+    let size = file
+        .take(ENV_FILE_BYTES_MAX + 1)
+        .read_to_end(&mut bytes)
+        .map_err(|error| failed(&error))?;
     if size as u64 > ENV_FILE_BYTES_MAX {
         return Err(failed(&format!("larger than {ENV_FILE_BYTES_MAX} bytes")));
     }
     let mut env = Vec::new();
     let text = shoal_protocol::text::decode(&bytes).map_err(|error| failed(&error))?;
-    for line in text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        let (name, value) = line.split_once('=').map_or((line, None), |(name, value)| (name, Some(value)));
+    for line in text
+        .lines()
+        .map(str::trim_start)
+        .filter(|line| !line.is_empty() && !line.starts_with('#'))
+    {
+        let (name, value) = line
+            .split_once('=')
+            .map_or((line, None), |(name, value)| (name, Some(value)));
         if name.is_empty() {
             return Err(failed(&format!("no variable name on line '{line}'")));
         }
@@ -421,7 +492,11 @@ pub(crate) fn env_from_file(path: &Path) -> Result<Vec<String>, CliError> {
         if name.contains(char::is_whitespace) {
             return Err(failed(&format!("variable '{name}' contains whitespaces")));
         }
-        env.extend(if value.is_some() { Some(line.to_owned()) } else { from_environment(name)? });
+        env.extend(if value.is_some() {
+            Some(line.to_owned())
+        } else {
+            from_environment(name)?
+        });
     }
     Ok(env)
 }
@@ -446,26 +521,37 @@ mod tests {
         let path = directory.path().join("env");
         std::fs::write(&path, "# comment\n\n  A=1 2\nB=\nSHOAL_NOT_SET_ANYWHERE\n").unwrap();
         assert_eq!(env_from_file(&path).unwrap(), ["A=1 2", "B="]);
-        for (text, reason) in
-            [("=1\n", "no variable name on line '=1'"), ("export A=1", "'export A' contains whitespaces")]
-        {
+        for (text, reason) in [
+            ("=1\n", "no variable name on line '=1'"),
+            ("export A=1", "'export A' contains whitespaces"),
+        ] {
             std::fs::write(&path, text).unwrap();
             let error = env_from_file(&path).unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");
         }
         for (name, reason) in [("/dev/zero", "larger than"), ("nosuch", "No such file")] {
-            let error = env_from_file(&directory.path().join(name)).unwrap_err().to_string();
+            let error = env_from_file(&directory.path().join(name))
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(reason), "{error}");
         }
         let flags = ["A=1=2", "SHOAL_NOT_SET_ANYWHERE"].map(str::to_owned);
-        assert_eq!(env_from_flags(&flags).unwrap(), flags, "the image's own variable goes");
+        assert_eq!(
+            env_from_flags(&flags).unwrap(),
+            flags,
+            "the image's own variable goes"
+        );
         assert!(env_from_flags(&["=1".to_owned()]).is_err());
     }
 
     #[test]
     fn policies_start_from_dockers_defaults() {
         let mut spec = ServiceSpec::default();
-        let args = SpecArgs { update_parallelism: Some(2), restart_max_attempts: Some(3), ..SpecArgs::default() };
+        let args = SpecArgs {
+            update_parallelism: Some(2),
+            restart_max_attempts: Some(3),
+            ..SpecArgs::default()
+        };
         args.apply(&mut spec).unwrap();
         let want = json!({"UpdateConfig": {"Parallelism": 2, "Monitor": 5_000_000_000u64}, "TaskTemplate": {"RestartPolicy":
             {"Condition": "any", "Delay": 5_000_000_000u64, "MaxAttempts": 3}}});
@@ -474,17 +560,28 @@ mod tests {
 
     #[test]
     fn a_change_leaves_everything_else_as_it_was() {
-        let mode =
-            |replicas: u64| json!({"Mode": {"Replicated": {"Replicas": replicas}}, "TaskTemplate": {"Placement": {}}});
+        let mode = |replicas: u64| json!({"Mode": {"Replicated": {"Replicas": replicas}}, "TaskTemplate": {"Placement": {}}});
         let mut spec = read(mode(3));
-        SpecArgs { replicas: Some(5), ..SpecArgs::default() }.apply(&mut spec).unwrap();
+        SpecArgs {
+            replicas: Some(5),
+            ..SpecArgs::default()
+        }
+        .apply(&mut spec)
+        .unwrap();
         assert_eq!(spec.to_json(), read(mode(5)).to_json());
     }
 
     #[test]
     fn global_services_have_no_replicas() {
         let mut spec = read(json!({"Mode": {"Global": {}}}));
-        assert!(SpecArgs { replicas: Some(5), ..SpecArgs::default() }.apply(&mut spec).is_err());
+        assert!(
+            SpecArgs {
+                replicas: Some(5),
+                ..SpecArgs::default()
+            }
+            .apply(&mut spec)
+            .is_err()
+        );
     }
 
     #[test]
@@ -501,7 +598,12 @@ mod tests {
 
     #[test]
     fn lists_variables_and_labels_change() {
-        let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
+        let texts = |texts: &[&str]| {
+            texts
+                .iter()
+                .map(|text| (*text).to_owned())
+                .collect::<Vec<_>>()
+        };
         let mut env = texts(&["A=1", "B=2"]);
         change_env(&mut env, &texts(&["B"]), &texts(&["A=3", "C=4"]));
         assert_eq!(env, ["A=3", "C=4"]);

@@ -44,7 +44,12 @@ impl Display {
         }
         let all = MultiProgress::new();
         let verify = all.add(line());
-        Self::Bars { all, overall: Vec::new(), slots: BTreeMap::new(), verify }
+        Self::Bars {
+            all,
+            overall: Vec::new(),
+            slots: BTreeMap::new(),
+            verify,
+        }
     }
 
     /// Returns a display for each of several services.
@@ -52,27 +57,45 @@ impl Display {
         let all = MultiProgress::new();
         let width = names.iter().map(|name| name.len()).max().unwrap_or(0);
         let of = |name: &&str| match io::stderr().is_terminal() {
-            true => Self::Row { prefix: format!("{name:<width$}  "), bar: all.add(line()), progress: String::new() },
+            true => Self::Row {
+                prefix: format!("{name:<width$}  "),
+                bar: all.add(line()),
+                progress: String::new(),
+            },
             false => Self::lines(format!("{name}: ")),
         };
         names.iter().map(of).collect()
     }
 
     fn lines(prefix: String) -> Self {
-        Self::Lines { prefix, overall: Vec::new(), reasons: BTreeMap::new(), verify: String::new() }
+        Self::Lines {
+            prefix,
+            overall: Vec::new(),
+            reasons: BTreeMap::new(),
+            verify: String::new(),
+        }
     }
 
     pub(super) fn show(&mut self, progress: &Progress) {
         match self {
             Self::Silent => {}
-            Self::Row { prefix, bar, progress: shown } => {
+            Self::Row {
+                prefix,
+                bar,
+                progress: shown,
+            } => {
                 let text = in_one_line(progress);
                 if *shown != text {
                     bar.set_message(format!("{prefix}{text}"));
                     *shown = text;
                 }
             }
-            Self::Lines { prefix, overall, reasons, .. } => {
+            Self::Lines {
+                prefix,
+                overall,
+                reasons,
+                ..
+            } => {
                 progress
                     .summary
                     .iter()
@@ -80,16 +103,30 @@ impl Display {
                     .for_each(|sum| print_line(&format!("{prefix}{sum}")));
                 overall.clone_from(&progress.summary);
                 for (slot, (state, reason)) in &progress.slots {
-                    if !reason.is_empty() && reasons.insert(slot.clone(), reason.clone()).as_ref() != Some(reason) {
-                        print_line(&format!("{prefix}{}: {}: {reason}", position(slot, progress), state.name()));
+                    if !reason.is_empty()
+                        && reasons.insert(slot.clone(), reason.clone()).as_ref() != Some(reason)
+                    {
+                        print_line(&format!(
+                            "{prefix}{}: {}: {reason}",
+                            position(slot, progress),
+                            state.name()
+                        ));
                     }
                 }
             }
-            Self::Bars { all, overall, slots, verify } => {
+            Self::Bars {
+                all,
+                overall,
+                slots,
+                verify,
+            } => {
                 while overall.len() < progress.summary.len() {
                     overall.push(all.insert(overall.len(), line()));
                 }
-                overall.iter().zip(&progress.summary).for_each(|(bar, sum)| bar.set_message(sum.clone()));
+                overall
+                    .iter()
+                    .zip(&progress.summary)
+                    .for_each(|(bar, sum)| bar.set_message(sum.clone()));
                 if progress.total > BARS_MAX {
                     return;
                 }
@@ -101,8 +138,14 @@ impl Display {
                     wanted
                 });
                 for (slot, (state, reason)) in &progress.slots {
-                    let bar = slots.entry(slot.clone()).or_insert_with(|| all.insert_before(verify, line()));
-                    let reason = if reason.is_empty() { String::new() } else { format!("  {reason}") };
+                    let bar = slots
+                        .entry(slot.clone())
+                        .or_insert_with(|| all.insert_before(verify, line()));
+                    let reason = if reason.is_empty() {
+                        String::new()
+                    } else {
+                        format!("  {reason}")
+                    };
                     let position = position(slot, progress);
                     let name = state.name();
                     bar.set_message(format!(
@@ -141,8 +184,17 @@ impl Display {
                 bar.println(bar.message());
                 bar.finish_and_clear();
             }
-            Self::Bars { overall, slots, verify, .. } => {
-                overall.iter().chain(slots.values()).chain([&*verify]).for_each(ProgressBar::abandon);
+            Self::Bars {
+                overall,
+                slots,
+                verify,
+                ..
+            } => {
+                overall
+                    .iter()
+                    .chain(slots.values())
+                    .chain([&*verify])
+                    .for_each(ProgressBar::abandon);
             }
         }
     }
@@ -150,23 +202,43 @@ impl Display {
 
 /// Summarises a service, with the first reason why a task does not run.
 fn in_one_line(progress: &Progress) -> String {
-    let reason = progress.slots.values().map(|(_, reason)| reason).find(|reason| !reason.is_empty());
-    let sum = progress.summary.first().map(|sum| sum.split_once(": ").map_or(&**sum, |(_, counts)| counts));
-    crate::table::printable(&sum.into_iter().chain(reason.map(String::as_str)).collect::<Vec<_>>().join("; "))
+    let reason = progress
+        .slots
+        .values()
+        .map(|(_, reason)| reason)
+        .find(|reason| !reason.is_empty());
+    let sum = progress
+        .summary
+        .first()
+        .map(|sum| sum.split_once(": ").map_or(&**sum, |(_, counts)| counts));
+    crate::table::printable(
+        &sum.into_iter()
+            .chain(reason.map(String::as_str))
+            .collect::<Vec<_>>()
+            .join("; "),
+    )
 }
 
 fn line() -> ProgressBar {
-    let style = ProgressStyle::with_template("{wide_msg}").expect("the template is constant and valid");
+    let style =
+        ProgressStyle::with_template("{wide_msg}").expect("the template is constant and valid");
     ProgressBar::new_spinner().with_style(style)
 }
 
 fn position(slot: &str, progress: &Progress) -> String {
-    if slot.len() < 10 { format!("{slot}/{}", progress.total) } else { crate::output::short_id(slot).to_owned() }
+    if slot.len() < 10 {
+        format!("{slot}/{}", progress.total)
+    } else {
+        crate::output::short_id(slot).to_owned()
+    }
 }
 
 /// Returns the progress bar of a slot, which grows with each state up to running.
 fn progress_bar(state: TaskState) -> String {
-    let steps = 6 * TaskState::ALL.iter().filter(|before| **before < state.min(TaskState::Running)).count();
+    let steps = 6 * TaskState::ALL
+        .iter()
+        .filter(|before| **before < state.min(TaskState::Running))
+        .count();
     format!("{:<43}", format!("{}>", "=".repeat(steps)))
 }
 

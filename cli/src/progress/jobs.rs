@@ -19,8 +19,15 @@ pub(crate) enum Verdict {
 
 /// Returns the progress and state of a job. Tasks of earlier runs do not count.
 pub(super) fn measure(service: &Service, tasks: &[Task]) -> (Progress, Verdict) {
-    let run = service.job_status.as_ref().map_or(0, |status| status.job_iteration.index);
-    let is_of_run = |task: &&Task| task.job_iteration.as_ref().is_some_and(|version| version.index == run);
+    let run = service
+        .job_status
+        .as_ref()
+        .map_or(0, |status| status.job_iteration.index);
+    let is_of_run = |task: &&Task| {
+        task.job_iteration
+            .as_ref()
+            .is_some_and(|version| version.index == run)
+    };
     let mut by_slot: BTreeMap<String, &Task> = BTreeMap::new();
     // Of a slot's tasks, the one in the earliest state counts: the others failed before it.
     for task in tasks.iter().filter(is_of_run) {
@@ -32,17 +39,27 @@ pub(super) fn measure(service: &Service, tasks: &[Task]) -> (Progress, Verdict) 
     }
     let is_active = |task: &&&Task| task.status.state <= TaskState::Running;
     let active = by_slot.values().filter(is_active).count() as u64;
-    let failures: Vec<&Task> = by_slot.values().copied().filter(|task| is_given_up(task)).collect();
-    let (desired, completed) =
-        service.service_status.as_ref().map_or((0, 0), |status| (status.desired_tasks, status.completed_tasks));
+    let failures: Vec<&Task> = by_slot
+        .values()
+        .copied()
+        .filter(|task| is_given_up(task))
+        .collect();
+    let (desired, completed) = service.service_status.as_ref().map_or((0, 0), |status| {
+        (status.desired_tasks, status.completed_tasks)
+    });
     let (total, summary) = match service.spec.mode.kind() {
-        ModeKind::ReplicatedJob { completions, concurrent } => {
+        ModeKind::ReplicatedJob {
+            completions,
+            concurrent,
+        } => {
             let width = completions.to_string().len();
             let active_width = concurrent.to_string().len();
             let at_once = completions.saturating_sub(completed).min(concurrent);
             let summary = vec![
                 format!("job progress: {completed:>width$} out of {completions} complete"),
-                format!("active tasks: {active:>active_width$} out of {at_once:>active_width$} tasks"),
+                format!(
+                    "active tasks: {active:>active_width$} out of {at_once:>active_width$} tasks"
+                ),
             ];
             (completions, summary)
         }
@@ -58,9 +75,12 @@ pub(super) fn measure(service: &Service, tasks: &[Task]) -> (Progress, Verdict) 
         }
     };
     // The total of a global job is 0 until its nodes are known.
-    let may_be_over = total > 0 || matches!(service.spec.mode.kind(), ModeKind::ReplicatedJob { .. });
+    let may_be_over =
+        total > 0 || matches!(service.spec.mode.kind(), ModeKind::ReplicatedJob { .. });
     let describe = |task: &Task| {
-        let number = task.slot.map_or_else(|| task.node_id.clone(), |slot| (slot + 1).to_string());
+        let number = task
+            .slot
+            .map_or_else(|| task.node_id.clone(), |slot| (slot + 1).to_string());
         (number, (task.status.state, super::remark(task).to_owned()))
     };
     let verdict = match failures.first() {
@@ -68,7 +88,9 @@ pub(super) fn measure(service: &Service, tasks: &[Task]) -> (Progress, Verdict) 
         Some(failed) if completed + failures.len() as u64 >= total => {
             let count = failures.len();
             let why = &failed.status.err;
-            Verdict::Failed(format!("{count} of {total} tasks failed and are not retried: {why}"))
+            Verdict::Failed(format!(
+                "{count} of {total} tasks failed and are not retried: {why}"
+            ))
         }
         Some(_) | None => Verdict::InProgress,
     };
@@ -85,7 +107,8 @@ pub(super) fn measure(service: &Service, tasks: &[Task]) -> (Progress, Verdict) 
 /// Returns true if a task failed and is not restarted. A task that will be restarted keeps its desired state until its
 /// successor replaces it.
 fn is_given_up(task: &Task) -> bool {
-    task.desired_state == TaskState::Shutdown && matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
+    task.desired_state == TaskState::Shutdown
+        && matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
 }
 
 #[cfg(test)]
@@ -97,14 +120,18 @@ mod tests {
 
     fn task(slot: u64, run: u64, state: &str) -> Task {
         let iteration = json!({"Index": run});
-        read_value(json!({"ID": "x", "Slot": slot, "DesiredState": "complete", "JobIteration": iteration,
-            "Status": {"State": state}}))
+        read_value(
+            json!({"ID": "x", "Slot": slot, "DesiredState": "complete", "JobIteration": iteration,
+            "Status": {"State": state}}),
+        )
         .unwrap()
     }
 
     fn service(mode: &serde_json::Value, desired: u64, completed: u64) -> Service {
-        read_value(json!({"ID": "s", "Spec": {"Mode": mode}, "JobStatus": {"JobIteration": {"Index": 1}},
-            "ServiceStatus": {"DesiredTasks": desired, "CompletedTasks": completed}}))
+        read_value(
+            json!({"ID": "s", "Spec": {"Mode": mode}, "JobStatus": {"JobIteration": {"Index": 1}},
+            "ServiceStatus": {"DesiredTasks": desired, "CompletedTasks": completed}}),
+        )
         .unwrap()
     }
 
@@ -120,16 +147,33 @@ mod tests {
         ];
         let (seen, verdict) = measure(&service(&mode, 2, 1), &tasks);
         assert_eq!(verdict, Verdict::InProgress);
-        assert_eq!(seen.summary, ["job progress:  1 out of 10 complete", "active tasks: 2 out of 2 tasks"]);
-        assert_eq!(seen.slots["2"].0, TaskState::Running, "people count from one");
+        assert_eq!(
+            seen.summary,
+            [
+                "job progress:  1 out of 10 complete",
+                "active tasks: 2 out of 2 tasks"
+            ]
+        );
+        assert_eq!(
+            seen.slots["2"].0,
+            TaskState::Running,
+            "people count from one"
+        );
         assert_eq!(seen.slots.len(), 3);
         assert_eq!(measure(&service(&mode, 0, 10), &[]).1, Verdict::Done);
         let global = json!({"GlobalJob": {}});
-        assert_eq!(measure(&service(&global, 0, 0), &[]).1, Verdict::InProgress, "nothing is known yet");
+        assert_eq!(
+            measure(&service(&global, 0, 0), &[]).1,
+            Verdict::InProgress,
+            "nothing is known yet"
+        );
         let (seen, verdict) = measure(&service(&global, 1, 2), &[]);
         assert_eq!(
             (seen.summary, verdict),
-            (vec!["job progress: 2 out of 3 complete".to_owned()], Verdict::InProgress)
+            (
+                vec!["job progress: 2 out of 3 complete".to_owned()],
+                Verdict::InProgress
+            )
         );
         assert_eq!(measure(&service(&global, 0, 3), &[]).1, Verdict::Done);
     }
@@ -137,17 +181,34 @@ mod tests {
     #[test]
     fn a_job_has_failed_when_what_is_not_done_is_not_tried_again() {
         let mode = json!({"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 2}});
-        let given_up = |slot, state| Task { desired_state: TaskState::Shutdown, ..task(slot, 1, state) };
+        let given_up = |slot, state| Task {
+            desired_state: TaskState::Shutdown,
+            ..task(slot, 1, state)
+        };
         let verdict = |completed, tasks: &[Task]| measure(&service(&mode, 0, completed), tasks).1;
-        assert_eq!(verdict(0, &[task(0, 1, "failed")]), Verdict::InProgress, "it is tried again after a while");
-        assert_eq!(verdict(0, &[given_up(0, "failed")]), Verdict::InProgress, "the other one has not begun");
-        assert_eq!(verdict(0, &[given_up(0, "failed"), task(1, 1, "running")]), Verdict::InProgress);
+        assert_eq!(
+            verdict(0, &[task(0, 1, "failed")]),
+            Verdict::InProgress,
+            "it is tried again after a while"
+        );
+        assert_eq!(
+            verdict(0, &[given_up(0, "failed")]),
+            Verdict::InProgress,
+            "the other one has not begun"
+        );
+        assert_eq!(
+            verdict(0, &[given_up(0, "failed"), task(1, 1, "running")]),
+            Verdict::InProgress
+        );
         assert_eq!(
             verdict(1, &[given_up(0, "failed"), task(0, 1, "running")]),
             Verdict::InProgress,
             "it is tried again"
         );
         let over = verdict(1, &[given_up(0, "failed"), given_up(1, "complete")]);
-        assert_eq!(over, Verdict::Failed("1 of 2 tasks failed and are not retried: ".to_owned()));
+        assert_eq!(
+            over,
+            Verdict::Failed("1 of 2 tasks failed and are not retried: ".to_owned())
+        );
     }
 }

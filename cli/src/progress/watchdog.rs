@@ -47,8 +47,17 @@ impl Watchdog {
     /// Starts the timeout of a deployment that writes this many services.
     pub(crate) fn new(timeout: Option<Duration>, services: usize) -> Self {
         let started = Instant::now();
-        let crash_grace = if services > 1 { GRACE_WITH_OTHERS } else { GRACE };
-        Self { started, timeout, crash_grace, last_activity: Cell::new(started) }
+        let crash_grace = if services > 1 {
+            GRACE_WITH_OTHERS
+        } else {
+            GRACE
+        };
+        Self {
+            started,
+            timeout,
+            crash_grace,
+            last_activity: Cell::new(started),
+        }
     }
 
     pub(crate) fn has_timeout(&self) -> bool {
@@ -57,28 +66,50 @@ impl Watchdog {
 
     /// Returns the reason to stop if the timeout is over.
     pub(crate) fn expired(&self, now: Instant) -> Option<String> {
-        let timeout = self.timeout.filter(|timeout| now.duration_since(self.started) >= *timeout)?;
+        let timeout = self
+            .timeout
+            .filter(|timeout| now.duration_since(self.started) >= *timeout)?;
         Some(format!("timed out after {timeout:?}"))
     }
 
     /// Returns the reason to stop waiting for a service with these up-to-date tasks.
-    pub(crate) fn check(&self, seen: &mut Observations, tasks: &[Task], now: Instant) -> Option<String> {
+    pub(crate) fn check(
+        &self,
+        seen: &mut Observations,
+        tasks: &[Task],
+        now: Instant,
+    ) -> Option<String> {
         let newest = newest_by_slot(tasks.iter());
         if let Some(reason) = self.expired(now) {
-            let is_late = |task: &&&Task| !matches!(task.status.state, TaskState::Running | TaskState::Complete);
+            let is_late = |task: &&&Task| {
+                !matches!(task.status.state, TaskState::Running | TaskState::Complete)
+            };
             let late = newest.values().find(is_late).or(newest.values().next());
-            let Some(task) = late else { return Some(reason) };
-            let cause = [*task].into_iter().chain(tasks).map(remark).find(|text| !text.is_empty());
+            let Some(task) = late else {
+                return Some(reason);
+            };
+            let cause = [*task]
+                .into_iter()
+                .chain(tasks)
+                .map(remark)
+                .find(|text| !text.is_empty());
             let cause = cause.map(|text| format!(": {text}")).unwrap_or_default();
-            return Some(format!("{reason}, with a task in state {}{cause}", task.status.state.name()));
+            return Some(format!(
+                "{reason}, with a task in state {}{cause}",
+                task.status.state.name()
+            ));
         }
-        let is_blocked = |task: &Task| task.status.state == TaskState::Pending && !task.status.err.is_empty();
+        let is_blocked =
+            |task: &Task| task.status.state == TaskState::Pending && !task.status.err.is_empty();
         let looping = seen.count_attempts(tasks);
         let is_active = |task: &Task| match task.status.state {
             TaskState::Running => task.job_iteration.is_some(),
             state => state < TaskState::Running && !is_blocked(task),
         };
-        if newest.iter().any(|(slot, task)| is_active(task) && !seen.attempts.contains_key(slot)) {
+        if newest
+            .iter()
+            .any(|(slot, task)| is_active(task) && !seen.attempts.contains_key(slot))
+        {
             self.last_activity.set(now);
         }
         let blocked = newest.values().find(|task| is_blocked(task));
@@ -86,7 +117,11 @@ impl Watchdog {
             seen.stalled_since = None;
             return None;
         }
-        let stalled = now.duration_since(self.last_activity.get().max(*seen.stalled_since.get_or_insert(now)));
+        let stalled = now.duration_since(
+            self.last_activity
+                .get()
+                .max(*seen.stalled_since.get_or_insert(now)),
+        );
         let task = looping.or(blocked.copied())?;
         let error = &task.status.err;
         let (grace, reason) = match task.status.state {
@@ -109,17 +144,21 @@ impl Observations {
     fn count_attempts<'a>(&mut self, tasks: &'a [Task]) -> Option<&'a Task> {
         let is_attempt = |task: &&Task| match task.status.state {
             TaskState::Complete => {
-                task.job_iteration.is_none() && task.spec.restart_policy.condition == RestartCondition::Any
+                task.job_iteration.is_none()
+                    && task.spec.restart_policy.condition == RestartCondition::Any
             }
             state => matches!(state, TaskState::Failed | TaskState::Rejected),
         };
         let ended = || tasks.iter().filter(is_attempt);
-        let before = self.ended.replace(ended().map(|task| task.id.clone()).collect())?;
+        let before = self
+            .ended
+            .replace(ended().map(|task| task.id.clone()).collect())?;
         let mut looping = None;
         for task in ended().filter(|task| !before.contains(&task.id)) {
             let attempts = self.attempts.entry(slot_key(task)).or_default();
             *attempts += 1;
-            let is_endless = task.spec.restart_policy.max_attempts == 0 || task.status.state == TaskState::Rejected;
+            let is_endless = task.spec.restart_policy.max_attempts == 0
+                || task.status.state == TaskState::Rejected;
             if *attempts >= ATTEMPTS_MIN && is_endless {
                 looping = Some(task);
             }
@@ -136,7 +175,10 @@ mod tests {
     use super::*;
 
     fn task(id: u64, state: &str, error: &str) -> Task {
-        read_value(json!({"ID": id.to_string(), "Slot": 1, "Status": {"State": state, "Err": error}})).unwrap()
+        read_value(
+            json!({"ID": id.to_string(), "Slot": 1, "Status": {"State": state, "Err": error}}),
+        )
+        .unwrap()
     }
 
     #[test]
@@ -144,23 +186,77 @@ mod tests {
         // A new task is in the state every 5 s. Another service starts for `busy` seconds.
         for (name, state, error, services, busy, timeout, want) in [
             ("a crash loop", "failed", "exit 1", 1, 0, None, Some(15)),
-            ("a crash loop beside a new service", "failed", "exit 1", 2, 0, None, Some(50)),
-            ("a crash loop while the database is pulled", "failed", "exit 1", 2, 100, None, Some(145)),
+            (
+                "a crash loop beside a new service",
+                "failed",
+                "exit 1",
+                2,
+                0,
+                None,
+                Some(50),
+            ),
+            (
+                "a crash loop while the database is pulled",
+                "failed",
+                "exit 1",
+                2,
+                100,
+                None,
+                Some(145),
+            ),
             ("a program that ends", "complete", "", 1, 0, None, Some(15)),
-            ("a missing image", "rejected", "no such image", 2, 0, None, Some(15)),
-            ("no node fits", "pending", "no suitable node (…)", 1, 0, None, Some(10)),
-            ("the data's node is down", "pending", "waiting for node n2", 1, 0, None, Some(120)),
+            (
+                "a missing image",
+                "rejected",
+                "no such image",
+                2,
+                0,
+                None,
+                Some(15),
+            ),
+            (
+                "no node fits",
+                "pending",
+                "no suitable node (…)",
+                1,
+                0,
+                None,
+                Some(10),
+            ),
+            (
+                "the data's node is down",
+                "pending",
+                "waiting for node n2",
+                1,
+                0,
+                None,
+                Some(120),
+            ),
             ("a slow pull", "preparing", "", 1, 0, None, None),
-            ("a slow pull with a timeout", "preparing", "", 1, 0, Some(30), Some(30)),
+            (
+                "a slow pull with a timeout",
+                "preparing",
+                "",
+                1,
+                0,
+                Some(30),
+                Some(30),
+            ),
         ] {
             let watchdog = Watchdog::new(timeout.map(Duration::from_secs), services);
             let mut seen = Observations::default();
             let ended = (0..600).find(|second| {
                 let now = watchdog.started + Duration::from_secs(*second);
                 if *second <= busy {
-                    watchdog.check(&mut Observations::default(), &[task(0, "preparing", "")], now);
+                    watchdog.check(
+                        &mut Observations::default(),
+                        &[task(0, "preparing", "")],
+                        now,
+                    );
                 }
-                watchdog.check(&mut seen, &[task(second / 5, state, error)], now).is_some()
+                watchdog
+                    .check(&mut seen, &[task(second / 5, state, error)], now)
+                    .is_some()
             });
             assert_eq!(ended, want, "{name}");
         }

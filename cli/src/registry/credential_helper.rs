@@ -16,9 +16,15 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const NOT_FOUND: &str = "credentials not found";
 
 /// Runs a helper to `get`, `store` or `erase` a login. Returns its output; `None` if it knows no such login.
-pub(super) async fn call(helper: &str, action: &str, input: &[u8]) -> Result<Option<Vec<u8>>, CliError> {
+pub(super) async fn call(
+    helper: &str,
+    action: &str,
+    input: &[u8],
+) -> Result<Option<Vec<u8>>, CliError> {
     let program = format!("docker-credential-{helper}");
-    let failed = |error: &dyn std::fmt::Display| CliError::Failed(format!("{program} {action} failed: {error}"));
+    let failed = |error: &dyn std::fmt::Display| {
+        CliError::Failed(format!("{program} {action} failed: {error}"))
+    };
     let run = async {
         let mut child = Command::new(&program)
             .arg(action)
@@ -33,10 +39,20 @@ pub(super) async fn call(helper: &str, action: &str, input: &[u8]) -> Result<Opt
         child.wait_with_output().await
     };
     let output = tokio::time::timeout(TIMEOUT, run).await;
-    let output = output.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(|error| failed(&error))?;
+    let output = output
+        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        .map_err(|error| failed(&error))?;
     if output.status.success() {
         return Ok(Some(output.stdout));
     }
-    let said = String::from_utf8_lossy(if output.stdout.is_empty() { &output.stderr } else { &output.stdout });
-    if said.contains(NOT_FOUND) { Ok(None) } else { Err(failed(&said.trim())) }
+    let said = String::from_utf8_lossy(if output.stdout.is_empty() {
+        &output.stderr
+    } else {
+        &output.stdout
+    });
+    if said.contains(NOT_FOUND) {
+        Ok(None)
+    } else {
+        Err(failed(&said.trim()))
+    }
 }

@@ -13,14 +13,22 @@ pub(crate) fn event_fields(event: &ClusterEvent) -> Vec<(String, String)> {
         ("Action", event.action.clone()),
         ("ID", event.id.clone()),
     ];
-    pairs.extend(event.attributes.iter().map(|(key, value)| (key.as_str(), value.clone())));
+    pairs.extend(
+        event
+            .attributes
+            .iter()
+            .map(|(key, value)| (key.as_str(), value.clone())),
+    );
     shown(pairs)
 }
 
 pub(crate) fn task_fields(snapshot: &Snapshot, task: &Task) -> Vec<(String, String)> {
     shown(vec![
         ("Task", task.id.clone()),
-        ("Service", snapshot.service_name(&task.service_id).to_owned()),
+        (
+            "Service",
+            snapshot.service_name(&task.service_id).to_owned(),
+        ),
         ("Node", task.node_name().to_owned()),
         ("Image", task.spec.container_spec.image.clone()),
         ("State", task.status.state.name().to_owned()),
@@ -34,5 +42,6 @@ pub(crate) fn task_fields(snapshot: &Snapshot, task: &Task) -> Vec<(String, Stri
 
 fn shown(pairs: Vec<(&str, String)>) -> Vec<(String, String)> {
     let kept = pairs.into_iter().filter(|(_, text)| !text.is_empty());
-    kept.map(|(name, text)| (clean(name), clean(&text))).collect()
+    kept.map(|(name, text)| (clean(name), clean(&text)))
+        .collect()
 }

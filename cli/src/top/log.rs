@@ -16,7 +16,12 @@ pub(crate) struct Log {
 
 impl Log {
     pub(crate) fn new(task: &str, name: &str) -> Self {
-        Self { task: task.to_owned(), name: name.to_owned(), lines: None, below: 0 }
+        Self {
+            task: task.to_owned(),
+            name: name.to_owned(),
+            lines: None,
+            below: 0,
+        }
     }
 
     /// Applies a new reading.
@@ -28,7 +33,11 @@ impl Log {
 
     /// Scrolls, by pages of `height` lines.
     pub(crate) fn press(&mut self, key: Key, height: usize) {
-        let most = self.lines.as_ref().map_or(0, Vec::len).saturating_sub(height);
+        let most = self
+            .lines
+            .as_ref()
+            .map_or(0, Vec::len)
+            .saturating_sub(height);
         let below = match key {
             Key::Up | Key::Char('k') => self.below + 1,
             Key::Down | Key::Char('j') => self.below.saturating_sub(1),
@@ -56,7 +65,10 @@ impl Log {
         let lines = self.lines.iter().flatten().rev().skip(self.below);
         let wrapped = lines.flat_map(|line| {
             let letters: Vec<char> = line.chars().collect();
-            let rows: Vec<String> = letters.chunks(width.max(1)).map(String::from_iter).collect();
+            let rows: Vec<String> = letters
+                .chunks(width.max(1))
+                .map(String::from_iter)
+                .collect();
             let empty = rows.is_empty().then(String::new);
             rows.into_iter().rev().chain(empty)
         });
@@ -70,9 +82,14 @@ impl Log {
 fn plain(line: &str) -> String {
     let mut parts = line.split("\u{1b}[");
     let first = parts.next().unwrap_or_default();
-    let rest = parts.map(|part| part.split_once(|letter| ('@'..='~').contains(&letter)).map_or("", |(_, text)| text));
+    let rest = parts.map(|part| {
+        part.split_once(|letter| ('@'..='~').contains(&letter))
+            .map_or("", |(_, text)| text)
+    });
     let letters = std::iter::once(first).chain(rest).flat_map(str::chars);
-    letters.map(|letter| if letter.is_control() { ' ' } else { letter }).collect()
+    letters
+        .map(|letter| if letter.is_control() { ' ' } else { letter })
+        .collect()
 }
 
 #[cfg(test)]
@@ -91,7 +108,11 @@ mod tests {
     fn nothing_moves_while_the_user_reads_earlier_lines() {
         let mut log = Log::new("t", "web.1");
         log.update("1\n2\n3\n4\n");
-        for (key, want) in [(Key::Up, ["2", "3"]), (Key::PageUp, ["1", "2"]), (Key::End, ["5", "6"])] {
+        for (key, want) in [
+            (Key::Up, ["2", "3"]),
+            (Key::PageUp, ["1", "2"]),
+            (Key::End, ["5", "6"]),
+        ] {
             log.press(key, 2);
             log.update("3\n4\n5\n6\n");
             assert_eq!(log.rows(9, 2), want, "{key:?}");

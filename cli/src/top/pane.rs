@@ -16,8 +16,15 @@ pub(crate) enum Pane {
 
 impl Pane {
     /// All panes, in the order of their numbers.
-    pub(crate) const ALL: [Self; 7] =
-        [Self::Nodes, Self::Services, Self::Tasks, Self::Leases, Self::Ports, Self::Events, Self::Routes];
+    pub(crate) const ALL: [Self; 7] = [
+        Self::Nodes,
+        Self::Services,
+        Self::Tasks,
+        Self::Leases,
+        Self::Ports,
+        Self::Events,
+        Self::Routes,
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         match self {

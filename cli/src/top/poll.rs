@@ -53,8 +53,15 @@ pub(crate) async fn read_cluster(client: &Client) -> Result<Snapshot, CliError> 
         };
         Ok(snapshot.sorted())
     };
-    let late = || CliError::Failed(format!("the daemon did not answer within {} s", SNAPSHOT_TIMEOUT.as_secs()));
-    timeout(SNAPSHOT_TIMEOUT, snapshot).await.map_err(|_| late())?
+    let late = || {
+        CliError::Failed(format!(
+            "the daemon did not answer within {} s",
+            SNAPSHOT_TIMEOUT.as_secs()
+        ))
+    };
+    timeout(SNAPSHOT_TIMEOUT, snapshot)
+        .await
+        .map_err(|_| late())?
 }
 
 /// Reads the state of the cluster every `interval` until the receiver is closed.
@@ -101,7 +108,9 @@ pub(crate) async fn logs(
     loop {
         let task = wanted.borrow_and_update().clone();
         if let Some(task) = task {
-            let text = output(client, &task).await.unwrap_or_else(|error| error.to_string());
+            let text = output(client, &task)
+                .await
+                .unwrap_or_else(|error| error.to_string());
             if updates.send(Update::Log(task, text)).await.is_err() {
                 return;
             }
@@ -116,7 +125,15 @@ async fn output(client: &Client, task: &str) -> Result<String, CliError> {
     let mut framed = Vec::new();
     let mut pieces = FrameDecoder::default();
     let mut text = Vec::new();
-    client.get_to(&format!("/tasks/{}/logs?stdout=1&stderr=1&tail={LOG_LINES}", escape(task)), &mut framed).await?;
+    client
+        .get_to(
+            &format!(
+                "/tasks/{}/logs?stdout=1&stderr=1&tail={LOG_LINES}",
+                escape(task)
+            ),
+            &mut framed,
+        )
+        .await?;
     pieces.feed(&framed);
     while let Some((_, piece)) = pieces.next()? {
         text.extend(piece);
@@ -135,11 +152,21 @@ pub(crate) async fn events(client: &Client, updates: &Sender<Update>) {
 }
 
 /// Sends events from `since` on, and moves `since` behind each of them.
-async fn follow(client: &Client, since: &mut i128, updates: &Sender<Update>) -> Result<(), CliError> {
-    let path = format!("/events?since={}.{:09}", *since / SECOND_NANOS, *since % SECOND_NANOS);
+async fn follow(
+    client: &Client,
+    since: &mut i128,
+    updates: &Sender<Update>,
+) -> Result<(), CliError> {
+    let path = format!(
+        "/events?since={}.{:09}",
+        *since / SECOND_NANOS,
+        *since % SECOND_NANOS
+    );
     let mut lines = Lines::new(client.stream(&path).await?);
     while let Some(line) = lines.next().await? {
-        let Some(event) = ClusterEvent::parse(&line) else { continue };
+        let Some(event) = ClusterEvent::parse(&line) else {
+            continue;
+        };
         if event.is_overflow() {
             return Ok(());
         }

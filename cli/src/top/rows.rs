@@ -67,11 +67,21 @@ pub(crate) struct Column {
 }
 
 const fn column(heading: &'static str, most: usize, spare: u8) -> Column {
-    Column { heading, most, spare, number: false }
+    Column {
+        heading,
+        most,
+        spare,
+        number: false,
+    }
 }
 
 const fn number(heading: &'static str, most: usize, spare: u8) -> Column {
-    Column { heading, most, spare, number: true }
+    Column {
+        heading,
+        most,
+        spare,
+        number: true,
+    }
 }
 
 /// Returns the columns of a pane.
@@ -124,8 +134,12 @@ const TASKS: [Column; 9] = [
     column("ID", 12, 6),
 ];
 
-const LEASES: [Column; 4] =
-    [column("LEASE", 10, 0), column("HOLDER", 24, 0), number("EPOCH", 8, 1), column("RENEWAL DUE", 12, 2)];
+const LEASES: [Column; 4] = [
+    column("LEASE", 10, 0),
+    column("HOLDER", 24, 0),
+    number("EPOCH", 8, 1),
+    column("RENEWAL DUE", 12, 2),
+];
 
 const PORTS: [Column; 9] = [
     column("PORT", 10, 0),
@@ -190,22 +204,54 @@ impl Source<'_> {
 
     fn nodes(&self) -> Vec<Row> {
         let mut running: BTreeMap<&str, usize> = BTreeMap::new();
-        for task in self.snapshot.tasks.iter().filter(|task| task.status.state == TaskState::Running) {
+        for task in self
+            .snapshot
+            .tasks
+            .iter()
+            .filter(|task| task.status.state == TaskState::Running)
+        {
             *running.entry(&task.node_id).or_default() += 1;
         }
         let tasks = |node: &Node| running.get(node.id.as_str()).copied().unwrap_or(0);
-        self.snapshot.nodes.iter().map(|node| self.node(node, tasks(node))).collect()
+        self.snapshot
+            .nodes
+            .iter()
+            .map(|node| self.node(node, tasks(node)))
+            .collect()
     }
 
     fn node(&self, node: &Node, running: usize) -> Row {
-        let seen = self.snapshot.status.nodes.iter().find(|seen| seen.id == node.id);
-        let state = seen.map_or_else(|| variant_name(&node.status.state), |seen| seen.state.clone());
-        let manager = node.manager_status.as_ref().map_or_else(String::new, |manager| {
-            if manager.leader { "Leader".to_owned() } else { capital(&variant_name(&manager.reachability)) }
-        });
+        let seen = self
+            .snapshot
+            .status
+            .nodes
+            .iter()
+            .find(|seen| seen.id == node.id);
+        let state = seen.map_or_else(
+            || variant_name(&node.status.state),
+            |seen| seen.state.clone(),
+        );
+        let manager = node
+            .manager_status
+            .as_ref()
+            .map_or_else(String::new, |manager| {
+                if manager.leader {
+                    "Leader".to_owned()
+                } else {
+                    capital(&variant_name(&manager.reachability))
+                }
+            });
         let availability = node.spec.availability;
-        let availability_tone = if availability == Availability::Active { Tone::Plain } else { Tone::Busy };
-        let own = if node.id == self.snapshot.status.node { " *" } else { "" };
+        let availability_tone = if availability == Availability::Active {
+            Tone::Plain
+        } else {
+            Tone::Busy
+        };
+        let own = if node.id == self.snapshot.status.node {
+            " *"
+        } else {
+            ""
+        };
         let resources = &node.description.resources;
         row(
             &node.id,
@@ -236,7 +282,11 @@ impl Source<'_> {
     fn service(&self, service: &Service, used: Option<(Option<f64>, u64)>) -> Row {
         let counts = service.counts();
         let is_done = counts == (0, 0) && service.completed_replicas().is_some();
-        let tone = if counts.0 >= counts.1 { Tone::Well } else { Tone::Busy };
+        let tone = if counts.0 >= counts.1 {
+            Tone::Well
+        } else {
+            Tone::Busy
+        };
         let update = service.update_status.as_ref().map(|update| update.state);
         let update_tone = match update {
             Some(UpdateState::Completed | UpdateState::RollbackCompleted) | None => Tone::Quiet,
@@ -247,31 +297,62 @@ impl Source<'_> {
             &service.id,
             [
                 plain(&service.spec.name),
-                toned(if is_done { "done".to_owned() } else { format!("{}/{}", counts.0, counts.1) }, tone),
-                quiet(service.spec.labels.get(LABEL_STACK).map_or("", String::as_str)),
+                toned(
+                    if is_done {
+                        "done".to_owned()
+                    } else {
+                        format!("{}/{}", counts.0, counts.1)
+                    },
+                    tone,
+                ),
+                quiet(
+                    service
+                        .spec
+                        .labels
+                        .get(LABEL_STACK)
+                        .map_or("", String::as_str),
+                ),
                 quiet(service.spec.mode.kind().name()),
-                plain(used.and_then(|(busy, _)| busy).map_or_else(String::new, percent)),
+                plain(
+                    used.and_then(|(busy, _)| busy)
+                        .map_or_else(String::new, percent),
+                ),
                 plain(used.map_or_else(String::new, |(_, memory)| bytes_size(memory))),
                 toned(update.map_or("", UpdateState::name), update_tone),
-                plain(image_name(&service.spec.task_template.container_spec.image, false)),
-                plain(ports::show(&service.endpoint.ports, PublishMode::Ingress, &service.spec.labels)),
+                plain(image_name(
+                    &service.spec.task_template.container_spec.image,
+                    false,
+                )),
+                plain(ports::show(
+                    &service.endpoint.ports,
+                    PublishMode::Ingress,
+                    &service.spec.labels,
+                )),
             ],
         )
     }
 
     fn tasks(&self) -> Vec<Row> {
-        let names: BTreeMap<&str, &str> =
-            self.snapshot.services.iter().map(|service| (service.id.as_str(), service.spec.name.as_str())).collect();
-        let memory: BTreeMap<&str, u64> =
-            self.usages.tasks().filter_map(|(_, task)| Some((task.id.as_str(), task.memory_bytes?))).collect();
-        let shown = self
+        let names: BTreeMap<&str, &str> = self
             .snapshot
-            .tasks
+            .services
             .iter()
-            .filter(|task| (self.ended || !has_ended(task)) && self.scope.is_none_or(|scope| scope.contains(task)));
+            .map(|service| (service.id.as_str(), service.spec.name.as_str()))
+            .collect();
+        let memory: BTreeMap<&str, u64> = self
+            .usages
+            .tasks()
+            .filter_map(|(_, task)| Some((task.id.as_str(), task.memory_bytes?)))
+            .collect();
+        let shown = self.snapshot.tasks.iter().filter(|task| {
+            (self.ended || !has_ended(task)) && self.scope.is_none_or(|scope| scope.contains(task))
+        });
         shown
             .map(|task| {
-                let service = names.get(task.service_id.as_str()).copied().unwrap_or(&task.service_id);
+                let service = names
+                    .get(task.service_id.as_str())
+                    .copied()
+                    .unwrap_or(&task.service_id);
                 self.task(task, service, memory.get(task.id.as_str()).copied())
             })
             .collect()
@@ -280,8 +361,11 @@ impl Source<'_> {
     fn task(&self, task: &Task, service: &str, memory: Option<u64>) -> Row {
         let state = task.status.state;
         // The time at which a task was lost is not known.
-        let since =
-            if state == TaskState::Orphaned { String::new() } else { time::ago(&task.status.timestamp, self.now) };
+        let since = if state == TaskState::Orphaned {
+            String::new()
+        } else {
+            time::ago(&task.status.timestamp, self.now)
+        };
         row(
             &task.id,
             [
@@ -304,25 +388,45 @@ impl Source<'_> {
                 "" => toned("no holder", Tone::Bad),
                 holder => plain(self.snapshot.hostname(holder)),
             };
-            let due = if lease.expires_in_ms > 0 { format!("{} ms", lease.expires_in_ms) } else { String::new() };
-            row(&lease.lease, [plain(&lease.lease), holder, plain(lease.epoch), quiet(due)])
+            let due = if lease.expires_in_ms > 0 {
+                format!("{} ms", lease.expires_in_ms)
+            } else {
+                String::new()
+            };
+            row(
+                &lease.lease,
+                [plain(&lease.lease), holder, plain(lease.epoch), quiet(due)],
+            )
         };
         // The catalog lease is listed by its former name as well.
-        self.snapshot.status.leases.iter().filter(|lease| lease.lease != "registry").map(lease).collect()
+        self.snapshot
+            .status
+            .leases
+            .iter()
+            .filter(|lease| lease.lease != "registry")
+            .map(lease)
+            .collect()
     }
 
     fn ports(&self) -> Vec<Row> {
         let mut all: Vec<_> = self.snapshot.traffic.0.iter().collect();
-        all.sort_by_key(|((number, protocol), _)| (number.parse::<u32>().unwrap_or(u32::MAX), protocol.clone()));
+        all.sort_by_key(|((number, protocol), _)| {
+            (number.parse::<u32>().unwrap_or(u32::MAX), protocol.clone())
+        });
         let rows = all.into_iter().map(|(port, counters)| {
             let rate = self.rates.get(port);
-            let bytes = |bytes: Option<f64>| bytes.map_or_else(String::new, |bytes| human_size(bytes as u64));
+            let bytes = |bytes: Option<f64>| {
+                bytes.map_or_else(String::new, |bytes| human_size(bytes as u64))
+            };
             let bad = |count: f64| toned(count, if count > 0.0 { Tone::Bad } else { Tone::Quiet });
             row(
                 &format!("{}/{}", port.0, port.1),
                 [
                     plain(format!("{}/{}", port.0, port.1)),
-                    plain(publisher(self.snapshot, port).map_or("", |service| service.spec.name.as_str())),
+                    plain(
+                        publisher(self.snapshot, port)
+                            .map_or("", |service| service.spec.name.as_str()),
+                    ),
                     plain(counters.open),
                     plain(rate.map_or_else(String::new, |rate| format!("{:.1}", rate.accepted))),
                     plain(bytes(rate.map(|rate| rate.received))),
@@ -339,29 +443,55 @@ impl Source<'_> {
     fn routes(&self) -> Vec<Row> {
         let rows = self.snapshot.status.routes.iter().map(|route| {
             let [name, service, backends, issuer, days, problem] = route.cells();
-            let backends = toned(backends, if route.backends > 0 { Tone::Well } else { Tone::Bad });
-            row(&name, [plain(&name), plain(service), backends, plain(issuer), plain(days), toned(problem, Tone::Bad)])
+            let backends = toned(
+                backends,
+                if route.backends > 0 {
+                    Tone::Well
+                } else {
+                    Tone::Bad
+                },
+            );
+            row(
+                &name,
+                [
+                    plain(&name),
+                    plain(service),
+                    backends,
+                    plain(issuer),
+                    plain(days),
+                    toned(problem, Tone::Bad),
+                ],
+            )
         });
         rows.collect()
     }
 
     fn event(&self, event: &ClusterEvent) -> Row {
-        let ago = time::human_duration(self.now.saturating_sub(i128::from(event.nanos))).to_lowercase() + " ago";
+        let ago = time::human_duration(self.now.saturating_sub(i128::from(event.nanos)))
+            .to_lowercase()
+            + " ago";
         row(
             &event.number.to_string(),
-            [quiet(ago), plain(&event.kind), plain(&event.action), plain(event.name()), quiet(event.change())],
+            [
+                quiet(ago),
+                plain(&event.kind),
+                plain(&event.action),
+                plain(event.name()),
+                quiet(event.change()),
+            ],
         )
     }
 }
 
 /// Returns the service that publishes a port, in either publish mode.
-pub(crate) fn publisher<'a>(snapshot: &'a Snapshot, (number, protocol): &Port) -> Option<&'a Service> {
+pub(crate) fn publisher<'a>(
+    snapshot: &'a Snapshot,
+    (number, protocol): &Port,
+) -> Option<&'a Service> {
     let fits = |service: &&Service| {
-        service
-            .endpoint
-            .ports
-            .iter()
-            .any(|port| port.published_port.to_string() == *number && port.protocol.name() == protocol)
+        service.endpoint.ports.iter().any(|port| {
+            port.published_port.to_string() == *number && port.protocol.name() == protocol
+        })
     };
     snapshot.services.iter().find(fits)
 }
@@ -389,7 +519,10 @@ fn task_tone(state: TaskState) -> Tone {
 }
 
 fn row<const N: usize>(id: &str, cells: [Cell; N]) -> Row {
-    Row { id: id.to_owned(), cells: cells.into() }
+    Row {
+        id: id.to_owned(),
+        cells: cells.into(),
+    }
 }
 
 fn plain(text: impl ToString) -> Cell {
@@ -401,12 +534,18 @@ fn quiet(text: impl ToString) -> Cell {
 }
 
 fn toned(text: impl ToString, tone: Tone) -> Cell {
-    Cell { text: clean(&text.to_string()), tone }
+    Cell {
+        text: clean(&text.to_string()),
+        tone,
+    }
 }
 
 /// Replaces control characters, so that a text cannot move the cursor, and limits its length.
 pub(crate) fn clean(text: &str) -> String {
-    text.chars().take(CELL_CHARS_MAX).map(|char| if char.is_control() { ' ' } else { char }).collect()
+    text.chars()
+        .take(CELL_CHARS_MAX)
+        .map(|char| if char.is_control() { ' ' } else { char })
+        .collect()
 }
 
 /// Returns the indexes and widths of the columns that fit. If there is too little room, the widest column shrinks; if
@@ -414,11 +553,23 @@ pub(crate) fn clean(text: &str) -> String {
 pub(crate) fn layout(columns: &[Column], rows: &[Row], width: usize) -> Vec<(usize, usize)> {
     let wanted = |index: usize| {
         let column = &columns[index];
-        let longest = rows.iter().map(|row| row.cells[index].text.chars().count()).max().unwrap_or(0);
+        let longest = rows
+            .iter()
+            .map(|row| row.cells[index].text.chars().count())
+            .max()
+            .unwrap_or(0);
         longest.clamp(column.heading.len(), column.most.max(column.heading.len()))
     };
-    let mut shown: Vec<(usize, usize)> = (0..columns.len()).map(|index| (index, wanted(index))).collect();
-    let total = |shown: &[(usize, usize)]| shown.iter().map(|(_, width)| width + 2).sum::<usize>().saturating_sub(2);
+    let mut shown: Vec<(usize, usize)> = (0..columns.len())
+        .map(|index| (index, wanted(index)))
+        .collect();
+    let total = |shown: &[(usize, usize)]| {
+        shown
+            .iter()
+            .map(|(_, width)| width + 2)
+            .sum::<usize>()
+            .saturating_sub(2)
+    };
     while total(&shown) > width {
         // The widest column may shrink as long as a useful part of its text stays visible.
         let over = total(&shown) - width;
@@ -430,7 +581,10 @@ pub(crate) fn layout(columns: &[Column], rows: &[Row], width: usize) -> Vec<(usi
             *wide -= over;
             break;
         }
-        let spare = shown.iter().enumerate().max_by_key(|(_, (index, _))| columns[*index].spare);
+        let spare = shown
+            .iter()
+            .enumerate()
+            .max_by_key(|(_, (index, _))| columns[*index].spare);
         match spare.map(|(place, (index, _))| (place, columns[*index].spare)) {
             Some((place, spare)) if spare > 0 => drop(shown.remove(place)),
             _ => break,

@@ -40,8 +40,9 @@ pub(crate) fn check_terminal() -> Result<(), CliError> {
         } else {
             "standard input or output is not one"
         };
-        let message =
-            format!("shoal top needs a terminal, and {why}; scripts use shoal status, node ls, service ps and events");
+        let message = format!(
+            "shoal top needs a terminal, and {why}; scripts use shoal status, node ls, service ps and events"
+        );
         return Err(CliError::Failed(message));
     }
     Ok(())
@@ -56,15 +57,24 @@ impl Screen {
             failed(error)
         })?;
         let colours = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-        Ok(Self { terminal, theme: Theme { colours } })
+        Ok(Self {
+            terminal,
+            theme: Theme { colours },
+        })
     }
 
     /// Draws the state, and tells it the height of the list.
     pub(crate) fn show(&mut self, state: &mut State) -> Result<(), CliError> {
         self.terminal.autoresize().map_err(failed)?;
         let size = self.terminal.size().map_err(failed)?;
-        state.set_height(height_of_list(ratatui::layout::Rect::from((ratatui::layout::Position::ORIGIN, size)), state));
-        self.terminal.draw(|frame| draw(frame, state, self.theme)).map(drop).map_err(failed)
+        state.set_height(height_of_list(
+            ratatui::layout::Rect::from((ratatui::layout::Position::ORIGIN, size)),
+            state,
+        ));
+        self.terminal
+            .draw(|frame| draw(frame, state, self.theme))
+            .map(drop)
+            .map_err(failed)
     }
 }
 
@@ -108,7 +118,9 @@ fn key(pressed: KeyEvent) -> Option<Key> {
         KeyCode::Char('b' | 'u') if is_control => Key::PageUp,
         KeyCode::Char('n') if is_control => Key::Down,
         KeyCode::Char('p') if is_control => Key::Up,
-        KeyCode::Char(_) if is_control || pressed.modifiers.contains(KeyModifiers::ALT) => return None,
+        KeyCode::Char(_) if is_control || pressed.modifiers.contains(KeyModifiers::ALT) => {
+            return None;
+        }
         KeyCode::Char(char) => Key::Char(char),
         KeyCode::Up => Key::Up,
         KeyCode::Down => Key::Down,
@@ -151,12 +163,21 @@ mod tests {
         let program = std::env::current_exe().unwrap();
         let inner = "top::screen::tests::panics_with_the_screen_open";
         // `script` provides the terminal, and `stty` prints the settings that the program left.
-        let line = format!("'{}' --exact {inner} --ignored --nocapture; stty -a", program.display());
+        let line = format!(
+            "'{}' --exact {inner} --ignored --nocapture; stty -a",
+            program.display()
+        );
         let mut command = Command::new("script");
-        command.args(["-qec", &line, "/dev/null"]).env("TERM", "xterm").env("RUST_BACKTRACE", "0");
+        command
+            .args(["-qec", &line, "/dev/null"])
+            .env("TERM", "xterm")
+            .env("RUST_BACKTRACE", "0");
         let output = command.output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        let place = |what: &str| text.find(what).unwrap_or_else(|| panic!("no {what:?} in {text:?}"));
+        let place = |what: &str| {
+            text.find(what)
+                .unwrap_or_else(|| panic!("no {what:?} in {text:?}"))
+        };
         assert!(place(TAKEN) < place(GIVEN_BACK), "{text:?}");
         assert!(place(GIVEN_BACK) < place("on purpose"), "{text:?}");
         let settings: Vec<&str> = text.split_whitespace().collect();
@@ -169,9 +190,17 @@ mod tests {
     fn keys_mean_what_users_expect() {
         let with = |code, modifiers| key(KeyEvent::new(code, modifiers));
         for (code, modifiers, want) in [
-            (KeyCode::Char('c'), KeyModifiers::CONTROL, Some(Key::Interrupt)),
+            (
+                KeyCode::Char('c'),
+                KeyModifiers::CONTROL,
+                Some(Key::Interrupt),
+            ),
             (KeyCode::Char('c'), KeyModifiers::NONE, Some(Key::Char('c'))),
-            (KeyCode::Char('G'), KeyModifiers::SHIFT, Some(Key::Char('G'))),
+            (
+                KeyCode::Char('G'),
+                KeyModifiers::SHIFT,
+                Some(Key::Char('G')),
+            ),
             (KeyCode::Char('x'), KeyModifiers::CONTROL, None),
             (KeyCode::F(1), KeyModifiers::NONE, Some(Key::Help)),
             (KeyCode::F(5), KeyModifiers::NONE, None),

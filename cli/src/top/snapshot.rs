@@ -33,23 +33,42 @@ impl Snapshot {
     pub(crate) fn sorted(mut self) -> Self {
         sort_by_name(&mut self.nodes, |node| &node.description.hostname);
         sort_by_name(&mut self.services, |service| &service.spec.name);
-        self.services.sort_by(|one, other| one.spec.labels.get(LABEL_STACK).cmp(&other.spec.labels.get(LABEL_STACK)));
-        let names: BTreeMap<&str, &str> =
-            self.services.iter().map(|service| (service.id.as_str(), service.spec.name.as_str())).collect();
-        let name = |task: &Task| names.get(task.service_id.as_str()).copied().unwrap_or_default();
-        self.tasks.sort_by(|a, b| sort_key(name(a), a).cmp(&sort_key(name(b), b)));
+        self.services.sort_by(|one, other| {
+            one.spec
+                .labels
+                .get(LABEL_STACK)
+                .cmp(&other.spec.labels.get(LABEL_STACK))
+        });
+        let names: BTreeMap<&str, &str> = self
+            .services
+            .iter()
+            .map(|service| (service.id.as_str(), service.spec.name.as_str()))
+            .collect();
+        let name = |task: &Task| {
+            names
+                .get(task.service_id.as_str())
+                .copied()
+                .unwrap_or_default()
+        };
+        self.tasks
+            .sort_by(|a, b| sort_key(name(a), a).cmp(&sort_key(name(b), b)));
         self
     }
 
     /// Returns the host name of a node, or its identifier if it has none.
     pub(crate) fn hostname<'a>(&'a self, id: &'a str) -> &'a str {
         let node = self.nodes.iter().find(|node| node.id == id);
-        node.map(|node| node.description.hostname.as_str()).filter(|name| !name.is_empty()).unwrap_or(id)
+        node.map(|node| node.description.hostname.as_str())
+            .filter(|name| !name.is_empty())
+            .unwrap_or(id)
     }
 
     /// Returns the name of a service, or its identifier if it is unknown.
     pub(crate) fn service_name<'a>(&'a self, id: &'a str) -> &'a str {
-        self.services.iter().find(|service| service.id == id).map_or(id, |service| &service.spec.name)
+        self.services
+            .iter()
+            .find(|service| service.id == id)
+            .map_or(id, |service| &service.spec.name)
     }
 }
 
@@ -75,14 +94,19 @@ impl ClusterEvent {
     pub(crate) fn parse(line: &[u8]) -> Option<Self> {
         let event: Value = serde_json::from_slice(line).ok()?;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let attributes = event["Actor"]["Attributes"].as_object().into_iter().flatten();
+        let attributes = event["Actor"]["Attributes"]
+            .as_object()
+            .into_iter()
+            .flatten();
         Some(Self {
             number: 0,
             nanos: event["timeNano"].as_u64()?,
             kind: text(&event["Type"]),
             action: text(&event["Action"]),
             id: text(&event["Actor"]["ID"]),
-            attributes: attributes.map(|(key, value)| (key.clone(), text(value))).collect(),
+            attributes: attributes
+                .map(|(key, value)| (key.clone(), text(value)))
+                .collect(),
         })
     }
 
@@ -93,7 +117,10 @@ impl ClusterEvent {
 
     /// Returns the name of the object, or its identifier if it has none.
     pub(crate) fn name(&self) -> &str {
-        self.attributes.get("name").filter(|name| !name.is_empty()).unwrap_or(&self.id)
+        self.attributes
+            .get("name")
+            .filter(|name| !name.is_empty())
+            .unwrap_or(&self.id)
     }
 
     /// Returns a short description of the change.
@@ -101,9 +128,15 @@ impl ClusterEvent {
         let new = self.attributes.iter().filter_map(|(key, new)| {
             let key = key.strip_suffix(".new")?;
             let old = self.attributes.get(&format!("{key}.old"));
-            Some(old.map_or_else(|| format!("{key} {new}"), |old| format!("{key} {old} → {new}")))
+            Some(old.map_or_else(
+                || format!("{key} {new}"),
+                |old| format!("{key} {old} → {new}"),
+            ))
         });
-        let ended = self.attributes.get("exitCode").map(|code| format!("exit code {code}"));
+        let ended = self
+            .attributes
+            .get("exitCode")
+            .map(|code| format!("exit code {code}"));
         new.chain(ended).collect::<Vec<_>>().join(", ")
     }
 }
@@ -116,11 +149,15 @@ mod tests {
     fn events_are_parsed_and_summarised() {
         let line = br#"{"Type":"node","Action":"update","Actor":{"ID":"abc","Attributes":{"name":"n1","state.new":"down","state.old":"ready","x.new":"1"}},"scope":"swarm","timeNano":7}"#;
         let event = ClusterEvent::parse(line).unwrap();
-        assert_eq!((event.nanos, event.name(), event.change().as_str()), (7, "n1", "state ready → down, x 1"));
+        assert_eq!(
+            (event.nanos, event.name(), event.change().as_str()),
+            (7, "n1", "state ready → down, x 1")
+        );
         assert!(!event.is_overflow());
         assert_eq!(ClusterEvent::parse(b"{}"), None);
         assert_eq!(ClusterEvent::parse(b"nonsense"), None);
-        let last = ClusterEvent::parse(br#"{"Type":"daemon","Action":"overflow","timeNano":0}"#).unwrap();
+        let last =
+            ClusterEvent::parse(br#"{"Type":"daemon","Action":"overflow","timeNano":0}"#).unwrap();
         assert!(last.is_overflow());
     }
 }

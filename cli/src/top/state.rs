@@ -105,7 +105,9 @@ impl State {
 
     /// Applies a new reading. The selected row stays selected as long as it exists.
     pub(crate) fn apply_snapshot(&mut self, snapshot: Snapshot, now: i128) {
-        self.rates = snapshot.traffic.rates(&self.snapshot.traffic, snapshot.at - self.snapshot.at);
+        self.rates = snapshot
+            .traffic
+            .rates(&self.snapshot.traffic, snapshot.at - self.snapshot.at);
         self.snapshot = snapshot;
         self.silent = None;
         self.tick(now);
@@ -119,7 +121,10 @@ impl State {
 
     /// Records that the daemon did not answer.
     pub(crate) fn apply_failure(&mut self, failure: &str, now: i128) {
-        let since = self.silent.as_ref().map_or(self.snapshot.at, |(since, _)| *since);
+        let since = self
+            .silent
+            .as_ref()
+            .map_or(self.snapshot.at, |(since, _)| *since);
         self.silent = Some((since, clean(failure.lines().next().unwrap_or_default())));
         self.tick(now);
     }
@@ -129,7 +134,11 @@ impl State {
         self.heard += 1;
         event.number = self.heard;
         // Events arrive in order, except for those from different sources.
-        let place = self.events.iter().position(|other| other.nanos <= event.nanos).unwrap_or(self.events.len());
+        let place = self
+            .events
+            .iter()
+            .position(|other| other.nanos <= event.nanos)
+            .unwrap_or(self.events.len());
         self.events.insert(place, event);
         self.events.truncate(EVENTS_MAX);
         self.tick(now);
@@ -157,7 +166,9 @@ impl State {
         } else if let Some(overlay) = &mut self.overlay {
             match (key, overlay) {
                 (Key::Char('q'), _) => return Next::Quit,
-                (Key::Escape | Key::Enter | Key::Backspace | Key::Help | Key::Char('?'), _) => self.overlay = None,
+                (Key::Escape | Key::Enter | Key::Backspace | Key::Help | Key::Char('?'), _) => {
+                    self.overlay = None
+                }
                 (_, Overlay::Log(log)) => log.press(key, self.height),
                 _ => {}
             }
@@ -169,7 +180,10 @@ impl State {
                 Key::Char('o') => self.open_log(),
                 Key::Char('a') => self.ended = !self.ended,
                 Key::Char(digit @ '1'..='7') => {
-                    self.switch_pane(Pane::ALL[(digit as usize - '1' as usize) % Pane::ALL.len()], None);
+                    self.switch_pane(
+                        Pane::ALL[(digit as usize - '1' as usize) % Pane::ALL.len()],
+                        None,
+                    );
                 }
                 Key::Tab | Key::Right | Key::Char('l') => self.switch_pane(self.pane.step(1), None),
                 Key::BackTab | Key::Left | Key::Char('h') => {
@@ -187,7 +201,9 @@ impl State {
     fn type_filter(&mut self, key: Key) {
         let filter = &mut self.places[self.pane.index()].filter;
         match key {
-            Key::Char(char) if filter.chars().count() < FILTER_CHARS_MAX && !char.is_control() => filter.push(char),
+            Key::Char(char) if filter.chars().count() < FILTER_CHARS_MAX && !char.is_control() => {
+                filter.push(char)
+            }
             Key::Backspace => drop(filter.pop()),
             Key::Escape => {
                 filter.clear();
@@ -215,7 +231,10 @@ impl State {
     }
 
     fn select(&mut self, index: usize) {
-        let id = self.rows.get(index).map_or_else(String::new, |row| row.id.clone());
+        let id = self
+            .rows
+            .get(index)
+            .map_or_else(String::new, |row| row.id.clone());
         let place = &mut self.places[self.pane.index()];
         (place.id, place.index) = (id, index);
     }
@@ -230,21 +249,37 @@ impl State {
     }
 
     fn enter(&mut self) {
-        let Some(id) = self.selected().map(|row| row.id.clone()) else { return };
+        let Some(id) = self.selected().map(|row| row.id.clone()) else {
+            return;
+        };
         let to = match self.pane {
             Pane::Nodes => Some(Scope::Node(id)),
             Pane::Services => Some(Scope::Service(id)),
             Pane::Leases => {
-                let lease = self.snapshot.status.leases.iter().find(|lease| lease.lease == id);
-                lease.filter(|lease| !lease.holder.is_empty()).map(|lease| Scope::Node(lease.holder.clone()))
+                let lease = self
+                    .snapshot
+                    .status
+                    .leases
+                    .iter()
+                    .find(|lease| lease.lease == id);
+                lease
+                    .filter(|lease| !lease.holder.is_empty())
+                    .map(|lease| Scope::Node(lease.holder.clone()))
             }
             Pane::Ports => {
-                let port = id.split_once('/').map(|(number, protocol)| (number.to_owned(), protocol.to_owned()));
+                let port = id
+                    .split_once('/')
+                    .map(|(number, protocol)| (number.to_owned(), protocol.to_owned()));
                 let service = port.and_then(|port| publisher(&self.snapshot, &port));
                 service.map(|service| Scope::Service(service.id.clone()))
             }
             Pane::Routes => {
-                let route = self.snapshot.status.routes.iter().find(|route| route.name() == id);
+                let route = self
+                    .snapshot
+                    .status
+                    .routes
+                    .iter()
+                    .find(|route| route.name() == id);
                 route.map(|route| Scope::Service(route.service_id.clone()))
             }
             Pane::Tasks | Pane::Events => {
@@ -269,7 +304,11 @@ impl State {
 
     fn details(&self, id: &str) -> Option<Vec<(String, String)>> {
         match self.pane {
-            Pane::Events => self.events.iter().find(|event| event.number.to_string() == id).map(details::event_fields),
+            Pane::Events => self
+                .events
+                .iter()
+                .find(|event| event.number.to_string() == id)
+                .map(details::event_fields),
             _ => self
                 .snapshot
                 .tasks
@@ -280,7 +319,9 @@ impl State {
     }
 
     fn open_log(&mut self) {
-        let Some(row) = self.selected().filter(|_| self.pane == Pane::Tasks) else { return };
+        let Some(row) = self.selected().filter(|_| self.pane == Pane::Tasks) else {
+            return;
+        };
         self.overlay = Some(Overlay::Log(Log::new(&row.id, &row.cells[0].text)));
     }
 
@@ -316,15 +357,27 @@ impl State {
         self.all = rows.len();
         let filter = self.cursor().filter.to_lowercase();
         if !filter.is_empty() {
-            rows.retain(|row| row.cells.iter().any(|cell| cell.text.to_lowercase().contains(&filter)));
+            rows.retain(|row| {
+                row.cells
+                    .iter()
+                    .any(|cell| cell.text.to_lowercase().contains(&filter))
+            });
         }
         self.rows = rows;
         let place = self.cursor();
         // A user who has selected the newest event keeps following the newest one.
         let is_newest = self.pane == Pane::Events && place.index == 0;
-        let found = self.rows.iter().position(|row| row.id == place.id).filter(|_| !is_newest);
+        let found = self
+            .rows
+            .iter()
+            .position(|row| row.id == place.id)
+            .filter(|_| !is_newest);
         // If the selected row is gone, the one that follows it is selected.
-        self.select(found.unwrap_or(place.index).min(self.rows.len().saturating_sub(1)));
+        self.select(
+            found
+                .unwrap_or(place.index)
+                .min(self.rows.len().saturating_sub(1)),
+        );
         self.scroll_to_selection();
     }
 
@@ -334,7 +387,10 @@ impl State {
         let count = self.rows.len();
         let place = &mut self.places[self.pane.index()];
         let lowest = (place.index + 1).saturating_sub(height);
-        place.offset = place.offset.clamp(lowest, place.index.max(lowest)).min(count.saturating_sub(height));
+        place.offset = place
+            .offset
+            .clamp(lowest, place.index.max(lowest))
+            .min(count.saturating_sub(height));
     }
 
     fn cursor(&self) -> &Cursor {
@@ -354,7 +410,10 @@ impl State {
     pub(crate) fn visible(&self) -> (&[Row], usize) {
         let place = self.cursor();
         let end = (place.offset + self.height).min(self.rows.len());
-        (&self.rows[place.offset.min(end)..end], place.index.saturating_sub(place.offset))
+        (
+            &self.rows[place.offset.min(end)..end],
+            place.index.saturating_sub(place.offset),
+        )
     }
 
     /// Returns the selected row.
@@ -365,10 +424,17 @@ impl State {
     /// Returns the title of the list.
     pub(crate) fn title(&self) -> String {
         let of = match (self.pane, &self.scope) {
-            (Pane::Tasks, Some(Scope::Service(id))) => format!("Tasks of service {}", self.snapshot.service_name(id)),
-            (Pane::Tasks, Some(Scope::Node(id))) => format!("Tasks on node {}", self.snapshot.hostname(id)),
+            (Pane::Tasks, Some(Scope::Service(id))) => {
+                format!("Tasks of service {}", self.snapshot.service_name(id))
+            }
+            (Pane::Tasks, Some(Scope::Node(id))) => {
+                format!("Tasks on node {}", self.snapshot.hostname(id))
+            }
             (Pane::Ports, _) => {
-                format!("Published ports on node {}", self.snapshot.hostname(&self.snapshot.status.node))
+                format!(
+                    "Published ports on node {}",
+                    self.snapshot.hostname(&self.snapshot.status.node)
+                )
             }
             (pane, _) => pane.name().to_owned(),
         };
@@ -377,7 +443,11 @@ impl State {
             true => self.all.to_string(),
             false => format!("{} of {} match '{filter}'", self.rows.len(), self.all),
         };
-        let ended = if self.pane == Pane::Tasks && self.ended { ", including past tasks" } else { "" };
+        let ended = if self.pane == Pane::Tasks && self.ended {
+            ", including past tasks"
+        } else {
+            ""
+        };
         clean(&format!("{of} ({count}{ended})"))
     }
 
@@ -402,7 +472,15 @@ impl State {
         let snapshot = &self.snapshot;
         let rates = &self.rates;
         let usages = &self.usages;
-        let source = Source { snapshot, rates, usages, events: &events, scope: None, ended: false, now: self.now };
+        let source = Source {
+            snapshot,
+            rates,
+            usages,
+            events: &events,
+            scope: None,
+            ended: false,
+            now: self.now,
+        };
         source.rows(Pane::Events)
     }
 

@@ -45,7 +45,9 @@ impl Traffic {
     pub(crate) fn parse(text: &str) -> Self {
         let mut ports: BTreeMap<Port, Counters> = BTreeMap::new();
         for line in text.lines() {
-            let Some((name, port, value)) = sample(line) else { continue };
+            let Some((name, port, value)) = sample(line) else {
+                continue;
+            };
             if ports.len() >= PORTS_MAX && !ports.contains_key(&port) {
                 continue;
             }
@@ -90,8 +92,12 @@ fn sample(line: &str) -> Option<(&str, Port, f64)> {
     let (labels, value) = rest.split_once("} ")?;
     // Ports and protocols contain no characters that would be escaped.
     let label = |wanted: &str| {
-        let found = labels.split(',').find_map(|label| label.strip_prefix(wanted)?.strip_prefix("=\""));
-        found.and_then(|text| text.strip_suffix('"')).map(str::to_owned)
+        let found = labels
+            .split(',')
+            .find_map(|label| label.strip_prefix(wanted)?.strip_prefix("=\""));
+        found
+            .and_then(|text| text.strip_suffix('"'))
+            .map(str::to_owned)
     };
     let value: f64 = value.split(' ').next()?.parse().ok()?;
     Some((name, (label("port")?, label("protocol")?), value)).filter(|_| value.is_finite())
@@ -130,7 +136,14 @@ mod tests {
         after.0.get_mut(&port("80", "tcp")).unwrap().received = 3000.0;
         after.0.get_mut(&port("53", "udp")).unwrap().accepted = 1.0;
         let rates = after.rates(&before, 2_000_000_000);
-        assert_eq!(rates[&port("80", "tcp")], Rate { accepted: 0.0, received: 1000.0, sent: 0.0 });
+        assert_eq!(
+            rates[&port("80", "tcp")],
+            Rate {
+                accepted: 0.0,
+                received: 1000.0,
+                sent: 0.0
+            }
+        );
         assert_eq!(rates.len(), 1);
         assert!(after.rates(&before, 0).is_empty());
         assert!(after.rates(&Traffic::default(), 1).is_empty());
@@ -138,8 +151,9 @@ mod tests {
 
     #[test]
     fn ports_are_bounded() {
-        let text: String =
-            (0..2000).map(|port| format!("shoal_ingress_open{{port=\"{port}\",protocol=\"tcp\"}} 1\n")).collect();
+        let text: String = (0..2000)
+            .map(|port| format!("shoal_ingress_open{{port=\"{port}\",protocol=\"tcp\"}} 1\n"))
+            .collect();
         assert_eq!(Traffic::parse(&text).0.len(), PORTS_MAX);
     }
 }

@@ -11,12 +11,16 @@ use shoal_containers::driver::container_manager::ContainerManager;
 use shoal_containers::driver::exec::{ExecProcess, Program};
 use shoal_containers::driver::inventory::Inventory;
 use shoal_containers::driver::volumes::Volumes;
-use shoal_containers::driver::{DriverError, ImageInfo, LogLine, LogQuery, Processes, RemovedImage};
+use shoal_containers::driver::{
+    DriverError, ImageInfo, LogLine, LogQuery, Processes, RemovedImage,
+};
 use shoal_containers::moves::Moves;
 use shoal_control::overlay::Attachment;
 use shoal_control::standby::promotion::PlannedPromotion;
 use shoal_identity::{Backup, Purpose, UnlockKey};
-use shoal_protocol::docker_api::{ContainerStats, JoinTokens, PeerLink, RebalanceStatus, TaskReachability};
+use shoal_protocol::docker_api::{
+    ContainerStats, JoinTokens, PeerLink, RebalanceStatus, TaskReachability,
+};
 use shoal_protocol::http::{HttpRoute, RenewRequest};
 use shoal_protocol::object::Sealed;
 use shoal_protocol::settings::ClusterSettings;
@@ -113,7 +117,11 @@ pub trait SwarmBackend {
     async fn seal(&self, purpose: Purpose, data: Zeroizing<Vec<u8>>) -> Result<Sealed, WriteError>;
 
     /// Returns true if the secret `id` has exactly this data. Fails on workers.
-    async fn secret_equals(&self, id: ObjectId, data: Zeroizing<Vec<u8>>) -> Result<bool, WriteError>;
+    async fn secret_equals(
+        &self,
+        id: ObjectId,
+        data: Zeroizing<Vec<u8>>,
+    ) -> Result<bool, WriteError>;
 
     /// Creates a new cluster with this node as its only member.
     async fn init(&self, options: InitOptions) -> Result<(), ApiError>;
@@ -162,7 +170,10 @@ pub trait LocalBackend {
     async fn images(&self) -> Result<Vec<ImageInfo>, DriverError>;
 
     /// Stores the images of an archive on this node and returns their references.
-    async fn load_image(&self, archive: Box<dyn AsyncRead + Send + Unpin>) -> Result<Vec<String>, DriverError>;
+    async fn load_image(
+        &self,
+        archive: Box<dyn AsyncRead + Send + Unpin>,
+    ) -> Result<Vec<String>, DriverError>;
 
     /// Removes an image from this node; with `force` also if containers that have stopped use it.
     async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError>;
@@ -172,7 +183,10 @@ pub trait LocalBackend {
 
     /// Reserves an address in each of these networks, for one minute, for a container that is about to be connected to
     /// them.
-    async fn reserve_addresses(&self, networks: BTreeSet<ObjectId>) -> Result<AddressReservation, ApiError>;
+    async fn reserve_addresses(
+        &self,
+        networks: BTreeSet<ObjectId>,
+    ) -> Result<AddressReservation, ApiError>;
 
     /// Releases the addresses that were reserved for a container that was not connected after all.
     async fn release_addresses(&self, id: TaskId);
@@ -212,7 +226,12 @@ pub trait ShoalBackend {
 
     /// Restores a cluster from a backup, with this node as its only manager. Fails while managers of that cluster
     /// answer, unless `force` is set.
-    async fn restore(&self, backup: Backup, availability: Availability, force: bool) -> Result<(), ApiError>;
+    async fn restore(
+        &self,
+        backup: Backup,
+        availability: Availability,
+        force: bool,
+    ) -> Result<(), ApiError>;
 
     /// Returns the service that moves volumes between nodes. Fails with [`ApiError::not_in_cluster`] outside a cluster.
     async fn volume_moves(&self) -> Result<Arc<Moves>, ApiError>;
@@ -221,11 +240,18 @@ pub trait ShoalBackend {
     async fn links(&self) -> Result<Vec<PeerLink>, ApiError>;
 
     /// Chooses the standby copy that would take over from a volume. With `force`, the volume may be available.
-    async fn plan_promotion(&self, volume: String, force: bool) -> Result<PlannedPromotion, ApiError>;
+    async fn plan_promotion(
+        &self,
+        volume: String,
+        force: bool,
+    ) -> Result<PlannedPromotion, ApiError>;
 
     /// Checks how this node's containers reach the tasks of a service, or of all services for `None`, through their
     /// shared networks.
-    async fn check_networks(&self, service: Option<String>) -> Result<Vec<TaskReachability>, ApiError>;
+    async fn check_networks(
+        &self,
+        service: Option<String>,
+    ) -> Result<Vec<TaskReachability>, ApiError>;
 }
 
 /// The lines of a task's output, oldest first.

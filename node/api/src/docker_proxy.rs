@@ -38,7 +38,11 @@ pub mod routing;
 
 /// Limits on concurrent requests to the engine, streaming ones included: in total, per remote client, and a reserve
 /// that no single user can take. Further requests get status 503.
-pub(super) const REQUEST_LIMITS: Limits = Limits { total: 256, per_source: 64, local_reserve: 64 };
+pub(super) const REQUEST_LIMITS: Limits = Limits {
+    total: 256,
+    per_source: 64,
+    local_reserve: 64,
+};
 /// Timeout for connecting. The response itself has no timeout, because `docker stop -t 600` has to work.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the node's own queries to the engine.
@@ -68,10 +72,12 @@ impl FromStr for Address {
     fn from_str(text: &str) -> Result<Self, String> {
         match text.split_once("://") {
             Some(("unix", path)) if path.starts_with('/') => Ok(Self::Unix(path.into())),
-            Some(("tcp" | "http", host)) if !host.is_empty() => Ok(Self::Tcp(host.trim_end_matches('/').to_owned())),
-            _ => {
-                Err(format!("'{text}' is not the address of a Docker Engine: expected unix://PATH or tcp://HOST:PORT"))
+            Some(("tcp" | "http", host)) if !host.is_empty() => {
+                Ok(Self::Tcp(host.trim_end_matches('/').to_owned()))
             }
+            _ => Err(format!(
+                "'{text}' is not the address of a Docker Engine: expected unix://PATH or tcp://HOST:PORT"
+            )),
         }
     }
 }
@@ -110,7 +116,11 @@ type Io = TokioIo<Box<dyn Stream>>;
 impl DockerProxy {
     /// Creates a client for an engine. Does not connect yet.
     pub fn new(address: Address) -> Self {
-        Self { address, permits: FairSemaphore::new(REQUEST_LIMITS), version: Mutex::default() }
+        Self {
+            address,
+            permits: FairSemaphore::new(REQUEST_LIMITS),
+            version: Mutex::default(),
+        }
     }
 
     /// Returns true if the engine has ever responded to a ping.
@@ -122,13 +132,17 @@ impl DockerProxy {
     /// version, or else the advertised one: the engine would default to its newest, whose events and objects may have
     /// other fields.
     pub(super) async fn forward(&self, mut request: Request) -> Result<Response, ApiError> {
-        let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
+        let path = request
+            .uri()
+            .path_and_query()
+            .map_or("/", |path| path.as_str());
         if split_version(path).is_none() {
             let version = match request.extensions().get::<ApiVersion>() {
                 Some(ApiVersion(version)) => Some(version.clone()),
-                None => {
-                    self.version().await.map(|engine_version| max_version(Some(&engine_version.version)).to_owned())
-                }
+                None => self
+                    .version()
+                    .await
+                    .map(|engine_version| max_version(Some(&engine_version.version)).to_owned()),
             };
             if let Some(version) = version {
                 let uri = format!("/v{version}{path}").parse();
@@ -139,9 +153,12 @@ impl DockerProxy {
     }
 
     async fn send(&self, mut request: Request) -> Result<Response, ApiError> {
-        let permit = self.permits.try_acquire(Caller::from_extensions(request.extensions()).quota_key());
-        let permit =
-            permit.ok_or_else(|| ApiError::unavailable("too many requests to the Docker Engine; try again"))?;
+        let permit = self
+            .permits
+            .try_acquire(Caller::from_extensions(request.extensions()).quota_key());
+        let permit = permit.ok_or_else(|| {
+            ApiError::unavailable("too many requests to the Docker Engine; try again")
+        })?;
         let client = PendingUpgrade::from_request(&mut request);
         let request = upstream_request(request)?;
         let (mut sender, connection) = self.connect().await?;
@@ -159,21 +176,35 @@ impl DockerProxy {
             return Ok(response.map(|_| Body::empty()));
         }
         remove_hop_by_hop(response.headers_mut());
-        Ok(response.map(|body| Body::new(GuardedBody { body, _connection: connection, _permit: permit })))
+        Ok(response.map(|body| {
+            Body::new(GuardedBody {
+                body,
+                _connection: connection,
+                _permit: permit,
+            })
+        }))
     }
 
     /// Sends a `GET` whose response is a long stream, and returns the response as soon as it begins.
     pub(super) async fn stream(&self, path: &str) -> Result<Response, ApiError> {
         let call = async {
             let response = self.forward(empty_request(Method::GET, path)?).await?;
-            if response.status().is_success() { Ok(response) } else { Err(self.read_error(response).await) }
+            if response.status().is_success() {
+                Ok(response)
+            } else {
+                Err(self.read_error(response).await)
+            }
         };
         self.with_timeout(QUERY_TIMEOUT, call).await
     }
 
     /// Sends a `GET` and reads the whole response as JSON.
     pub(super) async fn get_json(&self, path: &str) -> Result<Value, ApiError> {
-        self.with_timeout(QUERY_TIMEOUT, async { self.forward_for_json(empty_request(Method::GET, path)?).await }).await
+        self.with_timeout(QUERY_TIMEOUT, async {
+            self.forward_for_json(empty_request(Method::GET, path)?)
+                .await
+        })
+        .await
     }
 
     /// Forwards a request and reads the whole response as JSON.
@@ -186,13 +217,25 @@ impl DockerProxy {
     }
 
     /// Sends a request that changes something, with a JSON body.
-    pub(super) async fn send_json(&self, method: Method, path: &str, body: &Value) -> Result<(), ApiError> {
+    pub(super) async fn send_json(
+        &self,
+        method: Method,
+        path: &str,
+        body: &Value,
+    ) -> Result<(), ApiError> {
         let mut request = empty_request(method, path)?;
-        request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        request.headers_mut().insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/json"),
+        );
         *request.body_mut() = Body::from(body.to_string());
         let call = async {
             let response = self.forward(request).await?;
-            if response.status().is_success() { Ok(()) } else { Err(self.read_error(response).await) }
+            if response.status().is_success() {
+                Ok(())
+            } else {
+                Err(self.read_error(response).await)
+            }
         };
         self.with_timeout(MUTATION_TIMEOUT, call).await
     }
@@ -204,11 +247,15 @@ impl DockerProxy {
 
     async fn read_limited(&self, body: Body, bytes_max: usize) -> Result<Bytes, ApiError> {
         let body = Limited::new(body, bytes_max).collect().await;
-        Ok(body.map_err(|error| self.connection_error(&error))?.to_bytes())
+        Ok(body
+            .map_err(|error| self.connection_error(&error))?
+            .to_bytes())
     }
 
     async fn read_json(&self, response: Response) -> Result<Value, ApiError> {
-        let body = self.read_limited(response.into_body(), RESPONSE_BYTES_MAX).await?;
+        let body = self
+            .read_limited(response.into_body(), RESPONSE_BYTES_MAX)
+            .await?;
         serde_json::from_slice(&body).map_err(|error| self.connection_error(&error))
     }
 
@@ -227,10 +274,17 @@ impl DockerProxy {
             return self.cached_version();
         }
         let ping = async { self.send(empty_request(Method::HEAD, "/_ping")?).await };
-        let reported = self.with_timeout(PING_TIMEOUT, ping).await.ok().and_then(|response| {
-            let text = |name| Some(response.headers().get(name)?.to_str().ok()?.to_owned());
-            Some(EngineVersion { version: text("api-version")?, builder: text("builder-version").unwrap_or_default() })
-        });
+        let reported = self
+            .with_timeout(PING_TIMEOUT, ping)
+            .await
+            .ok()
+            .and_then(|response| {
+                let text = |name| Some(response.headers().get(name)?.to_str().ok()?.to_owned());
+                Some(EngineVersion {
+                    version: text("api-version")?,
+                    builder: text("builder-version").unwrap_or_default(),
+                })
+            });
         let mut cache = self.version_cache();
         cache.1 = Some(Instant::now());
         // An engine that is restarting will most likely speak the same version as before.
@@ -266,9 +320,14 @@ impl DockerProxy {
         let stream = tokio::time::timeout(CONNECT_TIMEOUT, connect).await;
         let stream = stream.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let stream = stream.map_err(|error| {
-            ApiError::unavailable(format!("the Docker Engine at {} does not answer: {error}", self.address))
+            ApiError::unavailable(format!(
+                "the Docker Engine at {} does not answer: {error}",
+                self.address
+            ))
         })?;
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| self.connection_error(&error))
+        hyper::client::conn::http1::handshake(TokioIo::new(stream))
+            .await
+            .map_err(|error| self.connection_error(&error))
     }
 
     async fn with_timeout<T>(
@@ -286,7 +345,10 @@ impl DockerProxy {
     }
 
     fn connection_error(&self, error: &dyn fmt::Display) -> ApiError {
-        let text = format!("the connection to the Docker Engine at {} failed: {error}", self.address);
+        let text = format!(
+            "the connection to the Docker Engine at {} failed: {error}",
+            self.address
+        );
         ApiError::new(StatusCode::BAD_GATEWAY, text)
     }
 }
@@ -300,7 +362,10 @@ fn spawn_connection(connection: Connection<Io, Body>) -> AbortOnDropHandle<()> {
 }
 
 fn empty_request(method: Method, path: &str) -> Result<Request, ApiError> {
-    let request = Request::builder().method(method).uri(path).body(Body::empty());
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
+        .body(Body::empty());
     request.map_err(|error| ApiError::internal(error.to_string()))
 }
 
@@ -338,7 +403,10 @@ mod tests {
     #[test]
     fn unix_tcp_and_http_addresses_are_parsed() {
         for (text, want) in [
-            ("unix:///var/run/docker.sock", Some("unix:///var/run/docker.sock")),
+            (
+                "unix:///var/run/docker.sock",
+                Some("unix:///var/run/docker.sock"),
+            ),
             ("tcp://10.0.0.1:2375", Some("tcp://10.0.0.1:2375")),
             ("http://10.0.0.1:2375/", Some("tcp://10.0.0.1:2375")),
             ("unix://relative", None),
@@ -346,7 +414,14 @@ mod tests {
             ("tcp://", None),
             ("/var/run/docker.sock", None),
         ] {
-            assert_eq!(text.parse::<Address>().ok().map(|address| address.to_string()).as_deref(), want, "{text}");
+            assert_eq!(
+                text.parse::<Address>()
+                    .ok()
+                    .map(|address| address.to_string())
+                    .as_deref(),
+                want,
+                "{text}"
+            );
         }
     }
 }

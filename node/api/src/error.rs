@@ -17,8 +17,7 @@ const NOT_MANAGER: &str = "This node is not a swarm manager. Worker nodes can't 
 
 /// The error for creating or joining a cluster on a node that already is a member. Source: Docker Engine, the same
 /// words.
-pub const ALREADY_IN_CLUSTER: &str =
-    "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.";
+pub const ALREADY_IN_CLUSTER: &str = "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.";
 
 /// The error of a manager whose keys are locked. Source: Docker Engine 20.10, as captured.
 pub(super) const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"docker swarm unlock\" \
@@ -37,7 +36,10 @@ pub struct ApiError {
 impl ApiError {
     /// Creates an error with this status and message.
     pub fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        Self { status, message: message.into() }
+        Self {
+            status,
+            message: message.into(),
+        }
     }
 
     /// Returns the error for a malformed or invalid request (400).
@@ -52,22 +54,33 @@ impl ApiError {
 
     /// Returns the error for an identifier prefix that matches several objects (400).
     pub fn ambiguous(kind: &str, name: &str, count: usize) -> Self {
-        Self::invalid(format!("{kind} {name} is ambiguous ({count} matches found)"))
+        Self::invalid(format!(
+            "{kind} {name} is ambiguous ({count} matches found)"
+        ))
     }
 
     /// Returns the error for a feature that Docker has and shoal does not (501).
     pub fn unsupported(what: &str) -> Self {
-        Self::new(StatusCode::NOT_IMPLEMENTED, format!("{what} is not supported yet"))
+        Self::new(
+            StatusCode::NOT_IMPLEMENTED,
+            format!("{what} is not supported yet"),
+        )
     }
 
     /// Returns the error for a Docker feature that is not supported here (501); `instead` names the alternative.
     pub fn unsupported_with_hint(what: &str, instead: &str) -> Self {
-        Self::new(StatusCode::NOT_IMPLEMENTED, format!("{what} is not supported: {instead}"))
+        Self::new(
+            StatusCode::NOT_IMPLEMENTED,
+            format!("{what} is not supported: {instead}"),
+        )
     }
 
     /// Returns the error for a node that is in no cluster (503).
     pub fn not_in_cluster() -> Self {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, KnownError::NotInCluster.to_string())
+        Self::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            KnownError::NotInCluster.to_string(),
+        )
     }
 
     /// Returns the error for a node whose keys are sealed on its disk (503).
@@ -77,7 +90,9 @@ impl ApiError {
 
     /// Returns the error for a node that waits for something before it takes part in its cluster (503).
     pub fn waiting(missing: &str) -> Self {
-        Self::unavailable(format!("this node does not take part in its cluster yet: {missing}"))
+        Self::unavailable(format!(
+            "this node does not take part in its cluster yet: {missing}"
+        ))
     }
 
     /// Returns the error for a worker that cannot decrypt the response, which only managers can (503).
@@ -121,7 +136,10 @@ impl From<WriteError> for ApiError {
             WriteError::NotFound(_) => return Self::new(StatusCode::NOT_FOUND, text),
             WriteError::NoQuorum(_) | WriteError::ShuttingDown => return Self::unavailable(text),
             WriteError::NotManager { managers } => {
-                return Self::unavailable(format!("{NOT_MANAGER} Managers: {}", managers.join(", ")));
+                return Self::unavailable(format!(
+                    "{NOT_MANAGER} Managers: {}",
+                    managers.join(", ")
+                ));
             }
             WriteError::NoCluster => return Self::not_in_cluster(),
             WriteError::Storage(_) => return Self::new(StatusCode::INSUFFICIENT_STORAGE, text),
@@ -134,9 +152,9 @@ impl From<WriteError> for ApiError {
 impl From<DriverError> for ApiError {
     fn from(error: DriverError) -> Self {
         let status = match &error {
-            DriverError::NoSuchImage { .. } | DriverError::NotPulled { .. } | DriverError::NoSuchTask(_) => {
-                StatusCode::NOT_FOUND
-            }
+            DriverError::NoSuchImage { .. }
+            | DriverError::NotPulled { .. }
+            | DriverError::NoSuchTask(_) => StatusCode::NOT_FOUND,
             DriverError::Refused(_) => StatusCode::CONFLICT,
             DriverError::Invalid(_) | DriverError::CannotExecute { .. } => StatusCode::BAD_REQUEST,
             DriverError::Full { .. } => StatusCode::INSUFFICIENT_STORAGE,
@@ -149,9 +167,13 @@ impl From<DriverError> for ApiError {
 /// Returns the message in the body of an error response.
 pub async fn read_error_message(response: Response) -> String {
     let status = response.status();
-    let body = axum::body::to_bytes(response.into_body(), BODY_BYTES_MAX).await.unwrap_or_default();
+    let body = axum::body::to_bytes(response.into_body(), BODY_BYTES_MAX)
+        .await
+        .unwrap_or_default();
     let value = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
-    value["message"].as_str().map_or_else(|| status.to_string(), str::to_owned)
+    value["message"]
+        .as_str()
+        .map_or_else(|| status.to_string(), str::to_owned)
 }
 
 #[cfg(test)]
@@ -161,32 +183,69 @@ mod tests {
     #[test]
     fn write_errors_have_dockers_status_and_message() {
         for (error, status, message) in [
-            (WriteError::Invalid("no".into()), 400, "rpc error: code = InvalidArgument desc = no"),
-            (WriteError::NotFound("service x not found".into()), 404, "service x not found"),
             (
-                WriteError::Conflict("name conflicts with an existing object: service web already exists".into()),
+                WriteError::Invalid("no".into()),
+                400,
+                "rpc error: code = InvalidArgument desc = no",
+            ),
+            (
+                WriteError::NotFound("service x not found".into()),
+                404,
+                "service x not found",
+            ),
+            (
+                WriteError::Conflict(
+                    "name conflicts with an existing object: service web already exists".into(),
+                ),
                 409,
                 "rpc error: code = AlreadyExists desc = name conflicts with an existing object: service web already exists",
             ),
             (
-                WriteError::Invalid("port '80' is already in use by service 'web' (id) as an ingress port".into()),
+                WriteError::Invalid(
+                    "port '80' is already in use by service 'web' (id) as an ingress port".into(),
+                ),
                 400,
                 "rpc error: code = InvalidArgument desc = port '80' is already in use by service 'web' (id) as an ingress port",
             ),
-            (WriteError::OutOfSequence, 500, "rpc error: code = Unknown desc = update out of sequence"),
-            (WriteError::Precondition("not now".into()), 400, "rpc error: code = FailedPrecondition desc = not now"),
-            (WriteError::ShuttingDown, 503, "the daemon is shutting down"),
-            (WriteError::NoQuorum("1 of 3 voters".into()), 503, "the cluster has no quorum: 1 of 3 voters"),
             (
-                WriteError::NotManager { managers: vec!["10.0.0.1:2377".into()] },
+                WriteError::OutOfSequence,
+                500,
+                "rpc error: code = Unknown desc = update out of sequence",
+            ),
+            (
+                WriteError::Precondition("not now".into()),
+                400,
+                "rpc error: code = FailedPrecondition desc = not now",
+            ),
+            (WriteError::ShuttingDown, 503, "the daemon is shutting down"),
+            (
+                WriteError::NoQuorum("1 of 3 voters".into()),
+                503,
+                "the cluster has no quorum: 1 of 3 voters",
+            ),
+            (
+                WriteError::NotManager {
+                    managers: vec!["10.0.0.1:2377".into()],
+                },
                 503,
                 &format!("{NOT_MANAGER} Managers: 10.0.0.1:2377"),
             ),
-            (WriteError::Storage("/data: full".into()), 507, "/data: full"),
-            (WriteError::Busy, 429, "too many writes are waiting; try again"),
+            (
+                WriteError::Storage("/data: full".into()),
+                507,
+                "/data: full",
+            ),
+            (
+                WriteError::Busy,
+                429,
+                "too many writes are waiting; try again",
+            ),
         ] {
             let got = ApiError::from(error);
-            assert_eq!((got.status.as_u16(), got.message.as_str()), (status, message));
+            assert_eq!(
+                (got.status.as_u16(), got.message.as_str()),
+                (status, message)
+            );
         }
     }
 }

@@ -63,9 +63,9 @@ impl EventsOptions {
             until: parse_timestamp("until", query.until.as_deref())?,
         };
         match (options.since, options.until) {
-            (Some(since), Some(until)) if since > until => {
-                Err(ApiError::invalid(format!("`since` time ({since}) cannot be after `until` time ({until})")))
-            }
+            (Some(since), Some(until)) if since > until => Err(ApiError::invalid(format!(
+                "`since` time ({since}) cannot be after `until` time ({until})"
+            ))),
             _ => Ok(options),
         }
     }
@@ -73,14 +73,15 @@ impl EventsOptions {
     /// Returns true if a past event belongs to the response. Without `since` and `until`, none does.
     fn includes_past(&self, event: &Event) -> bool {
         let has_range = self.since.is_some() || self.until.is_some();
-        let in_time =
-            self.since.is_none_or(|since| event.time >= since) && self.until.is_none_or(|until| event.time <= until);
+        let in_time = self.since.is_none_or(|since| event.time >= since)
+            && self.until.is_none_or(|until| event.time <= until);
         has_range && in_time && event.matches(&self.filters)
     }
 
     /// Returns true if the filters allow events that concern this node alone.
     fn may_be_local(&self) -> bool {
-        self.filters.any("scope", |scope| scope == Scope::Local.name())
+        self.filters
+            .any("scope", |scope| scope == Scope::Local.name())
     }
 }
 
@@ -95,7 +96,13 @@ impl Api {
         self.publish_event("volume", action, name, ("driver", "local"));
     }
 
-    fn publish_event(&self, kind: &'static str, action: &'static str, id: &str, (key, value): (&str, &str)) {
+    fn publish_event(
+        &self,
+        kind: &'static str,
+        action: &'static str,
+        id: &str,
+        (key, value): (&str, &str),
+    ) {
         // An engine has events of its own for these.
         if self.backend.engine().is_none() {
             let id = id.to_owned();
@@ -119,7 +126,10 @@ enum Line {
 }
 
 /// `GET /events`.
-pub(super) async fn subscribe(State(api): State<Api>, Query(query): Query<EventsQuery>) -> Result<Response, ApiError> {
+pub(super) async fn subscribe(
+    State(api): State<Api>,
+    Query(query): Query<EventsQuery>,
+) -> Result<Response, ApiError> {
     let options = EventsOptions::parse(&query)?;
     let subscription = api.backend.events().subscribe();
     // Events up to this moment are taken from the history, later ones from the live streams.
@@ -135,7 +145,11 @@ pub(super) async fn subscribe(State(api): State<Api>, Query(query): Query<Events
     let has_range = options.since.is_some() || options.until.is_some();
     let mut past = history;
     if let (Some(engine_events), true) = (&engine_events, has_range) {
-        past.extend(engine_events.past(options.since, options.until.unwrap_or(now).min(now)).await?);
+        past.extend(
+            engine_events
+                .past(options.since, options.until.unwrap_or(now).min(now))
+                .await?,
+        );
         past.sort_by_key(|(time, _)| *time);
     }
     let past = stream::iter(past).map(|(_, line)| Line::Next(line));
@@ -166,7 +180,10 @@ fn live(events: Receiver<Arc<Event>>, options: EventsOptions) -> impl futures::S
         loop {
             match events.recv().await {
                 Ok(event) if event.matches(&options.filters) => {
-                    return Some((Line::Next(event.to_json_line().into()), (Some(events), options)));
+                    return Some((
+                        Line::Next(event.to_json_line().into()),
+                        (Some(events), options),
+                    ));
                 }
                 Ok(_) => {}
                 Err(RecvError::Closed) => return None,
@@ -185,7 +202,9 @@ fn overflow(missed: u64) -> String {
         ("name".to_owned(), "shoal".to_owned()),
         (
             "error".to_owned(),
-            format!("this reader was too slow: {missed} events were dropped, and the stream ends here"),
+            format!(
+                "this reader was too slow: {missed} events were dropped, and the stream ends here"
+            ),
         ),
     ];
     let time = WallTime::default();
@@ -193,7 +212,15 @@ fn overflow(missed: u64) -> String {
     let action = "overflow";
     let id = String::new();
     let scope = Scope::Local;
-    Event { kind, action, id, attributes: attributes.into(), scope, time }.to_json_line()
+    Event {
+        kind,
+        action,
+        id,
+        attributes: attributes.into(),
+        scope,
+        time,
+    }
+    .to_json_line()
 }
 
 fn stream_response(lines: BoxStream<'static, Line>) -> Response {
@@ -207,6 +234,9 @@ fn stream_response(lines: BoxStream<'static, Line>) -> Response {
             }
         }))
     });
-    let json = [(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))];
+    let json = [(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/json"),
+    )];
     (json, Body::from_stream(bytes.map(Ok::<_, io::Error>))).into_response()
 }

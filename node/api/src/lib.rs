@@ -37,8 +37,9 @@ mod system;
 mod tests;
 
 pub use backend::{
-    AddressOptions, AddressReservation, Backend, ClusterUpdate, InitOptions, JoinOptions, LocalBackend, LogLines,
-    LogsBackend, ProxyBackend, ShoalBackend, SnapshotBackend, SwarmBackend, SystemBackend,
+    AddressOptions, AddressReservation, Backend, ClusterUpdate, InitOptions, JoinOptions,
+    LocalBackend, LogLines, LogsBackend, ProxyBackend, ShoalBackend, SnapshotBackend, SwarmBackend,
+    SystemBackend,
 };
 pub use docker_proxy::DockerProxy;
 pub use error::{ApiError, read_error_message};
@@ -53,7 +54,11 @@ pub use snapshot::{Snapshot, SnapshotQuery, StatusReport};
 pub const BODY_BYTES_MAX: usize = 1 << 20;
 /// Limits on concurrent requests: in total, per remote client or peer, and reserved for local users. Further requests
 /// get status 503.
-const REQUEST_LIMITS: Limits = Limits { total: 512, per_source: 128, local_reserve: 128 };
+const REQUEST_LIMITS: Limits = Limits {
+    total: 512,
+    per_source: 128,
+    local_reserve: 128,
+};
 
 /// The state that all handlers share. Cheap to clone.
 #[derive(Clone)]
@@ -93,5 +98,10 @@ pub fn router(backend: Arc<dyn Backend>, metrics: Arc<Metrics>) -> Router {
         .with_state(api.clone());
     // The middleware removes the version from the path, which has to happen before routing. So it wraps the whole
     // router.
-    Router::new().fallback_service(routes).layer(axum::middleware::from_fn_with_state(api, server::middleware::handle))
+    Router::new()
+        .fallback_service(routes)
+        .layer(axum::middleware::from_fn_with_state(
+            api,
+            server::middleware::handle,
+        ))
 }

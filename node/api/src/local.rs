@@ -26,14 +26,20 @@ pub(super) fn routes() -> Router<Api> {
         .route("/images/prune", post(prune::images))
         .route("/containers/prune", post(prune::containers))
         .route("/build/prune", post(prune::build_cache))
-        .route("/containers/{id}/exec", post(exec::create).layer(DefaultBodyLimit::max(exec::BODY_BYTES_MAX)))
+        .route(
+            "/containers/{id}/exec",
+            post(exec::create).layer(DefaultBodyLimit::max(exec::BODY_BYTES_MAX)),
+        )
         .route("/exec/{id}/start", post(exec::start))
         .route("/exec/{id}/resize", post(exec::resize))
         .route("/exec/{id}/json", get(exec::inspect))
         .route("/volumes", get(volumes::list))
         .route("/volumes/create", post(volumes::create))
         .route("/volumes/prune", post(volumes::prune))
-        .route("/volumes/{name}", get(volumes::inspect).delete(volumes::remove))
+        .route(
+            "/volumes/{name}",
+            get(volumes::inspect).delete(volumes::remove),
+        )
         .merge(containers::routes())
         .merge(images::routes())
 }

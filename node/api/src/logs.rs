@@ -66,13 +66,19 @@ impl LogOptions {
         let stdout = is_true(query.stdout.as_deref());
         let stderr = is_true(query.stderr.as_deref());
         if !stdout && !stderr {
-            return Err(ApiError::invalid("Bad parameters: you must choose at least one stream"));
+            return Err(ApiError::invalid(
+                "Bad parameters: you must choose at least one stream",
+            ));
         }
         let tail = match query.tail.as_deref().unwrap_or("all") {
             "" | "all" => None,
             // As with Docker, a negative number means all.
             number if number.parse::<i64>().is_ok_and(i64::is_negative) => None,
-            number => Some(number.parse().map_err(|_| ApiError::invalid(format!("invalid value for tail: {number}")))?),
+            number => Some(
+                number
+                    .parse()
+                    .map_err(|_| ApiError::invalid(format!("invalid value for tail: {number}")))?,
+            ),
         };
         let since = parse_timestamp("since", query.since.as_deref())?;
         Ok(Self {
@@ -80,7 +86,11 @@ impl LogOptions {
             stderr,
             timestamps: is_true(query.timestamps.as_deref()),
             details: is_true(query.details.as_deref()),
-            query: LogQuery { tail, since, follow: is_true(query.follow.as_deref()) },
+            query: LogQuery {
+                tail,
+                since,
+                follow: is_true(query.follow.as_deref()),
+            },
             until: parse_timestamp("until", query.until.as_deref())?,
         })
     }
@@ -91,7 +101,9 @@ impl LogOptions {
         let options = Self::parse(query)?;
         match options.until {
             None => Ok(options),
-            Some(_) => Err(ApiError::invalid("until is not supported for the logs of services and tasks")),
+            Some(_) => Err(ApiError::invalid(
+                "until is not supported for the logs of services and tasks",
+            )),
         }
     }
 
@@ -114,7 +126,9 @@ impl LogOptions {
             u8::from(self.details),
             since / 1_000_000_000,
             since % 1_000_000_000,
-            self.query.tail.map_or_else(|| "all".to_owned(), |tail| tail.to_string())
+            self.query
+                .tail
+                .map_or_else(|| "all".to_owned(), |tail| tail.to_string())
         )
     }
 }
@@ -134,7 +148,9 @@ pub(super) async fn task_logs(
         api.authorize_peer_logs(from, task.service).await?;
     } else if !headers.contains_key(FORWARDED) {
         let group = ReaderGroup::new(1);
-        let output = LogReader::new(api, me, task, options, group.clone()).open_eagerly().await?;
+        let output = LogReader::new(api, me, task, options, group.clone())
+            .open_eagerly()
+            .await?;
         return Ok(stream_response(group.fail_if_incomplete(output.frames())));
     }
     if task.task.node != Some(me) {
@@ -151,21 +167,52 @@ pub(super) async fn task_logs(
 
 /// Returns the last lines of a task on any node, from both of its streams.
 pub(super) async fn tail(api: Api, task: &str, lines: usize) -> Result<Frames, ApiError> {
-    let query = LogQuery { tail: Some(lines), since: None, follow: false };
-    let options = LogOptions { stdout: true, stderr: true, timestamps: false, details: false, query, until: None };
+    let query = LogQuery {
+        tail: Some(lines),
+        since: None,
+        follow: false,
+    };
+    let options = LogOptions {
+        stdout: true,
+        stderr: true,
+        timestamps: false,
+        details: false,
+        query,
+        until: None,
+    };
     let (Snapshot { me, .. }, task) = api.task(task).await?;
-    Ok(LogReader::new(api, me, task, options, ReaderGroup::new(1)).open_eagerly().await?.frames())
+    Ok(LogReader::new(api, me, task, options, ReaderGroup::new(1))
+        .open_eagerly()
+        .await?
+        .frames())
 }
 
 impl Api {
     /// Checks that another node may read the output of a service's tasks: a worker may if it has or had one of them.
-    async fn authorize_peer_logs(&self, FromPeer(node, role): FromPeer, service: ServiceId) -> Result<(), ApiError> {
+    async fn authorize_peer_logs(
+        &self,
+        FromPeer(node, role): FromPeer,
+        service: ServiceId,
+    ) -> Result<(), ApiError> {
         if role == Role::Manager || self.backend.workers_read_all_logs() {
             return Ok(());
         }
-        let tasks = TaskSelector::Filtered { services: vec![service.to_string()], nodes: Vec::new() };
-        let snapshot = self.backend.snapshot(SnapshotQuery { tasks, ..SnapshotQuery::default() }).await?;
-        if snapshot.tasks.iter().any(|task| task.service == service && task.task.node == Some(node)) {
+        let tasks = TaskSelector::Filtered {
+            services: vec![service.to_string()],
+            nodes: Vec::new(),
+        };
+        let snapshot = self
+            .backend
+            .snapshot(SnapshotQuery {
+                tasks,
+                ..SnapshotQuery::default()
+            })
+            .await?;
+        if snapshot
+            .tasks
+            .iter()
+            .any(|task| task.service == service && task.task.node == Some(node))
+        {
             return Ok(());
         }
         let text = "a worker reads only the output of services that have or had a task on it; \
@@ -183,10 +230,18 @@ pub(super) async fn service_logs(
     let options = LogOptions::parse_for_tasks(&query)?;
     let (_, service) = api.service(&name, false).await?;
     let group = ReaderGroup::new(CONCURRENT_OPENS_MAX);
-    let mut poller = TaskPoller { api, service: service.id, options, group: group.clone(), seen: BTreeSet::new() };
+    let mut poller = TaskPoller {
+        api,
+        service: service.id,
+        options,
+        group: group.clone(),
+        seen: BTreeSet::new(),
+    };
     let first = stream::iter(poller.poll().await?);
     if !options.query.follow {
-        return Ok(stream_response(group.fail_if_incomplete(first.flatten_unordered(CONCURRENT_OPENS_MAX).boxed())));
+        return Ok(stream_response(group.fail_if_incomplete(
+            first.flatten_unordered(CONCURRENT_OPENS_MAX).boxed(),
+        )));
     }
     // Tasks come and go while their service is followed. The complete output of later tasks is new, so `tail` does not
     // apply to them.
@@ -199,7 +254,12 @@ pub(super) async fn service_logs(
         }
     });
     Ok(stream_response(
-        group.fail_if_incomplete(first.chain(later.flat_map(stream::iter)).flatten_unordered(TASKS_MAX).boxed()),
+        group.fail_if_incomplete(
+            first
+                .chain(later.flat_map(stream::iter))
+                .flatten_unordered(TASKS_MAX)
+                .boxed(),
+        ),
     ))
 }
 
@@ -215,28 +275,42 @@ pub(super) async fn container_logs(
     let lines = api.backend.logs(task, options.query).await?;
     let is_in_time = move |line: &LogLine| options.until.is_none_or(|until| line.time <= until);
     // Lines arrive in the order of their times, so the first line after `until` ends the output.
-    let lines = lines.take_while(move |line| std::future::ready(line.as_ref().map_or(true, is_in_time)));
+    let lines =
+        lines.take_while(move |line| std::future::ready(line.as_ref().map_or(true, is_in_time)));
     let now = api.backend.now();
     let frames = lines.filter_map(move |line| {
         // Docker's log drivers can put attributes before each line. Here there are none, so only the separator remains.
         let with_details = |bytes| reader::prepend(if options.details { " " } else { "" }, bytes);
         let line = match line {
             Ok(line) if !options.includes(line.stream) => None,
-            Ok(line) => Some(LogLine { bytes: with_details(line.bytes), ..line }),
+            Ok(line) => Some(LogLine {
+                bytes: with_details(line.bytes),
+                ..line
+            }),
             Err(error) => {
                 let text = format!("shoal: failed to read the output: {error}\n");
-                Some(LogLine { stream: LogStream::Stderr, time: now, bytes: with_details(text.into()) })
+                Some(LogLine {
+                    stream: LogStream::Stderr,
+                    time: now,
+                    bytes: with_details(text.into()),
+                })
             }
         };
         let skipped = if raw { HEADER_BYTES } else { 0 };
         std::future::ready(line.map(|line| Ok(reader::render(&line, options).slice(skipped..))))
     });
-    let left = options.until.map(|until| Duration::from_nanos(until.0.saturating_sub(api.backend.now().0)));
+    let left = options
+        .until
+        .map(|until| Duration::from_nanos(until.0.saturating_sub(api.backend.now().0)));
     let output: Frames = match left.filter(|_| options.query.follow) {
         Some(left) => frames.take_until(tokio::time::sleep(left)).boxed(),
         None => frames.boxed(),
     };
-    Ok(([(header::CONTENT_TYPE, frames::content_type(raw))], Body::from_stream(output)).into_response())
+    Ok((
+        [(header::CONTENT_TYPE, frames::content_type(raw))],
+        Body::from_stream(output),
+    )
+        .into_response())
 }
 
 /// Finds the tasks of a service whose output is not part of the response yet.
@@ -252,17 +326,33 @@ impl TaskPoller {
     /// Returns the output of the tasks that appeared since the last call.
     async fn poll(&mut self) -> Result<Vec<Frames>, ApiError> {
         let (_, service) = self.api.service(&self.service.to_string(), false).await?;
-        let pick = TaskSelector::Filtered { services: vec![service.id.to_string()], nodes: Vec::new() };
-        let mut snapshot = self.api.backend.snapshot(SnapshotQuery { tasks: pick, ..SnapshotQuery::default() }).await?;
+        let pick = TaskSelector::Filtered {
+            services: vec![service.id.to_string()],
+            nodes: Vec::new(),
+        };
+        let mut snapshot = self
+            .api
+            .backend
+            .snapshot(SnapshotQuery {
+                tasks: pick,
+                ..SnapshotQuery::default()
+            })
+            .await?;
         let listed: BTreeSet<TaskId> = snapshot.tasks.iter().map(|task| task.task.id).collect();
         self.seen.retain(|task| listed.contains(task));
-        snapshot.tasks.retain(|task| task.task.node.is_some() && !self.seen.contains(&task.task.id));
-        snapshot.tasks.sort_by_key(|task| std::cmp::Reverse(task.task.created));
+        snapshot
+            .tasks
+            .retain(|task| task.task.node.is_some() && !self.seen.contains(&task.task.id));
+        snapshot
+            .tasks
+            .sort_by_key(|task| std::cmp::Reverse(task.task.created));
         snapshot.tasks.truncate(TASKS_MAX);
-        self.seen.extend(snapshot.tasks.iter().map(|task| task.task.id));
+        self.seen
+            .extend(snapshot.tasks.iter().map(|task| task.task.id));
         let me = snapshot.me;
-        let output =
-            |task: TaskView| LogReader::new(self.api.clone(), me, task, self.options, self.group.clone()).frames();
+        let output = |task: TaskView| {
+            LogReader::new(self.api.clone(), me, task, self.options, self.group.clone()).frames()
+        };
         Ok(snapshot.tasks.into_iter().map(output).collect())
     }
 }
@@ -283,9 +373,16 @@ mod tests {
             stderr: false,
             timestamps: true,
             details: false,
-            query: LogQuery { tail: Some(3), since: Some(WallTime(1_500_000_000)), follow: true },
+            query: LogQuery {
+                tail: Some(3),
+                since: Some(WallTime(1_500_000_000)),
+                follow: true,
+            },
             until: None,
         };
-        assert_eq!(options.to_query(), "follow=1&stdout=1&stderr=0&timestamps=1&details=0&since=1.500000000&tail=3");
+        assert_eq!(
+            options.to_query(),
+            "follow=1&stdout=1&stderr=0&timestamps=1&details=0&since=1.500000000&tail=3"
+        );
     }
 }

@@ -78,32 +78,64 @@ impl Metrics {
         let nodes = Family::<StateLabels, Count>::default();
         let tasks = Family::<StateLabels, Count>::default();
         for state in NodeState::ALL {
-            nodes.get_or_create(&StateLabels { state: state.name() }).set(0);
+            nodes
+                .get_or_create(&StateLabels {
+                    state: state.name(),
+                })
+                .set(0);
         }
         for state in TaskState::ALL {
-            tasks.get_or_create(&StateLabels { state: state.name() }).set(0);
+            tasks
+                .get_or_create(&StateLabels {
+                    state: state.name(),
+                })
+                .set(0);
         }
         let leases_held = Count::default();
         let quarantined = Count::default();
         let quorum = Count::default();
-        registry.register("shoal_api_requests", "API requests answered, by method and status", requests.clone());
+        registry.register(
+            "shoal_api_requests",
+            "API requests answered, by method and status",
+            requests.clone(),
+        );
         registry.register(
             "shoal_api_latency_seconds",
             "Time from an API request to the start of its response",
             latency.clone(),
         );
-        registry.register("shoal_nodes", "Nodes of the cluster, by state as seen by this node", nodes.clone());
-        registry.register("shoal_tasks", "Tasks of the cluster, by state as seen by this node", tasks.clone());
-        registry.register("shoal_leases_held", "Leases that this node holds", leases_held.clone());
+        registry.register(
+            "shoal_nodes",
+            "Nodes of the cluster, by state as seen by this node",
+            nodes.clone(),
+        );
+        registry.register(
+            "shoal_tasks",
+            "Tasks of the cluster, by state as seen by this node",
+            tasks.clone(),
+        );
+        registry.register(
+            "shoal_leases_held",
+            "Leases that this node holds",
+            leases_held.clone(),
+        );
         registry.register(
             "shoal_quarantined_records",
             "Replicated records that this version of shoal cannot read",
             quarantined.clone(),
         );
-        registry.register("shoal_quorum", "1 if a majority of the voters answers, else 0", quorum.clone());
+        registry.register(
+            "shoal_quorum",
+            "1 if a majority of the voters answers, else 0",
+            quorum.clone(),
+        );
         let expiry = Family::default();
         let help = "Time at which the certificate of a host name expires, in seconds since 1970";
-        registry.register("shoal_http_certificate_expiry_timestamp_seconds", help, expiry.clone());
+        registry.register(
+            "shoal_http_certificate_expiry_timestamp_seconds",
+            help,
+            expiry.clone(),
+        );
         let services = ServiceMetrics::register(&mut registry);
         let usage = TaskMetrics::default();
         registry.register_collector(Box::new(usage.clone()));
@@ -135,9 +167,22 @@ impl Metrics {
 
     pub fn count_request(&self, method: &Method, status: StatusCode, took: Duration) {
         // The client chooses the method. Only known ones become labels, so that it cannot create any number of series.
-        let known = [Method::GET, Method::HEAD, Method::POST, Method::DELETE, Method::PUT];
-        let method = if known.contains(method) { method.as_str() } else { "other" };
-        let labels = RequestLabels { method: method.to_owned(), status: status.as_u16() };
+        let known = [
+            Method::GET,
+            Method::HEAD,
+            Method::POST,
+            Method::DELETE,
+            Method::PUT,
+        ];
+        let method = if known.contains(method) {
+            method.as_str()
+        } else {
+            "other"
+        };
+        let labels = RequestLabels {
+            method: method.to_owned(),
+            status: status.as_u16(),
+        };
         self.requests.get_or_create(&labels).inc();
         self.latency.observe(took.as_secs_f64());
     }
@@ -156,7 +201,10 @@ impl Metrics {
         // Keeps another scrape from seeing the family while it is empty.
         let _registry = self.registry.lock();
         self.expiry.clear();
-        for (host, not_after) in routes.iter().filter_map(|route| Some((route.host.clone(), route.not_after?))) {
+        for (host, not_after) in routes
+            .iter()
+            .filter_map(|route| Some((route.host.clone(), route.not_after?)))
+        {
             self.expiry.get_or_create(&[("host", host)]).set(not_after);
         }
     }
@@ -171,11 +219,25 @@ impl Metrics {
     fn set_status(&self, status: &StatusReport) {
         self.set_routes(&status.routes);
         for state in NodeState::ALL {
-            let count = status.nodes.iter().filter(|node| node.state == state).count() as u64;
-            self.nodes.get_or_create(&StateLabels { state: state.name() }).set(count);
+            let count = status
+                .nodes
+                .iter()
+                .filter(|node| node.state == state)
+                .count() as u64;
+            self.nodes
+                .get_or_create(&StateLabels {
+                    state: state.name(),
+                })
+                .set(count);
         }
         let me = status.node.to_string();
-        self.leases_held.set(status.leases.iter().filter(|lease| lease.holder == me).count() as u64);
+        self.leases_held.set(
+            status
+                .leases
+                .iter()
+                .filter(|lease| lease.holder == me)
+                .count() as u64,
+        );
         self.record_standbys(status.standbys.clone());
         self.quarantined.set(status.quarantined);
         self.quorum.set(u64::from(status.quorum));
@@ -187,33 +249,64 @@ pub(super) async fn scrape(State(api): State<Api>) -> Result<impl IntoResponse, 
     // Outside a cluster there are no cluster metrics, but the daemon's own are still returned.
     if let (Ok(status), Ok(snapshot)) = (
         api.backend.status().await,
-        api.backend.snapshot(SnapshotQuery { states: true, ..SnapshotQuery::default() }).await,
+        api.backend
+            .snapshot(SnapshotQuery {
+                states: true,
+                ..SnapshotQuery::default()
+            })
+            .await,
     ) {
         api.metrics.set_status(&status);
         api.metrics.set_services(&snapshot.service_health);
         for state in TaskState::ALL {
             let count = snapshot.states.get(&state).copied().unwrap_or(0);
-            api.metrics.tasks.get_or_create(&StateLabels { state: state.name() }).set(count);
+            api.metrics
+                .tasks
+                .get_or_create(&StateLabels {
+                    state: state.name(),
+                })
+                .set(count);
         }
-        let docker_refresh = tokio::time::timeout(REFRESH_TIMEOUT, refresh_docker_metrics(&api, &status));
+        let docker_refresh =
+            tokio::time::timeout(REFRESH_TIMEOUT, refresh_docker_metrics(&api, &status));
         match tokio::join!(api.metrics.usage.refresh(&api, snapshot.me), docker_refresh).1 {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(%error, "failed to count containers; metrics show the last numbers"),
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "failed to count containers; metrics show the last numbers")
+            }
             Err(_) => {
                 tracing::warn!(PATIENCE = ?REFRESH_TIMEOUT, "timed out counting containers; metrics show the last numbers")
             }
         }
     }
-    let text = api.metrics.encode().map_err(|error| ApiError::internal(error.to_string()))?;
-    Ok(([(header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text))
+    let text = api
+        .metrics
+        .encode()
+        .map_err(|error| ApiError::internal(error.to_string()))?;
+    Ok((
+        [(
+            header::CONTENT_TYPE,
+            "application/openmetrics-text; version=1.0.0; charset=utf-8",
+        )],
+        text,
+    ))
 }
 
 async fn refresh_docker_metrics(api: &Api, status: &StatusReport) -> Result<(), ApiError> {
-    api.metrics.docker_compat.set(&info::info(State(api.clone())).await.0, status);
+    api.metrics
+        .docker_compat
+        .set(&info::info(State(api.clone())).await.0, status);
     // An engine runs the checks itself, and has metrics of its own about them.
     if api.backend.engine().is_none() {
-        let containers = api.backend.inventory().await?.containers(false).await?.into_iter();
-        let totals = containers.filter_map(|container| Some((container.id, container.health?.totals)));
+        let containers = api
+            .backend
+            .inventory()
+            .await?
+            .containers(false)
+            .await?
+            .into_iter();
+        let totals =
+            containers.filter_map(|container| Some((container.id, container.health?.totals)));
         api.metrics.docker_compat.count_checks(totals.collect());
     }
     Ok(())

@@ -5,13 +5,18 @@ use shoal_protocol::ServiceId;
 /// Generates a name for a service or container whose user gave none.
 pub(crate) fn generate(id: u128) -> String {
     const FIRST: [&str; 16] = [
-        "amber", "brisk", "calm", "deep", "eager", "fleet", "gentle", "hidden", "icy", "jolly", "keen", "lively",
-        "mossy", "nimble", "quiet", "silver",
+        "amber", "brisk", "calm", "deep", "eager", "fleet", "gentle", "hidden", "icy", "jolly",
+        "keen", "lively", "mossy", "nimble", "quiet", "silver",
     ];
     const SECOND: [&str; 16] = [
-        "anchovy", "bream", "cod", "dace", "eel", "flounder", "gar", "herring", "ide", "jack", "koi", "ling", "mullet",
-        "perch", "roach", "smelt",
+        "anchovy", "bream", "cod", "dace", "eel", "flounder", "gar", "herring", "ide", "jack",
+        "koi", "ling", "mullet", "perch", "roach", "smelt",
     ];
     let pick = |shift: u32| ((id >> shift) % 16) as usize;
-    format!("{}-{}-{}", FIRST[pick(0)], SECOND[pick(4)], &ServiceId(id).short()[6..])
+    format!(
+        "{}-{}-{}",
+        FIRST[pick(0)],
+        SECOND[pick(4)],
+        &ServiceId(id).short()[6..]
+    )
 }

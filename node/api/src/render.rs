@@ -18,11 +18,13 @@ mod tls;
 mod volume;
 
 pub(crate) use self::secret_config::secret_or_config;
-pub(crate) use container::{ZERO_TIME, container, container_networks, container_state, container_summary};
+pub(crate) use container::{
+    ZERO_TIME, container, container_networks, container_state, container_summary,
+};
 pub(crate) use image::{image, image_history, image_summary};
 pub(crate) use network::{
-    ipv6_with_prefix, local_network, mac_address, network, network_matches, network_with_endpoints, node_network,
-    with_prefix,
+    ipv6_with_prefix, local_network, mac_address, network, network_matches, network_with_endpoints,
+    node_network, with_prefix,
 };
 pub(crate) use node::{INCOMPATIBLE, node};
 pub(crate) use service::{Extras, service};
@@ -34,7 +36,14 @@ pub(crate) use volume::volume;
 /// Returns a long list as JSON. That is many short writes, which a `Vec` takes faster than the buffer of axum's `Json`.
 pub(crate) fn listing(list: &impl serde::Serialize) -> Result<Response, ApiError> {
     let body = serde_json::to_vec(list).map_err(|error| ApiError::internal(error.to_string()))?;
-    Ok(([(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))], body).into_response())
+    Ok((
+        [(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/json"),
+        )],
+        body,
+    )
+        .into_response())
 }
 
 /// Returns the number of earlier runs of a job at this index: every change of a job runs it again.

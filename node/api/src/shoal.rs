@@ -43,12 +43,18 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/tagged", get(resolve_image::tagged))
         .route("/shoal/services/{name}/image", get(resolve_image::changed))
         .route("/shoal/services/{name}/run", post(services::run))
-        .route("/shoal/services/{name}/rebalance", get(services::rebalance_status).post(services::rebalance))
+        .route(
+            "/shoal/services/{name}/rebalance",
+            get(services::rebalance_status).post(services::rebalance),
+        )
         .route("/shoal/problems", get(status::local_problems))
         .route("/shoal/self/{what}", post(nodes::drain_or_resume_peer))
         .route("/shoal/upgrade", get(upgrade::show).post(upgrade::finish))
         .route("/shoal/recover", post(recovery::recover))
         .route("/shoal/backup", post(recovery::backup))
-        .route("/shoal/restore", post(recovery::restore).layer(DefaultBodyLimit::max(BACKUP_BYTES_MAX)))
+        .route(
+            "/shoal/restore",
+            post(recovery::restore).layer(DefaultBodyLimit::max(BACKUP_BYTES_MAX)),
+        )
         .merge(volumes::routes(api))
 }

@@ -126,7 +126,13 @@ pub enum NodeState {
 
 impl NodeState {
     /// All states, in the order of their declaration.
-    pub const ALL: [NodeState; 5] = [Self::Ready, Self::Suspect, Self::Down, Self::Unknown, Self::Incompatible];
+    pub const ALL: [NodeState; 5] = [
+        Self::Ready,
+        Self::Suspect,
+        Self::Down,
+        Self::Unknown,
+        Self::Incompatible,
+    ];
 
     /// Returns the name that shoal's own responses use.
     pub fn name(self) -> &'static str {
@@ -262,7 +268,9 @@ impl TaskView {
 
     /// Returns when the task reached its current state.
     pub fn since(&self) -> WallTime {
-        self.report.as_ref().map_or(self.task.created, |report| report.since)
+        self.report
+            .as_ref()
+            .map_or(self.task.created, |report| report.since)
     }
 }
 
@@ -292,13 +300,22 @@ where
     if let Some(id) = parsed.filter(|id| all.iter().any(|(other, _)| other == id)) {
         return vec![id];
     }
-    let named: Vec<I> = all.iter().filter(|(_, name)| *name == wanted).map(|(id, _)| *id).collect();
-    let could_begin_an_id =
-        !wanted.is_empty() && wanted.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase());
+    let named: Vec<I> = all
+        .iter()
+        .filter(|(_, name)| *name == wanted)
+        .map(|(id, _)| *id)
+        .collect();
+    let could_begin_an_id = !wanted.is_empty()
+        && wanted
+            .bytes()
+            .all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase());
     if !named.is_empty() || !could_begin_an_id {
         return named;
     }
-    all.iter().filter(|(id, _)| id.to_string().starts_with(wanted)).map(|(id, _)| *id).collect()
+    all.iter()
+        .filter(|(id, _)| id.to_string().starts_with(wanted))
+        .map(|(id, _)| *id)
+        .collect()
 }
 
 /// Finds all objects that any of the names means.
@@ -306,7 +323,10 @@ pub fn find_all<I>(wanted: &[String], all: &[(I, &str)]) -> BTreeSet<I>
 where
     I: Copy + Ord + std::fmt::Display + std::str::FromStr,
 {
-    wanted.iter().flat_map(|name| find(name, all, name.parse().ok())).collect()
+    wanted
+        .iter()
+        .flat_map(|name| find(name, all, name.parse().ok()))
+        .collect()
 }
 
 /// The health of the cluster, for `shoal status` and monitoring.
@@ -453,24 +473,104 @@ mod tests {
     fn the_effective_state_combines_desired_reported_and_node_state() {
         for (name, node, desired, last_seen, reported, down, want) in [
             ("no node fits", None, Running, None, None, false, Pending),
-            ("given up without a node", None, Shutdown, None, None, false, Shutdown),
-            ("not heard of yet", Some(1), Running, None, None, false, Assigned),
-            ("runs", Some(1), Running, None, Some(Running), false, Running),
-            ("its node is gone", Some(1), Running, None, Some(Running), true, Orphaned),
-            ("ended before its node was gone", Some(1), Running, None, Some(Failed), true, Failed),
-            ("moved away from a lost node", Some(1), Shutdown, Some(Running), None, true, Orphaned),
-            ("being stopped", Some(1), Shutdown, None, Some(Running), false, Running),
-            ("cleaned up", Some(1), Shutdown, Some(Running), None, false, Shutdown),
-            ("cleaned up after its end", Some(1), Shutdown, Some(Complete), None, false, Complete),
+            (
+                "given up without a node",
+                None,
+                Shutdown,
+                None,
+                None,
+                false,
+                Shutdown,
+            ),
+            (
+                "not heard of yet",
+                Some(1),
+                Running,
+                None,
+                None,
+                false,
+                Assigned,
+            ),
+            (
+                "runs",
+                Some(1),
+                Running,
+                None,
+                Some(Running),
+                false,
+                Running,
+            ),
+            (
+                "its node is gone",
+                Some(1),
+                Running,
+                None,
+                Some(Running),
+                true,
+                Orphaned,
+            ),
+            (
+                "ended before its node was gone",
+                Some(1),
+                Running,
+                None,
+                Some(Failed),
+                true,
+                Failed,
+            ),
+            (
+                "moved away from a lost node",
+                Some(1),
+                Shutdown,
+                Some(Running),
+                None,
+                true,
+                Orphaned,
+            ),
+            (
+                "being stopped",
+                Some(1),
+                Shutdown,
+                None,
+                Some(Running),
+                false,
+                Running,
+            ),
+            (
+                "cleaned up",
+                Some(1),
+                Shutdown,
+                Some(Running),
+                None,
+                false,
+                Shutdown,
+            ),
+            (
+                "cleaned up after its end",
+                Some(1),
+                Shutdown,
+                Some(Complete),
+                None,
+                false,
+                Complete,
+            ),
         ] {
             let report = reported.map(report);
-            assert_eq!(effective_state(&task(node, desired, last_seen), report.as_ref(), down), want, "{name}");
+            assert_eq!(
+                effective_state(&task(node, desired, last_seen), report.as_ref(), down),
+                want,
+                "{name}"
+            );
         }
     }
 
     #[test]
     fn names_take_precedence_over_id_prefixes() {
-        let all = [(ServiceId(1), "web"), (ServiceId(2), "00"), (ServiceId(3), "web")];
+        let all = [
+            (ServiceId(1), "web"),
+            (ServiceId(2), "00"),
+            (ServiceId(3), "web"),
+        ];
         let parse = |text: &str| text.parse().ok();
         assert_eq!(find("00", &all, parse("00")), [ServiceId(2)]);
         assert_eq!(find("000", &all, parse("000")).len(), 3);

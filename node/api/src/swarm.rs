@@ -24,7 +24,10 @@ pub(super) fn routes() -> Router<Api> {
         .route("/swarm/join", post(cluster::join))
         .route("/swarm/leave", post(cluster::leave))
         .route("/swarm/update", post(cluster::update))
-        .route("/swarm/unlock", post(cluster::unlock).layer(DefaultBodyLimit::max(cluster::UNLOCK_BYTES_MAX)))
+        .route(
+            "/swarm/unlock",
+            post(cluster::unlock).layer(DefaultBodyLimit::max(cluster::UNLOCK_BYTES_MAX)),
+        )
         .route("/swarm/unlockkey", get(cluster::unlock_key))
         .route("/nodes", get(nodes::list))
         .route("/nodes/{id}", get(nodes::inspect).delete(nodes::remove))
@@ -34,7 +37,10 @@ pub(super) fn routes() -> Router<Api> {
         .route("/networks/prune", post(networks::prune))
         .route("/networks/{id}/connect", post(networks::connect))
         .route("/networks/{id}/disconnect", post(networks::disconnect))
-        .route("/networks/{id}", get(networks::inspect).delete(networks::remove))
+        .route(
+            "/networks/{id}",
+            get(networks::inspect).delete(networks::remove),
+        )
         .merge(services::routes())
         .merge(tasks::routes())
         .merge(secrets_configs::routes(Kind::Secret))

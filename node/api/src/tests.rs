@@ -24,7 +24,9 @@ use shoal_containers::driver::container_manager::ContainerManager;
 use shoal_containers::driver::exec::{ExecProcess, Program};
 use shoal_containers::driver::inventory::Inventory;
 use shoal_containers::driver::volumes::Volumes;
-use shoal_containers::driver::{DriverError, ImageInfo, LogLine, LogQuery, LogStream, Processes, RemovedImage};
+use shoal_containers::driver::{
+    DriverError, ImageInfo, LogLine, LogQuery, LogStream, Processes, RemovedImage,
+};
 use shoal_containers::moves::Moves;
 use shoal_control::core::catalog::write_rules;
 use shoal_control::overlay::Attachment;
@@ -41,25 +43,30 @@ use shoal_protocol::settings::ClusterSettings;
 use shoal_protocol::spec::{Availability, PortConfig};
 use shoal_protocol::token::Role;
 use shoal_protocol::value::{
-    self, ClusterObject, NodeObject, NodeStatus, Progress, ServiceObject, Slot, SlotTask, TaskReport, UpdateState,
+    self, ClusterObject, NodeObject, NodeStatus, Progress, ServiceObject, Slot, SlotTask,
+    TaskReport, UpdateState,
 };
 use shoal_protocol::write::{Write, WriteError, Written};
-use shoal_protocol::{ClusterId, Key, Kind, Level, NodeId, ObjectId, ServiceId, Stamp, TaskId, TaskState, WallTime};
+use shoal_protocol::{
+    ClusterId, Key, Kind, Level, NodeId, ObjectId, ServiceId, Stamp, TaskId, TaskState, WallTime,
+};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 use crate::backend::{
-    AddressReservation, ClusterUpdate, InitOptions, JoinOptions, LocalBackend, LogLines, LogsBackend, ProxyBackend,
-    ShoalBackend, SnapshotBackend, SwarmBackend, SystemBackend,
+    AddressReservation, ClusterUpdate, InitOptions, JoinOptions, LocalBackend, LogLines,
+    LogsBackend, ProxyBackend, ShoalBackend, SnapshotBackend, SwarmBackend, SystemBackend,
 };
 use crate::server::frames;
 use crate::server::listen::UnixSocket;
 use crate::snapshot::NodeState;
 use crate::snapshot::source::Source;
 use crate::snapshot::status::{LeaseFacts, NodeFacts, StatusFacts};
-use crate::{ApiError, DockerProxy, EventBus, Metrics, Snapshot, SnapshotQuery, StatusReport, router};
+use crate::{
+    ApiError, DockerProxy, EventBus, Metrics, Snapshot, SnapshotQuery, StatusReport, router,
+};
 
 mod docker_proxy;
 mod events;
@@ -109,16 +116,29 @@ struct FakeBackend {
 }
 
 fn put(store: &mut Store, key: Key, value: &value::Value) {
-    let stamp = Stamp { lineage: 0, epoch: 1, seq: store.stamp(&key).map_or(1, |stamp| stamp.seq + 1) };
+    let stamp = Stamp {
+        lineage: 0,
+        epoch: 1,
+        seq: store.stamp(&key).map_or(1, |stamp| stamp.seq + 1),
+    };
     let author = key.status_of().unwrap_or(ME);
     store.put(key, stamp, author, Some(value)).unwrap();
 }
 
 fn node(store: &mut Store, id: NodeId, hostname: &str, role: &str) {
     let spec = format!(r#"{{"Labels":{{"zone":"a"}},"Role":"{role}","Availability":"active"}}"#);
-    let object = NodeObject { index: 4, created: WallTime(1), updated: WallTime(2), spec };
+    let object = NodeObject {
+        index: 4,
+        created: WallTime(1),
+        updated: WallTime(2),
+        spec,
+    };
     put(store, Key::Node(id), &value::Value::Node(object));
-    put(store, Key::NodeStatus(id), &value::Value::NodeStatus(status_of(hostname)));
+    put(
+        store,
+        Key::NodeStatus(id),
+        &value::Value::NodeStatus(status_of(hostname)),
+    );
 }
 
 fn status_of(hostname: &str) -> NodeStatus {
@@ -136,9 +156,10 @@ fn status_of(hostname: &str) -> NodeStatus {
 }
 
 fn service(store: &mut Store, id: ServiceId, spec: &str, index: u64) {
-    let ports: Vec<PortConfig> =
-        serde_json::from_value(serde_json::from_str::<Value>(spec).unwrap()["EndpointSpec"]["Ports"].clone())
-            .unwrap_or_default();
+    let ports: Vec<PortConfig> = serde_json::from_value(
+        serde_json::from_str::<Value>(spec).unwrap()["EndpointSpec"]["Ports"].clone(),
+    )
+    .unwrap_or_default();
     let object = ServiceObject {
         index,
         created: WallTime(1_795_398_702_500_000_000),
@@ -156,7 +177,13 @@ fn service(store: &mut Store, id: ServiceId, spec: &str, index: u64) {
     put(store, Key::Service(id), &value::Value::Service(object));
 }
 
-fn slot(store: &mut Store, service: ServiceId, number: u32, node: Option<NodeId>, state: Option<TaskState>) {
+fn slot(
+    store: &mut Store,
+    service: ServiceId,
+    number: u32,
+    node: Option<NodeId>,
+    state: Option<TaskState>,
+) {
     let id = TaskId(u128::from(number) + service.0 * 1_000_000);
     let task = SlotTask {
         id,
@@ -164,14 +191,27 @@ fn slot(store: &mut Store, service: ServiceId, number: u32, node: Option<NodeId>
         desired: TaskState::Running,
         created: WallTime(1_795_398_703_000_000_000),
         index: 1,
-        template: r#"{"ContainerSpec":{"Image":"lab/web:1","Init":false}}"#.to_owned().into(),
-        ports: store.service(service).map(|service| service.ports.clone()).unwrap_or_default(),
-        note: if node.is_none() { "no suitable node (1 node not ready)".to_owned() } else { String::new() },
+        template: r#"{"ContainerSpec":{"Image":"lab/web:1","Init":false}}"#
+            .to_owned()
+            .into(),
+        ports: store
+            .service(service)
+            .map(|service| service.ports.clone())
+            .unwrap_or_default(),
+        note: if node.is_none() {
+            "no suitable node (1 node not ready)".to_owned()
+        } else {
+            String::new()
+        },
         last_seen: None,
         generic: Default::default(),
     };
     let name = SlotName::Replica(number);
-    put(store, Key::Slot(service, name), &value::Value::Slot(Slot { tasks: vec![task] }));
+    put(
+        store,
+        Key::Slot(service, name),
+        &value::Value::Slot(Slot { tasks: vec![task] }),
+    );
     if let (Some(node), Some(state)) = (node, state) {
         let report = TaskReport {
             service,
@@ -187,7 +227,11 @@ fn slot(store: &mut Store, service: ServiceId, number: u32, node: Option<NodeId>
             networks: Default::default(),
             keeps_data: false,
         };
-        put(store, Key::TaskStatus(node, id), &value::Value::TaskReport(report));
+        put(
+            store,
+            Key::TaskStatus(node, id),
+            &value::Value::TaskReport(report),
+        );
     }
 }
 
@@ -196,7 +240,11 @@ impl FakeBackend {
         let mut store = Store::new();
         let root = "-----BEGIN CERTIFICATE-----\n".to_owned();
         let first = ClusterObject::first(ClusterId(5), ME, root, vec![1], WallTime(1));
-        let cluster = ClusterObject { index: 3, updated: WallTime(2), ..first };
+        let cluster = ClusterObject {
+            index: 3,
+            updated: WallTime(2),
+            ..first
+        };
         put(&mut store, Key::Cluster, &value::Value::Cluster(cluster));
         node(&mut store, ME, "n1", "manager");
         node(&mut store, OTHER, "n2", "worker");
@@ -229,12 +277,20 @@ impl FakeBackend {
     }
 
     fn state(&self, node: NodeId) -> NodeState {
-        if node == OTHER { self.other_state } else { NodeState::Ready }
+        if node == OTHER {
+            self.other_state
+        } else {
+            NodeState::Ready
+        }
     }
 }
 
 fn line(text: &str, stream: LogStream) -> Result<LogLine, DriverError> {
-    Ok(LogLine { stream, time: WallTime(0), bytes: Bytes::copy_from_slice(text.as_bytes()) })
+    Ok(LogLine {
+        stream,
+        time: WallTime(0),
+        bytes: Bytes::copy_from_slice(text.as_bytes()),
+    })
 }
 
 impl SystemBackend for FakeBackend {
@@ -267,8 +323,15 @@ impl SnapshotBackend for FakeBackend {
         }
         let store = self.store.lock();
         let state = |node| self.state(node);
-        Ok(Source { store: &store, me: ME, role: self.role, leader: Some(ME), rotating: false, state: &state }
-            .snapshot(&want))
+        Ok(Source {
+            store: &store,
+            me: ME,
+            role: self.role,
+            leader: Some(ME),
+            rotating: false,
+            state: &state,
+        }
+        .snapshot(&want))
     }
 
     async fn watch_changes(&self) -> Result<watch::Receiver<()>, ApiError> {
@@ -276,20 +339,32 @@ impl SnapshotBackend for FakeBackend {
     }
 
     async fn status(&self) -> Result<StatusReport, ApiError> {
-        let nodes =
-            [ME, OTHER].map(|id| NodeFacts { id, state: self.state(id), status: None, digest: Some(1), link: None });
+        let nodes = [ME, OTHER].map(|id| NodeFacts {
+            id,
+            state: self.state(id),
+            status: None,
+            digest: Some(1),
+            link: None,
+        });
         Ok(StatusReport::new(&StatusFacts {
             cluster: Some(ClusterId(5)),
             me: ME,
             quorum: true,
             voters: VoterSet::default(),
-            leases: vec![LeaseFacts { lease: LeaseId::CATALOG, holder: Some((ME, 1)), expires_in: None }],
+            leases: vec![LeaseFacts {
+                lease: LeaseId::CATALOG,
+                holder: Some((ME, 1)),
+                expires_in: None,
+            }],
             nodes: nodes.to_vec(),
             level: Level::CURRENT,
             quarantined: 0,
             failures: Vec::new(),
             notes: Vec::new(),
-            certificate: Validity { expires: WallTime(u64::MAX), lifetime: std::time::Duration::MAX },
+            certificate: Validity {
+                expires: WallTime(u64::MAX),
+                lifetime: std::time::Duration::MAX,
+            },
             now: WallTime(0),
         }))
     }
@@ -304,7 +379,11 @@ impl ProxyBackend for FakeBackend {
     async fn forward(&self, node: NodeId, request: Request) -> Result<Response, ApiError> {
         assert_eq!(node, OTHER);
         if request.uri().path().contains("/exec") {
-            self.peer_requests.lock().push(format!("{} {}", request.method(), request.uri().path()));
+            self.peer_requests.lock().push(format!(
+                "{} {}",
+                request.method(),
+                request.uri().path()
+            ));
             return Ok("{}".into_response());
         }
         if request.method() == Method::POST {
@@ -313,17 +392,28 @@ impl ProxyBackend for FakeBackend {
             return Ok("{\"stream\":\"Loaded image: lab/web:1\\n\"}\n".into_response());
         }
         if request.uri().path() == "/shoal/networks/check" {
-            return Ok(format!("[{{\"Error\":\"asked for {}\"}}]", request.uri().query().unwrap()).into_response());
+            return Ok(format!(
+                "[{{\"Error\":\"asked for {}\"}}]",
+                request.uri().query().unwrap()
+            )
+            .into_response());
         }
         if request.uri().path() == "/shoal/stats" {
             return Ok(r#"[{"Tasks": [{"Name": "web.2"}]}]"#.into_response());
         }
         assert!(request.uri().path().ends_with("/logs"), "{}", request.uri());
         assert!(request.headers().contains_key("x-shoal-forwarded"));
-        self.peer_requests.lock().push(request.uri().query().unwrap_or_default().to_owned());
-        let remote = Body::from(frames::frame(LogStream::Stdout, &[b"1970-01-01T00:00:00.000000000Z far \n"]));
+        self.peer_requests
+            .lock()
+            .push(request.uri().query().unwrap_or_default().to_owned());
+        let remote = Body::from(frames::frame(
+            LogStream::Stdout,
+            &[b"1970-01-01T00:00:00.000000000Z far \n"],
+        ));
         let response = self.peer_responses.lock().pop_front();
-        response.unwrap_or(Ok(remote)).map(IntoResponse::into_response)
+        response
+            .unwrap_or(Ok(remote))
+            .map(IntoResponse::into_response)
     }
 }
 
@@ -340,15 +430,35 @@ impl SwarmBackend for FakeBackend {
                 service(&mut store, *id, spec, 1);
                 1
             }
-            Write::UpdateService { id, version, spec, rollback, .. } => {
-                service(&mut store, *id, if *rollback { SPEC } else { spec }, version + 1);
+            Write::UpdateService {
+                id,
+                version,
+                spec,
+                rollback,
+                ..
+            } => {
+                service(
+                    &mut store,
+                    *id,
+                    if *rollback { SPEC } else { spec },
+                    version + 1,
+                );
                 version + 1
             }
-            Write::CreateObject { .. } | Write::UpdateObject { .. } | Write::RemoveObject { .. } => {
-                let at = write_rules::WriteVersion { index: store.last_index() + 1, wall: WallTime(7_000_000_000) };
+            Write::CreateObject { .. }
+            | Write::UpdateObject { .. }
+            | Write::RemoveObject { .. } => {
+                let at = write_rules::WriteVersion {
+                    index: store.last_index() + 1,
+                    wall: WallTime(7_000_000_000),
+                };
                 let decision = write_rules::plan_write(&write, &store, |_| false, at)?;
                 for (key, value) in decision.changes {
-                    let stamp = Stamp { lineage: 0, epoch: 1, seq: store.stamp(&key).map_or(1, |stamp| stamp.seq + 1) };
+                    let stamp = Stamp {
+                        lineage: 0,
+                        epoch: 1,
+                        seq: store.stamp(&key).map_or(1, |stamp| stamp.seq + 1),
+                    };
                     store.put(key, stamp, ME, value.as_ref()).unwrap();
                 }
                 warnings = decision.written.warnings;
@@ -363,11 +473,23 @@ impl SwarmBackend for FakeBackend {
     async fn seal(&self, _: Purpose, data: Zeroizing<Vec<u8>>) -> Result<Sealed, WriteError> {
         // This stands in for encryption: enough to see that it was applied.
         let hidden: Vec<u8> = data.iter().map(|byte| byte ^ 0x55).collect();
-        Ok(Sealed { key_generation: 1, data: [&[0; object::SEAL_BYTES], hidden.as_slice()].concat() })
+        Ok(Sealed {
+            key_generation: 1,
+            data: [&[0; object::SEAL_BYTES], hidden.as_slice()].concat(),
+        })
     }
 
-    async fn secret_equals(&self, id: ObjectId, data: Zeroizing<Vec<u8>>) -> Result<bool, WriteError> {
-        let stored = self.store.lock().object_with_data(Kind::Secret, id).unwrap().data;
+    async fn secret_equals(
+        &self,
+        id: ObjectId,
+        data: Zeroizing<Vec<u8>>,
+    ) -> Result<bool, WriteError> {
+        let stored = self
+            .store
+            .lock()
+            .object_with_data(Kind::Secret, id)
+            .unwrap()
+            .data;
         Ok(stored == self.seal(id.into(), data).await?.data)
     }
 
@@ -388,7 +510,10 @@ impl SwarmBackend for FakeBackend {
     async fn unlock(&self, key: UnlockKey) -> Result<(), ApiError> {
         match Some(key) == self.lock {
             true => Ok(()),
-            false => Err(ApiError::new(StatusCode::UNAUTHORIZED, "swarm could not be unlocked: invalid key provided")),
+            false => Err(ApiError::new(
+                StatusCode::UNAUTHORIZED,
+                "swarm could not be unlocked: invalid key provided",
+            )),
         }
     }
 
@@ -398,24 +523,34 @@ impl SwarmBackend for FakeBackend {
     }
 
     async fn join_tokens(&self) -> Result<JoinTokens, ApiError> {
-        Ok(JoinTokens { worker: "SWMTKN-1-w".to_owned(), manager: "SWMTKN-1-m".to_owned() })
+        Ok(JoinTokens {
+            worker: "SWMTKN-1-w".to_owned(),
+            manager: "SWMTKN-1-m".to_owned(),
+        })
     }
 
     async fn rotate(&self, what: ClusterUpdate, version: u64) -> Result<Written, WriteError> {
         assert_eq!(version, 3);
         self.rotations.lock().push(what);
-        Ok(Written { index: 4, warnings: Vec::new() })
+        Ok(Written {
+            index: 4,
+            warnings: Vec::new(),
+        })
     }
 }
 
 #[async_trait]
 impl LocalBackend for FakeBackend {
     async fn inventory(&self) -> Result<Arc<dyn Inventory>, ApiError> {
-        self.inventory.clone().ok_or_else(|| ApiError::unsupported("looking at containers"))
+        self.inventory
+            .clone()
+            .ok_or_else(|| ApiError::unsupported("looking at containers"))
     }
 
     async fn container_manager(&self) -> Result<Arc<dyn ContainerManager>, ApiError> {
-        Err(ApiError::unsupported("keeping containers with this node's driver"))
+        Err(ApiError::unsupported(
+            "keeping containers with this node's driver",
+        ))
     }
 
     async fn execute(&self, task: TaskId, _: &Program) -> Result<ExecProcess, DriverError> {
@@ -428,7 +563,10 @@ impl LocalBackend for FakeBackend {
 
     async fn processes(&self, _: TaskId, ps_args: &str) -> Result<Processes, DriverError> {
         let rows = vec![vec!["7".to_owned(), ps_args.to_owned()]];
-        Ok(Processes { titles: vec!["PID".to_owned(), "CMD".to_owned()], rows })
+        Ok(Processes {
+            titles: vec!["PID".to_owned(), "CMD".to_owned()],
+            rows,
+        })
     }
 
     async fn remove_container(&self, _: TaskId) -> Result<(), DriverError> {
@@ -446,14 +584,22 @@ impl LocalBackend for FakeBackend {
         Ok(vec![image])
     }
 
-    async fn load_image(&self, mut archive: Box<dyn AsyncRead + Send + Unpin>) -> Result<Vec<String>, DriverError> {
+    async fn load_image(
+        &self,
+        mut archive: Box<dyn AsyncRead + Send + Unpin>,
+    ) -> Result<Vec<String>, DriverError> {
         let mut bytes = vec![0; 4];
         let read = archive.read_exact(&mut bytes).await;
         read.map_err(|error| DriverError::Invalid(error.to_string()))?;
         if bytes == b"full" {
-            return Err(DriverError::Full { path: "/data".into() });
+            return Err(DriverError::Full {
+                path: "/data".into(),
+            });
         }
-        archive.read_to_end(&mut bytes).await.map_err(|error| DriverError::Invalid(error.to_string()))?;
+        archive
+            .read_to_end(&mut bytes)
+            .await
+            .map_err(|error| DriverError::Invalid(error.to_string()))?;
         self.loaded.lock().push(bytes);
         Ok(vec!["lab/web:1".to_owned()])
     }
@@ -462,11 +608,20 @@ impl LocalBackend for FakeBackend {
         match image {
             "shoal/whoami:latest" => {
                 let deleted = force.then(|| "sha256:6d".to_owned());
-                Ok(RemovedImage { untagged: vec![image.to_owned()], deleted })
+                Ok(RemovedImage {
+                    untagged: vec![image.to_owned()],
+                    deleted,
+                })
             }
             "sha256:6d" => Err(DriverError::Refused("a container uses it".to_owned())),
-            "sha256:7e" => Ok(RemovedImage { untagged: vec!["lab/web:2".to_owned()], deleted: Some(image.to_owned()) }),
-            _ => Err(DriverError::NoSuchImage { image: image.to_owned(), node: "n1".to_owned() }),
+            "sha256:7e" => Ok(RemovedImage {
+                untagged: vec!["lab/web:2".to_owned()],
+                deleted: Some(image.to_owned()),
+            }),
+            _ => Err(DriverError::NoSuchImage {
+                image: image.to_owned(),
+                node: "n1".to_owned(),
+            }),
         }
     }
 
@@ -474,20 +629,42 @@ impl LocalBackend for FakeBackend {
         Ok(self.inventory().await?)
     }
 
-    async fn reserve_addresses(&self, networks: BTreeSet<ObjectId>) -> Result<AddressReservation, ApiError> {
+    async fn reserve_addresses(
+        &self,
+        networks: BTreeSet<ObjectId>,
+    ) -> Result<AddressReservation, ApiError> {
         let attachment = |network: ObjectId| {
-            let name = self.store.lock().object(Kind::Network, network).unwrap().name.clone();
+            let name = self
+                .store
+                .lock()
+                .object(Kind::Network, network)
+                .unwrap()
+                .name
+                .clone();
             let subnet = "10.0.1.0/24".parse().unwrap();
             let address = Ipv4Addr::new(10, 0, 1, 9);
             let gateway = Ipv4Addr::new(10, 0, 1, 1);
             let [engine_name, _] = engine_names(network, &name, subnet);
             (
-                Attachment { network, name, address, subnet, gateway, ipv6: None, mtu: 1420, is_internal: false },
+                Attachment {
+                    network,
+                    name,
+                    address,
+                    subnet,
+                    gateway,
+                    ipv6: None,
+                    mtu: 1420,
+                    is_internal: false,
+                },
                 engine_name,
             )
         };
         let id = TaskId(self.reserved.fetch_add(1, Ordering::SeqCst).into());
-        Ok(AddressReservation { id, node: ME, attachments: networks.into_iter().map(attachment).collect() })
+        Ok(AddressReservation {
+            id,
+            node: ME,
+            attachments: networks.into_iter().map(attachment).collect(),
+        })
     }
 
     async fn release_addresses(&self, _: TaskId) {
@@ -499,7 +676,11 @@ impl LocalBackend for FakeBackend {
 impl LogsBackend for FakeBackend {
     async fn logs(&self, task: TaskId, _: LogQuery) -> Result<LogLines, DriverError> {
         self.logs_read.lock().push(task);
-        Ok(stream::iter([line("hello\n", LogStream::Stdout), line("oops\n", LogStream::Stderr)]).boxed())
+        Ok(stream::iter([
+            line("hello\n", LogStream::Stdout),
+            line("oops\n", LogStream::Stderr),
+        ])
+        .boxed())
     }
 
     fn workers_read_all_logs(&self) -> bool {
@@ -525,7 +706,10 @@ impl ShoalBackend for FakeBackend {
         Err(ApiError::invalid("a majority answers"))
     }
 
-    async fn rebalance_status(&self, _: ServiceId) -> Result<shoal_protocol::docker_api::RebalanceStatus, ApiError> {
+    async fn rebalance_status(
+        &self,
+        _: ServiceId,
+    ) -> Result<shoal_protocol::docker_api::RebalanceStatus, ApiError> {
         Err(ApiError::unsupported("rebalancing"))
     }
 
@@ -533,11 +717,23 @@ impl ShoalBackend for FakeBackend {
         let store = self.store.lock();
         let records = store.keys().filter_map(|key| store.record(key)).collect();
         let key = ManagerKey::generate().unwrap();
-        Ok(Backup { created: NOW, key, applied: Default::default(), records })
+        Ok(Backup {
+            created: NOW,
+            key,
+            applied: Default::default(),
+            records,
+        })
     }
 
-    async fn restore(&self, backup: Backup, availability: Availability, force: bool) -> Result<(), ApiError> {
-        self.restored.lock().push((backup.records.len(), availability, force));
+    async fn restore(
+        &self,
+        backup: Backup,
+        availability: Availability,
+        force: bool,
+    ) -> Result<(), ApiError> {
+        self.restored
+            .lock()
+            .push((backup.records.len(), availability, force));
         Ok(())
     }
 
@@ -553,7 +749,10 @@ impl ShoalBackend for FakeBackend {
         Ok(Vec::new())
     }
 
-    async fn check_networks(&self, service: Option<String>) -> Result<Vec<TaskReachability>, ApiError> {
+    async fn check_networks(
+        &self,
+        service: Option<String>,
+    ) -> Result<Vec<TaskReachability>, ApiError> {
         if service.as_deref() == Some("silent") {
             return std::future::pending().await;
         }
@@ -584,11 +783,24 @@ impl Server {
         let path = dir.path().join("shoal.sock");
         let fake = Arc::new(fake);
         let router = router(fake.clone(), Arc::new(Metrics::new(registry)));
-        tokio::spawn(UnixSocket::bind(&path, false).unwrap().serve(router, std::future::pending()));
-        Self { fake, path, _dir: dir }
+        tokio::spawn(
+            UnixSocket::bind(&path, false)
+                .unwrap()
+                .serve(router, std::future::pending()),
+        );
+        Self {
+            fake,
+            path,
+            _dir: dir,
+        }
     }
 
-    async fn send(&self, method: Method, path: &str, body: impl Into<Bytes>) -> (StatusCode, Bytes) {
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: impl Into<Bytes>,
+    ) -> (StatusCode, Bytes) {
         let (parts, body) = self.send_for_parts(method, path, body).await;
         (parts.status, body)
     }
@@ -599,20 +811,36 @@ impl Server {
         path: &str,
         body: impl Into<Bytes>,
     ) -> (axum::http::response::Parts, Bytes) {
-        let request = Request::builder().method(method).uri(path).header("host", "x");
-        self.exchange(request.body(Body::from(body.into())).unwrap()).await
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("host", "x");
+        self.exchange(request.body(Body::from(body.into())).unwrap())
+            .await
     }
 
     /// Sends a request with registry credentials.
-    async fn send_with_auth(&self, auth: &str, method: Method, path: &str, body: &'static str) -> (StatusCode, Bytes) {
-        let request = Request::builder().method(method).uri(path).header("host", "x").header("X-Registry-Auth", auth);
+    async fn send_with_auth(
+        &self,
+        auth: &str,
+        method: Method,
+        path: &str,
+        body: &'static str,
+    ) -> (StatusCode, Bytes) {
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("host", "x")
+            .header("X-Registry-Auth", auth);
         let (parts, body) = self.exchange(request.body(Body::from(body)).unwrap()).await;
         (parts.status, body)
     }
 
     async fn exchange(&self, request: Request) -> (axum::http::response::Parts, Bytes) {
         let stream = UnixStream::connect(&self.path).await.unwrap();
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+            .await
+            .unwrap();
         tokio::spawn(connection);
         let (parts, body) = sender.send_request(request).await.unwrap().into_parts();
         (parts, body.collect().await.unwrap().to_bytes())
@@ -624,9 +852,17 @@ impl Server {
         serde_json::from_slice(&body).unwrap()
     }
 
-    async fn expect_error(&self, method: Method, path: &str, body: impl Into<Bytes>) -> (u16, String) {
+    async fn expect_error(
+        &self,
+        method: Method,
+        path: &str,
+        body: impl Into<Bytes>,
+    ) -> (u16, String) {
         let (status, body) = self.send(method, path, body).await;
         let message: Value = serde_json::from_slice(&body).unwrap();
-        (status.as_u16(), message["message"].as_str().unwrap().to_owned())
+        (
+            status.as_u16(),
+            message["message"].as_str().unwrap().to_owned(),
+        )
     }
 }

@@ -13,7 +13,8 @@ use futures::StreamExt;
 use shoal_control::task::admission::Capacity;
 use shoal_control::task::plan::container_plan;
 use shoal_control::task::{
-    Assignment, ContainerPlan, FoundContainer, FoundState, NodeIdentity, Running, ServiceAnnotations,
+    Assignment, ContainerPlan, FoundContainer, FoundState, NodeIdentity, Running,
+    ServiceAnnotations,
 };
 pub use shoal_images::testing::TestImage;
 use shoal_protocol::record::SlotName;
@@ -55,16 +56,30 @@ pub fn test_node() -> NodeIdentity {
 
 /// Checks the requirements for every driver, including the fake one. `node` is the identity that the driver was created
 /// with.
-pub async fn run(driver: &dyn Driver, node: &NodeIdentity, image: &TestImage) -> anyhow::Result<()> {
-    let suite = Suite { driver, node, image };
+pub async fn run(
+    driver: &dyn Driver,
+    node: &NodeIdentity,
+    image: &TestImage,
+) -> anyhow::Result<()> {
+    let suite = Suite {
+        driver,
+        node,
+        image,
+    };
     suite.images().await.context("images")?;
     suite.missing_image().await.context("a missing image")?;
     suite.prepare_is_idempotent().await.context("preparing")?;
-    suite.missing_sources().await.context("missing sources of mounts")?;
+    suite
+        .missing_sources()
+        .await
+        .context("missing sources of mounts")?;
     suite.start_is_idempotent().await.context("running")?;
     suite.exit_codes().await.context("ends")?;
     suite.stop_signals().await.context("stopping")?;
-    suite.kill_after_grace().await.context("stopping by force")?;
+    suite
+        .kill_after_grace()
+        .await
+        .context("stopping by force")?;
     suite.remove_is_idempotent().await.context("removing")?;
     suite.output().await.context("output")?;
     suite.follow_logs().await.context("following")?;
@@ -73,20 +88,37 @@ pub async fn run(driver: &dyn Driver, node: &NodeIdentity, image: &TestImage) ->
     suite.health().await.context("health")?;
     suite.leftovers().await.context("what is left")?;
     suite.remove_images().await.context("removing images")?;
-    suite.remove_used_images().await.context("removing images that containers use")
+    suite
+        .remove_used_images()
+        .await
+        .context("removing images that containers use")
 }
 
 /// Checks the requirements that only real containers can meet: user, directory, host name, a read-only root and other
 /// settings, a missing program, what programs expect, networks, mounts, secrets and configs, health checks inside the
 /// container, resource usage.
-pub async fn run_isolated(driver: &dyn Driver, node: &NodeIdentity, image: &TestImage) -> anyhow::Result<()> {
-    let suite = Suite { driver, node, image };
+pub async fn run_isolated(
+    driver: &dyn Driver,
+    node: &NodeIdentity,
+    image: &TestImage,
+) -> anyhow::Result<()> {
+    let suite = Suite {
+        driver,
+        node,
+        image,
+    };
     suite.images().await.context("images")?;
     suite.settings().await.context("settings")?;
-    suite.advanced_settings().await.context("further settings")?;
+    suite
+        .advanced_settings()
+        .await
+        .context("further settings")?;
     suite.missing_program().await.context("a missing program")?;
     suite.process_environment().await.context("programs")?;
-    suite.node_networks().await.context("networks of the node")?;
+    suite
+        .node_networks()
+        .await
+        .context("networks of the node")?;
     suite.mounts().await.context("mounts")?;
     suite.privileges().await.context("privileges")?;
     suite.files().await.context("secrets and configs")?;
@@ -104,20 +136,38 @@ struct Suite<'a> {
 impl Suite<'_> {
     async fn images(&self) -> anyhow::Result<()> {
         let capacity = with_timeout(self.driver.capacity()).await?;
-        ensure!(capacity.nano_cpus > 0 && capacity.memory_bytes > 0, "a node has something: {capacity:?}");
+        ensure!(
+            capacity.nano_cpus > 0 && capacity.memory_bytes > 0,
+            "a node has something: {capacity:?}"
+        );
         ensure!(!self.driver.engine().is_empty());
         for _ in 0..2 {
-            let references = with_timeout(self.driver.load_image(&mut &self.image.archive[..])).await?;
-            ensure!(references == [self.image.reference.clone()], "loading names the image: {references:?}");
+            let references =
+                with_timeout(self.driver.load_image(&mut &self.image.archive[..])).await?;
+            ensure!(
+                references == [self.image.reference.clone()],
+                "loading names the image: {references:?}"
+            );
         }
         let garbage = vec![7u8; 4096];
-        ensure!(with_timeout(self.driver.load_image(&mut &garbage[..])).await.is_err(), "garbage is no image");
+        ensure!(
+            with_timeout(self.driver.load_image(&mut &garbage[..]))
+                .await
+                .is_err(),
+            "garbage is no image"
+        );
 
         let images = with_timeout(self.driver.images()).await?;
-        let image = images.iter().find(|image| image.tags.contains(&self.image.reference));
+        let image = images
+            .iter()
+            .find(|image| image.tags.contains(&self.image.reference));
         let image = image.context("a loaded image is listed")?;
         let digits = image.id.strip_prefix("sha256:").unwrap_or_default();
-        ensure!(digits.len() == 64 && digits.bytes().all(|byte| byte.is_ascii_hexdigit()), "{}", image.id);
+        ensure!(
+            digits.len() == 64 && digits.bytes().all(|byte| byte.is_ascii_hexdigit()),
+            "{}",
+            image.id
+        );
         ensure!(image.size > 0);
         Ok(())
     }
@@ -127,7 +177,10 @@ impl Suite<'_> {
         plan.spec.image = "shoal-test/no-such-image:1".to_owned();
         match tokio::time::timeout(CALL_TIMEOUT * 4, self.driver.prepare(&plan)).await? {
             Err(error @ DriverError::NoSuchImage { .. }) => {
-                let want = format!("No such image: {} on {}", plan.spec.image, self.node.hostname);
+                let want = format!(
+                    "No such image: {} on {}",
+                    plan.spec.image, self.node.hostname
+                );
                 ensure!(error.to_string() == want, "{error}");
             }
             other => bail!("not refused: {other:?}"),
@@ -141,10 +194,19 @@ impl Suite<'_> {
         let first = with_timeout(self.driver.prepare(&plan)).await?;
         let second = with_timeout(self.driver.prepare(&plan)).await?;
         ensure!(first == second, "preparing twice makes one container");
-        ensure!(first.len() == 64 && first.bytes().all(|byte| byte.is_ascii_hexdigit()), "{first}");
-        let found = self.find(plan.task).await?.context("a prepared container is listed")?;
+        ensure!(
+            first.len() == 64 && first.bytes().all(|byte| byte.is_ascii_hexdigit()),
+            "{first}"
+        );
+        let found = self
+            .find(plan.task)
+            .await?
+            .context("a prepared container is listed")?;
         ensure!(found.state == FoundState::Created, "{found:?}");
-        ensure!((found.service, found.slot) == (plan.service, plan.slot), "{found:?}");
+        ensure!(
+            (found.service, found.slot) == (plan.service, plan.slot),
+            "{found:?}"
+        );
         self.remove(&plan).await
     }
 
@@ -152,12 +214,26 @@ impl Suite<'_> {
         let plan = self.plan(&format!("trap 'exit 0' TERM; echo up; {SLEEP}"));
         let running = self.start(&plan).await?;
         ensure!(running.pid > 1, "{running:?}");
-        ensure!(running.address.is_some_and(|address| !address.is_loopback()), "{running:?}");
+        ensure!(
+            running
+                .address
+                .is_some_and(|address| !address.is_loopback()),
+            "{running:?}"
+        );
         let age = wall_now().0.abs_diff(running.started.0);
-        ensure!(age < CALL_TIMEOUT.as_nanos() as u64, "started just now: {running:?}");
-        ensure!(with_timeout(self.driver.start(plan.task)).await? == running, "starting twice starts once");
+        ensure!(
+            age < CALL_TIMEOUT.as_nanos() as u64,
+            "started just now: {running:?}"
+        );
+        ensure!(
+            with_timeout(self.driver.start(plan.task)).await? == running,
+            "starting twice starts once"
+        );
 
-        let found = self.find(plan.task).await?.context("a running container is listed")?;
+        let found = self
+            .find(plan.task)
+            .await?
+            .context("a running container is listed")?;
         ensure!(found.state == FoundState::Running(running), "{found:?}");
         self.wait_for_line(&plan, "up").await?;
         with_timeout(self.driver.stop(plan.task)).await?;
@@ -172,29 +248,52 @@ impl Suite<'_> {
                 let exit = with_timeout(self.driver.wait(plan.task)).await?;
                 ensure!(exit.code == code, "{exit:?} and not {code}");
             }
-            let found = self.find(plan.task).await?.context("an ended container is listed")?;
-            ensure!(matches!(found.state, FoundState::Exited { code: got, .. } if got == code), "{found:?}");
-            with_timeout(self.driver.stop(plan.task)).await.context("stopping what has ended")?;
+            let found = self
+                .find(plan.task)
+                .await?
+                .context("an ended container is listed")?;
+            ensure!(
+                matches!(found.state, FoundState::Exited { code: got, .. } if got == code),
+                "{found:?}"
+            );
+            with_timeout(self.driver.stop(plan.task))
+                .await
+                .context("stopping what has ended")?;
             self.remove(&plan).await?;
         }
         Ok(())
     }
 
     async fn stop_signals(&self) -> anyhow::Result<()> {
-        for (signal, trap) in [("", "TERM"), ("SIGTERM", "TERM"), ("SIGUSR1", "USR1"), ("INT", "INT")] {
-            let mut plan = self.plan(&format!("trap 'echo asked; exit 5' {trap}; echo up; {SLEEP}"));
+        for (signal, trap) in [
+            ("", "TERM"),
+            ("SIGTERM", "TERM"),
+            ("SIGUSR1", "USR1"),
+            ("INT", "INT"),
+        ] {
+            let mut plan = self.plan(&format!(
+                "trap 'echo asked; exit 5' {trap}; echo up; {SLEEP}"
+            ));
             plan.spec.stop_signal = signal.to_owned();
             plan.stop_grace = CALL_TIMEOUT;
             self.start(&plan).await?;
             self.wait_for_line(&plan, "up").await?;
             let started = Instant::now();
-            let (exit, stopped) =
-                tokio::join!(with_timeout(self.driver.wait(plan.task)), with_timeout(self.driver.stop(plan.task)));
+            let (exit, stopped) = tokio::join!(
+                with_timeout(self.driver.wait(plan.task)),
+                with_timeout(self.driver.stop(plan.task))
+            );
             stopped.with_context(|| format!("stop by {signal:?}"))?;
             ensure!(exit?.code == 5, "the trap decides how it ends");
-            ensure!(started.elapsed() < CALL_TIMEOUT / 2, "it did not wait for the grace to pass");
+            ensure!(
+                started.elapsed() < CALL_TIMEOUT / 2,
+                "it did not wait for the grace to pass"
+            );
             let lines = self.lines(&plan, LogQuery::default()).await?;
-            ensure!(text(&lines, LogStream::Stdout) == ["up", "asked"], "{lines:?}");
+            ensure!(
+                text(&lines, LogStream::Stdout) == ["up", "asked"],
+                "{lines:?}"
+            );
             self.remove(&plan).await?;
         }
         Ok(())
@@ -207,7 +306,11 @@ impl Suite<'_> {
         self.wait_for_line(&plan, "up").await?;
         let started = Instant::now();
         with_timeout(self.driver.stop(plan.task)).await?;
-        ensure!(started.elapsed() >= SHORT_GRACE, "killed before its grace was over: {:?}", started.elapsed());
+        ensure!(
+            started.elapsed() >= SHORT_GRACE,
+            "killed before its grace was over: {:?}",
+            started.elapsed()
+        );
         let exit = with_timeout(self.driver.wait(plan.task)).await?;
         ensure!(exit.code == 137, "killed: {exit:?}");
         self.remove(&plan).await
@@ -215,19 +318,35 @@ impl Suite<'_> {
 
     async fn remove_is_idempotent(&self) -> anyhow::Result<()> {
         let plan = self.plan("echo up; sleep 1000");
-        with_timeout(self.driver.remove(plan.task)).await.context("what was never there")?;
+        with_timeout(self.driver.remove(plan.task))
+            .await
+            .context("what was never there")?;
         self.start(&plan).await?;
         self.wait_for_line(&plan, "up").await?;
         for _ in 0..2 {
             with_timeout(self.driver.remove(plan.task)).await?;
-            ensure!(self.find(plan.task).await?.is_none(), "what was removed is not listed");
+            ensure!(
+                self.find(plan.task).await?.is_none(),
+                "what was removed is not listed"
+            );
         }
         let wait = with_timeout(self.driver.wait(plan.task)).await;
-        ensure!(wait.is_err(), "what was removed cannot be waited for: {wait:?}");
+        ensure!(
+            wait.is_err(),
+            "what was removed cannot be waited for: {wait:?}"
+        );
         let start = with_timeout(self.driver.start(plan.task)).await;
-        ensure!(matches!(no_task(start), Some(task) if task == plan.task), "what was removed cannot be started");
-        let logs = with_timeout(self.driver.logs(plan.task, LogQuery::default())).await.map(|_| ());
-        ensure!(matches!(no_task(logs), Some(task) if task == plan.task), "what was removed has no output");
+        ensure!(
+            matches!(no_task(start), Some(task) if task == plan.task),
+            "what was removed cannot be started"
+        );
+        let logs = with_timeout(self.driver.logs(plan.task, LogQuery::default()))
+            .await
+            .map(|_| ());
+        ensure!(
+            matches!(no_task(logs), Some(task) if task == plan.task),
+            "what was removed has no output"
+        );
         Ok(())
     }
 
@@ -237,22 +356,69 @@ impl Suite<'_> {
         self.start(&plan).await?;
         with_timeout(self.driver.wait(plan.task)).await?;
         let lines = self.lines(&plan, LogQuery::default()).await?;
-        ensure!(text(&lines, LogStream::Stdout) == ["one", "three", "four"], "{lines:?}");
+        ensure!(
+            text(&lines, LogStream::Stdout) == ["one", "three", "four"],
+            "{lines:?}"
+        );
         ensure!(text(&lines, LogStream::Stderr) == ["two"], "{lines:?}");
-        ensure!(lines.iter().all(|line| line.bytes.ends_with(b"\n")), "{lines:?}");
+        ensure!(
+            lines.iter().all(|line| line.bytes.ends_with(b"\n")),
+            "{lines:?}"
+        );
         let slack = Duration::from_secs(1).as_nanos() as u64;
-        ensure!(lines.iter().all(|line| line.time.0 + slack >= before.0), "{lines:?}");
+        ensure!(
+            lines.iter().all(|line| line.time.0 + slack >= before.0),
+            "{lines:?}"
+        );
 
         for (tail, want) in [(0, 0), (1, 1), (2, 2), (100, 4)] {
-            let lines = self.lines(&plan, LogQuery { tail: Some(tail), ..LogQuery::default() }).await?;
-            ensure!(lines.len() == want, "the last {tail} of 4 lines are not {lines:?}");
-            ensure!(tail == 0 || lines.last().is_some_and(|line| &line.bytes[..] == b"four\n"), "{lines:?}");
+            let lines = self
+                .lines(
+                    &plan,
+                    LogQuery {
+                        tail: Some(tail),
+                        ..LogQuery::default()
+                    },
+                )
+                .await?;
+            ensure!(
+                lines.len() == want,
+                "the last {tail} of 4 lines are not {lines:?}"
+            );
+            ensure!(
+                tail == 0
+                    || lines
+                        .last()
+                        .is_some_and(|line| &line.bytes[..] == b"four\n"),
+                "{lines:?}"
+            );
         }
         let last = lines.iter().map(|line| line.time).max().unwrap_or_default();
-        let recent = self.lines(&plan, LogQuery { since: Some(last), ..LogQuery::default() }).await?;
-        ensure!(text(&recent, LogStream::Stdout) == ["four"] && recent.len() == 1, "since: {recent:?}");
+        let recent = self
+            .lines(
+                &plan,
+                LogQuery {
+                    since: Some(last),
+                    ..LogQuery::default()
+                },
+            )
+            .await?;
+        ensure!(
+            text(&recent, LogStream::Stdout) == ["four"] && recent.len() == 1,
+            "since: {recent:?}"
+        );
         let later = WallTime(last.0 + 60_000_000_000);
-        ensure!(self.lines(&plan, LogQuery { since: Some(later), ..LogQuery::default() }).await?.is_empty());
+        ensure!(
+            self.lines(
+                &plan,
+                LogQuery {
+                    since: Some(later),
+                    ..LogQuery::default()
+                }
+            )
+            .await?
+            .is_empty()
+        );
         self.remove(&plan).await
     }
 
@@ -260,15 +426,25 @@ impl Suite<'_> {
         let plan = self.plan("echo one; sleep 1.1; echo two; sleep 600");
         self.start(&plan).await?;
         self.wait_for_line(&plan, "one").await?;
-        let query = LogQuery { tail: Some(1), follow: true, ..LogQuery::default() };
+        let query = LogQuery {
+            tail: Some(1),
+            follow: true,
+            ..LogQuery::default()
+        };
         let mut lines = with_timeout(self.driver.logs(plan.task, query)).await?;
         for want in ["one", "two"] {
-            let line = tokio::time::timeout(CALL_TIMEOUT, lines.next()).await?.context("the output ended early")??;
-            ensure!(text(std::slice::from_ref(&line), LogStream::Stdout) == [want], "{line:?} is not {want}");
+            let line = tokio::time::timeout(CALL_TIMEOUT, lines.next())
+                .await?
+                .context("the output ended early")??;
+            ensure!(
+                text(std::slice::from_ref(&line), LogStream::Stdout) == [want],
+                "{line:?} is not {want}"
+            );
         }
         with_timeout(self.driver.stop(plan.task)).await?;
-        let end =
-            tokio::time::timeout(CALL_TIMEOUT, lines.next()).await.context("the end of a container ends its output")?;
+        let end = tokio::time::timeout(CALL_TIMEOUT, lines.next())
+            .await
+            .context("the end of a container ends its output")?;
         ensure!(end.is_none(), "{end:?} was never written");
         self.remove(&plan).await
     }
@@ -290,13 +466,20 @@ impl Suite<'_> {
         ] {
             ensure!(got.contains(&want), "{want} is not in {got:?}");
         }
-        ensure!(got.iter().any(|variable| variable.starts_with("PATH=")), "a path is set: {got:?}");
+        ensure!(
+            got.iter().any(|variable| variable.starts_with("PATH=")),
+            "a path is set: {got:?}"
+        );
         self.remove(&plan).await
     }
 
     async fn limits(&self) -> anyhow::Result<()> {
         let mut plan = self.plan("echo fine");
-        plan.limits = Limits { nano_cpus: 500_000_000, memory_bytes: 64 << 20, pids: 32 };
+        plan.limits = Limits {
+            nano_cpus: 500_000_000,
+            memory_bytes: 64 << 20,
+            pids: 32,
+        };
         self.start(&plan).await?;
         let exit = with_timeout(self.driver.wait(plan.task)).await?;
         ensure!(exit.code == 0, "{exit:?}");
@@ -322,7 +505,10 @@ impl Suite<'_> {
         plan.spec.command = vec!["/no/such/program".to_owned()];
         plan.spec.args = Vec::new();
         let started = self.start(&plan).await;
-        ensure!(started.is_err(), "a program that is not there was started: {started:?}");
+        ensure!(
+            started.is_err(),
+            "a program that is not there was started: {started:?}"
+        );
         self.remove(&plan).await
     }
 
@@ -342,12 +528,21 @@ impl Suite<'_> {
             },
             ..TaskTemplate::default()
         };
-        plan_of(ServiceId(fresh_id()), TaskId(fresh_id()), &template, self.node)
+        plan_of(
+            ServiceId(fresh_id()),
+            TaskId(fresh_id()),
+            &template,
+            self.node,
+        )
     }
 
     async fn start(&self, plan: &ContainerPlan) -> anyhow::Result<Running> {
-        let id = with_timeout(self.driver.prepare(plan)).await.context("prepare")?;
-        let running = with_timeout(self.driver.start(plan.task)).await.context("start")?;
+        let id = with_timeout(self.driver.prepare(plan))
+            .await
+            .context("prepare")?;
+        let running = with_timeout(self.driver.start(plan.task))
+            .await
+            .context("start")?;
         ensure!(running.container_id == id, "{running:?} is not {id}");
         Ok(running)
     }
@@ -362,36 +557,55 @@ impl Suite<'_> {
     }
 
     async fn remove(&self, plan: &ContainerPlan) -> anyhow::Result<()> {
-        with_timeout(self.driver.remove(plan.task)).await.context("remove")
+        with_timeout(self.driver.remove(plan.task))
+            .await
+            .context("remove")
     }
 
     async fn find(&self, task: TaskId) -> anyhow::Result<Option<FoundContainer>> {
-        Ok(with_timeout(self.driver.list()).await?.into_iter().find(|found| found.task == task))
+        Ok(with_timeout(self.driver.list())
+            .await?
+            .into_iter()
+            .find(|found| found.task == task))
     }
 
     async fn lines(&self, plan: &ContainerPlan, query: LogQuery) -> anyhow::Result<Vec<LogLine>> {
         let stream = with_timeout(self.driver.logs(plan.task, query)).await?;
         let lines: Vec<_> = tokio::time::timeout(CALL_TIMEOUT, stream.collect()).await?;
-        lines.into_iter().map(|line| line.map_err(anyhow::Error::from)).collect()
+        lines
+            .into_iter()
+            .map(|line| line.map_err(anyhow::Error::from))
+            .collect()
     }
 
     async fn wait_for_line(&self, plan: &ContainerPlan, want: &str) -> anyhow::Result<()> {
         let deadline = Instant::now() + CALL_TIMEOUT;
         loop {
             let lines = self.lines(plan, LogQuery::default()).await?;
-            if text(&lines, LogStream::Stdout).iter().any(|line| line == want) {
+            if text(&lines, LogStream::Stdout)
+                .iter()
+                .any(|line| line == want)
+            {
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "{want:?} was never written: {lines:?}");
+            ensure!(
+                Instant::now() < deadline,
+                "{want:?} was never written: {lines:?}"
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 }
 
-async fn with_timeout<T>(call: impl Future<Output = Result<T, DriverError>>) -> Result<T, DriverError> {
+async fn with_timeout<T>(
+    call: impl Future<Output = Result<T, DriverError>>,
+) -> Result<T, DriverError> {
     match tokio::time::timeout(CALL_TIMEOUT, call).await {
         Ok(result) => result,
-        Err(elapsed) => Err(DriverError::Failed { what: "call".to_owned(), source: elapsed.into() }),
+        Err(elapsed) => Err(DriverError::Failed {
+            what: "call".to_owned(),
+            source: elapsed.into(),
+        }),
     }
 }
 
@@ -427,18 +641,28 @@ fn fresh_id() -> u128 {
 }
 
 fn wall_now() -> WallTime {
-    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let elapsed = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     WallTime(u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX))
 }
 
 /// Returns the plan of the first task of a service. `template` must not contain placeholders such as `{{.Task.Name}}`.
-pub fn plan_of(service: ServiceId, task: TaskId, template: &TaskTemplate, node: &NodeIdentity) -> ContainerPlan {
+pub fn plan_of(
+    service: ServiceId,
+    task: TaskId,
+    template: &TaskTemplate,
+    node: &NodeIdentity,
+) -> ContainerPlan {
     let wanted = Assignment {
         service,
         slot: SlotName::Replica(1),
         desired: TaskState::Running,
         template: Ok(Arc::new(template.clone())),
-        annotations: Ok(ServiceAnnotations { name: "conformance".to_owned(), ..ServiceAnnotations::default() }),
+        annotations: Ok(ServiceAnnotations {
+            name: "conformance".to_owned(),
+            ..ServiceAnnotations::default()
+        }),
         attachments: Ok(Vec::new()),
         ports: Vec::new(),
         generic: Default::default(),

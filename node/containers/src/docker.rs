@@ -37,8 +37,8 @@ use tokio::sync::OnceCell;
 use crate::driver::standalone::StandaloneContainers;
 use crate::driver::volumes::Volumes;
 use crate::driver::{
-    Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, MISSING_DEVICE, PullProgress,
-    RemovedImage, remove_all,
+    Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery,
+    MISSING_DEVICE, PullProgress, RemovedImage, remove_all,
 };
 
 use self::egress::NodeBridge;
@@ -120,10 +120,18 @@ impl DockerDriver {
     /// Connects to an engine and negotiates the version of its API.
     pub async fn connect(config: DockerConfig) -> Result<Self, DriverError> {
         let host = config.host.as_deref().unwrap_or(HOST_DEFAULT);
-        let unreachable = |error| failed(&format!("failed to reach Docker Engine at {host}"), error);
-        let docker = Docker::connect_with_host(host).map_err(unreachable)?.with_timeout(REQUEST_TIMEOUT);
+        let unreachable =
+            |error| failed(&format!("failed to reach Docker Engine at {host}"), error);
+        let docker = Docker::connect_with_host(host)
+            .map_err(unreachable)?
+            .with_timeout(REQUEST_TIMEOUT);
         let docker = docker.negotiate_version().await.map_err(unreachable)?;
-        let version = docker.version().await.map_err(unreachable)?.version.unwrap_or_default();
+        let version = docker
+            .version()
+            .await
+            .map_err(unreachable)?
+            .version
+            .unwrap_or_default();
         let version = version.split('+').next().unwrap_or_default(); // without Debian's suffix
         let long_timeout = docker.clone().with_timeout(LONG_REQUEST_TIMEOUT);
         let engine = format!("docker {version}");
@@ -145,14 +153,24 @@ impl DockerDriver {
 
     fn filters(&self, task: Option<TaskId>) -> HashMap<&'static str, Vec<String>> {
         let mut labels = vec![format!("{LABEL_NODE}={}", self.config.node)];
-        labels.extend(self.config.cluster.map(|cluster| format!("{LABEL_CLUSTER}={cluster}")));
+        labels.extend(
+            self.config
+                .cluster
+                .map(|cluster| format!("{LABEL_CLUSTER}={cluster}")),
+        );
         labels.extend(task.map(|task| format!("{LABEL_TASK}={task}")));
         HashMap::from([("label", labels)])
     }
 
     async fn summaries(&self, task: Option<TaskId>) -> Result<Vec<ContainerSummary>, DriverError> {
-        let options = ListContainersOptionsBuilder::new().all(true).filters(&self.filters(task)).build();
-        self.docker.list_containers(Some(options)).await.map_err(|error| failed("failed to list containers", error))
+        let options = ListContainersOptionsBuilder::new()
+            .all(true)
+            .filters(&self.filters(task))
+            .build();
+        self.docker
+            .list_containers(Some(options))
+            .await
+            .map_err(|error| failed("failed to list containers", error))
     }
 
     async fn find(&self, task: TaskId) -> Result<Option<String>, DriverError> {
@@ -160,7 +178,11 @@ impl DockerDriver {
         if known.is_some() {
             return Ok(known);
         }
-        let id = self.summaries(Some(task)).await?.into_iter().find_map(|summary| summary.id);
+        let id = self
+            .summaries(Some(task))
+            .await?
+            .into_iter()
+            .find_map(|summary| summary.id);
         if let Some(id) = &id {
             self.container_ids().insert(task, id.clone());
         }
@@ -180,22 +202,38 @@ impl DockerDriver {
         failed(what, error)
     }
 
-    async fn inspect(&self, task: TaskId, id: &str) -> Result<ContainerInspectResponse, DriverError> {
+    async fn inspect(
+        &self,
+        task: TaskId,
+        id: &str,
+    ) -> Result<ContainerInspectResponse, DriverError> {
         let inspected = self.docker.inspect_container(id, None).await;
         inspected.map_err(|error| self.task_error(task, "failed to inspect container", error))
     }
 
     async fn create(&self, plan: &ContainerPlan, egress: Option<&Egress>) -> Result<String, Error> {
-        let options = CreateContainerOptionsBuilder::new().name(&plan.name).build();
+        let options = CreateContainerOptionsBuilder::new()
+            .name(&plan.name)
+            .build();
         let mut body = create::body(plan, plan.is_isolated || egress.is_some());
-        body.labels.get_or_insert_default().extend(egress.map(egress::label));
+        body.labels
+            .get_or_insert_default()
+            .extend(egress.map(egress::label));
         Ok(self.docker.create_container(Some(options), body).await?.id)
     }
 
-    async fn describe_container(&self, summary: ContainerSummary) -> Result<Option<FoundContainer>, DriverError> {
+    async fn describe_container(
+        &self,
+        summary: ContainerSummary,
+    ) -> Result<Option<FoundContainer>, DriverError> {
         let labels = summary.labels.unwrap_or_default();
         let label = |key: &str| labels.get(key).map(String::as_str).unwrap_or_default();
-        let ids = (label(LABEL_TASK).parse(), label(LABEL_SERVICE).parse(), slot(label(LABEL_SLOT)), summary.id);
+        let ids = (
+            label(LABEL_TASK).parse(),
+            label(LABEL_SERVICE).parse(),
+            slot(label(LABEL_SLOT)),
+            summary.id,
+        );
         let (Ok(task), Ok(service), Some(slot), Some(id)) = ids else {
             tracing::warn!(names = ?summary.names, "failed to read the labels of a container of this node");
             return Ok(None);
@@ -214,10 +252,18 @@ impl DockerDriver {
             if state.and_then(|state| state.running) == Some(true) {
                 FoundState::Running(self.adopt(task, &id, &inspected).await)
             } else {
-                FoundState::exited(exit_code(state.and_then(|state| state.exit_code).unwrap_or_default()))
+                FoundState::exited(exit_code(
+                    state.and_then(|state| state.exit_code).unwrap_or_default(),
+                ))
             }
         };
-        Ok(Some(FoundContainer { task, service, slot, state, networks: networks(label(LABEL_NETWORKS)) }))
+        Ok(Some(FoundContainer {
+            task,
+            service,
+            slot,
+            state,
+            networks: networks(label(LABEL_NETWORKS)),
+        }))
     }
 
     fn processes(&self) -> MutexGuard<'_, BTreeMap<TaskId, File>> {
@@ -228,9 +274,14 @@ impl DockerDriver {
     async fn adopt(&self, task: TaskId, id: &str, inspected: &ContainerInspectResponse) -> Running {
         let running = running(id, inspected);
         let process = format!("/proc/{}", running.pid);
-        match self.open_in_engine(&process, OFlags::PATH | OFlags::DIRECTORY).await {
+        match self
+            .open_in_engine(&process, OFlags::PATH | OFlags::DIRECTORY)
+            .await
+        {
             Ok(process) => drop(self.processes().insert(task, process)),
-            Err(error) => tracing::debug!(%task, %error, "failed to open the process of a container"),
+            Err(error) => {
+                tracing::debug!(%task, %error, "failed to open the process of a container")
+            }
         }
         self.connect_directly(task, inspected).await;
         running
@@ -240,7 +291,11 @@ impl DockerDriver {
     async fn describe_exit(&self, task: TaskId, id: &str, code: i32, error: String) -> Exit {
         let mut exit = Exit { code, error };
         if code == KILLED_CODE && exit.error.is_empty() {
-            let state = self.inspect(task, id).await.ok().and_then(|inspected| inspected.state);
+            let state = self
+                .inspect(task, id)
+                .await
+                .ok()
+                .and_then(|inspected| inspected.state);
             if state.and_then(|state| state.oom_killed) == Some(true) {
                 exit.error = "it ran out of memory".to_owned();
             }
@@ -264,32 +319,65 @@ impl Driver for DockerDriver {
     }
 
     fn limitation(&self) -> Option<String> {
-        self.node_bridge.get().and_then(|node_bridge| node_bridge.network.egress_problem())
+        self.node_bridge
+            .get()
+            .and_then(|node_bridge| node_bridge.network.egress_problem())
     }
 
     async fn close(&self) -> Result<(), DriverError> {
         // One failure must not leave the rest on this machine.
         let removed = remove_all(self).await.and(self.remove_node_bridge().await);
         let disconnected = self.disconnect_standalone().await;
-        let closed = self.config.overlay.close().await.map_err(|error| DriverError::Failed {
-            what: "failed to remove the cluster's networks".to_owned(),
-            source: error.into(),
-        });
-        removed.and(disconnected).and(closed).and(self.remove_networks().await)
+        let closed = self
+            .config
+            .overlay
+            .close()
+            .await
+            .map_err(|error| DriverError::Failed {
+                what: "failed to remove the cluster's networks".to_owned(),
+                source: error.into(),
+            });
+        removed
+            .and(disconnected)
+            .and(closed)
+            .and(self.remove_networks().await)
     }
 
     async fn capacity(&self) -> Result<Capacity, DriverError> {
-        let info = self.docker.info().await.map_err(|error| failed("failed to read the engine's resources", error))?;
-        let positive = |value: Option<i64>| value.and_then(|value| u64::try_from(value).ok()).unwrap_or_default();
-        Ok(Capacity { nano_cpus: positive(info.ncpu) * 1_000_000_000, memory_bytes: positive(info.mem_total) })
+        let info = self
+            .docker
+            .info()
+            .await
+            .map_err(|error| failed("failed to read the engine's resources", error))?;
+        let positive = |value: Option<i64>| {
+            value
+                .and_then(|value| u64::try_from(value).ok())
+                .unwrap_or_default()
+        };
+        Ok(Capacity {
+            nano_cpus: positive(info.ncpu) * 1_000_000_000,
+            memory_bytes: positive(info.mem_total),
+        })
     }
 
     async fn has_image(&self, image: &str) -> Result<bool, DriverError> {
         image::exists(&self.docker, image).await
     }
 
-    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>, arrived: &PullProgress) -> Result<(), DriverError> {
-        image::pull(&self.long_timeout, image, auth, &self.config.hostname, arrived).await
+    async fn pull(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+        arrived: &PullProgress,
+    ) -> Result<(), DriverError> {
+        image::pull(
+            &self.long_timeout,
+            image,
+            auth,
+            &self.config.hostname,
+            arrived,
+        )
+        .await
     }
 
     async fn prepare(&self, plan: &ContainerPlan) -> Result<String, DriverError> {
@@ -304,7 +392,9 @@ impl Driver for DockerDriver {
         volumes::check_options(&self.docker, plan).await?;
         let version = self.docker.client_version();
         create::check_mounts(plan, (version.major_version, version.minor_version))?;
-        if plan.is_isolated && create::breaks_internal_dns(self.engine.trim_start_matches("docker ")) {
+        if plan.is_isolated
+            && create::breaks_internal_dns(self.engine.trim_start_matches("docker "))
+        {
             let reason = "resolves no names for tasks that are only in internal networks: update it to 26.1.3 or later";
             return Err(DriverError::Refused(format!("{} {reason}", self.engine)));
         }
@@ -345,7 +435,9 @@ impl Driver for DockerDriver {
         await_attach::await_client(&self.long_timeout, &id, &self.inspect(task, &id).await?).await;
         if let Err(error) = self.docker.start_container(&id, None).await {
             return Err(match status(&error) {
-                Some(_) if error.to_string().contains(MISSING_DEVICE) => DriverError::Refused(message(error)),
+                Some(_) if error.to_string().contains(MISSING_DEVICE) => {
+                    DriverError::Refused(message(error))
+                }
                 Some(400) => DriverError::Invalid(message(error)),
                 Some(_) if is_port_conflict(&error) => DriverError::Refused(message(error)),
                 Some(_) | None => self.task_error(task, "failed to start container", error),
@@ -360,8 +452,13 @@ impl Driver for DockerDriver {
         let mut exits = Box::pin(self.long_timeout.wait_container(&id, None));
         match exits.next().await {
             Some(Ok(exit)) => {
-                let error = exit.error.and_then(|error| error.message).unwrap_or_default();
-                Ok(self.describe_exit(task, &id, exit_code(exit.status_code), error).await)
+                let error = exit
+                    .error
+                    .and_then(|error| error.message)
+                    .unwrap_or_default();
+                Ok(self
+                    .describe_exit(task, &id, exit_code(exit.status_code), error)
+                    .await)
             }
             Some(Err(Error::DockerContainerWaitError { error, code })) => {
                 Ok(self.describe_exit(task, &id, exit_code(code), error).await)
@@ -380,10 +477,16 @@ impl Driver for DockerDriver {
 
     fn has_exited(&self, task: TaskId) -> bool {
         // The open directory is empty once its process is gone, even if the PID is reused.
-        self.processes().get(&task).is_some_and(|process| statat(process, "stat", AtFlags::empty()).is_err())
+        self.processes()
+            .get(&task)
+            .is_some_and(|process| statat(process, "stat", AtFlags::empty()).is_err())
     }
 
-    async fn health(&self, task: TaskId, known: Option<HealthStatus>) -> Result<Option<HealthReport>, DriverError> {
+    async fn health(
+        &self,
+        task: TaskId,
+        known: Option<HealthStatus>,
+    ) -> Result<Option<HealthReport>, DriverError> {
         self.next_health(task, known).await
     }
 
@@ -394,8 +497,13 @@ impl Driver for DockerDriver {
     }
 
     async fn remove(&self, task: TaskId) -> Result<(), DriverError> {
-        let Some(id) = self.find(task).await? else { return Ok(()) };
-        let options = RemoveContainerOptionsBuilder::new().force(true).v(true).build();
+        let Some(id) = self.find(task).await? else {
+            return Ok(());
+        };
+        let options = RemoveContainerOptionsBuilder::new()
+            .force(true)
+            .v(true)
+            .build();
         let removed = match self.docker.remove_container(&id, Some(options)).await {
             Ok(()) => Ok(()),
             Err(error) => match status(&error) {
@@ -407,7 +515,9 @@ impl Driver for DockerDriver {
         if removed.is_ok() {
             self.container_ids().remove(&task);
             self.processes().remove(&task);
-            self.node_bridge.get().inspect(|node_bridge| node_bridge.release(task));
+            self.node_bridge
+                .get()
+                .inspect(|node_bridge| node_bridge.release(task));
         }
         removed
     }
@@ -436,7 +546,10 @@ impl Driver for DockerDriver {
         stats::sample(&self.docker, &self.container(task).await?).await
     }
 
-    async fn load_image(&self, archive: &mut (dyn AsyncRead + Send + Unpin)) -> Result<Vec<String>, DriverError> {
+    async fn load_image(
+        &self,
+        archive: &mut (dyn AsyncRead + Send + Unpin),
+    ) -> Result<Vec<String>, DriverError> {
         image::load(&self.long_timeout, archive).await
     }
 
@@ -465,14 +578,22 @@ impl DockerDriver {
                 }
             }
         };
-        tokio::time::timeout(REMOVAL_TIMEOUT, gone).await.unwrap_or_else(|elapsed| {
-            Err(DriverError::Failed { what: "failed to remove container".to_owned(), source: elapsed.into() })
-        })
+        tokio::time::timeout(REMOVAL_TIMEOUT, gone)
+            .await
+            .unwrap_or_else(|elapsed| {
+                Err(DriverError::Failed {
+                    what: "failed to remove container".to_owned(),
+                    source: elapsed.into(),
+                })
+            })
     }
 }
 
 fn slot(text: &str) -> Option<SlotName> {
-    text.parse().map(SlotName::Replica).or_else(|_| text.parse().map(SlotName::Node)).ok()
+    text.parse()
+        .map(SlotName::Replica)
+        .or_else(|_| text.parse().map(SlotName::Node))
+        .ok()
 }
 
 fn exit_code(code: i64) -> i32 {

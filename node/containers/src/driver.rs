@@ -115,7 +115,9 @@ impl DriverError {
 
     /// Returns the exit code of a container that failed to start. Source: moby, `setExitCodeFromError`.
     pub(crate) fn start_exit_code(&self) -> i32 {
-        let Self::CannotExecute { cause, .. } = self else { return 128 };
+        let Self::CannotExecute { cause, .. } = self else {
+            return 128;
+        };
         match cause {
             ExecFailure::NotFound => 127,
             ExecFailure::NotExecutable => 126,
@@ -124,16 +126,32 @@ impl DriverError {
 
     /// Returns the exit code of an exec that failed to start. Source: moby, `translateContainerdStartErr`.
     pub fn exec_exit_code(&self) -> i32 {
-        if matches!(self, Self::CannotExecute { cause: ExecFailure::NotFound, .. }) { 127 } else { 126 }
+        if matches!(
+            self,
+            Self::CannotExecute {
+                cause: ExecFailure::NotFound,
+                ..
+            }
+        ) {
+            127
+        } else {
+            126
+        }
     }
 
     /// Converts an error of the image store. `node` is the host name of this node.
     pub(crate) fn from_image(error: ImageError, node: &str) -> Self {
         match error {
             ImageError::Invalid(text) => Self::Invalid(text),
-            ImageError::Missing(image) => Self::NoSuchImage { image, node: node.to_owned() },
+            ImageError::Missing(image) => Self::NoSuchImage {
+                image,
+                node: node.to_owned(),
+            },
             ImageError::InUse(text) => Self::Refused(text),
-            ImageError::Io { what, source } => Self::Failed { what, source: source.into() },
+            ImageError::Io { what, source } => Self::Failed {
+                what,
+                source: source.into(),
+            },
         }
     }
 
@@ -141,7 +159,9 @@ impl DriverError {
     #[must_use]
     pub fn or_full(self, path: &Path) -> Self {
         match self {
-            Self::Failed { source, .. } if is_full(&*source) => Self::Full { path: path.to_owned() },
+            Self::Failed { source, .. } if is_full(&*source) => Self::Full {
+                path: path.to_owned(),
+            },
             other => other,
         }
     }
@@ -150,25 +170,43 @@ impl DriverError {
 fn is_full(error: &(dyn Error + 'static)) -> bool {
     std::iter::successors(Some(error), |error| (*error).source())
         .filter_map(|error| error.downcast_ref::<io::Error>())
-        .any(|error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+        .any(|error| {
+            matches!(
+                error.kind(),
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+            )
+        })
 }
 
 /// The line that replaces output which was rotated away before a slow reader got to it.
-pub const LOG_GAP: &str =
-    "shoal: output is missing here, as it was rotated away before it was read; raise --log-opt max-size\n";
+pub const LOG_GAP: &str = "shoal: output is missing here, as it was rotated away before it was read; raise --log-opt max-size\n";
 
 /// Creates missing sources of bind mounts where the mount asks for it. Fails with Docker's message if another source is
 /// missing.
 pub fn create_bind_sources(plan: &ContainerPlan) -> Result<(), DriverError> {
-    for Mount { source, bind_options, .. } in plan.spec.mounts.iter().filter(|mount| mount.kind == MountKind::Bind) {
+    for Mount {
+        source,
+        bind_options,
+        ..
+    } in plan
+        .spec
+        .mounts
+        .iter()
+        .filter(|mount| mount.kind == MountKind::Bind)
+    {
         if std::fs::metadata(source).is_ok() {
             continue;
         }
-        if !bind_options.as_ref().is_some_and(|options| options.create_mountpoint) {
+        if !bind_options
+            .as_ref()
+            .is_some_and(|options| options.create_mountpoint)
+        {
             return Err(DriverError::Refused(missing_source_message(source)));
         }
         std::fs::create_dir_all(source).map_err(|error| {
-            DriverError::Refused(format!("failed to create the source of a bind mount, {source}: {error}"))
+            DriverError::Refused(format!(
+                "failed to create the source of a bind mount, {source}: {error}"
+            ))
         })?;
     }
     Ok(())
@@ -303,7 +341,12 @@ pub trait Driver: Send + Sync + 'static {
 
     /// Pulls an image from its registry, with the user's credentials if there are any. A failed pull leaves nothing
     /// behind. The driver sets the time limit.
-    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>, arrived: &PullProgress) -> Result<(), DriverError>;
+    async fn pull(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+        arrived: &PullProgress,
+    ) -> Result<(), DriverError>;
 
     /// Checks image and settings and creates the container without starting it. Returns the container's identifier. A
     /// repeated call for the same task returns the same container.
@@ -335,7 +378,11 @@ pub trait Driver: Send + Sync + 'static {
     /// Waits until the health status of a started container differs from `known`, and returns the new status. Returns
     /// `None` at once if the container has no health check. Checks run as long as the container does, even while the
     /// daemon is down.
-    async fn health(&self, task: TaskId, known: Option<HealthStatus>) -> Result<Option<HealthReport>, DriverError>;
+    async fn health(
+        &self,
+        task: TaskId,
+        known: Option<HealthStatus>,
+    ) -> Result<Option<HealthReport>, DriverError>;
 
     /// Sends the stop signal, and SIGKILL after the plan's grace period. Returns when the container has exited.
     async fn stop(&self, task: TaskId) -> Result<(), DriverError>;
@@ -359,7 +406,9 @@ pub trait Driver: Send + Sync + 'static {
     async fn execute(&self, task: TaskId, program: &Program) -> Result<ExecProcess, DriverError> {
         let engine = self.engine();
         let name = program.args.first();
-        Err(DriverError::Refused(format!("failed to run {name:?} in the container of {task}: use {engine} directly")))
+        Err(DriverError::Refused(format!(
+            "failed to run {name:?} in the container of {task}: use {engine} directly"
+        )))
     }
 
     /// Returns the resource usage of a running container. The caller fills in the previous sample.
@@ -375,7 +424,10 @@ pub trait Driver: Send + Sync + 'static {
     }
 
     /// Stores the images of a docker-save or OCI archive, compressed or not, and returns their references.
-    async fn load_image(&self, archive: &mut (dyn AsyncRead + Send + Unpin)) -> Result<Vec<String>, DriverError>;
+    async fn load_image(
+        &self,
+        archive: &mut (dyn AsyncRead + Send + Unpin),
+    ) -> Result<Vec<String>, DriverError>;
 
     async fn images(&self) -> Result<Vec<ImageInfo>, DriverError>;
 
@@ -423,15 +475,34 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_a_failure_of_its_own_kind() {
-        let failed = |source: Box<dyn Error + Send + Sync>| DriverError::Failed { what: "store".to_owned(), source };
+        let failed = |source: Box<dyn Error + Send + Sync>| DriverError::Failed {
+            what: "store".to_owned(),
+            source,
+        };
         let full = io::Error::from(io::ErrorKind::StorageFull);
         for (name, error, want) in [
-            ("full", failed(full.into()), "no space left on device: /data (make room there)"),
-            ("refused", failed(io::Error::from(io::ErrorKind::PermissionDenied).into()), "store: permission denied"),
-            ("no failure of the system", failed("why".into()), "store: why"),
+            (
+                "full",
+                failed(full.into()),
+                "no space left on device: /data (make room there)",
+            ),
+            (
+                "refused",
+                failed(io::Error::from(io::ErrorKind::PermissionDenied).into()),
+                "store: permission denied",
+            ),
+            (
+                "no failure of the system",
+                failed("why".into()),
+                "store: why",
+            ),
             ("not a failure", DriverError::Invalid("no".to_owned()), "no"),
         ] {
-            assert_eq!(error.or_full(Path::new("/data")).to_string(), want, "{name}");
+            assert_eq!(
+                error.or_full(Path::new("/data")).to_string(),
+                want,
+                "{name}"
+            );
         }
     }
 
@@ -442,8 +513,15 @@ mod tests {
         for error in [
             DriverError::Invalid(text.clone()),
             DriverError::Refused(text.clone()),
-            DriverError::NotPulled { image: "a".to_owned(), node: "n1".to_owned(), reason: text.clone() },
-            DriverError::Failed { what, source: text.into() },
+            DriverError::NotPulled {
+                image: "a".to_owned(),
+                node: "n1".to_owned(),
+                reason: text.clone(),
+            },
+            DriverError::Failed {
+                what,
+                source: text.into(),
+            },
         ] {
             assert!(error.to_string().len() < 2 * ERROR_BYTES_MAX);
         }

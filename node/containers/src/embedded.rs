@@ -45,8 +45,8 @@ use crate::driver::inventory::Inventory;
 use crate::driver::standalone::StandaloneContainers;
 use crate::driver::volumes::Volumes;
 use crate::driver::{
-    Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, Processes, PullProgress,
-    RemovedImage, remove_all,
+    Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, Processes,
+    PullProgress, RemovedImage, remove_all,
 };
 
 pub mod bundle;
@@ -86,13 +86,20 @@ pub struct EmbeddedDriver {
 impl EmbeddedDriver {
     /// Opens the node's storage and then the driver.
     pub async fn open_with_new_storage(config: EmbeddedConfig) -> Result<Self, DriverError> {
-        let storage = Storage::open(&config.data_dir, &config.hostname, config.insecure_registries.clone())?;
+        let storage = Storage::open(
+            &config.data_dir,
+            &config.hostname,
+            config.insecure_registries.clone(),
+        )?;
         Self::open(config, Arc::new(storage)).await
     }
 
     /// Opens the driver: finds the existing containers, removes what a crash left incomplete, and creates the node's
     /// bridge.
-    pub async fn open(mut config: EmbeddedConfig, storage: Arc<Storage>) -> Result<Self, DriverError> {
+    pub async fn open(
+        mut config: EmbeddedConfig,
+        storage: Arc<Storage>,
+    ) -> Result<Self, DriverError> {
         config.data_dir.clone_from(&storage.data_dir);
         let containers = storage.containers.clone();
         let network = Network::open(&config.data_dir, config.node, config.container_pool, true)
@@ -105,12 +112,18 @@ impl EmbeddedDriver {
         let standalone = StandaloneStore::open(&config, &containers).await?;
         let mut bundles = bundle::list(&containers).map_err(failed("failed to list containers"))?;
         // A standalone container has an address only while it runs.
-        bundles.retain(|(_, bundle)| bundle.standalone.is_none() || standalone.is_running(bundle.plan.task));
+        bundles.retain(|(_, bundle)| {
+            bundle.standalone.is_none() || standalone.is_running(bundle.plan.task)
+        });
         for (directory, bundle) in &bundles {
-            let Ok(RunState::Running(state)) = read_state(directory) else { continue };
+            let Ok(RunState::Running(state)) = read_state(directory) else {
+                continue;
+            };
             let task = bundle.plan.task;
             if !bundle.plan.attachments.is_empty() {
-                network.adopt(&config.overlay, bundle, state.container.pid).await;
+                network
+                    .adopt(&config.overlay, bundle, state.container.pid)
+                    .await;
             } else if let Err(error) = dns::serve(directory, bundle, state.supervisor.pid).await {
                 tracing::warn!(%task, %error, "failed to start the DNS server of a container");
             }
@@ -119,8 +132,9 @@ impl EmbeddedDriver {
         let addresses = Mutex::new(AddressPool::new(network.subnet(), addresses));
         let data_dir = config.data_dir.clone();
         let host_problem = tokio::task::spawn_blocking(move || host_check::find_problem(&data_dir));
-        let host_problem =
-            host_problem.await.map_err(failed("failed to check whether this host can run containers"))?;
+        let host_problem = host_problem.await.map_err(failed(
+            "failed to check whether this host can run containers",
+        ))?;
         if let Some(host_problem) = &host_problem {
             tracing::error!("no container can start on this node: {host_problem}");
         }
@@ -144,8 +158,12 @@ impl EmbeddedDriver {
 
     fn allocate_address(&self) -> Result<Ipv4Addr, DriverError> {
         let address = self.addresses.lock().allocate();
-        let exhausted =
-            || DriverError::Refused(format!("no free address for a container in {}", self.network.subnet()));
+        let exhausted = || {
+            DriverError::Refused(format!(
+                "no free address for a container in {}",
+                self.network.subnet()
+            ))
+        };
         address.ok_or_else(exhausted)
     }
 
@@ -160,8 +178,13 @@ impl EmbeddedDriver {
         }
         volumes::check(plan)?;
         settings::check(plan)?;
-        let image = self.storage.images.find(&plan.spec.image).map_err(|error| self.storage.image_error(error))?;
-        resolve::resolve(plan, &image, &self.config, self.network.subnet()).map(|bundle| self.confinement.apply(bundle))
+        let image = self
+            .storage
+            .images
+            .find(&plan.spec.image)
+            .map_err(|error| self.storage.image_error(error))?;
+        resolve::resolve(plan, &image, &self.config, self.network.subnet())
+            .map(|bundle| self.confinement.apply(bundle))
     }
 
     /// Returns the sealed copy of `shoald`, from which supervisors and exec helpers run.
@@ -171,7 +194,10 @@ impl EmbeddedDriver {
             let program = self.config.supervisor_exe.clone();
             let containers = self.storage.containers.clone();
             let copy = move || SealedExe::copy_of(&program, lifecycle::supervisors(&containers)?);
-            tokio::task::spawn_blocking(copy).await.map_err(failed(what))?.map_err(failed(what))
+            tokio::task::spawn_blocking(copy)
+                .await
+                .map_err(failed(what))?
+                .map_err(failed(what))
         };
         self.sealed_exe.get_or_try_init(copy).await
     }
@@ -216,16 +242,30 @@ impl Driver for EmbeddedDriver {
     }
 
     fn limitation(&self) -> Option<String> {
-        self.network.egress_problem().or_else(|| self.config.overlay.collision())
+        self.network
+            .egress_problem()
+            .or_else(|| self.config.overlay.collision())
     }
 
     async fn close(&self) -> Result<(), DriverError> {
         // All steps run even if one fails, so that as little as possible is left on the host.
         let removed = self.standalone.close().await.and(remove_all(self).await);
-        let network = self.network.remove().await.map_err(failed("failed to remove the containers' network"));
-        let closed = self.config.overlay.close().await.map_err(failed("failed to remove the cluster's networks"));
+        let network = self
+            .network
+            .remove()
+            .await
+            .map_err(failed("failed to remove the containers' network"));
+        let closed = self
+            .config
+            .overlay
+            .close()
+            .await
+            .map_err(failed("failed to remove the cluster's networks"));
         let groups = cgroup::remove_empty_parents(&cgroup::node_group(self.config.node));
-        removed.and(network).and(closed).and(groups.map_err(failed("failed to remove control groups")))
+        removed
+            .and(network)
+            .and(closed)
+            .and(groups.map_err(failed("failed to remove control groups")))
     }
 
     async fn capacity(&self) -> Result<Capacity, DriverError> {
@@ -236,7 +276,12 @@ impl Driver for EmbeddedDriver {
         Ok(self.storage.has_for_task(image))
     }
 
-    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>, arrived: &PullProgress) -> Result<(), DriverError> {
+    async fn pull(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+        arrived: &PullProgress,
+    ) -> Result<(), DriverError> {
         self.storage.pull_image(image, auth, arrived).await
     }
 
@@ -248,7 +293,10 @@ impl Driver for EmbeddedDriver {
             Err(error) => return Err(error),
         }
         let resolved = self.resolve(plan)?;
-        let bundle = Bundle { address: self.allocate_address()?, ..resolved };
+        let bundle = Bundle {
+            address: self.allocate_address()?,
+            ..resolved
+        };
         if let Err(error) = bundle::store(&self.storage.containers, &bundle) {
             self.release_address(bundle.address);
             return Err(failed("failed to create container")(error).or_full(&self.config.data_dir));
@@ -259,11 +307,19 @@ impl Driver for EmbeddedDriver {
     async fn find_program(&self, task: TaskId, volumes: &[Mount]) -> Result<(), DriverError> {
         let (directory, mut bundle) = self.bundle(task)?;
         bundle.plan.spec.mounts.extend_from_slice(volumes);
-        bundle.volumes = volumes::resolve(&bundle.plan.spec.mounts, &self.config.data_dir, &directory.0);
+        bundle.volumes = volumes::resolve(
+            &bundle.plan.spec.mounts,
+            &self.config.data_dir,
+            &directory.0,
+        );
         let check = move || check_program(&directory, &bundle);
-        let found = tokio::task::spawn_blocking(check).await.map_err(failed("failed to look for the program"))?;
+        let found = tokio::task::spawn_blocking(check)
+            .await
+            .map_err(failed("failed to look for the program"))?;
         found.map_err(|error| match error {
-            error if error.is_invalid() => DriverError::invalid(error.exec_failure(), error.to_string()),
+            error if error.is_invalid() => {
+                DriverError::invalid(error.exec_failure(), error.to_string())
+            }
             error => failed("failed to look for the program")(error),
         })
     }
@@ -273,7 +329,11 @@ impl Driver for EmbeddedDriver {
         match read_state(&directory).map_err(failed("failed to read the container's state"))? {
             RunState::Created => {}
             RunState::Running(state) => return running(&directory, &bundle, &state),
-            RunState::Exited(_) => return Err(DriverError::Invalid("the container has already exited".to_owned())),
+            RunState::Exited(_) => {
+                return Err(DriverError::Invalid(
+                    "the container has already exited".to_owned(),
+                ));
+            }
         }
         if !Subnet::new(bundle.address, bundle.prefix).is_within(self.network.subnet()) {
             return Err(DriverError::Refused(
@@ -281,7 +341,9 @@ impl Driver for EmbeddedDriver {
             ));
         }
         self.supervise(&directory, &bundle, Vec::new()).await?;
-        let state = directory.state().map_err(failed("failed to read the container's state"))?;
+        let state = directory
+            .state()
+            .map_err(failed("failed to read the container's state"))?;
         let state = state.ok_or_else(|| DriverError::NoSuchTask(task))?;
         running(&directory, &bundle, &state)
     }
@@ -291,8 +353,17 @@ impl Driver for EmbeddedDriver {
         let limit = self.config.write_limit_bytes;
         loop {
             match read_state(&directory).map_err(failed("failed to read the container's state"))? {
-                RunState::Exited(exit) => return Ok(Exit { code: exit.code, error: exit.error }),
-                RunState::Created => return Err(DriverError::Invalid("the container was never started".to_owned())),
+                RunState::Exited(exit) => {
+                    return Ok(Exit {
+                        code: exit.code,
+                        error: exit.error,
+                    });
+                }
+                RunState::Created => {
+                    return Err(DriverError::Invalid(
+                        "the container was never started".to_owned(),
+                    ));
+                }
                 RunState::Running(state) => {
                     tokio::select! {
                         ended = state.supervisor.exited() => ended.map_err(failed("failed to wait for container"))?,
@@ -307,10 +378,19 @@ impl Driver for EmbeddedDriver {
         }
     }
 
-    async fn health(&self, task: TaskId, known: Option<HealthStatus>) -> Result<Option<HealthReport>, DriverError> {
+    async fn health(
+        &self,
+        task: TaskId,
+        known: Option<HealthStatus>,
+    ) -> Result<Option<HealthReport>, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
-        let Some(policy) = bundle.health else { return Ok(None) };
-        health::next_change(&directory, &policy, known).await.map(Some).map_err(failed(HEALTH_READ_FAILED))
+        let Some(policy) = bundle.health else {
+            return Ok(None);
+        };
+        health::next_change(&directory, &policy, known)
+            .await
+            .map(Some)
+            .map_err(failed(HEALTH_READ_FAILED))
     }
 
     async fn stop(&self, task: TaskId) -> Result<(), DriverError> {
@@ -337,17 +417,43 @@ impl Driver for EmbeddedDriver {
 
     async fn list(&self) -> Result<Vec<FoundContainer>, DriverError> {
         let mut found = Vec::new();
-        let bundles = bundle::list(&self.storage.containers).map_err(failed("failed to list containers"))?;
-        for (directory, bundle) in bundles.into_iter().filter(|(_, bundle)| bundle.standalone.is_none()) {
-            let state = match read_state(&directory).map_err(failed("failed to read the container's state"))? {
+        let bundles =
+            bundle::list(&self.storage.containers).map_err(failed("failed to list containers"))?;
+        for (directory, bundle) in bundles
+            .into_iter()
+            .filter(|(_, bundle)| bundle.standalone.is_none())
+        {
+            let state = match read_state(&directory)
+                .map_err(failed("failed to read the container's state"))?
+            {
                 RunState::Created => FoundState::Created,
-                RunState::Running(state) => FoundState::Running(running(&directory, &bundle, &state)?),
-                RunState::Exited(exit) => FoundState::Exited { code: exit.code, error: exit.error },
+                RunState::Running(state) => {
+                    FoundState::Running(running(&directory, &bundle, &state)?)
+                }
+                RunState::Exited(exit) => FoundState::Exited {
+                    code: exit.code,
+                    error: exit.error,
+                },
             };
-            let networks =
-                bundle.plan.attachments.iter().map(|attachment| (attachment.network, attachment.address)).collect();
-            let ContainerPlan { task, service, slot, .. } = bundle.plan;
-            found.push(FoundContainer { task, service, slot, state, networks });
+            let networks = bundle
+                .plan
+                .attachments
+                .iter()
+                .map(|attachment| (attachment.network, attachment.address))
+                .collect();
+            let ContainerPlan {
+                task,
+                service,
+                slot,
+                ..
+            } = bundle.plan;
+            found.push(FoundContainer {
+                task,
+                service,
+                slot,
+                state,
+                networks,
+            });
         }
         Ok(found)
     }
@@ -359,7 +465,9 @@ impl Driver for EmbeddedDriver {
     ) -> Result<BoxStream<'static, Result<LogLine, DriverError>>, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
         if bundle.log.files == 0 {
-            return Err(DriverError::Invalid("configured logging driver does not support reading".to_owned()));
+            return Err(DriverError::Invalid(
+                "configured logging driver does not support reading".to_owned(),
+            ));
         }
         let path = directory.0.clone();
         // Unlike a task, a standalone container may never start.
@@ -367,8 +475,12 @@ impl Driver for EmbeddedDriver {
             Ok(RunState::Created) => bundle.standalone.is_some(),
             state => !matches!(state, Ok(RunState::Running(_))),
         };
-        let lines = logs::stream(path, query, has_ended).await.map_err(failed("failed to read output"))?;
-        Ok(lines.map(|line| line.map_err(failed("failed to read output"))).boxed())
+        let lines = logs::stream(path, query, has_ended)
+            .await
+            .map_err(failed("failed to read output"))?;
+        Ok(lines
+            .map(|line| line.map_err(failed("failed to read output")))
+            .boxed())
     }
 
     async fn execute(&self, task: TaskId, program: &Program) -> Result<ExecProcess, DriverError> {
@@ -383,7 +495,10 @@ impl Driver for EmbeddedDriver {
         self.list_processes(task, ps_args).await
     }
 
-    async fn load_image(&self, archive: &mut (dyn AsyncRead + Send + Unpin)) -> Result<Vec<String>, DriverError> {
+    async fn load_image(
+        &self,
+        archive: &mut (dyn AsyncRead + Send + Unpin),
+    ) -> Result<Vec<String>, DriverError> {
         self.storage.load_image(archive).await
     }
 
@@ -396,6 +511,12 @@ impl Driver for EmbeddedDriver {
     }
 }
 
-fn running(directory: &BundleDir, bundle: &Bundle, state: &ProcessState) -> Result<Running, DriverError> {
-    bundle.running(directory, state).map_err(failed(HEALTH_READ_FAILED))
+fn running(
+    directory: &BundleDir,
+    bundle: &Bundle,
+    state: &ProcessState,
+) -> Result<Running, DriverError> {
+    bundle
+        .running(directory, state)
+        .map_err(failed(HEALTH_READ_FAILED))
 }

@@ -21,8 +21,8 @@ use tokio::sync::{mpsc, watch};
 
 use self::logs::Output;
 use crate::driver::{
-    Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, PullProgress, RemovedImage,
-    create_bind_sources,
+    Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, PullProgress,
+    RemovedImage, create_bind_sources,
 };
 use script::{Process, Signal};
 
@@ -111,7 +111,12 @@ struct Container {
 impl FakeDriver {
     /// Creates a driver with no images or containers.
     pub fn new(hostname: &str, capacity: Capacity) -> Self {
-        Self { hostname: hostname.to_owned(), capacity, engine: Arc::default(), interrupted: watch::Sender::new(0) }
+        Self {
+            hostname: hostname.to_owned(),
+            capacity,
+            engine: Arc::default(),
+            interrupted: watch::Sender::new(0),
+        }
     }
 
     /// Makes the next `times` calls of a kind fail.
@@ -138,7 +143,12 @@ impl FakeDriver {
 
     /// Returns the tasks whose containers run.
     pub fn running(&self) -> BTreeSet<TaskId> {
-        self.lock().containers.iter().filter(|(_, container)| container.is_running()).map(|(task, _)| *task).collect()
+        self.lock()
+            .containers
+            .iter()
+            .filter(|(_, container)| container.is_running())
+            .map(|(task, _)| *task)
+            .collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, Engine> {
@@ -160,7 +170,11 @@ impl FakeDriver {
         let Some(name) = image.strip_prefix("fake/") else {
             let is_loaded = engine.images.contains_key(image)
                 || (!image.contains(':') && engine.images.contains_key(&format!("{image}:latest")));
-            return if is_loaded { Behaviour::Normal } else { Behaviour::Missing };
+            return if is_loaded {
+                Behaviour::Normal
+            } else {
+                Behaviour::Missing
+            };
         };
         let (name, tag) = name.split_once(':').unwrap_or((name, ""));
         match name {
@@ -200,10 +214,18 @@ impl Driver for FakeDriver {
     }
 
     async fn has_image(&self, image: &str) -> Result<bool, DriverError> {
-        Ok(!matches!(self.behaviour(image), Behaviour::Missing | Behaviour::EndlessPull))
+        Ok(!matches!(
+            self.behaviour(image),
+            Behaviour::Missing | Behaviour::EndlessPull
+        ))
     }
 
-    async fn pull(&self, image: &str, _: Option<&RegistryAuth>, arrived: &PullProgress) -> Result<(), DriverError> {
+    async fn pull(
+        &self,
+        image: &str,
+        _: Option<&RegistryAuth>,
+        arrived: &PullProgress,
+    ) -> Result<(), DriverError> {
         if self.behaviour(image) == Behaviour::EndlessPull {
             arrived.send_replace((1, 4));
             return std::future::pending().await;
@@ -218,9 +240,14 @@ impl Driver for FakeDriver {
     async fn prepare(&self, plan: &ContainerPlan) -> Result<String, DriverError> {
         match self.behaviour(&plan.spec.image) {
             Behaviour::Missing | Behaviour::EndlessPull => {
-                return Err(DriverError::NoSuchImage { image: plan.spec.image.clone(), node: self.hostname.clone() });
+                return Err(DriverError::NoSuchImage {
+                    image: plan.spec.image.clone(),
+                    node: self.hostname.clone(),
+                });
             }
-            Behaviour::Invalid => return Err(DriverError::Invalid("told to be invalid".to_owned())),
+            Behaviour::Invalid => {
+                return Err(DriverError::Invalid("told to be invalid".to_owned()));
+            }
             Behaviour::Slow(delay) => tokio::time::sleep(delay).await,
             Behaviour::Refused
             | Behaviour::Broken
@@ -230,27 +257,41 @@ impl Driver for FakeDriver {
         }
         create_bind_sources(plan)?;
         let mut engine = self.lock();
-        let container = engine.containers.entry(plan.task).or_insert_with(|| Container {
-            id: format!("{:064x}", plan.task.0),
-            plan: plan.clone(),
-            running: None,
-            signals: None,
-            exit: watch::Sender::new(None),
-            output: Arc::default(),
-            health: watch::Sender::new(None),
-            forced_health: Arc::default(),
-        });
+        let container = engine
+            .containers
+            .entry(plan.task)
+            .or_insert_with(|| Container {
+                id: format!("{:064x}", plan.task.0),
+                plan: plan.clone(),
+                running: None,
+                signals: None,
+                exit: watch::Sender::new(None),
+                output: Arc::default(),
+                health: watch::Sender::new(None),
+                forced_health: Arc::default(),
+            });
         Ok(container.id.clone())
     }
 
     async fn start(&self, task: TaskId) -> Result<Running, DriverError> {
-        let image = self.lock().containers.get(&task).map(|container| container.plan.spec.image.clone());
+        let image = self
+            .lock()
+            .containers
+            .get(&task)
+            .map(|container| container.plan.spec.image.clone());
         let behaviour = self.behaviour(&image.ok_or(DriverError::NoSuchTask(task))?);
         let mut engine = self.lock();
         engine.started += 1;
         let count = engine.started;
-        let container = engine.containers.get_mut(&task).ok_or(DriverError::NoSuchTask(task))?;
-        if let Some(running) = container.running.as_ref().filter(|_| container.is_running()) {
+        let container = engine
+            .containers
+            .get_mut(&task)
+            .ok_or(DriverError::NoSuchTask(task))?;
+        if let Some(running) = container
+            .running
+            .as_ref()
+            .filter(|_| container.is_running())
+        {
             return Ok(container.with_health(running));
         }
         let script = match behaviour {
@@ -267,7 +308,9 @@ impl Driver for FakeDriver {
         let running = Running {
             container_id: container.id.clone(),
             pid: PID_MIN + count,
-            address: Some(IpAddr::V4(Ipv4Addr::from_bits(0x0aff_0000 | (count & 0xffff)))),
+            address: Some(IpAddr::V4(Ipv4Addr::from_bits(
+                0x0aff_0000 | (count & 0xffff),
+            ))),
             started: wall_now(),
             health: None,
             keeps_data: false,
@@ -278,7 +321,13 @@ impl Driver for FakeDriver {
     async fn wait(&self, task: TaskId) -> Result<Exit, DriverError> {
         self.check_fault(FakeCall::Wait)?;
         let mut interrupted = self.interrupted.subscribe();
-        let mut exit = self.lock().containers.get(&task).ok_or(DriverError::NoSuchTask(task))?.exit.subscribe();
+        let mut exit = self
+            .lock()
+            .containers
+            .get(&task)
+            .ok_or(DriverError::NoSuchTask(task))?
+            .exit
+            .subscribe();
         tokio::select! {
             ended = exit.wait_for(Option::is_some) => match ended {
                 Ok(ended) => ended.clone().ok_or(DriverError::NoSuchTask(task)),
@@ -288,11 +337,27 @@ impl Driver for FakeDriver {
         }
     }
 
-    async fn health(&self, task: TaskId, known: Option<HealthStatus>) -> Result<Option<HealthReport>, DriverError> {
-        let mut health = self.lock().containers.get(&task).ok_or(DriverError::NoSuchTask(task))?.health.subscribe();
-        let has_changed =
-            |report: &Option<HealthReport>| report.as_ref().is_none_or(|report| Some(report.status) != known);
-        let report = health.wait_for(has_changed).await.map_err(|_| DriverError::NoSuchTask(task))?;
+    async fn health(
+        &self,
+        task: TaskId,
+        known: Option<HealthStatus>,
+    ) -> Result<Option<HealthReport>, DriverError> {
+        let mut health = self
+            .lock()
+            .containers
+            .get(&task)
+            .ok_or(DriverError::NoSuchTask(task))?
+            .health
+            .subscribe();
+        let has_changed = |report: &Option<HealthReport>| {
+            report
+                .as_ref()
+                .is_none_or(|report| Some(report.status) != known)
+        };
+        let report = health
+            .wait_for(has_changed)
+            .await
+            .map_err(|_| DriverError::NoSuchTask(task))?;
         Ok(report.clone())
     }
 
@@ -300,14 +365,22 @@ impl Driver for FakeDriver {
         self.check_fault(FakeCall::Stop)?;
         let (mut exit, grace) = {
             let engine = self.lock();
-            let container = engine.containers.get(&task).ok_or(DriverError::NoSuchTask(task))?;
+            let container = engine
+                .containers
+                .get(&task)
+                .ok_or(DriverError::NoSuchTask(task))?;
             if !container.is_running() {
                 return Ok(());
             }
-            container.signal(Signal::Named(script::signal_name(&container.plan.spec.stop_signal)));
+            container.signal(Signal::Named(script::signal_name(
+                &container.plan.spec.stop_signal,
+            )));
             (container.exit.subscribe(), container.plan.stop_grace)
         };
-        if tokio::time::timeout(grace, exit.wait_for(Option::is_some)).await.is_err() {
+        if tokio::time::timeout(grace, exit.wait_for(Option::is_some))
+            .await
+            .is_err()
+        {
             if let Some(container) = self.lock().containers.get(&task) {
                 container.signal(Signal::Kill);
             }
@@ -357,7 +430,10 @@ impl Driver for FakeDriver {
         query: LogQuery,
     ) -> Result<BoxStream<'static, Result<LogLine, DriverError>>, DriverError> {
         let engine = self.lock();
-        let container = engine.containers.get(&task).ok_or(DriverError::NoSuchTask(task))?;
+        let container = engine
+            .containers
+            .get(&task)
+            .ok_or(DriverError::NoSuchTask(task))?;
         let output = Arc::clone(&container.output);
         let exit = container.exit.subscribe();
         Ok(logs::stream(output, exit, query))
@@ -367,17 +443,26 @@ impl Driver for FakeDriver {
         Err(DriverError::NoSuchTask(task))
     }
 
-    async fn load_image(&self, archive: &mut (dyn AsyncRead + Send + Unpin)) -> Result<Vec<String>, DriverError> {
+    async fn load_image(
+        &self,
+        archive: &mut (dyn AsyncRead + Send + Unpin),
+    ) -> Result<Vec<String>, DriverError> {
         let mut bytes = Vec::new();
-        let read = archive.take(ARCHIVE_BYTES_MAX + 1).read_to_end(&mut bytes).await;
+        let read = archive
+            .take(ARCHIVE_BYTES_MAX + 1)
+            .read_to_end(&mut bytes)
+            .await;
         let size = read.map_err(|source| DriverError::Failed {
             what: "failed to read the archive".to_owned(),
             source: source.into(),
         })?;
         if size as u64 > ARCHIVE_BYTES_MAX {
-            return Err(DriverError::Invalid(format!("the archive is larger than {ARCHIVE_BYTES_MAX} bytes")));
+            return Err(DriverError::Invalid(format!(
+                "the archive is larger than {ARCHIVE_BYTES_MAX} bytes"
+            )));
         }
-        let images = archive::list_images(&bytes).map_err(|error| DriverError::Invalid(error.to_string()))?;
+        let images = archive::list_images(&bytes)
+            .map_err(|error| DriverError::Invalid(error.to_string()))?;
         let mut engine = self.lock();
         let mut loaded = Vec::new();
         for image in images {
@@ -394,8 +479,10 @@ impl Driver for FakeDriver {
         let engine = self.lock();
         let mut images: BTreeMap<String, ImageInfo> = BTreeMap::new();
         for (tag, image) in &engine.images {
-            let entry =
-                images.entry(image.id.clone()).or_insert_with(|| ImageInfo { tags: Vec::new(), ..image.clone() });
+            let entry = images.entry(image.id.clone()).or_insert_with(|| ImageInfo {
+                tags: Vec::new(),
+                ..image.clone()
+            });
             entry.tags.push(tag.clone());
         }
         Ok(images.into_values().collect())
@@ -405,19 +492,34 @@ impl Driver for FakeDriver {
         let mut engine = self.lock();
         let matches = |tag: &str, info: &ImageInfo| tag == image || info.id == image;
         let Some((_, info)) = engine.images.iter().find(|(tag, info)| matches(tag, info)) else {
-            return Err(DriverError::NoSuchImage { image: image.to_owned(), node: self.hostname.clone() });
+            return Err(DriverError::NoSuchImage {
+                image: image.to_owned(),
+                node: self.hostname.clone(),
+            });
         };
         let id = info.id.clone();
-        let untagged: Vec<String> =
-            engine.images.iter().filter(|(tag, info)| matches(tag, info)).map(|(tag, _)| tag.clone()).collect();
-        let mut users = engine.containers.values().filter(|container| untagged.contains(&container.plan.spec.image));
+        let untagged: Vec<String> = engine
+            .images
+            .iter()
+            .filter(|(tag, info)| matches(tag, info))
+            .map(|(tag, _)| tag.clone())
+            .collect();
+        let mut users = engine
+            .containers
+            .values()
+            .filter(|container| untagged.contains(&container.plan.spec.image));
         if users.any(|container| container.is_running() || !force) {
-            return Err(DriverError::Refused(format!("image {image} is used by a container")));
+            return Err(DriverError::Refused(format!(
+                "image {image} is used by a container"
+            )));
         }
         engine.images.retain(|tag, _| !untagged.contains(tag));
         engine.removed.insert(image.to_owned());
         let is_gone = !engine.images.values().any(|info| info.id == id);
-        Ok(RemovedImage { untagged, deleted: is_gone.then_some(id) })
+        Ok(RemovedImage {
+            untagged,
+            deleted: is_gone.then_some(id),
+        })
     }
 }
 
@@ -434,7 +536,10 @@ impl Container {
     }
 
     fn with_health(&self, running: &Running) -> Running {
-        Running { health: self.health.borrow().as_ref().map(|report| report.status), ..running.clone() }
+        Running {
+            health: self.health.borrow().as_ref().map(|report| report.status),
+            ..running.clone()
+        }
     }
 
     fn start(&mut self, running: Running, script: &str) -> Running {
@@ -448,23 +553,36 @@ impl Container {
         let exit = self.exit.clone();
         let output = Arc::clone(&self.output);
         tokio::spawn(async move {
-            let code = process.run(|stream, text| logs::append(&output, stream, text)).await;
-            exit.send_replace(Some(Exit { code, error: String::new() }));
+            let code = process
+                .run(|stream, text| logs::append(&output, stream, text))
+                .await;
+            exit.send_replace(Some(Exit {
+                code,
+                error: String::new(),
+            }));
         });
         if let Some(policy) = Policy::resolve(self.plan.spec.healthcheck.as_ref(), None) {
             health::start(self, policy);
         }
-        self.running.as_ref().map(|running| self.with_health(running)).unwrap_or(running)
+        self.running
+            .as_ref()
+            .map(|running| self.with_health(running))
+            .unwrap_or(running)
     }
 }
 
 fn wall_now() -> WallTime {
-    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let elapsed = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     WallTime(u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX))
 }
 
 fn failed(what: &str, why: &str) -> DriverError {
-    DriverError::Failed { what: what.to_owned(), source: why.into() }
+    DriverError::Failed {
+        what: what.to_owned(),
+        source: why.into(),
+    }
 }
 
 #[cfg(test)]
@@ -475,10 +593,14 @@ mod tests {
     #[tokio::test]
     async fn the_fake_driver_conforms() {
         let node = conformance::test_node();
-        let capacity = Capacity { nano_cpus: 2_000_000_000, memory_bytes: 1 << 30 };
+        let capacity = Capacity {
+            nano_cpus: 2_000_000_000,
+            memory_bytes: 1 << 30,
+        };
         let driver = FakeDriver::new(&node.hostname, capacity);
         // This driver runs no program of the image, so an empty archive will do as its layer.
-        let image = conformance::TestImage::from_layer("shoal-test/busybox:latest", &[0; 1024]).unwrap();
+        let image =
+            conformance::TestImage::from_layer("shoal-test/busybox:latest", &[0; 1024]).unwrap();
         conformance::run(&driver, &node, &image).await.unwrap();
     }
 }

@@ -23,13 +23,21 @@ impl LogCapture {
     pub fn capture() -> Self {
         let bytes = Bytes::default();
         let writer = bytes.clone();
-        let logs = tracing_subscriber::fmt().json().with_max_level(Level::DEBUG).with_writer(move || writer.clone());
-        Self { bytes, _guard: tracing::subscriber::set_default(logs.finish()) }
+        let logs = tracing_subscriber::fmt()
+            .json()
+            .with_max_level(Level::DEBUG)
+            .with_writer(move || writer.clone());
+        Self {
+            bytes,
+            _guard: tracing::subscriber::set_default(logs.finish()),
+        }
     }
 
     pub fn lines(&self) -> Vec<Value> {
         let text = String::from_utf8(self.bytes.0.lock().clone()).unwrap();
-        text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+        text.lines()
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect()
     }
 }
 

@@ -39,7 +39,9 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::driver::DriverError;
-use crate::driver::volumes::{LABEL_ANONYMOUS, VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
+use crate::driver::volumes::{
+    LABEL_ANONYMOUS, VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes,
+};
 
 use self::destination::{IncomingMove, ReceiveJob};
 use self::source::Offer;
@@ -131,7 +133,12 @@ pub trait SourceClient: Send + Sync + 'static {
     async fn decline(&self, node: NodeId, ticket: &str) -> Result<(), MoveError>;
 
     /// Tells the node what this one has of the volume before the first copy, as an encoded snapshot.
-    async fn set_base(&self, node: NodeId, ticket: &str, snapshot: TarStream) -> Result<(), MoveError>;
+    async fn set_base(
+        &self,
+        node: NodeId,
+        ticket: &str,
+        snapshot: TarStream,
+    ) -> Result<(), MoveError>;
 
     /// Returns the identity of the volume, if it has one.
     async fn identity(&self, node: NodeId, ticket: &str) -> Result<Option<Identity>, MoveError>;
@@ -157,7 +164,13 @@ struct Record {
 
 impl Record {
     fn new(volume: &str, other: NodeId, stage: Stage) -> Self {
-        Self { volume: volume.to_owned(), other, stage, with: BTreeSet::new(), is_emptied: false }
+        Self {
+            volume: volume.to_owned(),
+            other,
+            stage,
+            with: BTreeSet::new(),
+            is_emptied: false,
+        }
     }
 }
 
@@ -224,7 +237,9 @@ struct State {
 impl State {
     /// Returns the record that hides a volume.
     fn hiding_record(&self, volume: &str) -> Option<(&Ticket, &Record)> {
-        self.records.iter().find(|(_, record)| record.volume == volume && record.stage != Stage::Owned)
+        self.records
+            .iter()
+            .find(|(_, record)| record.volume == volume && record.stage != Stage::Owned)
     }
 }
 
@@ -243,7 +258,10 @@ impl Moves {
         let mut declined = Vec::new();
         for entry in fs::read_dir(&directory)? {
             let path = entry?.path();
-            let (Some(ticket), Some("json")) = (path.file_stem(), path.extension().and_then(|end| end.to_str())) else {
+            let (Some(ticket), Some("json")) = (
+                path.file_stem(),
+                path.extension().and_then(|end| end.to_str()),
+            ) else {
                 continue;
             };
             let ticket = ticket.to_string_lossy().into_owned();
@@ -251,7 +269,9 @@ impl Moves {
             if record.stage == Stage::Receiving {
                 declined.extend((record.other != NO_PEER).then(|| (ticket.clone(), record.other)));
                 let reason = "this node was restarted while it was copied".to_owned();
-                state.failed.insert(record.volume.clone(), (Instant::now(), reason));
+                state
+                    .failed
+                    .insert(record.volume.clone(), (Instant::now(), reason));
                 record.stage = Stage::Obsolete;
             }
             if record.is_emptied {
@@ -270,10 +290,22 @@ impl Moves {
         let clearing = Default::default();
         let shutdown = CancellationToken::new();
         let standby = Default::default();
-        let moves = Arc::new(Self { me, directory, volumes, sources, state, changed, clearing, shutdown, standby });
+        let moves = Arc::new(Self {
+            me,
+            directory,
+            volumes,
+            sources,
+            state,
+            changed,
+            clearing,
+            shutdown,
+            standby,
+        });
         // Register all jobs before any starts, because volumes that move together look each other up.
-        let resumed: Vec<ReceiveJob> =
-            unfinished.into_iter().map(|(ticket, record)| moves.resume(ticket, record)).collect();
+        let resumed: Vec<ReceiveJob> = unfinished
+            .into_iter()
+            .map(|(ticket, record)| moves.resume(ticket, record))
+            .collect();
         resumed.into_iter().for_each(ReceiveJob::spawn);
         for (ticket, other) in declined {
             moves.decline(ticket, other);
@@ -301,9 +333,14 @@ impl Moves {
     ///
     /// It begins with what the node had reported before a restart. Without that, a task could begin elsewhere without
     /// its data, before the volumes are listed: an engine may take long to start.
-    pub fn watch(moves: Option<&Arc<Self>>, reported: ReportedVolumes) -> watch::Receiver<ReportedVolumes> {
+    pub fn watch(
+        moves: Option<&Arc<Self>>,
+        reported: ReportedVolumes,
+    ) -> watch::Receiver<ReportedVolumes> {
         let (sender, receiver) = watch::channel(reported);
-        let Some(moves) = moves.cloned() else { return receiver };
+        let Some(moves) = moves.cloned() else {
+            return receiver;
+        };
         tokio::spawn(async move {
             let refresh = async {
                 let mut changes = moves.changed.subscribe();
@@ -311,9 +348,13 @@ impl Moves {
                     match moves.volumes(false).await {
                         Ok(volumes) => {
                             let volumes = moves.with_destinations(volumes);
-                            sender.send_if_modified(|current| std::mem::replace(current, volumes.clone()) != volumes);
+                            sender.send_if_modified(|current| {
+                                std::mem::replace(current, volumes.clone()) != volumes
+                            });
                         }
-                        Err(error) => tracing::debug!(%error, "failed to list the volumes of this node"),
+                        Err(error) => {
+                            tracing::debug!(%error, "failed to list the volumes of this node")
+                        }
                     }
                     let _ = tokio::time::timeout(moves.next_refresh(), changes.changed()).await;
                 }
@@ -327,7 +368,10 @@ impl Moves {
                     let _ = tokio::time::timeout(REFRESH_INTERVAL, changes.changed()).await;
                 }
             };
-            moves.shutdown.run_until_cancelled(async { tokio::join!(refresh, sweep) }).await;
+            moves
+                .shutdown
+                .run_until_cancelled(async { tokio::join!(refresh, sweep) })
+                .await;
         });
         receiver
     }
@@ -337,18 +381,31 @@ impl Moves {
     fn next_refresh(&self) -> Duration {
         let state = self.lock();
         let now = Instant::now();
-        let soonest = state.offers.values().filter_map(|offer| offer.leaving_time_left(now)).min();
-        soonest.unwrap_or(REFRESH_INTERVAL).clamp(Duration::from_millis(100), REFRESH_INTERVAL)
+        let soonest = state
+            .offers
+            .values()
+            .filter_map(|offer| offer.leaving_time_left(now))
+            .min();
+        soonest
+            .unwrap_or(REFRESH_INTERVAL)
+            .clamp(Duration::from_millis(100), REFRESH_INTERVAL)
     }
 
     fn with_destinations(&self, mut volumes: Vec<VolumeInfo>) -> ReportedVolumes {
         let state = self.lock();
         let now = Instant::now();
-        let leaving = state.offers.values().filter(|offer| offer.leaving_time_left(now).is_some());
-        let leaving: BTreeMap<&str, NodeId> = leaving.map(|offer| (&*offer.volume, offer.to)).collect();
+        let leaving = state
+            .offers
+            .values()
+            .filter(|offer| offer.leaving_time_left(now).is_some());
+        let leaving: BTreeMap<&str, NodeId> =
+            leaving.map(|offer| (&*offer.volume, offer.to)).collect();
         // A volume that was handed over counts until the other node has confirmed that it owns it. Otherwise there
         // would be a moment at which no node has it, and a task could begin anywhere with an empty one.
-        let given = state.records.values().filter(|record| record.stage == Stage::HandedOver);
+        let given = state
+            .records
+            .values()
+            .filter(|record| record.stage == Stage::HandedOver);
         let given = given.map(|record| (record.volume.clone(), Some(record.other)));
         // A volume with mount options has its files on a server, so it ties its tasks to no node.
         volumes.retain(|volume| volume.settings.options.is_empty());
@@ -369,9 +426,17 @@ impl Moves {
             state.offers.retain(|_, offer| !gone.contains(&offer.to));
             let is_over = |record: &Record| {
                 gone.contains(&record.other)
-                    && matches!(record.stage, Stage::HandedOver | Stage::Complete | Stage::Owned)
+                    && matches!(
+                        record.stage,
+                        Stage::HandedOver | Stage::Complete | Stage::Owned
+                    )
             };
-            state.records.iter().filter(|(_, record)| is_over(record)).map(|(ticket, _)| ticket.clone()).collect()
+            state
+                .records
+                .iter()
+                .filter(|(_, record)| is_over(record))
+                .map(|(ticket, _)| ticket.clone())
+                .collect()
         };
         for ticket in ended {
             if let Err(error) = self.delete_record(&ticket) {
@@ -407,8 +472,13 @@ impl Moves {
     /// Marks an incomplete copy for removal. Returns false if that could not be recorded. If the record is still in
     /// [`Stage::Receiving`], this works with a full disk, too: a restarted daemon removes such a copy anyway.
     fn discard(&self, ticket: &Ticket) -> bool {
-        let Some(record) = self.lock().records.get(ticket).cloned() else { return true };
-        let gone = Record { stage: Stage::Obsolete, ..record };
+        let Some(record) = self.lock().records.get(ticket).cloned() else {
+            return true;
+        };
+        let gone = Record {
+            stage: Stage::Obsolete,
+            ..record
+        };
         match self.store_record(ticket, gone.clone()) {
             Ok(()) => true,
             Err(_) if record.stage == Stage::Receiving => {
@@ -426,7 +496,10 @@ impl Moves {
     /// Returns the names of the volumes that a move or a backup hides. They do not count as volumes of this node.
     fn hidden(&self) -> BTreeSet<String> {
         let state = self.lock();
-        let hidden = state.records.values().filter(|record| record.stage != Stage::Owned);
+        let hidden = state
+            .records
+            .values()
+            .filter(|record| record.stage != Stage::Owned);
         hidden.map(|record| record.volume.clone()).collect()
     }
 }
@@ -438,14 +511,22 @@ impl Volumes for Moves {
         let mut hidden = self.hidden();
         let mut volumes = self.volumes.volumes(sizes).await?;
         hidden.extend(self.hidden());
-        volumes.retain(|volume| !hidden.contains(&volume.name) && standby::original_of(volume).is_none());
+        volumes.retain(|volume| {
+            !hidden.contains(&volume.name) && standby::original_of(volume).is_none()
+        });
         Ok(volumes)
     }
 
-    async fn create_volume(&self, name: &str, settings: &VolumeSettings) -> Result<VolumeInfo, DriverError> {
+    async fn create_volume(
+        &self,
+        name: &str,
+        settings: &VolumeSettings,
+    ) -> Result<VolumeInfo, DriverError> {
         self.reuse_emptied(&[name.to_owned()].into());
         if self.hidden().contains(name) {
-            return Err(DriverError::Refused(format!("volume {name} is being moved")));
+            return Err(DriverError::Refused(format!(
+                "volume {name} is being moved"
+            )));
         }
         let created = self.volumes.create_volume(name, settings).await;
         self.changed.send_replace(());
@@ -457,7 +538,10 @@ impl Volumes for Moves {
             return Ok(VolumeRemoval::Missing);
         }
         let removed = match name.strip_suffix(COPY_SUFFIX) {
-            Some(name) => self.invalidate_copy(name).await.map_err(|error| DriverError::Refused(error.to_string())),
+            Some(name) => self
+                .invalidate_copy(name)
+                .await
+                .map_err(|error| DriverError::Refused(error.to_string())),
             None => self.volumes.remove_volume(name).await,
         };
         self.changed.send_replace(());
@@ -470,5 +554,9 @@ impl Volumes for Moves {
 }
 
 fn progress(volume: &str, stage: &str) -> MoveProgress {
-    MoveProgress { volume: volume.to_owned(), stage: stage.to_owned(), ..MoveProgress::default() }
+    MoveProgress {
+        volume: volume.to_owned(),
+        stage: stage.to_owned(),
+        ..MoveProgress::default()
+    }
 }

@@ -14,8 +14,13 @@ use shoal_protocol::write::Write;
 use shoal_protocol::{ClusterId, NodeId, Now, ServiceId, Time, WallTime};
 
 fn main() {
-    let spec = r#"{"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}}"#.to_owned();
-    let write = Write::CreateService { id: ServiceId(7), spec, credentials: None };
+    let spec =
+        r#"{"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}}"#.to_owned();
+    let write = Write::CreateService {
+        id: ServiceId(7),
+        spec,
+        credentials: None,
+    };
     let mut control = Control::new(first_manager(), at(0));
     control.handle_event(Event::ContainersFound(Vec::new()), at(0)); // the driver has no containers yet
     control.handle_event(Event::Request { request: 1, write }, at(0)); // waits until the node may order writes
@@ -26,12 +31,22 @@ fn main() {
             // The shells would do what is asked. Here everything succeeds at once.
             let done = match action {
                 Action::Persist { token, .. } => Event::Persisted { token },
-                Action::Driver { task, call: DriverCall::Prepare(_) } => {
-                    Event::Driver { task, report: DriverReport::Prepared { container_id: "c1".to_owned() } }
-                }
-                Action::Driver { task, call: DriverCall::Start(_) } => {
-                    Event::Driver { task, report: DriverReport::Started(running()) }
-                }
+                Action::Driver {
+                    task,
+                    call: DriverCall::Prepare(_),
+                } => Event::Driver {
+                    task,
+                    report: DriverReport::Prepared {
+                        container_id: "c1".to_owned(),
+                    },
+                },
+                Action::Driver {
+                    task,
+                    call: DriverCall::Start(_),
+                } => Event::Driver {
+                    task,
+                    report: DriverReport::Started(running()),
+                },
                 _ => continue,
             };
             control.handle_event(done, at(ms));
@@ -40,14 +55,24 @@ fn main() {
 }
 
 fn at(ms: u64) -> Now {
-    Now { time: Time(ms), wall: WallTime(0) }
+    Now {
+        time: Time(ms),
+        wall: WallTime(0),
+    }
 }
 
 /// Returns the truncated debug output of an action, or only the keys of a batch.
 fn summarize(action: &Action) -> String {
     let text = match action {
         Action::Persist { batch, .. } => {
-            format!("Persist {:?}", batch.records.iter().map(|record| record.key).collect::<Vec<_>>())
+            format!(
+                "Persist {:?}",
+                batch
+                    .records
+                    .iter()
+                    .map(|record| record.key)
+                    .collect::<Vec<_>>()
+            )
         }
         other => format!("{other:?}"),
     };
@@ -57,7 +82,14 @@ fn summarize(action: &Action) -> String {
 fn running() -> Running {
     let container_id = "c1".to_owned();
     let started = WallTime(0);
-    Running { container_id, pid: 1, address: None, started, health: None, keeps_data: false }
+    Running {
+        container_id,
+        pid: 1,
+        address: None,
+        started,
+        health: None,
+        keeps_data: false,
+    }
 }
 
 /// Returns the state with which the first manager of a new cluster starts.
@@ -65,7 +97,8 @@ fn first_manager() -> Boot {
     let me = NodeId(1);
     let cluster = ClusterObject::first(ClusterId(1), me, String::new(), Vec::new(), WallTime(0));
     let (records, leases) =
-        bootstrap::first_records(me, Availability::Active, cluster, WallTime(0)).expect("small records can be encoded");
+        bootstrap::first_records(me, Availability::Active, cluster, WallTime(0))
+            .expect("small records can be encoded");
     Boot {
         me,
         cluster: ClusterId(1),

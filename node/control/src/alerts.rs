@@ -82,19 +82,37 @@ pub struct Message {
 
 impl Alerter {
     /// Takes the present problems, and returns what has to be sent because of them.
-    pub fn observe(&mut self, problems: Vec<Problem>, alerts: &mut Alerts, delay: Duration, now: Time) -> Due {
+    pub fn observe(
+        &mut self,
+        problems: Vec<Problem>,
+        alerts: &mut Alerts,
+        delay: Duration,
+        now: Time,
+    ) -> Due {
         let mut present: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        problems.into_iter().for_each(|Problem { key, message }| present.entry(key).or_default().push(message));
+        problems
+            .into_iter()
+            .for_each(|Problem { key, message }| present.entry(key).or_default().push(message));
         for key in present.keys().chain(alerts.firing.keys()) {
-            self.observed.entry(key.clone()).or_insert(Observed { since: now, gone_since: None, cause: None });
+            self.observed.entry(key.clone()).or_insert(Observed {
+                since: now,
+                gone_since: None,
+                cause: None,
+            });
         }
         let has_room = self.observed.len() <= FIRING_MAX;
         self.observed.retain(|key, observed| {
-            if let Some(causes) = present.get(key).filter(|_| has_room && now.since(observed.since) >= delay) {
+            if let Some(causes) = present
+                .get(key)
+                .filter(|_| has_room && now.since(observed.since) >= delay)
+            {
                 observed.cause = Some(one_line(&causes.join("; ")));
             }
-            observed.gone_since = (!present.contains_key(key)).then(|| observed.gone_since.unwrap_or(now));
-            let is_recent = observed.gone_since.is_none_or(|since| now.since(since) < delay);
+            observed.gone_since =
+                (!present.contains_key(key)).then(|| observed.gone_since.unwrap_or(now));
+            let is_recent = observed
+                .gone_since
+                .is_none_or(|since| now.since(since) < delay);
             is_recent || observed.cause.is_some() || alerts.firing.contains_key(key)
         });
         let message = self.compose(&present, alerts.firing.clone(), delay, now);
@@ -110,7 +128,10 @@ impl Alerter {
         if heartbeat {
             self.next_heartbeat = now + HEARTBEAT_INTERVAL.min(delay);
         }
-        Due { message: message.filter(|_| now >= self.retry_at), heartbeat }
+        Due {
+            message: message.filter(|_| now >= self.retry_at),
+            heartbeat,
+        }
     }
 
     fn compose(
@@ -121,8 +142,13 @@ impl Alerter {
         now: Time,
     ) -> Option<Message> {
         let mut text = String::new();
-        let has_lasted = |observed: &Observed| now.since(observed.gone_since.unwrap_or(observed.since)) >= delay;
-        for (key, observed) in self.observed.iter().filter(|(_, observed)| has_lasted(observed)) {
+        let has_lasted =
+            |observed: &Observed| now.since(observed.gone_since.unwrap_or(observed.since)) >= delay;
+        for (key, observed) in self
+            .observed
+            .iter()
+            .filter(|(_, observed)| has_lasted(observed))
+        {
             let (word, cause) = match (present.get(key), firing.get(key), &observed.cause) {
                 (None, Some(cause), _) => ("RESOLVED", cause.clone()),
                 _ if firing.len() >= FIRING_MAX => continue,
@@ -143,26 +169,43 @@ impl Alerter {
     }
 
     /// Takes the result of the attempt to deliver a message.
-    pub fn handle_delivery(&mut self, message: Message, result: Result<(), String>, alerts: &mut Alerts, now: Time) {
+    pub fn handle_delivery(
+        &mut self,
+        message: Message,
+        result: Result<(), String>,
+        alerts: &mut Alerts,
+        now: Time,
+    ) {
         alerts.webhook_error = result.err();
         if alerts.webhook_error.is_some() {
-            self.retry_at = now + backoff::exponential(INTERVAL_MAX, RETRY_MAX, self.failed_deliveries);
+            self.retry_at =
+                now + backoff::exponential(INTERVAL_MAX, RETRY_MAX, self.failed_deliveries);
             self.failed_deliveries = self.failed_deliveries.saturating_add(1);
             return;
         }
         self.failed_deliveries = 0;
         // If a resolved problem returns, it has to last again.
-        self.observed.retain(|key, _| message.firing.contains_key(key) || !alerts.firing.contains_key(key));
+        self.observed
+            .retain(|key, _| message.firing.contains_key(key) || !alerts.firing.contains_key(key));
         alerts.firing = message.firing;
     }
 }
 
 /// Reports failed deliveries, and the causes of alerts that `status` would not show otherwise.
 pub(crate) fn check(store: &Store, now: WallTime, findings: &mut Findings) {
-    findings.notes.extend(crash_loops(store, now).map(|problem| problem.message));
+    findings
+        .notes
+        .extend(crash_loops(store, now).map(|problem| problem.message));
     let Some(alerts) = store.alerts() else { return };
-    for (flag, error) in [("--alert-webhook", &alerts.webhook_error), ("--alert-heartbeat", &alerts.heartbeat_error)] {
-        findings.notes.extend(error.iter().map(|error| format!("failed to call the URL of {flag}: {error}")));
+    for (flag, error) in [
+        ("--alert-webhook", &alerts.webhook_error),
+        ("--alert-heartbeat", &alerts.heartbeat_error),
+    ] {
+        findings.notes.extend(
+            error
+                .iter()
+                .map(|error| format!("failed to call the URL of {flag}: {error}")),
+        );
     }
 }
 
@@ -182,14 +225,31 @@ mod tests {
             if "X:".contains(state) {
                 alerter = Alerter::default();
             }
-            let problem = Problem { key: "a".to_owned(), message: format!("down for {second} s") };
-            let due =
-                alerter.observe(Vec::from_iter("xX!".contains(state).then_some(problem)), &mut alerts, DELAY, now);
-            let Some(message) = due.message else { return if due.heartbeat { 'h' } else { ' ' } };
+            let problem = Problem {
+                key: "a".to_owned(),
+                message: format!("down for {second} s"),
+            };
+            let due = alerter.observe(
+                Vec::from_iter("xX!".contains(state).then_some(problem)),
+                &mut alerts,
+                DELAY,
+                now,
+            );
+            let Some(message) = due.message else {
+                return if due.heartbeat { 'h' } else { ' ' };
+            };
             let initial = message.text.chars().next().unwrap();
-            let result = if state == '!' { Err("refused".to_owned()) } else { Ok(()) };
+            let result = if state == '!' {
+                Err("refused".to_owned())
+            } else {
+                Ok(())
+            };
             alerter.handle_delivery(message, result, &mut alerts, now);
-            if alerts.webhook_error.is_some() { '!' } else { initial }
+            if alerts.webhook_error.is_some() {
+                '!'
+            } else {
+                initial
+            }
         };
         (0..).zip(seconds.chars()).map(step).collect()
     }
@@ -203,7 +263,11 @@ mod tests {
             ("new holders", "xxxxXxxxx.:...", "h  P         R"),
             ("back at once", "xxxx....xxxx", "h  P   Rh  P"),
             ("a webhook that fails", "xxx!xxxxx", "h  !    P"),
-            ("over before the webhook is back", "xxx!......", "h  !h  hPR"),
+            (
+                "over before the webhook is back",
+                "xxx!......",
+                "h  !h  hPR",
+            ),
         ] {
             assert_eq!(play(seconds), want, "{name}");
         }
@@ -211,12 +275,18 @@ mod tests {
 
     #[test]
     fn many_long_problems_are_sent_in_bounded_messages() {
-        let problem = |number: usize| Problem { key: number.to_string(), message: "ü\n".repeat(300) };
+        let problem = |number: usize| Problem {
+            key: number.to_string(),
+            message: "ü\n".repeat(300),
+        };
         let mut alerter = Alerter::default();
         let mut alerts = Alerts::default();
         let mut lines = 0;
         for now in (0..100).map(|second| Time(second * 1000)) {
-            if let Some(message) = alerter.observe((0..300).map(problem).collect(), &mut alerts, DELAY, now).message {
+            if let Some(message) = alerter
+                .observe((0..300).map(problem).collect(), &mut alerts, DELAY, now)
+                .message
+            {
                 assert!(message.text.len() <= MESSAGE_BYTES_MAX);
                 lines += message.text.lines().count();
                 alerter.handle_delivery(message, Ok(()), &mut alerts, now);

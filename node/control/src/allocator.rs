@@ -33,7 +33,9 @@ pub enum AllocateError {
         service: ServiceId,
     },
     /// Another service has the port as a host-mode port.
-    #[error("port '{port}' is already in use by service '{name}' ({service}) as a host-published port")]
+    #[error(
+        "port '{port}' is already in use by service '{name}' ({service}) as a host-published port"
+    )]
     Host {
         /// Port number in conflict.
         port: u16,
@@ -60,11 +62,15 @@ pub fn allocate(
     for port in ports.iter().filter(|port| port.published_port != 0) {
         check(port, others)?;
     }
-    let mut taken: BTreeSet<PublishedPort> =
-        others.values().flat_map(|(_, theirs)| theirs.iter()).map(PortConfig::published).collect();
+    let mut taken: BTreeSet<PublishedPort> = others
+        .values()
+        .flat_map(|(_, theirs)| theirs.iter())
+        .map(PortConfig::published)
+        .collect();
     taken.extend(ports.iter().map(PortConfig::published));
     let mut allocated = ports.to_vec();
-    let is_unassigned = |port: &PortConfig| port.publish_mode == PublishMode::Ingress && port.published_port == 0;
+    let is_unassigned =
+        |port: &PortConfig| port.publish_mode == PublishMode::Ingress && port.published_port == 0;
     // Numbers to keep are assigned first, so that no other port of the service takes them.
     for port in allocated.iter_mut().filter(|port| is_unassigned(port)) {
         let kept = before.iter().find(|old| {
@@ -81,20 +87,46 @@ pub fn allocate(
     }
     for port in allocated.iter_mut().filter(|port| is_unassigned(port)) {
         let transport = port.protocol;
-        let is_free = |number: &u16| !taken.contains(&PublishedPort { transport, number: *number });
-        port.published_port = DYNAMIC_PORTS.clone().find(is_free).ok_or(AllocateError::Exhausted)?;
+        let is_free = |number: &u16| {
+            !taken.contains(&PublishedPort {
+                transport,
+                number: *number,
+            })
+        };
+        port.published_port = DYNAMIC_PORTS
+            .clone()
+            .find(is_free)
+            .ok_or(AllocateError::Exhausted)?;
         taken.insert(port.published());
     }
     Ok(allocated)
 }
 
-fn check(port: &PortConfig, others: &BTreeMap<ServiceId, (&str, &[PortConfig])>) -> Result<(), AllocateError> {
+fn check(
+    port: &PortConfig,
+    others: &BTreeMap<ServiceId, (&str, &[PortConfig])>,
+) -> Result<(), AllocateError> {
     for (&service, (name, theirs)) in others {
-        for other in theirs.iter().filter(|other| other.published() == port.published()) {
+        for other in theirs
+            .iter()
+            .filter(|other| other.published() == port.published())
+        {
             let (port, ours, name) = (port.published_port, port.publish_mode, (*name).to_owned());
             match (ours, other.publish_mode) {
-                (_, PublishMode::Ingress) => return Err(AllocateError::Ingress { port, name, service }),
-                (PublishMode::Ingress, PublishMode::Host) => return Err(AllocateError::Host { port, name, service }),
+                (_, PublishMode::Ingress) => {
+                    return Err(AllocateError::Ingress {
+                        port,
+                        name,
+                        service,
+                    });
+                }
+                (PublishMode::Ingress, PublishMode::Host) => {
+                    return Err(AllocateError::Host {
+                        port,
+                        name,
+                        service,
+                    });
+                }
                 (PublishMode::Host, PublishMode::Host) => {}
             }
         }
@@ -109,11 +141,19 @@ mod tests {
     use super::*;
 
     fn port(publish_mode: PublishMode, published_port: u16, target_port: u16) -> PortConfig {
-        PortConfig { published_port, target_port, publish_mode, ..PortConfig::default() }
+        PortConfig {
+            published_port,
+            target_port,
+            publish_mode,
+            ..PortConfig::default()
+        }
     }
 
     fn udp(port: PortConfig) -> PortConfig {
-        PortConfig { protocol: Transport::Udp, ..port }
+        PortConfig {
+            protocol: Transport::Udp,
+            ..port
+        }
     }
 
     const WEB: ServiceId = ServiceId(1);
@@ -122,25 +162,63 @@ mod tests {
     fn ports_of_two_services_conflict_as_in_swarm() {
         use PublishMode::{Host, Ingress};
         let id = "0000000000000000000000001";
-        let ingress = format!("port '8080' is already in use by service 'web' ({id}) as an ingress port");
-        let host = format!("port '8080' is already in use by service 'web' ({id}) as a host-published port");
+        let ingress =
+            format!("port '8080' is already in use by service 'web' ({id}) as an ingress port");
+        let host = format!(
+            "port '8080' is already in use by service 'web' ({id}) as a host-published port"
+        );
         for (name, ours, theirs, want) in [
-            ("both ingress", port(Ingress, 8080, 80), port(Ingress, 8080, 90), Some(&ingress)),
-            ("host on ingress", port(Host, 8080, 80), port(Ingress, 8080, 90), Some(&ingress)),
-            ("ingress on host", port(Ingress, 8080, 80), port(Host, 8080, 90), Some(&host)),
-            ("both host", port(Host, 8080, 80), port(Host, 8080, 90), None),
-            ("another port", port(Ingress, 8081, 80), port(Ingress, 8080, 80), None),
-            ("another transport", udp(port(Ingress, 8080, 80)), port(Ingress, 8080, 80), None),
+            (
+                "both ingress",
+                port(Ingress, 8080, 80),
+                port(Ingress, 8080, 90),
+                Some(&ingress),
+            ),
+            (
+                "host on ingress",
+                port(Host, 8080, 80),
+                port(Ingress, 8080, 90),
+                Some(&ingress),
+            ),
+            (
+                "ingress on host",
+                port(Ingress, 8080, 80),
+                port(Host, 8080, 90),
+                Some(&host),
+            ),
+            (
+                "both host",
+                port(Host, 8080, 80),
+                port(Host, 8080, 90),
+                None,
+            ),
+            (
+                "another port",
+                port(Ingress, 8081, 80),
+                port(Ingress, 8080, 80),
+                None,
+            ),
+            (
+                "another transport",
+                udp(port(Ingress, 8080, 80)),
+                port(Ingress, 8080, 80),
+                None,
+            ),
             (
                 "spelled out",
-                PortConfig { protocol: Transport::Tcp, ..port(Ingress, 8080, 80) },
+                PortConfig {
+                    protocol: Transport::Tcp,
+                    ..port(Ingress, 8080, 80)
+                },
                 port(Ingress, 8080, 80),
                 Some(&ingress),
             ),
         ] {
             let theirs = [theirs];
             let others = BTreeMap::from([(WEB, ("web", theirs.as_slice()))]);
-            let got = allocate(&[ours], &[], &others).err().map(|error| error.to_string());
+            let got = allocate(&[ours], &[], &others)
+                .err()
+                .map(|error| error.to_string());
             assert_eq!(got.as_ref(), want, "{name}");
         }
     }
@@ -151,16 +229,50 @@ mod tests {
         let theirs = [port(Ingress, 30_000, 80), port(Host, 30_001, 80)];
         let others = BTreeMap::from([(WEB, ("web", theirs.as_slice()))]);
         let published = |ports: &[PortConfig], before: &[PortConfig]| -> Vec<u16> {
-            allocate(ports, before, &others).unwrap().iter().map(|port| port.published_port).collect()
+            allocate(ports, before, &others)
+                .unwrap()
+                .iter()
+                .map(|port| port.published_port)
+                .collect()
         };
         let open = |target| port(Ingress, 0, target);
         for (name, ports, before, want) in [
-            ("the lowest free ones", vec![open(80), open(81)], vec![], vec![30_002, 30_003]),
-            ("host ports stay open", vec![port(Host, 0, 80)], vec![], vec![0]),
-            ("what it had is kept", vec![open(81), open(80)], vec![port(Ingress, 30_002, 80)], vec![30_003, 30_002]),
-            ("unless another has it", vec![open(80)], vec![port(Ingress, 30_000, 80)], vec![30_002]),
-            ("an explicit port is no dynamic one", vec![open(80)], vec![port(Ingress, 8080, 80)], vec![30_002]),
-            ("transports count apart", vec![udp(open(53)), open(53)], vec![], vec![30_000, 30_002]),
+            (
+                "the lowest free ones",
+                vec![open(80), open(81)],
+                vec![],
+                vec![30_002, 30_003],
+            ),
+            (
+                "host ports stay open",
+                vec![port(Host, 0, 80)],
+                vec![],
+                vec![0],
+            ),
+            (
+                "what it had is kept",
+                vec![open(81), open(80)],
+                vec![port(Ingress, 30_002, 80)],
+                vec![30_003, 30_002],
+            ),
+            (
+                "unless another has it",
+                vec![open(80)],
+                vec![port(Ingress, 30_000, 80)],
+                vec![30_002],
+            ),
+            (
+                "an explicit port is no dynamic one",
+                vec![open(80)],
+                vec![port(Ingress, 8080, 80)],
+                vec![30_002],
+            ),
+            (
+                "transports count apart",
+                vec![udp(open(53)), open(53)],
+                vec![],
+                vec![30_000, 30_002],
+            ),
             (
                 "what another transport had is not its own",
                 vec![udp(open(80))],
@@ -180,7 +292,9 @@ mod tests {
 
     #[test]
     fn an_exhausted_range_is_an_error() {
-        let theirs: Vec<PortConfig> = DYNAMIC_PORTS.map(|number| port(PublishMode::Ingress, number, 80)).collect();
+        let theirs: Vec<PortConfig> = DYNAMIC_PORTS
+            .map(|number| port(PublishMode::Ingress, number, 80))
+            .collect();
         let others = BTreeMap::from([(WEB, ("web", theirs.as_slice()))]);
         let error = allocate(&[port(PublishMode::Ingress, 0, 80)], &[], &others).unwrap_err();
         assert_eq!(error.to_string(), "no port is free from 30000 to 32767");

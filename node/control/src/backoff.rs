@@ -13,7 +13,12 @@ mod tests {
 
     #[test]
     fn the_delay_doubles_up_to_the_maximum() {
-        let delay = |retries| exponential(Duration::from_millis(250), Duration::from_secs(5), retries).as_millis();
-        assert_eq!([0, 1, 4, 5, 32, u32::MAX].map(delay), [250, 500, 4000, 5000, 5000, 5000]);
+        let delay = |retries| {
+            exponential(Duration::from_millis(250), Duration::from_secs(5), retries).as_millis()
+        };
+        assert_eq!(
+            [0, 1, 4, 5, 32, u32::MAX].map(delay),
+            [250, 500, 4000, 5000, 5000, 5000]
+        );
     }
 }

@@ -42,7 +42,10 @@ pub struct History {
 impl History {
     /// Continues with the report that is on disk.
     pub fn new(report: HistoryReport) -> Self {
-        Self { report, out_of_order: VecDeque::new() }
+        Self {
+            report,
+            out_of_order: VecDeque::new(),
+        }
     }
 
     /// Returns the report that belongs on disk and that a new holder asks for.
@@ -63,11 +66,17 @@ impl History {
         if pending.is_some_and(|pending| proposal.ballot < pending.ballot) {
             return (Vec::new(), Err(AppendError::Fenced));
         }
-        if self.report.applied == proposal.at || pending.is_some_and(|pending| pending.ballot == proposal.ballot) {
+        if self.report.applied == proposal.at
+            || pending.is_some_and(|pending| pending.ballot == proposal.ballot)
+        {
             return (Vec::new(), Ok(()));
         }
         // A holder names only decided writes as predecessors.
-        let decided = match self.report.pending.take_if(|pending| pending.at == proposal.after) {
+        let decided = match self
+            .report
+            .pending
+            .take_if(|pending| pending.at == proposal.after)
+        {
             Some(pending) => {
                 self.advance(pending.at);
                 pending.records
@@ -87,7 +96,13 @@ impl History {
             return false;
         }
         let is_next = self.report.applied == after;
-        if is_next || self.report.pending.as_ref().is_some_and(|pending| pending.at == at) {
+        if is_next
+            || self
+                .report
+                .pending
+                .as_ref()
+                .is_some_and(|pending| pending.at == at)
+        {
             self.advance(at);
             return true;
         }
@@ -110,7 +125,10 @@ impl History {
 
     /// Forgets the pending proposal, because the cluster was recovered without it.
     pub fn restart(&mut self) {
-        *self = Self::new(HistoryReport { pending: None, ..self.report.clone() });
+        *self = Self::new(HistoryReport {
+            pending: None,
+            ..self.report.clone()
+        });
     }
 
     /// Takes over the proposal that may have been decided by the voters that were replaced.
@@ -120,7 +138,11 @@ impl History {
 
     fn advance(&mut self, to: Position) {
         self.report.applied = to;
-        while let Some(next) = self.out_of_order.iter().position(|(after, _)| *after == self.report.applied) {
+        while let Some(next) = self
+            .out_of_order
+            .iter()
+            .position(|(after, _)| *after == self.report.applied)
+        {
             if let Some((_, at)) = self.out_of_order.remove(next) {
                 self.report.applied = at;
             }
@@ -128,6 +150,8 @@ impl History {
         let applied = self.report.applied;
         self.out_of_order.retain(|(_, at)| *at > applied);
         // A proposal that follows an earlier write has lost against the write that was decided in its place.
-        self.report.pending.take_if(|pending| pending.after != applied);
+        self.report
+            .pending
+            .take_if(|pending| pending.after != applied);
     }
 }

@@ -51,7 +51,13 @@ impl Members {
 
     /// Returns whether a node that was admitted may stay connected. `is_newest` tells whether its certificate is of the
     /// newest key generation.
-    pub fn may_stay(&self, node: NodeId, is_newest: bool, expires: WallTime, now: WallTime) -> bool {
+    pub fn may_stay(
+        &self,
+        node: NodeId,
+        is_newest: bool,
+        expires: WallTime,
+        now: WallTime,
+    ) -> bool {
         self.accepts_expiry(node, expires, now) && (is_newest || self.0.contains_key(&node))
     }
 }

@@ -33,7 +33,8 @@ impl ClockSkew {
     /// Records the time in a peer's ping.
     pub(crate) fn heard(&mut self, node: NodeId, theirs: WallTime, now: Now) {
         if theirs != WallTime(0) {
-            self.ahead.insert(node, i128::from(theirs.0) - i128::from(now.wall.0));
+            self.ahead
+                .insert(node, i128::from(theirs.0) - i128::from(now.wall.0));
             self.pings.insert(node, (theirs, now.time));
             self.gone.remove(&node);
         }
@@ -48,47 +49,85 @@ impl ClockSkew {
     /// Returns the time on which the clocks of a majority of the voters agree; `None` if there is none.
     pub(crate) fn agreed(&self, me: NodeId, voters: &VoterSet, now: Now) -> Option<WallTime> {
         let clock = |voter: &NodeId| {
-            let (theirs, at) = if *voter == me { (now.wall, now.time) } else { *self.pings.get(voter)? };
-            theirs.0.checked_add(u64::try_from(now.time.since(at).as_nanos()).ok()?)
+            let (theirs, at) = if *voter == me {
+                (now.wall, now.time)
+            } else {
+                *self.pings.get(voter)?
+            };
+            theirs
+                .0
+                .checked_add(u64::try_from(now.time.since(at).as_nanos()).ok()?)
         };
         let mut clocks: Vec<u64> = voters.members.iter().filter_map(clock).collect();
         clocks.sort_unstable();
-        let majorities =
-            clocks.windows(voters.majority()).map(|clocks| (clocks[clocks.len() - 1] - clocks[0], clocks[0]));
+        let majorities = clocks
+            .windows(voters.majority())
+            .map(|clocks| (clocks[clocks.len() - 1] - clocks[0], clocks[0]));
         // Of the closest majority the slowest clock counts, so that nothing starts early.
-        majorities.min().filter(|(spread, _)| i128::from(*spread) < DIFFERENCE_MIN).map(|(_, time)| WallTime(time))
+        majorities
+            .min()
+            .filter(|(spread, _)| i128::from(*spread) < DIFFERENCE_MIN)
+            .map(|(_, time)| WallTime(time))
     }
 
     /// Returns the time by another node's clock, when it is `local` by this node's. An unknown clock is assumed to have
     /// no skew.
     pub(crate) fn time_of(&self, node: NodeId, local: WallTime) -> WallTime {
-        let ahead = self.ahead.get(&node).or_else(|| self.gone.get(&node)).copied().unwrap_or_default();
+        let ahead = self
+            .ahead
+            .get(&node)
+            .or_else(|| self.gone.get(&node))
+            .copied()
+            .unwrap_or_default();
         WallTime(u64::try_from(i128::from(local.0) + ahead).unwrap_or_default())
     }
 
     /// Returns the time by the clock that is furthest ahead, when it is `local` by this node's clock.
     pub(crate) fn latest(&self, local: WallTime) -> WallTime {
-        let furthest = self.ahead.values().chain(self.gone.values()).copied().max().unwrap_or_default().max(0);
-        WallTime(local.0.saturating_add(u64::try_from(furthest).unwrap_or(u64::MAX)))
+        let furthest = self
+            .ahead
+            .values()
+            .chain(self.gone.values())
+            .copied()
+            .max()
+            .unwrap_or_default()
+            .max(0);
+        WallTime(
+            local
+                .0
+                .saturating_add(u64::try_from(furthest).unwrap_or(u64::MAX)),
+        )
     }
 
     /// Describes the clocks that are wrong, for operators.
     pub(crate) fn differences(&self, me: NodeId, store: &Store) -> Vec<String> {
-        let all: BTreeMap<NodeId, i128> =
-            self.ahead.iter().map(|(&node, &ahead)| (node, ahead)).chain([(me, 0)]).collect();
+        let all: BTreeMap<NodeId, i128> = self
+            .ahead
+            .iter()
+            .map(|(&node, &ahead)| (node, ahead))
+            .chain([(me, 0)])
+            .collect();
         let mut sorted: Vec<i128> = all.values().copied().collect();
         sorted.sort_unstable();
         // If more than half of the clocks agree, the middle one is among them.
         let median = sorted[sorted.len() / 2];
         let differs = |ahead: i128| (ahead - median).abs() >= DIFFERENCE_MIN;
-        let wrong: Vec<(NodeId, i128)> = all.into_iter().filter(|(_, ahead)| differs(*ahead)).collect();
+        let wrong: Vec<(NodeId, i128)> = all
+            .into_iter()
+            .filter(|(_, ahead)| differs(*ahead))
+            .collect();
         if wrong.len() * 2 >= sorted.len() {
             let apart = human_duration(sorted[sorted.len() - 1] - sorted[0]).to_lowercase();
-            return vec![format!("the clocks of the nodes are up to {apart} apart, and no majority agrees: set them")];
+            return vec![format!(
+                "the clocks of the nodes are up to {apart} apart, and no majority agrees: set them"
+            )];
         }
         let describe = |(node, ahead): (NodeId, i128)| {
-            let whose =
-                if node == me { "this node".to_owned() } else { format!("node {}", store.hostname_or_id(node)) };
+            let whose = if node == me {
+                "this node".to_owned()
+            } else {
+                format!("node {}", store.hostname_or_id(node))
+            };
             let by = human_duration((ahead - median).abs()).to_lowercase();
             let direction = if ahead > median { "ahead of" } else { "behind" };
             format!("the clock of {whose} is {by} {direction} those of the others: set it")
@@ -104,7 +143,10 @@ mod tests {
     const HOUR: u64 = 3_600_000_000_000;
 
     fn at_wall(nanos: u64) -> Now {
-        Now { time: Time(0), wall: WallTime(nanos) }
+        Now {
+            time: Time(0),
+            wall: WallTime(nanos),
+        }
     }
 
     #[test]
@@ -123,19 +165,32 @@ mod tests {
                 clocks.heard(NodeId(node), WallTime(hours * HOUR), at_wall(10 * HOUR));
             }
             let agreed = clocks.agreed(NodeId(1), &voters, at_wall(local * HOUR));
-            assert_eq!(agreed.map(|time| time.0 / HOUR), want, "{local} and {others:?}");
+            assert_eq!(
+                agreed.map(|time| time.0 / HOUR),
+                want,
+                "{local} and {others:?}"
+            );
         }
     }
 
     #[test]
     fn the_clock_that_differs_from_most_others_is_named() {
-        let other = format!("the clock of node {} is 3 hours ahead of those of the others: set it", NodeId(3));
-        let apart = "the clocks of the nodes are up to 3 hours apart, and no majority agrees: set them";
+        let other = format!(
+            "the clock of node {} is 3 hours ahead of those of the others: set it",
+            NodeId(3)
+        );
+        let apart =
+            "the clocks of the nodes are up to 3 hours apart, and no majority agrees: set them";
         let cases: [(&str, u64, &[u64], &[&str]); 7] = [
             ("alone", 10, &[], &[]),
             ("equal", 10, &[10, 10], &[]),
             ("another one", 10, &[10, 13], &[&other]),
-            ("this one", 10, &[13, 13], &["the clock of this node is 3 hours behind those of the others: set it"]),
+            (
+                "this one",
+                10,
+                &[13, 13],
+                &["the clock of this node is 3 hours behind those of the others: set it"],
+            ),
             ("two", 10, &[13], &[apart]),
             ("two and two", 10, &[10, 13, 13], &[apart]),
             ("one does not say it", 10, &[0], &[]),
@@ -143,11 +198,18 @@ mod tests {
         for (name, local, others, want) in cases {
             let mut clocks = ClockSkew::default();
             for (at, hours) in others.iter().enumerate() {
-                clocks.heard(NodeId(at as u128 + 2), WallTime(hours * HOUR), at_wall(local * HOUR));
+                clocks.heard(
+                    NodeId(at as u128 + 2),
+                    WallTime(hours * HOUR),
+                    at_wall(local * HOUR),
+                );
             }
             assert_eq!(clocks.differences(NodeId(1), &Store::new()), want, "{name}");
             (2..6).for_each(|node| clocks.lost(NodeId(node)));
-            assert!(clocks.differences(NodeId(1), &Store::new()).is_empty(), "{name}: all others are gone");
+            assert!(
+                clocks.differences(NodeId(1), &Store::new()).is_empty(),
+                "{name}: all others are gone"
+            );
         }
     }
 

@@ -105,7 +105,14 @@ impl<T> ConnectionTable<T> {
         };
         let id = ConnectionId(self.next);
         self.next += 1;
-        self.open.insert(id, Connection { port, client, handle });
+        self.open.insert(
+            id,
+            Connection {
+                port,
+                client,
+                handle,
+            },
+        );
         self.port_quota.force_acquire(&port, 1);
         self.client_quota.force_acquire(&client, 1);
         Ok((id, evicted))
@@ -113,21 +120,34 @@ impl<T> ConnectionTable<T> {
 
     /// Removes a connection and returns its handle. Returns `None` if it was already evicted.
     pub fn remove(&mut self, id: ConnectionId) -> Option<T> {
-        let Connection { port, client, handle } = self.open.remove(&id)?;
+        let Connection {
+            port,
+            client,
+            handle,
+        } = self.open.remove(&id)?;
         self.port_quota.release(&port, 1);
         self.client_quota.release(&client, 1);
         Some(handle)
     }
 
-    fn evict(&mut self, port: u16, client: IpAddr, used: impl Fn(&T) -> Time, now: Time) -> Option<T> {
+    fn evict(
+        &mut self,
+        port: u16,
+        client: IpAddr,
+        used: impl Fn(&T) -> Time,
+        now: Time,
+    ) -> Option<T> {
         let (candidates, since) = &self.candidates;
-        if *since + CANDIDATES_AGE_MAX <= now || !candidates.iter().any(|id| self.open.contains_key(id)) {
+        if *since + CANDIDATES_AGE_MAX <= now
+            || !candidates.iter().any(|id| self.open.contains_key(id))
+        {
             self.candidates = (self.eviction_candidates(&used), now);
         }
         let excess = self.excess(port, client, 1);
         let is_evictable = |id: &ConnectionId| {
             self.open.get(id).is_some_and(|open| {
-                used(&open.handle) + EVICTABLE_IDLE_MIN <= now || self.excess(open.port, open.client, 0) > excess
+                used(&open.handle) + EVICTABLE_IDLE_MIN <= now
+                    || self.excess(open.port, open.client, 0) > excess
             })
         };
         let index = self.candidates.0.iter().position(is_evictable)?;
@@ -138,7 +158,11 @@ impl<T> ConnectionTable<T> {
     /// Returns the eviction candidates in order.
     fn eviction_candidates(&self, used: impl Fn(&T) -> Time) -> VecDeque<ConnectionId> {
         let rank = |(id, open): (&ConnectionId, &Connection<T>)| {
-            (std::cmp::Reverse(self.excess(open.port, open.client, 0)), used(&open.handle), *id)
+            (
+                std::cmp::Reverse(self.excess(open.port, open.client, 0)),
+                used(&open.handle),
+                *id,
+            )
         };
         let mut ranked: Vec<_> = self.open.iter().map(rank).collect();
         if ranked.len() > CANDIDATES_MAX {
@@ -151,7 +175,10 @@ impl<T> ConnectionTable<T> {
 
     /// Returns which shares would be exceeded with `more` additional connections.
     fn excess(&self, port: u16, client: IpAddr, more: usize) -> Excess {
-        Excess { client: self.client_quota.exceeds(&client, more), port: self.port_quota.exceeds(&port, more) }
+        Excess {
+            client: self.client_quota.exceeds(&client, more),
+            port: self.port_quota.exceeds(&port, more),
+        }
     }
 }
 
@@ -185,7 +212,10 @@ mod tests {
     fn table(open: impl IntoIterator<Item = (u16, u8, u64)>) -> ConnectionTable<Used> {
         let mut table = ConnectionTable::new(MAX);
         for (port, number, used) in open {
-            assert!(matches!(table.add((port, client(number)), Time(used), |used| *used, LATER), Ok((_, None))));
+            assert!(matches!(
+                table.add((port, client(number)), Time(used), |used| *used, LATER),
+                Ok((_, None))
+            ));
         }
         assert_eq!(table.len(), MAX, "it is full");
         table
@@ -198,17 +228,61 @@ mod tests {
         let many_clients = |used| (0..16).map(move |n| (80, n as u8 + 1, used + n));
         let even = |used| (0..16).map(move |n| (80 + n as u16 % 4, n as u8 + 1, used + n));
         for (name, mut table, new, want) in [
-            ("a client that is busy, for another client", table(one_client(NOW)), (80, 99), Some(NOW)),
-            ("a client that is busy, for itself on another port", table(one_client(NOW)), (81, 1), Some(NOW)),
-            ("a client that is busy, not for itself", table(one_client(NOW)), (80, 1), None),
-            ("a client that is silent, for itself", table(one_client(3)), (80, 1), Some(3)),
-            ("a port that is busy, for another port", table(many_clients(NOW)), (81, 99), Some(NOW)),
-            ("a port that is busy, not for itself", table(many_clients(NOW)), (80, 99), None),
-            ("nobody who is busy without excess", table(even(NOW)), (99, 99), None),
-            ("the longest silent without excess", table(even(3)), (99, 99), Some(3)),
+            (
+                "a client that is busy, for another client",
+                table(one_client(NOW)),
+                (80, 99),
+                Some(NOW),
+            ),
+            (
+                "a client that is busy, for itself on another port",
+                table(one_client(NOW)),
+                (81, 1),
+                Some(NOW),
+            ),
+            (
+                "a client that is busy, not for itself",
+                table(one_client(NOW)),
+                (80, 1),
+                None,
+            ),
+            (
+                "a client that is silent, for itself",
+                table(one_client(3)),
+                (80, 1),
+                Some(3),
+            ),
+            (
+                "a port that is busy, for another port",
+                table(many_clients(NOW)),
+                (81, 99),
+                Some(NOW),
+            ),
+            (
+                "a port that is busy, not for itself",
+                table(many_clients(NOW)),
+                (80, 99),
+                None,
+            ),
+            (
+                "nobody who is busy without excess",
+                table(even(NOW)),
+                (99, 99),
+                None,
+            ),
+            (
+                "the longest silent without excess",
+                table(even(3)),
+                (99, 99),
+                Some(3),
+            ),
         ] {
             let added = table.add((new.0, client(new.1)), LATER, |used| *used, LATER);
-            assert_eq!(added.map(|(_, evicted)| evicted).ok().flatten(), want.map(Time), "{name}");
+            assert_eq!(
+                added.map(|(_, evicted)| evicted).ok().flatten(),
+                want.map(Time),
+                "{name}"
+            );
             assert_eq!(table.len(), MAX, "{name}");
         }
     }
@@ -217,8 +291,17 @@ mod tests {
     fn eviction_ranks_excess_before_idle_time() {
         let silent = (0..12).map(|n| (80 + n, n as u8 + 10, 0));
         let mut table = table(silent.chain((0..4).map(|n| (90, 1, LATER.0 + n))));
-        let mut evicted = || table.add((70, client(99)), LATER, |used| *used, LATER).unwrap().1.unwrap();
-        assert_eq!([evicted(), evicted()], [LATER, LATER + Duration::from_millis(1)]);
+        let mut evicted = || {
+            table
+                .add((70, client(99)), LATER, |used| *used, LATER)
+                .unwrap()
+                .1
+                .unwrap()
+        };
+        assert_eq!(
+            [evicted(), evicted()],
+            [LATER, LATER + Duration::from_millis(1)]
+        );
         assert_eq!(evicted(), Time(0), "two are a client's share");
     }
 

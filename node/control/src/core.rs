@@ -178,11 +178,23 @@ impl Control {
             departure: None,
             unsettled: 0,
         };
-        let voters = control.leadership.voters().members.iter().copied().collect();
-        control.nodes.handle_view_event(view::Event::Voters(voters), now.time);
-        control.nodes.update_heartbeat(control.replica.store(), now.time);
+        let voters = control
+            .leadership
+            .voters()
+            .members
+            .iter()
+            .copied()
+            .collect();
+        control
+            .nodes
+            .handle_view_event(view::Event::Voters(voters), now.time);
+        control
+            .nodes
+            .update_heartbeat(control.replica.store(), now.time);
         if control.rollback.is_unverified() {
-            control.leadership.handle_lease_event(lease::Event::DiskTrust(DiskTrust::Unverified), now.time);
+            control
+                .leadership
+                .handle_lease_event(lease::Event::DiskTrust(DiskTrust::Unverified), now.time);
         }
         // A full disk may have stored the voters in the lease state, but not their record.
         control.publish_voters(control.leadership.voters().clone());
@@ -199,12 +211,18 @@ impl Control {
         }
         self.nodes.handle_timeout(now.time);
         // An idle node pings whenever it wakes for its leases. That aligns the two timers and saves wake-ups.
-        if self.is_idle(now.time) && self.leadership.poll_timeout().is_some_and(|due| due <= now.time) {
+        if self.is_idle(now.time)
+            && self
+                .leadership
+                .poll_timeout()
+                .is_some_and(|due| due <= now.time)
+        {
             self.nodes.handle_view_event(view::Event::Tick, now.time);
             self.next_tick = now.time;
         }
         if !event.is_routine() {
-            self.nodes.handle_view_event(view::Event::Activity, now.time);
+            self.nodes
+                .handle_view_event(view::Event::Activity, now.time);
             self.next_tick = self.next_tick.min(now.time + view::TICK_EVERY);
         }
         self.route_event(event, now);
@@ -225,14 +243,21 @@ impl Control {
             self.nodes.poll_timeout(),
             self.leadership.poll_timeout(),
             self.tasks.poll_timeout(),
-            self.planner.poll_timeout().filter(|_| self.nodes.hears_majority()),
+            self.planner
+                .poll_timeout()
+                .filter(|_| self.nodes.hears_majority()),
             self.relay.poll_timeout(),
             self.is_update_deferred.then_some(self.throttle.until()),
             self.outbox.poll_timeout(),
         ];
         // An idle node does not wake for `next_tick`, which can wait for the view's tick.
         let is_idle = self.is_idle(self.next_tick);
-        parts.into_iter().flatten().chain((!is_idle).then_some(self.next_tick)).min().unwrap_or(self.next_tick)
+        parts
+            .into_iter()
+            .flatten()
+            .chain((!is_idle).then_some(self.next_tick))
+            .min()
+            .unwrap_or(self.next_tick)
     }
 
     fn is_idle(&self, at: Time) -> bool {
@@ -250,7 +275,14 @@ impl Control {
             Event::Storage(refusal) => self.outbox.set_storage(refusal),
             Event::Request { request, write } => {
                 let roles = Roles::new(self.replica.store(), &self.nodes, self.leadership.voters());
-                self.requests.submit(request, write, self.replica.store(), roles, &mut self.outbox, now.time);
+                self.requests.submit(
+                    request,
+                    write,
+                    self.replica.store(),
+                    roles,
+                    &mut self.outbox,
+                    now.time,
+                );
             }
             Event::Driver { task, report } => self.tasks.handle_report(task, report, now),
             Event::ContainersFound(found) => {
@@ -265,17 +297,24 @@ impl Control {
                 }
             }
             Event::Reserve { id, networks } => self.tasks.reserve(id, networks, now.time),
-            Event::Probed { node, request, outcome } => {
-                self.nodes.probed(node, request, outcome, &mut self.outbox, now.time)
-            }
+            Event::Probed {
+                node,
+                request,
+                outcome,
+            } => self
+                .nodes
+                .probed(node, request, outcome, &mut self.outbox, now.time),
             Event::DataReceived { from } => {
-                self.nodes.handle_view_event(view::Event::DataReceived { node: from }, now.time);
+                self.nodes
+                    .handle_view_event(view::Event::DataReceived { node: from }, now.time);
                 self.nodes.confirm_alive(from, &mut self.outbox);
             }
-            Event::PathMeasured { node, sample } => {
-                self.nodes.handle_view_event(view::Event::PathMeasured { node, sample }, now.time)
-            }
-            Event::Incompatible { node } => self.nodes.handle_view_event(view::Event::Incompatible { node }, now.time),
+            Event::PathMeasured { node, sample } => self
+                .nodes
+                .handle_view_event(view::Event::PathMeasured { node, sample }, now.time),
+            Event::Incompatible { node } => self
+                .nodes
+                .handle_view_event(view::Event::Incompatible { node }, now.time),
             Event::Address { node, address } => {
                 if self.nodes.learn_address(node, address) {
                     self.topology.mark_links();
@@ -283,7 +322,8 @@ impl Control {
             }
             Event::Status(status) => {
                 if self.status.set(*status) {
-                    self.tasks.set_capacity(Capacity::from_status(self.status.get()));
+                    self.tasks
+                        .set_capacity(Capacity::from_status(self.status.get()));
                     self.publish_status();
                 }
             }
@@ -292,7 +332,8 @@ impl Control {
             Event::Leave { restarting } => {
                 self.leadership.leave(now.time);
                 let departure = self.departure.insert(PeerMessage::Departure { restarting });
-                self.outbox.broadcast(self.nodes.connected().keys().copied(), departure.clone());
+                self.outbox
+                    .broadcast(self.nodes.connected().keys().copied(), departure.clone());
             }
         }
     }
@@ -300,26 +341,46 @@ impl Control {
     /// Runs the periodic work of all parts.
     fn tick(&mut self, now: Now) {
         self.next_tick = now.time + self.nodes.tick_period(now.time);
-        self.leadership.handle_lease_event(lease::Event::Tick, now.time);
+        self.leadership
+            .handle_lease_event(lease::Event::Tick, now.time);
         self.tasks.handle_timeout(now);
         self.leadership.mark_candidates();
-        self.requests.set_quorum(self.has_quorum(now.time), now.time);
+        self.requests
+            .set_quorum(self.has_quorum(now.time), now.time);
         self.relay.expire(now.time);
         self.track_majority(now);
         self.review_stray_lineages(now);
         self.start_sync_sessions(now);
-        let holder = self.leadership.leases().holder(LeaseId::CATALOG).map(|(holder, _)| holder);
-        self.requests.expire(holder, self.replica.store(), &self.nodes, now.time, &mut self.outbox);
+        let holder = self
+            .leadership
+            .leases()
+            .holder(LeaseId::CATALOG)
+            .map(|(holder, _)| holder);
+        self.requests.expire(
+            holder,
+            self.replica.store(),
+            &self.nodes,
+            now.time,
+            &mut self.outbox,
+        );
         if !self.proposer.is_busy() {
-            if self.leadership.decides_alone(self.replica.store(), now.time)
+            if self
+                .leadership
+                .decides_alone(self.replica.store(), now.time)
                 && self.strays.take_lineage_request(now.time)
             {
                 self.outbox.push(Action::BeginLineage);
             }
             let is_alone = !self.strays.to_supersede().is_empty();
-            self.leadership.propose_voters(self.replica.store(), &self.nodes, is_alone, now.time);
+            self.leadership
+                .propose_voters(self.replica.store(), &self.nodes, is_alone, now.time);
         }
-        self.requests.readmit_members(&self.leadership, self.replica.store(), &self.nodes, now.time);
+        self.requests.readmit_members(
+            &self.leadership,
+            self.replica.store(),
+            &self.nodes,
+            now.time,
+        );
         self.request_timed_writes(now);
         self.persist_incarnation(now);
         self.garbage_collector.sweep(
@@ -337,11 +398,21 @@ impl Control {
         let before = self.strays.quorum_since();
         let leases = self.leadership.leases();
         if self.role() == Role::Worker {
-            self.strays.track_as_worker(leases.voters(), |node| self.nodes.health(node) == Health::Alive, now);
+            self.strays.track_as_worker(
+                leases.voters(),
+                |node| self.nodes.health(node) == Health::Alive,
+                now,
+            );
         } else {
             let has_quorum = leases.has_quorum(now.time);
             let answering = leases.answering(now.time).count();
-            self.strays.track_as_manager(self.replica.store(), &self.clocks, has_quorum, answering, now);
+            self.strays.track_as_manager(
+                self.replica.store(),
+                &self.clocks,
+                has_quorum,
+                answering,
+                now,
+            );
         }
         if self.strays.quorum_since() != before {
             self.publish_status();
@@ -351,7 +422,12 @@ impl Control {
     /// Reviews the lineages that this node ignores, and publishes a change.
     fn review_stray_lineages(&mut self, now: Now) {
         let role = self.roles().local_role();
-        if self.strays.review(self.replica.store(), &self.clocks, role, now, |node| self.sessions.request(node)) {
+        if self
+            .strays
+            .review(self.replica.store(), &self.clocks, role, now, |node| {
+                self.sessions.request(node)
+            })
+        {
             self.publish_status();
         }
     }
@@ -360,8 +436,15 @@ impl Control {
     fn start_sync_sessions(&mut self, now: Now) {
         let store = self.replica.store();
         let roles = Roles::new(store, &self.nodes, self.leadership.voters());
-        self.leadership.waiting_for().into_iter().for_each(|node| self.sessions.request(node));
-        self.catch_up.request_syncs(&roles.connected_managers(), store.voters(), &mut self.sessions);
+        self.leadership
+            .waiting_for()
+            .into_iter()
+            .for_each(|node| self.sessions.request(node));
+        self.catch_up.request_syncs(
+            &roles.connected_managers(),
+            store.voters(),
+            &mut self.sessions,
+        );
         anti_entropy::start_sessions(
             &mut self.sessions,
             store,
@@ -384,23 +467,41 @@ impl Control {
             now.time,
         );
         if let Some(incarnation) = due {
-            let batch = PersistBatch { incarnation: Some(incarnation), ..PersistBatch::default() };
-            self.outbox.persist(batch, AfterPersist::Incarnation(incarnation));
+            let batch = PersistBatch {
+                incarnation: Some(incarnation),
+                ..PersistBatch::default()
+            };
+            self.outbox
+                .persist(batch, AfterPersist::Incarnation(incarnation));
         }
     }
 
     /// Resumes the work that waited for a batch to reach the disk.
     fn handle_persisted(&mut self, token: u64, now: Now) {
-        let Some(after) = self.outbox.handle_persisted(token) else { return };
+        let Some(after) = self.outbox.handle_persisted(token) else {
+            return;
+        };
         match after {
-            AfterPersist::Leases(token) => self.leadership.handle_lease_event(lease::Event::Persisted(token), now.time),
+            AfterPersist::Leases(token) => self
+                .leadership
+                .handle_lease_event(lease::Event::Persisted(token), now.time),
             AfterPersist::Append { to, voters, ballot } => {
-                self.answer_append(to, Appended { voters, ballot, result: Ok(()) });
+                self.answer_append(
+                    to,
+                    Appended {
+                        voters,
+                        ballot,
+                        result: Ok(()),
+                    },
+                );
             }
             AfterPersist::Vote { version } => {
-                self.leadership.handle_lease_event(lease::Event::CaughtUp { version }, now.time);
+                self.leadership
+                    .handle_lease_event(lease::Event::CaughtUp { version }, now.time);
             }
-            AfterPersist::Tombstones { to, held } => self.outbox.send(to, PeerMessage::TombstonesHeld { held }),
+            AfterPersist::Tombstones { to, held } => {
+                self.outbox.send(to, PeerMessage::TombstonesHeld { held })
+            }
             AfterPersist::Incarnation(incarnation) => {
                 self.rollback.handle_persisted(incarnation);
                 if self.status.incarnation() < incarnation {
@@ -414,17 +515,26 @@ impl Control {
 
     /// Handles the report that the disk refused a batch.
     fn handle_persist_failed(&mut self, token: u64, error: String, now: Now) {
-        let Some((after, keys)) = self.outbox.handle_persist_failed(token, &error, now.time) else { return };
+        let Some((after, keys)) = self.outbox.handle_persist_failed(token, &error, now.time) else {
+            return;
+        };
         // Everything that waited for the batch has failed, but its records still have to reach the disk.
         self.replica.requeue_for_disk(keys, &mut self.outbox);
         match after {
             AfterPersist::Append { to, voters, ballot } => {
                 let result = Err(AppendError::Storage(error));
-                self.answer_append(to, Appended { voters, ballot, result });
+                self.answer_append(
+                    to,
+                    Appended {
+                        voters,
+                        ballot,
+                        result,
+                    },
+                );
             }
-            AfterPersist::Leases(token) => {
-                self.leadership.handle_lease_event(lease::Event::PersistFailed(token), now.time)
-            }
+            AfterPersist::Leases(token) => self
+                .leadership
+                .handle_lease_event(lease::Event::PersistFailed(token), now.time),
             AfterPersist::Incarnation(_) => self.rollback.handle_persist_failed(),
             AfterPersist::Background => self.outbox.persist_slots(),
             // The lease module asks again for what this node lacks to vote.
@@ -476,12 +586,21 @@ impl Control {
     /// Writes the status that this node reports of itself.
     fn publish_status(&mut self) {
         let votes = self.leadership.ready_voter_set();
-        let status =
-            self.status.report(votes, self.nodes.local_certificate(), &self.strays, self.replica.store().level());
+        let status = self.status.report(
+            votes,
+            self.nodes.local_certificate(),
+            &self.strays,
+            self.replica.store().level(),
+        );
         let address = status.address;
         if let Some(stamp) = self.status.status_stamp(self.rollback.is_unverified()) {
             let value = Value::NodeStatus(status);
-            self.replica.write(Key::NodeStatus(self.me), stamp, Some(&value), &mut self.outbox);
+            self.replica.write(
+                Key::NodeStatus(self.me),
+                stamp,
+                Some(&value),
+                &mut self.outbox,
+            );
         }
         if let Some(address) = address {
             self.nodes.set_local_address(address);

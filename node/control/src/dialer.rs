@@ -111,7 +111,12 @@ struct Target {
 
 impl Target {
     fn is_waiting(&self) -> bool {
-        self.attempt.is_none() && if self.is_linked { self.is_relayed } else { self.should_dial }
+        self.attempt.is_none()
+            && if self.is_linked {
+                self.is_relayed
+            } else {
+                self.should_dial
+            }
     }
 
     fn next_address(&self) -> SocketAddr {
@@ -155,7 +160,9 @@ impl Dialer {
             match self.targets.get_mut(&node) {
                 Some(target) if target.addresses == addresses => {}
                 Some(target) => {
-                    let new = addresses.iter().position(|address| !target.addresses.contains(address));
+                    let new = addresses
+                        .iter()
+                        .position(|address| !target.addresses.contains(address));
                     target.addresses = addresses;
                     if let Some(index) = new {
                         target.switch_address(index, now);
@@ -165,7 +172,13 @@ impl Dialer {
                     let is_linked = is_linked(node);
                     let due = now + self.head_start(node);
                     let should_dial = !self.on_demand.contains(&node);
-                    let target = Target { addresses, is_linked, should_dial, due, ..Target::default() };
+                    let target = Target {
+                        addresses,
+                        is_linked,
+                        should_dial,
+                        due,
+                        ..Target::default()
+                    };
                     self.targets.insert(node, target);
                 }
             }
@@ -195,7 +208,13 @@ impl Dialer {
     /// Requests one attempt at an on-demand member: at once, or after the backoff if the last attempt failed. Returns
     /// false if the node is not such a member.
     pub fn request_dial(&mut self, node: NodeId, now: Time) -> bool {
-        let Some(target) = self.targets.get_mut(&node).filter(|_| self.on_demand.contains(&node)) else { return false };
+        let Some(target) = self
+            .targets
+            .get_mut(&node)
+            .filter(|_| self.on_demand.contains(&node))
+        else {
+            return false;
+        };
         if !std::mem::replace(&mut target.should_dial, true) && target.failures == 0 {
             target.due = now;
         }
@@ -210,14 +229,25 @@ impl Dialer {
     /// Handles a discovered address. Returns true if it belongs to a member without a link, in which case the dialer
     /// takes care of dialling it.
     pub fn on_discovered(&mut self, address: SocketAddr, now: Time) -> bool {
-        let mut missing = self.targets.values_mut().filter(|target| target.should_dial && !target.is_linked);
+        let mut missing = self
+            .targets
+            .values_mut()
+            .filter(|target| target.should_dial && !target.is_linked);
         let found = missing.find_map(|target| {
-            let index = target.addresses.iter().position(|known| *known == address)?;
+            let index = target
+                .addresses
+                .iter()
+                .position(|known| *known == address)?;
             Some((target, index))
         });
-        let Some((target, index)) = found else { return false };
+        let Some((target, index)) = found else {
+            return false;
+        };
         // The address that was dialled last is dialled again soon enough.
-        let last = target.tried.checked_sub(1).map(|tried| target.addresses[tried % target.addresses.len()]);
+        let last = target
+            .tried
+            .checked_sub(1)
+            .map(|tried| target.addresses[tried % target.addresses.len()]);
         if last != Some(address) {
             target.switch_address(index, now);
         }
@@ -226,7 +256,11 @@ impl Dialer {
 
     /// Returns the attempts that are due, the longest waiting first, and marks them as in flight. `is_connecting`
     /// returns whether a connection with a member is about to become a link.
-    pub fn take_due(&mut self, now: Time, is_connecting: impl Fn(NodeId) -> bool) -> Vec<(NodeId, SocketAddr)> {
+    pub fn take_due(
+        &mut self,
+        now: Time,
+        is_connecting: impl Fn(NodeId) -> bool,
+    ) -> Vec<(NodeId, SocketAddr)> {
         let is_due = |target: &&Target| target.is_waiting() && target.due <= now;
         let due = self.targets.iter().filter(|(_, target)| is_due(target));
         let mut due: Vec<(Time, NodeId)> = due.map(|(node, target)| (target.due, *node)).collect();
@@ -234,7 +268,9 @@ impl Dialer {
         let mut free = IN_FLIGHT_MAX.saturating_sub(self.in_flight());
         let mut started = Vec::new();
         for (_, node) in due {
-            let Some(target) = self.targets.get_mut(&node) else { continue };
+            let Some(target) = self.targets.get_mut(&node) else {
+                continue;
+            };
             if is_connecting(node) {
                 target.due = now + HEAD_START;
                 continue;
@@ -251,20 +287,32 @@ impl Dialer {
     }
 
     /// Records how an attempt at an address of a member ended.
-    pub fn on_attempt_ended(&mut self, node: NodeId, address: SocketAddr, outcome: Outcome, now: Time) {
+    pub fn on_attempt_ended(
+        &mut self,
+        node: NodeId,
+        address: SocketAddr,
+        outcome: Outcome,
+        now: Time,
+    ) {
         if matches!(outcome, Outcome::Admitted | Outcome::SimultaneousOpen) {
             self.rate_limit.refund();
         }
         let jitter = self.jitter();
-        let Some(target) = self.targets.get_mut(&node) else { return };
-        let Some((_, began)) = target.attempt.take_if(|(to, _)| *to == address) else { return };
+        let Some(target) = self.targets.get_mut(&node) else {
+            return;
+        };
+        let Some((_, began)) = target.attempt.take_if(|(to, _)| *to == address) else {
+            return;
+        };
         let backoff_max = match outcome {
             Outcome::Admitted | Outcome::SimultaneousOpen => {
                 target.due = now + BACKOFF_MAX + jitter;
                 target.reached_at = Some(address);
                 return;
             }
-            Outcome::Refused | Outcome::Failed if target.is_linked && target.is_relayed => RELAYED_BACKOFF_MAX,
+            Outcome::Refused | Outcome::Failed if target.is_linked && target.is_relayed => {
+                RELAYED_BACKOFF_MAX
+            }
             Outcome::Refused => REFUSED_BACKOFF_MAX,
             Outcome::Failed => BACKOFF_MAX,
         };
@@ -284,7 +332,8 @@ impl Dialer {
     /// Records a new direct link, whichever side dialled.
     pub fn linked(&mut self, node: NodeId) {
         if let Some(target) = self.targets.get_mut(&node) {
-            (target.is_linked, target.should_dial, target.failures) = (true, !self.on_demand.contains(&node), 0);
+            (target.is_linked, target.should_dial, target.failures) =
+                (true, !self.on_demand.contains(&node), 0);
             target.is_relayed = false;
         }
     }
@@ -294,7 +343,11 @@ impl Dialer {
         let delay = self.head_start(node) + self.jitter() / 8;
         if let Some(target) = self.targets.get_mut(&node) {
             (target.is_linked, target.due) = (false, now + delay);
-            if let Some(index) = target.addresses.iter().position(|address| Some(*address) == target.reached_at) {
+            if let Some(index) = target
+                .addresses
+                .iter()
+                .position(|address| Some(*address) == target.reached_at)
+            {
                 target.tried = index;
             }
         }
@@ -308,11 +361,18 @@ impl Dialer {
     }
 
     fn in_flight(&self) -> usize {
-        self.targets.values().filter(|target| target.attempt.is_some()).count()
+        self.targets
+            .values()
+            .filter(|target| target.attempt.is_some())
+            .count()
     }
 
     fn head_start(&self, node: NodeId) -> Duration {
-        if node < self.me { HEAD_START } else { Duration::ZERO }
+        if node < self.me {
+            HEAD_START
+        } else {
+            Duration::ZERO
+        }
     }
 
     fn jitter(&mut self) -> Duration {

@@ -136,7 +136,10 @@ impl Discovery {
             Event::Members { mut near, far } => {
                 near.remove(&self.me);
                 self.far = far;
-                if near.difference(&self.near).any(|node| !self.linked.contains(node)) {
+                if near
+                    .difference(&self.near)
+                    .any(|node| !self.linked.contains(node))
+                {
                     self.on_member_missing(now);
                 }
                 self.dialled.retain(|node, _| near.contains(node));
@@ -202,7 +205,11 @@ impl Discovery {
     }
 
     fn on_announcement(&mut self, node: NodeId, address: SocketAddr, now: Time) {
-        if node == self.me || self.linked.contains(&node) || self.far.contains(&node) || !is_dialable(address) {
+        if node == self.me
+            || self.linked.contains(&node)
+            || self.far.contains(&node)
+            || !is_dialable(address)
+        {
             return;
         }
         let is_known = self.near.contains(&node);
@@ -246,7 +253,10 @@ impl Discovery {
 /// Returns whether an address can belong to a node at all.
 pub(crate) fn is_dialable(address: SocketAddr) -> bool {
     let is_broadcast = matches!(address.ip(), IpAddr::V4(ip) if ip.is_broadcast());
-    address.port() != 0 && !address.ip().is_unspecified() && !address.ip().is_multicast() && !is_broadcast
+    address.port() != 0
+        && !address.ip().is_unspecified()
+        && !address.ip().is_multicast()
+        && !is_broadcast
 }
 
 #[cfg(test)]
@@ -288,7 +298,13 @@ mod tests {
         for node in linked {
             discovery.handle_event(Event::Up(NodeId(*node)), Time(0));
         }
-        discovery.handle_event(Event::Members { near: nodes(known), far: BTreeSet::new() }, Time(0));
+        discovery.handle_event(
+            Event::Members {
+                near: nodes(known),
+                far: BTreeSet::new(),
+            },
+            Time(0),
+        );
         actions(&mut discovery);
         discovery
     }
@@ -299,9 +315,21 @@ mod tests {
         let hour = Time(0) + SECOND * 3600;
         let done = run(&mut discovery, hour);
         for wanted in [Action::Announce, Action::ResolveNames] {
-            let times: Vec<Time> = done.iter().filter(|(_, action)| *action == wanted).map(|(at, _)| *at).collect();
-            assert!(times.windows(2).all(|pair| pair[1].since(pair[0]) <= SECOND), "{wanted:?}");
-            assert!(times[0] <= Time(1000) && hour.since(times[times.len() - 1]) <= SECOND, "{wanted:?}");
+            let times: Vec<Time> = done
+                .iter()
+                .filter(|(_, action)| *action == wanted)
+                .map(|(at, _)| *at)
+                .collect();
+            assert!(
+                times
+                    .windows(2)
+                    .all(|pair| pair[1].since(pair[0]) <= SECOND),
+                "{wanted:?}"
+            );
+            assert!(
+                times[0] <= Time(1000) && hour.since(times[times.len() - 1]) <= SECOND,
+                "{wanted:?}"
+            );
         }
     }
 
@@ -309,18 +337,36 @@ mod tests {
     fn discovery_slows_down_when_fewer_nodes_are_missing() {
         let mut some = discovery(&[2, 3], &[2]);
         let early = run(&mut some, Time(0) + FAST_PERIOD);
-        assert!(count(&early, Action::Announce) >= 30 && count(&early, Action::ResolveNames) >= 30, "{early:?}");
+        assert!(
+            count(&early, Action::Announce) >= 30 && count(&early, Action::ResolveNames) >= 30,
+            "{early:?}"
+        );
         let late = run(&mut some, Time(0) + FAST_PERIOD + SECOND * 100);
-        assert!((8..=14).contains(&count(&late, Action::Announce)), "{late:?}");
+        assert!(
+            (8..=14).contains(&count(&late, Action::Announce)),
+            "{late:?}"
+        );
         some.handle_event(Event::Down(NodeId(2)), Time(200_000));
-        assert!(some.poll_timeout() <= Time(200_000) + SECOND, "another one is missed: eager again");
+        assert!(
+            some.poll_timeout() <= Time(200_000) + SECOND,
+            "another one is missed: eager again"
+        );
 
         let mut nobody = discovery(&[2], &[2]);
         let done = run(&mut nobody, Time(0) + SECOND * 3600);
-        assert!((50..=60).contains(&count(&done, Action::Announce)), "{done:?}");
+        assert!(
+            (50..=60).contains(&count(&done, Action::Announce)),
+            "{done:?}"
+        );
         assert_eq!(count(&done, Action::ResolveNames), 0);
         let mut single = discovery(&[], &[]);
-        assert_eq!(count(&run(&mut single, Time(0) + SECOND * 600), Action::ResolveNames), 0);
+        assert_eq!(
+            count(
+                &run(&mut single, Time(0) + SECOND * 600),
+                Action::ResolveNames
+            ),
+            0
+        );
     }
 
     /// Returns a worker of a star with `size` nodes. It keeps links to the nodes 2 to 10, and has none yet.
@@ -329,7 +375,10 @@ mod tests {
         let near = (2..=10).map(NodeId).collect();
         let far = (11..=size).map(NodeId).collect();
         discovery.handle_event(Event::Members { near, far }, Time(0));
-        assert!(actions(&mut discovery).contains(&Action::Announce), "a node that starts announces itself at once");
+        assert!(
+            actions(&mut discovery).contains(&Action::Announce),
+            "a node that starts announces itself at once"
+        );
         discovery
     }
 
@@ -341,7 +390,10 @@ mod tests {
             for seed in 4..=size {
                 let mut worker = spoke(size.into(), seed);
                 // An overloaded manager loses its links again and again.
-                for now in (10..=SECONDS).step_by(10).map(|second| Time(0) + SECOND * second) {
+                for now in (10..=SECONDS)
+                    .step_by(10)
+                    .map(|second| Time(0) + SECOND * second)
+                {
                     announcements += count(&run(&mut worker, now), Action::Announce);
                     worker.handle_event(Event::Up(NodeId(2)), now);
                     worker.handle_event(Event::Down(NodeId(2)), now);
@@ -356,7 +408,13 @@ mod tests {
     fn a_worker_of_a_star_dials_near_members_at_once_and_far_ones_never() {
         let mut worker = spoke(1000, 7);
         for node in [200, 2] {
-            worker.handle_event(Event::Announced { node: NodeId(node.into()), address: address(node) }, Time(0));
+            worker.handle_event(
+                Event::Announced {
+                    node: NodeId(node.into()),
+                    address: address(node),
+                },
+                Time(0),
+            );
         }
         assert_eq!(actions(&mut worker), [Action::Dial(address(2))]);
     }
@@ -369,36 +427,78 @@ mod tests {
             ("a member that is connected", 2, address(2), false),
             ("one that joined meanwhile", 9, address(9), true),
             ("no port", 3, SocketAddr::from(([10, 0, 0, 3], 0)), false),
-            ("no address", 3, SocketAddr::from(([0, 0, 0, 0], 2377)), false),
-            ("a group", 3, SocketAddr::from(([239, 0, 0, 1], 2377)), false),
+            (
+                "no address",
+                3,
+                SocketAddr::from(([0, 0, 0, 0], 2377)),
+                false,
+            ),
+            (
+                "a group",
+                3,
+                SocketAddr::from(([239, 0, 0, 1], 2377)),
+                false,
+            ),
         ] {
             let mut discovery = discovery(&[2, 3], &[2]);
-            discovery.handle_event(Event::Announced { node: NodeId(node), address }, Time(0));
-            assert_eq!(actions(&mut discovery) == [Action::Dial(address)], want, "{name}");
+            discovery.handle_event(
+                Event::Announced {
+                    node: NodeId(node),
+                    address,
+                },
+                Time(0),
+            );
+            assert_eq!(
+                actions(&mut discovery) == [Action::Dial(address)],
+                want,
+                "{name}"
+            );
         }
         let mut content = discovery(&[2], &[2]);
-        content.handle_event(Event::Announced { node: NodeId(9), address: address(9) }, Time(0));
-        assert_eq!(actions(&mut content), [], "who misses nobody follows no stranger");
+        content.handle_event(
+            Event::Announced {
+                node: NodeId(9),
+                address: address(9),
+            },
+            Time(0),
+        );
+        assert_eq!(
+            actions(&mut content),
+            [],
+            "who misses nobody follows no stranger"
+        );
     }
 
     #[test]
     fn dials_to_unknown_nodes_are_rate_limited() {
         let known: Vec<u128> = (2..=40).collect();
         let mut discovery = discovery(&known, &[]);
-        let heard = |node: u128, last: u8| Event::Announced { node: NodeId(node), address: address(last) };
+        let heard = |node: u128, last: u8| Event::Announced {
+            node: NodeId(node),
+            address: address(last),
+        };
         let mut dials = 0;
         // One second of false announcements: a member at many addresses, and many unknown nodes.
         for moment in 0..1000u64 {
-            for lie in [heard(2, (moment % 250) as u8), heard(1000 + u128::from(moment), 7)] {
+            for lie in [
+                heard(2, (moment % 250) as u8),
+                heard(1000 + u128::from(moment), 7),
+            ] {
                 discovery.handle_event(lie, Time(moment));
             }
-            dials += actions(&mut discovery).iter().filter(|action| matches!(action, Action::Dial(_))).count();
+            dials += actions(&mut discovery)
+                .iter()
+                .filter(|action| matches!(action, Action::Dial(_)))
+                .count();
         }
         assert_eq!(dials, 4, "two for the one, two for all unknown ones");
         let mut dials = 0;
         for node in known {
             discovery.handle_event(heard(node, 3), Time(10_000));
-            dials += actions(&mut discovery).iter().filter(|action| matches!(action, Action::Dial(_))).count();
+            dials += actions(&mut discovery)
+                .iter()
+                .filter(|action| matches!(action, Action::Dial(_)))
+                .count();
         }
         assert_eq!(dials, DIALS_MAX);
         assert!(discovery.dialled.len() <= 39 && discovery.recent.len() <= DIALS_MAX);

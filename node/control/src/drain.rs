@@ -64,7 +64,11 @@ pub struct Drain {
 impl Drain {
     /// Returns the state of a node whose daemon keeps running.
     pub fn new(now: Time) -> Self {
-        Self { deadline: None, next_request: now, is_in_flight: false }
+        Self {
+            deadline: None,
+            next_request: now,
+            is_in_flight: false,
+        }
     }
 
     /// Records that the daemon was told to end. It waits for its tasks to move, for at most `wait`.
@@ -80,14 +84,18 @@ impl Drain {
 
     /// Returns the request to send to a manager, if one is due. [`Drain::answered`] has to follow.
     pub fn poll(&mut self, status: DrainStatus, now: Time) -> Option<DrainRequest> {
-        let request = self.needed_request(status).filter(|_| !self.is_in_flight && now >= self.next_request)?;
+        let request = self
+            .needed_request(status)
+            .filter(|_| !self.is_in_flight && now >= self.next_request)?;
         self.is_in_flight = true;
         Some(request)
     }
 
     fn needed_request(&self, status: DrainStatus) -> Option<DrainRequest> {
         match (self.is_leaving(), status.availability?) {
-            (true, Availability::Active | Availability::Pause) => status.others.then_some(DrainRequest::Drain),
+            (true, Availability::Active | Availability::Pause) => {
+                status.others.then_some(DrainRequest::Drain)
+            }
             (true, Availability::Drain) => None,
             (false, _) => status.is_marked.then_some(DrainRequest::Resume),
         }
@@ -115,7 +123,10 @@ impl Drain {
 
     /// Returns the latest time at which to check again, if there is anything to wait for.
     pub fn poll_timeout(&self, status: DrainStatus) -> Option<Time> {
-        let next_request = self.needed_request(status).filter(|_| !self.is_in_flight).map(|_| self.next_request);
+        let next_request = self
+            .needed_request(status)
+            .filter(|_| !self.is_in_flight)
+            .map(|_| self.next_request);
         [self.deadline, next_request].into_iter().flatten().min()
     }
 }
@@ -129,7 +140,10 @@ pub fn updated_spec(request: DrainRequest, json: &str, index: u64, next: u64) ->
     match request {
         DrainRequest::Drain if spec.availability == Availability::Drain => return None,
         DrainRequest::Drain => {
-            spec.labels.insert(LABEL.to_owned(), format!("{}@{next}", availability_name(spec.availability)));
+            spec.labels.insert(
+                LABEL.to_owned(),
+                format!("{}@{next}", availability_name(spec.availability)),
+            );
             spec.availability = Availability::Drain;
         }
         DrainRequest::Resume => {
@@ -160,7 +174,12 @@ mod tests {
     const WAIT: Duration = Duration::from_secs(60);
 
     fn drain_status(availability: Availability, tasks: usize) -> DrainStatus {
-        DrainStatus { availability: Some(availability), is_marked: false, tasks, others: true }
+        DrainStatus {
+            availability: Some(availability),
+            is_marked: false,
+            tasks,
+            others: true,
+        }
     }
 
     fn at(secs: u64) -> Time {
@@ -171,36 +190,81 @@ mod tests {
     fn a_node_drains_itself_and_ends_when_it_is_empty() {
         let mut departure = Drain::new(at(0));
         let active = drain_status(Availability::Active, 2);
-        assert_eq!((departure.poll(active, at(1)), departure.outcome(active, at(1))), (None, None));
+        assert_eq!(
+            (
+                departure.poll(active, at(1)),
+                departure.outcome(active, at(1))
+            ),
+            (None, None)
+        );
         departure.leave(WAIT, at(1));
         assert_eq!(departure.poll(active, at(1)), Some(DrainRequest::Drain));
-        assert_eq!(departure.poll(active, at(9)), None, "one question at a time");
+        assert_eq!(
+            departure.poll(active, at(9)),
+            None,
+            "one question at a time"
+        );
         departure.answered(at(9));
         assert_eq!(departure.poll(active, at(9)), None, "not at once again");
         assert_eq!(departure.poll_timeout(active), Some(at(10)));
         assert_eq!(departure.poll(active, at(10)), Some(DrainRequest::Drain));
         departure.answered(at(10));
         let drained = drain_status(Availability::Drain, 1);
-        assert_eq!((departure.poll(drained, at(20)), departure.outcome(drained, at(20))), (None, None));
-        assert_eq!(departure.poll_timeout(drained), Some(at(61)), "there is nothing to be done before");
-        assert_eq!(departure.outcome(drain_status(Availability::Drain, 0), at(20)), Some(DrainOutcome::Empty));
-        assert_eq!(departure.outcome(drained, at(61)), Some(DrainOutcome::TimedOut(1)));
+        assert_eq!(
+            (
+                departure.poll(drained, at(20)),
+                departure.outcome(drained, at(20))
+            ),
+            (None, None)
+        );
+        assert_eq!(
+            departure.poll_timeout(drained),
+            Some(at(61)),
+            "there is nothing to be done before"
+        );
+        assert_eq!(
+            departure.outcome(drain_status(Availability::Drain, 0), at(20)),
+            Some(DrainOutcome::Empty)
+        );
+        assert_eq!(
+            departure.outcome(drained, at(61)),
+            Some(DrainOutcome::TimedOut(1))
+        );
     }
 
     #[test]
     fn a_node_without_others_keeps_its_tasks() {
         let mut departure = Drain::new(at(0));
         departure.leave(WAIT, at(0));
-        let alone = DrainStatus { others: false, ..drain_status(Availability::Active, 2) };
+        let alone = DrainStatus {
+            others: false,
+            ..drain_status(Availability::Active, 2)
+        };
         assert_eq!(
-            (departure.poll(alone, at(0)), departure.outcome(alone, at(0))),
+            (
+                departure.poll(alone, at(0)),
+                departure.outcome(alone, at(0))
+            ),
             (None, Some(DrainOutcome::NoOtherNode))
         );
-        let drained = DrainStatus { others: false, ..drain_status(Availability::Drain, 2) };
-        assert_eq!(departure.outcome(drained, at(0)), None, "an operator's drain is waited for");
-        let unlisted = DrainStatus { availability: None, ..alone };
+        let drained = DrainStatus {
+            others: false,
+            ..drain_status(Availability::Drain, 2)
+        };
         assert_eq!(
-            (departure.poll(unlisted, at(0)), departure.outcome(unlisted, at(0))),
+            departure.outcome(drained, at(0)),
+            None,
+            "an operator's drain is waited for"
+        );
+        let unlisted = DrainStatus {
+            availability: None,
+            ..alone
+        };
+        assert_eq!(
+            (
+                departure.poll(unlisted, at(0)),
+                departure.outcome(unlisted, at(0))
+            ),
             (None, Some(DrainOutcome::NoOtherNode))
         );
     }
@@ -208,14 +272,23 @@ mod tests {
     #[test]
     fn a_restarted_node_retries_until_its_drain_label_is_removed() {
         let mut departure = Drain::new(at(0));
-        let marked = DrainStatus { is_marked: true, ..drain_status(Availability::Drain, 0) };
+        let marked = DrainStatus {
+            is_marked: true,
+            ..drain_status(Availability::Drain, 0)
+        };
         assert_eq!(departure.poll(marked, at(0)), Some(DrainRequest::Resume));
         departure.answered(at(5));
         assert_eq!(departure.poll_timeout(marked), Some(at(6)));
         assert_eq!(departure.poll(marked, at(6)), Some(DrainRequest::Resume));
         departure.answered(at(6));
-        assert_eq!(departure.poll(drain_status(Availability::Active, 0), at(9)), None);
-        assert_eq!(departure.poll_timeout(drain_status(Availability::Active, 0)), None);
+        assert_eq!(
+            departure.poll(drain_status(Availability::Active, 0), at(9)),
+            None
+        );
+        assert_eq!(
+            departure.poll_timeout(drain_status(Availability::Active, 0)),
+            None
+        );
     }
 
     #[test]
@@ -230,31 +303,52 @@ mod tests {
             assert!(spec.labels[LABEL].ends_with("@8"), "{drained}");
             assert_eq!(updated_spec(DrainRequest::Drain, &drained, 8, 9), None);
             let resumed: Value =
-                serde_json::from_str(&updated_spec(DrainRequest::Resume, &drained, 8, 9).unwrap()).unwrap();
+                serde_json::from_str(&updated_spec(DrainRequest::Resume, &drained, 8, 9).unwrap())
+                    .unwrap();
             assert_eq!(resumed, serde_json::from_str::<Value>(before).unwrap());
         }
         let unlabelled = r#"{"Role":"worker","Labels":null}"#;
         let drained = updated_spec(DrainRequest::Drain, unlabelled, 1, 2).unwrap();
-        assert!(updated_spec(DrainRequest::Resume, &drained, 2, 3).unwrap().contains(r#""Availability":"active""#));
+        assert!(
+            updated_spec(DrainRequest::Resume, &drained, 2, 3)
+                .unwrap()
+                .contains(r#""Availability":"active""#)
+        );
     }
 
     #[test]
     fn availability_set_by_an_operator_is_kept() {
         let by_operator = r#"{"Role":"worker","Availability":"drain","Labels":{}}"#;
-        assert_eq!(updated_spec(DrainRequest::Drain, by_operator, 3, 4), None, "it is not marked as the node's own");
+        assert_eq!(
+            updated_spec(DrainRequest::Drain, by_operator, 3, 4),
+            None,
+            "it is not marked as the node's own"
+        );
         assert_eq!(updated_spec(DrainRequest::Resume, by_operator, 3, 4), None);
         // The node drained itself with index 8, and then an operator drained it as well.
-        let drained =
-            updated_spec(DrainRequest::Drain, r#"{"Role":"worker","Availability":"active","Labels":{}}"#, 7, 8)
-                .unwrap();
+        let drained = updated_spec(
+            DrainRequest::Drain,
+            r#"{"Role":"worker","Availability":"active","Labels":{}}"#,
+            7,
+            8,
+        )
+        .unwrap();
         let resumed: NodeSpec =
-            serde_json::from_str(&updated_spec(DrainRequest::Resume, &drained, 9, 10).unwrap()).unwrap();
-        assert_eq!((resumed.availability, resumed.labels.len()), (Availability::Drain, 0));
+            serde_json::from_str(&updated_spec(DrainRequest::Resume, &drained, 9, 10).unwrap())
+                .unwrap();
+        assert_eq!(
+            (resumed.availability, resumed.labels.len()),
+            (Availability::Drain, 0)
+        );
         // Here the operator has already made the node active again.
         let active = drained.replace(r#""drain""#, r#""active""#);
         let resumed: NodeSpec =
-            serde_json::from_str(&updated_spec(DrainRequest::Resume, &active, 9, 10).unwrap()).unwrap();
-        assert_eq!((resumed.availability, resumed.labels.len()), (Availability::Active, 0));
+            serde_json::from_str(&updated_spec(DrainRequest::Resume, &active, 9, 10).unwrap())
+                .unwrap();
+        assert_eq!(
+            (resumed.availability, resumed.labels.len()),
+            (Availability::Active, 0)
+        );
         assert_eq!(updated_spec(DrainRequest::Drain, "no JSON", 1, 2), None);
     }
 }

@@ -30,12 +30,17 @@ pub struct Findings {
 impl Findings {
     /// Adds a problem.
     pub fn problem(&mut self, key: impl Into<String>, message: impl Into<String>) {
-        self.problems.push(Problem { key: key.into(), message: message.into() });
+        self.problems.push(Problem {
+            key: key.into(),
+            message: message.into(),
+        });
     }
 
     /// Adds problems of one kind that only this node knows of.
     pub fn local(&mut self, kind: &str, messages: impl IntoIterator<Item = String>) {
-        messages.into_iter().for_each(|message| self.problem(format!("{LOCAL}{kind}"), message));
+        messages
+            .into_iter()
+            .for_each(|message| self.problem(format!("{LOCAL}{kind}"), message));
     }
 
     /// Adds a note.

@@ -92,7 +92,13 @@ impl<T> Flows<T> {
     pub fn new(max: usize) -> Self {
         let max = max.max(1);
         let client_quota = Quota::new(Limits::new(max, (max / CLIENT_SHARE).max(1)));
-        Self { flows: BTreeMap::new(), order: BTreeSet::new(), client_quota, max, next: 0 }
+        Self {
+            flows: BTreeMap::new(),
+            order: BTreeSet::new(),
+            client_quota,
+            max,
+            next: 0,
+        }
     }
 
     /// Returns the number of flows.
@@ -107,7 +113,12 @@ impl<T> Flows<T> {
 
     /// Processes a datagram from a client and returns the ID and the handle of its flow. Returns `None` if the client
     /// has no flow, or if the flow does not stay with its backend, in which case it ends here.
-    pub fn sent(&mut self, key: &FlowKey, stays: impl FnOnce(TaskId) -> bool, now: Time) -> Option<(FlowId, &T)> {
+    pub fn sent(
+        &mut self,
+        key: &FlowKey,
+        stays: impl FnOnce(TaskId) -> bool,
+        now: Time,
+    ) -> Option<(FlowId, &T)> {
         let task = self.flows.get(key)?.task;
         if !stays(task) {
             self.remove(key);
@@ -120,24 +131,48 @@ impl<T> Flows<T> {
 
     /// Starts a flow to `task`. `upstream` creates the handle; it gets the flow's ID, which later reports on the flow
     /// need. Returns the flows that ended: the client's previous one, and the one that made room.
-    pub fn begin(&mut self, key: FlowKey, task: TaskId, now: Time, upstream: impl FnOnce(FlowId) -> T) -> Ended<T> {
+    pub fn begin(
+        &mut self,
+        key: FlowKey,
+        task: TaskId,
+        now: Time,
+        upstream: impl FnOnce(FlowId) -> T,
+    ) -> Ended<T> {
         let id = FlowId(self.next);
         self.next += 1;
         let before = self.remove(&key);
         let evicted = match self.flows.len() < self.max {
             true => None,
-            false => self.eviction_candidate(client_key(key.client.ip())).and_then(|flow| self.remove(&flow)),
+            false => self
+                .eviction_candidate(client_key(key.client.ip()))
+                .and_then(|flow| self.remove(&flow)),
         };
-        self.client_quota.force_acquire(&client_key(key.client.ip()), 1);
+        self.client_quota
+            .force_acquire(&client_key(key.client.ip()), 1);
         self.order.insert((false, now, key));
-        self.flows.insert(key, Flow { id, task, used: now, answered: false, upstream: upstream(id) });
+        self.flows.insert(
+            key,
+            Flow {
+                id,
+                task,
+                used: now,
+                answered: false,
+                upstream: upstream(id),
+            },
+        );
         Ended { before, evicted }
     }
 
     /// Processes a datagram from a flow's backend.
     pub fn answered(&mut self, key: &FlowKey, id: FlowId, now: Time) -> Answer {
-        let Some(flow) = self.flows.get_mut(key).filter(|flow| flow.id == id) else { return Answer::Late };
-        let answer = if flow.answered { Answer::Subsequent } else { Answer::First };
+        let Some(flow) = self.flows.get_mut(key).filter(|flow| flow.id == id) else {
+            return Answer::Late;
+        };
+        let answer = if flow.answered {
+            Answer::Subsequent
+        } else {
+            Answer::First
+        };
         touch(&mut self.order, key, flow, now, true);
         answer
     }
@@ -150,17 +185,31 @@ impl<T> Flows<T> {
 
     /// Ends all flows of a port, because the port was closed.
     pub fn end_port(&mut self, port: u16) -> Vec<T> {
-        let keys: Vec<FlowKey> = self.flows.keys().filter(|key| key.port == port).copied().collect();
+        let keys: Vec<FlowKey> = self
+            .flows
+            .keys()
+            .filter(|key| key.port == port)
+            .copied()
+            .collect();
         keys.iter().filter_map(|key| self.remove(key)).collect()
     }
 
     /// Ends the flows that have been silent for too long.
     pub fn expire(&mut self, now: Time) -> Vec<T> {
         let is_idle = |flow: &Flow<T>| {
-            let idle_max = if flow.answered { ANSWERED_IDLE_MAX } else { UNANSWERED_IDLE_MAX };
+            let idle_max = if flow.answered {
+                ANSWERED_IDLE_MAX
+            } else {
+                UNANSWERED_IDLE_MAX
+            };
             flow.used + idle_max <= now
         };
-        let keys: Vec<FlowKey> = self.flows.iter().filter(|(_, flow)| is_idle(flow)).map(|(key, _)| *key).collect();
+        let keys: Vec<FlowKey> = self
+            .flows
+            .iter()
+            .filter(|(_, flow)| is_idle(flow))
+            .map(|(key, _)| *key)
+            .collect();
         keys.iter().filter_map(|key| self.remove(key)).collect()
     }
 
@@ -172,7 +221,9 @@ impl<T> Flows<T> {
             self.client_quota.source_over_share().copied()
         };
         let mut keys = self.order.iter().map(|(.., key)| *key);
-        keys.find(|key| over_share.is_none_or(|over_share| client_key(key.client.ip()) == over_share))
+        keys.find(|key| {
+            over_share.is_none_or(|over_share| client_key(key.client.ip()) == over_share)
+        })
     }
 
     fn remove(&mut self, key: &FlowKey) -> Option<T> {
@@ -192,7 +243,13 @@ pub struct Ended<T> {
     pub evicted: Option<T>,
 }
 
-fn touch<T>(order: &mut BTreeSet<(bool, Time, FlowKey)>, key: &FlowKey, flow: &mut Flow<T>, now: Time, answered: bool) {
+fn touch<T>(
+    order: &mut BTreeSet<(bool, Time, FlowKey)>,
+    key: &FlowKey,
+    flow: &mut Flow<T>,
+    now: Time,
+    answered: bool,
+) {
     order.remove(&(flow.answered, flow.used, *key));
     (flow.used, flow.answered) = (flow.used.max(now), answered);
     order.insert((flow.answered, flow.used, *key));
@@ -207,7 +264,11 @@ mod tests {
     use crate::routes::Backend;
 
     fn key(client: u16) -> FlowKey {
-        FlowKey { port: 53, client: SocketAddr::from(([10, 0, 0, 1], client)), local: None }
+        FlowKey {
+            port: 53,
+            client: SocketAddr::from(([10, 0, 0, 1], client)),
+            local: None,
+        }
     }
 
     fn at(seconds: u64) -> Time {
@@ -234,15 +295,35 @@ mod tests {
             let mut flows = Flows::new(8);
             let (id, _) = begin(&mut flows, 1, at(0));
             if let Some(seconds) = answered {
-                assert_eq!(flows.answered(&key(1), id, at(seconds)), Answer::First, "{name}");
-                assert_eq!(flows.answered(&key(1), id, at(seconds)), Answer::Subsequent, "{name}");
+                assert_eq!(
+                    flows.answered(&key(1), id, at(seconds)),
+                    Answer::First,
+                    "{name}"
+                );
+                assert_eq!(
+                    flows.answered(&key(1), id, at(seconds)),
+                    Answer::Subsequent,
+                    "{name}"
+                );
             }
             if let Some(seconds) = sent {
-                assert_eq!(flows.sent(&key(1), |_| true, at(seconds)), Some((id, &1)), "{name}");
+                assert_eq!(
+                    flows.sent(&key(1), |_| true, at(seconds)),
+                    Some((id, &1)),
+                    "{name}"
+                );
             }
-            assert_eq!(flows.expire(Time(ends * 1000 - 1)), [] as [u16; 0], "{name}");
+            assert_eq!(
+                flows.expire(Time(ends * 1000 - 1)),
+                [] as [u16; 0],
+                "{name}"
+            );
             assert_eq!(flows.expire(at(ends)), [1], "{name}");
-            assert_eq!(flows.answered(&key(1), id, at(ends)), Answer::Late, "{name}");
+            assert_eq!(
+                flows.answered(&key(1), id, at(ends)),
+                Answer::Late,
+                "{name}"
+            );
         }
     }
 
@@ -257,7 +338,14 @@ mod tests {
         assert_eq!(begin(&mut flows, 4, at(4)).1.evicted, Some(3));
         assert_eq!(begin(&mut flows, 5, at(5)).1.evicted, Some(2));
         let (again, ended) = begin(&mut flows, 5, at(6));
-        assert_eq!(ended, Ended { before: Some(5), evicted: None }, "a client's next flow replaces its own");
+        assert_eq!(
+            ended,
+            Ended {
+                before: Some(5),
+                evicted: None
+            },
+            "a client's next flow replaces its own"
+        );
         flows.answered(&key(5), again, at(6));
         assert_eq!(begin(&mut flows, 6, at(7)).1.evicted, Some(4));
         assert_eq!(flows.sent(&key(1), |_| true, at(8)), Some((served, &1)));
@@ -269,7 +357,10 @@ mod tests {
         let over_share = IpAddr::from([10, 0, 0, 1]);
         let other = IpAddr::from([10, 0, 0, 2]);
         let mut begin = |client: IpAddr, port: u16, now: Time| {
-            let key = FlowKey { client: SocketAddr::new(client, port), ..key(0) };
+            let key = FlowKey {
+                client: SocketAddr::new(client, port),
+                ..key(0)
+            };
             let mut id = None;
             let ended = flows.begin(key, TaskId(1), now, |new| {
                 id = Some(new);
@@ -281,9 +372,16 @@ mod tests {
         for port in 0..16 {
             assert_eq!(begin(over_share, port, at(9)), None);
         }
-        assert_eq!([begin(other, 1, at(1)), begin(other, 2, at(1))], [Some(over_share); 2]);
+        assert_eq!(
+            [begin(other, 1, at(1)), begin(other, 2, at(1))],
+            [Some(over_share); 2]
+        );
         for port in 20..90 {
-            assert_eq!(begin(over_share, port, at(10)), Some(over_share), "the other one's are older, but few");
+            assert_eq!(
+                begin(over_share, port, at(10)),
+                Some(over_share),
+                "the other one's are older, but few"
+            );
         }
     }
 
@@ -310,7 +408,13 @@ mod tests {
     #[test]
     fn a_flow_leaves_a_failed_or_removed_backend() {
         let name = "dns.1".into();
-        let backend = Backend { name, node: NodeId(1), address: [10, 0, 0, 9].into(), port: 53, suspect: true };
+        let backend = Backend {
+            name,
+            node: NodeId(1),
+            address: [10, 0, 0, 9].into(),
+            port: 53,
+            suspect: true,
+        };
         let route = Route {
             service: ServiceId(1),
             settings: Default::default(),
@@ -318,13 +422,23 @@ mod tests {
             expects_backends: false,
         };
         let mut balancer = Balancer::default();
-        assert!(keeps_backend(TaskId(1), &route, &balancer, at(0)), "suspicion alone moves nothing");
+        assert!(
+            keeps_backend(TaskId(1), &route, &balancer, at(0)),
+            "suspicion alone moves nothing"
+        );
         assert!(!keeps_backend(TaskId(2), &route, &balancer, at(0)));
         balancer.failed(TaskId(1), at(0));
         assert!(!keeps_backend(TaskId(1), &route, &balancer, at(0)));
         let mut flows = Flows::new(8);
         begin(&mut flows, 1, at(0));
-        assert_eq!(flows.sent(&key(1), |task| keeps_backend(task, &route, &balancer, at(0)), at(0)), None);
+        assert_eq!(
+            flows.sent(
+                &key(1),
+                |task| keeps_backend(task, &route, &balancer, at(0)),
+                at(0)
+            ),
+            None
+        );
         assert!(flows.is_empty());
     }
 

@@ -89,7 +89,10 @@ impl GcPolicy {
     /// Returns the policy to use after an image did not fit on the disk. Its size is not known before it is unpacked,
     /// so all removable images are removed, unless the rule for free space is disabled.
     pub fn when_full(self) -> Self {
-        Self { free_percent: if self.free_percent == 0 { 0 } else { 100 }, ..self }
+        Self {
+            free_percent: if self.free_percent == 0 { 0 } else { 100 },
+            ..self
+        }
     }
 }
 
@@ -119,7 +122,10 @@ impl ServiceImages {
     pub fn references(self) -> BTreeSet<String> {
         let mut references = self.present;
         // The spec was read before it was stored.
-        let previous = self.previous.iter().filter_map(|json| ServiceSpec::read(json).ok());
+        let previous = self
+            .previous
+            .iter()
+            .filter_map(|json| ServiceSpec::read(json).ok());
         references.extend(previous.flat_map(|spec| images_of(&spec)));
         references
     }
@@ -127,7 +133,12 @@ impl ServiceImages {
 
 fn images_of(spec: &ServiceSpec) -> Vec<String> {
     let container = &spec.task_template.container_spec;
-    container.resolved_images.iter().chain([&container.image]).cloned().collect()
+    container
+        .resolved_images
+        .iter()
+        .chain([&container.image])
+        .cloned()
+        .collect()
 }
 
 /// Notes for each image whether it is needed now.
@@ -148,9 +159,13 @@ pub fn next_to_remove(
     policy: &GcPolicy,
     now: WallTime,
 ) -> Option<(String, Reason)> {
-    let is_removable = |usage: &Usage| usage.was_needed && (usage.is_pulled || usage.is_built || policy.removes_loaded);
+    let is_removable = |usage: &Usage| {
+        usage.was_needed && (usage.is_pulled || usage.is_built || policy.removes_loaded)
+    };
     let idle = images.iter().filter(|(_, usage)| is_removable(usage));
-    let (since, id) = idle.filter_map(|(id, usage)| Some((usage.idle_since?, id))).min()?;
+    let (since, id) = idle
+        .filter_map(|(id, usage)| Some((usage.idle_since?, id)))
+        .min()?;
     let unused = now.since(since);
     let free = space.free_percent();
     if policy.retention.is_some_and(|kept| unused >= kept) {
@@ -167,9 +182,19 @@ mod tests {
     use super::*;
 
     const HOUR: Duration = Duration::from_secs(3600);
-    const RULES: GcPolicy = GcPolicy { retention: Some(HOUR), free_percent: 10, removes_loaded: false };
-    const MUCH: DiskSpace = DiskSpace { free: 50, total: 100 };
-    const LITTLE: DiskSpace = DiskSpace { free: 19, total: 200 };
+    const RULES: GcPolicy = GcPolicy {
+        retention: Some(HOUR),
+        free_percent: 10,
+        removes_loaded: false,
+    };
+    const MUCH: DiskSpace = DiskSpace {
+        free: 50,
+        total: 100,
+    };
+    const LITTLE: DiskSpace = DiskSpace {
+        free: 19,
+        total: 200,
+    };
 
     fn at(hours: u64) -> WallTime {
         WallTime(hours * HOUR.as_nanos() as u64)
@@ -177,50 +202,145 @@ mod tests {
 
     /// Returns a pulled image that a task used until the given hour.
     fn pulled(hours: u64) -> Usage {
-        Usage { is_pulled: true, is_built: false, was_needed: true, idle_since: Some(at(hours)) }
+        Usage {
+            is_pulled: true,
+            is_built: false,
+            was_needed: true,
+            idle_since: Some(at(hours)),
+        }
     }
 
     #[test]
     fn unused_images_are_removed_one_at_a_time() {
-        let needed = Usage { idle_since: None, ..pulled(0) };
-        let by_hand = Usage { was_needed: false, ..pulled(0) };
-        let loaded = Usage { is_pulled: false, ..pulled(0) };
+        let needed = Usage {
+            idle_since: None,
+            ..pulled(0)
+        };
+        let by_hand = Usage {
+            was_needed: false,
+            ..pulled(0)
+        };
+        let loaded = Usage {
+            is_pulled: false,
+            ..pulled(0)
+        };
         let long = Reason::Unused(HOUR * 9);
         let short = Reason::LowSpace(9);
-        let all = GcPolicy { removes_loaded: true, ..RULES };
-        let for_ever = GcPolicy { retention: None, ..RULES };
-        let off = GcPolicy { retention: None, free_percent: 0, removes_loaded: true };
+        let all = GcPolicy {
+            removes_loaded: true,
+            ..RULES
+        };
+        let for_ever = GcPolicy {
+            retention: None,
+            ..RULES
+        };
+        let off = GcPolicy {
+            retention: None,
+            free_percent: 0,
+            removes_loaded: true,
+        };
         for (name, images, space, policy, want) in [
             ("nothing is there", vec![], LITTLE, RULES, None),
             ("needed", vec![needed.clone()], LITTLE, RULES, None),
-            ("unused for long", vec![needed, pulled(1)], MUCH, RULES, Some((1, long))),
+            (
+                "unused for long",
+                vec![needed, pulled(1)],
+                MUCH,
+                RULES,
+                Some((1, long)),
+            ),
             ("unused for a moment", vec![pulled(10)], MUCH, RULES, None),
-            ("the same without room", vec![pulled(10)], LITTLE, RULES, Some((0, short))),
-            ("the longest unused first", vec![pulled(9), pulled(1), pulled(2)], LITTLE, RULES, Some((1, long))),
-            ("without a limit of time", vec![pulled(1)], MUCH, for_ever, None),
-            ("without room, and without that limit", vec![pulled(1)], LITTLE, for_ever, Some((0, short))),
-            ("turned off", vec![pulled(1), loaded.clone()], LITTLE, off, None),
-            ("pulled by hand and never needed", vec![by_hand], LITTLE, all, None),
+            (
+                "the same without room",
+                vec![pulled(10)],
+                LITTLE,
+                RULES,
+                Some((0, short)),
+            ),
+            (
+                "the longest unused first",
+                vec![pulled(9), pulled(1), pulled(2)],
+                LITTLE,
+                RULES,
+                Some((1, long)),
+            ),
+            (
+                "without a limit of time",
+                vec![pulled(1)],
+                MUCH,
+                for_ever,
+                None,
+            ),
+            (
+                "without room, and without that limit",
+                vec![pulled(1)],
+                LITTLE,
+                for_ever,
+                Some((0, short)),
+            ),
+            (
+                "turned off",
+                vec![pulled(1), loaded.clone()],
+                LITTLE,
+                off,
+                None,
+            ),
+            (
+                "pulled by hand and never needed",
+                vec![by_hand],
+                LITTLE,
+                all,
+                None,
+            ),
             (
                 "built",
-                vec![Usage { is_built: true, ..loaded.clone() }],
+                vec![Usage {
+                    is_built: true,
+                    ..loaded.clone()
+                }],
                 LITTLE,
                 RULES,
                 Some((0, Reason::Unused(HOUR * 10))),
             ),
             ("from an archive", vec![loaded.clone()], LITTLE, RULES, None),
-            ("from an archive, if that is set", vec![loaded], MUCH, all, Some((0, Reason::Unused(HOUR * 10)))),
-            ("of an earlier version", vec![Usage::default()], LITTLE, all, None),
+            (
+                "from an archive, if that is set",
+                vec![loaded],
+                MUCH,
+                all,
+                Some((0, Reason::Unused(HOUR * 10))),
+            ),
+            (
+                "of an earlier version",
+                vec![Usage::default()],
+                LITTLE,
+                all,
+                None,
+            ),
         ] {
-            let images = images.into_iter().enumerate().map(|(number, usage)| (number.to_string(), usage)).collect();
+            let images = images
+                .into_iter()
+                .enumerate()
+                .map(|(number, usage)| (number.to_string(), usage))
+                .collect();
             let want = want.map(|(number, reason): (u32, _)| (number.to_string(), reason));
-            assert_eq!(next_to_remove(&images, space, &policy, at(10)), want, "{name}");
+            assert_eq!(
+                next_to_remove(&images, space, &policy, at(10)),
+                want,
+                "{name}"
+            );
         }
     }
 
     #[test]
     fn idle_time_counts_from_the_last_use() {
-        let mut images = BTreeMap::from([("a".to_owned(), Usage { is_pulled: true, ..Usage::default() })]);
+        let mut images = BTreeMap::from([(
+            "a".to_owned(),
+            Usage {
+                is_pulled: true,
+                ..Usage::default()
+            },
+        )]);
         let used = BTreeSet::from(["a".to_owned()]);
         let unused = BTreeSet::new();
         for (needed, now, want) in [
@@ -232,7 +352,11 @@ mod tests {
             (&unused, 2, (true, Some(at(2)))), // the clock was set back
         ] {
             mark_needed(&mut images, needed, at(now));
-            assert_eq!((images["a"].was_needed, images["a"].idle_since), want, "at {now}");
+            assert_eq!(
+                (images["a"].was_needed, images["a"].idle_since),
+                want,
+                "at {now}"
+            );
         }
     }
 }

@@ -106,7 +106,11 @@ pub struct Leases {
 impl Leases {
     /// Returns the durable state of the first node of a new cluster.
     pub fn bootstrap(me: NodeId) -> Durable {
-        Durable { voters: VoterSet::first(me), ready: 1, ..Durable::default() }
+        Durable {
+            voters: VoterSet::first(me),
+            ready: 1,
+            ..Durable::default()
+        }
     }
 
     /// Starts with the state that is on disk. `restarted` is false only if that state was created just now. The first
@@ -116,13 +120,21 @@ impl Leases {
     }
 
     /// Like [`Leases::new`], but with some safety rules switched off. For tests.
-    pub fn with_faults(me: NodeId, mut durable: Durable, restarted: bool, faults: Faults, now: Time) -> Self {
+    pub fn with_faults(
+        me: NodeId,
+        mut durable: Durable,
+        restarted: bool,
+        faults: Faults,
+        now: Time,
+    ) -> Self {
         durable.incarnation += 1;
         if restarted && faults.forget_grants_on_restart {
             durable.grants.clear();
         }
         let locked = restarted && !faults.no_restart_wait;
-        let as_slot = |(&lease, &granted): (&LeaseId, &Granted)| (lease, GrantState::restarted(granted, locked, now));
+        let as_slot = |(&lease, &granted): (&LeaseId, &Granted)| {
+            (lease, GrantState::restarted(granted, locked, now))
+        };
         let mut leases = Self {
             me,
             faults,
@@ -169,7 +181,11 @@ impl Leases {
                 self.candidate.set_eligible(self.me, eligible);
                 self.candidate.settled = settled;
             }
-            Event::ClaimSeen { lease, holder, epoch } => self.on_claim_seen(lease, holder, epoch),
+            Event::ClaimSeen {
+                lease,
+                holder,
+                epoch,
+            } => self.on_claim_seen(lease, holder, epoch),
             Event::VotersSeen(set) => self.learn_voters(set, now),
             Event::ProposeVoters(members) => self.propose(members, now),
             Event::CaughtUp { version } => self.on_caught_up(version),
@@ -190,14 +206,19 @@ impl Leases {
     /// Returns the time at which [`Event::Tick`] is due. It may be in the past.
     pub fn poll_timeout(&self) -> Option<Time> {
         let asks = LeaseId::all().filter_map(|lease| self.next_request_at(lease, self.now));
-        asks.chain(self.next_claim_deadline()).chain([self.candidate.next_round]).min()
+        asks.chain(self.next_claim_deadline())
+            .chain([self.candidate.next_round])
+            .min()
     }
 
     /// Returns the epoch under which this node holds a lease, or `None` unless it is certain that it holds the lease at
     /// `now`.
     pub fn held(&self, lease: LeaseId, now: Time) -> Option<u64> {
         let claim = self.candidate.claims.get(&lease)?;
-        claim.held_until.filter(|&until| now < until).map(|_| claim.epoch)
+        claim
+            .held_until
+            .filter(|&until| now < until)
+            .map(|_| claim.epoch)
     }
 
     /// Returns the last known holder of a lease and its epoch. Both may be out of date.
@@ -208,12 +229,22 @@ impl Leases {
     /// Returns the time until a lease expires if its holder does not renew it. Only the holder and the voters know
     /// that.
     pub fn expires_in(&self, lease: LeaseId, now: Time) -> Option<Duration> {
-        if let Some(until) = self.candidate.claims.get(&lease).and_then(|claim| claim.held_until) {
+        if let Some(until) = self
+            .candidate
+            .claims
+            .get(&lease)
+            .and_then(|claim| claim.held_until)
+        {
             return Some(until.since(now));
         }
         let (holder, epoch) = self.holder(lease)?;
-        let slot = self.slots.get(&lease).filter(|_| self.voters().contains(self.me) && self.is_ready())?;
-        let is_same = slot.granted().is_some_and(|granted| granted.holder.node == holder && granted.epoch == epoch);
+        let slot = self
+            .slots
+            .get(&lease)
+            .filter(|_| self.voters().contains(self.me) && self.is_ready())?;
+        let is_same = slot
+            .granted()
+            .is_some_and(|granted| granted.holder.node == holder && granted.epoch == epoch);
         is_same.then(|| slot.remaining(now))
     }
 
@@ -239,7 +270,11 @@ impl Leases {
     pub fn may_append(&self, voters: SetVersion, lease: LeaseId, epoch: u64) -> bool {
         let granted = self.slots.get(&lease).map_or(0, GrantState::epoch);
         let is_fenced = granted > epoch && !self.faults.no_epoch_fence;
-        lease.is_valid() && voters == self.voters().version && self.is_ready() && !self.is_sealed() && !is_fenced
+        lease.is_valid()
+            && voters == self.voters().version
+            && self.is_ready()
+            && !self.is_sealed()
+            && !is_fenced
     }
 
     /// Returns the voters that granted a lease to this node: a majority, whose state it has to merge before it writes.
@@ -313,16 +348,48 @@ impl Leases {
 
     fn on_message(&mut self, from: NodeId, message: LeaseMessage, now: Time) {
         match message {
-            LeaseMessage::Request { voters, round, incarnation, asks, releases } => {
+            LeaseMessage::Request {
+                voters,
+                round,
+                incarnation,
+                asks,
+                releases,
+            } => {
                 if voters != self.voters().version || self.is_sealed() {
-                    self.on_release(Holder { node: from, incarnation }, &releases);
+                    self.on_release(
+                        Holder {
+                            node: from,
+                            incarnation,
+                        },
+                        &releases,
+                    );
                     self.send_voters(from);
                 } else if self.voters().contains(self.me) {
-                    self.on_release(Holder { node: from, incarnation }, &releases);
-                    self.on_request(Holder { node: from, incarnation }, round, &asks, now);
+                    self.on_release(
+                        Holder {
+                            node: from,
+                            incarnation,
+                        },
+                        &releases,
+                    );
+                    self.on_request(
+                        Holder {
+                            node: from,
+                            incarnation,
+                        },
+                        round,
+                        &asks,
+                        now,
+                    );
                 }
             }
-            LeaseMessage::Answers { voters, round, ready, answers, ending } => {
+            LeaseMessage::Answers {
+                voters,
+                round,
+                ready,
+                answers,
+                ending,
+            } => {
                 if voters != self.voters().version || !self.voters().contains(from) {
                     return;
                 }
@@ -335,15 +402,27 @@ impl Leases {
             LeaseMessage::Handover { lease, epoch } => self.on_handover(lease, epoch),
             LeaseMessage::StaleVoters { current } => self.on_stale_voters(from, current, now),
             LeaseMessage::Prepare { version, ballot } => self.on_prepare(from, version, ballot),
-            LeaseMessage::Promise { version, ballot, accepted } => {
-                self.on_promise(from, version, ballot, accepted, now)
+            LeaseMessage::Promise {
+                version,
+                ballot,
+                accepted,
+            } => self.on_promise(from, version, ballot, accepted, now),
+            LeaseMessage::Accept {
+                version,
+                ballot,
+                next,
+            } => self.on_accept(from, version, ballot, next, now),
+            LeaseMessage::Accepted { version, ballot } => {
+                self.on_accepted(from, version, ballot, now)
             }
-            LeaseMessage::Accept { version, ballot, next } => self.on_accept(from, version, ballot, next, now),
-            LeaseMessage::Accepted { version, ballot } => self.on_accepted(from, version, ballot, now),
             LeaseMessage::Outbid { version, ballot } => self.on_outbid(version, ballot, now),
             LeaseMessage::Decided(set) => self.learn_voters(set, now),
             LeaseMessage::GrantsRequest { version } => self.on_grants_request(from, version, now),
-            LeaseMessage::Grants { version, is_complete, grants } => {
+            LeaseMessage::Grants {
+                version,
+                is_complete,
+                grants,
+            } => {
                 self.on_grants(from, version, is_complete, grants, now);
             }
         }
@@ -355,17 +434,30 @@ impl Leases {
         if !self.is_ready() {
             let answers = Vec::new();
             let ending = Vec::new();
-            self.send(requester.node, LeaseMessage::Answers { voters, round, ready: false, answers, ending });
+            self.send(
+                requester.node,
+                LeaseMessage::Answers {
+                    voters,
+                    round,
+                    ready: false,
+                    answers,
+                    ending,
+                },
+            );
             return;
         }
         let mut at_once = Vec::new();
         let mut later = Vec::new();
-        for &ask in asks.iter().filter(|ask| ask.lease.is_valid() && ask.epoch > 0).take(ITEMS_MAX) {
+        for &ask in asks
+            .iter()
+            .filter(|ask| ask.lease.is_valid() && ask.epoch > 0)
+            .take(ITEMS_MAX)
+        {
             let slot = self.slots.entry(ask.lease).or_default();
             match slot.vote(requester, ask.epoch, now) {
-                Vote::Granted { is_new_epoch: false } if self.journal.is_saved(ask.lease) => {
-                    at_once.push(Answer::Granted(ask))
-                }
+                Vote::Granted {
+                    is_new_epoch: false,
+                } if self.journal.is_saved(ask.lease) => at_once.push(Answer::Granted(ask)),
                 Vote::Granted { is_new_epoch } => {
                     later.push(Answer::Granted(ask));
                     if is_new_epoch {
@@ -384,16 +476,33 @@ impl Leases {
         let ready = true;
         self.send(
             requester.node,
-            LeaseMessage::Answers { voters, round, ready, answers: at_once, ending: ending.clone() },
+            LeaseMessage::Answers {
+                voters,
+                round,
+                ready,
+                answers: at_once,
+                ending: ending.clone(),
+            },
         );
         if !later.is_empty() {
-            self.send_durably(requester.node, LeaseMessage::Answers { voters, round, ready, answers: later, ending });
+            self.send_durably(
+                requester.node,
+                LeaseMessage::Answers {
+                    voters,
+                    round,
+                    ready,
+                    answers: later,
+                    ending,
+                },
+            );
         }
     }
 
     fn on_release(&mut self, requester: Holder, releases: &[Release]) {
         for release in releases.iter().take(ITEMS_MAX) {
-            let Some(slot) = self.slots.get_mut(&release.lease) else { continue };
+            let Some(slot) = self.slots.get_mut(&release.lease) else {
+                continue;
+            };
             if slot.release(requester, release.epoch, release.used) {
                 self.journal.grant(release.lease, slot.granted());
             }

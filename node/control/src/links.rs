@@ -141,12 +141,21 @@ impl Links {
 
     /// Returns whether [`Links::update`] is due.
     pub fn is_due(&self, now: Time) -> bool {
-        let interval = if self.has_changed || self.news_rounds > 0 { BUSY_INTERVAL } else { IDLE_INTERVAL };
+        let interval = if self.has_changed || self.news_rounds > 0 {
+            BUSY_INTERVAL
+        } else {
+            IDLE_INTERVAL
+        };
         self.updated_at.is_none_or(|at| now.since(at) >= interval)
     }
 
     /// Takes a sample of each node to which this one has or should have a link, and returns what follows from them.
-    pub fn update(&mut self, samples: BTreeMap<NodeId, PeerSample>, topology: &Topology, now: Time) -> Vec<Action> {
+    pub fn update(
+        &mut self,
+        samples: BTreeMap<NodeId, PeerSample>,
+        topology: &Topology,
+        now: Time,
+    ) -> Vec<Action> {
         self.updated_at = Some(now);
         self.has_changed = false;
         self.peers.retain(|node, _| samples.contains_key(node));
@@ -165,8 +174,18 @@ impl Links {
 
     /// Returns this node's links at the last update, the worst first.
     pub fn own(&self) -> Vec<PeerLink> {
-        let mut links: Vec<_> = self.peers.iter().map(|(node, peer)| peer.describe(*node)).collect();
-        links.sort_by_key(|link| (link.packet_bytes_max.is_none(), link.path, !is_troubled(link)));
+        let mut links: Vec<_> = self
+            .peers
+            .iter()
+            .map(|(node, peer)| peer.describe(*node))
+            .collect();
+        links.sort_by_key(|link| {
+            (
+                link.packet_bytes_max.is_none(),
+                link.path,
+                !is_troubled(link),
+            )
+        });
         links
     }
 
@@ -187,7 +206,9 @@ impl Links {
 
     fn update_packet_limits(&mut self, actions: &mut Vec<Action>, now: Time) {
         for (node, peer) in &mut self.peers {
-            let theirs = peer.reported(self.me).and_then(|link| link.packet_bytes_max);
+            let theirs = peer
+                .reported(self.me)
+                .and_then(|link| link.packet_bytes_max);
             let limit = peer.black_hole.into_iter().chain(theirs).min();
             if std::mem::replace(&mut peer.packet_limit, limit) != limit {
                 actions.push(Action::LimitPackets(*node, limit));
@@ -201,18 +222,41 @@ impl Links {
 
     fn update_report(&mut self, actions: &mut Vec<Action>, now: Time) {
         let mut report = self.own();
-        let is_connecting = |node| self.peers[&node].missing_since.is_some_and(|at| now.since(at) < CONNECT_GRACE);
+        let is_connecting = |node| {
+            self.peers[&node]
+                .missing_since
+                .is_some_and(|at| now.since(at) < CONNECT_GRACE)
+        };
         report.retain(|link| !is_connecting(link.id) && (!self.is_star || is_troubled(link)));
         report.truncate(REPORT_LINKS_MAX);
         report.sort_by_key(|link| link.id);
-        let route = |link: &PeerLink| (link.id, link.path, link.relay, link.address, link.packet_bytes_max);
+        let route = |link: &PeerLink| {
+            (
+                link.id,
+                link.path,
+                link.relay,
+                link.address,
+                link.packet_bytes_max,
+            )
+        };
         let has_new_figures = now.since(self.reported_at) >= FIGURES_INTERVAL
-            && report.iter().zip(&self.report).any(|(new, old)| figures_differ(new, old));
+            && report
+                .iter()
+                .zip(&self.report)
+                .any(|(new, old)| figures_differ(new, old));
         let is_news = has_new_figures || report.iter().map(route).ne(self.report.iter().map(route));
-        for (node, peer) in self.peers.iter().filter(|(_, peer)| peer.sample.link.is_some()) {
+        for (node, peer) in self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.sample.link.is_some())
+        {
             // The other end of a black hole cannot wait for gossip, whose large messages it fails to send.
-            let was_limited = self.report.iter().any(|link| link.id == *node && link.packet_bytes_max.is_some());
-            let is_told = self.is_star && peer.sample.is_manager || peer.black_hole.is_some() || was_limited;
+            let was_limited = self
+                .report
+                .iter()
+                .any(|link| link.id == *node && link.packet_bytes_max.is_some());
+            let is_told =
+                self.is_star && peer.sample.is_manager || peer.black_hole.is_some() || was_limited;
             if is_told && (is_news || peer.needs_report) {
                 actions.push(Action::SendReport(*node));
             }
@@ -228,7 +272,10 @@ impl Links {
     fn gossip_if_due(&mut self, actions: &mut Vec<Action>, now: Time) {
         if !self.is_star && (self.news_rounds > 0 || self.gossip_at <= now) {
             self.gossip_at = now + GOSSIP_INTERVAL;
-            let linked = self.peers.iter().filter(|(_, peer)| peer.path() != LinkPath::None);
+            let linked = self
+                .peers
+                .iter()
+                .filter(|(_, peer)| peer.path() != LinkPath::None);
             let mut linked: Vec<NodeId> = linked.map(|(node, _)| *node).collect();
             linked.shuffle(&mut self.random);
             actions.extend(linked.into_iter().take(GOSSIP_FANOUT).map(Action::Gossip));

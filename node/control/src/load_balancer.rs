@@ -61,16 +61,26 @@ impl Balancer {
         now: Time,
     ) -> Option<TaskId> {
         let candidates = || {
-            let untried = route.backends.iter().filter(|(task, _)| !tried.contains(task));
+            let untried = route
+                .backends
+                .iter()
+                .filter(|(task, _)| !tried.contains(task));
             untried.map(|(task, backend)| (self.tier(*task, backend, now), *task, backend))
         };
         let best = candidates().map(|(tier, ..)| tier).min()?;
-        let usable: Vec<_> = candidates().filter(|(tier, ..)| *tier == best).map(|(_, task, b)| (task, b)).collect();
+        let usable: Vec<_> = candidates()
+            .filter(|(tier, ..)| *tier == best)
+            .map(|(_, task, b)| (task, b))
+            .collect();
         let mut draw = || usable[rng.random_range(0..usable.len())];
         let rank = |(task, backend): (TaskId, &Backend)| (self.open(task), backend.node != here);
         let first = draw();
         let second = draw();
-        Some(if rank(second) < rank(first) { second.0 } else { first.0 })
+        Some(if rank(second) < rank(first) {
+            second.0
+        } else {
+            first.0
+        })
     }
 
     /// Counts a connection that is being opened to `task`.
@@ -108,7 +118,8 @@ impl Balancer {
 
     /// Forgets backends that are not in `route` any more and have no connections left.
     pub fn retain(&mut self, route: &Route) {
-        self.backends.retain(|task, state| state.open > 0 || route.backends.contains_key(task));
+        self.backends
+            .retain(|task, state| state.open > 0 || route.backends.contains_key(task));
     }
 
     /// Returns the number of connections that are open or being opened to `task`.
@@ -118,7 +129,10 @@ impl Balancer {
 
     /// Returns whether `task` is ejected at the moment.
     pub fn is_ejected(&self, task: TaskId, now: Time) -> bool {
-        let until = self.backends.get(&task).and_then(|state| state.ejected_until);
+        let until = self
+            .backends
+            .get(&task)
+            .and_then(|state| state.ejected_until);
         until.is_some_and(|until| now < until)
     }
 
@@ -133,7 +147,9 @@ impl Balancer {
 }
 
 fn ejection_time(ejections: u32) -> Duration {
-    EJECTION_MIN.saturating_mul(1u32.checked_shl(ejections).unwrap_or(u32::MAX)).min(EJECTION_MAX)
+    EJECTION_MIN
+        .saturating_mul(1u32.checked_shl(ejections).unwrap_or(u32::MAX))
+        .min(EJECTION_MAX)
 }
 
 #[cfg(test)]

@@ -17,7 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::schedule::TIME_VARIABLE;
-use shoal_protocol::spec::{ModeKind, RestartCondition, ServiceSpec, SpecError, TaskTemplate, validate};
+use shoal_protocol::spec::{
+    ModeKind, RestartCondition, ServiceSpec, SpecError, TaskTemplate, validate,
+};
 use shoal_protocol::value::{
     Progress, Rebalance, Run, ServiceObject, Slot, SlotTask, TaskMove, TaskReport, UpdateState,
 };
@@ -77,19 +79,25 @@ impl Desired {
         let mut spec = ServiceSpec::read(&object.spec)?;
         let mut index = object.index;
         let mut ports = object.ports.clone();
-        let state = object.progress_of_update(progress).map(|progress| progress.state);
-        if matches!(state, Some(UpdateState::Paused | UpdateState::RollbackPaused))
-            && let Some(Ok(before)) = object.previous_spec.as_deref().map(ServiceSpec::read)
+        let state = object
+            .progress_of_update(progress)
+            .map(|progress| progress.state);
+        if matches!(
+            state,
+            Some(UpdateState::Paused | UpdateState::RollbackPaused)
+        ) && let Some(Ok(before)) = object.previous_spec.as_deref().map(ServiceSpec::read)
         {
             // Ports that had no number of their own keep the one that the cluster chose.
             let wanted = &before.endpoint_spec.ports;
-            ports = allocator::allocate(wanted, &ports, &BTreeMap::new()).unwrap_or_else(|_| wanted.clone());
+            ports = allocator::allocate(wanted, &ports, &BTreeMap::new())
+                .unwrap_or_else(|_| wanted.clone());
             spec = spec.with_tasks_of(before);
             index = object.update_index() - 1;
         }
         let before = object.previous_spec.as_deref().filter(|_| state.is_none());
-        let has_new_tasks =
-            before.is_some_and(|json| ServiceSpec::read(json).is_ok_and(|old| !old.has_same_tasks(&spec)));
+        let has_new_tasks = before.is_some_and(|json| {
+            ServiceSpec::read(json).is_ok_and(|old| !old.has_same_tasks(&spec))
+        });
         spec.task_template = spec.template();
         let desired = Self {
             index,
@@ -101,7 +109,10 @@ impl Desired {
             spec,
             ports,
             is_idle: object.is_idle(),
-            kept_task: object.runs.as_ref().and_then(|runs| runs.last_failure.as_ref()?.task),
+            kept_task: object
+                .runs
+                .as_ref()
+                .and_then(|runs| runs.last_failure.as_ref()?.task),
             moving: object.rebalance.as_ref().and_then(Rebalance::moving),
         };
         Ok(match &object.runs {
@@ -113,14 +124,23 @@ impl Desired {
     /// Returns the desired state of a scheduled job, whose tasks belong to its last run and not to its last change.
     fn of_run(mut self, run: Option<Run>) -> Self {
         let template = &mut self.spec.task_template;
-        template.container_spec.env.extend(run.map(|run| format!("{TIME_VARIABLE}={:.19}Z", run.time.to_string())));
+        template
+            .container_spec
+            .env
+            .extend(run.map(|run| format!("{TIME_VARIABLE}={:.19}Z", run.time.to_string())));
         // Swarm's default would repeat a failing task every few seconds until the run's time limit.
         if template.restart_policy.max_attempts == 0 {
             template.restart_policy.condition = RestartCondition::None;
         }
         let index = run.map_or(0, |run| run.index);
         // Every node takes part in the run of a global job, whenever it joined.
-        Self { index, update: index, updated: WallTime(u64::MAX), template: template.to_json(), ..self }
+        Self {
+            index,
+            update: index,
+            updated: WallTime(u64::MAX),
+            template: template.to_json(),
+            ..self
+        }
     }
 
     /// Returns whether a task was created by the last update, or since.
@@ -215,10 +235,9 @@ pub fn desired_tasks(spec: &ServiceSpec, cluster: &Cluster) -> u64 {
         ModeKind::ReplicatedJob { completions, .. } => completions,
         ModeKind::Global | ModeKind::GlobalJob => {
             let request = Request::new(ServiceId(0), &spec.task_template, &[]);
-            let eligible = cluster
-                .nodes
-                .iter()
-                .filter(|(id, node)| !node.failed && !node.is_drained() && request.matches_node(**id, node));
+            let eligible = cluster.nodes.iter().filter(|(id, node)| {
+                !node.failed && !node.is_drained() && request.matches_node(**id, node)
+            });
             eligible.count() as u64
         }
     }
@@ -226,7 +245,10 @@ pub fn desired_tasks(spec: &ServiceSpec, cluster: &Cluster) -> u64 {
 
 /// Plans the removal of a service: its tasks are told to end, and each slot is removed once its tasks are gone.
 fn remove(input: Input<'_>, cluster: &Cluster) -> Plan {
-    let mut plan = Plan { progress: input.progress.map(|_| None), ..Plan::default() };
+    let mut plan = Plan {
+        progress: input.progress.map(|_| None),
+        ..Plan::default()
+    };
     for (&name, slot) in input.slots {
         let mut next = slot.clone();
         slot::discard(&mut next, |task| runs_nowhere(task, &input, cluster));
@@ -246,7 +268,8 @@ fn reported_state(task: &SlotTask, input: &Input<'_>) -> Option<TaskState> {
 
 /// Returns whether the node of a task was found dead, left the cluster or was removed.
 fn is_lost(task: &SlotTask, cluster: &Cluster) -> bool {
-    task.node.is_some_and(|node| cluster.nodes.get(&node).is_none_or(|node| node.failed))
+    task.node
+        .is_some_and(|node| cluster.nodes.get(&node).is_none_or(|node| node.failed))
 }
 
 /// Returns whether a task has no container on any live node. A task without a report may just have been started, so it
@@ -257,11 +280,18 @@ fn runs_nowhere(task: &SlotTask, input: &Input<'_>, cluster: &Cluster) -> bool {
 
 /// Returns whether a task is known to have ended.
 fn has_ended(task: &SlotTask, input: &Input<'_>) -> bool {
-    [reported_state(task, input), task.last_seen].into_iter().flatten().any(TaskState::is_terminal)
+    [reported_state(task, input), task.last_seen]
+        .into_iter()
+        .flatten()
+        .any(TaskState::is_terminal)
 }
 
 fn names_in_use(slots: &BTreeMap<SlotName, Slot>) -> BTreeSet<SlotName> {
-    slots.iter().filter(|(_, slot)| slot::is_live(slot)).map(|(&name, _)| name).collect()
+    slots
+        .iter()
+        .filter(|(_, slot)| slot::is_live(slot))
+        .map(|(&name, _)| name)
+        .collect()
 }
 
 #[cfg(test)]

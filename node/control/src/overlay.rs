@@ -155,7 +155,10 @@ impl PlannedNetwork {
 
     /// Returns the entry for a name, which may end with that of the network. Both are in lower case.
     fn find<'a, T>(&self, names: &'a BTreeMap<String, T>, name: &str) -> Option<&'a T> {
-        let inner = || name.strip_suffix(&self.name.to_ascii_lowercase())?.strip_suffix('.');
+        let inner = || {
+            name.strip_suffix(&self.name.to_ascii_lowercase())?
+                .strip_suffix('.')
+        };
         names.get(name).or_else(|| names.get(inner()?))
     }
 }
@@ -163,14 +166,16 @@ impl PlannedNetwork {
 impl Plan {
     /// Returns the network that contains an address.
     pub fn network_of(&self, address: Ipv4Addr) -> Option<&PlannedNetwork> {
-        self.networks.values().find(|network| network.subnet.contains(address))
+        self.networks
+            .values()
+            .find(|network| network.subnet.contains(address))
     }
 
     /// Returns the shares of other nodes, each with its owner and its network.
     pub fn remote_subnets(&self) -> impl Iterator<Item = (NodeId, Subnet, &PlannedNetwork)> {
-        self.remote_shares
-            .iter()
-            .filter_map(|(share, node)| Some((*node, share.subnet(), self.network_of(share.first)?)))
+        self.remote_shares.iter().filter_map(|(share, node)| {
+            Some((*node, share.subnet(), self.network_of(share.first)?))
+        })
     }
 
     /// Returns the IPv6 block of the network that contains an IPv4 address, if it has one.
@@ -181,24 +186,40 @@ impl Plan {
     /// Returns the IPv4 address from which an IPv6 address is derived. An IPv4 address is returned unchanged.
     pub fn ipv4_of(&self, address: IpAddr) -> Option<Ipv4Addr> {
         let of = |address, network: &PlannedNetwork| {
-            network.ipv6?.ipv4_of(address).filter(|ipv4| network.subnet.contains(*ipv4))
+            network
+                .ipv6?
+                .ipv4_of(address)
+                .filter(|ipv4| network.subnet.contains(*ipv4))
         };
         match address {
             IpAddr::V4(address) => Some(address),
-            IpAddr::V6(address) => self.networks.values().find_map(|network| of(address, network)),
+            IpAddr::V6(address) => self
+                .networks
+                .values()
+                .find_map(|network| of(address, network)),
         }
     }
 
     /// Returns the node to whose share an address belongs; `None` if this is the local node or the address is unknown.
     pub fn node_of(&self, address: impl Into<IpAddr>) -> Option<NodeId> {
         let address = self.ipv4_of(address.into())?;
-        let (share, node) = self.remote_shares.range(..=Share { first: address, prefix: u8::MAX }).next_back()?;
+        let (share, node) = self
+            .remote_shares
+            .range(
+                ..=Share {
+                    first: address,
+                    prefix: u8::MAX,
+                },
+            )
+            .next_back()?;
         share.subnet().contains(address).then_some(*node)
     }
 
     /// Returns the local container that has an address.
     pub fn container(&self, address: Ipv4Addr) -> Option<TaskId> {
-        self.networks.values().find_map(|network| network.local_containers.get(&address).copied())
+        self.networks
+            .values()
+            .find_map(|network| network.local_containers.get(&address).copied())
     }
 
     /// Returns whether a local container is attached to any network.
@@ -216,14 +237,28 @@ impl Plan {
                 None => found.starts_with(TASKS_PREFIX),
             });
             // Aliases resolve to the same tasks, so addresses are collected in a set.
-            let addresses: BTreeSet<Ipv4Addr> = found.flat_map(|(_, addresses)| addresses).copied().collect();
-            for (address, task) in
-                addresses.into_iter().filter_map(|address| Some((address, network.tasks.get(&address)?)))
+            let addresses: BTreeSet<Ipv4Addr> = found
+                .flat_map(|(_, addresses)| addresses)
+                .copied()
+                .collect();
+            for (address, task) in addresses
+                .into_iter()
+                .filter_map(|address| Some((address, network.tasks.get(&address)?)))
             {
                 let gateway = network.gateway;
-                let ipv6 = network.ipv6.map(|ipv6| (ipv6.ipv6_of(address).into(), ipv6.ipv6_of(gateway).into()));
-                for (address, gateway) in [Some((address.into(), gateway.into())), ipv6].into_iter().flatten() {
-                    neighbours.push(Neighbour { network: network.name.clone(), task: task.clone(), address, gateway });
+                let ipv6 = network
+                    .ipv6
+                    .map(|ipv6| (ipv6.ipv6_of(address).into(), ipv6.ipv6_of(gateway).into()));
+                for (address, gateway) in [Some((address.into(), gateway.into())), ipv6]
+                    .into_iter()
+                    .flatten()
+                {
+                    neighbours.push(Neighbour {
+                        network: network.name.clone(),
+                        task: task.clone(),
+                        address,
+                        gateway,
+                    });
                 }
             }
         }
@@ -233,7 +268,10 @@ impl Plan {
     /// Returns the attachments of a local container.
     pub fn attachments_of(&self, task: TaskId) -> Vec<Attachment> {
         let attachment = |(id, network): (&ObjectId, &PlannedNetwork)| {
-            let (address, _) = network.local_containers.iter().find(|(_, of)| **of == task)?;
+            let (address, _) = network
+                .local_containers
+                .iter()
+                .find(|(_, of)| **of == task)?;
             Some(Attachment {
                 network: *id,
                 name: network.name.clone(),
@@ -249,7 +287,12 @@ impl Plan {
     }
 
     fn networks_of(&self, client: TaskId) -> impl Iterator<Item = &PlannedNetwork> {
-        self.networks.values().filter(move |network| network.local_containers.values().any(|task| *task == client))
+        self.networks.values().filter(move |network| {
+            network
+                .local_containers
+                .values()
+                .any(|task| *task == client)
+        })
     }
 
     /// Resolves a name for a container, in the first of its networks that knows the name. A name that ends with the
@@ -263,24 +306,47 @@ impl Plan {
         let mut networks: Vec<&PlannedNetwork> = self.networks_of(client).collect();
         networks.sort_by_key(|network| (stack != Some(&network.stack), &network.name));
         let services = networks.iter().find_map(|network| {
-            let checked = network.checked_names.get(&client).and_then(|names| network.find(names, &name));
+            let checked = network
+                .checked_names
+                .get(&client)
+                .and_then(|names| network.find(names, &name));
             checked.or_else(|| network.find(&network.names, &name))
         });
-        let found = services.or_else(|| networks.iter().find_map(|network| network.find(&network.hosts, &name)));
-        found.map_or(Lookup::Unknown, |addresses| Lookup::Addresses(addresses.iter().copied().collect()))
+        let found = services.or_else(|| {
+            networks
+                .iter()
+                .find_map(|network| network.find(&network.hosts, &name))
+        });
+        found.map_or(Lookup::Unknown, |addresses| {
+            Lookup::Addresses(addresses.iter().copied().collect())
+        })
     }
 
     /// Returns the IPv6 addresses derived from `addresses`, without those whose network has no IPv6.
     pub fn to_ipv6(&self, addresses: &[Ipv4Addr]) -> Vec<Ipv6Addr> {
-        addresses.iter().filter_map(|address| Some(self.ipv6_subnet_of(*address)?.ipv6_of(*address))).collect()
+        addresses
+            .iter()
+            .filter_map(|address| Some(self.ipv6_subnet_of(*address)?.ipv6_of(*address)))
+            .collect()
     }
 
     /// Returns the full name of the task at an address, as seen by a container. Returns `Some(None)` if the address is
     /// in a network of the container but belongs to no task, and `None` if it is in none of its networks.
-    pub fn reverse_lookup(&self, client: TaskId, address: impl Into<IpAddr>) -> Option<Option<String>> {
+    pub fn reverse_lookup(
+        &self,
+        client: TaskId,
+        address: impl Into<IpAddr>,
+    ) -> Option<Option<String>> {
         let address = self.ipv4_of(address.into())?;
-        let network = self.networks_of(client).find(|network| network.subnet.contains(address))?;
-        Some(network.tasks.get(&address).map(|name| format!("{name}.{}", network.name)))
+        let network = self
+            .networks_of(client)
+            .find(|network| network.subnet.contains(address))?;
+        Some(
+            network
+                .tasks
+                .get(&address)
+                .map(|name| format!("{name}.{}", network.name)),
+        )
     }
 }
 
@@ -295,21 +361,55 @@ mod tests {
     }
 
     fn plan() -> Plan {
-        let names = [("web", vec![254]), ("tasks.web", vec![2, 9]), ("web.1.x", vec![2]), ("gone", vec![])];
+        let names = [
+            ("web", vec![254]),
+            ("tasks.web", vec![2, 9]),
+            ("web.1.x", vec![2]),
+            ("gone", vec![]),
+        ];
         let network = PlannedNetwork {
             local_containers: BTreeMap::from([(address(2), ASKER)]),
-            names: names.map(|(name, of)| (name.to_owned(), of.into_iter().map(address).collect())).into(),
+            names: names
+                .map(|(name, of)| (name.to_owned(), of.into_iter().map(address).collect()))
+                .into(),
             tasks: BTreeMap::from([(address(2), "web.1.x".to_owned())]),
-            ..PlannedNetwork::new("Skynet".to_owned(), "10.0.1.0/24".parse().unwrap(), address(1))
+            ..PlannedNetwork::new(
+                "Skynet".to_owned(),
+                "10.0.1.0/24".parse().unwrap(),
+                address(1),
+            )
         };
-        let other = PlannedNetwork { names: BTreeMap::from([("db".to_owned(), BTreeSet::new())]), ..network.clone() };
-        let other = PlannedNetwork { name: "other".to_owned(), local_containers: BTreeMap::new(), ..other };
+        let other = PlannedNetwork {
+            names: BTreeMap::from([("db".to_owned(), BTreeSet::new())]),
+            ..network.clone()
+        };
+        let other = PlannedNetwork {
+            name: "other".to_owned(),
+            local_containers: BTreeMap::new(),
+            ..other
+        };
         let away = [
-            (Share { first: address(8), prefix: 30 }, NodeId(1)),
-            (Share { first: address(16), prefix: 32 }, NodeId(2)),
+            (
+                Share {
+                    first: address(8),
+                    prefix: 30,
+                },
+                NodeId(1),
+            ),
+            (
+                Share {
+                    first: address(16),
+                    prefix: 32,
+                },
+                NodeId(2),
+            ),
         ];
         let networks = BTreeMap::from([(ObjectId(1), network), (ObjectId(2), other)]);
-        Plan { networks, remote_shares: away.into(), ..Plan::default() }
+        Plan {
+            networks,
+            remote_shares: away.into(),
+            ..Plan::default()
+        }
     }
 
     /// Returns the same plan, but with IPv6 in the first network.
@@ -327,21 +427,49 @@ mod tests {
     fn a_container_has_an_attachment_in_each_of_its_networks() {
         let plan = with_ipv6();
         let places = plan.attachments_of(ASKER);
-        let [attachment] = &places[..] else { panic!("{places:?}") };
-        assert_eq!((attachment.network, &*attachment.name, attachment.address), (ObjectId(1), "Skynet", address(2)));
-        assert_eq!((attachment.gateway, attachment.mtu, attachment.ipv6.is_some()), (address(1), MTU_DEFAULT, true));
+        let [attachment] = &places[..] else {
+            panic!("{places:?}")
+        };
+        assert_eq!(
+            (attachment.network, &*attachment.name, attachment.address),
+            (ObjectId(1), "Skynet", address(2))
+        );
+        assert_eq!(
+            (
+                attachment.gateway,
+                attachment.mtu,
+                attachment.ipv6.is_some()
+            ),
+            (address(1), MTU_DEFAULT, true)
+        );
         assert_eq!(plan.attachments_of(TaskId(8)), []);
     }
 
     #[test]
     fn ipv6_addresses_resolve_and_route_like_ipv4() {
         let (plan, without) = (with_ipv6(), plan());
-        assert_eq!(plan.to_ipv6(&[address(9), Ipv4Addr::new(10, 0, 2, 9)]), [ipv6(9)], "the second is in no network");
+        assert_eq!(
+            plan.to_ipv6(&[address(9), Ipv4Addr::new(10, 0, 2, 9)]),
+            [ipv6(9)],
+            "the second is in no network"
+        );
         assert_eq!(without.to_ipv6(&[address(9)]), [] as [Ipv6Addr; 0]);
-        assert_eq!((plan.node_of(ipv6(8)), without.node_of(ipv6(8))), (Some(NodeId(1)), None));
-        assert_eq!(plan.reverse_lookup(ASKER, ipv6(2)), Some(Some("web.1.x.Skynet".to_owned())));
+        assert_eq!(
+            (plan.node_of(ipv6(8)), without.node_of(ipv6(8))),
+            (Some(NodeId(1)), None)
+        );
+        assert_eq!(
+            plan.reverse_lookup(ASKER, ipv6(2)),
+            Some(Some("web.1.x.Skynet".to_owned()))
+        );
         let elsewhere = Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0x0a00, 0x0202);
-        assert_eq!((plan.ipv4_of(elsewhere.into()), plan.reverse_lookup(ASKER, elsewhere)), (None, None));
+        assert_eq!(
+            (
+                plan.ipv4_of(elsewhere.into()),
+                plan.reverse_lookup(ASKER, elsewhere)
+            ),
+            (None, None)
+        );
     }
 
     #[test]
@@ -359,38 +487,70 @@ mod tests {
             ("skynet", None),
             ("example.org", None),
         ] {
-            let want = want.map_or(Lookup::Unknown, |want| Lookup::Addresses(want.into_iter().map(address).collect()));
+            let want = want.map_or(Lookup::Unknown, |want| {
+                Lookup::Addresses(want.into_iter().map(address).collect())
+            });
             assert_eq!(plan.resolve(ASKER, name), want, "{name}");
         }
-        assert_eq!(plan.resolve(TaskId(8), "web"), Lookup::Unknown, "it is in no network");
+        assert_eq!(
+            plan.resolve(TaskId(8), "web"),
+            Lookup::Unknown,
+            "it is in no network"
+        );
         for (last, want) in [(2, Some(Some("web.1.x.Skynet"))), (3, Some(None))] {
-            assert_eq!(plan.reverse_lookup(ASKER, address(last)), want.map(|name| name.map(str::to_owned)), "{last}");
+            assert_eq!(
+                plan.reverse_lookup(ASKER, address(last)),
+                want.map(|name| name.map(str::to_owned)),
+                "{last}"
+            );
         }
         assert_eq!(plan.reverse_lookup(ASKER, Ipv4Addr::new(10, 0, 2, 2)), None);
     }
 
     #[test]
     fn a_name_in_several_networks_resolves_in_only_one() {
-        let network = |name: &str, third: u8, stack: &str, names: &[(&str, u8)], hosts: &[(&str, u8)]| {
-            let address = |last| Ipv4Addr::new(10, 0, third, last);
-            let map = |names: &[(&str, u8)]| {
-                names.iter().map(|(name, last)| ((*name).to_owned(), BTreeSet::from([address(*last)]))).collect()
+        let network =
+            |name: &str, third: u8, stack: &str, names: &[(&str, u8)], hosts: &[(&str, u8)]| {
+                let address = |last| Ipv4Addr::new(10, 0, third, last);
+                let map = |names: &[(&str, u8)]| {
+                    names
+                        .iter()
+                        .map(|(name, last)| ((*name).to_owned(), BTreeSet::from([address(*last)])))
+                        .collect()
+                };
+                PlannedNetwork {
+                    local_containers: BTreeMap::from([(address(2), ASKER)]),
+                    names: map(names),
+                    hosts: map(hosts),
+                    stack: stack.to_owned(),
+                    ..PlannedNetwork::new(name.to_owned(), Subnet::new(address(0), 24), address(1))
+                }
             };
-            PlannedNetwork {
-                local_containers: BTreeMap::from([(address(2), ASKER)]),
-                names: map(names),
-                hosts: map(hosts),
-                stack: stack.to_owned(),
-                ..PlannedNetwork::new(name.to_owned(), Subnet::new(address(0), 24), address(1))
-            }
-        };
         let networks = [
-            network("a-proxy", 1, "", &[("db", 5), ("cache", 6)], &[("rabbit-1", 7)]),
-            network("shop_default", 2, "shop", &[("db", 5), ("rabbit-1", 8)], &[("f00", 9), ("db", 9)]),
+            network(
+                "a-proxy",
+                1,
+                "",
+                &[("db", 5), ("cache", 6)],
+                &[("rabbit-1", 7)],
+            ),
+            network(
+                "shop_default",
+                2,
+                "shop",
+                &[("db", 5), ("rabbit-1", 8)],
+                &[("f00", 9), ("db", 9)],
+            ),
         ];
         let networks = (1..).map(ObjectId).zip(networks).collect();
-        let shared = Plan { networks, ..Plan::default() };
-        let own = Plan { stacks: BTreeMap::from([(ASKER, "shop".to_owned())]), ..shared.clone() };
+        let shared = Plan {
+            networks,
+            ..Plan::default()
+        };
+        let own = Plan {
+            stacks: BTreeMap::from([(ASKER, "shop".to_owned())]),
+            ..shared.clone()
+        };
         for (plan, name, third, last) in [
             (&own, "db", 2, 5),
             (&own, "db.a-proxy", 1, 5),
@@ -407,22 +567,49 @@ mod tests {
     #[test]
     fn neighbours_are_the_tasks_that_names_resolve_to() {
         let plan = plan();
-        let found = |service| plan.neighbours(service).into_iter().map(|found| found.address).collect::<Vec<_>>();
+        let found = |service| {
+            plan.neighbours(service)
+                .into_iter()
+                .map(|found| found.address)
+                .collect::<Vec<_>>()
+        };
         let task = |last| vec![IpAddr::V4(address(last))];
-        assert_eq!((found(Some("Web")), found(None), found(Some("db"))), (task(2), task(2), vec![]));
+        assert_eq!(
+            (found(Some("Web")), found(None), found(Some("db"))),
+            (task(2), task(2), vec![])
+        );
         assert_eq!(plan.neighbours(None)[0].gateway, address(1));
-        let pairs: Vec<_> =
-            with_ipv6().neighbours(None).into_iter().map(|found| (found.address, found.gateway)).collect();
-        assert_eq!(pairs, [(address(2).into(), address(1).into()), (ipv6(2).into(), ipv6(1).into())]);
+        let pairs: Vec<_> = with_ipv6()
+            .neighbours(None)
+            .into_iter()
+            .map(|found| (found.address, found.gateway))
+            .collect();
+        assert_eq!(
+            pairs,
+            [
+                (address(2).into(), address(1).into()),
+                (ipv6(2).into(), ipv6(1).into())
+            ]
+        );
     }
 
     #[test]
     fn packets_go_to_the_node_whose_share_they_are_for() {
         let plan = plan();
-        let want = [(7, None), (8, Some(1)), (11, Some(1)), (12, None), (16, Some(2)), (17, None)];
+        let want = [
+            (7, None),
+            (8, Some(1)),
+            (11, Some(1)),
+            (12, None),
+            (16, Some(2)),
+            (17, None),
+        ];
         for (last, want) in want {
             assert_eq!(plan.node_of(address(last)), want.map(NodeId), "{last}");
         }
-        assert_eq!((plan.container(address(2)), plan.container(address(3))), (Some(ASKER), None));
+        assert_eq!(
+            (plan.container(address(2)), plan.container(address(3))),
+            (Some(ASKER), None)
+        );
     }
 }

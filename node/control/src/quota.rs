@@ -38,11 +38,19 @@ pub struct Limits {
 impl Limits {
     /// Returns limits without a reserve for local users.
     pub const fn new(total: usize, each: usize) -> Self {
-        Self { total, per_source: each, local_reserve: 0 }
+        Self {
+            total,
+            per_source: each,
+            local_reserve: 0,
+        }
     }
 
     fn share(&self, source: &impl Source) -> usize {
-        if source.is_local() { self.total - self.local_reserve } else { self.per_source }
+        if source.is_local() {
+            self.total - self.local_reserve
+        } else {
+            self.per_source
+        }
     }
 }
 
@@ -59,7 +67,12 @@ pub struct Quota<S> {
 impl<S: Source> Quota<S> {
     /// Returns a quota of which nothing is used.
     pub fn new(limits: Limits) -> Self {
-        Self { limits, used: BTreeMap::new(), total: 0, remote_total: 0 }
+        Self {
+            limits,
+            used: BTreeMap::new(),
+            total: 0,
+            remote_total: 0,
+        }
     }
 
     /// Returns the usage of all sources together.
@@ -74,8 +87,13 @@ impl<S: Source> Quota<S> {
 
     /// Acquires an amount for a source. Returns false, and acquires nothing, if that would exceed a limit.
     pub fn try_acquire(&mut self, source: &S, amount: usize) -> bool {
-        let Limits { total, local_reserve: own, .. } = self.limits;
-        let is_left = self.total + amount <= total && (source.is_local() || self.remote_total + amount <= total - own);
+        let Limits {
+            total,
+            local_reserve: own,
+            ..
+        } = self.limits;
+        let is_left = self.total + amount <= total
+            && (source.is_local() || self.remote_total + amount <= total - own);
         let fits = is_left && !self.exceeds(source, amount);
         if fits {
             self.force_acquire(source, amount);
@@ -92,7 +110,9 @@ impl<S: Source> Quota<S> {
 
     /// Releases an amount that a source had acquired.
     pub fn release(&mut self, source: &S, amount: usize) {
-        let Some(used) = self.used.get_mut(source) else { return };
+        let Some(used) = self.used.get_mut(source) else {
+            return;
+        };
         let amount = amount.min(*used);
         *used -= amount;
         if *used == 0 {
@@ -109,7 +129,10 @@ impl<S: Source> Quota<S> {
 
     /// Returns a source that has more than its share, if there is one.
     pub fn source_over_share(&self) -> Option<&S> {
-        self.used.iter().find(|(source, used)| **used > self.limits.share(*source)).map(|(source, _)| source)
+        self.used
+            .iter()
+            .find(|(source, used)| **used > self.limits.share(*source))
+            .map(|(source, _)| source)
     }
 }
 
@@ -131,20 +154,33 @@ mod tests {
 
     /// Takes one at a time until nothing is left for the user.
     fn take_all(quota: &mut Quota<User>, user: u8) -> usize {
-        (0..1000).take_while(|_| quota.try_acquire(&User(user), 1)).count()
+        (0..1000)
+            .take_while(|_| quota.try_acquire(&User(user), 1))
+            .count()
     }
 
     #[test]
     fn one_source_cannot_starve_the_others() {
-        let limits = Limits { total: 100, per_source: 25, local_reserve: 10 };
+        let limits = Limits {
+            total: 100,
+            per_source: 25,
+            local_reserve: 10,
+        };
         for (name, users, want) in [
             ("one stranger", &[11, 12, 1][..], &[25, 25, 50][..]),
-            ("all strangers", &[11, 12, 13, 14, 15, 1], &[25, 25, 25, 15, 0, 10]),
+            (
+                "all strangers",
+                &[11, 12, 13, 14, 15, 1],
+                &[25, 25, 25, 15, 0, 10],
+            ),
             ("one of the machine's users", &[1, 2, 11], &[90, 10, 0]),
             ("the same one again", &[11, 11], &[25, 0]),
         ] {
             let mut quota = Quota::new(limits);
-            let got: Vec<usize> = users.iter().map(|user| take_all(&mut quota, *user)).collect();
+            let got: Vec<usize> = users
+                .iter()
+                .map(|user| take_all(&mut quota, *user))
+                .collect();
             assert_eq!(got, want, "{name}");
         }
     }

@@ -48,7 +48,12 @@ enum Wait {
 
 impl Rebalancer {
     /// Returns the writes for the steps that are due. `cluster` is only called if there is anything to decide.
-    pub(crate) fn poll(&mut self, store: &Store, cluster: impl FnOnce() -> Cluster, now: Time) -> Vec<Write> {
+    pub(crate) fn poll(
+        &mut self,
+        store: &Store,
+        cluster: impl FnOnce() -> Cluster,
+        now: Time,
+    ) -> Vec<Write> {
         let mut cluster = LazyCell::new(cluster);
         let scans = now >= self.next_scan;
         if scans {
@@ -59,26 +64,41 @@ impl Rebalancer {
                 self.stability = Stability::default();
             }
         }
-        let is_active = |object: &ServiceObject| object.rebalance.as_ref().is_some_and(Rebalance::is_active);
-        self.waits.retain(|id, _| store.service(*id).is_some_and(is_active));
-        let moving = store.services().filter_map(|(_, object, _)| object.rebalance.as_ref()?.moving());
+        let is_active =
+            |object: &ServiceObject| object.rebalance.as_ref().is_some_and(Rebalance::is_active);
+        self.waits
+            .retain(|id, _| store.service(*id).is_some_and(is_active));
+        let moving = store
+            .services()
+            .filter_map(|(_, object, _)| object.rebalance.as_ref()?.moving());
         let mut busy: BTreeSet<NodeId> = moving.map(|moving| moving.to).collect();
         let mut writes = Vec::new();
         for (id, object, spec) in store.services() {
             let after = match object.rebalance.as_ref().map(|last| (last, &last.state)) {
-                Some((last, RebalanceState::Moving(moving))) => {
-                    self.follow(id, *moving, store, &cluster, now).map(|result| match result {
-                        Ok(()) => Rebalance { moved: last.moved + 1, state: RebalanceState::Pending, ..*last },
-                        Err(reason) => Rebalance { state: RebalanceState::Failed(one_line(&reason)), ..*last },
-                    })
+                Some((last, RebalanceState::Moving(moving))) => self
+                    .follow(id, *moving, store, &cluster, now)
+                    .map(|result| match result {
+                        Ok(()) => Rebalance {
+                            moved: last.moved + 1,
+                            state: RebalanceState::Pending,
+                            ..*last
+                        },
+                        Err(reason) => Rebalance {
+                            state: RebalanceState::Failed(one_line(&reason)),
+                            ..*last
+                        },
+                    }),
+                Some((last, RebalanceState::Pending)) => {
+                    self.choose(id, last, store, &mut cluster, now)
                 }
-                Some((last, RebalanceState::Pending)) => self.choose(id, last, store, &mut cluster, now),
-                None | Some((_, RebalanceState::Completed)) if scans && is_automatic(spec) => {
-                    self.choose(id, &Rebalance::new(false), store, &mut cluster, now).filter(Rebalance::is_active)
-                }
+                None | Some((_, RebalanceState::Completed)) if scans && is_automatic(spec) => self
+                    .choose(id, &Rebalance::new(false), store, &mut cluster, now)
+                    .filter(Rebalance::is_active),
                 None | Some((_, RebalanceState::Completed | RebalanceState::Failed(_))) => None,
             };
-            if let Some(after) = after.filter(|after| after.moving().is_none_or(|moving| busy.insert(moving.to))) {
+            if let Some(after) =
+                after.filter(|after| after.moving().is_none_or(|moving| busy.insert(moving.to)))
+            {
                 writes.push(Write::Rebalance {
                     id,
                     version: object.index,
@@ -111,10 +131,19 @@ impl Rebalancer {
             Err(format!("node {} is suspect", node.hostname))
         } else {
             self.waits.remove(&id);
-            moves::plan(id, store, cluster, |node| last.is_requested || self.stability.is_stable(node, now), 1)
+            moves::plan(
+                id,
+                store,
+                cluster,
+                |node| last.is_requested || self.stability.is_stable(node, now),
+                1,
+            )
         };
         let state = match next {
-            Ok(moves) => moves.first().copied().map_or(RebalanceState::Completed, RebalanceState::Moving),
+            Ok(moves) => moves
+                .first()
+                .copied()
+                .map_or(RebalanceState::Completed, RebalanceState::Moving),
             Err(reason) if last.is_requested => RebalanceState::Failed(reason),
             // No move has failed, so a later scan may go on.
             Err(_) => RebalanceState::Completed,
@@ -140,29 +169,52 @@ impl Rebalancer {
                 store.hostname_or_id(moving.to)
             )))
         };
-        let tasks = store.slot(id, moving.slot).map_or(&[][..], |slot| &slot.tasks);
+        let tasks = store
+            .slot(id, moving.slot)
+            .map_or(&[][..], |slot| &slot.tasks);
         let report = |task: &SlotTask| store.report(task.node?, task.id);
-        let is_lost =
-            |task: &SlotTask| task.node.is_some_and(|node| cluster.nodes.get(&node).is_none_or(|node| node.failed));
-        let successor = tasks.iter().take_while(|task| task.id != moving.task).last();
+        let is_lost = |task: &SlotTask| {
+            task.node
+                .is_some_and(|node| cluster.nodes.get(&node).is_none_or(|node| node.failed))
+        };
+        let successor = tasks
+            .iter()
+            .take_while(|task| task.id != moving.task)
+            .last();
         match successor.map(|task| effective(task, report(task), is_lost(task))) {
             Some(view) if view.state == TaskState::Running => {
                 let policy = spec.update_policy();
                 let period = Duration::from_nanos(policy.monitor.max(policy.delay));
-                let is_alone = tasks.iter().filter(|task| occupies(task, report(task)) && !is_lost(task)).count() == 1;
-                (self.waited(id, Wait::Monitor(moving), now) >= period && is_alone).then_some(Ok(()))
+                let is_alone = tasks
+                    .iter()
+                    .filter(|task| occupies(task, report(task)) && !is_lost(task))
+                    .count()
+                    == 1;
+                (self.waited(id, Wait::Monitor(moving), now) >= period && is_alone)
+                    .then_some(Ok(()))
             }
             Some(view) if view.state == TaskState::Pending || view.state > TaskState::Running => {
-                failed(if view.error.is_empty() { &view.message } else { &view.error })
+                failed(if view.error.is_empty() {
+                    &view.message
+                } else {
+                    &view.error
+                })
             }
             Some(_) | None if self.waited(id, Wait::Start(moving), now) < STEP_TIMEOUT => None,
-            Some(_) | None => failed(&format!("it did not run within {} minutes", STEP_TIMEOUT.as_secs() / 60)),
+            Some(_) | None => failed(&format!(
+                "it did not run within {} minutes",
+                STEP_TIMEOUT.as_secs() / 60
+            )),
         }
     }
 
     /// Returns for how long a service has been waiting for the same thing.
     fn waited(&mut self, id: ServiceId, wait: Wait, now: Time) -> Duration {
-        let since = self.waits.get(&id).filter(|(known, _)| *known == wait).map_or(now, |(_, since)| *since);
+        let since = self
+            .waits
+            .get(&id)
+            .filter(|(known, _)| *known == wait)
+            .map_or(now, |(_, since)| *since);
         self.waits.insert(id, (wait, since));
         now.since(since)
     }

@@ -96,7 +96,16 @@ impl Renewal {
         let random = StdRng::seed_from_u64(seed);
         let next = now.time;
         let clocks = now;
-        Self { random, valid, next, clocks, failures: 0, last_source: None, is_in_flight: false, outdated: false }
+        Self {
+            random,
+            valid,
+            next,
+            clocks,
+            failures: 0,
+            last_source: None,
+            is_in_flight: false,
+            outdated: false,
+        }
     }
 
     /// Records the time, the lifetime of new certificates, and whether the present certificate is outdated. An outdated
@@ -122,7 +131,14 @@ impl Renewal {
         let source = self.choose(managers, signs);
         match source {
             Some(_) => (self.last_source, self.is_in_flight) = (source, true),
-            None => self.next = now.time + if self.outdated { OUTDATED_BACKOFF_MIN } else { NO_MANAGER_RETRY },
+            None => {
+                self.next = now.time
+                    + if self.outdated {
+                        OUTDATED_BACKOFF_MIN
+                    } else {
+                        NO_MANAGER_RETRY
+                    }
+            }
         }
         source
     }
@@ -141,7 +157,11 @@ impl Renewal {
 
     /// Records that the last attempt failed. The next one uses another source, if there is one.
     pub fn failed(&mut self, now: Time) {
-        let (min, max) = if self.outdated { (OUTDATED_BACKOFF_MIN, BACKOFF_MIN) } else { (BACKOFF_MIN, BACKOFF_MAX) };
+        let (min, max) = if self.outdated {
+            (OUTDATED_BACKOFF_MIN, BACKOFF_MIN)
+        } else {
+            (BACKOFF_MIN, BACKOFF_MAX)
+        };
         let delay = backoff::exponential(min, max, self.failures);
         self.failures = self.failures.saturating_add(1);
         self.is_in_flight = false;
@@ -158,7 +178,11 @@ impl Renewal {
             return Some(Source::Local);
         }
         let others: Vec<Source> = managers.iter().copied().map(Source::Manager).collect();
-        let fresh: Vec<Source> = others.iter().copied().filter(|source| Some(*source) != self.last_source).collect();
+        let fresh: Vec<Source> = others
+            .iter()
+            .copied()
+            .filter(|source| Some(*source) != self.last_source)
+            .collect();
         let pool = if fresh.is_empty() { others } else { fresh };
         match pool.len() {
             0 => signs.then_some(Source::Local),
@@ -169,7 +193,10 @@ impl Renewal {
 
 /// Returns whether the wall clock was set between two moments.
 fn has_clock_stepped(before: Now, now: Now) -> bool {
-    let expected = before.wall.0.saturating_add(nanos(now.time.since(before.time)));
+    let expected = before
+        .wall
+        .0
+        .saturating_add(nanos(now.time.since(before.time)));
     now.wall.0.abs_diff(expected) > nanos(CLOCK_STEP)
 }
 
@@ -189,7 +216,10 @@ mod tests {
     /// Returns the time after this number of days and seconds, on both clocks.
     fn at(days: u64, secs: u64) -> Now {
         let secs = days * DAY + secs;
-        Now { time: Time(secs * 1000), wall: WallTime(secs * 1_000_000_000) }
+        Now {
+            time: Time(secs * 1000),
+            wall: WallTime(secs * 1_000_000_000),
+        }
     }
 
     const LIFETIME: Duration = Duration::from_secs(90 * DAY);
@@ -199,25 +229,40 @@ mod tests {
     }
 
     fn valid(expires: u64) -> Validity {
-        Validity { expires: at(expires, 0).wall, lifetime: LIFETIME }
+        Validity {
+            expires: at(expires, 0).wall,
+            lifetime: LIFETIME,
+        }
     }
 
     #[test]
     fn renewal_is_due_near_expiry_and_if_expiry_is_too_far_ahead() {
         let due = |lifetime: u64, left: u64| {
             let lifetime = Duration::from_secs(lifetime);
-            Validity { expires: at(1, left).wall, lifetime }.is_renewal_due(at(1, 0).wall)
+            Validity {
+                expires: at(1, left).wall,
+                lifetime,
+            }
+            .is_renewal_due(at(1, 0).wall)
         };
-        for (lifetime, soonest, latest) in
-            [(3600, 1200, 7200), (90 * DAY, 30 * DAY, 90 * DAY + 3600), (3650 * DAY, 30 * DAY, 3650 * DAY + 3600)]
-        {
-            assert!(due(lifetime, 0) && due(lifetime, soonest) && !due(lifetime, soonest + 1), "{lifetime}");
+        for (lifetime, soonest, latest) in [
+            (3600, 1200, 7200),
+            (90 * DAY, 30 * DAY, 90 * DAY + 3600),
+            (3650 * DAY, 30 * DAY, 3650 * DAY + 3600),
+        ] {
+            assert!(
+                due(lifetime, 0) && due(lifetime, soonest) && !due(lifetime, soonest + 1),
+                "{lifetime}"
+            );
             assert!(
                 !due(lifetime, latest) && due(lifetime, latest + 1),
                 "{lifetime}: issued by a clock that was ahead"
             );
         }
-        assert!(CHECK_EVERY * 2 <= Duration::from_secs(1200), "the shortest are looked at twice in that time");
+        assert!(
+            CHECK_EVERY * 2 <= Duration::from_secs(1200),
+            "the shortest are looked at twice in that time"
+        );
     }
 
     #[test]
@@ -227,7 +272,13 @@ mod tests {
             ("due", &[A], false, at(60, 0), Some(Manager(A))),
             ("nobody there", &[], false, at(60, 0), None),
             ("a manager asks itself", &[A], true, at(60, 0), Some(Local)),
-            ("over, but a manager needs nobody", &[], true, at(200, 0), Some(Local)),
+            (
+                "over, but a manager needs nobody",
+                &[],
+                true,
+                at(200, 0),
+                Some(Local),
+            ),
         ] {
             let managers = managers.iter().copied().collect();
             assert_eq!(renewal().poll(&managers, signs, now), want, "{name}");
@@ -240,12 +291,19 @@ mod tests {
         // The certificate was issued on day 0 of the first clock, by which it is fine.
         for (name, to, want) in [
             ("ahead", at(70, 0).wall, Some(Manager(A))),
-            ("behind, so that the certificate seems to be issued ahead", WallTime(0), Some(Manager(A))),
+            (
+                "behind, so that the certificate seems to be issued ahead",
+                WallTime(0),
+                Some(Manager(A)),
+            ),
             ("a little", at(10, 30).wall, None),
         ] {
             let mut renewal = Renewal::new(valid(100), 7, at(10, 0));
             assert_eq!(renewal.poll(&managers, false, at(10, 0)), None);
-            let now = Now { time: at(10, 1).time, wall: to };
+            let now = Now {
+                time: at(10, 1).time,
+                wall: to,
+            };
             renewal.observe(false, LIFETIME, now);
             assert_eq!(renewal.poll(&managers, false, now), want, "{name}");
         }
@@ -257,16 +315,28 @@ mod tests {
         let mut renewal = renewal();
         let managers = BTreeSet::from([A, B]);
         let mut now = at(60, 0);
-        let Some(Manager(first)) = renewal.poll(&managers, false, now) else { panic!("it is due") };
+        let Some(Manager(first)) = renewal.poll(&managers, false, now) else {
+            panic!("it is due")
+        };
         renewal.renewed(at(800, 0).wall, now);
         assert_eq!(renewal.poll(&managers, false, now), None);
-        now = Now { time: renewal.poll_timeout().unwrap(), wall: now.wall };
+        now = Now {
+            time: renewal.poll_timeout().unwrap(),
+            wall: now.wall,
+        };
         assert!(now.time.since(at(60, 0).time) >= BACKOFF_MIN);
         let second = renewal.poll(&managers, false, now);
-        assert!(second.is_some() && second != Some(Manager(first)), "{second:?}");
+        assert!(
+            second.is_some() && second != Some(Manager(first)),
+            "{second:?}"
+        );
         renewal.renewed(at(150, 0).wall, now);
         now.time = renewal.poll_timeout().unwrap();
-        assert_eq!(renewal.poll(&managers, false, now), None, "this one is right");
+        assert_eq!(
+            renewal.poll(&managers, false, now),
+            None,
+            "this one is right"
+        );
     }
 
     #[test]
@@ -279,7 +349,11 @@ mod tests {
         for _ in 0..20 {
             let source = renewal.poll(&managers, false, now).unwrap();
             assert_ne!(Some(source), last, "another one each time");
-            assert_eq!(renewal.poll(&managers, false, now), None, "one attempt at a time");
+            assert_eq!(
+                renewal.poll(&managers, false, now),
+                None,
+                "one attempt at a time"
+            );
             assert_eq!(renewal.poll_timeout(), None);
             renewal.failed(now.time);
             let next = renewal.poll_timeout().unwrap();
@@ -290,7 +364,10 @@ mod tests {
         assert!(pauses[0] >= BACKOFF_MIN && pauses[0] <= BACKOFF_MIN * 5 / 4);
         assert!(pauses.iter().all(|delay| *delay <= BACKOFF_MAX * 5 / 4));
         assert!(pauses[18] != pauses[19], "jitter: {pauses:?}");
-        assert!(pauses.iter().sum::<Duration>() < RENEW_BEFORE, "many attempts fit in");
+        assert!(
+            pauses.iter().sum::<Duration>() < RENEW_BEFORE,
+            "many attempts fit in"
+        );
         renewal.renewed(at(150, 0).wall, now);
         assert_eq!(renewal.poll(&managers, false, at(119, 0)), None);
         assert!(renewal.poll(&managers, false, at(120, 0)).is_some());
@@ -316,7 +393,11 @@ mod tests {
         assert_eq!(renewal.poll(&managers, false, at(1, 1)), Some(Manager(A)));
         renewal.failed(at(1, 1).time);
         assert_eq!(renewal.poll(&managers, false, at(1, 1)), None);
-        assert_eq!(renewal.poll(&managers, false, at(1, 3)), Some(Manager(A)), "and soon again");
+        assert_eq!(
+            renewal.poll(&managers, false, at(1, 3)),
+            Some(Manager(A)),
+            "and soon again"
+        );
         renewal.renewed(at(91, 0).wall, at(1, 3));
         renewal.observe(false, LIFETIME, at(1, 3));
         assert_eq!(renewal.poll(&managers, true, at(1, 60)), None);

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_protocol::spec::node_loss::OnNodeLoss;
-use shoal_protocol::spec::{NodeNetwork, PortConfig, PortSettings, PublishMode, PublishedPort, ServiceSpec, Transport};
+use shoal_protocol::spec::{
+    NodeNetwork, PortConfig, PortSettings, PublishMode, PublishedPort, ServiceSpec, Transport,
+};
 use shoal_protocol::value::{Slot, SlotTask, TaskReport};
 use shoal_protocol::{NodeId, ServiceId, TaskId, TaskState};
 
@@ -55,15 +57,32 @@ pub struct Backend {
 pub fn route_table(store: &Store, health: impl Fn(NodeId) -> Health) -> RouteTable {
     let mut table = RouteTable::new();
     // In the host's network namespace, tasks open their ports themselves.
-    let is_routed = |spec: &ServiceSpec| NodeNetwork::from_attachments(spec.networks()) == NodeNetwork::Bridge;
+    let is_routed =
+        |spec: &ServiceSpec| NodeNetwork::from_attachments(spec.networks()) == NodeNetwork::Bridge;
     for (service, object, spec) in store.services().filter(|(_, _, spec)| is_routed(spec)) {
-        add_routes(&mut table, service, &spec.name, &object.ports, &spec.labels, store, &health);
+        add_routes(
+            &mut table,
+            service,
+            &spec.name,
+            &object.ports,
+            &spec.labels,
+            store,
+            &health,
+        );
     }
     // The tasks of a service whose spec cannot be read keep running, so their ports stay open as well.
     for service in store.unreadable_services() {
         let name = service.to_string();
         let ports = store.ports_of_tasks(service);
-        add_routes(&mut table, service, &name, &ports, &BTreeMap::new(), store, &health);
+        add_routes(
+            &mut table,
+            service,
+            &name,
+            &ports,
+            &BTreeMap::new(),
+            store,
+            &health,
+        );
     }
     table
 }
@@ -83,20 +102,44 @@ fn add_routes(
     }
     let settings = PortSettings::from_labels(labels);
     let on_loss = OnNodeLoss::effective(labels, false); // the cluster's rule only makes a long wait longer
-    let is_awaited = store.slots(service).any(|(_, slot)| expects_backend(slot, on_loss, store, health));
+    let is_awaited = store
+        .slots(service)
+        .any(|(_, slot)| expects_backend(slot, on_loss, store, health));
     let route = |published: PublishedPort| {
         let settings = settings.get(&published).copied().unwrap_or_default();
-        Route { service, settings, backends: BTreeMap::new(), expects_backends: is_awaited }
+        Route {
+            service,
+            settings,
+            backends: BTreeMap::new(),
+            expects_backends: is_awaited,
+        }
     };
-    let mut routes: RouteTable = ports.iter().map(|port| (port.published(), route(port.published()))).collect();
+    let mut routes: RouteTable = ports
+        .iter()
+        .map(|port| (port.published(), route(port.published())))
+        .collect();
     for (number, slot) in store.slots(service) {
         let name: Arc<str> = format!("{service_name}.{number}").into();
-        for task in slot.tasks.iter().filter(|task| task.desired == TaskState::Running) {
-            let Some((node, report, suspect)) = reachable(task, store, health) else { continue };
-            let Some(address) = report.address else { continue };
+        for task in slot
+            .tasks
+            .iter()
+            .filter(|task| task.desired == TaskState::Running)
+        {
+            let Some((node, report, suspect)) = reachable(task, store, health) else {
+                continue;
+            };
+            let Some(address) = report.address else {
+                continue;
+            };
             for port in &ports {
                 let name = name.clone();
-                let backend = Backend { name, node, address, port: target_port(task, port), suspect };
+                let backend = Backend {
+                    name,
+                    node,
+                    address,
+                    port: target_port(task, port),
+                    suspect,
+                };
                 if let Some(route) = routes.get_mut(&port.published()) {
                     route.backends.insert(task.id, backend);
                 }
@@ -121,13 +164,16 @@ pub(crate) fn expects_backend(
             match health(node) {
                 // The task is started elsewhere at once, unless its node is waited for: that may take long.
                 Health::Failed | Health::Left => {
-                    on_loss.timeout(report.is_some_and(|report| report.keeps_data)) == Some(Duration::ZERO)
+                    on_loss.timeout(report.is_some_and(|report| report.keeps_data))
+                        == Some(Duration::ZERO)
                 }
                 Health::Unknown
                 | Health::Alive
                 | Health::Suspect
                 | Health::Restarting { .. }
-                | Health::Incompatible => report.is_none_or(|report| report.state < TaskState::Running),
+                | Health::Incompatible => {
+                    report.is_none_or(|report| report.state < TaskState::Running)
+                }
             }
         })
     };
@@ -135,7 +181,10 @@ pub(crate) fn expects_backend(
         return slot.current().any(starts);
     }
     // The next task is placed once the last one has ended, unless that ended by itself and should not be restarted.
-    let last = slot.tasks.first().filter(|task| task.desired == TaskState::Shutdown);
+    let last = slot
+        .tasks
+        .first()
+        .filter(|task| task.desired == TaskState::Shutdown);
     last.is_some_and(|task| !task.last_seen.is_some_and(TaskState::is_terminal))
 }
 
@@ -156,7 +205,8 @@ pub(crate) fn reachable<'a>(
 ) -> Option<(NodeId, &'a TaskReport, bool)> {
     let node = task.node?;
     // An unhealthy task has no address.
-    let serves = |report: &&TaskReport| report.state == TaskState::Running && report.address.is_some();
+    let serves =
+        |report: &&TaskReport| report.state == TaskState::Running && report.address.is_some();
     let report = store.report(node, task.id).filter(serves)?;
     match health(node) {
         // A node that was not heard yet, or that is restarting, may still serve, so the balancer prefers others.
@@ -171,7 +221,10 @@ pub(crate) fn reachable<'a>(
 /// Returns the container port behind a published port. During an update, older tasks still listen on the port of their
 /// own version.
 fn target_port(task: &SlotTask, port: &PortConfig) -> u16 {
-    let own = task.ports.iter().find(|own| is_routed(own) && own.published() == port.published());
+    let own = task
+        .ports
+        .iter()
+        .find(|own| is_routed(own) && own.published() == port.published());
     own.unwrap_or(port).target_port
 }
 
@@ -182,43 +235,101 @@ mod tests {
     use super::*;
 
     fn port(protocol: Transport, target_port: u16) -> PortConfig {
-        PortConfig { protocol, target_port, published_port: 53, ..PortConfig::default() }
+        PortConfig {
+            protocol,
+            target_port,
+            published_port: 53,
+            ..PortConfig::default()
+        }
     }
 
     #[test]
     fn tcp_and_udp_ports_of_one_number_have_separate_targets() {
-        let task = SlotTask { ports: vec![port(Udp, 5353), port(Tcp, 53)], ..SlotTask::default() };
+        let task = SlotTask {
+            ports: vec![port(Udp, 5353), port(Tcp, 53)],
+            ..SlotTask::default()
+        };
         for (protocol, want) in [(Tcp, 53), (Udp, 5353)] {
             assert_eq!(target_port(&task, &port(protocol, 1)), want, "{protocol}");
         }
-        assert_eq!(target_port(&SlotTask::default(), &port(Udp, 1)), 1, "a task without the port has the service's");
+        assert_eq!(
+            target_port(&SlotTask::default(), &port(Udp, 1)),
+            1,
+            "a task without the port has the service's"
+        );
     }
 
     #[test]
     fn clients_wait_for_tasks_that_are_about_to_serve() {
-        let placed = SlotTask { node: Some(NodeId(1)), desired: TaskState::Running, ..SlotTask::default() };
-        let ended = |last_seen| SlotTask { desired: TaskState::Shutdown, last_seen, ..placed.clone() };
+        let placed = SlotTask {
+            node: Some(NodeId(1)),
+            desired: TaskState::Running,
+            ..SlotTask::default()
+        };
+        let ended = |last_seen| SlotTask {
+            desired: TaskState::Shutdown,
+            last_seen,
+            ..placed.clone()
+        };
         for (name, task, want) in [
             ("it starts", placed.clone(), true),
-            ("no node has room", SlotTask { node: None, ..placed.clone() }, false),
+            (
+                "no node has room",
+                SlotTask {
+                    node: None,
+                    ..placed.clone()
+                },
+                false,
+            ),
             ("it is replaced", ended(None), true),
-            ("it failed, and is not tried again", ended(Some(TaskState::Failed)), false),
-            ("it was scaled away", SlotTask { desired: TaskState::Remove, ..placed.clone() }, false),
+            (
+                "it failed, and is not tried again",
+                ended(Some(TaskState::Failed)),
+                false,
+            ),
+            (
+                "it was scaled away",
+                SlotTask {
+                    desired: TaskState::Remove,
+                    ..placed.clone()
+                },
+                false,
+            ),
         ] {
             let slot = Slot { tasks: vec![task] };
-            assert_eq!(expects_backend(&slot, OnNodeLoss::Wait, &Store::new(), &|_| Health::Alive), want, "{name}");
+            assert_eq!(
+                expects_backend(&slot, OnNodeLoss::Wait, &Store::new(), &|_| Health::Alive),
+                want,
+                "{name}"
+            );
         }
-        let slot = Slot { tasks: vec![placed] };
-        for (policy, want) in [(OnNodeLoss::Reschedule(None), true), (OnNodeLoss::Wait, false)] {
+        let slot = Slot {
+            tasks: vec![placed],
+        };
+        for (policy, want) in [
+            (OnNodeLoss::Reschedule(None), true),
+            (OnNodeLoss::Wait, false),
+        ] {
             let is_awaited = expects_backend(&slot, policy, &Store::new(), &|_| Health::Failed);
-            assert_eq!(is_awaited, want, "another node takes over, or nobody for long: {policy:?}");
+            assert_eq!(
+                is_awaited, want,
+                "another node takes over, or nobody for long: {policy:?}"
+            );
         }
     }
 
     #[test]
     fn only_what_can_be_forwarded_is_routed() {
-        let host = PortConfig { publish_mode: PublishMode::Host, ..port(Udp, 53) };
-        for (port, want) in [(port(Udp, 53), true), (port(Tcp, 53), true), (port(Sctp, 53), false), (host, false)] {
+        let host = PortConfig {
+            publish_mode: PublishMode::Host,
+            ..port(Udp, 53)
+        };
+        for (port, want) in [
+            (port(Udp, 53), true),
+            (port(Tcp, 53), true),
+            (port(Sctp, 53), false),
+            (host, false),
+        ] {
             assert_eq!(is_routed(&port), want, "{port:?}");
         }
     }

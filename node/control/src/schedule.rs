@@ -58,7 +58,8 @@ pub fn is_suspended(mode: ModeKind) -> bool {
 }
 
 fn is_due(runs: &Runs, now: WallTime) -> bool {
-    runs.handled_until.is_none_or(|until| until.since(now) > REWIND_WAIT_MAX)
+    runs.handled_until
+        .is_none_or(|until| until.since(now) > REWIND_WAIT_MAX)
         || runs.next.is_some_and(|next| next <= now)
 }
 
@@ -69,20 +70,49 @@ fn follow(runs: &mut Runs, run: Run, outcome: Outcome, schedule: &Schedule, now:
             runs.last_success = Some(run.time);
             runs.is_failing = false;
         }
-        Outcome::Failed { task, reason } => fail(runs, RunFailure { time: run.time, reason, task }),
+        Outcome::Failed { task, reason } => fail(
+            runs,
+            RunFailure {
+                time: run.time,
+                reason,
+                task,
+            },
+        ),
         Outcome::InProgress { task, error } => {
             let Some(now) = now else { return };
-            let started = run.started.filter(|started| started.since(now) <= REWIND_WAIT_MAX).unwrap_or(now);
-            let Some(limit) = schedule.timeout.filter(|limit| now.since(started) >= *limit) else {
-                runs.last = Some(Run { started: Some(started), ..run });
+            let started = run
+                .started
+                .filter(|started| started.since(now) <= REWIND_WAIT_MAX)
+                .unwrap_or(now);
+            let Some(limit) = schedule
+                .timeout
+                .filter(|limit| now.since(started) >= *limit)
+            else {
+                runs.last = Some(Run {
+                    started: Some(started),
+                    ..run
+                });
                 return;
             };
             let colon = if error.is_empty() { "" } else { ": " };
-            let reason = format!("it did not end within {} ({TIMEOUT}){colon}{error}", format_duration(limit));
-            fail(runs, RunFailure { time: run.time, reason, task });
+            let reason = format!(
+                "it did not end within {} ({TIMEOUT}){colon}{error}",
+                format_duration(limit)
+            );
+            fail(
+                runs,
+                RunFailure {
+                    time: run.time,
+                    reason,
+                    task,
+                },
+            );
         }
     }
-    runs.last = Some(Run { is_active: false, ..run });
+    runs.last = Some(Run {
+        is_active: false,
+        ..run
+    });
 }
 
 /// Moves the schedule on to `now`. Returns the latest of the times that have come since its last step.
@@ -90,24 +120,50 @@ fn take_time(runs: &mut Runs, schedule: &Schedule, now: WallTime) -> Option<Wall
     runs.next = schedule.next_after(now);
     let until = runs.handled_until.replace(now)?;
     if until > now {
-        runs.rewind = Some(Rewind { from: until, to: now });
+        runs.rewind = Some(Rewind {
+            from: until,
+            to: now,
+        });
         return None;
     }
     // If it was the step into the past that was wrong, the times before it must not run again.
-    let before_rewind = runs.rewind.take_if(|rewind| rewind.from <= now).map_or(until, |rewind| rewind.from);
-    schedule.latest_until(now).filter(|time| *time > until.max(before_rewind))
+    let before_rewind = runs
+        .rewind
+        .take_if(|rewind| rewind.from <= now)
+        .map_or(until, |rewind| rewind.from);
+    schedule
+        .latest_until(now)
+        .filter(|time| *time > until.max(before_rewind))
 }
 
 fn start(runs: &mut Runs, run: Run, schedule: &Schedule, now: WallTime) {
     if let Some(active) = runs.active() {
         runs.skipped += 1;
-        runs.last = Some(Run { has_overrun: true, ..active });
-    } else if let Some(deadline) = schedule.deadline.filter(|deadline| now.since(run.time) > *deadline) {
+        runs.last = Some(Run {
+            has_overrun: true,
+            ..active
+        });
+    } else if let Some(deadline) = schedule
+        .deadline
+        .filter(|deadline| now.since(run.time) > *deadline)
+    {
         let deadline = format_duration(deadline);
-        let reason = format!("it was not started within {deadline}, as the managers were away or their clocks wrong");
-        fail(runs, RunFailure { time: run.time, reason, task: None });
+        let reason = format!(
+            "it was not started within {deadline}, as the managers were away or their clocks wrong"
+        );
+        fail(
+            runs,
+            RunFailure {
+                time: run.time,
+                reason,
+                task: None,
+            },
+        );
     } else {
-        runs.last = Some(Run { started: Some(now), ..run });
+        runs.last = Some(Run {
+            started: Some(now),
+            ..run
+        });
     }
 }
 
@@ -122,7 +178,10 @@ fn format_duration(duration: Duration) -> String {
 
 /// Reports failed runs, and schedules that do not run as their labels say.
 pub fn check(store: &Store, now: WallTime, findings: &mut Findings) {
-    for (id, object, spec) in store.services().filter(|(_, _, spec)| spec.labels.contains_key(SCHEDULE)) {
+    for (id, object, spec) in store
+        .services()
+        .filter(|(_, _, spec)| spec.labels.contains_key(SCHEDULE))
+    {
         let name = &spec.name;
         let Some(runs) = &object.runs else {
             findings.note(format!(
@@ -134,12 +193,19 @@ pub fn check(store: &Store, now: WallTime, findings: &mut Findings) {
             Ok(Some(schedule)) => schedule.format(time),
             Ok(None) | Err(_) => time.to_string(),
         };
-        if let Some(RunFailure { time, reason, task }) = runs.last_failure.as_ref().filter(|_| runs.is_failing) {
-            let log = task.map_or_else(String::new, |task| format!("'shoal service logs {task}' has its output, and "));
+        if let Some(RunFailure { time, reason, task }) =
+            runs.last_failure.as_ref().filter(|_| runs.is_failing)
+        {
+            let log = task.map_or_else(String::new, |task| {
+                format!("'shoal service logs {task}' has its output, and ")
+            });
             let remedy = format!("{log}'shoal service run {name}' runs it again");
             findings.problem(
                 format!("service/{id}"),
-                format!("the run of {name} for {} failed: {reason}; {remedy}", format(*time)),
+                format!(
+                    "the run of {name} for {} failed: {reason}; {remedy}",
+                    format(*time)
+                ),
             );
         }
         if let Some(run) = runs.last.filter(|run| run.has_overrun) {
@@ -148,7 +214,10 @@ pub fn check(store: &Store, now: WallTime, findings: &mut Findings) {
                 "the run of {name} for {time} was not over when the next one was due, which was skipped"
             ));
         }
-        if let Some(Rewind { from, to }) = runs.rewind.filter(|rewind| now.since(rewind.to) < REWIND_REPORTED_FOR) {
+        if let Some(Rewind { from, to }) = runs
+            .rewind
+            .filter(|rewind| now.since(rewind.to) < REWIND_REPORTED_FOR)
+        {
             findings.note(format!(
                 "the managers' clocks went back from {} to {}; the schedule of {name} goes on from there",
                 format(from),

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use shoal_protocol::spec::{
-    Availability, Constraint, GenericResources, LogDriver, Mount, NodeSpec, Platform, PortConfig, PublishedPort,
-    Reservations, SpreadKey, TaskTemplate, generic,
+    Availability, Constraint, GenericResources, LogDriver, Mount, NodeSpec, Platform, PortConfig,
+    PublishedPort, Reservations, SpreadKey, TaskTemplate, generic,
 };
 use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
@@ -106,7 +106,8 @@ impl Node {
             memory_bytes: status.memory_bytes,
             generic: status.generic.clone(),
             has_engine: status.has_engine(),
-            has_terminals: status.has_engine() || Level::from_version(&status.version) >= Some(Level::TERMINALS),
+            has_terminals: status.has_engine()
+                || Level::from_version(&status.version) >= Some(Level::TERMINALS),
             volumes: status.volumes.clone(),
             ..node
         }
@@ -166,7 +167,10 @@ pub struct Usage {
 impl Cluster {
     /// Returns a cluster of `nodes` with no tasks counted by service yet.
     pub fn new(nodes: BTreeMap<NodeId, Node>) -> Self {
-        Self { nodes, services: BTreeMap::new() }
+        Self {
+            nodes,
+            services: BTreeMap::new(),
+        }
     }
 
     /// Returns the number of tasks of a service on each node that has any.
@@ -177,49 +181,92 @@ impl Cluster {
 
     /// Counts a task on a node. Does nothing if the node is not in the cluster.
     pub fn occupy(&mut self, node: NodeId, service: ServiceId, resources: TaskResources<'_>) {
-        let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else { return };
-        usage.nano_cpus = usage.nano_cpus.saturating_add(resources.reservations.nano_cpus);
-        usage.memory_bytes = usage.memory_bytes.saturating_add(resources.reservations.memory_bytes);
+        let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else {
+            return;
+        };
+        usage.nano_cpus = usage
+            .nano_cpus
+            .saturating_add(resources.reservations.nano_cpus);
+        usage.memory_bytes = usage
+            .memory_bytes
+            .saturating_add(resources.reservations.memory_bytes);
         usage.tasks += 1;
         for port in resources.ports.iter().filter_map(PortConfig::host_port) {
             *usage.host_ports.entry(port).or_default() += 1;
         }
         usage.generic.add(resources.generic);
-        *self.services.entry(service).or_default().entry(node).or_default() += 1;
+        *self
+            .services
+            .entry(service)
+            .or_default()
+            .entry(node)
+            .or_default() += 1;
     }
 
     /// Counts the resources that a task needs in addition to `other`, which is already counted on the node. The two
     /// never run together, and count as one task.
-    pub fn occupy_extra(&mut self, node: NodeId, resources: TaskResources<'_>, other: TaskResources<'_>) {
-        let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else { return };
+    pub fn occupy_extra(
+        &mut self,
+        node: NodeId,
+        resources: TaskResources<'_>,
+        other: TaskResources<'_>,
+    ) {
+        let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else {
+            return;
+        };
         let own = resources.reservations;
         let others = other.reservations;
-        usage.nano_cpus = usage.nano_cpus.saturating_add(own.nano_cpus.saturating_sub(others.nano_cpus));
-        usage.memory_bytes = usage.memory_bytes.saturating_add(own.memory_bytes.saturating_sub(others.memory_bytes));
+        usage.nano_cpus = usage
+            .nano_cpus
+            .saturating_add(own.nano_cpus.saturating_sub(others.nano_cpus));
+        usage.memory_bytes = usage
+            .memory_bytes
+            .saturating_add(own.memory_bytes.saturating_sub(others.memory_bytes));
         for port in resources.extra_host_ports(other) {
             *usage.host_ports.entry(port).or_default() += 1;
         }
-        usage.generic.add(&difference(resources.generic, other.generic));
+        usage
+            .generic
+            .add(&difference(resources.generic, other.generic));
     }
 
     /// Removes a task from a node's account, except for the resources that it shares with `other`, which stays.
-    pub fn vacate_extra(&mut self, node: NodeId, resources: TaskResources<'_>, other: TaskResources<'_>) {
-        let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else { return };
+    pub fn vacate_extra(
+        &mut self,
+        node: NodeId,
+        resources: TaskResources<'_>,
+        other: TaskResources<'_>,
+    ) {
+        let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else {
+            return;
+        };
         let own = resources.reservations;
         let others = other.reservations;
-        usage.nano_cpus = usage.nano_cpus.saturating_sub(own.nano_cpus.saturating_sub(others.nano_cpus));
-        usage.memory_bytes = usage.memory_bytes.saturating_sub(own.memory_bytes.saturating_sub(others.memory_bytes));
+        usage.nano_cpus = usage
+            .nano_cpus
+            .saturating_sub(own.nano_cpus.saturating_sub(others.nano_cpus));
+        usage.memory_bytes = usage
+            .memory_bytes
+            .saturating_sub(own.memory_bytes.saturating_sub(others.memory_bytes));
         for port in resources.extra_host_ports(other) {
             decrement(&mut usage.host_ports, port);
         }
-        usage.generic.remove(&difference(resources.generic, other.generic));
+        usage
+            .generic
+            .remove(&difference(resources.generic, other.generic));
     }
 
     /// Removes a task from a node's account. The arguments have to be those given to [`Cluster::occupy`].
     pub fn vacate(&mut self, node: NodeId, service: ServiceId, resources: TaskResources<'_>) {
-        let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else { return };
-        usage.nano_cpus = usage.nano_cpus.saturating_sub(resources.reservations.nano_cpus);
-        usage.memory_bytes = usage.memory_bytes.saturating_sub(resources.reservations.memory_bytes);
+        let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else {
+            return;
+        };
+        usage.nano_cpus = usage
+            .nano_cpus
+            .saturating_sub(resources.reservations.nano_cpus);
+        usage.memory_bytes = usage
+            .memory_bytes
+            .saturating_sub(resources.reservations.memory_bytes);
         usage.tasks = usage.tasks.saturating_sub(1);
         for port in resources.ports.iter().filter_map(PortConfig::host_port) {
             decrement(&mut usage.host_ports, port);
@@ -247,8 +294,16 @@ pub struct TaskResources<'a> {
 
 impl TaskResources<'_> {
     fn extra_host_ports(&self, other: Self) -> Vec<PublishedPort> {
-        let others: BTreeSet<PublishedPort> = other.ports.iter().filter_map(PortConfig::host_port).collect();
-        self.ports.iter().filter_map(PortConfig::host_port).filter(|port| !others.contains(port)).collect()
+        let others: BTreeSet<PublishedPort> = other
+            .ports
+            .iter()
+            .filter_map(PortConfig::host_port)
+            .collect();
+        self.ports
+            .iter()
+            .filter_map(PortConfig::host_port)
+            .filter(|port| !others.contains(port))
+            .collect()
     }
 }
 
@@ -312,7 +367,12 @@ impl<'a> Request<'a> {
             reservations: Reservations::clone(&template.resources.reservations),
             generic: generic::requested_counts(&template.resources.reservations.generic_resources),
             ports,
-            constraints: template.placement.constraints.iter().map(|text| text.parse().ok()).collect(),
+            constraints: template
+                .placement
+                .constraints
+                .iter()
+                .map(|text| text.parse().ok())
+                .collect(),
             platforms: &template.placement.platforms,
             max_replicas: template.placement.max_replicas,
             spread: template.placement.spread(),
@@ -337,15 +397,33 @@ impl<'a> Request<'a> {
 
     /// Returns the reason why a node may not get the task now, or `None` if it may.
     pub fn refusal(&self, id: NodeId, cluster: &Cluster) -> Option<Filter> {
-        let Some(node) = cluster.nodes.get(&id) else { return Some(Filter::NotReady) };
-        filter::refusal(self, id, node, cluster.tasks_of(self.service).get(&id).copied().unwrap_or(0))
+        let Some(node) = cluster.nodes.get(&id) else {
+            return Some(Filter::NotReady);
+        };
+        filter::refusal(
+            self,
+            id,
+            node,
+            cluster
+                .tasks_of(self.service)
+                .get(&id)
+                .copied()
+                .unwrap_or(0),
+        )
     }
 }
 
 /// Returns whether a template uses a log or volume plugin, which the embedded driver lacks.
 fn needs_engine(template: &TaskTemplate) -> bool {
-    template.log_driver.as_ref().is_some_and(LogDriver::needs_engine)
-        || template.container_spec.mounts.iter().any(Mount::needs_engine)
+    template
+        .log_driver
+        .as_ref()
+        .is_some_and(LogDriver::needs_engine)
+        || template
+            .container_spec
+            .mounts
+            .iter()
+            .any(Mount::needs_engine)
 }
 
 /// Chooses the node for one task, or returns how many nodes each filter refused. The task is not counted yet. This
@@ -360,7 +438,8 @@ pub fn place(request: &Request<'_>, cluster: &Cluster) -> Result<NodeId, Refusal
         match filter::refusal(request, id, node, tasks) {
             Some(filter) => refusals.count(filter),
             None => {
-                let spread_rank = branches.spread_rank(request, node, rank::rank(request, id, node, tasks));
+                let spread_rank =
+                    branches.spread_rank(request, node, rank::rank(request, id, node, tasks));
                 if best.is_none_or(|best| spread_rank < best) {
                     best = Some(spread_rank);
                 }
@@ -374,14 +453,22 @@ pub fn place(request: &Request<'_>, cluster: &Cluster) -> Result<NodeId, Refusal
 pub fn assign(request: &Request<'_>, id: NodeId, cluster: &mut Cluster) -> Placed {
     let choose = |node: &Node| node.usage.generic.choose(&request.generic, &node.generic);
     let generic = cluster.nodes.get(&id).map(choose).unwrap_or_default();
-    let resources = TaskResources { reservations: &request.reservations, ports: request.ports, generic: &generic };
+    let resources = TaskResources {
+        reservations: &request.reservations,
+        ports: request.ports,
+        generic: &generic,
+    };
     cluster.occupy(id, request.service, resources);
     Placed { node: id, generic }
 }
 
 /// Places `count` tasks and counts each on its node. After the first refusal all further tasks are refused too, for the
 /// same reasons.
-pub fn place_many(request: &Request<'_>, count: usize, cluster: &mut Cluster) -> Vec<Result<Placed, Refusals>> {
+pub fn place_many(
+    request: &Request<'_>,
+    count: usize,
+    cluster: &mut Cluster,
+) -> Vec<Result<Placed, Refusals>> {
     let mut placer = Placer::new(request, cluster);
     (0..count).map(|_| placer.place(request, cluster)).collect()
 }
@@ -408,25 +495,49 @@ impl Placer {
                 None => fitting.push(rank::rank(request, id, node, tasks)),
             }
         }
-        Self { fitting: Tree::new(request, cluster, fitting), refusals }
+        Self {
+            fitting: Tree::new(request, cluster, fitting),
+            refusals,
+        }
     }
 
     /// Returns whether the service stays evenly spread if its next task replaces one on the node `id`. With placement
     /// preferences this is false while any node fits, so that the ranking decides.
     pub fn is_even_on(&self, request: &Request<'_>, id: NodeId, cluster: &Cluster) -> bool {
-        let Some(best) = self.fitting.best() else { return true };
-        let tasks = cluster.tasks_of(request.service).get(&id).copied().unwrap_or(0);
-        let Some(own) = cluster.nodes.get(&id).map(|node| rank::rank(request, id, node, tasks)) else { return false };
+        let Some(best) = self.fitting.best() else {
+            return true;
+        };
+        let tasks = cluster
+            .tasks_of(request.service)
+            .get(&id)
+            .copied()
+            .unwrap_or(0);
+        let Some(own) = cluster
+            .nodes
+            .get(&id)
+            .map(|node| rank::rank(request, id, node, tasks))
+        else {
+            return false;
+        };
         let best = best.rank;
         request.spread.is_empty()
-            && (own.suspect, own.avoided, own.service_tasks) <= (best.suspect, best.avoided, best.service_tasks)
+            && (own.suspect, own.avoided, own.service_tasks)
+                <= (best.suspect, best.avoided, best.service_tasks)
     }
 
     /// Updates the rank of a node that got a task outside of this placer.
     pub fn rerank(&mut self, request: &Request<'_>, id: NodeId, cluster: &Cluster) {
-        let Tree::Nodes(heap) = &mut self.fitting else { return };
-        let Some(node) = cluster.nodes.get(&id) else { return };
-        let tasks = cluster.tasks_of(request.service).get(&id).copied().unwrap_or(0);
+        let Tree::Nodes(heap) = &mut self.fitting else {
+            return;
+        };
+        let Some(node) = cluster.nodes.get(&id) else {
+            return;
+        };
+        let tasks = cluster
+            .tasks_of(request.service)
+            .get(&id)
+            .copied()
+            .unwrap_or(0);
         heap.retain(|Reverse(rank)| rank.id != id);
         if filter::refusal(request, id, node, tasks).is_none() {
             heap.push(Reverse(rank::rank(request, id, node, tasks)));
@@ -434,13 +545,21 @@ impl Placer {
     }
 
     /// Chooses the node for the next task and counts the task there.
-    pub fn place(&mut self, request: &Request<'_>, cluster: &mut Cluster) -> Result<Placed, Refusals> {
+    pub fn place(
+        &mut self,
+        request: &Request<'_>,
+        cluster: &mut Cluster,
+    ) -> Result<Placed, Refusals> {
         let Self { fitting, refusals } = self;
         let mut placed = None;
         fitting.place(0, &mut |best| {
             placed = Some(assign(request, best.id, cluster));
             let node = cluster.nodes.get(&best.id)?;
-            let tasks = cluster.tasks_of(request.service).get(&best.id).copied().unwrap_or(0);
+            let tasks = cluster
+                .tasks_of(request.service)
+                .get(&best.id)
+                .copied()
+                .unwrap_or(0);
             match filter::refusal(request, best.id, node, tasks) {
                 Some(filter) => {
                     refusals.count(filter);

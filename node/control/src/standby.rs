@@ -74,9 +74,18 @@ impl<'a> Group<'a> {
             return groups;
         }
         for (id, _, spec) in store.services() {
-            let Some(policy) = spec.standby() else { continue };
-            let own: BTreeSet<&str> = spec.common_mounts().map(|mount| mount.source.as_str()).collect();
-            let mut group = Self { volumes: own.clone(), services: vec![(id, spec)], policy };
+            let Some(policy) = spec.standby() else {
+                continue;
+            };
+            let own: BTreeSet<&str> = spec
+                .common_mounts()
+                .map(|mount| mount.source.as_str())
+                .collect();
+            let mut group = Self {
+                volumes: own.clone(),
+                services: vec![(id, spec)],
+                policy,
+            };
             for other in groups.extract_if(.., |other| !other.volumes.is_disjoint(&own)) {
                 group.volumes.extend(other.volumes);
                 group.services.extend(other.services);
@@ -89,35 +98,54 @@ impl<'a> Group<'a> {
 
     /// Returns the records of the volumes. A volume has none until a task has created it.
     fn records(&self, store: &'a Store) -> Vec<&'a VolumeRecord> {
-        self.volumes.iter().filter_map(|name| store.volume(name)).collect()
+        self.volumes
+            .iter()
+            .filter_map(|name| store.volume(name))
+            .collect()
     }
 
     fn service_names(&self) -> Vec<String> {
-        self.services.iter().map(|(_, spec)| spec.name.clone()).collect()
+        self.services
+            .iter()
+            .map(|(_, spec)| spec.name.clone())
+            .collect()
     }
 
     /// Returns true if a node could run all services once it is up and has no other tasks.
     fn fits(&self, store: &Store, id: NodeId) -> bool {
-        let Some(spec) = store.node_spec(id) else { return false };
-        let cluster = crate::scheduler::Cluster::new([(id, Node::new(spec, store.node_status(id)))].into());
-        let mut requests = self.services.iter().map(|(service, spec)| Request::new(*service, &spec.task_template, &[]));
+        let Some(spec) = store.node_spec(id) else {
+            return false;
+        };
+        let cluster =
+            crate::scheduler::Cluster::new([(id, Node::new(spec, store.node_status(id)))].into());
+        let mut requests = self
+            .services
+            .iter()
+            .map(|(service, spec)| Request::new(*service, &spec.task_template, &[]));
         requests.all(|request| request.refusal(id, &cluster).is_none())
     }
 }
 
 /// Returns what a member reports of a volume.
 fn report<'a>(store: &'a Store, node: NodeId, name: &str) -> Option<&'a VolumeReport> {
-    store.node_status(node).filter(|_| store.is_listed(node))?.standby.get(name)
+    store
+        .node_status(node)
+        .filter(|_| store.is_listed(node))?
+        .standby
+        .get(name)
 }
 
 /// Returns a member's copy of a volume, of any generation.
 fn copy_on(store: &Store, node: NodeId, record: &VolumeRecord) -> Option<StandbyCopy> {
-    report(store, node, &record.name)?.copy.filter(|copy| copy.identity.id == record.identity.id)
+    report(store, node, &record.name)?
+        .copy
+        .filter(|copy| copy.identity.id == record.identity.id)
 }
 
 /// Returns true if the primary reports the volume with the recorded identity.
 fn is_on_primary(store: &Store, record: &VolumeRecord) -> bool {
-    report(store, record.primary, &record.name).is_some_and(|report| report.identity == Some(record.identity))
+    report(store, record.primary, &record.name)
+        .is_some_and(|report| report.identity == Some(record.identity))
 }
 
 /// Returns true if the primary has yet to turn its copy into the volume.
@@ -130,28 +158,50 @@ fn is_being_promoted(store: &Store, record: &VolumeRecord) -> bool {
 
 /// Returns the node to which the primary is moving the volume.
 fn move_destination(store: &Store, record: &VolumeRecord) -> Option<NodeId> {
-    (*store.node_status(record.primary)?.volumes.get(&record.name)?).filter(|to| *to != record.primary)
+    (*store
+        .node_status(record.primary)?
+        .volumes
+        .get(&record.name)?)
+    .filter(|to| *to != record.primary)
 }
 
 /// Returns the members that have any volume of this name.
 fn holders<'a>(store: &'a Store, name: &'a str) -> impl Iterator<Item = NodeId> + 'a {
-    store.listed().filter(move |node| store.node_status(*node).is_some_and(|status| status.volumes.contains_key(name)))
+    store.listed().filter(move |node| {
+        store
+            .node_status(*node)
+            .is_some_and(|status| status.volumes.contains_key(name))
+    })
 }
 
 /// Returns the records that bind a service. The same name means another volume to a service that has one on each node,
 /// or whose constraints keep it away from the data.
-fn records_of<'a>(store: &'a Store, service: ServiceId, spec: &ServiceSpec) -> Vec<&'a VolumeRecord> {
+fn records_of<'a>(
+    store: &'a Store,
+    service: ServiceId,
+    spec: &ServiceSpec,
+) -> Vec<&'a VolumeRecord> {
     let matches = |id: NodeId| {
-        let node = store.node_spec(id).map(|node| Node::new(node, store.node_status(id)));
-        node.is_some_and(|node| Request::new(service, &spec.task_template, &[]).matches_node(id, &node))
+        let node = store
+            .node_spec(id)
+            .map(|node| Node::new(node, store.node_status(id)));
+        node.is_some_and(|node| {
+            Request::new(service, &spec.task_template, &[]).matches_node(id, &node)
+        })
     };
     let binds = |record: &&VolumeRecord| {
         spec.standby().is_some()
             || spec.task_template.placement.constraints.is_empty()
-            || [Some(record.primary), record.promoted_from].into_iter().flatten().any(matches)
+            || [Some(record.primary), record.promoted_from]
+                .into_iter()
+                .flatten()
+                .any(matches)
     };
     let mounts = spec.common_mounts().filter(|_| spec.shares_volumes());
-    mounts.filter_map(|mount| store.volume(&mount.source)).filter(binds).collect()
+    mounts
+        .filter_map(|mount| store.volume(&mount.source))
+        .filter(binds)
+        .collect()
 }
 
 /// Returns the reason why no task can use a volume now, with the remedy; `None` if its primary has it.
@@ -166,11 +216,16 @@ fn outage(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
     if !is_down && is_being_promoted(store, record) {
         let error = report(store, record.primary, name).map_or("", |report| &report.error);
         let colon = if error.is_empty() { "" } else { ": " };
-        return Some(format!("node {primary} is promoting its copy of volume {name}{colon}{error}"));
+        return Some(format!(
+            "node {primary} is promoting its copy of volume {name}{colon}{error}"
+        ));
     }
-    let has_copy = |node: NodeId| !(is_down && node == record.primary) && copy_on(store, node, record).is_some();
+    let has_copy = |node: NodeId| {
+        !(is_down && node == record.primary) && copy_on(store, node, record).is_some()
+    };
     let has_volume = |node: &NodeId| {
-        *node != record.primary && report(store, *node, name).is_some_and(|own| own.identity == Some(record.identity))
+        *node != record.primary
+            && report(store, *node, name).is_some_and(|own| own.identity == Some(record.identity))
     };
     let remedy = if let Some(node) = store.listed().find(has_volume) {
         format!(
@@ -196,5 +251,7 @@ fn outage(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
         (true, true) => "is down, and has",
         (true, false) => "no longer has",
     };
-    Some(format!("node {primary} {cause} the data of volume {name}; {remedy}"))
+    Some(format!(
+        "node {primary} {cause} the data of volume {name}; {remedy}"
+    ))
 }

@@ -17,7 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::codec::CodecError;
 use shoal_protocol::message::BUCKETS;
-use shoal_protocol::record::{BODY_BYTES_MAX, Key, Record, SCHEMA_COLLECTED, STATUS_TAGS, SlotName, Stamp};
+use shoal_protocol::record::{
+    BODY_BYTES_MAX, Key, Record, SCHEMA_COLLECTED, STATUS_TAGS, SlotName, Stamp,
+};
 use shoal_protocol::value::{SCHEMA, Value, ValueError};
 use shoal_protocol::{NodeId, ServiceId, TaskId};
 
@@ -146,20 +148,33 @@ impl Store {
                 let before = std::mem::replace(&mut entry.decoded, decoded);
                 self.changed(key);
                 self.reindex(key, before);
-                Merged::New { durable: key.is_durable() }
+                Merged::New {
+                    durable: key.is_durable(),
+                }
             }
         }
     }
 
     /// Builds the record of a write without merging it. Without a value, the record is a tombstone.
-    pub fn seal(key: Key, stamp: Stamp, author: NodeId, value: Option<&Value>) -> Result<Record, PutError> {
+    pub fn seal(
+        key: Key,
+        stamp: Stamp,
+        author: NodeId,
+        value: Option<&Value>,
+    ) -> Result<Record, PutError> {
         let body = value
             .map(|value| {
                 value.check(&key)?;
                 Ok::<_, PutError>(value.encode()?)
             })
             .transpose()?;
-        let record = Record { key, stamp, author, schema: SCHEMA, body };
+        let record = Record {
+            key,
+            stamp,
+            author,
+            schema: SCHEMA,
+            body,
+        };
         check(&record)?;
         Ok(record)
     }
@@ -168,25 +183,44 @@ impl Store {
     /// permanent.
     pub fn check_readable(record: &Record) -> Result<(), ValueError> {
         let body = record.body.as_ref();
-        body.map_or(Ok(()), |body| Content::read(&record.key, record.schema, body).map(drop))
+        body.map_or(Ok(()), |body| {
+            Content::read(&record.key, record.schema, body).map(drop)
+        })
     }
 
     /// Writes a value: merges its record and returns the record to send to other nodes. Without a value, the record is
     /// a tombstone.
-    pub fn put(&mut self, key: Key, stamp: Stamp, author: NodeId, value: Option<&Value>) -> Result<Record, PutError> {
+    pub fn put(
+        &mut self,
+        key: Key,
+        stamp: Stamp,
+        author: NodeId,
+        value: Option<&Value>,
+    ) -> Result<Record, PutError> {
         let record = Self::seal(key, stamp, author, value)?;
         self.author(record)
     }
 
     /// Marks the tombstone of `key` as collected, which means that every listed node has it on disk. From then on it
     /// does not count, and each node may drop it. [`Tombstones`] explains when this is safe.
-    pub fn put_collected(&mut self, key: Key, stamp: Stamp, author: NodeId) -> Result<Record, PutError> {
+    pub fn put_collected(
+        &mut self,
+        key: Key,
+        stamp: Stamp,
+        author: NodeId,
+    ) -> Result<Record, PutError> {
         self.author(Self::collected(key, stamp, author))
     }
 
     /// Builds the record that marks a tombstone as collected, without merging it.
     pub fn collected(key: Key, stamp: Stamp, author: NodeId) -> Record {
-        Record { key, stamp, author, schema: SCHEMA_COLLECTED, body: None }
+        Record {
+            key,
+            stamp,
+            author,
+            schema: SCHEMA_COLLECTED,
+            body: None,
+        }
     }
 
     fn author(&mut self, record: Record) -> Result<Record, PutError> {
@@ -195,14 +229,19 @@ impl Store {
             Merged::Refused(error) => Err(error.into()),
             Merged::Stale => {
                 let current = self.stamp(&record.key).unwrap_or_default();
-                Err(PutError::Superseded { stamp: record.stamp, current })
+                Err(PutError::Superseded {
+                    stamp: record.stamp,
+                    current,
+                })
             }
         }
     }
 
     /// Removes everything that is stored for a key.
     pub fn forget(&mut self, key: &Key) {
-        let Some(entry) = self.entries.remove(key) else { return };
+        let Some(entry) = self.entries.remove(key) else {
+            return;
+        };
         let bucket = usize::from(key.bucket());
         self.digests[bucket] = self.digests[bucket].wrapping_sub(entry.digested as u64);
         self.root = self.root.wrapping_sub(entry.digested);
@@ -252,7 +291,8 @@ impl Store {
     /// Returns the tombstones that may be collected once every listed node has confirmed them.
     pub fn tombstones(&self) -> impl Iterator<Item = (Key, Stamp)> {
         self.entries.iter().filter_map(|(key, entry)| {
-            let removed = key.is_collectable() && entry.register.removed() == Some(Removed::Tombstone);
+            let removed =
+                key.is_collectable() && entry.register.removed() == Some(Removed::Tombstone);
             removed.then_some((*key, entry.register.stamp()?))
         })
     }
@@ -260,7 +300,8 @@ impl Store {
     /// Returns those of the `asked` tombstones that this node has, or has something newer for. The caller may send this
     /// answer only after its pending disk writes are complete.
     pub fn confirm(&self, asked: &[(Key, Stamp)]) -> Vec<(Key, Stamp)> {
-        let holds = |(key, stamp): &&(Key, Stamp)| self.stamp(key).is_some_and(|ours| ours >= *stamp);
+        let holds =
+            |(key, stamp): &&(Key, Stamp)| self.stamp(key).is_some_and(|ours| ours >= *stamp);
         asked.iter().filter(holds).copied().collect()
     }
 
@@ -271,7 +312,13 @@ impl Store {
         };
         let is_ahead = !self.is_assigned(node, task);
         let bytes = record.body.as_ref().map_or(0, Vec::len);
-        if bytes > if is_ahead { REPORT_AHEAD_BYTES_MAX } else { REPORT_BYTES_MAX } {
+        if bytes
+            > if is_ahead {
+                REPORT_AHEAD_BYTES_MAX
+            } else {
+                REPORT_BYTES_MAX
+            }
+        {
             return Err(RecordError::BodyTooLarge { bytes });
         }
         if !is_ahead || self.entries.contains_key(&record.key) {
@@ -304,10 +351,18 @@ impl Store {
         if let Key::Node(node) = key {
             self.update_digests(Key::NodeStatus(node));
             self.update_digests(Key::Demand(node));
-            let first = Key::Other { tag: STATUS_TAGS, about: 0, part: 0 };
+            let first = Key::Other {
+                tag: STATUS_TAGS,
+                about: 0,
+                part: 0,
+            };
             let others = self.entries.range(first..).map(|(other, _)| *other);
-            let others: Vec<Key> = others.filter(|other| other.status_of() == Some(node)).collect();
-            others.into_iter().for_each(|other| self.update_digests(other));
+            let others: Vec<Key> = others
+                .filter(|other| other.status_of() == Some(node))
+                .collect();
+            others
+                .into_iter()
+                .for_each(|other| self.update_digests(other));
         }
         if key == Key::Lineage {
             self.lineage = self.lineage().map_or(0, |lineage| lineage.id);
@@ -329,7 +384,11 @@ impl Store {
         let Some(entry) = self.entries.get_mut(&key) else {
             return;
         };
-        let now = if is_in_digest { entry.register.hash() } else { 0 };
+        let now = if is_in_digest {
+            entry.register.hash()
+        } else {
+            0
+        };
         let was = std::mem::replace(&mut entry.digested, now);
         let digest = &mut self.digests[usize::from(key.bucket())];
         *digest = digest.wrapping_sub(was as u64).wrapping_add(now as u64);
@@ -348,7 +407,11 @@ impl Store {
             Key::TaskStatus(node, task) => self.is_assigned(node, task),
             Key::NodeStatus(node) => self.is_listed(node) || self.slots_on(node).next().is_some(),
             Key::Demand(node) => self.is_listed(node),
-            Key::Other { tag: STATUS_TAGS.., about, .. } => self.is_listed(NodeId(about)),
+            Key::Other {
+                tag: STATUS_TAGS..,
+                about,
+                ..
+            } => self.is_listed(NodeId(about)),
             Key::Cluster | Key::Voters | Key::Claim(_) | Key::Node(_) | Key::Lineage => true,
             Key::Service(_)
             | Key::Progress(_)
@@ -356,15 +419,19 @@ impl Store {
             | Key::Object(..)
             | Key::Requests(_)
             | Key::Shares(_)
-            | Key::Other { .. } => {
-                self.entries.get(key).is_none_or(|entry| entry.register.removed() != Some(Removed::Collected))
-            }
+            | Key::Other { .. } => self
+                .entries
+                .get(key)
+                .is_none_or(|entry| entry.register.removed() != Some(Removed::Collected)),
         }
     }
 
     fn is_assigned(&self, node: NodeId, task: TaskId) -> bool {
         let from = (node, task, ServiceId(0), SlotName::Replica(0));
-        self.assigned.range(from..).next().is_some_and(|(owner, id, ..)| (*owner, *id) == (node, task))
+        self.assigned
+            .range(from..)
+            .next()
+            .is_some_and(|(owner, id, ..)| (*owner, *id) == (node, task))
     }
 
     fn sweep(&mut self, concerned: impl Fn(&Key) -> bool) -> BTreeSet<Key> {
@@ -390,13 +457,18 @@ impl Store {
     }
 }
 
-fn tasks_of(key: Key, decoded: Option<&Decoded>) -> BTreeSet<(NodeId, TaskId, ServiceId, SlotName)> {
+fn tasks_of(
+    key: Key,
+    decoded: Option<&Decoded>,
+) -> BTreeSet<(NodeId, TaskId, ServiceId, SlotName)> {
     let (Key::Slot(service, name), Some(Decoded::Content(content))) = (key, decoded) else {
         return BTreeSet::new();
     };
     let slot = content.slot();
     let tasks = slot.into_iter().flat_map(|slot| &slot.tasks);
-    tasks.filter_map(|task| Some((task.node?, task.id, service, name))).collect()
+    tasks
+        .filter_map(|task| Some((task.node?, task.id, service, name)))
+        .collect()
 }
 
 // Any single record has to fit into a message, with room for the other parts of the message.

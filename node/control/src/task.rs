@@ -14,7 +14,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::templates::TaskContext;
-use shoal_protocol::spec::{ContainerSpec, Limits, LogDriver, NodeNetwork, PortConfig, PublishedPort};
+use shoal_protocol::spec::{
+    ContainerSpec, Limits, LogDriver, NodeNetwork, PortConfig, PublishedPort,
+};
 use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId, TaskId, WallTime};
 
 pub use agent::{Agent, AgentAction};
@@ -255,6 +257,9 @@ pub enum FoundState {
 impl FoundState {
     /// Returns the state of a container of which only the exit code is known.
     pub fn exited(code: i32) -> Self {
-        Self::Exited { code, error: String::new() }
+        Self::Exited {
+            code,
+            error: String::new(),
+        }
     }
 }

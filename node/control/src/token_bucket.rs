@@ -15,7 +15,11 @@ pub struct TokenBucket {
 impl TokenBucket {
     /// Creates a full bucket of `burst` tokens that gains one token after each `refill`.
     pub fn new(burst: u32, refill: Duration) -> Self {
-        Self { burst, refill, full_at: Time(0) }
+        Self {
+            burst,
+            refill,
+            full_at: Time(0),
+        }
     }
 
     /// Changes the capacity of the bucket.
@@ -57,7 +61,11 @@ mod tests {
         let mut bucket = TokenBucket::new(3, Duration::from_secs(1));
         for (seconds, want) in [(0, 3), (0, 0), (1, 1), (3, 2), (60, 3)] {
             let now = Time(0) + Duration::from_secs(seconds);
-            assert_eq!((0..10).filter(|_| bucket.take(now)).count(), want, "after {seconds} s");
+            assert_eq!(
+                (0..10).filter(|_| bucket.take(now)).count(),
+                want,
+                "after {seconds} s"
+            );
         }
     }
 }

@@ -35,7 +35,11 @@ pub struct Topology {
 /// Collects the members of a mesh.
 impl FromIterator<NodeId> for Topology {
     fn from_iter<I: IntoIterator<Item = NodeId>>(members: I) -> Self {
-        Self::star(members.into_iter().collect(), BTreeSet::new(), BTreeSet::new())
+        Self::star(
+            members.into_iter().collect(),
+            BTreeSet::new(),
+            BTreeSet::new(),
+        )
     }
 }
 
@@ -51,13 +55,29 @@ impl Topology {
         if members.len() <= mesh_limit {
             return members.into_iter().collect();
         }
-        let hubs: BTreeSet<NodeId> = members.iter().copied().filter(|node| is_manager(*node)).collect();
-        let legacy: BTreeSet<NodeId> = members.iter().copied().filter(|node| is_legacy(*node)).collect();
-        if hubs.is_disjoint(&legacy) { Self::star(members, hubs, legacy) } else { members.into_iter().collect() }
+        let hubs: BTreeSet<NodeId> = members
+            .iter()
+            .copied()
+            .filter(|node| is_manager(*node))
+            .collect();
+        let legacy: BTreeSet<NodeId> = members
+            .iter()
+            .copied()
+            .filter(|node| is_legacy(*node))
+            .collect();
+        if hubs.is_disjoint(&legacy) {
+            Self::star(members, hubs, legacy)
+        } else {
+            members.into_iter().collect()
+        }
     }
 
     fn star(members: BTreeSet<NodeId>, hubs: BTreeSet<NodeId>, legacy: BTreeSet<NodeId>) -> Self {
-        Self { ring: members.difference(&hubs).copied().collect(), hubs, legacy }
+        Self {
+            ring: members.difference(&hubs).copied().collect(),
+            hubs,
+            legacy,
+        }
     }
 
     /// Returns all members.
@@ -87,7 +107,10 @@ impl Topology {
 
     /// Returns whether two members keep a link.
     pub fn are_linked(&self, one: NodeId, other: NodeId) -> bool {
-        !self.is_spoke(one) || !self.is_spoke(other) || self.precedes(one, other) || self.precedes(other, one)
+        !self.is_spoke(one)
+            || !self.is_spoke(other)
+            || self.precedes(one, other)
+            || self.precedes(other, one)
     }
 
     /// Returns whether every node watches all of its links closely.
@@ -98,7 +121,9 @@ impl Topology {
     /// Returns whether one member watches another closely.
     pub fn watches(&self, watcher: NodeId, node: NodeId) -> bool {
         match self.are_all_watched() {
-            true => self.is_member(watcher) && self.is_member(node) && self.are_linked(watcher, node),
+            true => {
+                self.is_member(watcher) && self.is_member(node) && self.are_linked(watcher, node)
+            }
             false => self.is_hub(watcher) && self.is_hub(node) || self.precedes(watcher, node),
         }
     }
@@ -111,10 +136,14 @@ impl Topology {
     /// Returns whether a node is among the [`WATCHED`] successors of `first` on the ring. Always false in a small
     /// cluster, which uses no ring.
     fn precedes(&self, first: NodeId, node: NodeId) -> bool {
-        let (Ok(from), Ok(to)) = (self.ring.binary_search(&first), self.ring.binary_search(&node)) else {
+        let (Ok(from), Ok(to)) = (
+            self.ring.binary_search(&first),
+            self.ring.binary_search(&node),
+        ) else {
             return false;
         };
-        !self.are_all_watched() && (1..=WATCHED).contains(&((to + self.ring.len() - from) % self.ring.len()))
+        !self.are_all_watched()
+            && (1..=WATCHED).contains(&((to + self.ring.len() - from) % self.ring.len()))
     }
 }
 
@@ -124,11 +153,18 @@ mod tests {
 
     /// Returns a cluster whose first three nodes are managers.
     fn cluster(size: u128, mesh_limit: usize, legacy: &[u128]) -> Topology {
-        Topology::new((1..=size).map(NodeId).collect(), mesh_limit, |node| node.0 <= 3, |node| legacy.contains(&node.0))
+        Topology::new(
+            (1..=size).map(NodeId).collect(),
+            mesh_limit,
+            |node| node.0 <= 3,
+            |node| legacy.contains(&node.0),
+        )
     }
 
     fn links(topology: &Topology, of: u128) -> Vec<u128> {
-        let near = topology.members().filter(|node| node.0 != of && topology.are_linked(NodeId(of), *node));
+        let near = topology
+            .members()
+            .filter(|node| node.0 != of && topology.are_linked(NodeId(of), *node));
         near.map(|node| node.0).collect()
     }
 
@@ -139,8 +175,14 @@ mod tests {
             assert_eq!(links(&topology, 5), [1, 2, 3, 4, 6, 7, 8, size - 1, size]);
             assert_eq!(links(&topology, 2).len() as u128, size - 1);
             for node in topology.members() {
-                let watchers = topology.members().filter(|other| *other != node && topology.watches(*other, node));
-                assert_eq!(watchers.count(), if node.0 <= 3 { 2 } else { WATCHED }, "{node} of {size}");
+                let watchers = topology
+                    .members()
+                    .filter(|other| *other != node && topology.watches(*other, node));
+                assert_eq!(
+                    watchers.count(),
+                    if node.0 <= 3 { 2 } else { WATCHED },
+                    "{node} of {size}"
+                );
             }
         }
         assert_eq!(links(&cluster(32, MESH_LIMIT_DEFAULT, &[]), 5).len(), 31);
@@ -158,6 +200,9 @@ mod tests {
         let topology = cluster(40, MESH_LIMIT_DEFAULT, &[20]);
         assert_eq!(links(&topology, 10), [1, 2, 3, 7, 8, 9, 11, 12, 13, 20]);
         assert!(!topology.is_spoke(NodeId(20)) && links(&topology, 20).len() == 39);
-        assert!(!cluster(40, MESH_LIMIT_DEFAULT, &[2]).is_star(), "that manager would tell its workers nothing");
+        assert!(
+            !cluster(40, MESH_LIMIT_DEFAULT, &[2]).is_star(),
+            "that manager would tell its workers nothing"
+        );
     }
 }

@@ -110,31 +110,53 @@ struct Dirty {
 pub fn step(input: &Input<'_>) -> Step {
     let mut dirty: Vec<Dirty> = Vec::new();
     for &(name, phase) in input.slots {
-        if let Phase::Dirty { running, successor_fits, was_refused } = phase {
-            dirty.push(Dirty { running, name, successor_fits, was_refused });
+        if let Phase::Dirty {
+            running,
+            successor_fits,
+            was_refused,
+        } = phase
+        {
+            dirty.push(Dirty {
+                running,
+                name,
+                successor_fits,
+                was_refused,
+            });
         }
     }
     dirty.sort_unstable();
-    let Some(progress) = input.progress.filter(|progress| progress.index == input.index) else {
+    let Some(progress) = input
+        .progress
+        .filter(|progress| progress.index == input.index)
+    else {
         return match (dirty.is_empty(), input.progress) {
             (false, _) => start_update(input, &dirty),
             // A requested rollback gets a result even if there is no task to change.
             (true, _) if input.rolls_back => start_update(input, &dirty),
             (true, _) if is_implicit_update(input) => start_implicit(input),
-            (true, Some(_)) => Step { progress: Some(None), ..Step::default() },
+            (true, Some(_)) => Step {
+                progress: Some(None),
+                ..Step::default()
+            },
             (true, None) => Step::default(),
         };
     };
     match progress.state {
         UpdateState::Paused | UpdateState::RollbackPaused => Step::default(),
-        UpdateState::Completed | UpdateState::RollbackCompleted if dirty.is_empty() => Step::default(),
-        UpdateState::Completed | UpdateState::RollbackCompleted if dirty.iter().all(|slot| slot.was_refused) => {
+        UpdateState::Completed | UpdateState::RollbackCompleted if dirty.is_empty() => {
+            Step::default()
+        }
+        UpdateState::Completed | UpdateState::RollbackCompleted
+            if dirty.iter().all(|slot| slot.was_refused) =>
+        {
             next_batch(input, &dirty)
         }
         UpdateState::Completed | UpdateState::RollbackCompleted => start_update(input, &dirty),
         // The previous spec has not been restored yet.
         UpdateState::RollbackStarted if !input.rolls_back => Step::default(),
-        UpdateState::Updating | UpdateState::RollbackStarted => continue_update(input, progress, &dirty),
+        UpdateState::Updating | UpdateState::RollbackStarted => {
+            continue_update(input, progress, &dirty)
+        }
     }
 }
 
@@ -146,7 +168,9 @@ pub fn wants_rollback(progress: &Progress, index: u64, rolls_back: bool) -> bool
 /// Returns whether there is an update although no slot is dirty, because all slots were between two tasks and got the
 /// new version anyway.
 fn is_implicit_update(input: &Input<'_>) -> bool {
-    let was_under_way = input.progress.is_some_and(|progress| progress.state == UpdateState::Updating);
+    let was_under_way = input
+        .progress
+        .is_some_and(|progress| progress.state == UpdateState::Updating);
     !input.slots.is_empty() && (was_under_way || input.change != Change::Other)
 }
 
@@ -155,10 +179,23 @@ fn is_implicit_update(input: &Input<'_>) -> bool {
 fn start_implicit(input: &Input<'_>) -> Step {
     let state = UpdateState::Updating;
     let message = progress_message(input);
-    let progress = Progress { index: input.index, state, started: input.now.wall, completed: None, message };
-    let slots = if input.change == Change::OneOffTasks { &[] } else { input.slots };
+    let progress = Progress {
+        index: input.index,
+        state,
+        started: input.now.wall,
+        completed: None,
+        message,
+    };
+    let slots = if input.change == Change::OneOffTasks {
+        &[]
+    } else {
+        input.slots
+    };
     let next = continue_update(&Input { slots, ..*input }, &progress, &[]);
-    Step { progress: next.progress.or(Some(Some(progress))), ..next }
+    Step {
+        progress: next.progress.or(Some(Some(progress))),
+        ..next
+    }
 }
 
 fn start_update(input: &Input<'_>, dirty: &[Dirty]) -> Step {
@@ -170,67 +207,123 @@ fn start_update(input: &Input<'_>, dirty: &[Dirty]) -> Step {
         }
         Some(_) | None => (UpdateState::RollbackStarted, MANUAL_ROLLBACK.to_owned()),
     };
-    let progress = Progress { index: input.index, state, started: input.now.wall, completed: None, message };
-    Step { progress: Some(Some(progress)), ..next_batch(input, dirty) }
+    let progress = Progress {
+        index: input.index,
+        state,
+        started: input.now.wall,
+        completed: None,
+        message,
+    };
+    Step {
+        progress: Some(Some(progress)),
+        ..next_batch(input, dirty)
+    }
 }
 
 fn continue_update(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> Step {
-    let store = |progress| Step { progress: Some(Some(progress)), ..Step::default() };
+    let store = |progress| Step {
+        progress: Some(Some(progress)),
+        ..Step::default()
+    };
     if let Some((task, error)) = input.failed
         && input.policy.failure_action != FailureAction::Continue
         && input.failures as f64 > input.policy.max_failure_ratio * input.slots.len() as f64
     {
         let (state, what) = match (input.rolls_back, input.policy.failure_action) {
             (true, _) => (UpdateState::RollbackPaused, "rollback paused"),
-            (false, FailureAction::Rollback) => (UpdateState::RollbackStarted, "update rolled back"),
-            (false, FailureAction::Pause | FailureAction::Continue) => (UpdateState::Paused, "update paused"),
+            (false, FailureAction::Rollback) => {
+                (UpdateState::RollbackStarted, "update rolled back")
+            }
+            (false, FailureAction::Pause | FailureAction::Continue) => {
+                (UpdateState::Paused, "update paused")
+            }
         };
         let colon = if error.is_empty() { "" } else { ": " };
-        let message = format!("{what} due to failure or early termination of task {task}{colon}{error}");
-        return store(Progress { state, message, ..progress.clone() });
+        let message =
+            format!("{what} due to failure or early termination of task {task}{colon}{error}");
+        return store(Progress {
+            state,
+            message,
+            ..progress.clone()
+        });
     }
     let is_any = |which: fn(&Phase) -> bool| input.slots.iter().any(|(_, phase)| which(phase));
     // An unplaced slot does not keep the update from completing, unless the new version runs nowhere at all.
-    let runs_nowhere =
-        is_any(|phase| *phase == Phase::Unplaced) && !is_any(|phase| matches!(phase, Phase::Running { .. }));
+    let runs_nowhere = is_any(|phase| *phase == Phase::Unplaced)
+        && !is_any(|phase| matches!(phase, Phase::Running { .. }));
     let is_in_progress = runs_nowhere || is_any(|phase| *phase == Phase::Replacing);
     let watched_until = pending_deadlines(input, Duration::from_nanos(input.policy.monitor)).max();
     if dirty.is_empty() && !is_in_progress && watched_until.is_none() {
         let (state, message) = match (input.rolls_back, progress.message.as_str()) {
             (false, _) => (UpdateState::Completed, "update completed".to_owned()),
-            (true, MANUAL_ROLLBACK) => (UpdateState::RollbackCompleted, "rollback completed".to_owned()),
+            (true, MANUAL_ROLLBACK) => (
+                UpdateState::RollbackCompleted,
+                "rollback completed".to_owned(),
+            ),
             // Keep the reason for the rollback, since the user may not have seen it yet.
-            (true, why) => (UpdateState::RollbackCompleted, format!("rollback completed: {why}")),
+            (true, why) => (
+                UpdateState::RollbackCompleted,
+                format!("rollback completed: {why}"),
+            ),
         };
-        return store(Progress { state, completed: Some(input.now.wall), message, ..progress.clone() });
+        return store(Progress {
+            state,
+            completed: Some(input.now.wall),
+            message,
+            ..progress.clone()
+        });
     }
     let next = match dirty {
-        [] => Step { wake: watched_until, ..Step::default() },
+        [] => Step {
+            wake: watched_until,
+            ..Step::default()
+        },
         dirty => next_batch(input, dirty),
     };
     // The message of a rollback stays, since it tells why there is one.
-    let message = if input.rolls_back { progress.message.clone() } else { progress_message(input) };
+    let message = if input.rolls_back {
+        progress.message.clone()
+    } else {
+        progress_message(input)
+    };
     let has_changed = message != progress.message;
-    Step { progress: has_changed.then(|| Some(Progress { message, ..progress.clone() })), ..next }
+    Step {
+        progress: has_changed.then(|| {
+            Some(Progress {
+                message,
+                ..progress.clone()
+            })
+        }),
+        ..next
+    }
 }
 
 /// Returns the message of an update in progress, with what it waits for.
 fn progress_message(input: &Input<'_>) -> String {
-    let refusal = input.refusal.map(|refusal| format!(": {refusal}")).unwrap_or_default();
+    let refusal = input
+        .refusal
+        .map(|refusal| format!(": {refusal}"))
+        .unwrap_or_default();
     format!("update in progress{refusal}")
 }
 
 /// Returns the future times at which updated tasks will have run for `period`.
 fn pending_deadlines(input: &Input<'_>, period: Duration) -> impl Iterator<Item = Time> {
     let now = input.now.time;
-    input.slots.iter().filter_map(move |(_, phase)| match *phase {
-        Phase::Running { since, updated: true } => Some(since + period).filter(|end| *end > now),
-        Phase::Running { updated: false, .. }
-        | Phase::Dirty { .. }
-        | Phase::Replacing
-        | Phase::Unplaced
-        | Phase::Settled => None,
-    })
+    input
+        .slots
+        .iter()
+        .filter_map(move |(_, phase)| match *phase {
+            Phase::Running {
+                since,
+                updated: true,
+            } => Some(since + period).filter(|end| *end > now),
+            Phase::Running { updated: false, .. }
+            | Phase::Dirty { .. }
+            | Phase::Replacing
+            | Phase::Unplaced
+            | Phase::Settled => None,
+        })
 }
 
 /// Starts as many dirty slots as the policy's parallelism allows. Slots between two tasks, and slots whose delay is not
@@ -238,21 +331,49 @@ fn pending_deadlines(input: &Input<'_>, period: Duration) -> impl Iterator<Item 
 /// count as well, so a version that fails costs one batch.
 fn next_batch(input: &Input<'_>, dirty: &[Dirty]) -> Step {
     let delay = Duration::from_nanos(input.policy.delay);
-    let replacing = input.slots.iter().filter(|(_, phase)| *phase == Phase::Replacing).count();
-    let updated = input.slots.iter().filter(|(_, phase)| matches!(phase, Phase::Running { updated: true, .. })).count();
+    let replacing = input
+        .slots
+        .iter()
+        .filter(|(_, phase)| *phase == Phase::Replacing)
+        .count();
+    let updated = input
+        .slots
+        .iter()
+        .filter(|(_, phase)| matches!(phase, Phase::Running { updated: true, .. }))
+        .count();
     let watched = pending_deadlines(input, Duration::from_nanos(input.policy.monitor)).count();
     let allowed = match usize::try_from(input.policy.parallelism) {
         Ok(0) | Err(_) => usize::MAX,
         Ok(parallelism) => parallelism,
     };
     let is_proven = updated - watched >= allowed.min(input.slots.len());
-    let wait = if is_proven { delay } else { delay.max(Duration::from_nanos(input.policy.monitor)) };
-    let waiting = if is_proven { pending_deadlines(input, wait).count() } else { updated };
+    let wait = if is_proven {
+        delay
+    } else {
+        delay.max(Duration::from_nanos(input.policy.monitor))
+    };
+    let waiting = if is_proven {
+        pending_deadlines(input, wait).count()
+    } else {
+        updated
+    };
     let free = allowed.saturating_sub(replacing + waiting);
-    let start: Vec<SlotName> =
-        dirty.iter().filter(|slot| slot.successor_fits).take(free).map(|slot| slot.name).collect();
-    let wake = if start.len() < dirty.len() { pending_deadlines(input, wait).min() } else { None };
-    Step { start, progress: None, wake }
+    let start: Vec<SlotName> = dirty
+        .iter()
+        .filter(|slot| slot.successor_fits)
+        .take(free)
+        .map(|slot| slot.name)
+        .collect();
+    let wake = if start.len() < dirty.len() {
+        pending_deadlines(input, wait).min()
+    } else {
+        None
+    };
+    Step {
+        start,
+        progress: None,
+        wake,
+    }
 }
 
 #[cfg(test)]

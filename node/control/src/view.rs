@@ -198,16 +198,25 @@ impl View {
             Event::FrameReceived { node } => self.mark_alive(node, now),
             Event::DataReceived { node } => self.on_data(node, now),
             Event::Pong { node } => self.on_pong(node, now),
-            Event::PathMeasured { node, sample } => self.paths.entry(node).or_default().record_sample(sample),
+            Event::PathMeasured { node, sample } => {
+                self.paths.entry(node).or_default().record_sample(sample)
+            }
             Event::Heartbeat(period) => self.heartbeat = period,
             Event::Connected { node } => self.on_connected(node, now),
             Event::Disconnected { node } => self.on_disconnected(node, now),
             Event::Incompatible { node } => self.on_incompatible(node, now),
             Event::Silent { by, node } => self.on_silent(by, node, now),
-            Event::ProbeResult { node, request, outcome } => self.on_probe_result(node, request, outcome, now),
-            Event::IndirectProbeResult { by, node, request, alive } => {
-                self.on_indirect_probe_result(by, node, request, alive, now)
-            }
+            Event::ProbeResult {
+                node,
+                request,
+                outcome,
+            } => self.on_probe_result(node, request, outcome, now),
+            Event::IndirectProbeResult {
+                by,
+                node,
+                request,
+                alive,
+            } => self.on_indirect_probe_result(by, node, request, alive, now),
             Event::Departure { node, restarting } => self.on_departure(node, restarting, now),
             Event::Members(topology) => self.on_members(topology, now),
             Event::Reported(absent) => self.on_reported(absent, now),
@@ -227,19 +236,31 @@ impl View {
 
     /// Returns when the next [`Event::Tick`] is due.
     pub fn poll_timeout(&self) -> Option<Time> {
-        let suspicions = self.suspects.iter().filter_map(|node| self.peers.get(node)?.suspicion.as_ref());
+        let suspicions = self
+            .suspects
+            .iter()
+            .filter_map(|node| self.peers.get(node)?.suspicion.as_ref());
         let next_steps = suspicions.map(|suspicion| suspicion.next_step(SUSPICION_MIN));
-        next_steps.filter(|&at| at > self.ticks.last()).chain([self.ticks.due()]).min()
+        next_steps
+            .filter(|&at| at > self.ticks.last())
+            .chain([self.ticks.due()])
+            .min()
     }
 
     fn mark_alive(&mut self, node: NodeId, now: Time) {
-        let Some(peer) = self.peers.get_mut(&node) else { return };
-        if peer.departed_at.is_some_and(|at| now.since(at) < DEPARTURE_GRACE) {
+        let Some(peer) = self.peers.get_mut(&node) else {
+            return;
+        };
+        if peer
+            .departed_at
+            .is_some_and(|at| now.since(at) < DEPARTURE_GRACE)
+        {
             return;
         }
         if peer.health == Health::Suspect {
             self.last_flap = now;
-            let has_stalled = self.connected.contains(&node) && now.since(peer.last_seen) > SILENCE_MAX;
+            let has_stalled =
+                self.connected.contains(&node) && now.since(peer.last_seen) > SILENCE_MAX;
             if has_stalled && self.ticks.are_on_time(now) {
                 self.paths.entry(node).or_default().record_stall(now);
             }
@@ -247,14 +268,22 @@ impl View {
         peer.last_seen = now;
         peer.departed_at = None;
         peer.suspicion = None;
-        let health = if peer.is_incompatible { Health::Incompatible } else { Health::Alive };
+        let health = if peer.is_incompatible {
+            Health::Incompatible
+        } else {
+            Health::Alive
+        };
         self.recent_suspects.remove(&node);
         self.set_health(node, health);
     }
 
     fn on_data(&mut self, node: NodeId, now: Time) {
         // A daemon that has announced its departure still finishes its clients' transfers.
-        if self.peers.get(&node).is_some_and(|peer| peer.departed_at.is_none()) {
+        if self
+            .peers
+            .get(&node)
+            .is_some_and(|peer| peer.departed_at.is_none())
+        {
             self.mark_alive(node, now);
         }
     }
@@ -268,7 +297,9 @@ impl View {
 
     fn on_connected(&mut self, node: NodeId, now: Time) {
         self.connected.insert(node);
-        let Some(peer) = self.peers.get_mut(&node) else { return };
+        let Some(peer) = self.peers.get_mut(&node) else {
+            return;
+        };
         peer.departed_at = None;
         peer.last_ping = None;
         peer.unanswered_ping = None;
@@ -279,17 +310,28 @@ impl View {
 
     fn on_disconnected(&mut self, node: NodeId, now: Time) {
         self.connected.remove(&node);
-        let Some(peer) = self.peers.get_mut(&node) else { return };
+        let Some(peer) = self.peers.get_mut(&node) else {
+            return;
+        };
         peer.departed_at = None;
         match peer.health {
             Health::Alive => {
                 self.suspect(node, now);
-                if let Some(suspicion) = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut()) {
+                if let Some(suspicion) = self
+                    .peers
+                    .get_mut(&node)
+                    .and_then(|peer| peer.suspicion.as_mut())
+                {
                     suspicion.has_hung_up = true;
                 }
             }
             // Its address may refuse by now.
-            Health::Suspect if peer.suspicion.as_ref().is_some_and(|suspicion| suspicion.is_in_grace) => {
+            Health::Suspect
+                if peer
+                    .suspicion
+                    .as_ref()
+                    .is_some_and(|suspicion| suspicion.is_in_grace) =>
+            {
                 self.start_probe_round(node, now)
             }
             Health::Unknown
@@ -302,11 +344,19 @@ impl View {
     }
 
     fn on_departure(&mut self, node: NodeId, restarting: bool, now: Time) {
-        let Some(peer) = self.peers.get_mut(&node) else { return };
+        let Some(peer) = self.peers.get_mut(&node) else {
+            return;
+        };
         peer.departed_at = Some(now);
         peer.suspicion = None;
         self.recent_suspects.remove(&node);
-        let health = if restarting { Health::Restarting { until: now + RESTART_MAX } } else { Health::Left };
+        let health = if restarting {
+            Health::Restarting {
+                until: now + RESTART_MAX,
+            }
+        } else {
+            Health::Left
+        };
         self.set_health(node, health);
     }
 
@@ -314,7 +364,10 @@ impl View {
         if outcome == ProbeOutcome::Answered {
             return self.mark_alive(node, now);
         }
-        let suspicion = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut());
+        let suspicion = self
+            .peers
+            .get_mut(&node)
+            .and_then(|peer| peer.suspicion.as_mut());
         if let Some(suspicion) = suspicion.filter(|suspicion| suspicion.request == request) {
             suspicion.record_direct(false);
             suspicion.is_refused = outcome == ProbeOutcome::Refused;
@@ -322,8 +375,18 @@ impl View {
         }
     }
 
-    fn on_indirect_probe_result(&mut self, by: NodeId, node: NodeId, request: u64, alive: bool, now: Time) {
-        let suspicion = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut());
+    fn on_indirect_probe_result(
+        &mut self,
+        by: NodeId,
+        node: NodeId,
+        request: u64,
+        alive: bool,
+        now: Time,
+    ) {
+        let suspicion = self
+            .peers
+            .get_mut(&node)
+            .and_then(|peer| peer.suspicion.as_mut());
         if let Some(suspicion) = suspicion.filter(|suspicion| suspicion.request == request) {
             suspicion.record_indirect(by, alive, now);
             self.evaluate_suspect(node, now);
@@ -342,7 +405,11 @@ impl View {
         }
         let nodes: Vec<NodeId> = self.peers.keys().copied().collect();
         for node in nodes {
-            let slowdown = if self.is_watched(node, now) { 1 } else { UNWATCHED_SLOWDOWN };
+            let slowdown = if self.is_watched(node, now) {
+                1
+            } else {
+                UNWATCHED_SLOWDOWN
+            };
             self.tick_peer(node, slowdown, now);
             self.ping_if_due(node, slowdown, now);
             self.measure_if_due(node, now);
@@ -350,11 +417,15 @@ impl View {
     }
 
     fn tick_peer(&mut self, node: NodeId, slowdown: u32, now: Time) {
-        let Some(peer) = self.peers.get(&node) else { return };
+        let Some(peer) = self.peers.get(&node) else {
+            return;
+        };
         let silence = now.since(peer.last_seen);
         match peer.health {
             Health::Alive if silence > SILENCE_MAX * slowdown => self.suspect(node, now),
-            Health::Alive if slowdown == 1 && silence > PING_EVERY + TICK_EVERY => self.ticks.record_activity(now),
+            Health::Alive if slowdown == 1 && silence > PING_EVERY + TICK_EVERY => {
+                self.ticks.record_activity(now)
+            }
             Health::Unknown if silence > FIRST_CONTACT_TIMEOUT => self.suspect(node, now),
             Health::Restarting { until } if until <= now => self.suspect(node, now),
             // Such a node cannot announce the restart for its upgrade, so it gets the same time as one that did.
@@ -373,13 +444,23 @@ impl View {
     /// watches the other more closely, else the one with the lower ID. The passive end takes over if those pings stop.
     fn ping_if_due(&mut self, node: NodeId, slowdown: u32, now: Time) {
         let is_active = self.me < node || slowdown == 1 && !self.topology.watches(node, self.me);
-        let Some(peer) = self.peers.get_mut(&node).filter(|_| self.connected.contains(&node)) else { return };
-        let interval = match is_active || now.since(peer.last_seen) >= PING_EVERY * slowdown * 3 / 2 {
+        let Some(peer) = self
+            .peers
+            .get_mut(&node)
+            .filter(|_| self.connected.contains(&node))
+        else {
+            return;
+        };
+        let interval = match is_active || now.since(peer.last_seen) >= PING_EVERY * slowdown * 3 / 2
+        {
             true => (PING_EVERY * slowdown).min(PING_INTERVAL_MAX),
             false => PASSIVE_PING_INTERVAL,
         };
         // A ping is due if the next tick would be too late for it.
-        if peer.last_ping.is_none_or(|at| now.since(at) + self.ticks.period(now) > interval + TICK_EVERY / 2) {
+        if peer
+            .last_ping
+            .is_none_or(|at| now.since(at) + self.ticks.period(now) > interval + TICK_EVERY / 2)
+        {
             peer.last_ping = Some(now);
             peer.unanswered_ping.get_or_insert(now);
             self.actions.push_back(Action::Ping { node });
@@ -387,7 +468,13 @@ impl View {
     }
 
     fn set_health(&mut self, node: NodeId, health: Health) {
-        let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.health != health) else { return };
+        let Some(peer) = self
+            .peers
+            .get_mut(&node)
+            .filter(|peer| peer.health != health)
+        else {
+            return;
+        };
         self.refuted += u64::from(peer.health == Health::Suspect && health == Health::Alive);
         peer.health = health;
         if health == Health::Suspect {

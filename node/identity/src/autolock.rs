@@ -112,7 +112,10 @@ impl KeysAtRest {
         let identity = key.to_bytes();
         let plain = membership.to_bytes()?;
         let Some(lock) = &membership.lock else {
-            return Ok(Self { identity: identity.to_vec(), membership: plain.to_vec() });
+            return Ok(Self {
+                identity: identity.to_vec(),
+                membership: plain.to_vec(),
+            });
         };
         let node = key.node_id();
         Ok(Self {
@@ -134,11 +137,15 @@ impl KeysAtRest {
         unlock: Option<&UnlockKey>,
     ) -> Result<(NodeKey, Membership), IdentityError> {
         let Some(node) = Self::sealed_node_id(identity) else {
-            return Ok((NodeKey::from_bytes(identity)?, Membership::from_bytes(membership)?));
+            return Ok((
+                NodeKey::from_bytes(identity)?,
+                Membership::from_bytes(membership)?,
+            ));
         };
         let unlock = unlock.ok_or(IdentityError::Locked)?;
         let key = NodeKey::from_bytes(&open_for(unlock, Purpose::Identity, node, identity)?)?;
-        let membership = Membership::from_bytes(&open_for(unlock, Purpose::Membership, node, membership)?)?;
+        let membership =
+            Membership::from_bytes(&open_for(unlock, Purpose::Membership, node, membership)?)?;
         Ok((key, membership))
     }
 }
@@ -149,9 +156,18 @@ impl fmt::Debug for KeysAtRest {
     }
 }
 
-fn seal_for(key: &UnlockKey, purpose: Purpose, node: NodeId, plain: &[u8]) -> Result<Vec<u8>, IdentityError> {
+fn seal_for(
+    key: &UnlockKey,
+    purpose: Purpose,
+    node: NodeId,
+    plain: &[u8],
+) -> Result<Vec<u8>, IdentityError> {
     let head = [MAGIC, &node.0.to_le_bytes()].concat();
-    let sealed = seal::seal(&key.derive(purpose), &[purpose.name(), head.as_slice()].concat(), plain)?;
+    let sealed = seal::seal(
+        &key.derive(purpose),
+        &[purpose.name(), head.as_slice()].concat(),
+        plain,
+    )?;
     Ok([head, sealed].concat())
 }
 
@@ -162,8 +178,14 @@ fn open_for(
     bytes: &[u8],
 ) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
     let head = [MAGIC, &node.0.to_le_bytes()].concat();
-    let sealed = bytes.strip_prefix(head.as_slice()).ok_or(IdentityError::Sealed)?;
-    seal::open(&key.derive(purpose), &[purpose.name(), head.as_slice()].concat(), sealed)
+    let sealed = bytes
+        .strip_prefix(head.as_slice())
+        .ok_or(IdentityError::Sealed)?;
+    seal::open(
+        &key.derive(purpose),
+        &[purpose.name(), head.as_slice()].concat(),
+        sealed,
+    )
 }
 
 #[cfg(test)]
@@ -194,13 +216,19 @@ mod tests {
         ] {
             assert_eq!(UnlockKey::from_text(text), Err(InvalidUnlockKey), "{text}");
         }
-        assert_eq!(UnlockKey::from_text(&"SWMKEY-1-".repeat(1 << 16)), Err(InvalidUnlockKey));
+        assert_eq!(
+            UnlockKey::from_text(&"SWMKEY-1-".repeat(1 << 16)),
+            Err(InvalidUnlockKey)
+        );
         assert!(!format!("{key:?}").contains("pJZt"), "it is not printed");
     }
 
     fn locked() -> (NodeKey, Membership) {
         let key = NodeKey::generate();
-        let settings = ClusterSettings { auto_lock: true, ..Default::default() };
+        let settings = ClusterSettings {
+            auto_lock: true,
+            ..Default::default()
+        };
         let (membership, _) = create_cluster(&key, &settings, NOW).unwrap();
         (key, membership)
     }
@@ -214,31 +242,55 @@ mod tests {
         let (key, membership) = locked();
         let lock = membership.lock.clone().unwrap();
         let at_rest = KeysAtRest::new(&key, &membership).unwrap();
-        assert_eq!(KeysAtRest::sealed_node_id(&at_rest.identity), Some(key.node_id()));
+        assert_eq!(
+            KeysAtRest::sealed_node_id(&at_rest.identity),
+            Some(key.node_id())
+        );
         let manager_key = membership.manager_key.clone().unwrap();
         for bytes in [&at_rest.identity, &at_rest.membership] {
             for secret in [&key.to_bytes()[..32], &manager_key.0, &lock.key.0] {
                 assert!(!shows(bytes, secret));
             }
         }
-        let (opened, place) = KeysAtRest::open(&at_rest.identity, &at_rest.membership, Some(&lock.key)).unwrap();
+        let (opened, place) =
+            KeysAtRest::open(&at_rest.identity, &at_rest.membership, Some(&lock.key)).unwrap();
         assert_eq!((opened.node_id(), &place), (key.node_id(), &membership));
 
         // Without a lock the keys are in the clear and open without an unlock key.
-        let open = Membership { lock: None, ..membership };
+        let open = Membership {
+            lock: None,
+            ..membership
+        };
         let plain = KeysAtRest::new(&key, &open).unwrap();
-        assert!(shows(&plain.identity, &key.to_bytes()) && shows(&plain.membership, &manager_key.0));
+        assert!(
+            shows(&plain.identity, &key.to_bytes()) && shows(&plain.membership, &manager_key.0)
+        );
         assert_eq!(KeysAtRest::sealed_node_id(&plain.identity), None);
-        assert_eq!(KeysAtRest::open(&plain.identity, &plain.membership, None).unwrap().1, open);
+        assert_eq!(
+            KeysAtRest::open(&plain.identity, &plain.membership, None)
+                .unwrap()
+                .1,
+            open
+        );
     }
 
     #[test]
     fn sealed_keys_are_bound_to_their_unlock_key_and_purpose() {
         let (key, membership) = locked();
         let lock = membership.lock.clone().unwrap();
-        let KeysAtRest { identity, membership: place } = KeysAtRest::new(&key, &membership).unwrap();
+        let KeysAtRest {
+            identity,
+            membership: place,
+        } = KeysAtRest::new(&key, &membership).unwrap();
         let (other_key, other) = locked();
-        let others = KeysAtRest::new(&other_key, &Membership { lock: Some(lock.clone()), ..other }).unwrap();
+        let others = KeysAtRest::new(
+            &other_key,
+            &Membership {
+                lock: Some(lock.clone()),
+                ..other
+            },
+        )
+        .unwrap();
         let mut renamed = identity.clone();
         renamed[MAGIC.len()] ^= 1;
         let mut damaged = place.clone();
@@ -246,8 +298,14 @@ mod tests {
         let unlock = Some(&lock.key);
         for (name, opened) in [
             ("no key", KeysAtRest::open(&identity, &place, None)),
-            ("another key", KeysAtRest::open(&identity, &place, Some(&UnlockKey::generate().unwrap()))),
-            ("another node's", KeysAtRest::open(&identity, &others.membership, unlock)),
+            (
+                "another key",
+                KeysAtRest::open(&identity, &place, Some(&UnlockKey::generate().unwrap())),
+            ),
+            (
+                "another node's",
+                KeysAtRest::open(&identity, &others.membership, unlock),
+            ),
             ("renamed", KeysAtRest::open(&renamed, &place, unlock)),
             ("damaged", KeysAtRest::open(&identity, &damaged, unlock)),
             ("swapped", KeysAtRest::open(&identity, &identity, unlock)),

@@ -69,7 +69,11 @@ struct Header {
 impl Backup {
     /// Returns the object of the cluster that was backed up.
     pub fn cluster(&self) -> Result<ClusterObject, BackupError> {
-        let record = self.records.iter().find(|record| record.key == Key::Cluster).ok_or(BackupError::NotABackup)?;
+        let record = self
+            .records
+            .iter()
+            .find(|record| record.key == Key::Cluster)
+            .ok_or(BackupError::NotABackup)?;
         match Value::from_record(record) {
             Ok(Some(Value::Cluster(cluster))) => Ok(cluster),
             _ => Err(BackupError::NotABackup),
@@ -82,11 +86,22 @@ impl Backup {
         let salt = random::<SALT_BYTES>().map_err(|_| BackupError::Failed)?;
         let key = derive_key(passphrase, &salt)?;
         let mut plain = Zeroizing::new(Vec::new());
-        let Self { created, key: manager_key, applied, records } = self;
-        let head =
-            Header { created: *created, key: manager_key.clone(), applied: *applied, records: records.len() as u64 };
+        let Self {
+            created,
+            key: manager_key,
+            applied,
+            records,
+        } = self;
+        let head = Header {
+            created: *created,
+            key: manager_key.clone(),
+            applied: *applied,
+            records: records.len() as u64,
+        };
         write_frame(&mut plain, &head)?;
-        records.iter().try_for_each(|record| write_frame(&mut plain, record))?;
+        records
+            .iter()
+            .try_for_each(|record| write_frame(&mut plain, record))?;
         let sealed = seal::seal(&key, MAGIC, &plain).map_err(|_| BackupError::Failed)?;
         Ok([MAGIC, &salt, &sealed].concat())
     }
@@ -94,11 +109,18 @@ impl Backup {
     /// Reads the form that [`Backup::seal`] returns. It is as slow as sealing.
     pub fn open(file: &[u8], passphrase: &[u8]) -> Result<Self, BackupError> {
         let rest = file.strip_prefix(MAGIC).ok_or(BackupError::NotABackup)?;
-        let (salt, sealed) = rest.split_first_chunk::<SALT_BYTES>().ok_or(BackupError::NotABackup)?;
+        let (salt, sealed) = rest
+            .split_first_chunk::<SALT_BYTES>()
+            .ok_or(BackupError::NotABackup)?;
         let key = derive_key(passphrase, salt)?;
         let plain = seal::open(&key, MAGIC, sealed).map_err(|_| BackupError::Sealed)?;
         let mut frames = plain.as_slice();
-        let Header { created, key, applied, records: count } = read_frame(&mut frames)?;
+        let Header {
+            created,
+            key,
+            applied,
+            records: count,
+        } = read_frame(&mut frames)?;
         let mut records = Vec::new();
         while !frames.is_empty() {
             records.push(read_frame(&mut frames)?);
@@ -106,7 +128,12 @@ impl Backup {
         if records.len() as u64 != count {
             return Err(BackupError::NotABackup);
         }
-        Ok(Self { created, key, applied, records })
+        Ok(Self {
+            created,
+            key,
+            applied,
+            records,
+        })
     }
 }
 
@@ -115,7 +142,13 @@ fn derive_key(passphrase: &[u8], salt: &[u8]) -> Result<Zeroizing<[u8; 32]>, Bac
         return Err(BackupError::NoPassphrase);
     }
     let mut key = Zeroizing::new([0; 32]);
-    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ROUNDS, salt, passphrase, key.as_mut());
+    pbkdf2::derive(
+        pbkdf2::PBKDF2_HMAC_SHA256,
+        ROUNDS,
+        salt,
+        passphrase,
+        key.as_mut(),
+    );
     Ok(key)
 }
 
@@ -128,9 +161,13 @@ fn write_frame<T: Serialize>(plain: &mut Vec<u8>, value: &T) -> Result<(), Backu
 }
 
 fn read_frame<T: serde::de::DeserializeOwned>(frames: &mut &[u8]) -> Result<T, BackupError> {
-    let (length, rest) = frames.split_first_chunk::<4>().ok_or(BackupError::NotABackup)?;
+    let (length, rest) = frames
+        .split_first_chunk::<4>()
+        .ok_or(BackupError::NotABackup)?;
     let length = u32::from_le_bytes(*length) as usize;
-    let (frame, rest) = rest.split_at_checked(length).ok_or(BackupError::NotABackup)?;
+    let (frame, rest) = rest
+        .split_at_checked(length)
+        .ok_or(BackupError::NotABackup)?;
     *frames = rest;
     codec::decode(frame).map_err(|_| BackupError::NotABackup)
 }
@@ -149,25 +186,57 @@ mod tests {
         let made = WallTime(7);
         let (membership, cluster) = create_cluster(&node, &Default::default(), made).unwrap();
         let (records, _) =
-            bootstrap::first_records(node.node_id(), Availability::Active, cluster.clone(), made).unwrap();
+            bootstrap::first_records(node.node_id(), Availability::Active, cluster.clone(), made)
+                .unwrap();
         let key = membership.manager_key.clone().unwrap();
-        let backup = Backup { created: made, key, applied: Position { index: 9, ..Position::default() }, records };
+        let backup = Backup {
+            created: made,
+            key,
+            applied: Position {
+                index: 9,
+                ..Position::default()
+            },
+            records,
+        };
         let file = backup.seal(b"correct horse").unwrap();
         assert_eq!(Backup::open(&file, b"correct horse").unwrap(), backup);
         assert_eq!(backup.cluster().unwrap(), cluster);
-        assert!(!file.windows(4).any(|window| window == b"BEGI"), "nothing of it is in the clear");
+        assert!(
+            !file.windows(4).any(|window| window == b"BEGI"),
+            "nothing of it is in the clear"
+        );
 
         let mut damaged = file.clone();
         *damaged.last_mut().unwrap() ^= 1;
         let mut newer = file.clone();
         newer[MAGIC.len() - 2] = b'2';
         for (name, file, passphrase, want) in [
-            ("another passphrase", file.as_slice(), b"wrong".as_slice(), BackupError::Sealed),
+            (
+                "another passphrase",
+                file.as_slice(),
+                b"wrong".as_slice(),
+                BackupError::Sealed,
+            ),
             ("none", &file, b"", BackupError::NoPassphrase),
             ("damaged", &damaged, b"correct horse", BackupError::Sealed),
-            ("cut short", &file[..file.len() / 2], b"correct horse", BackupError::Sealed),
-            ("a later version", &newer, b"correct horse", BackupError::NotABackup),
-            ("something else", b"hello", b"correct horse", BackupError::NotABackup),
+            (
+                "cut short",
+                &file[..file.len() / 2],
+                b"correct horse",
+                BackupError::Sealed,
+            ),
+            (
+                "a later version",
+                &newer,
+                b"correct horse",
+                BackupError::NotABackup,
+            ),
+            (
+                "something else",
+                b"hello",
+                b"correct horse",
+                BackupError::NotABackup,
+            ),
             ("nothing", b"", b"correct horse", BackupError::NotABackup),
         ] {
             assert_eq!(Backup::open(file, passphrase), Err(want), "{name}");

@@ -10,14 +10,16 @@ use std::fmt;
 use std::time::Duration;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    PKCS_ED25519, PublicKeyData, SerialNumber, SignatureAlgorithm,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, PKCS_ED25519, PublicKeyData, SerialNumber, SignatureAlgorithm,
 };
 use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::{ClusterId, NodeId, WallTime};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::oid_registry::{OID_SIG_ED25519, OID_X509_COMMON_NAME};
-use x509_parser::oid_registry::{OID_X509_ORGANIZATION_NAME, OID_X509_ORGANIZATIONAL_UNIT, OID_X509_SERIALNUMBER, Oid};
+use x509_parser::oid_registry::{
+    OID_X509_ORGANIZATION_NAME, OID_X509_ORGANIZATIONAL_UNIT, OID_X509_SERIALNUMBER, Oid,
+};
 use x509_parser::prelude::FromDer;
 
 use super::{IdentityError, random};
@@ -92,20 +94,38 @@ impl Root {
         Self::self_signed(Some((cluster, key_generation)), now)
     }
 
-    fn self_signed(of: Option<(ClusterId, u64)>, now: WallTime) -> Result<(Self, Vec<u8>), IdentityError> {
+    fn self_signed(
+        of: Option<(ClusterId, u64)>,
+        now: WallTime,
+    ) -> Result<(Self, Vec<u8>), IdentityError> {
         let key = KeyPair::generate_for(&PKCS_ED25519).map_err(signing_error)?;
         let mut params = params(now, DAY * 365 * ROOT_YEARS as u32)?;
-        params.distinguished_name.push(DnType::CommonName, "shoal root");
+        params
+            .distinguished_name
+            .push(DnType::CommonName, "shoal root");
         if let Some((cluster, key_generation)) = of {
-            params.distinguished_name.push(DnType::OrganizationName, cluster.to_string());
-            params.distinguished_name.push(DnType::CustomDnType(SERIAL_NUMBER.to_vec()), key_generation.to_string());
+            params
+                .distinguished_name
+                .push(DnType::OrganizationName, cluster.to_string());
+            params.distinguished_name.push(
+                DnType::CustomDnType(SERIAL_NUMBER.to_vec()),
+                key_generation.to_string(),
+            );
         }
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         let certificate = params.self_signed(&key).map_err(signing_error)?;
         let der = certificate.der().to_vec();
         let (cluster, key_generation) = of.unwrap_or_else(|| (ClusterId::from_root(&der), 1));
-        Ok((Self { der, pem: certificate.pem(), cluster, key_generation }, key.serialize_der()))
+        Ok((
+            Self {
+                der,
+                pem: certificate.pem(),
+                cluster,
+                key_generation,
+            },
+            key.serialize_der(),
+        ))
     }
 
     /// Reads a root certificate that came from a peer or from disk.
@@ -114,18 +134,26 @@ impl Root {
         if text.len() > 2 * CERTIFICATE_BYTES_MAX {
             return Err(bad("too long"));
         }
-        let (_, pem) = x509_parser::pem::parse_x509_pem(text.as_bytes()).map_err(|error| bad(&error.to_string()))?;
+        let (_, pem) = x509_parser::pem::parse_x509_pem(text.as_bytes())
+            .map_err(|error| bad(&error.to_string()))?;
         let certificate = parse(&pem.contents).ok_or_else(|| bad("not an X.509 certificate"))?;
         if !certificate.is_ca() {
             return Err(bad("not a CA"));
         }
-        certificate.verify_signature(None).map_err(|_| bad("not self-signed"))?;
+        certificate
+            .verify_signature(None)
+            .map_err(|_| bad("not self-signed"))?;
         let (cluster, key_generation) = match certificate.subject().iter_organization().next() {
             None => (ClusterId::from_root(&pem.contents), 1),
             Some(_) => cluster_and_generation(&certificate)
                 .ok_or_else(|| bad("its subject has no cluster and key generation"))?,
         };
-        Ok(Self { der: pem.contents, pem: text.to_owned(), cluster, key_generation })
+        Ok(Self {
+            der: pem.contents,
+            pem: text.to_owned(),
+            cluster,
+            key_generation,
+        })
     }
 
     /// Returns the certificate in DER.
@@ -158,24 +186,42 @@ impl Root {
         (now, lifetime): (WallTime, Duration),
     ) -> Result<Vec<u8>, IdentityError> {
         let key = KeyPair::try_from(root_key).map_err(signing_error)?;
-        let issuer = Issuer::from_ca_cert_der(&self.der.as_slice().into(), key).map_err(signing_error)?;
+        let issuer =
+            Issuer::from_ca_cert_der(&self.der.as_slice().into(), key).map_err(signing_error)?;
         let mut params = params(now, lifetime)?;
         let unit = match granted.role {
             Role::Manager => MANAGER_UNIT,
             Role::Worker => WORKER_UNIT,
         };
-        params.distinguished_name.push(DnType::CommonName, NodeId::from_public_key(public_key).to_string());
-        params.distinguished_name.push(DnType::OrganizationalUnitName, unit);
-        params.distinguished_name.push(DnType::OrganizationName, self.cluster().to_string());
-        params.distinguished_name.push(DnType::CustomDnType(SERIAL_NUMBER.to_vec()), granted.index.to_string());
+        params.distinguished_name.push(
+            DnType::CommonName,
+            NodeId::from_public_key(public_key).to_string(),
+        );
+        params
+            .distinguished_name
+            .push(DnType::OrganizationalUnitName, unit);
+        params
+            .distinguished_name
+            .push(DnType::OrganizationName, self.cluster().to_string());
+        params.distinguished_name.push(
+            DnType::CustomDnType(SERIAL_NUMBER.to_vec()),
+            granted.index.to_string(),
+        );
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        let certificate = params.signed_by(&RawKey(*public_key), &issuer).map_err(signing_error)?;
+        let certificate = params
+            .signed_by(&RawKey(*public_key), &issuer)
+            .map_err(signing_error)?;
         Ok(certificate.der().to_vec())
     }
 
     /// Verifies that this root issued the certificate `certificate` to the owner of `public_key`. It may have expired.
-    pub fn verify(&self, certificate: &[u8], public_key: &[u8; 32]) -> Result<Certificate, CertificateError> {
-        let root = parse(&self.der).ok_or(CertificateError::Malformed("the root is not a certificate"))?;
+    pub fn verify(
+        &self,
+        certificate: &[u8],
+        public_key: &[u8; 32],
+    ) -> Result<Certificate, CertificateError> {
+        let root =
+            parse(&self.der).ok_or(CertificateError::Malformed("the root is not a certificate"))?;
         self.read(certificate, public_key, Some(&root))
     }
 
@@ -207,7 +253,9 @@ impl Root {
             certificate.signature_algorithm.algorithm == OID_SIG_ED25519
                 && certificate.signature_value.unused_bits == 0
                 && certificate.issuer() == root.subject()
-                && certificate.verify_signature(Some(root.public_key())).is_ok()
+                && certificate
+                    .verify_signature(Some(root.public_key()))
+                    .is_ok()
         };
         if root.is_some_and(|root| !is_signed_by(root)) {
             return Err(CertificateError::NotIssuedHere);
@@ -227,10 +275,25 @@ impl Root {
             _ => return Err(Malformed("unknown role")),
         };
         let index = subject(&certificate, &OID_X509_SERIALNUMBER)?;
-        let index = index.parse().map_err(|_| Malformed("the index of the node's record is not a number"))?;
-        let granted = RoleGrant { role, index, key_generation: if root.is_some() { self.key_generation } else { 0 } };
+        let index = index
+            .parse()
+            .map_err(|_| Malformed("the index of the node's record is not a number"))?;
+        let granted = RoleGrant {
+            role,
+            index,
+            key_generation: if root.is_some() {
+                self.key_generation
+            } else {
+                0
+            },
+        };
         let expires = wall_time(certificate.validity().not_after.timestamp());
-        Ok(Certificate { node, cluster: self.cluster(), granted, expires })
+        Ok(Certificate {
+            node,
+            cluster: self.cluster(),
+            granted,
+            expires,
+        })
     }
 }
 
@@ -277,22 +340,37 @@ fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
 
 /// Returns the cluster and the key generation in the subject of a later root.
 fn cluster_and_generation(root: &X509Certificate<'_>) -> Option<(ClusterId, u64)> {
-    let cluster = subject(root, &OID_X509_ORGANIZATION_NAME).ok()?.parse().ok()?;
+    let cluster = subject(root, &OID_X509_ORGANIZATION_NAME)
+        .ok()?
+        .parse()
+        .ok()?;
     let key_generation = subject(root, &OID_X509_SERIALNUMBER).ok()?.parse().ok()?;
     (key_generation > 1).then_some((cluster, key_generation))
 }
 
 /// Returns the subject's attribute of a kind. It is an error if there is none or more than one.
-fn subject<'a>(certificate: &'a X509Certificate<'_>, kind: &Oid<'a>) -> Result<&'a str, CertificateError> {
+fn subject<'a>(
+    certificate: &'a X509Certificate<'_>,
+    kind: &Oid<'a>,
+) -> Result<&'a str, CertificateError> {
     let mut values = certificate.subject().iter_by_oid(kind);
-    match (values.next().and_then(|value| value.as_str().ok()), values.next()) {
+    match (
+        values.next().and_then(|value| value.as_str().ok()),
+        values.next(),
+    ) {
         (Some(value), None) => Ok(value),
-        _ => Err(CertificateError::Malformed("a part of its subject is missing or repeated")),
+        _ => Err(CertificateError::Malformed(
+            "a part of its subject is missing or repeated",
+        )),
     }
 }
 
 fn wall_time(secs: i64) -> WallTime {
-    WallTime(u64::try_from(secs).unwrap_or(0).saturating_mul(1_000_000_000))
+    WallTime(
+        u64::try_from(secs)
+            .unwrap_or(0)
+            .saturating_mul(1_000_000_000),
+    )
 }
 
 fn signing_error(source: rcgen::Error) -> IdentityError {

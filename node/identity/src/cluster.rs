@@ -36,7 +36,11 @@ const FORMER_KEYS_MAX: usize = 8;
 
 impl ClusterSecrets {
     /// Opens the form that [`ClusterSecrets::seal`] returns, with the same key and cluster.
-    pub fn open(sealed: &[u8], key: &ManagerKey, cluster: ClusterId) -> Result<Self, IdentityError> {
+    pub fn open(
+        sealed: &[u8],
+        key: &ManagerKey,
+        cluster: ClusterId,
+    ) -> Result<Self, IdentityError> {
         let plain = seal::open(&key.0, &associated_data(cluster), sealed)?;
         codec::decode(&plain).map_err(|_| IdentityError::Sealed)
     }
@@ -64,7 +68,9 @@ impl ClusterSecrets {
 
     /// Returns the role that a join secret grants; `None` if it is wrong.
     pub fn role_of(&self, secret: &JoinSecret) -> Option<Role> {
-        [Role::Manager, Role::Worker].into_iter().find(|role| self.secret(*role).matches(secret))
+        [Role::Manager, Role::Worker]
+            .into_iter()
+            .find(|role| self.secret(*role).matches(secret))
     }
 
     /// Issues a new or renewed certificate (DER) for a node's public key. `valid` is the present time and the lifetime.
@@ -81,7 +87,10 @@ impl ClusterSecrets {
     /// Returns the lock that managers have to use for the keys on their disks; `None` without autolock.
     pub fn lock(&self, cluster: &ClusterObject) -> Option<Lock> {
         let number = cluster.wanted_lock()?;
-        Some(Lock { number, key: self.unlock_key.clone()? })
+        Some(Lock {
+            number,
+            key: self.unlock_key.clone()?,
+        })
     }
 
     /// Replaces the unlock key. The earlier one opens only the disks of managers that have not sealed their keys again
@@ -99,7 +108,8 @@ impl ClusterSecrets {
     /// Returns the managers' key of an earlier generation.
     pub fn former_key(&self, key_generation: u64) -> Result<&ManagerKey, IdentityError> {
         let key = self.former.iter().find(|(of, _)| *of == key_generation);
-        key.map(|(_, key)| key).ok_or(IdentityError::NoKey(key_generation))
+        key.map(|(_, key)| key)
+            .ok_or(IdentityError::NoKey(key_generation))
     }
 
     fn secret(&self, role: Role) -> &JoinSecret {
@@ -133,12 +143,27 @@ pub fn create_cluster(
         former: Vec::new(),
     };
     let sealed = secrets.seal(&manager_key, root.cluster())?;
-    let first = ClusterObject::first(root.cluster(), key.node_id(), root.pem().to_owned(), sealed, now);
-    let cluster = ClusterObject { settings: settings.clone(), lock: u64::from(settings.auto_lock), ..first };
+    let first = ClusterObject::first(
+        root.cluster(),
+        key.node_id(),
+        root.pem().to_owned(),
+        sealed,
+        now,
+    );
+    let cluster = ClusterObject {
+        settings: settings.clone(),
+        lock: u64::from(settings.auto_lock),
+        ..first
+    };
     let granted = RoleGrant::first(Role::Manager);
     let membership = Membership {
         root_pem: root.pem().to_owned(),
-        certificate: secrets.issue(&root, &key.public_key(), granted, (now, settings.certificate()))?,
+        certificate: secrets.issue(
+            &root,
+            &key.public_key(),
+            granted,
+            (now, settings.certificate()),
+        )?,
         granted,
         manager_key: Some(manager_key.clone()),
         lock: secrets.lock(&cluster),
@@ -183,7 +208,9 @@ pub fn rotate_keys(
     next.root_pem = root.pem().to_owned();
     next.sealed = secrets.seal(&manager_key, cluster.id)?;
     for (node, public_key) in managers {
-        let sealed = public_key.map(|public_key| manager_key.seal_to(&public_key, &next)).transpose()?;
+        let sealed = public_key
+            .map(|public_key| manager_key.seal_to(&public_key, &next))
+            .transpose()?;
         next.keys.insert(*node, sealed.unwrap_or_default());
     }
     Ok(next)
@@ -191,5 +218,9 @@ pub fn rotate_keys(
 
 /// Returns the associated data that ties the sealed secrets to their purpose and cluster.
 fn associated_data(cluster: ClusterId) -> Vec<u8> {
-    [b"shoal cluster secrets".as_slice(), &cluster.0.to_le_bytes()].concat()
+    [
+        b"shoal cluster secrets".as_slice(),
+        &cluster.0.to_le_bytes(),
+    ]
+    .concat()
 }

@@ -22,26 +22,34 @@ type PrivateKey = <X25519HkdfSha256 as Kem>::PrivateKey;
 type Encapsulated = <X25519HkdfSha256 as Kem>::EncappedKey;
 
 /// Seals data for a purpose to the owner of an Ed25519 public key.
-pub(super) fn seal_to(public_key: &[u8; 32], purpose: &[u8], plain: &[u8]) -> Result<Vec<u8>, IdentityError> {
-    let point =
-        ed25519_dalek::VerifyingKey::from_bytes(public_key).map_err(|_| IdentityError::NotAKey)?.to_montgomery();
+pub(super) fn seal_to(
+    public_key: &[u8; 32],
+    purpose: &[u8],
+    plain: &[u8],
+) -> Result<Vec<u8>, IdentityError> {
+    let point = ed25519_dalek::VerifyingKey::from_bytes(public_key)
+        .map_err(|_| IdentityError::NotAKey)?
+        .to_montgomery();
     let recipient = PublicKey::from_bytes(point.as_bytes()).map_err(|_| IdentityError::NotAKey)?;
     let mut rng = StdRng::from_seed(random()?);
-    let (encapsulated, sealed) = hpke::single_shot_seal_with_rng::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
-        &OpModeS::Base,
-        &recipient,
-        purpose,
-        plain,
-        &[],
-        &mut rng,
-    )
+    let (encapsulated, sealed) = hpke::single_shot_seal_with_rng::<
+        ChaCha20Poly1305,
+        HkdfSha256,
+        X25519HkdfSha256,
+    >(&OpModeS::Base, &recipient, purpose, plain, &[], &mut rng)
     .map_err(|_| IdentityError::Sealed)?;
     Ok([encapsulated.to_bytes().as_slice(), &sealed].concat())
 }
 
 /// Opens data that was sealed to `key` for the same purpose.
-pub(super) fn open_with(key: &NodeKey, purpose: &[u8], sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
-    let (encapsulated, sealed) = sealed.split_at_checked(ENCAPSULATED_BYTES).ok_or(IdentityError::Sealed)?;
+pub(super) fn open_with(
+    key: &NodeKey,
+    purpose: &[u8],
+    sealed: &[u8],
+) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
+    let (encapsulated, sealed) = sealed
+        .split_at_checked(ENCAPSULATED_BYTES)
+        .ok_or(IdentityError::Sealed)?;
     let encapsulated = Encapsulated::from_bytes(encapsulated).map_err(|_| IdentityError::Sealed)?;
     let scalar = Zeroizing::new(key.signing_key().to_scalar_bytes());
     let own = PrivateKey::from_bytes(scalar.as_slice()).map_err(|_| IdentityError::NotAKey)?;
@@ -53,7 +61,9 @@ pub(super) fn open_with(key: &NodeKey, purpose: &[u8], sealed: &[u8]) -> Result<
         sealed,
         &[],
     );
-    opened.map(Zeroizing::new).map_err(|_| IdentityError::Sealed)
+    opened
+        .map(Zeroizing::new)
+        .map_err(|_| IdentityError::Sealed)
 }
 
 #[cfg(test)]
@@ -65,7 +75,10 @@ mod tests {
         let key = NodeKey::generate();
         let other = NodeKey::generate();
         let sealed = seal_to(&key.public_key(), b"keys", b"hidden").unwrap();
-        assert_eq!(open_with(&key, b"keys", &sealed).unwrap().as_slice(), b"hidden");
+        assert_eq!(
+            open_with(&key, b"keys", &sealed).unwrap().as_slice(),
+            b"hidden"
+        );
         let mut damaged = sealed.clone();
         *damaged.last_mut().unwrap() ^= 1;
         for (name, opened) in [
@@ -78,7 +91,11 @@ mod tests {
         ] {
             assert!(opened.is_err(), "{name}");
         }
-        assert_ne!(seal_to(&key.public_key(), b"keys", b"hidden").unwrap(), sealed, "different each time");
+        assert_ne!(
+            seal_to(&key.public_key(), b"keys", b"hidden").unwrap(),
+            sealed,
+            "different each time"
+        );
         // A point of small order yields no shared secret, so a node that presents one as its key gets nothing.
         assert!(seal_to(&[0; 32], b"keys", b"hidden").is_err());
     }

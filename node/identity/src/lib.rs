@@ -74,13 +74,16 @@ pub struct NodeKey {
 impl NodeKey {
     /// Generates a new key pair.
     pub fn generate() -> Self {
-        Self { pair: ed25519::Keypair::generate() }
+        Self {
+            pair: ed25519::Keypair::generate(),
+        }
     }
 
     /// Reads the form that [`NodeKey::to_bytes`] returns.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, IdentityError> {
         let mut copy = Zeroizing::new(bytes.to_vec());
-        let pair = ed25519::Keypair::try_from_bytes(&mut copy).map_err(|_| IdentityError::NotAKey)?;
+        let pair =
+            ed25519::Keypair::try_from_bytes(&mut copy).map_err(|_| IdentityError::NotAKey)?;
         Ok(Self { pair })
     }
 
@@ -103,7 +106,9 @@ impl NodeKey {
     fn signing_key(&self) -> ed25519_dalek::SigningKey {
         let secret = self.pair.secret();
         // The first half of libp2p's secret key is the seed.
-        let seed = Zeroizing::new(<[u8; 32]>::try_from(secret.as_ref()).expect("an Ed25519 seed has 32 bytes"));
+        let seed = Zeroizing::new(
+            <[u8; 32]>::try_from(secret.as_ref()).expect("an Ed25519 seed has 32 bytes"),
+        );
         ed25519_dalek::SigningKey::from_bytes(&seed)
     }
 
@@ -123,7 +128,9 @@ impl fmt::Debug for NodeKey {
 pub fn random<const N: usize>() -> Result<[u8; N], IdentityError> {
     use ring::rand::{SecureRandom, SystemRandom};
     let mut bytes = [0; N];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| IdentityError::NoRandomness)?;
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .map_err(|_| IdentityError::NoRandomness)?;
     Ok(bytes)
 }
 

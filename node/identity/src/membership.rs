@@ -23,20 +23,40 @@ impl ManagerKey {
     }
 
     /// Returns the managers' key of the cluster's present generation; `None` if it is not sealed to this node.
-    pub fn sealed_to(node: &NodeKey, cluster: &ClusterObject) -> Option<Result<Self, IdentityError>> {
-        let sealed = cluster.keys.get(&node.node_id()).filter(|sealed| !sealed.is_empty())?;
+    pub fn sealed_to(
+        node: &NodeKey,
+        cluster: &ClusterObject,
+    ) -> Option<Result<Self, IdentityError>> {
+        let sealed = cluster
+            .keys
+            .get(&node.node_id())
+            .filter(|sealed| !sealed.is_empty())?;
         let opened = key_wrap::open_with(node, &Self::purpose(cluster), sealed);
-        Some(opened.and_then(|key| key.as_slice().try_into().map(Self).map_err(|_| IdentityError::Sealed)))
+        Some(opened.and_then(|key| {
+            key.as_slice()
+                .try_into()
+                .map(Self)
+                .map_err(|_| IdentityError::Sealed)
+        }))
     }
 
     /// Seals the key to the owner of a public key, as the managers' key of the cluster's present generation.
-    pub(super) fn seal_to(&self, public_key: &[u8; 32], cluster: &ClusterObject) -> Result<Vec<u8>, IdentityError> {
+    pub(super) fn seal_to(
+        &self,
+        public_key: &[u8; 32],
+        cluster: &ClusterObject,
+    ) -> Result<Vec<u8>, IdentityError> {
         key_wrap::seal_to(public_key, &Self::purpose(cluster), &self.0)
     }
 
     /// Returns the purpose that ties a sealed key to its cluster and generation.
     fn purpose(cluster: &ClusterObject) -> Vec<u8> {
-        [b"shoal managers' key".as_slice(), &cluster.id.0.to_le_bytes(), &cluster.key_generation.to_le_bytes()].concat()
+        [
+            b"shoal managers' key".as_slice(),
+            &cluster.id.0.to_le_bytes(),
+            &cluster.key_generation.to_le_bytes(),
+        ]
+        .concat()
     }
 }
 
@@ -84,7 +104,9 @@ impl Membership {
     /// Encodes the membership. A manager's contains the managers' key, so on disk it has the form of
     /// [`super::KeysAtRest`].
     pub fn to_bytes(&self) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
-        codec::encode(self).map(Zeroizing::new).map_err(|source| IdentityError::BadMembership { source })
+        codec::encode(self)
+            .map(Zeroizing::new)
+            .map_err(|source| IdentityError::BadMembership { source })
     }
 
     /// Reads the form that [`Membership::to_bytes`] returns.

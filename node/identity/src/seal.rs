@@ -17,17 +17,36 @@ const _: () = assert!(NONCE_BYTES + TAG_BYTES == SEAL_BYTES);
 pub(super) fn seal(key: &[u8; 32], purpose: &[u8], plain: &[u8]) -> Result<Vec<u8>, IdentityError> {
     let nonce = random::<NONCE_BYTES>()?;
     let ciphertext = XChaCha20Poly1305::new(key.into())
-        .encrypt(&XNonce::from(nonce), Payload { msg: plain, aad: purpose })
+        .encrypt(
+            &XNonce::from(nonce),
+            Payload {
+                msg: plain,
+                aad: purpose,
+            },
+        )
         .map_err(|_| IdentityError::Sealed)?;
     Ok([nonce.as_slice(), &ciphertext].concat())
 }
 
 /// Opens data that was sealed with the same key for the same purpose.
-pub(super) fn open(key: &[u8; 32], purpose: &[u8], sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
-    let (nonce, ciphertext) = sealed.split_first_chunk::<NONCE_BYTES>().ok_or(IdentityError::Sealed)?;
-    let opened =
-        XChaCha20Poly1305::new(key.into()).decrypt(&XNonce::from(*nonce), Payload { msg: ciphertext, aad: purpose });
-    opened.map(Zeroizing::new).map_err(|_| IdentityError::Sealed)
+pub(super) fn open(
+    key: &[u8; 32],
+    purpose: &[u8],
+    sealed: &[u8],
+) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
+    let (nonce, ciphertext) = sealed
+        .split_first_chunk::<NONCE_BYTES>()
+        .ok_or(IdentityError::Sealed)?;
+    let opened = XChaCha20Poly1305::new(key.into()).decrypt(
+        &XNonce::from(*nonce),
+        Payload {
+            msg: ciphertext,
+            aad: purpose,
+        },
+    );
+    opened
+        .map(Zeroizing::new)
+        .map_err(|_| IdentityError::Sealed)
 }
 
 /// The object that sealed data belongs to. It is part of the seal, so that one object's data cannot be passed off as
@@ -92,19 +111,40 @@ mod tests {
         let other = ManagerKey::generate().unwrap();
         let sealed = seal_secret(&key, CLUSTER, ID, b"hidden").unwrap();
         assert_eq!(sealed.len(), b"hidden".len() + SEAL_BYTES);
-        assert_eq!(open_secret(&key, CLUSTER, ID, &sealed).unwrap().as_slice(), b"hidden");
+        assert_eq!(
+            open_secret(&key, CLUSTER, ID, &sealed).unwrap().as_slice(),
+            b"hidden"
+        );
         let mut damaged = sealed.clone();
         *damaged.last_mut().unwrap() ^= 1;
         for (name, opened) in [
             ("another key", open_secret(&other, CLUSTER, ID, &sealed)),
-            ("another cluster", open_secret(&key, ClusterId(9), ID, &sealed)),
-            ("another secret", open_secret(&key, CLUSTER, ObjectId(9), &sealed)),
-            ("credentials", open_secret(&key, CLUSTER, Purpose::Credentials(ServiceId(ID.0)), &sealed)),
+            (
+                "another cluster",
+                open_secret(&key, ClusterId(9), ID, &sealed),
+            ),
+            (
+                "another secret",
+                open_secret(&key, CLUSTER, ObjectId(9), &sealed),
+            ),
+            (
+                "credentials",
+                open_secret(
+                    &key,
+                    CLUSTER,
+                    Purpose::Credentials(ServiceId(ID.0)),
+                    &sealed,
+                ),
+            ),
             ("damaged", open_secret(&key, CLUSTER, ID, &damaged)),
             ("cut off", open_secret(&key, CLUSTER, ID, &sealed[..10])),
         ] {
             assert!(opened.is_err(), "{name}");
         }
-        assert_ne!(seal_secret(&key, CLUSTER, ID, b"hidden").unwrap(), sealed, "sealed twice, it looks different");
+        assert_ne!(
+            seal_secret(&key, CLUSTER, ID, b"hidden").unwrap(),
+            sealed,
+            "sealed twice, it looks different"
+        );
     }
 }

@@ -19,12 +19,19 @@ pub struct Trust {
 impl Trust {
     /// Returns the trust of a node that knows only its own membership.
     pub fn from_membership(membership: &Membership) -> Result<Self, IdentityError> {
-        Ok(Self { newest: membership.root()?, former: Vec::new(), members: Members::default() })
+        Ok(Self {
+            newest: membership.root()?,
+            former: Vec::new(),
+            members: Members::default(),
+        })
     }
 
     /// Returns the trust of a node with this membership and the given part of the replicated state. Roots that cannot
     /// be read or belong to another cluster are ignored.
-    pub fn from_state(membership: &Membership, state: &shoal_control::core::Trust) -> Result<Self, IdentityError> {
+    pub fn from_state(
+        membership: &Membership,
+        state: &shoal_control::core::Trust,
+    ) -> Result<Self, IdentityError> {
         let own = membership.root()?;
         let cluster = own.cluster();
         let members = Members(state.listed.clone());
@@ -36,7 +43,11 @@ impl Trust {
         }
         roots.sort_by_key(|root| std::cmp::Reverse(root.key_generation()));
         let newest = roots.remove(0);
-        Ok(Self { newest, former: roots, members })
+        Ok(Self {
+            newest,
+            former: roots,
+            members,
+        })
     }
 
     pub fn cluster(&self) -> ClusterId {
@@ -56,8 +67,14 @@ impl Trust {
         now: WallTime,
     ) -> Result<Certificate, CertificateError> {
         let verified = self.verify_ignoring_expiry(certificate, public_key)?;
-        let is_in_time = self.members.accepts_expiry(verified.node, verified.expires, now);
-        if is_in_time { Ok(verified) } else { Err(CertificateError::Expired(verified.expires)) }
+        let is_in_time = self
+            .members
+            .accepts_expiry(verified.node, verified.expires, now);
+        if is_in_time {
+            Ok(verified)
+        } else {
+            Err(CertificateError::Expired(verified.expires))
+        }
     }
 
     /// Verifies a certificate without checking its expiry.
@@ -67,16 +84,23 @@ impl Trust {
         public_key: &[u8; 32],
     ) -> Result<Certificate, CertificateError> {
         let verified = self.newest.verify(certificate, public_key);
-        let Err(CertificateError::NotIssuedHere) = verified else { return verified };
+        let Err(CertificateError::NotIssuedHere) = verified else {
+            return verified;
+        };
         let node = NodeId::from_public_key(public_key);
         if !self.members.admit(node, Signer::Former) {
             return verified;
         }
-        let by_former = self.former.iter().map(|root| root.verify(certificate, public_key));
+        let by_former = self
+            .former
+            .iter()
+            .map(|root| root.verify(certificate, public_key));
         let unknown = Err(CertificateError::NotIssuedHere);
         match by_former.into_iter().find(|verified| *verified != unknown) {
             Some(by_former) => by_former,
-            None if self.members.admit(node, Signer::Unknown) => self.newest.read_unverified(certificate, public_key),
+            None if self.members.admit(node, Signer::Unknown) => {
+                self.newest.read_unverified(certificate, public_key)
+            }
             None => unknown,
         }
     }
@@ -85,7 +109,9 @@ impl Trust {
     pub fn still_admits(&self, certificate: &Certificate, now: WallTime) -> bool {
         let is_newest = certificate.granted.key_generation == self.newest.key_generation();
         certificate.cluster == self.cluster()
-            && self.members.may_stay(certificate.node, is_newest, certificate.expires, now)
+            && self
+                .members
+                .may_stay(certificate.node, is_newest, certificate.expires, now)
     }
 }
 
@@ -108,20 +134,38 @@ mod tests {
 
     impl KeyGeneration {
         fn issue(&self, node: &NodeKey, role: Role) -> Vec<u8> {
-            let secrets = ClusterSecrets::open(&self.cluster.sealed, &self.key, self.cluster.id).unwrap();
+            let secrets =
+                ClusterSecrets::open(&self.cluster.sealed, &self.key, self.cluster.id).unwrap();
             let root = Root::from_pem(&self.cluster.root_pem).unwrap();
-            let granted = RoleGrant { role, index: 9, key_generation: root.key_generation() };
-            secrets.issue(&root, &node.public_key(), granted, (NOW, CERTIFICATE_DEFAULT)).unwrap()
+            let granted = RoleGrant {
+                role,
+                index: 9,
+                key_generation: root.key_generation(),
+            };
+            secrets
+                .issue(
+                    &root,
+                    &node.public_key(),
+                    granted,
+                    (NOW, CERTIFICATE_DEFAULT),
+                )
+                .unwrap()
         }
     }
 
-    fn replicated_trust(cluster: &ClusterObject, listed: &[(&NodeKey, Role)]) -> shoal_control::core::Trust {
+    fn replicated_trust(
+        cluster: &ClusterObject,
+        listed: &[(&NodeKey, Role)],
+    ) -> shoal_control::core::Trust {
         shoal_control::core::Trust {
             level: Default::default(),
             key_generation: cluster.key_generation,
             root_pem: cluster.root_pem.clone(),
             former_roots: cluster.former_roots.clone(),
-            listed: listed.iter().map(|(key, role)| (key.node_id(), *role)).collect(),
+            listed: listed
+                .iter()
+                .map(|(key, role)| (key.node_id(), *role))
+                .collect(),
         }
     }
 
@@ -129,37 +173,98 @@ mod tests {
     fn a_former_root_admits_only_listed_members() {
         let [me, member, stranger] = [(); 3].map(|()| NodeKey::generate());
         let (membership, cluster) = create_cluster(&me, &Default::default(), NOW).unwrap();
-        let first = KeyGeneration { key: membership.manager_key.clone().unwrap(), cluster };
+        let first = KeyGeneration {
+            key: membership.manager_key.clone().unwrap(),
+            cluster,
+        };
         let managers = [(me.node_id(), Some(me.public_key()))].into();
         let next = rotate_keys(&first.cluster, Some(&first.key), &managers, NOW).unwrap();
-        let second = KeyGeneration { key: ManagerKey::sealed_to(&me, &next).unwrap().unwrap(), cluster: next };
-        assert_eq!(Root::from_pem(&second.cluster.root_pem).unwrap().cluster(), first.cluster.id, "it is the same one");
+        let second = KeyGeneration {
+            key: ManagerKey::sealed_to(&me, &next).unwrap().unwrap(),
+            cluster: next,
+        };
+        assert_eq!(
+            Root::from_pem(&second.cluster.root_pem).unwrap().cluster(),
+            first.cluster.id,
+            "it is the same one"
+        );
 
         // Before the change, everyone with a certificate of the present root is admitted.
-        let before =
-            Trust::from_state(&membership, &replicated_trust(&first.cluster, &[(&member, Role::Worker)])).unwrap();
+        let before = Trust::from_state(
+            &membership,
+            &replicated_trust(&first.cluster, &[(&member, Role::Worker)]),
+        )
+        .unwrap();
         let old = |key| first.issue(key, Role::Manager);
-        assert!(before.verify(&old(&stranger), &stranger.public_key(), NOW).is_ok());
+        assert!(
+            before
+                .verify(&old(&stranger), &stranger.public_key(), NOW)
+                .is_ok()
+        );
         // With a certificate of an unknown root, only nodes known as managers are admitted, with the role in their
         // records.
         let new = |key| second.issue(key, Role::Manager);
         let refused = Err(CertificateError::NotIssuedHere);
-        assert_eq!(before.verify(&new(&stranger), &stranger.public_key(), NOW), refused);
-        assert_eq!(before.verify(&new(&member), &member.public_key(), NOW), refused, "a worker is not enough");
-        let before =
-            Trust::from_state(&membership, &replicated_trust(&first.cluster, &[(&member, Role::Manager)])).unwrap();
-        let unknown = before.verify(&new(&member), &member.public_key(), NOW).unwrap();
-        assert_eq!((unknown.granted.key_generation, unknown.node), (0, member.node_id()));
-        assert_eq!(before.verify(&new(&member), &stranger.public_key(), NOW), refused, "another one's certificate");
+        assert_eq!(
+            before.verify(&new(&stranger), &stranger.public_key(), NOW),
+            refused
+        );
+        assert_eq!(
+            before.verify(&new(&member), &member.public_key(), NOW),
+            refused,
+            "a worker is not enough"
+        );
+        let before = Trust::from_state(
+            &membership,
+            &replicated_trust(&first.cluster, &[(&member, Role::Manager)]),
+        )
+        .unwrap();
+        let unknown = before
+            .verify(&new(&member), &member.public_key(), NOW)
+            .unwrap();
+        assert_eq!(
+            (unknown.granted.key_generation, unknown.node),
+            (0, member.node_id())
+        );
+        assert_eq!(
+            before.verify(&new(&member), &stranger.public_key(), NOW),
+            refused,
+            "another one's certificate"
+        );
 
         // After the change, certificates of the former root admit only listed members.
-        let after =
-            Trust::from_state(&membership, &replicated_trust(&second.cluster, &[(&member, Role::Worker)])).unwrap();
-        assert_eq!(after.verify(&old(&stranger), &stranger.public_key(), NOW), refused);
-        assert_eq!(after.verify(&old(&member), &member.public_key(), NOW).unwrap().granted.key_generation, 1);
-        assert_eq!(after.verify(&new(&stranger), &stranger.public_key(), NOW).unwrap().granted.key_generation, 2);
+        let after = Trust::from_state(
+            &membership,
+            &replicated_trust(&second.cluster, &[(&member, Role::Worker)]),
+        )
+        .unwrap();
+        assert_eq!(
+            after.verify(&old(&stranger), &stranger.public_key(), NOW),
+            refused
+        );
+        assert_eq!(
+            after
+                .verify(&old(&member), &member.public_key(), NOW)
+                .unwrap()
+                .granted
+                .key_generation,
+            1
+        );
+        assert_eq!(
+            after
+                .verify(&new(&stranger), &stranger.public_key(), NOW)
+                .unwrap()
+                .granted
+                .key_generation,
+            2
+        );
         let ended = WallTime(NOW.0 + 91 * 86_400 * 1_000_000_000);
-        assert!(after.verify(&old(&member), &member.public_key(), ended).is_ok(), "a member is known without it");
+        assert!(
+            after
+                .verify(&old(&member), &member.public_key(), ended)
+                .is_ok(),
+            "a member is known without it"
+        );
         let of_stranger = after.verify(&new(&stranger), &stranger.public_key(), ended);
         assert!(matches!(of_stranger, Err(CertificateError::Expired(_))));
 
@@ -167,12 +272,25 @@ mod tests {
         let link = |key: &NodeKey, key_generation| Certificate {
             node: key.node_id(),
             cluster: first.cluster.id,
-            granted: RoleGrant { role: Role::Manager, index: 9, key_generation },
+            granted: RoleGrant {
+                role: Role::Manager,
+                index: 9,
+                key_generation,
+            },
             expires: WallTime(NOW.0 + 1),
         };
-        assert!(after.still_admits(&link(&member, 1), NOW) && !after.still_admits(&link(&stranger, 1), NOW));
-        assert!(after.still_admits(&link(&stranger, 2), NOW) && !after.still_admits(&link(&stranger, 2), ended));
-        assert!(after.still_admits(&link(&member, 2), ended), "its clock or this one may be wrong");
+        assert!(
+            after.still_admits(&link(&member, 1), NOW)
+                && !after.still_admits(&link(&stranger, 1), NOW)
+        );
+        assert!(
+            after.still_admits(&link(&stranger, 2), NOW)
+                && !after.still_admits(&link(&stranger, 2), ended)
+        );
+        assert!(
+            after.still_admits(&link(&member, 2), ended),
+            "its clock or this one may be wrong"
+        );
     }
 
     #[test]
@@ -185,7 +303,11 @@ mod tests {
             state.root_pem = text;
             let trust = Trust::from_state(&membership, &state).unwrap();
             assert_eq!(trust.newest(), &membership.root().unwrap());
-            assert!(trust.verify(&membership.certificate, &me.public_key(), NOW).is_ok());
+            assert!(
+                trust
+                    .verify(&membership.certificate, &me.public_key(), NOW)
+                    .is_ok()
+            );
         }
     }
 }

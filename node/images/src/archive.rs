@@ -2,8 +2,9 @@
 
 pub use self::compression::decompress;
 pub use self::pack::{
-    Change, ChangeKind, FrozenChanges, Snapshot, find_changed, has_reflinks, is_gone, open_beneath, pack, pack_changes,
-    pack_changes_unbounded, pack_directory, pack_entry, pack_layer, scratch_file,
+    Change, ChangeKind, FrozenChanges, Snapshot, find_changed, has_reflinks, is_gone, open_beneath,
+    pack, pack_changes, pack_changes_unbounded, pack_directory, pack_entry, pack_layer,
+    scratch_file,
 };
 pub use self::reader::{ForwardSeek, read_entries};
 pub use self::stream::{TarStream, blocking_reader, stream_from_writer};

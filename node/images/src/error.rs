@@ -26,7 +26,10 @@ pub enum ImageError {
 impl ImageError {
     /// Returns the error for a disk operation that failed.
     pub fn io(what: &str, error: impl Into<io::Error>) -> Self {
-        Self::Io { what: what.to_owned(), source: error.into() }
+        Self::Io {
+            what: what.to_owned(),
+            source: error.into(),
+        }
     }
 
     /// Returns the error for an archive that cannot be read. If the system reports no error, the content of the archive

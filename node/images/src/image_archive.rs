@@ -73,20 +73,34 @@ impl ImageArchive {
             name_bytes += entry.path().len() + entry.link().len();
             if members.len() >= MEMBERS_MAX || name_bytes > NAMES_BYTES_MAX {
                 let limits = format!("{MEMBERS_MAX} members, or {NAMES_BYTES_MAX} bytes of names");
-                return Err(ImageError::Invalid(format!("archive has more than {limits}")));
+                return Err(ImageError::Invalid(format!(
+                    "archive has more than {limits}"
+                )));
             }
             let name = resolve_path("", &String::from_utf8_lossy(entry.path()));
             match entry.kind() {
                 EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
                     let offset = entry.position().ok_or_else(|| {
                         let remedy = "make the archive without tar's option --sparse";
-                        ImageError::Invalid(format!("{name} of the archive is a sparse file: {remedy}"))
+                        ImageError::Invalid(format!(
+                            "{name} of the archive is a sparse file: {remedy}"
+                        ))
                     })?;
-                    members.insert(name, Member::File { offset, bytes: entry.size() });
+                    members.insert(
+                        name,
+                        Member::File {
+                            offset,
+                            bytes: entry.size(),
+                        },
+                    );
                 }
                 // Older engines store a layer that several images share once, and link to it.
                 kind @ (EntryType::Symlink | EntryType::Link) => {
-                    let from = if kind == EntryType::Symlink { &*name } else { "" };
+                    let from = if kind == EntryType::Symlink {
+                        &*name
+                    } else {
+                        ""
+                    };
                     let target = resolve_path(from, &String::from_utf8_lossy(entry.link()));
                     members.insert(name, Member::Link(target));
                 }
@@ -94,7 +108,12 @@ impl ImageArchive {
             }
             Ok(())
         })?;
-        Ok(Self { file, members, blobs: BTreeMap::new(), read: Cell::new(0) })
+        Ok(Self {
+            file,
+            members,
+            blobs: BTreeMap::new(),
+            read: Cell::new(0),
+        })
     }
 
     /// Adds blobs that are in separate files.
@@ -119,14 +138,18 @@ impl ImageArchive {
             ));
         };
         if images.is_empty() {
-            return Err(ImageError::Invalid("the archive holds no image for this node's platform".to_owned()));
+            return Err(ImageError::Invalid(
+                "the archive holds no image for this node's platform".to_owned(),
+            ));
         }
         Ok(images)
     }
 
     /// Opens a layer and decompresses it.
     pub fn layer(&self, name: &str) -> Result<Box<dyn Read + '_>, ImageError> {
-        decompress(self.member(name)?).map(|(_, layer)| layer).map_err(ImageError::archive)
+        decompress(self.member(name)?)
+            .map(|(_, layer)| layer)
+            .map_err(ImageError::archive)
     }
 
     fn docker_images(&self) -> Result<Vec<ArchivedImage>, ImageError> {
@@ -139,7 +162,9 @@ impl ImageArchive {
         }
         let entries: Vec<Entry> = self.document("manifest.json", None)?;
         if entries.len() > IMAGES_MAX {
-            return Err(ImageError::Invalid(format!("archive has more than {IMAGES_MAX} images")));
+            return Err(ImageError::Invalid(format!(
+                "archive has more than {IMAGES_MAX} images"
+            )));
         }
         let image = |entry: Entry| {
             // A file in `blobs/` must match the digest in its name. Other files are not verified, even if their names
@@ -147,7 +172,12 @@ impl ImageArchive {
             let digest = entry.config.strip_prefix("blobs/sha256/");
             let config = self.bytes(&entry.config, digest)?;
             let references = entry.repo_tags.unwrap_or_default();
-            Ok(ArchivedImage { references, digests: Vec::new(), config, layers: entry.layers.unwrap_or_default() })
+            Ok(ArchivedImage {
+                references,
+                digests: Vec::new(),
+                config,
+                layers: entry.layers.unwrap_or_default(),
+            })
         };
         entries.into_iter().map(image).collect()
     }
@@ -162,7 +192,9 @@ impl ImageArchive {
     ) -> Result<(), ImageError> {
         for annotated in &index.manifests {
             if images.len() >= IMAGES_MAX {
-                return Err(ImageError::Invalid(format!("archive has more than {IMAGES_MAX} images")));
+                return Err(ImageError::Invalid(format!(
+                    "archive has more than {IMAGES_MAX} images"
+                )));
             }
             let entry = &annotated.descriptor;
             let fits = entry.platform.is_none() || entry.matches_this_platform();
@@ -171,7 +203,9 @@ impl ImageArchive {
             if !fits || !self.members.contains_key(&name) {
                 continue;
             }
-            let references = annotated.reference().map_or_else(|| inherited.to_vec(), |reference| vec![reference]);
+            let references = annotated
+                .reference()
+                .map_or_else(|| inherited.to_vec(), |reference| vec![reference]);
             let digest = digest_hex(entry)?;
             let digests = [parent_digests, std::slice::from_ref(&entry.digest)].concat();
             if entry.media_type.contains("index") || entry.media_type.contains("manifest.list") {
@@ -188,34 +222,54 @@ impl ImageArchive {
             images.push(ArchivedImage {
                 references,
                 digests,
-                config: self.bytes(&blob_path(&manifest.config)?, Some(digest_hex(&manifest.config)?))?,
-                layers: manifest.layers.iter().map(blob_path).collect::<Result<_, _>>()?,
+                config: self.bytes(
+                    &blob_path(&manifest.config)?,
+                    Some(digest_hex(&manifest.config)?),
+                )?,
+                layers: manifest
+                    .layers
+                    .iter()
+                    .map(blob_path)
+                    .collect::<Result<_, _>>()?,
             });
         }
         Ok(())
     }
 
-    fn document<T: for<'a> Deserialize<'a>>(&self, name: &str, digest: Option<&str>) -> Result<T, ImageError> {
-        serde_json::from_slice(&self.bytes(name, digest)?)
-            .map_err(|error| ImageError::Invalid(format!("failed to parse {name} of the archive: {error}")))
+    fn document<T: for<'a> Deserialize<'a>>(
+        &self,
+        name: &str,
+        digest: Option<&str>,
+    ) -> Result<T, ImageError> {
+        serde_json::from_slice(&self.bytes(name, digest)?).map_err(|error| {
+            ImageError::Invalid(format!("failed to parse {name} of the archive: {error}"))
+        })
     }
 
     /// Reads a small member. Checks its digest if that is known.
     fn bytes(&self, name: &str, digest: Option<&str>) -> Result<Vec<u8>, ImageError> {
         let mut bytes = Vec::new();
-        self.member(name)?.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(ImageError::archive)?;
+        self.member(name)?
+            .take(DOCUMENT_BYTES_MAX + 1)
+            .read_to_end(&mut bytes)
+            .map_err(ImageError::archive)?;
         if bytes.len() as u64 > DOCUMENT_BYTES_MAX {
-            return Err(ImageError::Invalid(format!("{name} of the archive exceeds {DOCUMENT_BYTES_MAX} bytes")));
+            return Err(ImageError::Invalid(format!(
+                "{name} of the archive exceeds {DOCUMENT_BYTES_MAX} bytes"
+            )));
         }
         self.read.set(self.read.get() + bytes.len() as u64);
         if self.read.get() > DOCUMENTS_BYTES_MAX {
-            let limit =
-                format!("the archive names more than {DOCUMENTS_BYTES_MAX} bytes of configurations and manifests");
+            let limit = format!(
+                "the archive names more than {DOCUMENTS_BYTES_MAX} bytes of configurations and manifests"
+            );
             return Err(ImageError::Invalid(limit));
         }
         match digest {
             Some(digest) if !digest.eq_ignore_ascii_case(&hex::encode(Sha256::digest(&bytes))) => {
-                Err(ImageError::Invalid(format!("{name} of the archive does not match its digest")))
+                Err(ImageError::Invalid(format!(
+                    "{name} of the archive does not match its digest"
+                )))
             }
             _ => Ok(bytes),
         }
@@ -225,24 +279,37 @@ impl ImageArchive {
         let path = resolve_path("", name);
         let mut name = &*path;
         if let Some(TempFile { file, .. }) = self.blobs.get(name).map(|member| &**member) {
-            return Ok(Section { file, offset: 0, end: file.metadata().map_err(ImageError::archive)?.len() });
+            return Ok(Section {
+                file,
+                offset: 0,
+                end: file.metadata().map_err(ImageError::archive)?.len(),
+            });
         }
         for _ in 0..=LINKS_MAX {
             match self.members.get(name) {
                 Some(Member::File { offset, bytes }) => {
-                    return Ok(Section { file: &self.file, offset: *offset, end: offset.saturating_add(*bytes) });
+                    return Ok(Section {
+                        file: &self.file,
+                        offset: *offset,
+                        end: offset.saturating_add(*bytes),
+                    });
                 }
                 Some(Member::Link(target)) => name = target,
                 None => return Err(ImageError::Invalid(format!("the archive lacks {name}"))),
             }
         }
-        Err(ImageError::Invalid("the archive has too many levels of links".to_owned()))
+        Err(ImageError::Invalid(
+            "the archive has too many levels of links".to_owned(),
+        ))
     }
 }
 
 /// Resolves a member's path or a link's target lexically, so the result never leaves the archive.
 fn resolve_path(name: &str, target: &str) -> String {
-    let folder = name.rsplit_once('/').filter(|_| !target.starts_with('/')).map_or("", |(folder, _)| folder);
+    let folder = name
+        .rsplit_once('/')
+        .filter(|_| !target.starts_with('/'))
+        .map_or("", |(folder, _)| folder);
     let mut parts: Vec<&str> = folder.split('/').filter(|part| !part.is_empty()).collect();
     for part in target.split('/') {
         match part {
@@ -265,7 +332,9 @@ struct Section<'a> {
 
 impl Read for Section<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let length = usize::try_from(self.end - self.offset).unwrap_or(usize::MAX).min(buffer.len());
+        let length = usize::try_from(self.end - self.offset)
+            .unwrap_or(usize::MAX)
+            .min(buffer.len());
         let count = self.file.read_at(&mut buffer[..length], self.offset)?;
         self.offset += count as u64;
         Ok(count)
@@ -290,7 +359,11 @@ fn digest_hex(Descriptor { digest, .. }: &Descriptor) -> Result<&str, ImageError
     digest
         .strip_prefix("sha256:")
         .filter(|digits| digits.len() == 64 && digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
-        .ok_or_else(|| ImageError::Invalid(format!("the archive has a digest that is not SHA-256: {digest}")))
+        .ok_or_else(|| {
+            ImageError::Invalid(format!(
+                "the archive has a digest that is not SHA-256: {digest}"
+            ))
+        })
 }
 
 /// Returns the name of the member that has a blob.
@@ -303,8 +376,10 @@ impl AnnotatedDescriptor {
     /// which names no image.
     fn reference(&self) -> Option<String> {
         let containerd = self.annotations.get("io.containerd.image.name");
-        let standard =
-            self.annotations.get("org.opencontainers.image.ref.name").filter(|name| name.contains(['/', ':']));
+        let standard = self
+            .annotations
+            .get("org.opencontainers.image.ref.name")
+            .filter(|name| name.contains(['/', ':']));
         containerd.or(standard).cloned()
     }
 }
@@ -323,7 +398,10 @@ mod tests {
         for (count, fits) in [(2, true), (200, false)] {
             let manifest = format!("[{}]", vec![entry; count].join(","));
             let mut builder = tar::Builder::new(tempfile::tempfile().unwrap());
-            for (name, bytes) in [("config", &config[..]), ("manifest.json", manifest.as_bytes())] {
+            for (name, bytes) in [
+                ("config", &config[..]),
+                ("manifest.json", manifest.as_bytes()),
+            ] {
                 let mut header = tar::Header::new_ustar();
                 header.set_size(bytes.len() as u64);
                 builder.append_data(&mut header, name, bytes).unwrap();
@@ -331,7 +409,11 @@ mod tests {
             let mut file = builder.into_inner().unwrap();
             file.flush().unwrap();
             file.rewind().unwrap();
-            assert_eq!(ImageArchive::open(file).unwrap().images().is_ok(), fits, "{count}");
+            assert_eq!(
+                ImageArchive::open(file).unwrap().images().is_ok(),
+                fits,
+                "{count}"
+            );
         }
     }
 

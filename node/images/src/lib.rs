@@ -6,7 +6,9 @@
 pub use self::error::ImageError;
 pub use self::info::{ImageDetails, ImageInfo, NewImage, RemovedImage};
 pub use self::manifest::platform_architecture;
-pub use self::pull::{LayerPeers, LayerStage, LayerState, PULL_TIMEOUT, PullError, PullState, Puller, sum_progress};
+pub use self::pull::{
+    LayerPeers, LayerStage, LayerState, PULL_TIMEOUT, PullError, PullState, Puller, sum_progress,
+};
 pub use self::push::{PushError, PushStep, push};
 pub use self::registry::http;
 pub use self::store::{ARCHIVE_BYTES_MAX, ContainerUsage, Image, ImageStore};

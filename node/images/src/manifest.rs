@@ -13,7 +13,12 @@ pub(crate) const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
 pub(crate) const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
 /// Types of configurations that old versions of Docker and of registries wrote. Source: Moby, `defaultImageTypes`.
-const LEGACY_CONFIG_TYPES: [&str; 4] = ["", "application/octet-stream", "application/json", "text/html"];
+const LEGACY_CONFIG_TYPES: [&str; 4] = [
+    "",
+    "application/octet-stream",
+    "application/json",
+    "text/html",
+];
 
 /// Upper bound on the layers or images in a manifest or index; those with more are refused.
 const ENTRIES_MAX: usize = 1000;
@@ -85,7 +90,9 @@ pub fn platform_architecture() -> &'static str {
 impl Descriptor {
     /// Returns true if the image is for this machine's platform.
     pub(crate) fn matches_this_platform(&self) -> bool {
-        let fits = |platform: &PlatformName| platform.os == "linux" && platform.architecture == platform_architecture();
+        let fits = |platform: &PlatformName| {
+            platform.os == "linux" && platform.architecture == platform_architecture()
+        };
         self.platform.as_ref().is_some_and(fits)
     }
 }
@@ -94,9 +101,19 @@ impl Index {
     /// Returns the image for this machine's platform, or else one for which no platform is stated. Of several variants
     /// of a platform it is the lowest, as that runs on every machine of the platform.
     pub fn for_this_platform(&self) -> Option<&Descriptor> {
-        let named = self.manifests.iter().filter(|entry| entry.matches_this_platform());
-        let variant = |entry: &&Descriptor| entry.platform.as_ref().and_then(|platform| platform.variant.clone());
-        named.min_by_key(variant).or_else(|| self.manifests.iter().find(|entry| entry.platform.is_none()))
+        let named = self
+            .manifests
+            .iter()
+            .filter(|entry| entry.matches_this_platform());
+        let variant = |entry: &&Descriptor| {
+            entry
+                .platform
+                .as_ref()
+                .and_then(|platform| platform.variant.clone())
+        };
+        named
+            .min_by_key(variant)
+            .or_else(|| self.manifests.iter().find(|entry| entry.platform.is_none()))
     }
 }
 
@@ -116,26 +133,38 @@ pub(crate) fn parse(bytes: &[u8], media_type: &str) -> Result<(Document, String)
             "it answers with a web page in place of a manifest: a proxy or a login may be in between".to_owned()
         );
     }
-    let any: RawDocument =
-        serde_json::from_slice(bytes).map_err(|error| format!("failed to parse the manifest: {error}"))?;
+    let any: RawDocument = serde_json::from_slice(bytes)
+        .map_err(|error| format!("failed to parse the manifest: {error}"))?;
     if any.schema_version == Some(1) {
         return Err("the image has a manifest of Docker's schema 1, which is no longer supported: pull it with Docker 27 or older, \
                     and push it again"
             .to_owned());
     }
-    let declared_type =
-        any.media_type.unwrap_or_else(|| media_type.split(';').next().unwrap_or_default().trim().to_owned());
+    let declared_type = any.media_type.unwrap_or_else(|| {
+        media_type
+            .split(';')
+            .next()
+            .unwrap_or_default()
+            .trim()
+            .to_owned()
+    });
     // Plain web servers send arbitrary content types, so the content decides.
     let typed = |words: [&str; 2], otherwise: &str| {
-        if words.iter().any(|word| declared_type.contains(word)) { declared_type.clone() } else { otherwise.to_owned() }
+        if words.iter().any(|word| declared_type.contains(word)) {
+            declared_type.clone()
+        } else {
+            otherwise.to_owned()
+        }
     };
     let (document, media_type) = match (any.manifests, any.config, any.layers) {
-        (Some(manifests), None, None) => {
-            (Document::Index(Index { manifests }), typed(["image.index", "manifest.list"], INDEX_TYPE))
-        }
-        (None, Some(config), Some(layers)) => {
-            (Document::Manifest(Manifest { config, layers }), typed(["image.manifest", "manifest.v2"], MANIFEST_TYPE))
-        }
+        (Some(manifests), None, None) => (
+            Document::Index(Index { manifests }),
+            typed(["image.index", "manifest.list"], INDEX_TYPE),
+        ),
+        (None, Some(config), Some(layers)) => (
+            Document::Manifest(Manifest { config, layers }),
+            typed(["image.manifest", "manifest.v2"], MANIFEST_TYPE),
+        ),
         _ => return Err("it is neither an image nor an index of images".to_owned()),
     };
     let named: Vec<&Descriptor> = match &document {
@@ -146,7 +175,10 @@ pub(crate) fn parse(bytes: &[u8], media_type: &str) -> Result<(Document, String)
         return Err(format!("the manifest has more than {ENTRIES_MAX} entries"));
     }
     match named.iter().find(|entry| !is_digest(&entry.digest)) {
-        Some(entry) => Err(format!("the manifest has a digest that is not SHA-256: '{}'", entry.digest)),
+        Some(entry) => Err(format!(
+            "the manifest has a digest that is not SHA-256: '{}'",
+            entry.digest
+        )),
         None => Ok((document, media_type)),
     }
 }
@@ -157,14 +189,19 @@ impl Manifest {
         let config = &self.config.media_type;
         let is_image = config.contains("image.config") || config.contains("container.image");
         if !is_image && !LEGACY_CONFIG_TYPES.contains(&config.as_str()) {
-            return Err(format!("it is not an image: its configuration is of the type {config}"));
+            return Err(format!(
+                "it is not an image: its configuration is of the type {config}"
+            ));
         }
         let is_tar = |name: &str| {
             let endings = ["tar", "gzip", "tar.gz", "zstd", "tar.zst", "octet-stream"];
             name.is_empty() || endings.iter().any(|ending| name.ends_with(ending))
         };
         match self.layers.iter().find(|layer| !is_tar(&layer.media_type)) {
-            Some(layer) => Err(format!("layers of the type {} are not supported", layer.media_type)),
+            Some(layer) => Err(format!(
+                "layers of the type {} are not supported",
+                layer.media_type
+            )),
             None => Ok(()),
         }
     }
@@ -175,7 +212,10 @@ mod tests {
     use super::*;
 
     fn descriptor(digit: char, more: &str) -> String {
-        format!(r#"{{"mediaType":"m","size":1,"digest":"sha256:{}"{more}}}"#, digit.to_string().repeat(64))
+        format!(
+            r#"{{"mediaType":"m","size":1,"digest":"sha256:{}"{more}}}"#,
+            digit.to_string().repeat(64)
+        )
     }
 
     /// Guards against CVE-2021-21285, CVE-2021-41190, CVE-2026-95839: manifests that are malformed, or are two things.
@@ -185,25 +225,48 @@ mod tests {
         let two = descriptor('2', "");
         let many = vec![one.as_str(); ENTRIES_MAX + 1].join(",");
         for (text, want) in [
-            (format!(r#"{{"schemaVersion":2,"config":{one},"layers":[{two}]}}"#), Ok(false)),
-            (format!(r#"{{"schemaVersion":2,"mediaType":"x","manifests":[{one}]}}"#), Ok(true)),
-            (format!(r#"{{"schemaVersion":2,"manifests":[{one}],"config":{one},"layers":[]}}"#), Err("neither")),
-            (format!(r#"{{"schemaVersion":2,"manifests":[{many}]}}"#), Err("more than 1000")),
+            (
+                format!(r#"{{"schemaVersion":2,"config":{one},"layers":[{two}]}}"#),
+                Ok(false),
+            ),
+            (
+                format!(r#"{{"schemaVersion":2,"mediaType":"x","manifests":[{one}]}}"#),
+                Ok(true),
+            ),
+            (
+                format!(r#"{{"schemaVersion":2,"manifests":[{one}],"config":{one},"layers":[]}}"#),
+                Err("neither"),
+            ),
+            (
+                format!(r#"{{"schemaVersion":2,"manifests":[{many}]}}"#),
+                Err("more than 1000"),
+            ),
             (format!(r#"{{"config":{one},"layers":[{two}]}}"#), Ok(false)),
-            (r#"{"schemaVersion":1,"fsLayers":[]}"#.to_owned(), Err("schema 1")),
+            (
+                r#"{"schemaVersion":1,"fsLayers":[]}"#.to_owned(),
+                Err("schema 1"),
+            ),
             (" <!DOCTYPE html>".to_owned(), Err("a web page")),
             (r#"{"schemaVersion":2}"#.to_owned(), Err("neither")),
             (
-                r#"{"schemaVersion":2,"manifests":[{"digest":"sha256:../../x","size":1}]}"#.to_owned(),
+                r#"{"schemaVersion":2,"manifests":[{"digest":"sha256:../../x","size":1}]}"#
+                    .to_owned(),
                 Err("not SHA-256"),
             ),
-            (r#"{"schemaVersion":2,"manifests":[{"digest":"x","size":-1}]}"#.to_owned(), Err("failed to parse")),
+            (
+                r#"{"schemaVersion":2,"manifests":[{"digest":"x","size":-1}]}"#.to_owned(),
+                Err("failed to parse"),
+            ),
             ("[".to_owned(), Err("failed to parse")),
         ] {
             match (parse(text.as_bytes(), "type; charset=x"), want) {
                 (Ok((document, media_type)), Ok(index)) => {
                     assert_eq!(matches!(document, Document::Index(_)), index, "{text}");
-                    assert_eq!(media_type, if index { INDEX_TYPE } else { MANIFEST_TYPE }, "{text}");
+                    assert_eq!(
+                        media_type,
+                        if index { INDEX_TYPE } else { MANIFEST_TYPE },
+                        "{text}"
+                    );
                 }
                 (Err(reason), Err(want)) => assert!(reason.contains(want), "{reason}"),
                 (got, want) => panic!("{got:?} {want:?}"),
@@ -213,25 +276,46 @@ mod tests {
 
     #[test]
     fn the_image_for_this_machine_is_chosen() {
-        let platform =
-            |os: &str, architecture: &str| format!(r#","platform":{{"os":"{os}","architecture":"{architecture}"}}"#);
+        let platform = |os: &str, architecture: &str| {
+            format!(r#","platform":{{"os":"{os}","architecture":"{architecture}"}}"#)
+        };
         let native = descriptor('3', &platform("linux", platform_architecture()));
-        let others = [descriptor('1', &platform("unknown", "unknown")), descriptor('2', &platform("linux", "s390x"))];
+        let others = [
+            descriptor('1', &platform("unknown", "unknown")),
+            descriptor('2', &platform("linux", "s390x")),
+        ];
         let index = |entries: &[&str]| {
-            let text = format!(r#"{{"schemaVersion":2,"manifests":[{}]}}"#, entries.join(","));
-            let Ok((Document::Index(index), _)) = parse(text.as_bytes(), "") else { panic!("{text}") };
+            let text = format!(
+                r#"{{"schemaVersion":2,"manifests":[{}]}}"#,
+                entries.join(",")
+            );
+            let Ok((Document::Index(index), _)) = parse(text.as_bytes(), "") else {
+                panic!("{text}")
+            };
             index.for_this_platform().map(|entry| entry.digest.clone())
         };
-        assert_eq!(index(&[&others[0], &others[1], &native]), Some(format!("sha256:{}", "3".repeat(64))));
+        assert_eq!(
+            index(&[&others[0], &others[1], &native]),
+            Some(format!("sha256:{}", "3".repeat(64)))
+        );
         let variant = |digit, variant: &str| {
-            let platform =
-                platform("linux", platform_architecture()).replace('}', &format!(r#","variant":"{variant}"}}"#));
+            let platform = platform("linux", platform_architecture())
+                .replace('}', &format!(r#","variant":"{variant}"}}"#));
             descriptor(digit, &platform)
         };
-        assert_eq!(index(&[&variant('5', "v3"), &variant('6', "v2")]), Some(format!("sha256:{}", "6".repeat(64))));
-        assert_eq!(index(&[&variant('5', "v3"), &native]), Some(format!("sha256:{}", "3".repeat(64))));
+        assert_eq!(
+            index(&[&variant('5', "v3"), &variant('6', "v2")]),
+            Some(format!("sha256:{}", "6".repeat(64)))
+        );
+        assert_eq!(
+            index(&[&variant('5', "v3"), &native]),
+            Some(format!("sha256:{}", "3".repeat(64)))
+        );
         assert_eq!(index(&[&others[0], &others[1]]), None);
-        assert_eq!(index(&[&others[0], &descriptor('4', "")]), Some(format!("sha256:{}", "4".repeat(64))));
+        assert_eq!(
+            index(&[&others[0], &descriptor('4', "")]),
+            Some(format!("sha256:{}", "4".repeat(64)))
+        );
     }
 
     #[test]
@@ -243,20 +327,42 @@ mod tests {
                 size: 1,
                 platform: None,
             };
-            Manifest { config: one(config), layers: vec![one(layer)] }.check()
+            Manifest {
+                config: one(config),
+                layers: vec![one(layer)],
+            }
+            .check()
         };
         let oci = "application/vnd.oci.image.config.v1+json";
-        assert_eq!(manifest(oci, "application/vnd.oci.image.layer.v1.tar+gzip"), Ok(()));
-        let docker = "application/vnd.docker.container.image.v1+json";
-        assert_eq!(manifest(docker, "application/vnd.docker.image.rootfs.diff.tar.gzip"), Ok(()));
-        assert_eq!(manifest("text/html", "application/vnd.oci.image.layer.v1.tar+zstd"), Ok(()));
         assert_eq!(
-            manifest("application/octet-stream", "application/vnd.docker.image.rootfs.foreign.diff.tar.gzip"),
+            manifest(oci, "application/vnd.oci.image.layer.v1.tar+gzip"),
+            Ok(())
+        );
+        let docker = "application/vnd.docker.container.image.v1+json";
+        assert_eq!(
+            manifest(docker, "application/vnd.docker.image.rootfs.diff.tar.gzip"),
+            Ok(())
+        );
+        assert_eq!(
+            manifest("text/html", "application/vnd.oci.image.layer.v1.tar+zstd"),
+            Ok(())
+        );
+        assert_eq!(
+            manifest(
+                "application/octet-stream",
+                "application/vnd.docker.image.rootfs.foreign.diff.tar.gzip"
+            ),
             Ok(())
         );
         assert!(
-            manifest(oci, "application/vnd.oci.image.layer.v1.tar+gzip+encrypted").unwrap_err().contains("encrypted")
+            manifest(oci, "application/vnd.oci.image.layer.v1.tar+gzip+encrypted")
+                .unwrap_err()
+                .contains("encrypted")
         );
-        assert!(manifest("application/vnd.cncf.helm.config.v1+json", "").unwrap_err().contains("not an image"));
+        assert!(
+            manifest("application/vnd.cncf.helm.config.v1+json", "")
+                .unwrap_err()
+                .contains("not an image")
+        );
     }
 }

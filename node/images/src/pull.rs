@@ -32,7 +32,9 @@ use self::peers::PeerExchange;
 use self::progress::Progress;
 pub use self::progress::{LayerStage, LayerState, PullState, sum_progress};
 use crate::error::ImageError;
-use crate::registry::{Descriptor, Document, InsecureRegistry, Registries, RegistryError, Repository};
+use crate::registry::{
+    Descriptor, Document, InsecureRegistry, Registries, RegistryError, Repository,
+};
 use crate::store::{ARCHIVE_BYTES_MAX, Config, ImageStore};
 
 mod download_cache;
@@ -123,18 +125,31 @@ impl Puller {
 
     /// Pulls an image, or waits for the pull of it that is in progress.
     #[cfg(test)]
-    pub async fn pull(self: &Arc<Self>, image: &str, auth: Option<&RegistryAuth>) -> Result<(), PullError> {
+    pub async fn pull(
+        self: &Arc<Self>,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<(), PullError> {
         let (_, end) = self.start(image, auth)?;
         end.await
     }
 
     /// Starts to pull an image, or joins the pull of it that is in progress.
-    pub fn start(self: &Arc<Self>, image: &str, auth: Option<&RegistryAuth>) -> Result<PullHandle, PullError> {
-        let reference = Reference::parse(image).ok_or_else(|| RegistryError::Name(image.to_owned()))?;
+    pub fn start(
+        self: &Arc<Self>,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<PullHandle, PullError> {
+        let reference =
+            Reference::parse(image).ok_or_else(|| RegistryError::Name(image.to_owned()))?;
         let reference = reference.with_default_tag();
         let key = (reference.to_string(), fingerprint(auth));
         let mut running = self.running.lock();
-        running.retain(|_, (_, future)| future.upgrade().is_some_and(|future| future.peek().is_none()));
+        running.retain(|_, (_, future)| {
+            future
+                .upgrade()
+                .is_some_and(|future| future.peek().is_none())
+        });
         if let Some((state, future)) = running.get(&key)
             && let Some(future) = future.upgrade()
         {
@@ -145,9 +160,11 @@ impl Puller {
         let progress = Progress::default();
         let state = progress.watch();
         // Spawned, so that the pull continues while its caller is not polling it.
-        let work = tokio::spawn(async move { this.run(&reference, auth.as_ref(), &progress).await });
-        let future = AbortOnDropHandle::new(work)
-            .map(|result| result.unwrap_or_else(|error| Err(failed(io::Error::other(error)).into())));
+        let work =
+            tokio::spawn(async move { this.run(&reference, auth.as_ref(), &progress).await });
+        let future = AbortOnDropHandle::new(work).map(|result| {
+            result.unwrap_or_else(|error| Err(failed(io::Error::other(error)).into()))
+        });
         let future = future.boxed().shared();
         running.extend(future.downgrade().map(|weak| (key, (state.clone(), weak))));
         Ok((state, future))
@@ -168,9 +185,12 @@ impl Puller {
                 return Err(PullError::Store(error));
             }
             let nodes = self.peer_exchange.peers_for(&reference.to_string()).await;
-            self.download_and_store(image, nodes, &mut repository, progress).await
+            self.download_and_store(image, nodes, &mut repository, progress)
+                .await
         };
-        let pulled = tokio::time::timeout(PULL_TIMEOUT, pull).await.unwrap_or(Err(PullError::TimedOut));
+        let pulled = tokio::time::timeout(PULL_TIMEOUT, pull)
+            .await
+            .unwrap_or(Err(PullError::TimedOut));
         match &pulled {
             Ok(()) => tracing::info!(image = %reference, "pulled an image"),
             Err(error) => {
@@ -189,7 +209,14 @@ impl Puller {
         repository: &mut Repository<'_>,
         progress: &Progress,
     ) -> Result<(), PullError> {
-        let RemoteImage { manifest_digest, digest, source, layers, diff_ids, layout } = image;
+        let RemoteImage {
+            manifest_digest,
+            digest,
+            source,
+            layers,
+            diff_ids,
+            layout,
+        } = image;
         let archive = self.images.temp_file()?;
 
         layout.write(&archive.file).map_err(failed)?;
@@ -197,10 +224,17 @@ impl Puller {
         let mut pending = Vec::new();
         let mut present = Vec::new();
         // A user who pulls an image again gets the tar-split data that version 0.1 did not write, if there is room.
-        let is_repeated = diff_ids.iter().all(|diff_id| self.images.has_layer(diff_id));
+        let is_repeated = diff_ids
+            .iter()
+            .all(|diff_id| self.images.has_layer(diff_id));
         for (layer, diff_id) in layers.iter().zip(&diff_ids) {
-            let needs_tar_split = is_repeated && layer.size < self.images.free_bytes() / DISK_SPACE_FACTOR;
-            let pin = if needs_tar_split { self.images.pin_exportable(diff_id) } else { self.images.pin(diff_id) };
+            let needs_tar_split =
+                is_repeated && layer.size < self.images.free_bytes() / DISK_SPACE_FACTOR;
+            let pin = if needs_tar_split {
+                self.images.pin_exportable(diff_id)
+            } else {
+                self.images.pin(diff_id)
+            };
             if let Some(pin) = pin {
                 progress.set(&layer.digest, LayerStage::Present);
                 present.push((diff_id, pin));
@@ -215,19 +249,28 @@ impl Puller {
             blobs.insert(blob_path(&layer.blob.digest), file);
         }
         let images = Arc::clone(&self.images);
-        let loaded = tokio::task::spawn_blocking(move || images.load_with_blobs(archive, &blobs, Some(&source))).await;
+        let loaded = tokio::task::spawn_blocking(move || {
+            images.load_with_blobs(archive, &blobs, Some(&source))
+        })
+        .await;
         match loaded.map_err(|error| failed(io::Error::other(error)))? {
             Ok(_) => {
                 progress.finish();
-                self.downloads.forget(repository.registry(), pending.iter().map(|layer| layer.blob));
+                self.downloads.forget(
+                    repository.registry(),
+                    pending.iter().map(|layer| layer.blob),
+                );
                 Ok(())
             }
             Err(error) => {
                 let error = Arc::new(error);
                 // The content is at fault, unless a layer that was there has been removed in the meantime.
-                let is_complete = present.iter().all(|(diff_id, _)| self.images.has_layer(diff_id));
+                let is_complete = present
+                    .iter()
+                    .all(|(diff_id, _)| self.images.has_layer(diff_id));
                 if is_complete && matches!(*error, ImageError::Invalid(_)) {
-                    self.failures.insert(&manifest_digest, &error, Instant::now());
+                    self.failures
+                        .insert(&manifest_digest, &error, Instant::now());
                 }
                 Err(PullError::Store(error))
             }
@@ -249,8 +292,14 @@ struct RemoteImage {
 
 impl RemoteImage {
     /// Fetches the manifest and the configuration of the image for this machine.
-    async fn fetch(repository: &mut Repository<'_>, reference: &Reference) -> Result<Self, PullError> {
-        let invalid = |reason: String| RegistryError::Invalid { registry: reference.registry().to_owned(), reason };
+    async fn fetch(
+        repository: &mut Repository<'_>,
+        reference: &Reference,
+    ) -> Result<Self, PullError> {
+        let invalid = |reason: String| RegistryError::Invalid {
+            registry: reference.registry().to_owned(),
+            reason,
+        };
         let mut layout = Layout::default();
         let (root, mut document, bytes) = repository.manifest(reference.version()).await?;
         layout.add(&root.digest, bytes);
@@ -260,7 +309,10 @@ impl RemoteImage {
             let index = match document {
                 Document::Manifest(manifest) => break manifest,
                 Document::Index(_) if indexes == INDEX_DEPTH_MAX => {
-                    return Err(invalid(format!("image index is nested deeper than {INDEX_DEPTH_MAX} levels")).into());
+                    return Err(invalid(format!(
+                        "image index is nested deeper than {INDEX_DEPTH_MAX} levels"
+                    ))
+                    .into());
                 }
                 Document::Index(index) => index,
             };
@@ -276,30 +328,49 @@ impl RemoteImage {
             (manifest_digest, document) = (descriptor.digest, inner);
         };
         manifest.check().map_err(invalid)?;
-        let bytes = manifest.layers.iter().fold(0u64, |sum, layer| sum.saturating_add(layer.size));
+        let bytes = manifest
+            .layers
+            .iter()
+            .fold(0u64, |sum, layer| sum.saturating_add(layer.size));
         if bytes > ARCHIVE_BYTES_MAX {
-            return Err(invalid(format!("the image of {bytes} bytes exceeds {ARCHIVE_BYTES_MAX} bytes")).into());
+            return Err(invalid(format!(
+                "the image of {bytes} bytes exceeds {ARCHIVE_BYTES_MAX} bytes"
+            ))
+            .into());
         }
         let config = repository.document(&manifest.config).await?;
-        let parsed: Config = serde_json::from_slice(&config)
-            .map_err(|error| invalid(format!("failed to parse the image configuration: {error}")))?;
+        let parsed: Config = serde_json::from_slice(&config).map_err(|error| {
+            invalid(format!("failed to parse the image configuration: {error}"))
+        })?;
         layout.add(&manifest.config.digest, config);
         let diff_ids = parsed.diff_ids().to_vec();
         if diff_ids.len() != manifest.layers.len() {
             let named = diff_ids.len();
             let present = manifest.layers.len();
-            return Err(invalid(format!("the image names {named} layers, its manifest {present}")).into());
+            return Err(invalid(format!(
+                "the image names {named} layers, its manifest {present}"
+            ))
+            .into());
         }
         layout.name(&root, reference);
         let source = reference.pinned_by(&root.digest);
         let digest = root.digest;
-        Ok(Self { manifest_digest, digest, source, layers: manifest.layers, diff_ids, layout })
+        Ok(Self {
+            manifest_digest,
+            digest,
+            source,
+            layers: manifest.layers,
+            diff_ids,
+            layout,
+        })
     }
 }
 
 /// Returns a hash that distinguishes credentials without storing them.
 fn fingerprint(auth: Option<&RegistryAuth>) -> [u8; 32] {
-    let json = auth.and_then(|auth| serde_json::to_vec(auth).ok()).map(zeroize::Zeroizing::new);
+    let json = auth
+        .and_then(|auth| serde_json::to_vec(auth).ok())
+        .map(zeroize::Zeroizing::new);
     Sha256::digest(json.as_deref().map_or(&[][..], Vec::as_slice)).into()
 }
 
@@ -324,7 +395,8 @@ impl Layout {
             entry["annotations"] = json!({"io.containerd.image.name": reference.to_string()});
         }
         let index: Value = json!({"schemaVersion": 2, "manifests": [entry]});
-        self.0.insert("index.json".to_owned(), index.to_string().into());
+        self.0
+            .insert("index.json".to_owned(), index.to_string().into());
     }
 
     fn write(&self, file: &File) -> io::Result<()> {

@@ -73,7 +73,12 @@ pub fn push(
 ) -> Result<BoxStream<'static, Result<PushStep, PushError>>, ImageError> {
     let exported = images.export(&[image.to_owned()])?;
     let (steps, mut receiver) = mpsc::channel(STEPS_MAX);
-    let push = Push { registries, images, auth, steps };
+    let push = Push {
+        registries,
+        images,
+        auth,
+        steps,
+    };
     tokio::spawn(async move {
         let push_all = async {
             for image in &exported {
@@ -101,14 +106,26 @@ struct Push {
 impl Push {
     /// Pushes an image under each of its tags, which are all of one repository.
     async fn image(&self, image: &ExportedImage) -> Result<(), PushError> {
-        let references: Vec<Reference> = image.tags.iter().filter_map(|tag| Reference::parse(tag)).collect();
+        let references: Vec<Reference> = image
+            .tags
+            .iter()
+            .filter_map(|tag| Reference::parse(tag))
+            .collect();
         let first = references.first().ok_or(PushError::Untagged)?;
-        let mut repository = self.registries.repository(first, self.auth.as_ref()).for_push();
+        let mut repository = self
+            .registries
+            .repository(first, self.auth.as_ref())
+            .for_push();
         // The smallest blob comes first, so that a refusal does not wait for the compression of a layer.
         let content = Bytes::from(image.details.config.clone());
-        let config = descriptor(CONFIG_TYPE, (image.details.info.id.clone(), content.len() as u64));
+        let config = descriptor(
+            CONFIG_TYPE,
+            (image.details.info.id.clone(), content.len() as u64),
+        );
         if !repository.has_blob(&config.digest).await? {
-            repository.put_blob(&config, || stream::iter([Ok(content.clone())]).boxed()).await?;
+            repository
+                .put_blob(&config, || stream::iter([Ok(content.clone())]).boxed())
+                .await?;
         }
         let mut layers = Vec::new();
         for (layer, _) in &image.details.layers {
@@ -118,19 +135,34 @@ impl Push {
         let manifest = Bytes::from(manifest.to_string());
         let digest = format!("sha256:{}", hex::encode(Sha256::digest(&manifest)));
         for tag in references.iter().map(Reference::version) {
-            repository.put_manifest(tag, MANIFEST_TYPE, manifest.clone()).await?;
+            repository
+                .put_manifest(tag, MANIFEST_TYPE, manifest.clone())
+                .await?;
             let images = self.images.clone();
             let guard = self.images.lock_changes().await;
             let id = image.details.info.id.clone();
             let source = first.pinned_by(&digest);
-            let record = move || images.record_push(&id, &source, &guard).map_err(io::Error::other);
+            let record = move || {
+                images
+                    .record_push(&id, &source, &guard)
+                    .map_err(io::Error::other)
+            };
             blocking("failed to record the image's digest", record).await?;
-            self.report(PushStep::Tagged { tag: tag.to_owned(), digest: digest.clone(), bytes: manifest.len() }).await;
+            self.report(PushStep::Tagged {
+                tag: tag.to_owned(),
+                digest: digest.clone(),
+                bytes: manifest.len(),
+            })
+            .await;
         }
         Ok(())
     }
 
-    async fn layer(&self, repository: &mut Repository<'_>, layer: &str) -> Result<Descriptor, PushError> {
+    async fn layer(
+        &self,
+        repository: &mut Repository<'_>,
+        layer: &str,
+    ) -> Result<Descriptor, PushError> {
         let images = self.images.clone();
         let name = layer.to_owned();
         let what = "failed to compress a layer";
@@ -141,8 +173,13 @@ impl Push {
             return Ok(blob);
         }
         let content = || {
-            let file = compressed.file.try_clone().and_then(|mut file| file.rewind().map(|()| file));
-            let chunks = file.map(|file| ReaderStream::with_capacity(tokio::fs::File::from_std(file), CHUNK_BYTES));
+            let file = compressed
+                .file
+                .try_clone()
+                .and_then(|mut file| file.rewind().map(|()| file));
+            let chunks = file.map(|file| {
+                ReaderStream::with_capacity(tokio::fs::File::from_std(file), CHUNK_BYTES)
+            });
             let steps = self.steps.clone();
             let name = layer.to_owned();
             let total = blob.size;
@@ -150,9 +187,16 @@ impl Push {
             let count = move |chunk: &Bytes| {
                 bytes += chunk.len() as u64;
                 // A slow client only misses a progress update.
-                let _ = steps.try_send(Ok(PushStep::Sending { layer: name.clone(), bytes, total }));
+                let _ = steps.try_send(Ok(PushStep::Sending {
+                    layer: name.clone(),
+                    bytes,
+                    total,
+                }));
             };
-            stream::iter([chunks]).try_flatten().inspect_ok(count).boxed()
+            stream::iter([chunks])
+                .try_flatten()
+                .inspect_ok(count)
+                .boxed()
         };
         repository.put_blob(&blob, content).await?;
         self.report(PushStep::Sent(layer.to_owned())).await;
@@ -168,7 +212,10 @@ impl Push {
 /// Compresses a layer into a file: a registry wants its digest and its size first.
 fn compress(images: &ImageStore, layer: &str) -> io::Result<(TempFile, Descriptor)> {
     let compressed = images.temp_file().map_err(io::Error::other)?;
-    let mut out = GzEncoder::new(HashingWriter::new(BufWriter::new(&compressed.file)), Compression::default());
+    let mut out = GzEncoder::new(
+        HashingWriter::new(BufWriter::new(&compressed.file)),
+        Compression::default(),
+    );
     images.write_layer(layer, &mut out)?;
     let mut out = out.finish()?;
     out.flush()?;
@@ -177,7 +224,12 @@ fn compress(images: &ImageStore, layer: &str) -> io::Result<(TempFile, Descripto
 }
 
 fn descriptor(media_type: &str, (digest, size): (String, u64)) -> Descriptor {
-    Descriptor { media_type: media_type.to_owned(), digest, size, platform: None }
+    Descriptor {
+        media_type: media_type.to_owned(),
+        digest,
+        size,
+        platform: None,
+    }
 }
 
 /// Runs disk I/O on a blocking thread. `what` begins its error message.
@@ -185,6 +237,8 @@ async fn blocking<T: Send + 'static>(
     what: &str,
     call: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, ImageError> {
-    let result = tokio::task::spawn_blocking(call).await.unwrap_or_else(|error| Err(error.into()));
+    let result = tokio::task::spawn_blocking(call)
+        .await
+        .unwrap_or_else(|error| Err(error.into()));
     result.map_err(|error| ImageError::io(what, error))
 }

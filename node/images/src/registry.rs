@@ -69,7 +69,11 @@ pub enum RegistryError {
     Invalid { registry: String, reason: String },
     /// The registry is overloaded or rate-limits this client. It may say when to retry.
     #[error("{registry}: {reason}")]
-    Busy { registry: String, reason: String, retry_after: Option<Duration> },
+    Busy {
+        registry: String,
+        reason: String,
+        retry_after: Option<Duration>,
+    },
     /// The connection ended in the middle of a response.
     #[error("{registry}: {reason}")]
     Interrupted { registry: String, reason: String },
@@ -105,11 +109,22 @@ impl Registries {
     pub fn new(insecure: Vec<InsecureRegistry>) -> Self {
         let certificates = tls::DOCKER_CERTIFICATES.into();
         let breaker = CircuitBreaker::default();
-        Self { insecure, certificates, proxies: Proxies::from_environment(), breaker, document: DOCUMENT, layer: LAYER }
+        Self {
+            insecure,
+            certificates,
+            proxies: Proxies::from_environment(),
+            breaker,
+            document: DOCUMENT,
+            layer: LAYER,
+        }
     }
 
     /// Opens the repository of a reference, with the user's credentials if there are any. Sends no request yet.
-    pub(crate) fn repository(&self, reference: &Reference, auth: Option<&RegistryAuth>) -> Repository<'_> {
+    pub(crate) fn repository(
+        &self,
+        reference: &Reference,
+        auth: Option<&RegistryAuth>,
+    ) -> Repository<'_> {
         self.open(reference.registry(), reference.repository(), auth)
     }
 
@@ -120,7 +135,9 @@ impl Registries {
             registry: registry.to_owned(),
             name,
             endpoint: Endpoint::for_registry(host, &self.insecure),
-            auth: auth.filter(|auth| !auth.is_empty() && auth.is_for(registry)).cloned(),
+            auth: auth
+                .filter(|auth| !auth.is_empty() && auth.is_for(registry))
+                .cloned(),
             authorization: None,
             is_push: false,
             tls_configs: OnceCell::new(),
@@ -129,26 +146,44 @@ impl Registries {
     }
 
     /// Finds the manifest or index behind a reference, and the platforms for which there are images.
-    pub async fn resolve(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Resolved, RegistryError> {
-        let reference = Reference::parse(image).ok_or_else(|| RegistryError::Name(image.to_owned()))?;
+    pub async fn resolve(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<Resolved, RegistryError> {
+        let reference =
+            Reference::parse(image).ok_or_else(|| RegistryError::Name(image.to_owned()))?;
         let mut repository = self.repository(&reference, auth);
         let resolve = async {
             let (descriptor, document, _) = repository.manifest(reference.version()).await?;
             let platforms = match document {
-                Document::Index(index) => index.manifests.into_iter().filter_map(|entry| entry.platform).collect(),
+                Document::Index(index) => index
+                    .manifests
+                    .into_iter()
+                    .filter_map(|entry| entry.platform)
+                    .collect(),
                 Document::Manifest(manifest) => {
                     let config = repository.document(&manifest.config).await?;
-                    serde_json::from_slice::<PlatformName>(&config).ok().into_iter().collect()
+                    serde_json::from_slice::<PlatformName>(&config)
+                        .ok()
+                        .into_iter()
+                        .collect()
                 }
             };
-            let known = |platform: &PlatformName| platform.os != "unknown" && !platform.os.is_empty();
-            Ok(Resolved { descriptor, platforms: Vec::into_iter(platforms).filter(known).collect() })
+            let known =
+                |platform: &PlatformName| platform.os != "unknown" && !platform.os.is_empty();
+            Ok(Resolved {
+                descriptor,
+                platforms: Vec::into_iter(platforms).filter(known).collect(),
+            })
         };
-        tokio::time::timeout(RESOLVE_TIMEOUT, resolve).await.unwrap_or_else(|_| {
-            let registry = reference.registry().to_owned();
-            let source = io::ErrorKind::TimedOut.into();
-            Err(RegistryError::Unreachable { registry, source })
-        })
+        tokio::time::timeout(RESOLVE_TIMEOUT, resolve)
+            .await
+            .unwrap_or_else(|_| {
+                let registry = reference.registry().to_owned();
+                let source = io::ErrorKind::TimedOut.into();
+                Err(RegistryError::Unreachable { registry, source })
+            })
     }
 }
 
@@ -177,7 +212,10 @@ impl<'a> Repository<'a> {
     }
 
     /// Fetches the manifest or index that a tag or digest names. Also returns its bytes.
-    pub async fn manifest(&mut self, version: &str) -> Result<(Descriptor, Document, Bytes), RegistryError> {
+    pub async fn manifest(
+        &mut self,
+        version: &str,
+    ) -> Result<(Descriptor, Document, Bytes), RegistryError> {
         let mut retries = Retries::new(self.registries.document);
         loop {
             match self.request_manifest(version).await {
@@ -187,18 +225,33 @@ impl<'a> Repository<'a> {
         }
     }
 
-    async fn request_manifest(&mut self, version: &str) -> Result<(Descriptor, Document, Bytes), RegistryError> {
+    async fn request_manifest(
+        &mut self,
+        version: &str,
+    ) -> Result<(Descriptor, Document, Bytes), RegistryError> {
         let path = format!("/v2/{}/manifests/{version}", self.name);
-        let response = self.fetch(&path, manifest::ACCEPT_HEADER, 0, self.registries.document).await?;
+        let response = self
+            .fetch(&path, manifest::ACCEPT_HEADER, 0, self.registries.document)
+            .await?;
         let media_type = response.header(CONTENT_TYPE).unwrap_or_default();
-        let bytes = response.read_to_end(DOCUMENT_BYTES_MAX).await.map_err(|error| self.transport_error(error))?;
+        let bytes = response
+            .read_to_end(DOCUMENT_BYTES_MAX)
+            .await
+            .map_err(|error| self.transport_error(error))?;
         let digest = format!("sha256:{}", hex::encode(Sha256::digest(&bytes)));
         if version.contains(':') && !version.eq_ignore_ascii_case(&digest) {
-            return Err(self.invalid(format!("the manifest of {version} does not match that digest")));
+            return Err(self.invalid(format!(
+                "the manifest of {version} does not match that digest"
+            )));
         }
-        let (document, media_type) =
-            manifest::parse(&bytes, &media_type).map_err(|reason| self.invalid(format!("{version}: {reason}")))?;
-        let descriptor = Descriptor { media_type, digest, size: bytes.len() as u64, platform: None };
+        let (document, media_type) = manifest::parse(&bytes, &media_type)
+            .map_err(|reason| self.invalid(format!("{version}: {reason}")))?;
+        let descriptor = Descriptor {
+            media_type,
+            digest,
+            size: bytes.len() as u64,
+            platform: None,
+        };
         Ok((descriptor, document, bytes))
     }
 
@@ -207,7 +260,9 @@ impl<'a> Repository<'a> {
         if descriptor.size > DOCUMENT_BYTES_MAX {
             let digest = &descriptor.digest;
             let bytes = descriptor.size;
-            return Err(self.invalid(format!("{digest} of {bytes} bytes exceeds {DOCUMENT_BYTES_MAX} bytes")));
+            return Err(self.invalid(format!(
+                "{digest} of {bytes} bytes exceeds {DOCUMENT_BYTES_MAX} bytes"
+            )));
         }
         let mut bytes = Vec::new();
         let mut received = DownloadState::default();
@@ -221,12 +276,21 @@ impl<'a> Repository<'a> {
     }
 
     /// Starts or resumes the download of a layer. `received` holds its state, and is kept up to date.
-    pub fn layer<'b>(&'b mut self, descriptor: &'b Descriptor, received: &'b mut DownloadState) -> Download<'b, 'a> {
+    pub fn layer<'b>(
+        &'b mut self,
+        descriptor: &'b Descriptor,
+        received: &'b mut DownloadState,
+    ) -> Download<'b, 'a> {
         let policy = self.registries.layer;
         Download::new(self, descriptor, received, policy)
     }
 
-    async fn request_blob(&mut self, digest: &str, from: u64, policy: RetryPolicy) -> Result<Response, RegistryError> {
+    async fn request_blob(
+        &mut self,
+        digest: &str,
+        from: u64,
+        policy: RetryPolicy,
+    ) -> Result<Response, RegistryError> {
         let path = format!("/v2/{}/blobs/{digest}", self.name);
         self.fetch(&path, "*/*", from, policy).await
     }

@@ -95,9 +95,15 @@ impl ImageStore {
         let images = data_dir.join("images");
         let layers = data_dir.join("layers");
         discard(&images.join("tmp"));
-        for directory in [&images.join("blobs/sha256"), &images.join("recipes"), &images.join("tmp"), &layers] {
-            fs::create_dir_all(directory)
-                .map_err(|error| ImageError::io(&format!("failed to create {}", directory.display()), error))?;
+        for directory in [
+            &images.join("blobs/sha256"),
+            &images.join("recipes"),
+            &images.join("tmp"),
+            &layers,
+        ] {
+            fs::create_dir_all(directory).map_err(|error| {
+                ImageError::io(&format!("failed to create {}", directory.display()), error)
+            })?;
         }
         let index = read_json(&images.join("index.json"))
             .map_err(|error| ImageError::io("failed to read the index of images", error))?
@@ -110,18 +116,24 @@ impl ImageStore {
             pins: Arc::default(),
             counter: AtomicU64::new(0),
         };
-        store.sweep(used).map_err(|error| ImageError::io("failed to clean up images", error))?;
+        store
+            .sweep(used)
+            .map_err(|error| ImageError::io("failed to clean up images", error))?;
         Ok(store)
     }
 
     /// Returns the number of bytes that are free on the disk; `u64::MAX` if that is unknown.
     pub fn free_bytes(&self) -> u64 {
-        rustix::fs::statvfs(&self.layers).map_or(u64::MAX, |space| space.f_bavail.saturating_mul(space.f_frsize))
+        rustix::fs::statvfs(&self.layers).map_or(u64::MAX, |space| {
+            space.f_bavail.saturating_mul(space.f_frsize)
+        })
     }
 
     /// Returns true if there is a layer whose content has this digest. An archive need not include it then.
     pub fn has_layer(&self, diff_id: &str) -> bool {
-        let digits = diff_id.strip_prefix("sha256:").filter(|_| is_digest(diff_id));
+        let digits = diff_id
+            .strip_prefix("sha256:")
+            .filter(|_| is_digest(diff_id));
         digits.is_some_and(|digits| {
             self.layers.join(digits).exists() && self.layers.join(format!("{digits}.size")).exists()
         })
@@ -155,7 +167,9 @@ impl ImageStore {
             let plain = self.temp_file()?;
             let bytes = io::copy(&mut decoder.take(ARCHIVE_BYTES_MAX + 1), &mut &plain.file);
             if bytes.map_err(ImageError::archive)? > ARCHIVE_BYTES_MAX {
-                return Err(ImageError::Invalid(format!("archive exceeds {ARCHIVE_BYTES_MAX} bytes")));
+                return Err(ImageError::Invalid(format!(
+                    "archive exceeds {ARCHIVE_BYTES_MAX} bytes"
+                )));
             }
             unpacked = Some(plain);
         }
@@ -214,18 +228,24 @@ impl ImageStore {
         index: &mut Index,
         new_layers: &mut Vec<String>,
     ) -> Result<Vec<String>, ImageError> {
-        let config: Config = serde_json::from_slice(&image.config)
-            .map_err(|error| ImageError::Invalid(format!("failed to parse the image configuration: {error}")))?;
+        let config: Config = serde_json::from_slice(&image.config).map_err(|error| {
+            ImageError::Invalid(format!("failed to parse the image configuration: {error}"))
+        })?;
         let diff_ids: Vec<&str> = config
             .diff_ids()
             .iter()
             .map(|id| {
                 id.strip_prefix("sha256:").filter(|digits| {
-                    digits.len() == 64 && digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
+                    digits.len() == 64
+                        && digits
+                            .bytes()
+                            .all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
                 })
             })
             .collect::<Option<_>>()
-            .ok_or_else(|| ImageError::Invalid("the image has a layer digest that is not SHA-256".to_owned()))?;
+            .ok_or_else(|| {
+                ImageError::Invalid("the image has a layer digest that is not SHA-256".to_owned())
+            })?;
         if diff_ids.len() != image.layers.len() || diff_ids.len() > LAYERS_MAX {
             let named = diff_ids.len();
             let present = image.layers.len();
@@ -233,29 +253,45 @@ impl ImageStore {
                 "the image names {named} layers, the archive has {present} (at most {LAYERS_MAX})"
             )));
         }
-        let parsed: Vec<Reference> =
-            image.references.iter().map(|text| Reference::parse(text)).collect::<Option<_>>().ok_or_else(|| {
-                ImageError::Invalid(format!("the archive has an invalid reference: {:?}", image.references))
+        let parsed: Vec<Reference> = image
+            .references
+            .iter()
+            .map(|text| Reference::parse(text))
+            .collect::<Option<_>>()
+            .ok_or_else(|| {
+                ImageError::Invalid(format!(
+                    "the archive has an invalid reference: {:?}",
+                    image.references
+                ))
             })?;
         let mut bytes = 0;
         for (diff_id, member) in diff_ids.iter().zip(&image.layers) {
             bytes += self.store_layer(archive, member, diff_id, new_layers)?;
         }
         let digest = hex::encode(Sha256::digest(&image.config));
-        write_blob(&self.images.join("blobs/sha256").join(&digest), &image.config)
-            .map_err(|error| ImageError::io("failed to store the configuration of the image", error))?;
+        write_blob(
+            &self.images.join("blobs/sha256").join(&digest),
+            &image.config,
+        )
+        .map_err(|error| ImageError::io("failed to store the configuration of the image", error))?;
 
         let id = format!("sha256:{digest}");
         let names: Vec<String> = parsed.iter().filter_map(Reference::tagged).collect();
         for record in index.images.values_mut() {
-            record.references.retain(|reference| !names.contains(reference));
+            record
+                .references
+                .retain(|reference| !names.contains(reference));
         }
         let record = index.images.entry(id.clone()).or_insert_with(|| Record {
             references: BTreeSet::new(),
             manifests: BTreeSet::new(),
             layers: diff_ids.iter().map(|id| (*id).to_owned()).collect(),
             bytes,
-            created: config.created.as_deref().and_then(WallTime::parse).unwrap_or_default(),
+            created: config
+                .created
+                .as_deref()
+                .and_then(WallTime::parse)
+                .unwrap_or_default(),
             sources: BTreeSet::new(),
             usage: Usage::default(),
         });
@@ -275,23 +311,37 @@ impl ImageStore {
     ) -> Result<u64, ImageError> {
         let directory = self.layers.join(diff_id);
         let size = self.layers.join(format!("{diff_id}.size"));
-        let stored_bytes = read_json(&size).map_err(|error| ImageError::io("failed to read a layer", error))?;
+        let stored_bytes =
+            read_json(&size).map_err(|error| ImageError::io("failed to read a layer", error))?;
         let stored_bytes: Option<u64> = stored_bytes.filter(|_| directory.exists());
-        if let Some(bytes) =
-            stored_bytes.filter(|_| self.tar_split_path(diff_id).exists() || archive.layer(member).is_err())
+        if let Some(bytes) = stored_bytes
+            .filter(|_| self.tar_split_path(diff_id).exists() || archive.layer(member).is_err())
         {
             return Ok(bytes);
         }
-        let partial = self.layers.join(format!("partial-{}", self.counter.fetch_add(1, Ordering::Relaxed)));
+        let partial = self.layers.join(format!(
+            "partial-{}",
+            self.counter.fetch_add(1, Ordering::Relaxed)
+        ));
         let tar_split = self.temp_file()?;
         let failed = |error: io::Error| ImageError::io("failed to store a layer", error);
         fs::create_dir(&partial).map_err(failed)?;
-        let result = unpack(archive.layer(member)?, &partial, &tar_split.file, LAYER_BYTES_MAX).and_then(|unpacked| {
+        let result = unpack(
+            archive.layer(member)?,
+            &partial,
+            &tar_split.file,
+            LAYER_BYTES_MAX,
+        )
+        .and_then(|unpacked| {
             if unpacked.diff_id != diff_id {
-                return Err(ImageError::Invalid(format!("layer {member} does not match its digest {diff_id}")));
+                return Err(ImageError::Invalid(format!(
+                    "layer {member} does not match its digest {diff_id}"
+                )));
             }
             // The index may name this layer already.
-            stored_bytes.map_or(Ok(()), |_| tar_split.file.sync_all()).map_err(failed)?;
+            stored_bytes
+                .map_or(Ok(()), |_| tar_split.file.sync_all())
+                .map_err(failed)?;
             fs::rename(&tar_split.path, self.tar_split_path(diff_id)).map_err(failed)?;
             // Containers may use a layer that lacked only its tar-split data.
             if stored_bytes.is_none() {
@@ -316,36 +366,64 @@ impl ImageStore {
     pub fn find(&self, image: &str) -> Result<Image, ImageError> {
         let (id, layers) = {
             let index = self.index();
-            let id = index.find(image).ok_or_else(|| ImageError::Missing(image.to_owned()))?;
+            let id = index
+                .find(image)
+                .ok_or_else(|| ImageError::Missing(image.to_owned()))?;
             (id.clone(), index.images[&id].layers.clone())
         };
         let digest = id.trim_start_matches("sha256:");
         let config = read_json(&self.images.join("blobs/sha256").join(digest))
-            .map_err(|error| ImageError::io("failed to read the configuration of the image", error))?
+            .map_err(|error| {
+                ImageError::io("failed to read the configuration of the image", error)
+            })?
             .ok_or_else(|| ImageError::Missing(image.to_owned()))?;
-        Ok(Image { id, config, layers: layers.iter().map(|layer| self.layers.join(layer)).collect() })
+        Ok(Image {
+            id,
+            config,
+            layers: layers.iter().map(|layer| self.layers.join(layer)).collect(),
+        })
     }
 
     pub fn list(&self) -> Vec<ImageInfo> {
-        self.index().images.iter().map(|(id, record)| record.info(id)).collect()
+        self.index()
+            .images
+            .iter()
+            .map(|(id, record)| record.info(id))
+            .collect()
     }
 
     /// Returns all details of an image, which is found as by [`ImageStore::find`].
     pub fn details(&self, image: &str) -> Result<ImageDetails, ImageError> {
         let (info, layers) = {
             let index = self.index();
-            let id = index.find(image).ok_or_else(|| ImageError::Missing(image.to_owned()))?;
-            (index.images[&id].info(&id), index.images[&id].layers.clone())
+            let id = index
+                .find(image)
+                .ok_or_else(|| ImageError::Missing(image.to_owned()))?;
+            (
+                index.images[&id].info(&id),
+                index.images[&id].layers.clone(),
+            )
         };
         let failed = |error| ImageError::io("failed to read the image", error);
-        let config = self.images.join("blobs/sha256").join(info.id.trim_start_matches("sha256:"));
+        let config = self
+            .images
+            .join("blobs/sha256")
+            .join(info.id.trim_start_matches("sha256:"));
         let config = fs::read_to_string(config).map_err(failed)?;
         let sized = |layer: String| {
             let bytes = read_json(&self.layers.join(format!("{layer}.size")))?.unwrap_or_default();
             Ok::<_, io::Error>((format!("sha256:{layer}"), bytes))
         };
-        let layers = layers.into_iter().map(sized).collect::<Result<_, _>>().map_err(failed)?;
-        Ok(ImageDetails { info, config, layers })
+        let layers = layers
+            .into_iter()
+            .map(sized)
+            .collect::<Result<_, _>>()
+            .map_err(failed)?;
+        Ok(ImageDetails {
+            info,
+            config,
+            layers,
+        })
     }
 
     fn tar_split_path(&self, layer: &str) -> PathBuf {
@@ -395,21 +473,31 @@ impl Index {
         const PREFIX_DIGITS_MIN: usize = 12;
         if let Some(reference) = Reference::parse(image) {
             let name = reference.tagged();
-            let by_name = self.images.iter().find(|(_, record)| match (&reference.digest, &name) {
-                (Some(digest), _) => record.manifests.contains(digest),
-                (None, Some(name)) => record.references.contains(name),
-                (None, None) => false,
-            });
+            let by_name = self
+                .images
+                .iter()
+                .find(|(_, record)| match (&reference.digest, &name) {
+                    (Some(digest), _) => record.manifests.contains(digest),
+                    (None, Some(name)) => record.references.contains(name),
+                    (None, None) => false,
+                });
             if let Some((id, _)) = by_name {
                 return Some(id.clone());
             }
         }
         let digits = image.strip_prefix("sha256:").unwrap_or(image);
-        if digits.len() < PREFIX_DIGITS_MIN || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        if digits.len() < PREFIX_DIGITS_MIN || !digits.bytes().all(|byte| byte.is_ascii_hexdigit())
+        {
             return None;
         }
-        let mut matching = self.images.keys().filter(|id| id.trim_start_matches("sha256:").starts_with(digits));
-        matching.next().filter(|_| matching.next().is_none()).cloned()
+        let mut matching = self
+            .images
+            .keys()
+            .filter(|id| id.trim_start_matches("sha256:").starts_with(digits));
+        matching
+            .next()
+            .filter(|_| matching.next().is_none())
+            .cloned()
     }
 }
 

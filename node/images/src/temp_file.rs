@@ -14,8 +14,15 @@ pub struct TempFile {
 impl TempFile {
     /// Creates an empty file for reading and writing.
     pub(crate) fn create(path: PathBuf) -> Result<Self, ImageError> {
-        let file = File::options().read(true).write(true).create(true).truncate(true).open(&path);
-        let file = file.map_err(|error| ImageError::io(&format!("failed to create {}", path.display()), error))?;
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(&path);
+        let file = file.map_err(|error| {
+            ImageError::io(&format!("failed to create {}", path.display()), error)
+        })?;
         Ok(Self { path, file })
     }
 }

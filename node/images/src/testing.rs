@@ -10,8 +10,10 @@ use sha2::{Digest, Sha256};
 const BUSYBOX_PATHS: [&str; 2] = ["/bin/busybox", "/usr/bin/busybox"];
 
 /// The commands that scripts of the suite use, and a few more for looking around in a container by hand.
-const APPLETS: [&str; 14] =
-    ["sh", "echo", "env", "sleep", "cat", "id", "pwd", "hostname", "touch", "ls", "ps", "grep", "kill", "wget"];
+const APPLETS: [&str; 14] = [
+    "sh", "echo", "env", "sleep", "cat", "id", "pwd", "hostname", "touch", "ls", "ps", "grep",
+    "kill", "wget",
+];
 
 /// An image and the archive it is loaded from.
 #[derive(Debug, Clone)]
@@ -24,9 +26,13 @@ pub struct TestImage {
 impl TestImage {
     /// Builds `shoal-test/busybox:latest` from this machine's static busybox.
     pub fn build() -> anyhow::Result<Self> {
-        let path = BUSYBOX_PATHS.iter().map(Path::new).find(|path| path.exists());
+        let path = BUSYBOX_PATHS
+            .iter()
+            .map(Path::new)
+            .find(|path| path.exists());
         let path = path.context("no busybox on this machine: install Debian's busybox-static")?;
-        let busybox = std::fs::read(path).with_context(|| format!("failed to read {}", path.display()))?;
+        let busybox =
+            std::fs::read(path).with_context(|| format!("failed to read {}", path.display()))?;
         Self::from_layer("shoal-test/busybox:latest", &layer(&busybox)?)
     }
 
@@ -79,22 +85,50 @@ impl TestImage {
         let mut archive = tar::Builder::new(Vec::new());
         append_dir(&mut archive, "blobs/", 0o755)?;
         append_dir(&mut archive, "blobs/sha256/", 0o755)?;
-        append_file(&mut archive, &format!("blobs/sha256/{layer_digest}"), layer, 0o644)?;
-        append_file(&mut archive, &format!("blobs/sha256/{config_digest}"), &config, 0o644)?;
-        append_file(&mut archive, &format!("blobs/sha256/{manifest_digest}"), &manifest, 0o644)?;
+        append_file(
+            &mut archive,
+            &format!("blobs/sha256/{layer_digest}"),
+            layer,
+            0o644,
+        )?;
+        append_file(
+            &mut archive,
+            &format!("blobs/sha256/{config_digest}"),
+            &config,
+            0o644,
+        )?;
+        append_file(
+            &mut archive,
+            &format!("blobs/sha256/{manifest_digest}"),
+            &manifest,
+            0o644,
+        )?;
         append_file(&mut archive, "index.json", &index, 0o644)?;
         append_file(&mut archive, "manifest.json", &docker, 0o644)?;
-        append_file(&mut archive, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#, 0o644)?;
-        Ok(Self { reference: reference.to_owned(), archive: archive.into_inner()? })
+        append_file(
+            &mut archive,
+            "oci-layout",
+            br#"{"imageLayoutVersion":"1.0.0"}"#,
+            0o644,
+        )?;
+        Ok(Self {
+            reference: reference.to_owned(),
+            archive: archive.into_inner()?,
+        })
     }
 }
 
 /// Returns the file system of the image: busybox, its commands as links, and what a user database needs.
 fn layer(busybox: &[u8]) -> anyhow::Result<Vec<u8>> {
     let mut layer = tar::Builder::new(Vec::new());
-    for (dir, mode) in
-        [("bin/", 0o755), ("dev/", 0o755), ("etc/", 0o755), ("proc/", 0o555), ("sys/", 0o555), ("tmp/", 0o1777)]
-    {
+    for (dir, mode) in [
+        ("bin/", 0o755),
+        ("dev/", 0o755),
+        ("etc/", 0o755),
+        ("proc/", 0o555),
+        ("sys/", 0o555),
+        ("tmp/", 0o1777),
+    ] {
         append_dir(&mut layer, dir, mode)?;
     }
     append_file(&mut layer, "bin/busybox", busybox, 0o755)?;
@@ -108,7 +142,12 @@ fn layer(busybox: &[u8]) -> anyhow::Result<Vec<u8>> {
         b"root:x:0:0:root:/:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/sh\n",
         0o644,
     )?;
-    append_file(&mut layer, "etc/group", b"root:x:0:\nnogroup:x:65534:\n", 0o644)?;
+    append_file(
+        &mut layer,
+        "etc/group",
+        b"root:x:0:\nnogroup:x:65534:\n",
+        0o644,
+    )?;
     Ok(layer.into_inner()?)
 }
 
@@ -124,11 +163,24 @@ fn header(kind: tar::EntryType, size: usize, mode: u32) -> tar::Header {
 }
 
 fn append_dir(archive: &mut tar::Builder<Vec<u8>>, path: &str, mode: u32) -> std::io::Result<()> {
-    archive.append_data(&mut header(tar::EntryType::Directory, 0, mode), path, std::io::empty())
+    archive.append_data(
+        &mut header(tar::EntryType::Directory, 0, mode),
+        path,
+        std::io::empty(),
+    )
 }
 
-fn append_file(archive: &mut tar::Builder<Vec<u8>>, path: &str, bytes: &[u8], mode: u32) -> std::io::Result<()> {
-    archive.append_data(&mut header(tar::EntryType::Regular, bytes.len(), mode), path, bytes)
+fn append_file(
+    archive: &mut tar::Builder<Vec<u8>>,
+    path: &str,
+    bytes: &[u8],
+    mode: u32,
+) -> std::io::Result<()> {
+    archive.append_data(
+        &mut header(tar::EntryType::Regular, bytes.len(), mode),
+        path,
+        bytes,
+    )
 }
 
 fn sha256(bytes: &[u8]) -> String {

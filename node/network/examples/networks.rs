@@ -60,15 +60,30 @@ async fn measure() -> Result<()> {
     given.adopt(MINE, &BTreeMap::from([(NETWORK, address(FIRST))]));
     let templates = BTreeMap::new();
     let standalones = Standalones::default();
-    let derive = |store: &Store| plan(store, ME, &given, &templates, &standalones, |_| Health::Alive);
-    report("derive", &(0..ROUNDS).map(|_| timed(|| derive(&store)).1).collect::<Vec<_>>());
+    let derive = |store: &Store| {
+        plan(store, ME, &given, &templates, &standalones, |_| {
+            Health::Alive
+        })
+    };
+    report(
+        "derive",
+        &(0..ROUNDS)
+            .map(|_| timed(|| derive(&store)).1)
+            .collect::<Vec<_>>(),
+    );
 
     let overlay = Overlay::start(ME, Handle::current(), OverlayMetrics::default())?;
     let connect = async |plan: Plan| -> Result<(Container, Duration)> {
         let container = Container::start()?;
         let began = Instant::now();
         overlay.apply(plan);
-        overlay.connect(MINE, container.0.id(), vec![("eth1".to_owned(), attachment()?)]).await?;
+        overlay
+            .connect(
+                MINE,
+                container.0.id(),
+                vec![("eth1".to_owned(), attachment()?)],
+            )
+            .await?;
         Ok((container, began.elapsed()))
     };
     let (mut container, took) = connect(derive(&store)).await?;
@@ -90,22 +105,52 @@ async fn measure() -> Result<()> {
 
 fn fill(store: &mut Store) -> Result<()> {
     let subnet = Subnet::new(address(0), 16);
-    let state = NetworkState { blocks: vec![Block::new(subnet)] };
+    let state = NetworkState {
+        blocks: vec![Block::new(subnet)],
+    };
     let created = WallTime(1);
     let updated = WallTime(1);
     let spec = r#"{"Name":"large","Driver":"overlay"}"#.to_owned();
-    let head = ObjectHead { index: 1, created, updated, key_generation: 0, name: "large".to_owned(), spec };
-    put(store, Key::Object(Kind::Network, NETWORK), &Value::Object(Object { head, data: codec::encode(&state)? }))?;
+    let head = ObjectHead {
+        index: 1,
+        created,
+        updated,
+        key_generation: 0,
+        name: "large".to_owned(),
+        spec,
+    };
+    put(
+        store,
+        Key::Object(Kind::Network, NETWORK),
+        &Value::Object(Object {
+            head,
+            data: codec::encode(&state)?,
+        }),
+    )?;
     let mut shares = Shares::default();
     for node in 0..NODES {
         let spec = r#"{"Role":"worker","Availability":"active"}"#.to_owned();
-        put(store, Key::Node(node_id(node)), &Value::Node(NodeObject { index: 1, created, updated, spec }))?;
-        let share = Share { first: address(node << (32 - SHARE_PREFIX)), prefix: SHARE_PREFIX };
+        put(
+            store,
+            Key::Node(node_id(node)),
+            &Value::Node(NodeObject {
+                index: 1,
+                created,
+                updated,
+                spec,
+            }),
+        )?;
+        let share = Share {
+            first: address(node << (32 - SHARE_PREFIX)),
+            prefix: SHARE_PREFIX,
+        };
         shares.nodes.insert(node_id(node), vec![share]);
     }
     for service in 0..SERVICES {
         let id = ServiceId(service.into());
-        shares.services.insert(id, address(u32::from(u16::MAX) - 1 - service));
+        shares
+            .services
+            .insert(id, address(u32::from(u16::MAX) - 1 - service));
         let spec = format!(
             r#"{{"Name":"service-{service}","TaskTemplate":{{"ContainerSpec":{{"Image":"a"}}}},"Networks":[{{"Target":"{NETWORK}"}}]}}"#
         );
@@ -148,7 +193,13 @@ fn put_task(store: &mut Store, service: u32, task: u32, state: TaskState) -> Res
         last_seen: None,
         generic: Default::default(),
     };
-    put(store, Key::Slot(service, slot), &Value::Slot(Slot { tasks: vec![planned] }))?;
+    put(
+        store,
+        Key::Slot(service, slot),
+        &Value::Slot(Slot {
+            tasks: vec![planned],
+        }),
+    )?;
     let own = address((node << (32 - SHARE_PREFIX)) + FIRST + number / NODES);
     let report = TaskReport {
         service,
@@ -164,12 +215,23 @@ fn put_task(store: &mut Store, service: u32, task: u32, state: TaskState) -> Res
         networks: BTreeMap::from([(NETWORK, own)]),
         keeps_data: false,
     };
-    put(store, Key::TaskStatus(node_id(node), id), &Value::TaskReport(report))
+    put(
+        store,
+        Key::TaskStatus(node_id(node), id),
+        &Value::TaskReport(report),
+    )
 }
 
 fn put(store: &mut Store, key: Key, value: &Value) -> Result<()> {
-    let stamp = Stamp { lineage: 0, epoch: 1, seq: store.stamp(&key).map_or(1, |stamp| stamp.seq + 1) };
-    store.put(key, stamp, key.status_of().unwrap_or(ME), Some(value)).map(drop).context("put a record")
+    let stamp = Stamp {
+        lineage: 0,
+        epoch: 1,
+        seq: store.stamp(&key).map_or(1, |stamp| stamp.seq + 1),
+    };
+    store
+        .put(key, stamp, key.status_of().unwrap_or(ME), Some(value))
+        .map(drop)
+        .context("put a record")
 }
 
 fn node_id(number: u32) -> NodeId {
@@ -198,8 +260,17 @@ fn attachment() -> Result<Attachment> {
 fn time_lookups(pid: u32) -> Result<Vec<Duration>> {
     let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
     let asked = thread::spawn(move || {
-        move_into_link_name_space(std::os::fd::AsFd::as_fd(&namespace), Some(LinkNameSpaceType::Network))?;
-        ensure!(Command::new("ip").args(["link", "set", "lo", "up"]).status()?.success(), "lo stays down");
+        move_into_link_name_space(
+            std::os::fd::AsFd::as_fd(&namespace),
+            Some(LinkNameSpaceType::Network),
+        )?;
+        ensure!(
+            Command::new("ip")
+                .args(["link", "set", "lo", "up"])
+                .status()?
+                .success(),
+            "lo stays down"
+        );
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         socket.set_read_timeout(Some(Duration::from_secs(5)))?;
         socket.connect((RESOLVER, 53))?;
@@ -210,14 +281,17 @@ fn time_lookups(pid: u32) -> Result<Vec<Duration>> {
             question.add_query(Query::query(name, RecordType::A));
             let bytes = question.to_vec()?;
             let mut answer = [0; 4096];
-            let (length, time) = timed(|| socket.send(&bytes).and_then(|_| socket.recv(&mut answer)));
+            let (length, time) =
+                timed(|| socket.send(&bytes).and_then(|_| socket.recv(&mut answer)));
             let answers = Message::from_vec(&answer[..length?])?.answers.len();
             ensure!(answers >= TASKS_EACH as usize - 1, "{answers} answers");
             took.push(time);
         }
         Ok(took)
     });
-    asked.join().map_err(|_| anyhow::anyhow!("the asking thread panicked"))?
+    asked
+        .join()
+        .map_err(|_| anyhow::anyhow!("the asking thread panicked"))?
 }
 
 fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
@@ -240,7 +314,10 @@ fn report(what: &str, took: &[Duration]) {
 
 fn memory_mb() -> Result<f64> {
     let status = fs::read_to_string("/proc/self/status")?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))
+        .context("no VmRSS")?;
     Ok(line.trim().trim_end_matches("kB").trim().parse::<f64>()? * 1024.0 / 1e6)
 }
 
@@ -249,8 +326,14 @@ struct Container(Child);
 
 impl Container {
     fn start() -> Result<Self> {
-        let child = Self(Command::new("unshare").args(["--net", "sleep", "1000"]).spawn()?);
-        while fs::read_link("/proc/self/ns/net")? == fs::read_link(format!("/proc/{}/ns/net", child.0.id()))? {
+        let child = Self(
+            Command::new("unshare")
+                .args(["--net", "sleep", "1000"])
+                .spawn()?,
+        );
+        while fs::read_link("/proc/self/ns/net")?
+            == fs::read_link(format!("/proc/{}/ns/net", child.0.id()))?
+        {
             thread::sleep(Duration::from_millis(1));
         }
         Ok(child)

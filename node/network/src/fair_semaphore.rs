@@ -39,20 +39,27 @@ impl<S: Source> Clone for FairSemaphore<S> {
 
 impl<S: Source> fmt::Debug for FairSemaphore<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Room").field("used", &self.used()).finish_non_exhaustive()
+        f.debug_struct("Room")
+            .field("used", &self.used())
+            .finish_non_exhaustive()
     }
 }
 
 impl<S: Source> fmt::Debug for Permit<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Place").field("amount", &self.amount).finish_non_exhaustive()
+        f.debug_struct("Place")
+            .field("amount", &self.amount)
+            .finish_non_exhaustive()
     }
 }
 
 impl<S: Source> FairSemaphore<S> {
     /// Creates a semaphore with all permits available.
     pub fn new(limits: Limits) -> Self {
-        Self(Arc::new(Mutex::new(State { quota: Quota::new(limits), waiters: VecDeque::new() })))
+        Self(Arc::new(Mutex::new(State {
+            quota: Quota::new(limits),
+            waiters: VecDeque::new(),
+        })))
     }
 
     /// Acquires a permit without waiting; `None` if none is available to this source.
@@ -63,7 +70,11 @@ impl<S: Source> FairSemaphore<S> {
     /// Acquires `amount` permits without waiting, or none at all.
     pub fn try_acquire_many(&self, source: S, amount: usize) -> Option<Permit<S>> {
         let fits = self.state().quota.try_acquire(&source, amount);
-        fits.then(|| Permit { semaphore: self.clone(), source, amount })
+        fits.then(|| Permit {
+            semaphore: self.clone(),
+            source,
+            amount,
+        })
     }
 
     /// Waits for a permit. Waiters are served in order, but one whose source is at its limit does not block the others.
@@ -71,13 +82,19 @@ impl<S: Source> FairSemaphore<S> {
         let granted = {
             let mut state = self.state();
             if state.quota.try_acquire(&source, 1) {
-                return Permit { semaphore: self.clone(), source, amount: 1 };
+                return Permit {
+                    semaphore: self.clone(),
+                    source,
+                    amount: 1,
+                };
             }
             let (reply, granted) = oneshot::channel();
             state.waiters.push_back(Waiter { source, reply });
             granted
         };
-        granted.await.expect("a waiting caller is removed only with an answer")
+        granted
+            .await
+            .expect("a waiting caller is removed only with an answer")
     }
 
     /// Returns the number of permits in use.
@@ -96,11 +113,22 @@ impl<S: Source> FairSemaphore<S> {
             let mut state = self.state();
             let State { quota, waiters } = &mut *state;
             waiters.retain(|one| !one.reply.is_closed());
-            let Some(next) = waiters.iter().position(|one| quota.try_acquire(&one.source, 1)) else { return };
-            let Some(Waiter { source, reply }) = waiters.remove(next) else { return };
+            let Some(next) = waiters
+                .iter()
+                .position(|one| quota.try_acquire(&one.source, 1))
+            else {
+                return;
+            };
+            let Some(Waiter { source, reply }) = waiters.remove(next) else {
+                return;
+            };
             drop(state);
             // If the waiter was just cancelled, the permit is dropped here and goes to the next one.
-            let _ = reply.send(Permit { semaphore: self.clone(), source, amount: 1 });
+            let _ = reply.send(Permit {
+                semaphore: self.clone(),
+                source,
+                amount: 1,
+            });
         }
     }
 
@@ -111,7 +139,10 @@ impl<S: Source> FairSemaphore<S> {
 
 impl<S: Source> Drop for Permit<S> {
     fn drop(&mut self) {
-        self.semaphore.state().quota.release(&self.source, self.amount);
+        self.semaphore
+            .state()
+            .quota
+            .release(&self.source, self.amount);
         self.semaphore.grant();
     }
 }
@@ -141,13 +172,18 @@ mod tests {
     #[tokio::test]
     async fn a_source_at_its_limit_does_not_block_other_waiters() {
         let semaphore = FairSemaphore::new(Limits::new(4, 2));
-        let mut held = vec![semaphore.acquire(name("slow")).await, semaphore.acquire(name("slow")).await];
+        let mut held = vec![
+            semaphore.acquire(name("slow")).await,
+            semaphore.acquire(name("slow")).await,
+        ];
         let further = tokio::spawn({
             let semaphore = semaphore.clone();
             async move { semaphore.acquire(name("slow")).await }
         });
         assert!(waits(&further).await);
-        let other = timeout(WAIT, semaphore.acquire(name("good"))).await.expect("another source is served");
+        let other = timeout(WAIT, semaphore.acquire(name("good")))
+            .await
+            .expect("another source is served");
         held.pop();
         let further = timeout(WAIT, further).await.unwrap().unwrap();
         assert_eq!(semaphore.used(), 3);

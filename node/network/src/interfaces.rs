@@ -18,38 +18,64 @@ pub(crate) const LINK_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0
 
 /// Reconfigures a container's overlay interface after it was recreated. Must be called in the container's network
 /// namespace.
-pub fn reconfigure(interface: &str, attachment: &Attachment, has_default_route: bool) -> io::Result<()> {
+pub fn reconfigure(
+    interface: &str,
+    attachment: &Attachment,
+    has_default_route: bool,
+) -> io::Result<()> {
     configure_ipv6(interface, attachment)?;
     with_netlink(async |handle| {
         bring_up_attachment(&handle, interface, attachment).await?;
-        if has_default_route { set_default_route(&handle, attachment.gateway).await } else { Ok(()) }
+        if has_default_route {
+            set_default_route(&handle, attachment.gateway).await
+        } else {
+            Ok(())
+        }
     })
 }
 
 /// Enables IPv6 on an interface if its network has it, or else disables it.
 pub fn configure_ipv6(interface: &str, attachment: &Attachment) -> io::Result<()> {
-    let set = if ipv6_of(attachment).is_some() { enable_ipv6 } else { disable_ipv6 };
+    let set = if ipv6_of(attachment).is_some() {
+        enable_ipv6
+    } else {
+        disable_ipv6
+    };
     set(interface)
 }
 
 /// Points a container's routes at the router and flushes its neighbour cache, after its veth was moved there from a
 /// bridge. Must be called in the container's network namespace.
-pub fn switch_to_router(interface: &str, attachment: &Attachment, has_default_route: bool) -> io::Result<()> {
+pub fn switch_to_router(
+    interface: &str,
+    attachment: &Attachment,
+    has_default_route: bool,
+) -> io::Result<()> {
     with_netlink(async |handle| {
-        let Some(index) = link_index(&handle, interface).await.map_err(|_| rtnetlink::Error::RequestFailed)? else {
+        let Some(index) = link_index(&handle, interface)
+            .await
+            .map_err(|_| rtnetlink::Error::RequestFailed)?
+        else {
             return Ok(()); // the container has ended
         };
         if let Some(ipv6) = ipv6_of(attachment) {
             // Takes precedence over the engine's route for the same block.
-            handle.route().add(ipv6_route(ipv6, attachment, index).priority(1).build()).replace().execute().await?;
+            handle
+                .route()
+                .add(ipv6_route(ipv6, attachment, index).priority(1).build())
+                .replace()
+                .execute()
+                .await?;
         }
         if has_default_route {
             set_default_route(&handle, attachment.gateway).await?; // the engine may have chosen another network
         }
-        let neighbours: Vec<NeighbourMessage> = handle.neighbours().get().execute().try_collect().await?;
+        let neighbours: Vec<NeighbourMessage> =
+            handle.neighbours().get().execute().try_collect().await?;
         let is_learnt = |state| !matches!(state, NeighbourState::Permanent | NeighbourState::Noarp);
-        for learnt in
-            neighbours.into_iter().filter(|entry| entry.header.ifindex == index && is_learnt(entry.header.state))
+        for learnt in neighbours
+            .into_iter()
+            .filter(|entry| entry.header.ifindex == index && is_learnt(entry.header.state))
         {
             // It may have expired meanwhile.
             let _ = handle.neighbours().del(learnt).execute().await;
@@ -60,8 +86,12 @@ pub fn switch_to_router(interface: &str, attachment: &Attachment, has_default_ro
 
 /// Runs a function with a netlink handle for this thread's network namespace. It spawns no thread: a temporary Tokio
 /// runtime runs on this one.
-pub fn with_netlink<T>(configure: impl AsyncFnOnce(Handle) -> Result<T, rtnetlink::Error>) -> io::Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+pub fn with_netlink<T>(
+    configure: impl AsyncFnOnce(Handle) -> Result<T, rtnetlink::Error>,
+) -> io::Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .build()?;
     runtime.block_on(async {
         let (connection, handle, _) = rtnetlink::new_connection()?;
         let connection = tokio::spawn(connection);
@@ -80,7 +110,14 @@ pub fn disable_ipv6(interface: &str) -> io::Result<()> {
 /// Enables IPv6 on an interface, for the addresses that it is given. They can be used at once, because no other
 /// interface has them.
 pub fn enable_ipv6(interface: &str) -> io::Result<()> {
-    set_ipv6(interface, &[("accept_ra", "0"), ("accept_dad", "0"), ("disable_ipv6", "0")])
+    set_ipv6(
+        interface,
+        &[
+            ("accept_ra", "0"),
+            ("accept_dad", "0"),
+            ("disable_ipv6", "0"),
+        ],
+    )
 }
 
 fn set_ipv6(interface: &str, settings: &[(&str, &str)]) -> io::Result<()> {
@@ -89,7 +126,12 @@ fn set_ipv6(interface: &str, settings: &[(&str, &str)]) -> io::Result<()> {
         match fs::write(&path, value) {
             // The kernel has no IPv6.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(io::Error::new(error.kind(), format!("failed to write {path}: {error}"))),
+            Err(error) => {
+                return Err(io::Error::new(
+                    error.kind(),
+                    format!("failed to write {path}: {error}"),
+                ));
+            }
             Ok(()) => {}
         }
     }
@@ -104,10 +146,20 @@ pub async fn bring_up_interface(
     prefix: u8,
 ) -> Result<u32, rtnetlink::Error> {
     let mut links = handle.link().get().match_name(name.to_owned()).execute();
-    let Some(link) = links.try_next().await? else { return Err(rtnetlink::Error::RequestFailed) };
+    let Some(link) = links.try_next().await? else {
+        return Err(rtnetlink::Error::RequestFailed);
+    };
     let index = link.header.index;
-    handle.address().add(index, address.into(), prefix).execute().await?;
-    handle.link().set(LinkUnspec::new_with_index(index).up().build()).execute().await?;
+    handle
+        .address()
+        .add(index, address.into(), prefix)
+        .execute()
+        .await?;
+    handle
+        .link()
+        .set(LinkUnspec::new_with_index(index).up().build())
+        .execute()
+        .await?;
     Ok(index)
 }
 
@@ -119,19 +171,43 @@ pub async fn bring_up_attachment(
 ) -> Result<(), rtnetlink::Error> {
     let prefix = attachment.subnet.prefix();
     let index = bring_up_interface(handle, interface, attachment.address, prefix).await?;
-    let Some(ipv6) = ipv6_of(attachment) else { return Ok(()) };
-    handle.address().add(index, ipv6.ipv6_of(attachment.address).into(), 128).execute().await?;
-    handle.route().add(ipv6_route(ipv6, attachment, index).build()).execute().await
+    let Some(ipv6) = ipv6_of(attachment) else {
+        return Ok(());
+    };
+    handle
+        .address()
+        .add(index, ipv6.ipv6_of(attachment.address).into(), 128)
+        .execute()
+        .await?;
+    handle
+        .route()
+        .add(ipv6_route(ipv6, attachment, index).build())
+        .execute()
+        .await
 }
 
 /// Returns the route for the IPv6 part of a container's network.
-fn ipv6_route(ipv6: Ipv6Subnet, attachment: &Attachment, interface: u32) -> RouteMessageBuilder<Ipv6Addr> {
+fn ipv6_route(
+    ipv6: Ipv6Subnet,
+    attachment: &Attachment,
+    interface: u32,
+) -> RouteMessageBuilder<Ipv6Addr> {
     let part = ipv6.map_subnet(attachment.subnet);
-    let route = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(part.first(), part.prefix());
+    let route =
+        RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(part.first(), part.prefix());
     route.gateway(LINK_ADDRESS).output_interface(interface)
 }
 
 /// Sets the default route.
 pub async fn set_default_route(handle: &Handle, gateway: Ipv4Addr) -> Result<(), rtnetlink::Error> {
-    handle.route().add(RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).build()).replace().execute().await
+    handle
+        .route()
+        .add(
+            RouteMessageBuilder::<Ipv4Addr>::new()
+                .gateway(gateway)
+                .build(),
+        )
+        .replace()
+        .execute()
+        .await
 }

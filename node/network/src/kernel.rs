@@ -39,7 +39,10 @@ pub const ESRCH: i32 = -libc::ESRCH;
 
 /// Creates [`RUNTIME_DIR`] if it does not exist.
 pub fn create_runtime_dir() -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o755).create(RUNTIME_DIR)
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o755)
+        .create(RUNTIME_DIR)
 }
 
 /// Returns true if the kernel has IPv6, which may be left out of the build or switched off at boot.
@@ -71,26 +74,47 @@ pub fn os_error(error: rtnetlink::Error) -> io::Error {
 
 /// Reads an attribute that holds an IPv4 or IPv6 address.
 pub fn parse_address(bytes: &[u8]) -> Option<IpAddr> {
-    <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+    <[u8; 4]>::try_from(bytes)
+        .map(IpAddr::from)
+        .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+        .ok()
 }
 
 /// Returns the MTU of the route to an address in this thread's namespace. Sends nothing.
 pub fn route_mtu(to: IpAddr) -> io::Result<u16> {
-    let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let family = if to.is_ipv4() {
+        AddressFamily::INET
+    } else {
+        AddressFamily::INET6
+    };
     let socket = rustix::net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
     rustix::net::connect(&socket, &SocketAddr::new(to, 0))?;
-    let mtu = if to.is_ipv4() { sockopt::ip_mtu(&socket) } else { sockopt::ipv6_mtu(&socket) }?;
+    let mtu = if to.is_ipv4() {
+        sockopt::ip_mtu(&socket)
+    } else {
+        sockopt::ipv6_mtu(&socket)
+    }?;
     Ok(u16::try_from(mtu).unwrap_or(u16::MAX))
 }
 
 /// Returns the index of the interface with this name; `None` if there is none.
 pub async fn link_index(handle: &rtnetlink::Handle, name: &str) -> io::Result<Option<u32>> {
-    Ok(link_by_name(handle, name).await?.map(|link| link.header.index))
+    Ok(link_by_name(handle, name)
+        .await?
+        .map(|link| link.header.index))
 }
 
 /// Returns the interface with this name; `None` if there is none.
-pub async fn link_by_name(handle: &rtnetlink::Handle, name: &str) -> io::Result<Option<LinkMessage>> {
-    let mut links = handle.link().get().match_name(name.to_owned()).execute().boxed();
+pub async fn link_by_name(
+    handle: &rtnetlink::Handle,
+    name: &str,
+) -> io::Result<Option<LinkMessage>> {
+    let mut links = handle
+        .link()
+        .get()
+        .match_name(name.to_owned())
+        .execute()
+        .boxed();
     match links.try_next().await {
         // The kernel also finds interfaces by their alternative names.
         Ok(link) => Ok(link.filter(|link| name_of_link(link) == Some(name))),
@@ -101,39 +125,54 @@ pub async fn link_by_name(handle: &rtnetlink::Handle, name: &str) -> io::Result<
 
 /// Returns the name of an interface.
 pub fn name_of_link(link: &LinkMessage) -> Option<&str> {
-    link.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::IfName(name) => Some(name.as_str()),
-        _ => None,
-    })
+    link.attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            LinkAttribute::IfName(name) => Some(name.as_str()),
+            _ => None,
+        })
 }
 
 /// Returns the index of a veth's peer, which is valid in the peer's namespace.
 pub fn veth_peer(link: &LinkMessage) -> Option<u32> {
-    link.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::Link(index) => Some(*index),
-        _ => None,
-    })
+    link.attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            LinkAttribute::Link(index) => Some(*index),
+            _ => None,
+        })
 }
 
 /// Returns the peer index of the named veth; `None` if there is no such veth.
 pub async fn veth_peer_by_name(handle: &rtnetlink::Handle, name: &str) -> io::Result<Option<u32>> {
-    Ok(link_by_name(handle, name).await?.as_ref().and_then(veth_peer))
+    Ok(link_by_name(handle, name)
+        .await?
+        .as_ref()
+        .and_then(veth_peer))
 }
 
 /// Returns the ID (`netnsid`) by which link messages refer to a network namespace; `None` if no link has a peer there.
 pub async fn namespace_id(handle: &rtnetlink::Handle, namespace: &File) -> io::Result<Option<i32>> {
     let mut message = NsidMessage::default();
-    message.attributes.push(NsidAttribute::Fd(namespace.as_raw_fd().cast_unsigned()));
+    message
+        .attributes
+        .push(NsidAttribute::Fd(namespace.as_raw_fd().cast_unsigned()));
     let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetNsId(message));
     request.header.flags = NLM_F_REQUEST;
-    let response = handle.clone().request(request).map_err(io::Error::other)?.next().await;
+    let response = handle
+        .clone()
+        .request(request)
+        .map_err(io::Error::other)?
+        .next()
+        .await;
     match response.map(|response| response.payload) {
-        Some(NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNsId(response))) => {
-            Ok(response.attributes.into_iter().find_map(|attribute| match attribute {
+        Some(NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNsId(response))) => Ok(response
+            .attributes
+            .into_iter()
+            .find_map(|attribute| match attribute {
                 NsidAttribute::Id(id) => Some(id).filter(|id| *id >= 0),
                 _ => None,
-            }))
-        }
+            })),
         Some(NetlinkPayload::Error(error)) => Err(error.to_io()),
         _ => Err(io::ErrorKind::InvalidData.into()),
     }
@@ -141,7 +180,14 @@ pub async fn namespace_id(handle: &rtnetlink::Handle, namespace: &File) -> io::R
 
 /// Removes the interface with this name, if there is one.
 pub async fn delete_link(handle: &rtnetlink::Handle, name: &str) -> io::Result<()> {
-    ignore_errno(ENODEV, handle.link().del_with_message(LinkUnspec::new_with_name(name).build()).execute().await)
+    ignore_errno(
+        ENODEV,
+        handle
+            .link()
+            .del_with_message(LinkUnspec::new_with_name(name).build())
+            .execute()
+            .await,
+    )
 }
 
 /// Runs `nft` commands, all of them or none, and returns the output. Listed rules end with `# handle` and their number.
@@ -155,7 +201,12 @@ pub async fn nft_in_namespace(namespace: &File, commands: &str) -> io::Result<St
     let mut command = Command::new("nft");
     // SAFETY: the function runs between fork and exec, where it makes one system call and allocates nothing.
     unsafe {
-        command.pre_exec(move || Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?));
+        command.pre_exec(move || {
+            Ok(move_into_link_name_space(
+                namespace.as_fd(),
+                Some(LinkNameSpaceType::Network),
+            )?)
+        });
     }
     run_nft(command, commands).await
 }
@@ -168,16 +219,26 @@ async fn run_nft(mut command: Command, commands: &str) -> io::Result<String> {
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
-        .map_err(|error| io::Error::new(error.kind(), format!("failed to run nft: {error}; install nftables")))?;
+        .map_err(|error| {
+            io::Error::new(
+                error.kind(),
+                format!("failed to run nft: {error}; install nftables"),
+            )
+        })?;
     let run = async {
         if let Some(mut stdin) = child.stdin.take() {
             stdin.write_all(commands.as_bytes()).await?;
         }
         child.wait_with_output().await
     };
-    let output = timeout(NFT_TIMEOUT, run).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+    let output = timeout(NFT_TIMEOUT, run)
+        .await
+        .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    Err(io::Error::other(format!("nft: {}", String::from_utf8_lossy(&output.stderr).trim())))
+    Err(io::Error::other(format!(
+        "nft: {}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    )))
 }

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
-use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketFlags, SocketType, bind, recv, socket_with};
+use rustix::net::{
+    AddressFamily, Protocol, RecvFlags, SocketFlags, SocketType, bind, recv, socket_with,
+};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, sleep_until};
@@ -59,21 +61,32 @@ impl NetlinkMonitor {
             let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol)?;
             bind(&socket, &SocketAddrNetlink::new(0, groups))?;
             // SAFETY: the descriptor is owned, so it stays open and the same for as long as it is registered.
-            unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }.map_err(io::Error::from)
+            unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }
+                .map_err(io::Error::from)
         };
         let late = |error: &io::Error| tracing::warn!(%error, "failed to subscribe to netlink notifications; network changes are noticed only every 30 s");
-        Self { socket: open().inspect_err(late).ok(), due: None }
+        Self {
+            socket: open().inspect_err(late).ok(),
+            due: None,
+        }
     }
 
     /// Waits until something has changed since the last call. Cancel safe.
     pub async fn changed(&mut self) {
-        let Some(socket) = &self.socket else { return std::future::pending().await };
-        let Ok(mut ready) = socket.readable().await else { return std::future::pending().await };
+        let Some(socket) = &self.socket else {
+            return std::future::pending().await;
+        };
+        let Ok(mut ready) = socket.readable().await else {
+            return std::future::pending().await;
+        };
         sleep_until(*self.due.get_or_insert_with(|| Instant::now() + DEBOUNCE)).await;
         self.due = None;
         // The kernel returns `NOBUFS` once after it has dropped messages.
         let mut message = [0; MESSAGE_BYTES];
-        while matches!(recv(socket, &mut message, RecvFlags::empty()), Ok(_) | Err(Errno::NOBUFS | Errno::INTR)) {}
+        while matches!(
+            recv(socket, &mut message, RecvFlags::empty()),
+            Ok(_) | Err(Errno::NOBUFS | Errno::INTR)
+        ) {}
         ready.clear_ready();
     }
 }

@@ -100,13 +100,31 @@ impl fmt::Debug for Overlay {
 impl Overlay {
     /// Starts the router thread. The router itself is created when a container first needs it. Packets between nodes
     /// are forwarded on `packet_runtime`, which should be the runtime of the links, to avoid cross-thread wake-ups.
-    pub fn start(node: NodeId, packet_runtime: Handle, metrics: OverlayMetrics) -> io::Result<Self> {
+    pub fn start(
+        node: NodeId,
+        packet_runtime: Handle,
+        metrics: OverlayMetrics,
+    ) -> io::Result<Self> {
         let (plans, planned) = watch::channel(Arc::default());
         let (requests, requested) = mpsc::channel(REQUESTS_MAX);
         let links = LinksCell::default();
         let paths = Arc::<SharedPaths>::default();
-        router_thread::spawn(node, planned, requested, links.clone(), paths.clone(), packet_runtime, metrics)?;
-        Ok(Self { parts: Arc::default(), plans, requests, links, paths })
+        router_thread::spawn(
+            node,
+            planned,
+            requested,
+            links.clone(),
+            paths.clone(),
+            packet_runtime,
+            metrics,
+        )?;
+        Ok(Self {
+            parts: Arc::default(),
+            plans,
+            requests,
+            links,
+            paths,
+        })
     }
 
     /// Sets the provider of streams to other nodes. Only the first call has an effect.
@@ -124,12 +142,18 @@ impl Overlay {
     pub fn packet_path(&self, node: NodeId) -> String {
         let plan = self.plans.borrow().clone();
         let paths = self.paths.configs.lock();
-        let shares = plan.remote_shares.iter().filter(|(_, owner)| **owner == node);
-        let labels = shares.filter_map(|(share, _)| plan.network_of(share.first)).map(|network| {
-            let best =
-                paths.iter().find(|path| path.node == node && path.is_up && path.may_carry(network.is_encrypted));
-            best.map_or("stream", |path| path.kind.label())
-        });
+        let shares = plan
+            .remote_shares
+            .iter()
+            .filter(|(_, owner)| **owner == node);
+        let labels = shares
+            .filter_map(|(share, _)| plan.network_of(share.first))
+            .map(|network| {
+                let best = paths.iter().find(|path| {
+                    path.node == node && path.is_up && path.may_carry(network.is_encrypted)
+                });
+                best.map_or("stream", |path| path.kind.label())
+            });
         Vec::from_iter(labels.collect::<BTreeSet<_>>()).join(", ")
     }
 
@@ -182,12 +206,22 @@ impl Overlay {
 
     /// Adds one named interface per attachment to the network namespace of a process. The process has to bring them up
     /// itself.
-    pub async fn connect(&self, task: TaskId, pid: u32, attachments: Vec<(String, Attachment)>) -> io::Result<()> {
+    pub async fn connect(
+        &self,
+        task: TaskId,
+        pid: u32,
+        attachments: Vec<(String, Attachment)>,
+    ) -> io::Result<()> {
         if attachments.is_empty() {
             return Ok(());
         }
         let container = self.wait_for_addresses(task, pid, attachments).await?;
-        self.call_router(|reply| Request::Connect { task, container, reply }).await
+        self.call_router(|reply| Request::Connect {
+            task,
+            container,
+            reply,
+        })
+        .await
     }
 
     /// Replaces the attachments and the egress of a running container. `detached` is the attachment to remove.
@@ -199,14 +233,23 @@ impl Overlay {
         detached: Option<Attachment>,
         egress: Option<Egress>,
     ) -> io::Result<()> {
-        let change =
-            AttachmentChange { container: self.wait_for_addresses(task, pid, attachments).await?, detached, egress };
-        self.call_router(|reply| Request::Rewire { task, change, reply }).await
+        let change = AttachmentChange {
+            container: self.wait_for_addresses(task, pid, attachments).await?,
+            detached,
+            egress,
+        };
+        self.call_router(|reply| Request::Rewire {
+            task,
+            change,
+            reply,
+        })
+        .await
     }
 
     /// Forgets a container that has exited, although the plan may still have its addresses.
     pub async fn release(&self, task: TaskId) -> io::Result<()> {
-        self.call_router(|reply| Request::Release { task, reply }).await
+        self.call_router(|reply| Request::Release { task, reply })
+            .await
     }
 
     /// Waits until the plan contains a container's addresses.
@@ -217,30 +260,48 @@ impl Overlay {
         attachments: Vec<(String, Attachment)>,
     ) -> io::Result<Container> {
         let has_addresses = |plan: &Arc<Plan>| {
-            attachments.iter().all(|(_, attachment)| plan.container(attachment.address) == Some(task))
+            attachments
+                .iter()
+                .all(|(_, attachment)| plan.container(attachment.address) == Some(task))
         };
-        self.wait_for_plan(has_addresses, "the container has no address there any more").await?;
+        self.wait_for_plan(has_addresses, "the container has no address there any more")
+            .await?;
         Container::new(pid, attachments)
     }
 
     /// Routes a container's external traffic through the router to the host. The container must be in the plan.
     pub async fn add_egress(&self, task: TaskId, egress: Egress) -> io::Result<()> {
-        self.call_router(|reply| Request::AddEgress { task, egress, reply }).await
+        self.call_router(|reply| Request::AddEgress {
+            task,
+            egress,
+            reply,
+        })
+        .await
     }
 
     /// Connects the router to a bridge on this machine, through which a network's containers of Docker Engine are
     /// connected.
     pub async fn connect_bridge(&self, attachment: &Attachment, bridge: &str) -> io::Result<()> {
-        self.wait_for_plan(|plan| plan.networks.contains_key(&attachment.network), NETWORK_UNUSED).await?;
-        self.call_router(|reply| Request::Bridge { attachment: attachment.clone(), bridge: bridge.to_owned(), reply })
-            .await
+        self.wait_for_plan(
+            |plan| plan.networks.contains_key(&attachment.network),
+            NETWORK_UNUSED,
+        )
+        .await?;
+        self.call_router(|reply| Request::Bridge {
+            attachment: attachment.clone(),
+            bridge: bridge.to_owned(),
+            reply,
+        })
+        .await
     }
 
     /// Takes over the network of a process that an earlier daemon has connected.
     pub async fn adopt(&self, task: TaskId, pid: u32, attachments: Vec<(String, Attachment)>) {
         match Container::new(pid, attachments) {
             Ok(container) => drop(self.requests.send(Request::Adopt { task, container }).await),
-            Err(error) => tracing::warn!(%task, %error, "failed to find the network of a container"),
+            Err(error) => {
+                tracing::warn!(%task, %error, "failed to find the network of a container")
+            }
         }
     }
 
@@ -248,7 +309,12 @@ impl Overlay {
     /// networks. `namespace` is its network namespace. If there is no plan yet, this returns at once, and the container
     /// follows with the first plan.
     pub async fn take_over(&self, task: TaskId, namespace: File) -> io::Result<()> {
-        self.call_router(|reply| Request::TakeOver { task, namespace, reply }).await
+        self.call_router(|reply| Request::TakeOver {
+            task,
+            namespace,
+            reply,
+        })
+        .await
     }
 
     /// Receives packets from another node. Drops the stream if too many requests are waiting.
@@ -257,8 +323,12 @@ impl Overlay {
     }
 
     /// Checks the reachability of the tasks that containers on this node can resolve, for one service or for all.
-    pub async fn check_reachability(&self, service: Option<String>) -> io::Result<Vec<TaskReachability>> {
-        self.call_router(|reply| Request::Reach { service, reply }).await
+    pub async fn check_reachability(
+        &self,
+        service: Option<String>,
+    ) -> io::Result<Vec<TaskReachability>> {
+        self.call_router(|reply| Request::Reach { service, reply })
+            .await
     }
 
     /// Removes the router. Call this only when no container is left.
@@ -268,19 +338,34 @@ impl Overlay {
 
     /// Waits until the plan satisfies `fits`. The caller waits, so that the router thread can serve other containers
     /// meanwhile.
-    async fn wait_for_plan(&self, fits: impl FnMut(&Arc<Plan>) -> bool, otherwise: &str) -> io::Result<()> {
+    async fn wait_for_plan(
+        &self,
+        fits: impl FnMut(&Arc<Plan>) -> bool,
+        otherwise: &str,
+    ) -> io::Result<()> {
         let mut plans = self.plans.subscribe();
         let planned = timeout(PLAN_TIMEOUT, plans.wait_for(fits)).await;
-        planned.map_err(|_| io::Error::other(otherwise))?.map(drop).map_err(io::Error::other)
+        planned
+            .map_err(|_| io::Error::other(otherwise))?
+            .map(drop)
+            .map_err(io::Error::other)
     }
 
-    async fn call_router<T>(&self, request: impl FnOnce(oneshot::Sender<io::Result<T>>) -> Request) -> io::Result<T> {
+    async fn call_router<T>(
+        &self,
+        request: impl FnOnce(oneshot::Sender<io::Result<T>>) -> Request,
+    ) -> io::Result<T> {
         let (reply, answer) = oneshot::channel();
         let call = async {
-            self.requests.send(request(reply)).await.map_err(|_| io::ErrorKind::BrokenPipe)?;
+            self.requests
+                .send(request(reply))
+                .await
+                .map_err(|_| io::ErrorKind::BrokenPipe)?;
             answer.await.map_err(io::Error::other)?
         };
-        timeout(REQUEST_TIMEOUT, call).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        timeout(REQUEST_TIMEOUT, call)
+            .await
+            .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
@@ -293,7 +378,9 @@ fn without_unsupported_ipv6(mut plan: Plan) -> Plan {
                 "this machine's kernel has no IPv6: containers here get only IPv4 addresses in networks with both"
             )
         });
-        plan.networks.values_mut().for_each(|network| network.ipv6 = None);
+        plan.networks
+            .values_mut()
+            .for_each(|network| network.ipv6 = None);
     }
     plan
 }
@@ -319,26 +406,57 @@ mod tests {
     async fn a_container_whose_addresses_are_not_planned_yet_holds_up_no_other() {
         let (plans, _) = watch::channel(Arc::default());
         let (requests, mut requested) = mpsc::channel(REQUESTS_MAX);
-        let overlay =
-            Overlay { parts: Arc::default(), plans, requests, links: LinksCell::default(), paths: Arc::default() };
+        let overlay = Overlay {
+            parts: Arc::default(),
+            plans,
+            requests,
+            links: LinksCell::default(),
+            paths: Arc::default(),
+        };
         let network = ObjectId(5);
         let task = TaskId(1);
         let subnet = "10.0.1.0/24".parse().unwrap();
         let address = Ipv4Addr::new(10, 0, 1, 2);
         let gateway = Ipv4Addr::new(10, 0, 1, 1);
         let name = "skynet".to_owned();
-        let attachment =
-            Attachment { network, name, address, subnet, gateway, ipv6: None, mtu: MTU_DEFAULT, is_internal: false };
-        let mut connecting =
-            pin!(overlay.connect(task, std::process::id(), vec![("eth0".to_owned(), attachment.clone())]));
+        let attachment = Attachment {
+            network,
+            name,
+            address,
+            subnet,
+            gateway,
+            ipv6: None,
+            mtu: MTU_DEFAULT,
+            is_internal: false,
+        };
+        let mut connecting = pin!(overlay.connect(
+            task,
+            std::process::id(),
+            vec![("eth0".to_owned(), attachment.clone())]
+        ));
         let mut bridging = pin!(overlay.connect_bridge(&attachment, "b"));
-        assert!(connecting.as_mut().now_or_never().is_none() && bridging.as_mut().now_or_never().is_none());
-        assert!(requested.try_recv().is_err(), "the router's thread would have to wait for the plan");
+        assert!(
+            connecting.as_mut().now_or_never().is_none()
+                && bridging.as_mut().now_or_never().is_none()
+        );
+        assert!(
+            requested.try_recv().is_err(),
+            "the router's thread would have to wait for the plan"
+        );
 
         let here = BTreeMap::from([(address, task)]);
-        let planned = PlannedNetwork { local_containers: here, ..PlannedNetwork::new(String::new(), subnet, gateway) };
-        overlay.apply(Plan { networks: BTreeMap::from([(network, planned)]), ..Plan::default() });
-        assert!(connecting.now_or_never().is_none() && bridging.now_or_never().is_none(), "nobody has answered");
+        let planned = PlannedNetwork {
+            local_containers: here,
+            ..PlannedNetwork::new(String::new(), subnet, gateway)
+        };
+        overlay.apply(Plan {
+            networks: BTreeMap::from([(network, planned)]),
+            ..Plan::default()
+        });
+        assert!(
+            connecting.now_or_never().is_none() && bridging.now_or_never().is_none(),
+            "nobody has answered"
+        );
         assert!(matches!(requested.try_recv(), Ok(Request::Connect { .. })));
         assert!(matches!(requested.try_recv(), Ok(Request::Bridge { .. })));
     }

@@ -9,7 +9,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsRawFd, RawFd};
 
 use nix::sys::socket::{
-    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt, sockopt,
+    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
+    sockopt,
 };
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use tokio::io::Interest;
@@ -51,23 +52,40 @@ impl PortSocket {
             }
         }
         rustix::net::bind(&socket, &address)?;
-        Ok(Self { inner: UdpSocket::from_std(socket.into())?, is_wildcard })
+        Ok(Self {
+            inner: UdpSocket::from_std(socket.into())?,
+            is_wildcard,
+        })
     }
 
     /// Wraps a socket that is already bound to one address.
     pub fn from_bound(socket: std::net::UdpSocket) -> io::Result<Self> {
-        Ok(Self { inner: UdpSocket::from_std(socket)?, is_wildcard: false })
+        Ok(Self {
+            inner: UdpSocket::from_std(socket)?,
+            is_wildcard: false,
+        })
     }
 
     /// Waits for a datagram.
     pub async fn receive(&self, buffer: &mut [u8]) -> io::Result<Received> {
         let descriptor = self.inner.as_raw_fd();
-        let received = self.inner.async_io(Interest::READABLE, || receive(descriptor, buffer)).await?;
-        Ok(Received { local: received.local.filter(|_| self.is_wildcard), ..received })
+        let received = self
+            .inner
+            .async_io(Interest::READABLE, || receive(descriptor, buffer))
+            .await?;
+        Ok(Received {
+            local: received.local.filter(|_| self.is_wildcard),
+            ..received
+        })
     }
 
     /// Sends a datagram to a client, from `local` if that is given. Never blocks.
-    pub fn send(&self, datagram: &[u8], client: SocketAddr, local: Option<IpAddr>) -> io::Result<()> {
+    pub fn send(
+        &self,
+        datagram: &[u8],
+        client: SocketAddr,
+        local: Option<IpAddr>,
+    ) -> io::Result<()> {
         let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
         let descriptor = self.inner.as_raw_fd();
         let payload = [IoSlice::new(datagram)];
@@ -75,15 +93,38 @@ impl PortSocket {
         match local {
             None => sendmsg(descriptor, &payload, &[], flags, Some(&client)),
             Some(IpAddr::V4(local)) => {
-                let source = libc::in_addr { s_addr: u32::from_ne_bytes(local.octets()) };
+                let source = libc::in_addr {
+                    s_addr: u32::from_ne_bytes(local.octets()),
+                };
                 let any = libc::in_addr { s_addr: 0 };
-                let info = libc::in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: source, ipi_addr: any };
-                sendmsg(descriptor, &payload, &[ControlMessage::Ipv4PacketInfo(&info)], flags, Some(&client))
+                let info = libc::in_pktinfo {
+                    ipi_ifindex: 0,
+                    ipi_spec_dst: source,
+                    ipi_addr: any,
+                };
+                sendmsg(
+                    descriptor,
+                    &payload,
+                    &[ControlMessage::Ipv4PacketInfo(&info)],
+                    flags,
+                    Some(&client),
+                )
             }
             Some(IpAddr::V6(local)) => {
-                let source = libc::in6_addr { s6_addr: local.octets() };
-                let info = libc::in6_pktinfo { ipi6_addr: source, ipi6_ifindex: 0 };
-                sendmsg(descriptor, &payload, &[ControlMessage::Ipv6PacketInfo(&info)], flags, Some(&client))
+                let source = libc::in6_addr {
+                    s6_addr: local.octets(),
+                };
+                let info = libc::in6_pktinfo {
+                    ipi6_addr: source,
+                    ipi6_ifindex: 0,
+                };
+                sendmsg(
+                    descriptor,
+                    &payload,
+                    &[ControlMessage::Ipv6PacketInfo(&info)],
+                    flags,
+                    Some(&client),
+                )
             }
         }?;
         Ok(())
@@ -93,24 +134,45 @@ impl PortSocket {
 fn receive(descriptor: RawFd, buffer: &mut [u8]) -> io::Result<Received> {
     let mut parts = [IoSliceMut::new(buffer)];
     let mut control = nix::cmsg_space!(libc::in6_pktinfo, libc::in_pktinfo);
-    let message = recvmsg::<SockaddrStorage>(descriptor, &mut parts, Some(&mut control), MsgFlags::MSG_DONTWAIT)?;
+    let message = recvmsg::<SockaddrStorage>(
+        descriptor,
+        &mut parts,
+        Some(&mut control),
+        MsgFlags::MSG_DONTWAIT,
+    )?;
     let mut local = None;
     for control in message.cmsgs()? {
         local = match control {
-            ControlMessageOwned::Ipv4PacketInfo(info) => {
-                Some(IpAddr::V4(Ipv4Addr::from(info.ipi_spec_dst.s_addr.to_ne_bytes())))
+            ControlMessageOwned::Ipv4PacketInfo(info) => Some(IpAddr::V4(Ipv4Addr::from(
+                info.ipi_spec_dst.s_addr.to_ne_bytes(),
+            ))),
+            ControlMessageOwned::Ipv6PacketInfo(info) => {
+                Some(IpAddr::V6(Ipv6Addr::from(info.ipi6_addr.s6_addr)))
             }
-            ControlMessageOwned::Ipv6PacketInfo(info) => Some(IpAddr::V6(Ipv6Addr::from(info.ipi6_addr.s6_addr))),
             _ => local, // The enum is foreign; no other control message was enabled.
         };
     }
-    let client = message.address.as_ref().and_then(address_of).ok_or(io::ErrorKind::InvalidData)?;
-    Ok(Received { bytes: message.bytes, client, local })
+    let client = message
+        .address
+        .as_ref()
+        .and_then(address_of)
+        .ok_or(io::ErrorKind::InvalidData)?;
+    Ok(Received {
+        bytes: message.bytes,
+        client,
+        local,
+    })
 }
 
 fn address_of(address: &SockaddrStorage) -> Option<SocketAddr> {
-    let v4 = address.as_sockaddr_in().map(|address| SocketAddr::V4((*address).into()));
-    v4.or_else(|| address.as_sockaddr_in6().map(|address| SocketAddr::V6((*address).into())))
+    let v4 = address
+        .as_sockaddr_in()
+        .map(|address| SocketAddr::V4((*address).into()));
+    v4.or_else(|| {
+        address
+            .as_sockaddr_in6()
+            .map(|address| SocketAddr::V6((*address).into()))
+    })
 }
 
 #[cfg(test)]
@@ -121,7 +183,11 @@ mod tests {
     async fn answers_come_from(socket: PortSocket, asked: &[IpAddr]) {
         let port = socket.inner.local_addr().unwrap().port();
         for &asked in asked {
-            let own = if asked.is_ipv4() { "127.0.0.1:0" } else { "[::1]:0" };
+            let own = if asked.is_ipv4() {
+                "127.0.0.1:0"
+            } else {
+                "[::1]:0"
+            };
             let client = UdpSocket::bind(own).await.unwrap();
             // A connected socket receives datagrams from that address only.
             client.connect((asked, port)).await.unwrap();
@@ -130,8 +196,15 @@ mod tests {
             let received = socket.receive(&mut buffer).await.unwrap();
             assert_eq!(received.bytes, 4);
             socket.send(b"me", received.client, received.local).unwrap();
-            let bytes = tokio::time::timeout(std::time::Duration::from_secs(20), client.recv(&mut buffer)).await;
-            assert_eq!(&buffer[..bytes.expect("an answer from the address that was asked").unwrap()], b"me");
+            let bytes =
+                tokio::time::timeout(std::time::Duration::from_secs(20), client.recv(&mut buffer))
+                    .await;
+            assert_eq!(
+                &buffer[..bytes
+                    .expect("an answer from the address that was asked")
+                    .unwrap()],
+                b"me"
+            );
         }
     }
 
@@ -152,6 +225,9 @@ mod tests {
     async fn a_taken_port_is_an_error() {
         let first = PortSocket::open("127.0.0.1:0".parse().unwrap()).unwrap();
         let again = PortSocket::open(first.inner.local_addr().unwrap());
-        assert_eq!(again.err().map(|error| error.kind()), Some(io::ErrorKind::AddrInUse));
+        assert_eq!(
+            again.err().map(|error| error.kind()),
+            Some(io::ErrorKind::AddrInUse)
+        );
     }
 }

@@ -70,12 +70,19 @@ impl ResolvConf {
     /// Reads a file. One that cannot be read counts as empty, as for every program that resolves names.
     pub fn read(path: &Path) -> Self {
         let mut bytes = Vec::new();
-        if let Err(error) = File::open(path).and_then(|file| file.take(SIZE_MAX).read_to_end(&mut bytes)) {
+        if let Err(error) =
+            File::open(path).and_then(|file| file.take(SIZE_MAX).read_to_end(&mut bytes))
+        {
             tracing::debug!(path = %path.display(), %error, "found no DNS settings of this machine");
         }
         if bytes.len() as u64 == SIZE_MAX {
             // A truncated address could parse as a different one.
-            bytes.truncate(bytes.iter().rposition(|byte| *byte == b'\n').unwrap_or_default());
+            bytes.truncate(
+                bytes
+                    .iter()
+                    .rposition(|byte| *byte == b'\n')
+                    .unwrap_or_default(),
+            );
         }
         Self::parse(&String::from_utf8_lossy(&bytes))
     }
@@ -84,7 +91,9 @@ impl ResolvConf {
         let mut conf = Self::default();
         for line in text.lines().filter(|line| !line.starts_with(['#', ';'])) {
             let mut words = line.split_whitespace();
-            let Some(keyword) = words.next() else { continue };
+            let Some(keyword) = words.next() else {
+                continue;
+            };
             let values: Vec<String> = words.map(str::to_owned).collect();
             match (keyword, &values[..]) {
                 ("nameserver" | "domain" | "search" | "options", []) => {}
@@ -101,11 +110,20 @@ impl ResolvConf {
     /// Overrides the host's settings with those of a service.
     pub fn with_overrides(mut self, own: &Dns) -> Self {
         if !own.nameservers.is_empty() {
-            self.servers = own.nameservers.iter().filter_map(|server| server.parse().ok()).collect();
+            self.servers = own
+                .nameservers
+                .iter()
+                .filter_map(|server| server.parse().ok())
+                .collect();
         }
         if !own.search.is_empty() {
             // A single dot means that there are no search domains.
-            self.search = own.search.iter().filter(|domain| *domain != ".").cloned().collect();
+            self.search = own
+                .search
+                .iter()
+                .filter(|domain| *domain != ".")
+                .cloned()
+                .collect();
         }
         if !own.options.is_empty() {
             self.options.clone_from(&own.options);
@@ -115,13 +133,17 @@ impl ResolvConf {
 
     /// Returns the value of the option `ndots`, if there is a valid one.
     fn ndots(&self) -> Option<u32> {
-        self.options.iter().rev().find_map(|option| option.strip_prefix(NDOTS)?.parse().ok())
+        self.options
+            .iter()
+            .rev()
+            .find_map(|option| option.strip_prefix(NDOTS)?.parse().ok())
     }
 
     /// Removes the option `ndots`. Returns true if it was there, with whatever value.
     fn remove_ndots(&mut self) -> bool {
         let before = self.options.len();
-        self.options.retain(|option| option != NDOTS.trim_end_matches(':') && !option.starts_with(NDOTS));
+        self.options
+            .retain(|option| option != NDOTS.trim_end_matches(':') && !option.starts_with(NDOTS));
         self.options.len() < before
     }
 
@@ -144,7 +166,11 @@ impl ResolvConf {
     ///
     /// The engine adds `ndots:0` itself. But if the option is set explicitly, even to 0, it does not forward
     /// single-label names to the node. Source: moby, `daemon/libnetwork/resolver.go`, `NdotsSet`.
-    pub fn prefer_services_in_docker<'a>(self, own: &Dns, networks: impl Iterator<Item = &'a str>) -> Dns {
+    pub fn prefer_services_in_docker<'a>(
+        self,
+        own: &Dns,
+        networks: impl Iterator<Item = &'a str>,
+    ) -> Dns {
         let mut all = self.with_overrides(own);
         let mut dns = own.clone();
         if all.ndots().is_some_and(|dots| dots > 0) {
@@ -152,7 +178,11 @@ impl ResolvConf {
             dns.search = all.search;
         } else if all.remove_ndots() {
             // An empty list would mean the machine's options.
-            dns.options = if all.options.is_empty() { vec![NO_OPTION.to_owned()] } else { all.options };
+            dns.options = if all.options.is_empty() {
+                vec![NO_OPTION.to_owned()]
+            } else {
+                all.options
+            };
         }
         dns
     }
@@ -190,7 +220,10 @@ impl NameServer {
 
 impl From<Ipv4Addr> for NameServer {
     fn from(address: Ipv4Addr) -> Self {
-        Self { address: address.into(), zone: String::new() }
+        Self {
+            address: address.into(),
+            zone: String::new(),
+        }
     }
 }
 
@@ -201,9 +234,15 @@ impl FromStr for NameServer {
         match text.split_once('%') {
             Some((address, zone)) => {
                 let address: std::net::Ipv6Addr = address.parse()?;
-                Ok(Self { address: address.into(), zone: zone.to_owned() })
+                Ok(Self {
+                    address: address.into(),
+                    zone: zone.to_owned(),
+                })
             }
-            None => Ok(Self { address: text.parse()?, zone: String::new() }),
+            None => Ok(Self {
+                address: text.parse()?,
+                zone: String::new(),
+            }),
         }
     }
 }
@@ -229,14 +268,38 @@ mod tests {
     fn files_are_read_as_docker_reads_them() {
         for (name, file, want) in [
             ("nothing", "", ""),
-            ("comments", "# a\n; b\nnameserver 10.0.0.1 # c\n", "nameserver 10.0.0.1\n"),
-            ("tabs and other line ends", "nameserver\t10.0.0.1\r\n", "nameserver 10.0.0.1\n"),
+            (
+                "comments",
+                "# a\n; b\nnameserver 10.0.0.1 # c\n",
+                "nameserver 10.0.0.1\n",
+            ),
+            (
+                "tabs and other line ends",
+                "nameserver\t10.0.0.1\r\n",
+                "nameserver 10.0.0.1\n",
+            ),
             ("no server", "nameserver\nnameserver dns.example\n", ""),
-            ("an interface", "nameserver fe80::1%eth0\n", "nameserver fe80::1%eth0\n"),
+            (
+                "an interface",
+                "nameserver fe80::1%eth0\n",
+                "nameserver fe80::1%eth0\n",
+            ),
             ("no interface for IPv4", "nameserver 10.0.0.1%eth0\n", ""),
-            ("the last search list", "domain a\nsearch b c\n", "search b c\n"),
-            ("all options", "options a\noptions\noptions b c\n", "options a b c\n"),
-            ("other keywords", "sortlist 10.0.0.0\n", "sortlist 10.0.0.0\n"),
+            (
+                "the last search list",
+                "domain a\nsearch b c\n",
+                "search b c\n",
+            ),
+            (
+                "all options",
+                "options a\noptions\noptions b c\n",
+                "options a b c\n",
+            ),
+            (
+                "other keywords",
+                "sortlist 10.0.0.0\n",
+                "sortlist 10.0.0.0\n",
+            ),
         ] {
             assert_eq!(ResolvConf::parse(file).to_string(), want, "{name}");
         }
@@ -246,25 +309,68 @@ mod tests {
     fn dns_settings_of_a_service_replace_those_of_the_machine() {
         let machine = ResolvConf::parse("nameserver 10.0.0.1\nsearch a.b\noptions edns0\n");
         for (servers, search, options, want) in [
-            (&[][..], &[][..], &[][..], "nameserver 10.0.0.1\nsearch a.b\noptions edns0\n"),
-            (&["1.1.1.1", "::2"], &[], &[], "nameserver 1.1.1.1\nnameserver ::2\nsearch a.b\noptions edns0\n"),
-            (&[], &["c", "d"], &["ndots:1"], "nameserver 10.0.0.1\nsearch c d\noptions ndots:1\n"),
+            (
+                &[][..],
+                &[][..],
+                &[][..],
+                "nameserver 10.0.0.1\nsearch a.b\noptions edns0\n",
+            ),
+            (
+                &["1.1.1.1", "::2"],
+                &[],
+                &[],
+                "nameserver 1.1.1.1\nnameserver ::2\nsearch a.b\noptions edns0\n",
+            ),
+            (
+                &[],
+                &["c", "d"],
+                &["ndots:1"],
+                "nameserver 10.0.0.1\nsearch c d\noptions ndots:1\n",
+            ),
             (&[], &["."], &[], "nameserver 10.0.0.1\noptions edns0\n"),
         ] {
-            let dns = Dns { nameservers: texts(servers), search: texts(search), options: texts(options) };
-            assert_eq!(machine.clone().with_overrides(&dns).to_string(), want, "{dns:?}");
+            let dns = Dns {
+                nameservers: texts(servers),
+                search: texts(search),
+                options: texts(options),
+            };
+            assert_eq!(
+                machine.clone().with_overrides(&dns).to_string(),
+                want,
+                "{dns:?}"
+            );
         }
     }
 
     #[test]
     fn services_are_found_before_hosts_of_the_machines_domains() {
         for (name, file, want) in [
-            ("a search domain", "search a.b\n", "search a.b\noptions ndots:0\n"),
-            ("other options", "options edns0\n", "options edns0 ndots:0\n"),
+            (
+                "a search domain",
+                "search a.b\n",
+                "search a.b\noptions ndots:0\n",
+            ),
+            (
+                "other options",
+                "options edns0\n",
+                "options edns0 ndots:0\n",
+            ),
             ("no number", "options ndots:x ndots\n", "options ndots:0\n"),
-            ("as it would be anyway", "search a.b\noptions ndots:0\n", "search a.b\noptions ndots:0\n"),
-            ("names are searched first", "search a.b\noptions ndots:2\n", "search skynet a.b\noptions ndots:2\n"),
-            ("the last number counts", "options ndots:0 ndots:1\n", "search skynet\noptions ndots:0 ndots:1\n"),
+            (
+                "as it would be anyway",
+                "search a.b\noptions ndots:0\n",
+                "search a.b\noptions ndots:0\n",
+            ),
+            (
+                "names are searched first",
+                "search a.b\noptions ndots:2\n",
+                "search skynet a.b\noptions ndots:2\n",
+            ),
+            (
+                "the last number counts",
+                "options ndots:0 ndots:1\n",
+                "search skynet\noptions ndots:0 ndots:1\n",
+            ),
         ] {
             let mut conf = ResolvConf::parse(file);
             conf.prefer_services(["skynet"].into_iter());
@@ -275,16 +381,49 @@ mod tests {
     #[test]
     fn an_engine_gets_no_ndots_that_would_hide_services() {
         for (name, file, options, want) in [
-            ("as usual", "search a.b\noptions edns0\n", &[][..], (&[][..], &[][..])),
-            ("options of the service", "options ndots:2\n", &["edns0"], (&[], &["edns0"])),
-            ("names are searched first", "search a.b\noptions ndots:2\n", &[], (&["skynet", "a.b"], &[])),
-            ("the service says so", "search a.b\n", &["ndots:1"], (&["skynet", "a.b"], &["ndots:1"])),
+            (
+                "as usual",
+                "search a.b\noptions edns0\n",
+                &[][..],
+                (&[][..], &[][..]),
+            ),
+            (
+                "options of the service",
+                "options ndots:2\n",
+                &["edns0"],
+                (&[], &["edns0"]),
+            ),
+            (
+                "names are searched first",
+                "search a.b\noptions ndots:2\n",
+                &[],
+                (&["skynet", "a.b"], &[]),
+            ),
+            (
+                "the service says so",
+                "search a.b\n",
+                &["ndots:1"],
+                (&["skynet", "a.b"], &["ndots:1"]),
+            ),
             ("none", "options ndots:0 edns0\n", &[], (&[], &["edns0"])),
-            ("none, says the service", "options ndots:2\n", &["ndots:0"], (&[], &[NO_OPTION])),
+            (
+                "none, says the service",
+                "options ndots:2\n",
+                &["ndots:0"],
+                (&[], &[NO_OPTION]),
+            ),
         ] {
-            let own = Dns { options: texts(options), ..Dns::default() };
-            let dns = ResolvConf::parse(file).prefer_services_in_docker(&own, ["skynet"].into_iter());
-            assert_eq!((dns.search, dns.options), (texts(want.0), texts(want.1)), "{name}");
+            let own = Dns {
+                options: texts(options),
+                ..Dns::default()
+            };
+            let dns =
+                ResolvConf::parse(file).prefer_services_in_docker(&own, ["skynet"].into_iter());
+            assert_eq!(
+                (dns.search, dns.options),
+                (texts(want.0), texts(want.1)),
+                "{name}"
+            );
         }
     }
 
@@ -292,17 +431,35 @@ mod tests {
     fn a_file_without_end_is_read_up_to_a_whole_line() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let comment = format!("#{}\n", "x".repeat(SIZE_MAX as usize - 40));
-        std::fs::write(file.path(), format!("nameserver 10.0.0.1\n{comment}nameserver 10.0.0.123\n")).unwrap();
-        assert_eq!(ResolvConf::read(file.path()).to_string(), "nameserver 10.0.0.1\n");
-        assert_eq!(ResolvConf::read(Path::new("/nonexistent")), ResolvConf::default());
+        std::fs::write(
+            file.path(),
+            format!("nameserver 10.0.0.1\n{comment}nameserver 10.0.0.123\n"),
+        )
+        .unwrap();
+        assert_eq!(
+            ResolvConf::read(file.path()).to_string(),
+            "nameserver 10.0.0.1\n"
+        );
+        assert_eq!(
+            ResolvConf::read(Path::new("/nonexistent")),
+            ResolvConf::default()
+        );
         std::fs::write(file.path(), b"search caf\xe9\nnameserver 10.0.0.1\n").unwrap();
-        assert_eq!(ResolvConf::read(file.path()).servers, [Ipv4Addr::new(10, 0, 0, 1).into()]);
+        assert_eq!(
+            ResolvConf::read(file.path()).servers,
+            [Ipv4Addr::new(10, 0, 0, 1).into()]
+        );
     }
 
     #[test]
     fn the_interface_of_an_address_is_part_of_it() {
-        let port =
-            |server: &str| server.parse::<NameServer>().unwrap().socket_address(53).map(|address| address.to_string());
+        let port = |server: &str| {
+            server
+                .parse::<NameServer>()
+                .unwrap()
+                .socket_address(53)
+                .map(|address| address.to_string())
+        };
         assert_eq!(port("10.0.0.1").unwrap(), "10.0.0.1:53");
         assert_eq!(port("fe80::1%lo").unwrap(), "[fe80::1%1]:53");
         assert_eq!(port("fe80::1%7").unwrap(), "[fe80::1%7]:53");

@@ -74,12 +74,16 @@ impl Upstream {
     pub(crate) fn record_failure(&self, now: Instant) {
         if self.ejected_until.get() <= now {
             let factor = 2u32.saturating_pow(self.ejections.fetch_add(1, Relaxed));
-            self.ejected_until.set(now + (EJECTION_MIN * factor).min(EJECTION_MAX));
+            self.ejected_until
+                .set(now + (EJECTION_MIN * factor).min(EJECTION_MAX));
         }
     }
 
     fn tier(&self, now: Instant) -> Tier {
-        Tier { is_suspect: self.is_suspect(), is_ejected: now < self.ejected_until.get() }
+        Tier {
+            is_suspect: self.is_suspect(),
+            is_ejected: now < self.ejected_until.get(),
+        }
     }
 }
 
@@ -108,17 +112,32 @@ impl Drop for Selected {
 }
 
 /// Draws two of the most usable backends that are not in `tried`, and takes the less loaded, or else the local one.
-pub(crate) fn choose(all: &[Arc<Upstream>], tried: &[Endpoint], rng: &mut impl Rng, now: Instant) -> Option<Selected> {
+pub(crate) fn choose(
+    all: &[Arc<Upstream>],
+    tried: &[Endpoint],
+    rng: &mut impl Rng,
+    now: Instant,
+) -> Option<Selected> {
     let mut pair = draw_two(all, rng)?;
     // The list is only scanned while some backend is failing.
-    if !tried.is_empty() || pair.iter().any(|upstream| upstream.tier(now) != Tier::default()) {
-        let untried = all.iter().filter(|upstream| !tried.contains(&upstream.endpoint));
-        let mut usable: Vec<_> = untried.map(|upstream| (upstream.tier(now), upstream)).collect();
+    if !tried.is_empty()
+        || pair
+            .iter()
+            .any(|upstream| upstream.tier(now) != Tier::default())
+    {
+        let untried = all
+            .iter()
+            .filter(|upstream| !tried.contains(&upstream.endpoint));
+        let mut usable: Vec<_> = untried
+            .map(|upstream| (upstream.tier(now), upstream))
+            .collect();
         let best = usable.iter().map(|(tier, _)| *tier).min()?;
         usable.retain(|(tier, _)| *tier == best);
         pair = draw_two(&usable, rng)?.map(|(_, upstream)| *upstream);
     }
-    let chosen = pair.into_iter().min_by_key(|upstream| (upstream.requests.load(Relaxed), !upstream.is_local))?;
+    let chosen = pair
+        .into_iter()
+        .min_by_key(|upstream| (upstream.requests.load(Relaxed), !upstream.is_local))?;
     chosen.requests.fetch_add(1, Relaxed);
     Some(Selected(chosen.clone()))
 }
@@ -135,8 +154,17 @@ mod tests {
 
     fn upstreams(now: Instant) -> [Arc<Upstream>; 3] {
         [0, 1, 2].map(|task| {
-            let endpoint = Endpoint { node: task, task, address: ([192, 0, 2, 1], 80).into() };
-            let backend = Backend { endpoint, name: "web".into(), local: false, suspect: false };
+            let endpoint = Endpoint {
+                node: task,
+                task,
+                address: ([192, 0, 2, 1], 80).into(),
+            };
+            let backend = Backend {
+                endpoint,
+                name: "web".into(),
+                local: false,
+                suspect: false,
+            };
             Arc::new(Upstream::new(&backend, Protocol::Http1, 1, now))
         })
     }
@@ -153,7 +181,13 @@ mod tests {
             while let Some(selected) = choose(&all, &tried, &mut rng, now) {
                 tried.push(selected.endpoint);
             }
-            assert_eq!(tried.iter().map(|endpoint| endpoint.task).collect::<Vec<_>>(), [2, 1, 0]);
+            assert_eq!(
+                tried
+                    .iter()
+                    .map(|endpoint| endpoint.task)
+                    .collect::<Vec<_>>(),
+                [2, 1, 0]
+            );
         }
     }
 
@@ -162,10 +196,18 @@ mod tests {
         let now = Instant::now();
         let all = upstreams(now);
         let mut rng = SmallRng::seed_from_u64(1);
-        let held: Vec<_> = (0..3000).map(|_| choose(&all, &[], &mut rng, now)).collect();
-        assert!(all.iter().all(|upstream| upstream.requests.load(Relaxed).abs_diff(1000) < 6));
+        let held: Vec<_> = (0..3000)
+            .map(|_| choose(&all, &[], &mut rng, now))
+            .collect();
+        assert!(
+            all.iter()
+                .all(|upstream| upstream.requests.load(Relaxed).abs_diff(1000) < 6)
+        );
         drop(held);
-        assert!(all.iter().all(|upstream| upstream.requests.load(Relaxed) == 0));
+        assert!(
+            all.iter()
+                .all(|upstream| upstream.requests.load(Relaxed) == 0)
+        );
     }
 
     #[test]

@@ -15,7 +15,10 @@ pub(crate) struct AtomicInstant {
 
 impl AtomicInstant {
     pub(crate) fn new(base: Instant) -> Self {
-        Self { base, offset_ns: AtomicU64::new(0) }
+        Self {
+            base,
+            offset_ns: AtomicU64::new(0),
+        }
     }
 
     pub(crate) fn get(&self) -> Instant {
@@ -23,6 +26,9 @@ impl AtomicInstant {
     }
 
     pub(crate) fn set(&self, instant: Instant) {
-        self.offset_ns.store(u64::try_from((instant - self.base).as_nanos()).unwrap_or(u64::MAX), Relaxed);
+        self.offset_ns.store(
+            u64::try_from((instant - self.base).as_nanos()).unwrap_or(u64::MAX),
+            Relaxed,
+        );
     }
 }

@@ -43,9 +43,14 @@ pub(crate) async fn checkout(
     now: Instant,
 ) -> Result<Checkout, Error> {
     let chosen = balancer::choose(&route.upstreams, &[], &mut *worker.rng.lock(), now);
-    let pooled = chosen.as_ref().and_then(|backend| backend.pools[worker.index].take(idle_max, now));
+    let pooled = chosen
+        .as_ref()
+        .and_then(|backend| backend.pools[worker.index].take(idle_max, now));
     match (chosen, pooled) {
-        (Some(backend), Some(connection)) => Ok(Checkout { backend, connection }),
+        (Some(backend), Some(connection)) => Ok(Checkout {
+            backend,
+            connection,
+        }),
         // Boxed, so that the future of every request does not have the size of this rare case.
         (chosen, _) => Box::pin(connect(worker, route, chosen, Vec::new(), idle_max)).await,
     }
@@ -53,8 +58,15 @@ pub(crate) async fn checkout(
 
 /// Returns a connection for a request that failed at `failed`, to another backend if there is one. It is a new
 /// connection, since pooled ones may lead to the same dead node.
-pub(crate) async fn reconnect(worker: &Worker, route: &ActiveRoute, failed: Endpoint) -> Result<Checkout, Error> {
-    let has_other = route.upstreams.iter().any(|upstream| upstream.endpoint != failed);
+pub(crate) async fn reconnect(
+    worker: &Worker,
+    route: &ActiveRoute,
+    failed: Endpoint,
+) -> Result<Checkout, Error> {
+    let has_other = route
+        .upstreams
+        .iter()
+        .any(|upstream| upstream.endpoint != failed);
     let tried = Vec::from_iter(has_other.then_some(failed));
     Box::pin(connect(worker, route, None, tried, Duration::ZERO)).await
 }
@@ -77,7 +89,10 @@ async fn connect(
     let mut attempts = FuturesUnordered::new();
     loop {
         let now = Instant::now();
-        let route = tables.borrow_and_update().refresh(route).ok_or(Error::Unavailable)?;
+        let route = tables
+            .borrow_and_update()
+            .refresh(route)
+            .ok_or(Error::Unavailable)?;
         let is_expecting = route.config.expects_backends;
         // A backend that was waited for gets the whole timeout to begin listening.
         if std::mem::replace(&mut was_expecting, is_expecting) || is_expecting {
@@ -88,9 +103,15 @@ async fn connect(
             return Err(Error::Unavailable);
         }
         if deadline <= now {
-            return Err(if was_refused { Error::ConnectionRefused } else { Error::ConnectionTimeout });
+            return Err(if was_refused {
+                Error::ConnectionRefused
+            } else {
+                Error::ConnectionTimeout
+            });
         }
-        let chosen = first.take().or_else(|| balancer::choose(&route.upstreams, &tried, &mut *worker.rng.lock(), now));
+        let chosen = first
+            .take()
+            .or_else(|| balancer::choose(&route.upstreams, &tried, &mut *worker.rng.lock(), now));
         let newest = chosen.as_deref().map(Arc::clone);
         let wake = match chosen {
             Some(backend) => {
@@ -122,7 +143,11 @@ async fn connect(
     }
 }
 
-async fn attempt(worker: &Worker, backend: Selected, idle_max: Duration) -> (Selected, io::Result<Connection>) {
+async fn attempt(
+    worker: &Worker,
+    backend: Selected,
+    idle_max: Duration,
+) -> (Selected, io::Result<Connection>) {
     let connect = async {
         if let Some(pooled) = backend.pools[worker.index].take(idle_max, Instant::now()) {
             return Ok(pooled);

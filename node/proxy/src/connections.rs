@@ -98,7 +98,10 @@ pub(crate) struct Registration {
 
 impl ConnectionTable {
     pub(crate) fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { max, state: Mutex::default() })
+        Arc::new(Self {
+            max,
+            state: Mutex::default(),
+        })
     }
 
     /// Adds a connection, and aborts another if the table is full. Returns `None` if none may be evicted for it.
@@ -113,7 +116,11 @@ impl ConnectionTable {
         state.next_id += 1;
         let activity = Arc::new(Activity::new(now));
         state.insert(key, activity.clone());
-        Some(Registration { table: self.clone(), key, activity })
+        Some(Registration {
+            table: self.clone(),
+            key,
+            activity,
+        })
     }
 }
 
@@ -140,14 +147,26 @@ impl State {
     /// `newcomer`, and a busy one only from a client that has more than `newcomer` will.
     fn victim(&self, newcomer: IpAddr) -> Option<(IpAddr, u64)> {
         let own = self.counts.get(&newcomer).copied().unwrap_or(0);
-        let clients = self.ranking.iter().rev().take_while(|(count, _)| *count >= own);
+        let clients = self
+            .ranking
+            .iter()
+            .rev()
+            .take_while(|(count, _)| *count >= own);
         let candidates = clients.flat_map(|&(count, client)| {
-            self.open.range((client, 0)..=(client, u64::MAX)).map(move |(key, activity)| (count, *key, activity))
+            self.open
+                .range((client, 0)..=(client, u64::MAX))
+                .map(move |(key, activity)| (count, *key, activity))
         });
         candidates
             .take(CANDIDATES_MAX)
             .filter(|(count, _, activity)| !activity.is_busy() || *count > own + 1)
-            .min_by_key(|(count, _, activity)| (activity.is_busy(), Reverse(*count), activity.last_active.get()))
+            .min_by_key(|(count, _, activity)| {
+                (
+                    activity.is_busy(),
+                    Reverse(*count),
+                    activity.last_active.get(),
+                )
+            })
             .map(|(_, key, _)| key)
     }
 
@@ -179,28 +198,71 @@ mod tests {
     #[test]
     fn the_client_with_the_most_connections_makes_room() {
         for (name, open, newcomer, want) in [
-            ("the oldest of the largest", [(1, false), (2, false), (2, false)], 3, Some(1)),
-            ("idle before busy", [(1, false), (2, true), (2, false)], 3, Some(2)),
-            ("also that of a smaller client", [(1, false), (2, true), (2, true)], 3, Some(0)),
-            ("busy ones of a larger client", [(1, true), (2, true), (2, true)], 3, Some(1)),
-            ("the largest evicts its own", [(1, false), (2, true), (2, false)], 2, Some(2)),
-            ("and never a smaller one's", [(1, false), (2, true), (2, true)], 2, None),
-            ("equals keep busy ones", [(1, true), (2, true), (3, true)], 4, None),
+            (
+                "the oldest of the largest",
+                [(1, false), (2, false), (2, false)],
+                3,
+                Some(1),
+            ),
+            (
+                "idle before busy",
+                [(1, false), (2, true), (2, false)],
+                3,
+                Some(2),
+            ),
+            (
+                "also that of a smaller client",
+                [(1, false), (2, true), (2, true)],
+                3,
+                Some(0),
+            ),
+            (
+                "busy ones of a larger client",
+                [(1, true), (2, true), (2, true)],
+                3,
+                Some(1),
+            ),
+            (
+                "the largest evicts its own",
+                [(1, false), (2, true), (2, false)],
+                2,
+                Some(2),
+            ),
+            (
+                "and never a smaller one's",
+                [(1, false), (2, true), (2, true)],
+                2,
+                None,
+            ),
+            (
+                "equals keep busy ones",
+                [(1, true), (2, true), (3, true)],
+                4,
+                None,
+            ),
         ] {
             let now = Instant::now();
             let table = ConnectionTable::new(3);
             let register = |client: u8| table.register([192, 0, 2, client].into(), now);
             let open = open.map(|(client, is_busy)| {
                 let registration = register(client).unwrap();
-                registration.activity.requests.store(is_busy.into(), Relaxed);
+                registration
+                    .activity
+                    .requests
+                    .store(is_busy.into(), Relaxed);
                 registration
             });
             assert_eq!(register(newcomer).is_some(), want.is_some(), "{name}");
-            let evicted = open.iter().position(|one| one.activity.abort.notified().now_or_never().is_some());
+            let evicted = open
+                .iter()
+                .position(|one| one.activity.abort.notified().now_or_never().is_some());
             assert_eq!(evicted, want, "{name}");
             drop(open);
             let state = table.state.lock();
-            assert!(state.open.is_empty() && state.counts.is_empty() && state.ranking.is_empty(), "{name}");
+            assert!(
+                state.open.is_empty() && state.counts.is_empty() && state.ranking.is_empty(),
+                "{name}"
+            );
         }
     }
 
@@ -208,7 +270,9 @@ mod tests {
     fn a_transferred_connection_counts_for_its_new_client() {
         let table = ConnectionTable::new(3);
         let client = IpAddr::from([192, 0, 2, 1]);
-        let mut registration = table.register([10, 0, 0, 1].into(), Instant::now()).unwrap();
+        let mut registration = table
+            .register([10, 0, 0, 1].into(), Instant::now())
+            .unwrap();
         registration.transfer(client);
         assert_eq!(table.state.lock().counts, BTreeMap::from([(client, 1)]));
         drop(registration);

@@ -39,7 +39,9 @@ impl Error {
             Self::RequestTimeout => StatusCode::REQUEST_TIMEOUT,
             Self::Misdirected => StatusCode::MISDIRECTED_REQUEST,
             Self::TooManyRequests => StatusCode::TOO_MANY_REQUESTS,
-            Self::ConnectionRefused | Self::ConnectionTerminated | Self::InvalidResponse => StatusCode::BAD_GATEWAY,
+            Self::ConnectionRefused | Self::ConnectionTerminated | Self::InvalidResponse => {
+                StatusCode::BAD_GATEWAY
+            }
             Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             Self::ConnectionTimeout | Self::ResponseTimeout => StatusCode::GATEWAY_TIMEOUT,
         }

@@ -90,16 +90,34 @@ impl Exchange {
         self.route = Some(route.clone());
         self.log = route.config.access_log.then(|| {
             let method = head.method.clone();
-            Box::new(LogEntry { client, method, host: host.to_owned(), uri: head.uri.clone(), error: None })
+            Box::new(LogEntry {
+                client,
+                method,
+                host: host.to_owned(),
+                uri: head.uri.clone(),
+                error: None,
+            })
         });
-        self.ticket = Some(self.session.worker.shared.requests.acquire(client).ok_or(Error::TooManyRequests)?);
+        self.ticket = Some(
+            self.session
+                .worker
+                .shared
+                .requests
+                .acquire(client)
+                .ok_or(Error::TooManyRequests)?,
+        );
         Ok(())
     }
 
     /// Records the head of the response.
     pub(crate) fn record(&mut self, status: u16, error: Option<Error>) {
         self.status = Some(status);
-        let metrics = self.route.as_ref().map_or(&self.session.worker.shared.metrics.unrouted, |route| &route.metrics);
+        let metrics = self
+            .route
+            .as_ref()
+            .map_or(&self.session.worker.shared.metrics.unrouted, |route| {
+                &route.metrics
+            });
         metrics.record(status, error, self.started.elapsed());
         if let Some(log) = &mut self.log {
             log.error = error;
@@ -109,9 +127,21 @@ impl Exchange {
     /// Closes the connection of a client that resets too many requests. Each costs a connection to a backend, and
     /// does not count towards the limit on streams (CVE-2023-44487).
     fn limit_resets(&self, now: Instant) {
-        let Session { worker, peer, activity, is_trusted, .. } = &*self.session;
+        let Session {
+            worker,
+            peer,
+            activity,
+            is_trusted,
+            ..
+        } = &*self.session;
         let is_limited = self.version == Version::HTTP_2 && !is_trusted;
-        if is_limited && worker.shared.resets.reserve(peer.address, Duration::ZERO, now).is_none() {
+        if is_limited
+            && worker
+                .shared
+                .resets
+                .reserve(peer.address, Duration::ZERO, now)
+                .is_none()
+        {
             activity.abort.notify_one();
         }
     }
@@ -145,7 +175,9 @@ impl Drop for Exchange {
         if let Some(entry) = &self.log {
             self.write_log(entry, now);
         }
-        let Session { worker, activity, .. } = &*self.session;
+        let Session {
+            worker, activity, ..
+        } = &*self.session;
         if let Some(checkout) = self.checkout.take().filter(|_| self.is_complete) {
             checkout.release(worker, now);
         }
@@ -176,7 +208,10 @@ pub(crate) struct ResponseBody {
 impl ResponseBody {
     pub(crate) fn new(content: Content, mut exchange: Box<Exchange>) -> Self {
         exchange.is_complete = content.has_ended();
-        Self { content, exchange: Some(exchange) }
+        Self {
+            content,
+            exchange: Some(exchange),
+        }
     }
 }
 
@@ -194,7 +229,10 @@ impl Body for ResponseBody {
     type Data = Bytes;
     type Error = io::Error;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         let Self { content, exchange } = self.get_mut();
         let frame = match content {
             Content::Empty => None,

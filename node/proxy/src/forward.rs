@@ -33,14 +33,24 @@ pub(crate) async fn forward(
     mut request: Request<RequestBody>,
     now: Instant,
 ) -> Result<(Response<Incoming>, Checkout), Error> {
-    let timeout = route.config.timeout.unwrap_or(worker.shared.limits.response_timeout);
+    let timeout = route
+        .config
+        .timeout
+        .unwrap_or(worker.shared.limits.response_timeout);
     let progress = request.body().progress();
     let mut spare = copy_if_repeatable(&request);
-    let idle_max = if spare.is_some() { pool::IDLE_MAX } else { UNREPEATABLE_IDLE_MAX };
+    let idle_max = if spare.is_some() {
+        pool::IDLE_MAX
+    } else {
+        UNREPEATABLE_IDLE_MAX
+    };
     let mut checkout = connect::checkout(worker, route, idle_max, now).await?;
     let mut attempts = 1;
     loop {
-        let Checkout { backend, connection } = &mut checkout;
+        let Checkout {
+            backend,
+            connection,
+        } = &mut checkout;
         target::set_form(&mut request, backend.protocol)?;
         let (error, unsent) = tokio::select! {
             biased;
@@ -56,7 +66,10 @@ pub(crate) async fn forward(
                 (Error::ConnectionTerminated, None)
             }
         };
-        request = unsent.or_else(|| spare.take()).filter(|_| attempts < ATTEMPTS_MAX).ok_or(error)?;
+        request = unsent
+            .or_else(|| spare.take())
+            .filter(|_| attempts < ATTEMPTS_MAX)
+            .ok_or(error)?;
         attempts += 1;
         worker.shared.metrics.retries.inc();
         let failed = backend.endpoint;

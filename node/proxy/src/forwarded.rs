@@ -41,7 +41,12 @@ pub(crate) struct Client {
 impl Client {
     /// Returns the peer of a connection.
     pub(crate) fn new(address: IpAddr, scheme: Scheme) -> Self {
-        Self { address, scheme, real_ip: join([address]), chain: None }
+        Self {
+            address,
+            scheme,
+            real_ip: join([address]),
+            chain: None,
+        }
     }
 
     /// Returns the sender of a request that came from this peer.
@@ -53,27 +58,46 @@ impl Client {
             return self.clone();
         }
         let mut hops = vec![self.address];
-        for hop in elements(headers, &X_FORWARDED_FOR).rev().take(HOPS_MAX).map_while(parse_address) {
+        for hop in elements(headers, &X_FORWARDED_FOR)
+            .rev()
+            .take(HOPS_MAX)
+            .map_while(parse_address)
+        {
             hops.insert(0, hop);
             if !trusted.contains(hop) {
                 break;
             }
         }
-        let scheme = match elements(headers, &X_FORWARDED_PROTO).next().map(<[u8]>::to_ascii_lowercase).as_deref() {
+        let scheme = match elements(headers, &X_FORWARDED_PROTO)
+            .next()
+            .map(<[u8]>::to_ascii_lowercase)
+            .as_deref()
+        {
             Some(b"https" | b"wss") => Scheme::Https,
             Some(b"http" | b"ws") => Scheme::Http,
             _ => self.scheme,
         };
         let client = Self::new(hops[0], scheme);
-        Self { chain: Some(join(hops)), ..client }
+        Self {
+            chain: Some(join(hops)),
+            ..client
+        }
     }
 
     /// Replaces the forwarded headers of a request for `authority`.
     pub(crate) fn set_headers(self, headers: &mut HeaderMap, authority: &HeaderValue) {
         remove_forged(headers, self.chain.is_some());
-        headers.insert(&X_FORWARDED_FOR, self.chain.unwrap_or_else(|| self.real_ip.clone()));
-        headers.insert(&X_FORWARDED_PROTO, HeaderValue::from_static(self.scheme.as_str()));
-        headers.entry(&X_FORWARDED_HOST).or_insert_with(|| authority.clone());
+        headers.insert(
+            &X_FORWARDED_FOR,
+            self.chain.unwrap_or_else(|| self.real_ip.clone()),
+        );
+        headers.insert(
+            &X_FORWARDED_PROTO,
+            HeaderValue::from_static(self.scheme.as_str()),
+        );
+        headers
+            .entry(&X_FORWARDED_HOST)
+            .or_insert_with(|| authority.clone());
         headers.insert(&X_REAL_IP, self.real_ip);
     }
 }
@@ -88,7 +112,10 @@ pub(crate) fn remove_forged(headers: &mut HeaderMap, is_trusted: bool) {
             return matches!(name, "forwarded" | "proxy");
         }
         let words = || name.split(|c: char| !c.is_ascii_alphanumeric());
-        let is_kept = is_trusted && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        let is_kept = is_trusted
+            && name
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
         words().eq(["x", "real", "ip"]) || (words().take(2).eq(["x", "forwarded"]) && !is_kept)
     });
 }
@@ -96,13 +123,21 @@ pub(crate) fn remove_forged(headers: &mut HeaderMap, is_trusted: bool) {
 /// Parses an address, to which some balancers add the port.
 fn parse_address(text: &[u8]) -> Option<IpAddr> {
     let text = str::from_utf8(text).ok()?;
-    let address = text.parse().or_else(|_| text.parse().map(|address: SocketAddr| address.ip()));
+    let address = text
+        .parse()
+        .or_else(|_| text.parse().map(|address: SocketAddr| address.ip()));
     Some(address.ok()?.to_canonical())
 }
 
 fn join(addresses: impl IntoIterator<Item = IpAddr>) -> HeaderValue {
-    let texts: Vec<String> = addresses.into_iter().map(|address| address.to_string()).collect();
-    texts.join(", ").try_into().expect("addresses are printed in ASCII")
+    let texts: Vec<String> = addresses
+        .into_iter()
+        .map(|address| address.to_string())
+        .collect();
+    texts
+        .join(", ")
+        .try_into()
+        .expect("addresses are printed in ASCII")
 }
 
 #[cfg(test)]
@@ -111,7 +146,9 @@ mod tests {
     use proptest::prelude::*;
 
     fn forward(peer: &str, lines: &[(String, String)]) -> HeaderMap {
-        let line = |(name, value): &(String, String)| (name.parse().unwrap(), value.as_bytes().try_into().unwrap());
+        let line = |(name, value): &(String, String)| {
+            (name.parse().unwrap(), value.as_bytes().try_into().unwrap())
+        };
         let mut headers = lines.iter().map(line).collect();
         let trusted = TrustedProxies(vec!["10.0.0.0/8".parse().unwrap()]);
         let client = Client::new(peer.parse().unwrap(), Scheme::Http).resolve(&headers, &trusted);
@@ -123,15 +160,22 @@ mod tests {
     fn the_chain_begins_at_the_last_address_that_is_not_trusted() {
         for (sent, want) in [
             ("192.0.2.1:4711,10.0.0.2", "192.0.2.1, 10.0.0.2, 10.0.0.1"),
-            ("[2001:db8::1]:80, ::ffff:10.0.0.2", "2001:db8::1, 10.0.0.2, 10.0.0.1"),
+            (
+                "[2001:db8::1]:80, ::ffff:10.0.0.2",
+                "2001:db8::1, 10.0.0.2, 10.0.0.1",
+            ),
             ("192.0.2.1, unknown", "10.0.0.1"),
             ("", "10.0.0.1"),
         ] {
-            assert_eq!(forward("10.0.0.1", &[("x-forwarded-for".into(), sent.into())])[&X_FORWARDED_FOR], want);
+            assert_eq!(
+                forward("10.0.0.1", &[("x-forwarded-for".into(), sent.into())])[&X_FORWARDED_FOR],
+                want
+            );
         }
     }
 
-    const NAME: &str = "x[-_.]forwarded[-_](for|proto|host|port|ssl)|x[-_]real[-_]ip|forwarded|proxy";
+    const NAME: &str =
+        "x[-_.]forwarded[-_](for|proto|host|port|ssl)|x[-_]real[-_]ip|forwarded|proxy";
     const VALUE: &str = "https|(10\\.0\\.0\\.[0-9],? ?){1,20}|\\PC{0,20}";
 
     proptest! {

@@ -5,7 +5,10 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use hyper::body::{Body, Incoming};
-use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HOST, HeaderValue, LOCATION, RETRY_AFTER, STRICT_TRANSPORT_SECURITY};
+use hyper::header::{
+    CACHE_CONTROL, CONTENT_TYPE, HOST, HeaderValue, LOCATION, RETRY_AFTER,
+    STRICT_TRANSPORT_SECURITY,
+};
 use hyper::service::Service;
 use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Request, Response, StatusCode, Uri};
@@ -56,20 +59,34 @@ impl Service<Request<Incoming>> for Handler {
             Ok(Decision::Respond(response)) => {
                 return Box::pin(async move { Ok(finish(exchange, Ok(response), is_head)) });
             }
-            Err(error) => return Box::pin(async move { Ok(finish(exchange, Err(error), is_head)) }),
+            Err(error) => {
+                return Box::pin(async move { Ok(finish(exchange, Err(error), is_head)) });
+            }
         };
         let slot = self.upgrade.clone();
         Box::pin(async move {
-            let forwarded = forward(&exchange.session.worker, &forwarding.route, request, exchange.started).await;
+            let forwarded = forward(
+                &exchange.session.worker,
+                &forwarding.route,
+                request,
+                exchange.started,
+            )
+            .await;
             let result = forwarded.and_then(|(response, checkout)| {
                 let response = forwarding.prepare_response(response)?;
                 exchange.checkout = Some(checkout);
                 Ok(response)
             });
             Ok(match (result, forwarding.upgrade) {
-                (Ok(mut response), Some(client)) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
+                (Ok(mut response), Some(client))
+                    if response.status() == StatusCode::SWITCHING_PROTOCOLS =>
+                {
                     exchange.record(response.status().as_u16(), None);
-                    *slot.lock() = Some(Upgrade { client, backend: hyper::upgrade::on(&mut response), exchange });
+                    *slot.lock() = Some(Upgrade {
+                        client,
+                        backend: hyper::upgrade::on(&mut response),
+                        exchange,
+                    });
                     response.map(|_| ResponseBody::default())
                 }
                 (result, _) => finish(exchange, result, is_head),
@@ -78,7 +95,11 @@ impl Service<Request<Incoming>> for Handler {
     }
 }
 
-fn decide(session: &Session, exchange: &mut Exchange, request: Request<Incoming>) -> Result<Decision, Error> {
+fn decide(
+    session: &Session,
+    exchange: &mut Exchange,
+    request: Request<Incoming>,
+) -> Result<Decision, Error> {
     let (mut head, body) = request.into_parts();
     let path = head.uri.path();
     if path == HEALTH_PATH {
@@ -87,13 +108,20 @@ fn decide(session: &Session, exchange: &mut Exchange, request: Request<Incoming>
     let authority = target::authority(&head)?;
     let host = target::host(&authority)?;
     let router = session.worker.shared.router.borrow();
-    if session.server_name.as_ref().is_some_and(|server_name| !router.covers(server_name, &host)) {
+    if session
+        .server_name
+        .as_ref()
+        .is_some_and(|server_name| !router.covers(server_name, &host))
+    {
         return Err(Error::Misdirected);
     }
     if let Some(token) = target::challenge_token(path)
         && let Some(thumbprint) = router.challenges.get(&*host)
     {
-        return Ok(Decision::Respond(text(StatusCode::OK, format!("{token}.{thumbprint}"))));
+        return Ok(Decision::Respond(text(
+            StatusCode::OK,
+            format!("{token}.{thumbprint}"),
+        )));
     }
     let route = router.route(&host, path).ok_or(Error::NoRoute)?;
     let client = session.peer.resolve(&head.headers, &router.trusted_proxies);
@@ -102,16 +130,25 @@ fn decide(session: &Session, exchange: &mut Exchange, request: Request<Incoming>
         return redirect(&host, &head.uri).map(Decision::Respond);
     }
     if !route.config.path.is_empty() && target::has_parent_segment(path) {
-        return Err(Error::BadRequest("the path must not contain a '..' segment"));
+        return Err(Error::BadRequest(
+            "the path must not contain a '..' segment",
+        ));
     }
     let body = RequestBody::new(body, head.version, &session.activity, exchange.started);
     let is_upgrade = headers::prepare_request(&mut head, body.size_hint().exact())?;
     let upgrade = head.extensions.remove().filter(|_| is_upgrade);
-    let forwarding = Forwarding { route: route.clone(), scheme: client.scheme, upgrade };
+    let forwarding = Forwarding {
+        route: route.clone(),
+        scheme: client.scheme,
+        upgrade,
+    };
     // These come last, so that a client cannot have them removed by naming them in `Connection`.
     client.set_headers(&mut head.headers, &authority);
     head.headers.insert(HOST, authority);
-    Ok(Decision::Forward(Request::from_parts(head, body), forwarding))
+    Ok(Decision::Forward(
+        Request::from_parts(head, body),
+        forwarding,
+    ))
 }
 
 impl Forwarding {
@@ -123,7 +160,9 @@ impl Forwarding {
         let content = Content::Backend(body, head.version);
         headers::prepare_response(&mut head)?;
         if let (Some(hsts), Scheme::Https) = (&self.route.hsts, self.scheme) {
-            head.headers.entry(STRICT_TRANSPORT_SECURITY).or_insert_with(|| hsts.clone());
+            head.headers
+                .entry(STRICT_TRANSPORT_SECURITY)
+                .or_insert_with(|| hsts.clone());
         }
         Ok(Response::from_parts(head, content))
     }
@@ -138,11 +177,15 @@ fn finish(
     let response = result.unwrap_or_else(error_response);
     exchange.record(response.status().as_u16(), error);
     // With HTTP/2, hyper would send the body of a response to HEAD.
-    response.map(|content| ResponseBody::new(if is_head { Content::Empty } else { content }, exchange))
+    response
+        .map(|content| ResponseBody::new(if is_head { Content::Empty } else { content }, exchange))
 }
 
 fn redirect(host: &str, uri: &Uri) -> Result<Response<Content>, Error> {
-    let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+    let query = uri
+        .query()
+        .map(|query| format!("?{query}"))
+        .unwrap_or_default();
     Response::builder()
         .status(StatusCode::PERMANENT_REDIRECT)
         .header(LOCATION, format!("https://{host}{}{query}", uri.path()))
@@ -152,10 +195,14 @@ fn redirect(host: &str, uri: &Uri) -> Result<Response<Content>, Error> {
 
 fn error_response(error: Error) -> Response<Content> {
     let mut response = text(error.status(), format!("{}: {error}\n", error.status()));
-    let proxy_status = format!("shoal; error={}", error.kind()).try_into().expect("error types are ASCII");
+    let proxy_status = format!("shoal; error={}", error.kind())
+        .try_into()
+        .expect("error types are ASCII");
     response.headers_mut().insert("proxy-status", proxy_status);
     if matches!(error, Error::TooManyRequests | Error::Unavailable) {
-        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("5"));
+        response
+            .headers_mut()
+            .insert(RETRY_AFTER, HeaderValue::from_static("5"));
     }
     response
 }
@@ -163,7 +210,12 @@ fn error_response(error: Error) -> Response<Content> {
 fn text(status: StatusCode, text: String) -> Response<Content> {
     let mut response = Response::new(Content::Text(text.into()));
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
-    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response.headers_mut().insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static("text/plain; charset=utf-8"),
+    );
+    response
+        .headers_mut()
+        .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }

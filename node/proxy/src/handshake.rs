@@ -37,7 +37,11 @@ pub(crate) struct Established {
 
 pub(crate) async fn handshake(
     worker: Arc<Worker>,
-    Accepted { socket, mut peer, scheme }: Accepted,
+    Accepted {
+        socket,
+        mut peer,
+        scheme,
+    }: Accepted,
     registration: &mut Registration,
 ) -> io::Result<Established> {
     let shared = &worker.shared;
@@ -47,7 +51,9 @@ pub(crate) async fn handshake(
     let takes_header = shared.router.borrow().proxy_protocol;
     if takes_header && shared.trusts(peer) {
         let deadline = activity.deadline(&shared.limits, false);
-        if let Some(source) = timeout_at(deadline, read_proxy_header(&mut socket, &mut unread)).await?? {
+        if let Some(source) =
+            timeout_at(deadline, read_proxy_header(&mut socket, &mut unread)).await??
+        {
             peer = source.to_canonical();
             registration.transfer(peer);
         }
@@ -66,24 +72,46 @@ pub(crate) async fn handshake(
             if !is_trusted {
                 throttle(shared, peer).await?;
             }
-            let accepted = timeout_at(deadline, shared.tls.accept(rewind(socket, unread.freeze()))).await;
-            let stream = accepted.map_err(io::Error::from).flatten().inspect_err(|_| {
-                shared.metrics.handshakes_failed.inc();
-            })?;
+            let accepted =
+                timeout_at(deadline, shared.tls.accept(rewind(socket, unread.freeze()))).await;
+            let stream = accepted
+                .map_err(io::Error::from)
+                .flatten()
+                .inspect_err(|_| {
+                    shared.metrics.handshakes_failed.inc();
+                })?;
             shared.metrics.handshakes.inc();
             let (_, tls) = stream.get_ref();
             let is_http2 = tls.alpn_protocol() == Some(ALPN_H2);
-            let server_name = tls.server_name().unwrap_or_default().trim_end_matches('.').to_owned();
+            let server_name = tls
+                .server_name()
+                .unwrap_or_default()
+                .trim_end_matches('.')
+                .to_owned();
             (Box::new(stream), is_http2, Some(server_name))
         }
     };
-    let session = Session { worker, activity, peer: Client::new(peer, scheme), is_trusted, server_name };
-    Ok(Established { stream, is_http2, session: Arc::new(session) })
+    let session = Session {
+        worker,
+        activity,
+        peer: Client::new(peer, scheme),
+        is_trusted,
+        server_name,
+    };
+    Ok(Established {
+        stream,
+        is_http2,
+        session: Arc::new(session),
+    })
 }
 
 /// Waits for a client's turn to make a TLS handshake. Fails if too little time would be left for it.
 async fn throttle(shared: &Shared, client: IpAddr) -> io::Result<()> {
-    let Some(wait) = shared.handshakes.reserve(client, shared.limits.header_timeout / 2, Instant::now()) else {
+    let Some(wait) =
+        shared
+            .handshakes
+            .reserve(client, shared.limits.header_timeout / 2, Instant::now())
+    else {
         shared.metrics.connections_dropped.inc();
         return Err(io::Error::other("the client makes too many TLS handshakes"));
     };
@@ -94,12 +122,20 @@ async fn throttle(shared: &Shared, client: IpAddr) -> io::Result<()> {
 }
 
 /// Returns the source in the PROXY header, if there is one. What follows the header is left in `unread`.
-async fn read_proxy_header(socket: &mut TcpStream, unread: &mut BytesMut) -> io::Result<Option<IpAddr>> {
+async fn read_proxy_header(
+    socket: &mut TcpStream,
+    unread: &mut BytesMut,
+) -> io::Result<Option<IpAddr>> {
     loop {
         match proxy_protocol::parse(unread) {
             Parsed::Incomplete => read_more(socket, unread).await?,
             Parsed::Absent => return Ok(None),
-            Parsed::Malformed => return Err(io::Error::new(io::ErrorKind::InvalidData, "malformed PROXY header")),
+            Parsed::Malformed => {
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "malformed PROXY header",
+                ));
+            }
             Parsed::Header { length, source } => {
                 unread.advance(length);
                 return Ok(source);

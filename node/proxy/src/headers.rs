@@ -1,7 +1,8 @@
 //! Removes the headers that concern only one hop (RFC 9110, 7.6.1), and frames each message again.
 
 use hyper::header::{
-    CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HeaderName, HeaderValue, TE, TRANSFER_ENCODING, UPGRADE,
+    CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HeaderName, HeaderValue, TE, TRANSFER_ENCODING,
+    UPGRADE,
 };
 use hyper::http::{request, response};
 use hyper::{HeaderMap, Method, StatusCode, Version};
@@ -10,15 +11,24 @@ use crate::error::Error;
 
 /// Prepares the headers of a request whose body has `length` bytes, if that is known. Returns whether the request
 /// still asks for an upgrade.
-pub(crate) fn prepare_request(head: &mut request::Parts, length: Option<u64>) -> Result<bool, Error> {
+pub(crate) fn prepare_request(
+    head: &mut request::Parts,
+    length: Option<u64>,
+) -> Result<bool, Error> {
     let headers = &mut head.headers;
     let mut upgrade = None;
     if headers.keys().any(is_hop_by_hop) {
         if !is_at_most_chunked(headers) {
-            return Err(Error::BadRequest("the only supported transfer coding is chunked"));
+            return Err(Error::BadRequest(
+                "the only supported transfer coding is chunked",
+            ));
         }
-        let may_upgrade = head.version == Version::HTTP_11 && has_token(headers, &CONNECTION, "upgrade");
-        upgrade = headers.get(UPGRADE).filter(|protocol| may_upgrade && is_opaque(protocol)).cloned();
+        let may_upgrade =
+            head.version == Version::HTTP_11 && has_token(headers, &CONNECTION, "upgrade");
+        upgrade = headers
+            .get(UPGRADE)
+            .filter(|protocol| may_upgrade && is_opaque(protocol))
+            .cloned();
         let takes_trailers = has_token(headers, &TE, "trailers");
         remove_hop_by_hop(headers);
         if takes_trailers {
@@ -30,7 +40,12 @@ pub(crate) fn prepare_request(head: &mut request::Parts, length: Option<u64>) ->
     // The framing is derived from the body as it was parsed, so the backend cannot see another end of the request.
     let had_length = headers.remove(CONTENT_LENGTH).is_some();
     match length {
-        Some(0) if !had_length && !matches!(head.method, Method::POST | Method::PUT | Method::PATCH) => None,
+        Some(0)
+            if !had_length
+                && !matches!(head.method, Method::POST | Method::PUT | Method::PATCH) =>
+        {
+            None
+        }
         Some(length) => headers.insert(CONTENT_LENGTH, length.into()),
         None => headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked")),
     };
@@ -51,7 +66,11 @@ pub(crate) fn prepare_response(head: &mut response::Parts) -> Result<(), Error> 
         }
         headers.remove(CONTENT_LENGTH);
     }
-    let upgrade = if head.status == StatusCode::SWITCHING_PROTOCOLS { headers.remove(UPGRADE) } else { None };
+    let upgrade = if head.status == StatusCode::SWITCHING_PROTOCOLS {
+        headers.remove(UPGRADE)
+    } else {
+        None
+    };
     remove_hop_by_hop(headers);
     set_upgrade(headers, upgrade);
     // hyper lowers the version for a client that speaks HTTP/1.0.
@@ -65,19 +84,26 @@ pub(crate) fn elements<'a>(
     name: &HeaderName,
 ) -> impl DoubleEndedIterator<Item = &'a [u8]> + use<'a> {
     let lines = headers.get_all(name).into_iter();
-    lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
+    lines
+        .flat_map(|line| line.as_bytes().split(|byte| *byte == b','))
+        .map(<[u8]>::trim_ascii)
 }
 
 /// Removes the headers whose names match.
 pub(crate) fn remove_matching(headers: &mut HeaderMap, matches: impl Fn(&HeaderName) -> bool) {
-    let names: Vec<HeaderName> = headers.keys().filter(|name| matches(name)).cloned().collect();
+    let names: Vec<HeaderName> = headers
+        .keys()
+        .filter(|name| matches(name))
+        .cloned()
+        .collect();
     for name in names {
         headers.remove(name);
     }
 }
 
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let options = elements(headers, &CONNECTION).filter(|option| !option.eq_ignore_ascii_case(b"keep-alive"));
+    let options =
+        elements(headers, &CONNECTION).filter(|option| !option.eq_ignore_ascii_case(b"keep-alive"));
     let named = options.filter_map(|option| HeaderName::from_bytes(option).ok());
     for name in named.collect::<Vec<_>>() {
         headers.remove(name);
@@ -107,15 +133,22 @@ fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
 
 fn is_at_most_chunked(headers: &HeaderMap) -> bool {
     let mut codings = elements(headers, &TRANSFER_ENCODING);
-    codings.next().is_none_or(|coding| coding.eq_ignore_ascii_case(b"chunked")) && codings.next().is_none()
+    codings
+        .next()
+        .is_none_or(|coding| coding.eq_ignore_ascii_case(b"chunked"))
+        && codings.next().is_none()
 }
 
 /// Returns whether an upgrade is to one protocol that does not carry HTTP. After an upgrade to `h2c`, a client could
 /// send the backend requests with any path and any forwarded headers.
 fn is_opaque(protocol: &HeaderValue) -> bool {
     let protocol = protocol.as_bytes().to_ascii_lowercase();
-    protocol.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-./_".contains(byte))
-        && !["h2", "http", "tls"].iter().any(|prefix| protocol.starts_with(prefix.as_bytes()))
+    protocol
+        .iter()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-./_".contains(byte))
+        && !["h2", "http", "tls"]
+            .iter()
+            .any(|prefix| protocol.starts_with(prefix.as_bytes()))
 }
 
 fn set_upgrade(headers: &mut HeaderMap, protocol: Option<HeaderValue>) {
@@ -127,7 +160,11 @@ fn set_upgrade(headers: &mut HeaderMap, protocol: Option<HeaderValue>) {
 
 /// Joins the cookies that HTTP/2 sends as separate fields (RFC 9113, 8.2.3).
 fn join_cookies(headers: &mut HeaderMap) {
-    let cookies: Vec<&[u8]> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+    let cookies: Vec<&[u8]> = headers
+        .get_all(COOKIE)
+        .iter()
+        .map(HeaderValue::as_bytes)
+        .collect();
     if cookies.len() > 1
         && let Ok(joined) = HeaderValue::try_from(cookies.join(b"; ".as_slice()))
     {
@@ -141,8 +178,10 @@ mod tests {
     use hyper::Request;
     use proptest::prelude::*;
 
-    const NAME: &str = "connection|upgrade|te|keep-alive|transfer-encoding|content-length|x-private";
-    const VALUE: &str = "((Upgrade|h2c|websocket|chunked|trailers|content-length|X-Private|7|é)(, ?)?){1,2}";
+    const NAME: &str =
+        "connection|upgrade|te|keep-alive|transfer-encoding|content-length|x-private";
+    const VALUE: &str =
+        "((Upgrade|h2c|websocket|chunked|trailers|content-length|X-Private|7|é)(, ?)?){1,2}";
 
     proptest! {
         #[test]

@@ -35,18 +35,35 @@ impl Proxy {
     pub fn new(config: Config) -> Self {
         let shared = Arc::new(Shared::new(&config, Instant::now()));
         let worker = |(index, runtime)| Arc::new(Worker::new(index, runtime, shared.clone()));
-        let workers = config.runtimes.into_iter().enumerate().map(worker).collect();
-        Self { shared, workers, applying: Arc::default() }
+        let workers = config
+            .runtimes
+            .into_iter()
+            .enumerate()
+            .map(worker)
+            .collect();
+        Self {
+            shared,
+            workers,
+            applying: Arc::default(),
+        }
     }
 
     /// Replaces the table for all further requests and handshakes. No client connection is closed. Connections to
     /// backends that are no longer listed are closed as soon as they are idle.
     pub fn apply(&self, table: Table) {
         let _applying = self.applying.lock();
-        let Shared { router, metrics, .. } = &*self.shared;
+        let Shared {
+            router, metrics, ..
+        } = &*self.shared;
         metrics.prune();
         let previous = router.borrow().clone();
-        let next = Arc::new(Router::new(table, &previous, self.workers.len(), metrics, Instant::now()));
+        let next = Arc::new(Router::new(
+            table,
+            &previous,
+            self.workers.len(),
+            metrics,
+            Instant::now(),
+        ));
         router.send_replace(next.clone());
         previous.retire(&next);
     }
@@ -61,7 +78,8 @@ impl Proxy {
         let _close_on_drop = closing.clone().drop_guard();
         loop {
             let accepted = listener.accept().await;
-            let result = accepted.and_then(|(socket, peer)| self.spawn(socket, peer.ip(), scheme, &closing));
+            let result =
+                accepted.and_then(|(socket, peer)| self.spawn(socket, peer.ip(), scheme, &closing));
             if let Err(error) = result {
                 debug!(%error, "failed to accept an HTTP connection");
                 sleep(ACCEPT_RETRY_DELAY).await;
@@ -69,22 +87,46 @@ impl Proxy {
         }
     }
 
-    fn spawn(&self, socket: TcpStream, peer: IpAddr, scheme: Scheme, closing: &CancellationToken) -> io::Result<()> {
-        let accepted = Accepted { socket: socket.into_std()?, peer: peer.to_canonical(), scheme };
-        let Some(registration) = self.shared.connections.register(accepted.peer, Instant::now()) else {
+    fn spawn(
+        &self,
+        socket: TcpStream,
+        peer: IpAddr,
+        scheme: Scheme,
+        closing: &CancellationToken,
+    ) -> io::Result<()> {
+        let accepted = Accepted {
+            socket: socket.into_std()?,
+            peer: peer.to_canonical(),
+            scheme,
+        };
+        let Some(registration) = self
+            .shared
+            .connections
+            .register(accepted.peer, Instant::now())
+        else {
             self.shared.metrics.connections_dropped.inc();
             return Ok(());
         };
         // Each connection holds one reference to its worker.
-        let least_loaded = self.workers.iter().min_by_key(|worker| Arc::strong_count(worker));
+        let least_loaded = self
+            .workers
+            .iter()
+            .min_by_key(|worker| Arc::strong_count(worker));
         let worker = least_loaded.expect("the configuration has at least one runtime");
-        worker.runtime.spawn(server::serve(worker.clone(), accepted, registration, closing.child_token()));
+        worker.runtime.spawn(server::serve(
+            worker.clone(),
+            accepted,
+            registration,
+            closing.child_token(),
+        ));
         Ok(())
     }
 }
 
 impl fmt::Debug for Proxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Proxy").field("limits", &self.shared.limits).finish_non_exhaustive()
+        f.debug_struct("Proxy")
+            .field("limits", &self.shared.limits)
+            .finish_non_exhaustive()
     }
 }

@@ -15,8 +15,21 @@ use prometheus_client::metrics::gauge::Gauge;
 use crate::error::Error;
 
 /// Upper bounds of the latency histogram, in seconds.
-const LATENCY_BOUNDS: [f64; 13] =
-    [0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0, f64::INFINITY];
+const LATENCY_BOUNDS: [f64; 13] = [
+    0.001,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    10.0,
+    30.0,
+    f64::INFINITY,
+];
 
 type Labels = [(&'static str, String); 2];
 
@@ -57,17 +70,26 @@ impl Metrics {
 
     /// Forgets the routes whose counters were dropped.
     pub(crate) fn prune(&self) {
-        self.routes.lock().retain(|_, metrics| metrics.strong_count() > 0);
+        self.routes
+            .lock()
+            .retain(|_, metrics| metrics.strong_count() > 0);
     }
 
     fn used_routes(&self) -> Vec<(Labels, Counts)> {
         let routes = self.routes.lock();
-        let all = routes.iter().filter_map(|(labels, route)| Some((labels.clone(), route.upgrade()?.0.lock().clone())));
+        let all = routes.iter().filter_map(|(labels, route)| {
+            Some((labels.clone(), route.upgrade()?.0.lock().clone()))
+        });
         // These series exist from the start, so that every family has one.
         let mut unrouted = self.unrouted.0.lock().clone();
-        unrouted.statuses.entry(Error::NoRoute.status().as_u16()).or_default();
+        unrouted
+            .statuses
+            .entry(Error::NoRoute.status().as_u16())
+            .or_default();
         unrouted.errors.entry(Error::NoRoute.kind()).or_default();
-        all.filter(|(_, counts)| !counts.statuses.is_empty()).chain([(labels("", ""), unrouted)]).collect()
+        all.filter(|(_, counts)| !counts.statuses.is_empty())
+            .chain([(labels("", ""), unrouted)])
+            .collect()
     }
 }
 
@@ -87,24 +109,59 @@ impl RouteMetrics {
 impl Collector for Metrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         let routes = self.used_routes();
-        let requests = ("shoal_http_requests", "HTTP requests, by route and status code", "code");
+        let requests = (
+            "shoal_http_requests",
+            "HTTP requests, by route and status code",
+            "code",
+        );
         encode_counters(&mut encoder, requests, &routes, |counts| &counts.statuses)?;
-        let errors = ("shoal_http_errors", "Errors that the proxy answered itself, by route and cause", "error");
+        let errors = (
+            "shoal_http_errors",
+            "Errors that the proxy answered itself, by route and cause",
+            "error",
+        );
         encode_counters(&mut encoder, errors, &routes, |counts| &counts.errors)?;
         let help = "Time from the head of a request to the head of its response, by route";
-        let mut family = encoder.encode_descriptor("shoal_http_response_seconds", help, None, MetricType::Histogram)?;
+        let mut family = encoder.encode_descriptor(
+            "shoal_http_response_seconds",
+            help,
+            None,
+            MetricType::Histogram,
+        )?;
         for (labels, counts) in &routes {
             let buckets: Vec<_> = LATENCY_BOUNDS.into_iter().zip(counts.latencies).collect();
             let sum = counts.latency_sum.as_secs_f64();
             let count = counts.latencies.iter().sum();
-            family.encode_family(labels)?.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)?;
+            family
+                .encode_family(labels)?
+                .encode_histogram::<NoLabelSet>(sum, count, &buckets, None)?;
         }
         let totals: [(_, _, &dyn EncodeMetric); 5] = [
-            ("shoal_http_connections", "Open client connections of the proxy", &self.connections),
-            ("shoal_http_connections_dropped", "Client connections closed at a limit", &self.connections_dropped),
-            ("shoal_http_tls_handshakes", "TLS handshakes that succeeded", &self.handshakes),
-            ("shoal_http_tls_handshakes_failed", "TLS handshakes that failed", &self.handshakes_failed),
-            ("shoal_http_retries", "Requests sent again after a connection to a task failed", &self.retries),
+            (
+                "shoal_http_connections",
+                "Open client connections of the proxy",
+                &self.connections,
+            ),
+            (
+                "shoal_http_connections_dropped",
+                "Client connections closed at a limit",
+                &self.connections_dropped,
+            ),
+            (
+                "shoal_http_tls_handshakes",
+                "TLS handshakes that succeeded",
+                &self.handshakes,
+            ),
+            (
+                "shoal_http_tls_handshakes_failed",
+                "TLS handshakes that failed",
+                &self.handshakes_failed,
+            ),
+            (
+                "shoal_http_retries",
+                "Requests sent again after a connection to a task failed",
+                &self.retries,
+            ),
         ];
         for (name, help, metric) in totals {
             metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)?;

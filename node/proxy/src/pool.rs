@@ -53,19 +53,31 @@ impl Connection {
         let (sender, driver) = match protocol {
             Protocol::Http1 => {
                 let mut builder = http1::Builder::new();
-                builder.max_buf_size(BUFFER_BYTES_MAX).max_header_size(HEAD_BYTES_MAX as usize);
+                builder
+                    .max_buf_size(BUFFER_BYTES_MAX)
+                    .max_header_size(HEAD_BYTES_MAX as usize);
                 let (sender, driver) = builder.handshake(io).await.map_err(io::Error::other)?;
-                (Sender::Http1(sender), tokio::spawn(driver.with_upgrades().map(drop)))
+                (
+                    Sender::Http1(sender),
+                    tokio::spawn(driver.with_upgrades().map(drop)),
+                )
             }
             Protocol::H2c => {
                 let mut builder = http2::Builder::new(TokioExecutor::new());
-                builder.max_send_buf_size(BUFFER_BYTES_MAX).max_header_list_size(HEAD_BYTES_MAX);
-                builder.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(2 * WINDOW_BYTES);
+                builder
+                    .max_send_buf_size(BUFFER_BYTES_MAX)
+                    .max_header_list_size(HEAD_BYTES_MAX);
+                builder
+                    .initial_stream_window_size(WINDOW_BYTES)
+                    .initial_connection_window_size(2 * WINDOW_BYTES);
                 let (sender, driver) = builder.handshake(io).await.map_err(io::Error::other)?;
                 (Sender::Http2(sender), tokio::spawn(driver.map(drop)))
             }
         };
-        Ok(Self { sender, _driver: AbortOnDropHandle::new(driver) })
+        Ok(Self {
+            sender,
+            _driver: AbortOnDropHandle::new(driver),
+        })
     }
 
     pub(crate) fn send(&mut self, request: Request<RequestBody>) -> impl Future<Output = Sent> {

@@ -45,15 +45,31 @@ fn parse_v1(bytes: &[u8]) -> Option<Parsed> {
     let fields: Vec<&str> = str::from_utf8(&bytes[..end]).ok()?.split(' ').collect();
     let source = match fields[1..] {
         ["UNKNOWN", ..] => None,
-        [family @ ("TCP4" | "TCP6"), source, destination, source_port, destination_port] => {
-            let address = |text: &str| text.parse().ok().filter(|ip: &IpAddr| ip.is_ipv4() == (family == "TCP4"));
+        [
+            family @ ("TCP4" | "TCP6"),
+            source,
+            destination,
+            source_port,
+            destination_port,
+        ] => {
+            let address = |text: &str| {
+                text.parse()
+                    .ok()
+                    .filter(|ip: &IpAddr| ip.is_ipv4() == (family == "TCP4"))
+            };
             address(destination)?;
-            source_port.parse::<u16>().and(destination_port.parse::<u16>()).ok()?;
+            source_port
+                .parse::<u16>()
+                .and(destination_port.parse::<u16>())
+                .ok()?;
             Some(address(source)?)
         }
         _ => return None,
     };
-    Some(Parsed::Header { length: end + 2, source })
+    Some(Parsed::Header {
+        length: end + 2,
+        source,
+    })
 }
 
 fn parse_v2(bytes: &[u8]) -> Option<Parsed> {
@@ -72,7 +88,9 @@ fn parse_v2(bytes: &[u8]) -> Option<Parsed> {
     if length > V2_BYTES_MAX {
         return None;
     }
-    let Some(payload) = rest.get(..payload_length) else { return Some(Parsed::Incomplete) };
+    let Some(payload) = rest.get(..payload_length) else {
+        return Some(Parsed::Incomplete);
+    };
     // The payload begins with two addresses and two ports.
     let source = match (command, family, payload_length) {
         (LOCAL, _, _) | (PROXY, UNSPECIFIED | UNIX_STREAM, _) => None,
@@ -96,7 +114,10 @@ mod tests {
         let payload = [&octets[..], &vec![1; octets.len() + 4], extensions].concat();
         let length = u16::try_from(payload.len()).unwrap().to_be_bytes();
         let text = format!("PROXY {name} {source} {source} 65535 443\r\n");
-        [text.into_bytes(), [V2_SIGNATURE, &[0x21, family], &length, &payload].concat()]
+        [
+            text.into_bytes(),
+            [V2_SIGNATURE, &[0x21, family], &length, &payload].concat(),
+        ]
     }
 
     #[test]
@@ -104,11 +125,26 @@ mod tests {
         for (bytes, want) in [
             (&b"PROPFIND / HTTP/1.1"[..], Parsed::Absent),
             (b"\x16\x03\x01", Parsed::Absent),
-            (b"PROXY UNKNOWN\r\nGET", Parsed::Header { length: 15, source: None }),
-            (b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0", Parsed::Header { length: 16, source: None }),
+            (
+                b"PROXY UNKNOWN\r\nGET",
+                Parsed::Header {
+                    length: 15,
+                    source: None,
+                },
+            ),
+            (
+                b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0",
+                Parsed::Header {
+                    length: 16,
+                    source: None,
+                },
+            ),
             (b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x04abcd", Parsed::Malformed),
             (b"PROXY TCP4 ::1 ::1 1 2\r\n", Parsed::Malformed),
-            (b"PROXY TCP4 192.0.2.1 192.0.2.2 1 65536\r\n", Parsed::Malformed),
+            (
+                b"PROXY TCP4 192.0.2.1 192.0.2.2 1 65536\r\n",
+                Parsed::Malformed,
+            ),
             (b"PROXY \r\n", Parsed::Malformed),
         ] {
             assert_eq!(parse(bytes), want, "{}", bytes.escape_ascii());

@@ -40,7 +40,11 @@ pub(crate) struct Ticket(usize);
 
 impl RequestQuota {
     pub(crate) fn new(max: usize) -> Self {
-        Self { max, total: AtomicUsize::new(0), clients: Buckets::new() }
+        Self {
+            max,
+            total: AtomicUsize::new(0),
+            clients: Buckets::new(),
+        }
     }
 
     /// Counts a request; `None` if the client has its share already.
@@ -71,18 +75,33 @@ pub(crate) struct RateLimiter {
 
 impl RateLimiter {
     pub(crate) fn new(per_second: u32, now: Instant) -> Self {
-        Self { interval: Duration::from_secs(1) / per_second.max(1), started: now, full_at: Buckets::new() }
+        Self {
+            interval: Duration::from_secs(1) / per_second.max(1),
+            started: now,
+            full_at: Buckets::new(),
+        }
     }
 
     /// Reserves an event and returns how long it has to wait. Reserves nothing if that is longer than `wait_max`.
-    pub(crate) fn reserve(&self, client: IpAddr, wait_max: Duration, now: Instant) -> Option<Duration> {
+    pub(crate) fn reserve(
+        &self,
+        client: IpAddr,
+        wait_max: Duration,
+        now: Instant,
+    ) -> Option<Duration> {
         let now = now - self.started;
         let mut wait = Duration::ZERO;
-        let reserved = self.full_at.values[self.full_at.index(client)].fetch_update(Relaxed, Relaxed, |full_at| {
-            let full_at = Duration::from_nanos(full_at).max(now) + self.interval;
-            wait = full_at.saturating_sub(now + BURST);
-            u64::try_from(full_at.as_nanos()).ok().filter(|_| wait <= wait_max)
-        });
+        let reserved = self.full_at.values[self.full_at.index(client)].fetch_update(
+            Relaxed,
+            Relaxed,
+            |full_at| {
+                let full_at = Duration::from_nanos(full_at).max(now) + self.interval;
+                wait = full_at.saturating_sub(now + BURST);
+                u64::try_from(full_at.as_nanos())
+                    .ok()
+                    .filter(|_| wait <= wait_max)
+            },
+        );
         reserved.ok().map(|_| wait)
     }
 }
@@ -94,7 +113,10 @@ struct Buckets<T> {
 
 impl<T: Default> Buckets<T> {
     fn new() -> Self {
-        Self { key: RandomState::new(), values: (0..BUCKETS).map(|_| T::default()).collect() }
+        Self {
+            key: RandomState::new(),
+            values: (0..BUCKETS).map(|_| T::default()).collect(),
+        }
     }
 
     fn index(&self, client: IpAddr) -> usize {
@@ -113,13 +135,21 @@ mod tests {
     #[test]
     fn twenty_greedy_clients_leave_room_for_another() {
         let quota = RequestQuota::new(16_384);
-        let take_all = |number| std::iter::from_fn(|| quota.acquire(client(number))).collect::<Vec<_>>();
+        let take_all =
+            |number| std::iter::from_fn(|| quota.acquire(client(number))).collect::<Vec<_>>();
         let taken: Vec<_> = (0..20).map(take_all).collect();
         assert_eq!(taken[0].len(), 1024);
         // One newcomer may share a bucket with a greedy client.
-        let newcomer = (20..30).map(take_all).find(|tickets| !tickets.is_empty()).unwrap();
+        let newcomer = (20..30)
+            .map(take_all)
+            .find(|tickets| !tickets.is_empty())
+            .unwrap();
         assert!(newcomer.len() > 250);
-        taken.into_iter().flatten().chain(newcomer).for_each(|ticket| quota.release(ticket));
+        taken
+            .into_iter()
+            .flatten()
+            .chain(newcomer)
+            .for_each(|ticket| quota.release(ticket));
         assert_eq!(take_all(0).len(), 1024);
     }
 
@@ -127,9 +157,14 @@ mod tests {
     fn events_beyond_the_burst_wait_or_are_refused() {
         let now = Instant::now();
         let limiter = RateLimiter::new(10, now);
-        let at_once = |number, now| std::iter::from_fn(|| limiter.reserve(client(number), Duration::ZERO, now)).count();
+        let at_once = |number, now| {
+            std::iter::from_fn(|| limiter.reserve(client(number), Duration::ZERO, now)).count()
+        };
         assert_eq!(at_once(1, now), 40);
-        assert_eq!(limiter.reserve(client(1), BURST, now), Some(Duration::from_millis(100)));
+        assert_eq!(
+            limiter.reserve(client(1), BURST, now),
+            Some(Duration::from_millis(100))
+        );
         assert_eq!(at_once(1, now + Duration::from_secs(1)), 9);
         assert!((2..9).any(|other| at_once(other, now) == 40));
     }

@@ -35,10 +35,23 @@ pub(crate) struct Progress {
 }
 
 impl RequestBody {
-    pub(crate) fn new(body: Incoming, version: Version, activity: &Arc<Activity>, now: Instant) -> Self {
+    pub(crate) fn new(
+        body: Incoming,
+        version: Version,
+        activity: &Arc<Activity>,
+        now: Instant,
+    ) -> Self {
         Self((!body.is_end_stream()).then(|| {
-            let progress = Progress { last_frame: AtomicInstant::new(now), awaits_client: AtomicBool::new(false) };
-            Box::new(Upload { body, version, progress: Arc::new(progress), activity: activity.clone() })
+            let progress = Progress {
+                last_frame: AtomicInstant::new(now),
+                awaits_client: AtomicBool::new(false),
+            };
+            Box::new(Upload {
+                body,
+                version,
+                progress: Arc::new(progress),
+                activity: activity.clone(),
+            })
         }))
     }
 
@@ -52,10 +65,18 @@ impl Body for RequestBody {
     type Data = Bytes;
     type Error = io::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        let Some(upload) = &mut self.0 else { return Poll::Ready(None) };
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let Some(upload) = &mut self.0 else {
+            return Poll::Ready(None);
+        };
         let polled = poll_complete(&mut upload.body, upload.version, cx);
-        upload.progress.awaits_client.store(polled.is_pending(), Relaxed);
+        upload
+            .progress
+            .awaits_client
+            .store(polled.is_pending(), Relaxed);
         let mut frame = ready!(polled?);
         if let Some(trailers) = frame.as_mut().and_then(Frame::trailers_mut) {
             forwarded::remove_forged(trailers, false);
@@ -67,11 +88,15 @@ impl Body for RequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.as_ref().is_none_or(|upload| upload.body.is_end_stream())
+        self.0
+            .as_ref()
+            .is_none_or(|upload| upload.body.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.0.as_ref().map_or(SizeHint::with_exact(0), |upload| upload.body.size_hint())
+        self.0
+            .as_ref()
+            .map_or(SizeHint::with_exact(0), |upload| upload.body.size_hint())
     }
 }
 
@@ -83,7 +108,9 @@ pub(crate) fn poll_complete(
     cx: &mut Context<'_>,
 ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
     Poll::Ready(match ready!(Pin::new(&mut *body).poll_frame(cx)) {
-        None if version == Version::HTTP_2 && !body.is_end_stream() => Some(Err(io::ErrorKind::UnexpectedEof.into())),
+        None if version == Version::HTTP_2 && !body.is_end_stream() => {
+            Some(Err(io::ErrorKind::UnexpectedEof.into()))
+        }
         frame => frame.map(|frame| frame.map_err(io::Error::other)),
     })
 }

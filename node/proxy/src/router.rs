@@ -42,33 +42,63 @@ pub(crate) struct ActiveRoute {
 
 impl Router {
     /// Indexes a table. Backends that `previous` has too keep their state and their connections.
-    pub(crate) fn new(table: Table, previous: &Self, workers: usize, metrics: &Metrics, now: Instant) -> Self {
-        let Table { routes, certificates, challenges, trusted_proxies, proxy_protocol } = table;
+    pub(crate) fn new(
+        table: Table,
+        previous: &Self,
+        workers: usize,
+        metrics: &Metrics,
+        now: Instant,
+    ) -> Self {
+        let Table {
+            routes,
+            certificates,
+            challenges,
+            trusted_proxies,
+            proxy_protocol,
+        } = table;
         let mut hosts: HashMap<String, VirtualHost> = HashMap::new();
         let mut all = HashMap::new();
         for mut config in routes {
-            config.path.truncate(config.path.trim_end_matches('/').len());
-            let upstreams = std::mem::take(&mut config.backends).into_iter().map(|backend| {
-                let upstream = all.entry((backend.endpoint, config.protocol)).or_insert_with_key(|key| {
-                    let kept = previous.upstreams.get(key).cloned();
-                    kept.unwrap_or_else(|| Arc::new(Upstream::new(&backend, config.protocol, workers, now)))
+            config
+                .path
+                .truncate(config.path.trim_end_matches('/').len());
+            let upstreams = std::mem::take(&mut config.backends)
+                .into_iter()
+                .map(|backend| {
+                    let upstream = all
+                        .entry((backend.endpoint, config.protocol))
+                        .or_insert_with_key(|key| {
+                            let kept = previous.upstreams.get(key).cloned();
+                            kept.unwrap_or_else(|| {
+                                Arc::new(Upstream::new(&backend, config.protocol, workers, now))
+                            })
+                        });
+                    upstream.set_suspect(backend.suspect);
+                    upstream.clone()
                 });
-                upstream.set_suspect(backend.suspect);
-                upstream.clone()
-            });
             let route = ActiveRoute {
                 upstreams: upstreams.collect(),
-                hsts: config.hsts.and_then(|age| format!("max-age={}", age.as_secs()).try_into().ok()),
+                hsts: config
+                    .hsts
+                    .and_then(|age| format!("max-age={}", age.as_secs()).try_into().ok()),
                 metrics: metrics.route(&format!("{}{}", config.host, config.path), &config.service),
                 config,
             };
             let host = hosts.entry(route.host_key().to_owned()).or_default();
             host.certificate = certificates.get(&route.config.host).cloned();
             host.prefix_length_max = host.prefix_length_max.max(route.config.path.len());
-            host.routes.entry(route.config.path.clone()).or_insert_with(|| Arc::new(route));
+            host.routes
+                .entry(route.config.path.clone())
+                .or_insert_with(|| Arc::new(route));
         }
         let trusted_proxies = TrustedProxies(trusted_proxies);
-        Self { hosts, upstreams: all, challenges, trusted_proxies, proxy_protocol }
+        Self {
+            hosts,
+            upstreams: all,
+            challenges,
+            trusted_proxies,
+            proxy_protocol,
+        }
     }
 
     /// Closes the pools of backends that `next` does not have, and wakes the requests that wait for suspect ones.
@@ -87,13 +117,18 @@ impl Router {
     pub(crate) fn route(&self, host: &str, path: &str) -> Option<&Arc<ActiveRoute>> {
         let host = self.host(host)?;
         let ends = (0..=path.len().min(host.prefix_length_max)).rev();
-        let mut segment_ends = ends.filter(|end| path.as_bytes().get(*end).is_none_or(|byte| *byte == b'/'));
+        let mut segment_ends =
+            ends.filter(|end| path.as_bytes().get(*end).is_none_or(|byte| *byte == b'/'));
         segment_ends.find_map(|end| host.routes.get(&path[..end]))
     }
 
     /// Returns this table's version of a route from an earlier one.
     pub(crate) fn refresh(&self, route: &ActiveRoute) -> Option<Arc<ActiveRoute>> {
-        self.hosts.get(route.host_key())?.routes.get(&route.config.path).cloned()
+        self.hosts
+            .get(route.host_key())?
+            .routes
+            .get(&route.config.path)
+            .cloned()
     }
 
     pub(crate) fn certificate(&self, host: &str) -> Option<&Arc<CertifiedKey>> {
@@ -108,7 +143,9 @@ impl Router {
     }
 
     fn host(&self, name: &str) -> Option<&VirtualHost> {
-        self.hosts.get(name).or_else(|| self.hosts.get(&name[name.find('.')?..]))
+        self.hosts
+            .get(name)
+            .or_else(|| self.hosts.get(&name[name.find('.')?..]))
     }
 }
 
@@ -124,9 +161,22 @@ mod tests {
     use proptest::prelude::*;
 
     fn router<'a>(routes: impl IntoIterator<Item = (&'a str, &'a str)>) -> Router {
-        let route = |(host, path): (&str, &str)| Route { host: host.into(), path: path.into(), ..Route::default() };
-        let table = Table { routes: routes.into_iter().map(route).collect(), ..Table::default() };
-        Router::new(table, &Router::default(), 1, &Metrics::default(), Instant::now())
+        let route = |(host, path): (&str, &str)| Route {
+            host: host.into(),
+            path: path.into(),
+            ..Route::default()
+        };
+        let table = Table {
+            routes: routes.into_iter().map(route).collect(),
+            ..Table::default()
+        };
+        Router::new(
+            table,
+            &Router::default(),
+            1,
+            &Metrics::default(),
+            Instant::now(),
+        )
     }
 
     #[test]
@@ -139,7 +189,11 @@ mod tests {
             ("a.b.example.com", "/", None),
             ("example.com", "/", None),
         ] {
-            assert_eq!(router.route(host, path).map(|route| &*route.config.host), want, "{host}{path}");
+            assert_eq!(
+                router.route(host, path).map(|route| &*route.config.host),
+                want,
+                "{host}{path}"
+            );
         }
     }
 

@@ -39,8 +39,17 @@ pub(crate) async fn serve(
     let peer = accepted.peer;
     // Each stage is boxed, so that a connection holds only the memory of the stage that it is in.
     let stages = async {
-        let Established { stream, is_http2, session } = handshake(worker, accepted, &mut registration).boxed().await?;
-        let handler = Handler { session, upgrade: Arc::default() };
+        let Established {
+            stream,
+            is_http2,
+            session,
+        } = handshake(worker, accepted, &mut registration)
+            .boxed()
+            .await?;
+        let handler = Handler {
+            session,
+            upgrade: Arc::default(),
+        };
         match is_http2 {
             true => serve_http2(stream, handler, &closing).boxed().await,
             false => serve_http1(stream, handler, &closing).boxed().await,
@@ -57,19 +66,33 @@ pub(crate) async fn serve(
     metrics.connections.dec();
 }
 
-async fn serve_http1(stream: Box<dyn Stream>, handler: Handler, closing: &CancellationToken) -> io::Result<()> {
+async fn serve_http1(
+    stream: Box<dyn Stream>,
+    handler: Handler,
+    closing: &CancellationToken,
+) -> io::Result<()> {
     let mut connection = http1::Builder::new()
         .header_read_timeout(None)
         .max_header_size(HEAD_BYTES_MAX as usize)
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), handler.clone())
         .with_upgrades();
-    let result = drive(&mut connection, |connection| connection.graceful_shutdown(), &handler.session, closing).await?;
+    let result = drive(
+        &mut connection,
+        |connection| connection.graceful_shutdown(),
+        &handler.session,
+        closing,
+    )
+    .await?;
     let upgrade = handler.upgrade.lock().take();
     if let Some(mut stream) = connection.into_parts().map(|parts| parts.io.into_inner()) {
         // After other errors the response is incomplete, which the client has to learn at once.
         if result.as_ref().err().is_none_or(hyper::Error::is_parse) {
-            timeout(LINGER_TIMEOUT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await??;
+            timeout(
+                LINGER_TIMEOUT,
+                tokio::io::copy(&mut stream, &mut tokio::io::sink()),
+            )
+            .await??;
         }
     } else if let Some(upgrade) = upgrade {
         return until_timeout(Box::pin(upgrade.relay()), &handler.session).await?;
@@ -77,7 +100,11 @@ async fn serve_http1(stream: Box<dyn Stream>, handler: Handler, closing: &Cancel
     result.map_err(io::Error::other)
 }
 
-async fn serve_http2(stream: Box<dyn Stream>, handler: Handler, closing: &CancellationToken) -> io::Result<()> {
+async fn serve_http2(
+    stream: Box<dyn Stream>,
+    handler: Handler,
+    closing: &CancellationToken,
+) -> io::Result<()> {
     let mut connection = http2::Builder::new(TokioExecutor::new())
         .max_concurrent_streams(STREAMS_MAX)
         // A browser that leaves a page resets all its streams at once.
@@ -87,7 +114,13 @@ async fn serve_http2(stream: Box<dyn Stream>, handler: Handler, closing: &Cancel
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(2 * WINDOW_BYTES)
         .serve_connection(TokioIo::new(stream), handler.clone());
-    let result = drive(&mut connection, |connection| connection.graceful_shutdown(), &handler.session, closing).await?;
+    let result = drive(
+        &mut connection,
+        |connection| connection.graceful_shutdown(),
+        &handler.session,
+        closing,
+    )
+    .await?;
     result.map_err(io::Error::other)
 }
 
@@ -115,7 +148,10 @@ async fn drive<C: Future<Output = hyper::Result<()>> + Unpin>(
 }
 
 /// Polls `future` until the connection times out. One timer serves all requests, which only move the deadline.
-async fn until_timeout<T>(mut future: impl Future<Output = T> + Unpin, session: &Session) -> io::Result<T> {
+async fn until_timeout<T>(
+    mut future: impl Future<Output = T> + Unpin,
+    session: &Session,
+) -> io::Result<T> {
     let limits = &session.worker.shared.limits;
     loop {
         let now = Instant::now();

@@ -13,13 +13,24 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// Returns a stream that holds `guard` until it is dropped.
-pub fn guarded(stream: impl Stream + 'static, guard: impl Send + Unpin + 'static) -> Box<dyn Stream> {
-    Box::new(Adapter { unread: Bytes::new(), stream, _guard: guard })
+pub fn guarded(
+    stream: impl Stream + 'static,
+    guard: impl Send + Unpin + 'static,
+) -> Box<dyn Stream> {
+    Box::new(Adapter {
+        unread: Bytes::new(),
+        stream,
+        _guard: guard,
+    })
 }
 
 /// Returns a stream that yields `unread` first.
 pub(crate) fn rewind<S: Stream>(stream: S, unread: Bytes) -> Adapter<S, ()> {
-    Adapter { unread, stream, _guard: () }
+    Adapter {
+        unread,
+        stream,
+        _guard: (),
+    }
 }
 
 pub(crate) struct Adapter<S, G> {
@@ -29,7 +40,11 @@ pub(crate) struct Adapter<S, G> {
 }
 
 impl<S: Stream, G: Unpin> AsyncRead for Adapter<S, G> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         if self.unread.is_empty() {
             return Pin::new(&mut self.stream).poll_read(cx, buffer);
         }
@@ -40,7 +55,11 @@ impl<S: Stream, G: Unpin> AsyncRead for Adapter<S, G> {
 }
 
 impl<S: Stream, G: Unpin> AsyncWrite for Adapter<S, G> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 

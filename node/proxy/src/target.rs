@@ -22,13 +22,21 @@ const BAD_HOST: Error = Error::BadRequest("the request must name exactly one val
 /// backend might each believe another.
 pub(crate) fn authority(head: &Parts) -> Result<HeaderValue, Error> {
     if head.method == Method::CONNECT || !head.uri.path().starts_with('/') {
-        return Err(Error::BadRequest("the target of the request must be a path"));
+        return Err(Error::BadRequest(
+            "the target of the request must be a path",
+        ));
     }
     let mut hosts = head.headers.get_all(HOST).iter();
-    match (head.uri.authority().map(|authority| authority.as_str()), hosts.next(), hosts.next()) {
+    match (
+        head.uri.authority().map(|authority| authority.as_str()),
+        hosts.next(),
+        hosts.next(),
+    ) {
         (None, Some(host), None) => Ok(host.clone()),
         (Some(authority), None, None) => HeaderValue::from_str(authority).map_err(|_| BAD_HOST),
-        (Some(authority), Some(host), None) if host.as_bytes().eq_ignore_ascii_case(authority.as_bytes()) => {
+        (Some(authority), Some(host), None)
+            if host.as_bytes().eq_ignore_ascii_case(authority.as_bytes()) =>
+        {
             Ok(host.clone())
         }
         _ => Err(BAD_HOST),
@@ -38,15 +46,28 @@ pub(crate) fn authority(head: &Parts) -> Result<HeaderValue, Error> {
 /// Returns the host of an authority in lower case, without the port and a final dot.
 pub(crate) fn host(authority: &HeaderValue) -> Result<Cow<'_, str>, Error> {
     let authority = authority.to_str().map_err(|_| BAD_HOST)?;
-    let host = authority.trim_end_matches(|c: char| c.is_ascii_digit()).strip_suffix(':').unwrap_or(authority);
-    if let Some(address) = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-        return address.parse::<Ipv6Addr>().map(|address| format!("[{address}]").into()).map_err(|_| BAD_HOST);
+    let host = authority
+        .trim_end_matches(|c: char| c.is_ascii_digit())
+        .strip_suffix(':')
+        .unwrap_or(authority);
+    if let Some(address) = host
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'))
+    {
+        return address
+            .parse::<Ipv6Addr>()
+            .map(|address| format!("[{address}]").into())
+            .map_err(|_| BAD_HOST);
     }
     let name = host.strip_suffix('.').unwrap_or(host);
     if name.len() > NAME_LENGTH_MAX || !name.as_bytes().split(|byte| *byte == b'.').all(is_word) {
         return Err(BAD_HOST);
     }
-    Ok(if name.bytes().any(|byte| byte.is_ascii_uppercase()) { name.to_ascii_lowercase().into() } else { name.into() })
+    Ok(if name.bytes().any(|byte| byte.is_ascii_uppercase()) {
+        name.to_ascii_lowercase().into()
+    } else {
+        name.into()
+    })
 }
 
 /// Returns the token if `path` is that of an HTTP-01 challenge (RFC 8555, 8.3). The response repeats the token, so
@@ -59,11 +80,21 @@ pub(crate) fn challenge_token(path: &str) -> Option<&str> {
 /// Returns whether a backend might find a `..` segment in `path`, and so leave the prefix of its route. Some decode
 /// the path first, take a backslash for a slash, or drop parameters after a semicolon.
 pub(crate) fn has_parent_segment(path: &str) -> bool {
-    let check = |path: &str| path.split(['/', '\\']).any(|segment| segment.split(';').next() == Some(".."));
+    let check = |path: &str| {
+        path.split(['/', '\\'])
+            .any(|segment| segment.split(';').next() == Some(".."))
+    };
     if !path.contains('%') {
         return check(path);
     }
-    check(&path.to_ascii_lowercase().replace("%2e", ".").replace("%2f", "/").replace("%5c", "/").replace("%3b", ";"))
+    check(
+        &path
+            .to_ascii_lowercase()
+            .replace("%2e", ".")
+            .replace("%2f", "/")
+            .replace("%5c", "/")
+            .replace("%3b", ";"),
+    )
 }
 
 /// Puts the authority where `protocol` has it: in `Host` or in the URI. A retried request may be in either form.
@@ -83,7 +114,10 @@ pub(crate) fn set_form<B>(request: &mut Request<B>, protocol: Protocol) -> Resul
         Protocol::H2c => {
             *request.version_mut() = Version::HTTP_2;
             if let Some(host) = request.headers_mut().remove(HOST) {
-                let uri = Uri::builder().scheme("http").authority(host.as_bytes()).path_and_query(path(request.uri())?);
+                let uri = Uri::builder()
+                    .scheme("http")
+                    .authority(host.as_bytes())
+                    .path_and_query(path(request.uri())?);
                 *request.uri_mut() = uri.build().map_err(|_| BAD_HOST)?;
             }
         }
@@ -92,7 +126,10 @@ pub(crate) fn set_form<B>(request: &mut Request<B>, protocol: Protocol) -> Resul
 }
 
 fn is_word(text: &[u8]) -> bool {
-    !text.is_empty() && text.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
+    !text.is_empty()
+        && text
+            .iter()
+            .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
 #[cfg(test)]
@@ -101,15 +138,31 @@ mod tests {
     use proptest::prelude::*;
 
     fn host_of(authority: &str) -> Option<String> {
-        host(&HeaderValue::from_bytes(authority.as_bytes()).ok()?).ok().map(Cow::into_owned)
+        host(&HeaderValue::from_bytes(authority.as_bytes()).ok()?)
+            .ok()
+            .map(Cow::into_owned)
     }
 
     #[test]
     fn hosts_are_normalized_or_refused() {
-        for (text, want) in [("Example.COM.:8443", "example.com"), ("192.0.2.1", "192.0.2.1"), ("[::1]:80", "[::1]")] {
+        for (text, want) in [
+            ("Example.COM.:8443", "example.com"),
+            ("192.0.2.1", "192.0.2.1"),
+            ("[::1]:80", "[::1]"),
+        ] {
             assert_eq!(host_of(text).as_deref(), Some(want));
         }
-        for text in ["", ".a.com", "*.a.com", "a..com", "a.com:80@b.com", "a.com:x", "a.com/b", "a.com, b.com", "[a]"] {
+        for text in [
+            "",
+            ".a.com",
+            "*.a.com",
+            "a..com",
+            "a.com:80@b.com",
+            "a.com:x",
+            "a.com/b",
+            "a.com, b.com",
+            "[a]",
+        ] {
             assert_eq!(host_of(text), None, "{text}");
         }
     }

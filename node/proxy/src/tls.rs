@@ -26,7 +26,9 @@ pub(crate) fn acceptor(router: watch::Receiver<Arc<Router>>) -> TlsAcceptor {
     config.alpn_protocols = vec![ALPN_H2.to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
     match Ticketer::new() {
         Ok(ticketer) => config.ticketer = ticketer,
-        Err(error) => warn!(%error, "failed to make a key for TLS session tickets; few sessions will be resumed"),
+        Err(error) => {
+            warn!(%error, "failed to make a key for TLS session tickets; few sessions will be resumed")
+        }
     }
     Arc::new(config).into()
 }
@@ -36,7 +38,10 @@ struct Resolver(watch::Receiver<Arc<Router>>);
 
 impl ResolvesServerCert for Resolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.0.borrow().certificate(hello.server_name()?.trim_end_matches('.')).cloned()
+        self.0
+            .borrow()
+            .certificate(hello.server_name()?.trim_end_matches('.'))
+            .cloned()
     }
 }
 

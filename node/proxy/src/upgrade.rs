@@ -27,10 +27,19 @@ pub(crate) struct Upgrade {
 impl Upgrade {
     /// Relays in both directions until the backend closes or either side fails.
     pub(crate) async fn relay(self) -> io::Result<()> {
-        let Self { client, backend, mut exchange } = self;
+        let Self {
+            client,
+            backend,
+            mut exchange,
+        } = self;
         let (from_client, to_client) = split(TokioIo::new(client.await.map_err(io::Error::other)?));
-        let (from_backend, to_backend) = split(TokioIo::new(backend.await.map_err(io::Error::other)?));
-        let Exchange { session, sent_bytes, .. } = &mut *exchange;
+        let (from_backend, to_backend) =
+            split(TokioIo::new(backend.await.map_err(io::Error::other)?));
+        let Exchange {
+            session,
+            sent_bytes,
+            ..
+        } = &mut *exchange;
         let touch = || session.activity.touch(Instant::now());
         let mut upload = pin!(copy(from_client, to_backend, |_| touch()));
         let mut download = pin!(copy(from_backend, to_client, |bytes| {

@@ -63,6 +63,11 @@ pub(crate) struct Worker {
 
 impl Worker {
     pub(crate) fn new(index: usize, runtime: Handle, shared: Arc<Shared>) -> Self {
-        Self { index, runtime, rng: Mutex::new(SmallRng::seed_from_u64(index as u64)), shared }
+        Self {
+            index,
+            runtime,
+            rng: Mutex::new(SmallRng::seed_from_u64(index as u64)),
+            shared,
+        }
     }
 }

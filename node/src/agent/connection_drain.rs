@@ -29,8 +29,11 @@ pub(super) async fn wait(pre_stop: PreStop) {
 /// Reads the TCP socket tables of a process's network namespace. A table is empty if the process has exited or its
 /// address family is disabled.
 async fn read_socket_tables(pid: u32) -> String {
-    let read =
-        async |name: &str| tokio::fs::read_to_string(format!("/proc/{pid}/net/{name}")).await.unwrap_or_default();
+    let read = async |name: &str| {
+        tokio::fs::read_to_string(format!("/proc/{pid}/net/{name}"))
+            .await
+            .unwrap_or_default()
+    };
     read("tcp").await + &read("tcp6").await
 }
 
@@ -44,10 +47,14 @@ fn has_clients(tables: &str) -> bool {
             Some((port, fields.next()?, local == remote))
         })
     };
-    let listen_ports: BTreeSet<&str> =
-        sockets().filter(|(_, state, _)| *state == LISTEN).map(|(port, ..)| port).collect();
+    let listen_ports: BTreeSet<&str> = sockets()
+        .filter(|(_, state, _)| *state == LISTEN)
+        .map(|(port, ..)| port)
+        .collect();
     sockets().any(|(port, state, is_local)| {
-        matches!(state, ESTABLISHED | SYN_RECV | CLOSE_WAIT) && listen_ports.contains(port) && !is_local
+        matches!(state, ESTABLISHED | SYN_RECV | CLOSE_WAIT)
+            && listen_ports.contains(port)
+            && !is_local
     })
 }
 
@@ -57,13 +64,30 @@ mod tests {
 
     #[test]
     fn only_accepted_connections_of_others_count() {
-        let listens = "  sl  local_address rem_address   st\n   0: 00000000:0050 00000000:0000 0A 0\n";
+        let listens =
+            "  sl  local_address rem_address   st\n   0: 00000000:0050 00000000:0000 0A 0\n";
         for (name, line, want) in [
             ("a client", "1: 0201000A:0050 0301000A:C000 01 0", true),
-            ("one that has finished sending", "1: 0201000A:0050 0301000A:C000 08 0", true),
-            ("one that has its answer", "1: 0201000A:0050 0301000A:C000 06 0", false),
-            ("its connection to a database", "1: 0201000A:C000 0401000A:1538 01 0", false),
-            ("its health check", "1: 0100007F:0050 0100007F:C000 01 0", false),
+            (
+                "one that has finished sending",
+                "1: 0201000A:0050 0301000A:C000 08 0",
+                true,
+            ),
+            (
+                "one that has its answer",
+                "1: 0201000A:0050 0301000A:C000 06 0",
+                false,
+            ),
+            (
+                "its connection to a database",
+                "1: 0201000A:C000 0401000A:1538 01 0",
+                false,
+            ),
+            (
+                "its health check",
+                "1: 0100007F:0050 0100007F:C000 01 0",
+                false,
+            ),
             ("none", "", false),
         ] {
             assert_eq!(has_clients(&format!("{listens}{line}")), want, "{name}");

@@ -32,7 +32,13 @@ impl Shared {
             return Ok(name);
         }
         let image = plan.spec.image_to_pull();
-        if !with_timeout(self.timeouts.start, "look for the image", self.driver.has_image(image)).await? {
+        if !with_timeout(
+            self.timeouts.start,
+            "look for the image",
+            self.driver.has_image(image),
+        )
+        .await?
+        {
             self.pull(plan.task, image).await?;
         }
         // The tag of a built image pins it, also on a node whose engine computes IDs differently.
@@ -43,7 +49,10 @@ impl Shared {
             "this node has another image {image} than the service: bring that one to all nodes with 'shoal image load \
              --all', or deploy again"
         );
-        Ok(self.find_pinned_image(&plan.spec).await?.ok_or(DriverError::Refused(mismatch))?)
+        Ok(self
+            .find_pinned_image(&plan.spec)
+            .await?
+            .ok_or(DriverError::Refused(mismatch))?)
     }
 
     /// Finds the image that the service has pinned by ID. Returns its tag, or the ID if the tag now names another
@@ -53,9 +62,15 @@ impl Shared {
         if ids.is_empty() {
             return Ok(None);
         }
-        let mut images = with_timeout(self.timeouts.start, "look for the image", self.driver.images()).await?;
+        let mut images = with_timeout(
+            self.timeouts.start,
+            "look for the image",
+            self.driver.images(),
+        )
+        .await?;
         images.retain(|image| ids.contains(&image.id.as_str()));
-        let tag = Reference::parse(&spec.image).and_then(|reference| reference.with_default_tag().tagged());
+        let tag = Reference::parse(&spec.image)
+            .and_then(|reference| reference.with_default_tag().tagged());
         if tag.is_some_and(|tag| images.iter().any(|image| image.tags.contains(&tag))) {
             return Ok(Some(spec.image.clone()));
         }
@@ -68,10 +83,20 @@ impl Shared {
                 "failed to get the built image {image} from a manager: {cause}; run 'shoal stack deploy --build'"
             ))
         };
-        let source = self.built_images.as_ref().ok_or_else(|| failed("this node has none"))?.lock().await;
+        let source = self
+            .built_images
+            .as_ref()
+            .ok_or_else(|| failed("this node has none"))?
+            .lock()
+            .await;
         if !self.driver.has_image(image).await? {
-            let archive = source.download(task).await.map_err(|cause| failed(&cause))?;
-            self.driver.load_image(&mut StreamReader::new(archive)).await?;
+            let archive = source
+                .download(task)
+                .await
+                .map_err(|cause| failed(&cause))?;
+            self.driver
+                .load_image(&mut StreamReader::new(archive))
+                .await?;
         }
         Ok(())
     }
@@ -79,12 +104,20 @@ impl Shared {
     /// The driver limits the time of a pull. No permit is held meanwhile, so that a slow pull does not delay tasks
     /// whose images are there.
     async fn pull(&self, task: TaskId, image: &str) -> Result<(), FileError> {
-        let unwanted = self.lock().workers.get(&task).map(|worker| worker.unwanted.clone()).unwrap_or_default();
+        let unwanted = self
+            .lock()
+            .workers
+            .get(&task)
+            .map(|worker| worker.unwanted.clone())
+            .unwrap_or_default();
         let pull = async {
             if is_built(image) {
-                return Ok(
-                    with_timeout(DOWNLOAD_TIMEOUT, "download the image", self.download_built(task, image)).await?
-                );
+                return Ok(with_timeout(
+                    DOWNLOAD_TIMEOUT,
+                    "download the image",
+                    self.download_built(task, image),
+                )
+                .await?);
             }
             let auth = self.files.credentials(task).await?;
             let progress = PullProgress::default();
@@ -93,9 +126,15 @@ impl Shared {
                 never = self.report_pull_progress(task, &progress) => match never {},
             }
         };
-        let cancelled =
-            || DriverError::Refused("the pull was cancelled because the task is no longer wanted".to_owned());
-        unwanted.run_until_cancelled(pull).await.unwrap_or_else(|| Err(cancelled().into()))
+        let cancelled = || {
+            DriverError::Refused(
+                "the pull was cancelled because the task is no longer wanted".to_owned(),
+            )
+        };
+        unwanted
+            .run_until_cancelled(pull)
+            .await
+            .unwrap_or_else(|| Err(cancelled().into()))
     }
 
     /// Reports progress in steps of 10%, because every report is replicated to all nodes. Never returns.
@@ -107,7 +146,8 @@ impl Shared {
             let tenths = received.saturating_mul(10).checked_div(total);
             if tenths.is_some() && tenths != reported {
                 reported = tenths;
-                self.report(task, DriverReport::Pulling { received, total }).await;
+                self.report(task, DriverReport::Pulling { received, total })
+                    .await;
             }
         }
     }

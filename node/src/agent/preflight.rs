@@ -22,13 +22,23 @@ const PORT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 impl Shared {
     /// Prepares a container as far as possible while its predecessor runs. A container with named volumes is removed
     /// again, leaving only its image.
-    pub(super) async fn preflight(&self, mut plan: ContainerPlan, new_ports: &[PublishedPort]) -> DriverReport {
+    pub(super) async fn preflight(
+        &self,
+        mut plan: ContainerPlan,
+        new_ports: &[PublishedPort],
+    ) -> DriverReport {
         let task = plan.task;
         let name = plan.name.clone();
         let names = volume_names(&plan.spec.mounts, &plan.context);
-        let volumes: Vec<Mount> = plan.spec.mounts.extract_if(.., |mount| mount.is_named_volume()).collect();
+        let volumes: Vec<Mount> = plan
+            .spec
+            .mounts
+            .extract_if(.., |mount| mount.is_named_volume())
+            .collect();
         let report = match self.try_prepare(&plan, &volumes, new_ports).await {
-            Ok(container_id) if volumes.is_empty() => return DriverReport::Prepared { container_id },
+            Ok(container_id) if volumes.is_empty() => {
+                return DriverReport::Prepared { container_id };
+            }
             Ok(_) => match self.remove_container(task).await {
                 Ok(()) => DriverReport::Checked,
                 Err(error) => self.report_for_prepare_error(task, error.into()),
@@ -40,7 +50,8 @@ impl Shared {
                 self.report_for_prepare_error(task, error)
             }
         };
-        if let (Some(moves), DriverReport::Rejected { error } | DriverReport::Failed { error }) = (&self.moves, &report)
+        if let (Some(moves), DriverReport::Rejected { error } | DriverReport::Failed { error }) =
+            (&self.moves, &report)
         {
             moves.refuse(names, &format!("{name} cannot start there: {error}"));
         }
@@ -57,7 +68,12 @@ impl Shared {
             wait_for_free_port(*port).await?;
         }
         let id = self.prepare(plan).await?;
-        with_timeout(self.timeouts.start, "look for the program", self.driver.find_program(plan.task, volumes)).await?;
+        with_timeout(
+            self.timeouts.start,
+            "look for the program",
+            self.driver.find_program(plan.task, volumes),
+        )
+        .await?;
         Ok(id)
     }
 
@@ -73,7 +89,9 @@ async fn wait_for_free_port(port: PublishedPort) -> Result<(), DriverError> {
     let deadline = Instant::now() + PORT_TIMEOUT;
     while is_in_use(port) {
         if Instant::now() >= deadline {
-            return Err(DriverError::Refused(format!("host port {port} is in use by another program on this node")));
+            return Err(DriverError::Refused(format!(
+                "host port {port} is in use by another program on this node"
+            )));
         }
         sleep(PORT_POLL_INTERVAL).await;
     }
@@ -97,9 +115,15 @@ mod tests {
     #[tokio::test]
     async fn a_task_waits_for_a_port_of_another_program_and_then_names_it() {
         let holder = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
-        let port = PublishedPort { number: holder.local_addr().unwrap().port(), transport: Transport::Tcp };
+        let port = PublishedPort {
+            number: holder.local_addr().unwrap().port(),
+            transport: Transport::Tcp,
+        };
         let error = wait_for_free_port(port).await.unwrap_err().to_string();
-        assert_eq!(error, format!("host port {port} is in use by another program on this node"));
+        assert_eq!(
+            error,
+            format!("host port {port} is in use by another program on this node")
+        );
         let waiting = tokio::spawn(wait_for_free_port(port));
         tokio::task::yield_now().await;
         drop(holder);

@@ -23,7 +23,13 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        let driver = FakeDriver::new("test-node", Capacity { nano_cpus: 1, memory_bytes: 1 });
+        let driver = FakeDriver::new(
+            "test-node",
+            Capacity {
+                nano_cpus: 1,
+                memory_bytes: 1,
+            },
+        );
         Self::with_driver(driver)
     }
 
@@ -34,8 +40,21 @@ impl Fixture {
     fn with_timeouts(driver: FakeDriver, timeouts: Timeouts) -> Self {
         let (sender, reports) = mpsc::channel(1);
         let files = TaskFiles::new(test_node().id, Arc::new(StaticFiles::default()));
-        let agent = Agent::spawn_with(Arc::new(driver.clone()), files, None, None, Arc::default(), sender, timeouts);
-        Self { node: test_node(), driver, agent, reports }
+        let agent = Agent::spawn_with(
+            Arc::new(driver.clone()),
+            files,
+            None,
+            None,
+            Arc::default(),
+            sender,
+            timeouts,
+        );
+        Self {
+            node: test_node(),
+            driver,
+            agent,
+            reports,
+        }
     }
 
     fn prepare(&self, task: TaskId, image: &str) {
@@ -56,7 +75,10 @@ impl Fixture {
     }
 
     async fn next(&mut self) -> (TaskId, DriverReport) {
-        tokio::time::timeout(TIMEOUT, self.reports.recv()).await.expect("no report came").expect("the agent lives")
+        tokio::time::timeout(TIMEOUT, self.reports.recv())
+            .await
+            .expect("no report came")
+            .expect("the agent lives")
     }
 
     async fn expect(&mut self, want: &str) {
@@ -88,16 +110,29 @@ async fn calls_run_in_order_and_the_exit_is_reported_before_the_stop() {
     let task = TaskId(1);
     fixture.prepare(task, "fake/web");
     fixture.agent.call(task, DriverCall::Start(task));
-    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, pre_stop: PreStop::default() });
+    fixture.agent.call(
+        task,
+        DriverCall::Stop {
+            task,
+            grace: GRACE,
+            pre_stop: PreStop::default(),
+        },
+    );
     fixture.agent.call(task, DriverCall::Remove(task));
     let mut got = Vec::new();
     for _ in 0..5 {
         got.push(kind(&fixture.next().await.1));
     }
-    assert_eq!(got, ["prepared", "started", "exited 0", "stopped", "removed"]);
+    assert_eq!(
+        got,
+        ["prepared", "started", "exited 0", "stopped", "removed"]
+    );
     assert!(fixture.driver.list().await.unwrap().is_empty());
     let tasks = fixture.agent.shared.lock();
-    assert!(tasks.watched.is_empty(), "nothing is kept of a removed task");
+    assert!(
+        tasks.watched.is_empty(),
+        "nothing is kept of a removed task"
+    );
 }
 
 #[tokio::test]
@@ -107,7 +142,9 @@ async fn a_pull_ends_when_its_task_is_not_wanted_any_more() {
     fixture.prepare(task, "fake/far");
     fixture.expect("pulling 1 of 4").await;
     fixture.agent.call(task, DriverCall::CancelPull(task));
-    fixture.expect("rejected: the pull was cancelled because the task is no longer wanted").await;
+    fixture
+        .expect("rejected: the pull was cancelled because the task is no longer wanted")
+        .await;
     fixture.agent.call(task, DriverCall::Remove(task));
     fixture.expect("removed").await;
     fixture.agent.call(task, DriverCall::CancelPull(task)); // nothing is in progress
@@ -126,18 +163,30 @@ async fn a_task_is_stopped_when_its_connections_have_ended() {
     let connection = serving.connect(task).unwrap();
     fixture.agent.call(
         task,
-        DriverCall::Stop { task, grace: GRACE, pre_stop: PreStop { drain: TIMEOUT, ..PreStop::default() } },
+        DriverCall::Stop {
+            task,
+            grace: GRACE,
+            pre_stop: PreStop {
+                drain: TIMEOUT,
+                ..PreStop::default()
+            },
+        },
     );
     let retired = async {
         while !serving.is_draining(task) {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(TIMEOUT, retired).await.expect("it is withdrawn");
+    tokio::time::timeout(TIMEOUT, retired)
+        .await
+        .expect("it is withdrawn");
     assert!(serving.connect(task).is_none(), "it gets no new ones");
     // There is no event for something that does not happen, but without the wait, a stop takes only microseconds here.
     let early = tokio::time::timeout(Duration::from_millis(100), fixture.reports.recv()).await;
-    assert!(early.is_err(), "it is stopped under the one that it has: {early:?}");
+    assert!(
+        early.is_err(),
+        "it is stopped under the one that it has: {early:?}"
+    );
     drop(connection);
     fixture.expect("exited 0").await;
     fixture.expect("stopped").await;
@@ -147,7 +196,10 @@ async fn a_task_is_stopped_when_its_connections_have_ended() {
 #[tokio::test]
 async fn each_kind_of_failure_has_its_own_report() {
     for (image, want) in [
-        ("fake/missing", "rejected: No such image: fake/missing on test-node: told to be missing"),
+        (
+            "fake/missing",
+            "rejected: No such image: fake/missing on test-node: told to be missing",
+        ),
         ("fake/invalid", "failed: told to be invalid"),
         ("fake/refused", "rejected: told to refuse"),
         ("fake/broken", "failed: start: told to fail"),
@@ -166,12 +218,15 @@ async fn each_kind_of_failure_has_its_own_report() {
 
 #[tokio::test]
 async fn a_check_leaves_nothing_behind() {
-    let missing =
-        r#"[{"Type":"volume","Source":"db","Target":"/data"},{"Type":"bind","Source":"/no/such","Target":"/x"}]"#;
+    let missing = r#"[{"Type":"volume","Source":"db","Target":"/data"},{"Type":"bind","Source":"/no/such","Target":"/x"}]"#;
     let volume = r#"[{"Type":"volume","Source":"db","Target":"/data"}]"#;
     for (image, mounts, want) in [
         ("fake/web", volume, "checked"),
-        ("fake/missing", volume, "rejected: No such image: fake/missing on test-node: told to be missing"),
+        (
+            "fake/missing",
+            volume,
+            "rejected: No such image: fake/missing on test-node: told to be missing",
+        ),
         ("fake/invalid", volume, "failed: told to be invalid"),
         (
             "fake/web",
@@ -182,7 +237,13 @@ async fn a_check_leaves_nothing_behind() {
         let mut fixture = Fixture::new();
         let mut plan = fixture.plan(TaskId(1), image);
         plan.spec.mounts = serde_json::from_str(mounts).unwrap();
-        fixture.agent.call(TaskId(1), DriverCall::Check { plan: Box::new(plan), new_ports: Vec::new() });
+        fixture.agent.call(
+            TaskId(1),
+            DriverCall::Check {
+                plan: Box::new(plan),
+                new_ports: Vec::new(),
+            },
+        );
         fixture.expect(want).await;
         assert!(fixture.driver.list().await.unwrap().is_empty(), "{image}");
     }
@@ -197,7 +258,14 @@ async fn a_spontaneous_exit_is_reported_once() {
     fixture.expect("prepared").await;
     fixture.expect("started").await;
     fixture.expect("exited 3").await;
-    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, pre_stop: PreStop::default() });
+    fixture.agent.call(
+        task,
+        DriverCall::Stop {
+            task,
+            grace: GRACE,
+            pre_stop: PreStop::default(),
+        },
+    );
     fixture.expect("stopped").await;
     fixture.agent.call(task, DriverCall::Remove(task));
     fixture.expect("removed").await;
@@ -248,16 +316,31 @@ async fn a_container_that_another_program_removed_has_ended() {
     fixture.driver.fail_next(FakeCall::Wait, 1); // so that it asks again
     fixture.driver.remove(task).await.unwrap();
     fixture.expect("exited 137").await;
-    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, pre_stop: PreStop::default() });
+    fixture.agent.call(
+        task,
+        DriverCall::Stop {
+            task,
+            grace: GRACE,
+            pre_stop: PreStop::default(),
+        },
+    );
     fixture.expect("stopped").await;
 }
 
 #[tokio::test]
 async fn a_call_without_an_answer_fails_at_its_deadline() {
     let driver = Fixture::new().driver;
-    let mut fixture = Fixture::with_timeouts(driver, Timeouts { prepare: Duration::from_millis(50), ..TIMEOUTS });
+    let mut fixture = Fixture::with_timeouts(
+        driver,
+        Timeouts {
+            prepare: Duration::from_millis(50),
+            ..TIMEOUTS
+        },
+    );
     fixture.prepare(TaskId(1), "fake/slow:10000000");
-    fixture.expect("failed: prepare: no answer from the engine within 50ms").await;
+    fixture
+        .expect("failed: prepare: no answer from the engine within 50ms")
+        .await;
 }
 
 #[tokio::test]
@@ -270,7 +353,10 @@ async fn concurrent_prepares_are_limited() {
     for _ in 0..2 * CONCURRENCY_MAX {
         fixture.expect("prepared").await;
     }
-    assert!(started.elapsed() >= Duration::from_millis(200), "in two batches");
+    assert!(
+        started.elapsed() >= Duration::from_millis(200),
+        "in two batches"
+    );
 }
 
 #[tokio::test]
@@ -282,13 +368,26 @@ async fn a_node_that_leaves_creates_no_container_after_the_last_ones() {
     }
     let agent = fixture.agent.clone();
     let mut finished = std::pin::pin!(agent.finish());
-    assert!(futures::poll!(finished.as_mut()).is_pending(), "it waits for the one in progress");
+    assert!(
+        futures::poll!(finished.as_mut()).is_pending(),
+        "it waits for the one in progress"
+    );
     fixture.prepare(TaskId(2), "fake/web"); // waits behind it
     finished.await;
-    assert_eq!(fixture.driver.list().await.unwrap().len(), 1, "the one in progress is there to be removed");
+    assert_eq!(
+        fixture.driver.list().await.unwrap().len(),
+        1,
+        "the one in progress is there to be removed"
+    );
     let mut reports = [kind(&fixture.next().await.1), kind(&fixture.next().await.1)];
     reports.sort();
-    assert_eq!(reports, ["prepared", "rejected: this node no longer starts containers"]);
+    assert_eq!(
+        reports,
+        [
+            "prepared",
+            "rejected: this node no longer starts containers"
+        ]
+    );
 }
 
 #[tokio::test]
@@ -300,7 +399,10 @@ async fn a_flood_of_calls_is_refused() {
     }
     let mut refused = 0;
     for _ in 0..10 * CALLS_MAX {
-        refused += usize::from(matches!(fixture.next().await.1, DriverReport::Failed { .. }));
+        refused += usize::from(matches!(
+            fixture.next().await.1,
+            DriverReport::Failed { .. }
+        ));
     }
     assert!(refused >= 8 * CALLS_MAX, "{refused} were refused");
 }
@@ -314,9 +416,23 @@ async fn failed_stops_are_reported_as_failures() {
     fixture.expect("prepared").await;
     fixture.expect("started").await;
     fixture.driver.fail_next(FakeCall::Stop, 1);
-    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, pre_stop: PreStop::default() });
+    fixture.agent.call(
+        task,
+        DriverCall::Stop {
+            task,
+            grace: GRACE,
+            pre_stop: PreStop::default(),
+        },
+    );
     fixture.expect("failed: stop: told to fail").await;
-    fixture.agent.call(task, DriverCall::Stop { task, grace: GRACE, pre_stop: PreStop::default() });
+    fixture.agent.call(
+        task,
+        DriverCall::Stop {
+            task,
+            grace: GRACE,
+            pre_stop: PreStop::default(),
+        },
+    );
     fixture.expect("exited 137").await;
     fixture.expect("stopped").await;
 }
@@ -339,14 +455,38 @@ async fn a_task_whose_secret_is_withheld_is_not_prepared() {
         }
     }
     for (withheld, want) in [
-        (AccessError::NotYet("no manager is connected".to_owned()), "not yet: secret sec1: no manager is connected"),
-        (AccessError::Refused("it was removed".to_owned()), "rejected: secret sec1: it was removed"),
+        (
+            AccessError::NotYet("no manager is connected".to_owned()),
+            "not yet: secret sec1: no manager is connected",
+        ),
+        (
+            AccessError::Refused("it was removed".to_owned()),
+            "rejected: secret sec1: it was removed",
+        ),
     ] {
-        let driver = FakeDriver::new("test-node", Capacity { nano_cpus: 1, memory_bytes: 1 });
+        let driver = FakeDriver::new(
+            "test-node",
+            Capacity {
+                nano_cpus: 1,
+                memory_bytes: 1,
+            },
+        );
         let (sender, reports) = mpsc::channel(1);
         let files = TaskFiles::new(test_node().id, Arc::new(Withholding(withheld)));
-        let agent = Agent::spawn(Arc::new(driver.clone()), files, None, None, Arc::default(), sender);
-        let mut fixture = Fixture { node: test_node(), driver, agent, reports };
+        let agent = Agent::spawn(
+            Arc::new(driver.clone()),
+            files,
+            None,
+            None,
+            Arc::default(),
+            sender,
+        );
+        let mut fixture = Fixture {
+            node: test_node(),
+            driver,
+            agent,
+            reports,
+        };
         let mut plan = fixture.plan(TaskId(1), "fake/web");
         plan.files = vec![PlannedFile {
             kind: shoal_protocol::Kind::Secret,
@@ -358,7 +498,9 @@ async fn a_task_whose_secret_is_withheld_is_not_prepared() {
             gid: 0,
             mode: 0o444,
         }];
-        fixture.agent.call(TaskId(1), DriverCall::Prepare(Box::new(plan)));
+        fixture
+            .agent
+            .call(TaskId(1), DriverCall::Prepare(Box::new(plan)));
         fixture.expect(want).await;
         assert!(fixture.driver.list().await.unwrap().is_empty());
     }

@@ -8,8 +8,9 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use hyper::{Request, StatusCode};
 use instant_acme::{
-    Account, AuthorizationStatus, CertificateIdentifier, ChallengeStatus, ChallengeType, Error, ExternalAccountKey,
-    Identifier, NewAccount, NewOrder, OrderStatus, Problem, RevocationReason, RevocationRequest,
+    Account, AuthorizationStatus, CertificateIdentifier, ChallengeStatus, ChallengeType, Error,
+    ExternalAccountKey, Identifier, NewAccount, NewOrder, OrderStatus, Problem, RevocationReason,
+    RevocationRequest,
 };
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rustls::pki_types::CertificateDer;
@@ -59,13 +60,30 @@ struct Exchange<'a> {
 
 impl AcmeClient {
     pub fn new(allows_lets_encrypt: bool) -> Self {
-        Self { allows_lets_encrypt, transport: None }
+        Self {
+            allows_lets_encrypt,
+            transport: None,
+        }
     }
 
     /// Makes a call. `now` stands in for the CA's clock if that sends no date.
-    pub async fn call(&mut self, call: &Call, credentials: &Credentials, now: WallTime) -> Result<Reply, Failure> {
-        let transport = self.transport(call).await.map_err(|error| failure(error, LastResponse::default()))?;
-        let reply = Exchange { call, credentials, transport: &transport }.perform(now).await;
+    pub async fn call(
+        &mut self,
+        call: &Call,
+        credentials: &Credentials,
+        now: WallTime,
+    ) -> Result<Reply, Failure> {
+        let transport = self
+            .transport(call)
+            .await
+            .map_err(|error| failure(error, LastResponse::default()))?;
+        let reply = Exchange {
+            call,
+            credentials,
+            transport: &transport,
+        }
+        .perform(now)
+        .await;
         let last = transport.take_last();
         reply.map_err(|error| failure(error, last))
     }
@@ -78,12 +96,19 @@ impl AcmeClient {
         // The library panics on a malformed URL.
         directory.parse::<hyper::Uri>()?;
         // The system's roots are read again with the clock, as the operator may have added one.
-        let is_current = |settings| settings == &call.settings && call.operation != Operation::ReadClock;
-        if let Some((_, transport)) = self.transport.as_ref().filter(|(settings, _)| is_current(settings)) {
+        let is_current =
+            |settings| settings == &call.settings && call.operation != Operation::ReadClock;
+        if let Some((_, transport)) = self
+            .transport
+            .as_ref()
+            .filter(|(settings, _)| is_current(settings))
+        {
             return Ok(transport.clone());
         }
         let root = call.settings.root.clone();
-        let client = tokio::task::spawn_blocking(move || HttpClient::new(Some(&root))).await.map_err(other)?;
+        let client = tokio::task::spawn_blocking(move || HttpClient::new(Some(&root)))
+            .await
+            .map_err(other)?;
         let transport = Transport::new(client.map_err(other)?);
         self.transport = Some((call.settings.clone(), transport.clone()));
         Ok(transport)
@@ -96,26 +121,47 @@ impl Exchange<'_> {
             Operation::ReadClock => self.read_clock(now).await,
             Operation::Register => self.register().await,
             Operation::UpdateContact => {
-                self.account().await?.update_contacts(self.contact().as_deref().as_slice()).await?;
+                self.account()
+                    .await?
+                    .update_contacts(self.contact().as_deref().as_slice())
+                    .await?;
                 let email = self.call.settings.email.clone();
-                Ok(Reply::Registered(Registration { email, ..self.registration()?.clone() }))
+                Ok(Reply::Registered(Registration {
+                    email,
+                    ..self.registration()?.clone()
+                }))
             }
-            Operation::SelfCheck => {
-                Ok(Reply::Checked(self_check::run(&self.call.host, &self.registration()?.thumbprint).await))
-            }
+            Operation::SelfCheck => Ok(Reply::Checked(
+                self_check::run(&self.call.host, &self.registration()?.thumbprint).await,
+            )),
             Operation::NewOrder(replaced) => self.new_order(replaced.as_deref()).await,
             Operation::Poll(order) => self.poll(order).await,
             Operation::Validate(order) => self.validate(order).await,
             Operation::Finalize(order) => self.finalize(order).await,
             Operation::RenewalInfo(chain) => {
-                let (info, _) = self.account().await?.renewal_info(&identifier(chain)?).await?;
+                let (info, _) = self
+                    .account()
+                    .await?
+                    .renewal_info(&identifier(chain)?)
+                    .await?;
                 let window = [info.suggested_window.start, info.suggested_window.end];
-                let [start, end] = window.map(|time| WallTime(time.unix_timestamp_nanos().try_into().unwrap_or(0)));
-                Ok(Reply::RenewalWindow { start, end, retry_after: self.retry_after() })
+                let [start, end] = window
+                    .map(|time| WallTime(time.unix_timestamp_nanos().try_into().unwrap_or(0)));
+                Ok(Reply::RenewalWindow {
+                    start,
+                    end,
+                    retry_after: self.retry_after(),
+                })
             }
             Operation::Revoke(chain) => {
                 let reason = Some(RevocationReason::KeyCompromise);
-                self.account().await?.revoke(&RevocationRequest { certificate: &leaf(chain)?, reason }).await?;
+                self.account()
+                    .await?
+                    .revoke(&RevocationRequest {
+                        certificate: &leaf(chain)?,
+                        reason,
+                    })
+                    .await?;
                 Ok(Reply::Revoked)
             }
         }
@@ -123,28 +169,50 @@ impl Exchange<'_> {
 
     async fn read_clock(&self, now: WallTime) -> Result<Reply, Error> {
         let url = self.call.settings.directory();
-        let mut response = self.transport.send(Request::get(url).body(Bytes::new())?).await?;
+        let mut response = self
+            .transport
+            .send(Request::get(url).body(Bytes::new())?)
+            .await?;
         let body = response.body.into_bytes().await.map_err(Error::Other)?;
         let directory: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-        if directory["newNonce"].as_str().is_none_or(|url| url.parse::<hyper::Uri>().is_err()) {
-            return Err(other(format!("{url} answers with {} and no ACME directory", response.parts.status)));
+        if directory["newNonce"]
+            .as_str()
+            .is_none_or(|url| url.parse::<hyper::Uri>().is_err())
+        {
+            return Err(other(format!(
+                "{url} answers with {} and no ACME directory",
+                response.parts.status
+            )));
         }
         Ok(Reply::Clock(self.transport.take_last().date.unwrap_or(now)))
     }
 
     async fn register(&self) -> Result<Reply, Error> {
         let settings = &self.call.settings;
-        let binding = if settings.eab_id.is_empty() { None } else { Some(self.external_account()?) };
+        let binding = if settings.eab_id.is_empty() {
+            None
+        } else {
+            Some(self.external_account()?)
+        };
         let contact = self.contact();
         let contact = contact.as_deref();
-        let new =
-            NewAccount { contact: contact.as_slice(), terms_of_service_agreed: true, only_return_existing: false };
+        let new = NewAccount {
+            contact: contact.as_slice(),
+            terms_of_service_agreed: true,
+            only_return_existing: false,
+        };
         let builder = Account::builder_with_http(Box::new(self.transport.clone()));
-        let (account, credentials) = builder.create(&new, settings.directory().to_owned(), binding.as_ref()).await?;
+        let (account, credentials) = builder
+            .create(&new, settings.directory().to_owned(), binding.as_ref())
+            .await?;
         let key = credentials.private_key().secret_pkcs8_der();
         Ok(Reply::Registered(Registration {
             url: stored_url(account.id())?,
-            key: self.credentials.keyring.seal(Purpose::Tls(self.call.record), key).map_err(other)?,
+            key: self
+                .credentials
+                .keyring
+                .seal(Purpose::Tls(self.call.record), key)
+                .map_err(other)?,
             thumbprint: account.key_thumbprint().to_owned(),
             email: settings.email.clone(),
             eab_id: settings.eab_id.clone(),
@@ -152,16 +220,38 @@ impl Exchange<'_> {
     }
 
     fn external_account(&self) -> Result<ExternalAccountKey, Error> {
-        let AcmeSettings { eab_id, eab_secret, .. } = &self.call.settings;
-        let text = self.credentials.eab_key.as_ref().and_then(|key| str::from_utf8(key).ok());
-        let key = text.and_then(|text| URL_SAFE_NO_PAD.decode(text.trim().trim_end_matches('=')).ok());
-        let missing = || refusal("externalAccountRequired", format!("secret {eab_secret} has no key in base64url"));
-        Ok(ExternalAccountKey::new(eab_id.clone(), &Zeroizing::new(key.ok_or_else(missing)?)))
+        let AcmeSettings {
+            eab_id, eab_secret, ..
+        } = &self.call.settings;
+        let text = self
+            .credentials
+            .eab_key
+            .as_ref()
+            .and_then(|key| str::from_utf8(key).ok());
+        let key = text.and_then(|text| {
+            URL_SAFE_NO_PAD
+                .decode(text.trim().trim_end_matches('='))
+                .ok()
+        });
+        let missing = || {
+            refusal(
+                "externalAccountRequired",
+                format!("secret {eab_secret} has no key in base64url"),
+            )
+        };
+        Ok(ExternalAccountKey::new(
+            eab_id.clone(),
+            &Zeroizing::new(key.ok_or_else(missing)?),
+        ))
     }
 
     async fn new_order(&self, replaced: Option<&str>) -> Result<Reply, Error> {
         let key = Zeroizing::new(KeyPair::generate().map_err(other)?.serialize_pem());
-        let key = self.credentials.keyring.seal(Purpose::Tls(self.call.record), key.as_bytes()).map_err(other)?;
+        let key = self
+            .credentials
+            .keyring
+            .seal(Purpose::Tls(self.call.record), key.as_bytes())
+            .map_err(other)?;
         let account = self.account().await?;
         let names = [Identifier::Dns(self.call.host.clone())];
         let mut request = NewOrder::new(&names);
@@ -173,7 +263,11 @@ impl Exchange<'_> {
             Err(Error::Unsupported(_)) => account.new_order(&NewOrder::new(&names)).await?,
             order => order?,
         };
-        Ok(Reply::Ordered(Order { url: stored_url(order.url())?, key, is_counted: false }))
+        Ok(Reply::Ordered(Order {
+            url: stored_url(order.url())?,
+            key,
+            is_counted: false,
+        }))
     }
 
     async fn poll(&self, stored: &Order) -> Result<Reply, Error> {
@@ -182,21 +276,38 @@ impl Exchange<'_> {
         let is_invalid = match order.state().status {
             OrderStatus::Ready => return Ok(Reply::Ready),
             OrderStatus::Processing => return Ok(processing),
-            OrderStatus::Valid => return self.accept(&order.certificate().await?.unwrap_or_default(), stored),
+            OrderStatus::Valid => {
+                return self.accept(&order.certificate().await?.unwrap_or_default(), stored);
+            }
             OrderStatus::Pending => false,
             OrderStatus::Invalid => true,
         };
         let order_error = order.state().error.clone();
         let mut authorizations = order.authorizations();
         let authorization = authorizations.next().await.ok_or("authorization")??;
-        let challenge = authorization.challenges.iter().find(|challenge| challenge.r#type == ChallengeType::Http01);
+        let challenge = authorization
+            .challenges
+            .iter()
+            .find(|challenge| challenge.r#type == ChallengeType::Http01);
         if is_invalid {
-            let problem = challenge.and_then(|challenge| challenge.error.clone()).or(order_error);
-            let problem = problem.and_then(|problem| Some(refusal(&problem.r#type?, problem.detail?)));
-            return Err(problem.unwrap_or_else(|| refusal("invalid", "the order has expired or failed")));
+            let problem = challenge
+                .and_then(|challenge| challenge.error.clone())
+                .or(order_error);
+            let problem =
+                problem.and_then(|problem| Some(refusal(&problem.r#type?, problem.detail?)));
+            return Err(
+                problem.unwrap_or_else(|| refusal("invalid", "the order has expired or failed"))
+            );
         }
-        let is_started = challenge.is_some_and(|challenge| challenge.status != ChallengeStatus::Pending);
-        Ok(if is_started || authorization.status != AuthorizationStatus::Pending { processing } else { Reply::Pending })
+        let is_started =
+            challenge.is_some_and(|challenge| challenge.status != ChallengeStatus::Pending);
+        Ok(
+            if is_started || authorization.status != AuthorizationStatus::Pending {
+                processing
+            } else {
+                Reply::Pending
+            },
+        )
     }
 
     /// Checks a chain from the CA, so that a useless one does not replace a certificate that works.
@@ -205,7 +316,9 @@ impl Exchange<'_> {
             bundle.check_name(&self.call.host)?;
             bundle.seal(self.call.record, &self.credentials.keyring)
         });
-        certificate.map(Reply::Issued).map_err(|error| refusal("invalid", format!("its chain is useless: {error}")))
+        certificate
+            .map(Reply::Issued)
+            .map_err(|error| refusal("invalid", format!("its chain is useless: {error}")))
     }
 
     async fn validate(&self, stored: &Order) -> Result<Reply, Error> {
@@ -213,16 +326,23 @@ impl Exchange<'_> {
         let mut authorizations = order.authorizations();
         let mut authorization = authorizations.next().await.ok_or("authorization")??;
         let challenge = authorization.challenge(ChallengeType::Http01);
-        challenge.ok_or_else(|| refusal("rejectedIdentifier", "it offers no HTTP-01 challenge"))?.set_ready().await?;
+        challenge
+            .ok_or_else(|| refusal("rejectedIdentifier", "it offers no HTTP-01 challenge"))?
+            .set_ready()
+            .await?;
         Ok(Reply::Processing(self.retry_after()))
     }
 
     async fn finalize(&self, stored: &Order) -> Result<Reply, Error> {
-        let key = KeyPair::from_pem(&String::from_utf8_lossy(&self.private_key(stored)?)).map_err(other)?;
+        let key = KeyPair::from_pem(&String::from_utf8_lossy(&self.private_key(stored)?))
+            .map_err(other)?;
         let mut params = CertificateParams::new([self.call.host.clone()]).map_err(other)?;
         params.distinguished_name = DistinguishedName::new();
         let request = params.serialize_request(&key).map_err(other)?;
-        self.order(stored).await?.finalize_csr(request.der()).await?;
+        self.order(stored)
+            .await?
+            .finalize_csr(request.der())
+            .await?;
         Ok(Reply::Processing(self.retry_after()))
     }
 
@@ -233,9 +353,15 @@ impl Exchange<'_> {
     async fn account(&self) -> Result<Account, Error> {
         let Registration { url, key, .. } = self.registration()?;
         let directory = self.call.settings.directory();
-        let key = self.credentials.keyring.open(Purpose::Tls(tls::Account::key_of(directory)), key).map_err(other)?;
+        let key = self
+            .credentials
+            .keyring
+            .open(Purpose::Tls(tls::Account::key_of(directory)), key)
+            .map_err(other)?;
         let builder = Account::builder_with_http(Box::new(self.transport.clone()));
-        builder.from_parts(url.clone(), key.as_slice().into(), directory.to_owned()).await
+        builder
+            .from_parts(url.clone(), key.as_slice().into(), directory.to_owned())
+            .await
     }
 
     fn registration(&self) -> Result<&Registration, Error> {
@@ -243,7 +369,10 @@ impl Exchange<'_> {
     }
 
     fn private_key(&self, order: &Order) -> Result<Zeroizing<Vec<u8>>, Error> {
-        self.credentials.keyring.open(Purpose::Tls(self.call.record), &order.key).map_err(other)
+        self.credentials
+            .keyring
+            .open(Purpose::Tls(self.call.record), &order.key)
+            .map_err(other)
     }
 
     fn contact(&self) -> Option<String> {
@@ -257,19 +386,41 @@ impl Exchange<'_> {
 }
 
 /// Tells a verdict of the CA from a failure after which the same request may succeed.
-fn failure(error: Error, LastResponse { status, retry_after, .. }: LastResponse) -> Failure {
+fn failure(
+    error: Error,
+    LastResponse {
+        status,
+        retry_after,
+        ..
+    }: LastResponse,
+) -> Failure {
     let (problem, detail) = match (error, status) {
         (Error::Api(Problem { r#type, detail, .. }), _) => {
-            let problem = r#type.unwrap_or_default().trim_start_matches(PROBLEM_PREFIX).to_owned();
-            let is_transient = problem == "badNonce" || status.is_some_and(|status| status.is_server_error());
-            (Some(problem.clone()).filter(|_| !is_transient), detail.unwrap_or(problem))
+            let problem = r#type
+                .unwrap_or_default()
+                .trim_start_matches(PROBLEM_PREFIX)
+                .to_owned();
+            let is_transient =
+                problem == "badNonce" || status.is_some_and(|status| status.is_server_error());
+            (
+                Some(problem.clone()).filter(|_| !is_transient),
+                detail.unwrap_or(problem),
+            )
         }
-        (_, Some(status @ StatusCode::TOO_MANY_REQUESTS)) => (Some("rateLimited".to_owned()), status.to_string()),
-        (_, Some(status @ StatusCode::NOT_FOUND)) => (Some("invalid".to_owned()), status.to_string()),
+        (_, Some(status @ StatusCode::TOO_MANY_REQUESTS)) => {
+            (Some("rateLimited".to_owned()), status.to_string())
+        }
+        (_, Some(status @ StatusCode::NOT_FOUND)) => {
+            (Some("invalid".to_owned()), status.to_string())
+        }
         (_, Some(status)) if !status.is_success() => (None, status.to_string()),
         (error, _) => (None, error.to_string()),
     };
-    Failure { problem, detail, retry_after }
+    Failure {
+        problem,
+        detail,
+        retry_after,
+    }
 }
 
 fn leaf(chain: &str) -> Result<CertificateDer<'static>, Error> {
@@ -281,12 +432,21 @@ fn identifier(chain: &str) -> Result<CertificateIdentifier<'static>, Error> {
 }
 
 fn stored_url(url: &str) -> Result<String, Error> {
-    if url.len() <= URL_BYTES_MAX { Ok(url.to_owned()) } else { Err(other("the CA names a URL that is too long")) }
+    if url.len() <= URL_BYTES_MAX {
+        Ok(url.to_owned())
+    } else {
+        Err(other("the CA names a URL that is too long"))
+    }
 }
 
 fn refusal(problem: &str, detail: impl Into<String>) -> Error {
     let detail = Some(detail.into());
-    Error::Api(Problem { r#type: Some(problem.to_owned()), detail, status: None, subproblems: Vec::new() })
+    Error::Api(Problem {
+        r#type: Some(problem.to_owned()),
+        detail,
+        status: None,
+        subproblems: Vec::new(),
+    })
 }
 
 fn other(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {

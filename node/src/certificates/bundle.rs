@@ -26,17 +26,25 @@ const PEM_LINE_BYTES: usize = 48;
 /// Why a certificate cannot be made or used. The texts never quote key material.
 #[derive(Debug, thiserror::Error)]
 pub enum BundleError {
-    #[error("it is larger than {BUNDLE_BYTES_MAX} bytes; keep only the certificate, its intermediates and its key")]
+    #[error(
+        "it is larger than {BUNDLE_BYTES_MAX} bytes; keep only the certificate, its intermediates and its key"
+    )]
     TooLarge,
     #[error("it has no readable certificate; put the chain and the key into it, in PEM format")]
     NoCertificate,
     #[error("it has no readable private key; append the key in PEM format, without a passphrase")]
     NoKey,
-    #[error("the key does not belong to the first certificate; put the site's certificate first, and check the key")]
+    #[error(
+        "the key does not belong to the first certificate; put the site's certificate first, and check the key"
+    )]
     KeyMismatch,
-    #[error("it is not usable for TLS: {0}; use X.509 v3 with P-256, P-384, or RSA of 2048 to 4096 bits")]
+    #[error(
+        "it is not usable for TLS: {0}; use X.509 v3 with P-256, P-384, or RSA of 2048 to 4096 bits"
+    )]
     Unsupported(rustls::Error),
-    #[error("certificate {0} of the chain is not signed by the next; order them from the site's to the root")]
+    #[error(
+        "certificate {0} of the chain is not signed by the next; order them from the site's to the root"
+    )]
     BrokenChain(usize),
     #[error("the certificate is for [{names}], not for {host}; get one with that subjectAltName")]
     WrongName { host: String, names: String },
@@ -80,17 +88,42 @@ impl Bundle {
             Err(rustls::Error::InconsistentKeys(_)) => return Err(BundleError::KeyMismatch),
             certified => certified.map_err(BundleError::Unsupported)?,
         };
-        let names = leaf.subject_alternative_name().ok().flatten().into_iter().flat_map(|it| &it.value.general_names);
-        let names = names.filter_map(|name| if let GeneralName::DNSName(name) = name { Some(name) } else { None });
-        let mut issuer = leaf.issuer().iter_organization().chain(leaf.issuer().iter_common_name());
-        let issuer = issuer.find_map(|name| name.as_str().ok()).unwrap_or("unknown");
-        let wall_time = |time: ASN1Time| WallTime(0) + Duration::from_secs(time.timestamp().try_into().unwrap_or(0));
+        let names = leaf
+            .subject_alternative_name()
+            .ok()
+            .flatten()
+            .into_iter()
+            .flat_map(|it| &it.value.general_names);
+        let names = names.filter_map(|name| {
+            if let GeneralName::DNSName(name) = name {
+                Some(name)
+            } else {
+                None
+            }
+        });
+        let mut issuer = leaf
+            .issuer()
+            .iter_organization()
+            .chain(leaf.issuer().iter_common_name());
+        let issuer = issuer
+            .find_map(|name| name.as_str().ok())
+            .unwrap_or("unknown");
+        let wall_time = |time: ASN1Time| {
+            WallTime(0) + Duration::from_secs(time.timestamp().try_into().unwrap_or(0))
+        };
         Ok(Self {
             certified: Arc::new(certified),
-            chain: chain.iter().map(|der| encode_pem("CERTIFICATE", der)).collect(),
+            chain: chain
+                .iter()
+                .map(|der| encode_pem("CERTIFICATE", der))
+                .collect(),
             key: key_pem,
             names: names.map(|name| name.to_ascii_lowercase()).collect(),
-            issuer_name: issuer.chars().filter(|it| !it.is_control()).take(ISSUER_CHARS_MAX).collect(),
+            issuer_name: issuer
+                .chars()
+                .filter(|it| !it.is_control())
+                .take(ISSUER_CHARS_MAX)
+                .collect(),
             not_before: wall_time(leaf.validity().not_before),
             not_after: wall_time(leaf.validity().not_after),
         })
@@ -113,11 +146,20 @@ impl Bundle {
 
     /// Checks that the certificate has a host name, or a wildcard for its first label.
     pub fn check_name(&self, host: &str) -> Result<(), BundleError> {
-        let wildcard = host.split_once('.').map(|(_, parent)| format!("*.{parent}"));
-        if self.names.iter().any(|name| name == host || Some(name) == wildcard.as_ref()) {
+        let wildcard = host
+            .split_once('.')
+            .map(|(_, parent)| format!("*.{parent}"));
+        if self
+            .names
+            .iter()
+            .any(|name| name == host || Some(name) == wildcard.as_ref())
+        {
             return Ok(());
         }
-        Err(BundleError::WrongName { host: host.to_owned(), names: self.names.join(", ") })
+        Err(BundleError::WrongName {
+            host: host.to_owned(),
+            names: self.names.join(", "),
+        })
     }
 
     /// Checks that the first certificate is valid now, and that each is signed by the next.
@@ -127,7 +169,10 @@ impl Bundle {
         }
         for (number, pair) in (1..).zip(self.certified.cert.windows(2)) {
             let verified = decode(&pair[0])?.verify_signature(Some(decode(&pair[1])?.public_key()));
-            if !matches!(verified, Ok(()) | Err(X509Error::SignatureUnsupportedAlgorithm)) {
+            if !matches!(
+                verified,
+                Ok(()) | Err(X509Error::SignatureUnsupportedAlgorithm)
+            ) {
                 return Err(BundleError::BrokenChain(number));
             }
         }
@@ -138,13 +183,28 @@ impl Bundle {
     pub fn seal(self, record: Key, keyring: &Keyring) -> Result<Certificate, BundleError> {
         let id = self.id();
         let key = keyring.seal(Purpose::Tls(record), self.key.as_bytes())?;
-        let Self { chain, issuer_name, not_before, not_after, .. } = self;
-        Ok(Certificate { id, chain, key, issuer_name, not_before, not_after })
+        let Self {
+            chain,
+            issuer_name,
+            not_before,
+            not_after,
+            ..
+        } = self;
+        Ok(Certificate {
+            id,
+            chain,
+            key,
+            issuer_name,
+            not_before,
+            not_after,
+        })
     }
 }
 
 fn decode(der: &[u8]) -> Result<X509Certificate<'_>, BundleError> {
-    X509Certificate::from_der(der).map(|(_, certificate)| certificate).map_err(|_| BundleError::NoCertificate)
+    X509Certificate::from_der(der)
+        .map(|(_, certificate)| certificate)
+        .map_err(|_| BundleError::NoCertificate)
 }
 
 fn encode_pem(label: &str, der: &[u8]) -> String {
@@ -175,17 +235,49 @@ mod tests {
         let (other, other_key) = self_signed("b.test");
         for (pem, host, now, expected) in [
             (format!("{key}{site}"), "www.a.test", NOW, "accepted"),
-            (format!("{site}{key}").replace('\n', "\r\n"), "*.a.test", NOW, "accepted"),
-            (format!("{site}{key}"), "a.test", NOW, "is for [*.a.test], not for a.test"),
-            (format!("{site}{key}"), "x.y.a.test", NOW, "not for x.y.a.test"),
-            (format!("{site}{key}"), "www.a.test", WallTime(0), "valid only from"),
-            (format!("{site}{other_key}"), "www.a.test", NOW, "does not belong"),
-            (format!("{site}{other}{key}"), "www.a.test", NOW, "not signed by the next"),
+            (
+                format!("{site}{key}").replace('\n', "\r\n"),
+                "*.a.test",
+                NOW,
+                "accepted",
+            ),
+            (
+                format!("{site}{key}"),
+                "a.test",
+                NOW,
+                "is for [*.a.test], not for a.test",
+            ),
+            (
+                format!("{site}{key}"),
+                "x.y.a.test",
+                NOW,
+                "not for x.y.a.test",
+            ),
+            (
+                format!("{site}{key}"),
+                "www.a.test",
+                WallTime(0),
+                "valid only from",
+            ),
+            (
+                format!("{site}{other_key}"),
+                "www.a.test",
+                NOW,
+                "does not belong",
+            ),
+            (
+                format!("{site}{other}{key}"),
+                "www.a.test",
+                NOW,
+                "not signed by the next",
+            ),
             (site.clone(), "www.a.test", NOW, "no readable private key"),
             (key.clone(), "www.a.test", NOW, "no readable certificate"),
         ] {
-            let checked = Bundle::parse(pem.as_bytes()).and_then(|it| it.check_name(host).and(it.check_chain(now)));
-            let outcome = checked.map_or_else(|error| error.to_string(), |()| "accepted".to_owned());
+            let checked = Bundle::parse(pem.as_bytes())
+                .and_then(|it| it.check_name(host).and(it.check_chain(now)));
+            let outcome =
+                checked.map_or_else(|error| error.to_string(), |()| "accepted".to_owned());
             assert!(outcome.contains(expected), "{expected}: {outcome}");
         }
     }

@@ -25,7 +25,12 @@ pub fn load(data_dir: &Path) -> Bundles {
         let bundle = Bundle::parse(&Zeroizing::new(fs::read(entry.path()).ok()?)).ok()?;
         Some((entry.file_name().into_string().ok()?, Arc::new(bundle)))
     };
-    fs::read_dir(data_dir.join(DIRECTORY)).into_iter().flatten().flatten().filter_map(read).collect()
+    fs::read_dir(data_dir.join(DIRECTORY))
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(read)
+        .collect()
 }
 
 /// Replaces the copies by these. After a crash each file has its old or its new content.
@@ -34,19 +39,32 @@ pub fn store(data_dir: &Path, bundles: &Bundles) -> io::Result<()> {
         return clear(data_dir);
     }
     let directory = data_dir.join(DIRECTORY);
-    DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&directory)?;
     for entry in fs::read_dir(&directory)? {
         let entry = entry?;
-        if !entry.file_name().to_str().is_some_and(|host| bundles.contains_key(host)) {
+        if !entry
+            .file_name()
+            .to_str()
+            .is_some_and(|host| bundles.contains_key(host))
+        {
             fs::remove_file(entry.path())?;
         }
     }
     for (host, bundle) in bundles {
         let pem = bundle.to_pem();
-        if fs::read_to_string(directory.join(host)).is_ok_and(|stored| Zeroizing::new(stored) == pem) {
+        if fs::read_to_string(directory.join(host))
+            .is_ok_and(|stored| Zeroizing::new(stored) == pem)
+        {
             continue;
         }
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(directory.join(PARTIAL))?;
+        let mut file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(directory.join(PARTIAL))?;
         file.write_all(pem.as_bytes())?;
         file.sync_all()?;
         fs::rename(directory.join(PARTIAL), directory.join(host))?;

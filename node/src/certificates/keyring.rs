@@ -1,6 +1,8 @@
 //! A copy of a manager's keys, with which private keys are sealed and opened outside the event loop.
 
-use shoal_identity::{ClusterSecrets, IdentityError, ManagerKey, Purpose, open_secret, seal_secret};
+use shoal_identity::{
+    ClusterSecrets, IdentityError, ManagerKey, Purpose, open_secret, seal_secret,
+};
 use shoal_protocol::ClusterId;
 use shoal_protocol::object::Sealed;
 use zeroize::Zeroizing;
@@ -16,13 +18,24 @@ pub struct Keyring {
 impl Keyring {
     /// Seals data with the newest key.
     pub fn seal(&self, purpose: Purpose, data: &[u8]) -> Result<Sealed, IdentityError> {
-        Ok(Sealed { key_generation: self.generation, data: seal_secret(&self.key, self.cluster, purpose, data)? })
+        Ok(Sealed {
+            key_generation: self.generation,
+            data: seal_secret(&self.key, self.cluster, purpose, data)?,
+        })
     }
 
     /// Opens data that was sealed with any of the keys.
-    pub fn open(&self, purpose: Purpose, sealed: &Sealed) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
+    pub fn open(
+        &self,
+        purpose: Purpose,
+        sealed: &Sealed,
+    ) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
         let is_newest = sealed.key_generation == self.generation;
-        let key = if is_newest { &self.key } else { self.secrets.former_key(sealed.key_generation)? };
+        let key = if is_newest {
+            &self.key
+        } else {
+            self.secrets.former_key(sealed.key_generation)?
+        };
         open_secret(key, self.cluster, purpose, &sealed.data)
     }
 }

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, date_time_ymd,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, date_time_ymd,
 };
 use shoal_protocol::WallTime;
 use zeroize::Zeroizing;
@@ -20,8 +20,13 @@ const BACKDATING: Duration = Duration::from_secs(86_400);
 pub fn create_root() -> Result<Bundle, BundleError> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::OrganizationName, "shoal private CA");
-    params.distinguished_name.push(DnType::CommonName, format!("shoal root {:08x}", rand::random::<u32>()));
+    params
+        .distinguished_name
+        .push(DnType::OrganizationName, "shoal private CA");
+    params.distinguished_name.push(
+        DnType::CommonName,
+        format!("shoal root {:08x}", rand::random::<u32>()),
+    );
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.not_before = date_time_ymd(2020, 1, 1);
@@ -31,12 +36,15 @@ pub fn create_root() -> Result<Bundle, BundleError> {
 
 /// Creates a key and a certificate for a host name. The root and its key are in PEM format.
 pub fn sign(host: &str, root: &str, root_key: &[u8], now: WallTime) -> Result<Bundle, BundleError> {
-    let issuer = Issuer::from_ca_cert_pem(root, KeyPair::from_pem(&String::from_utf8_lossy(root_key))?)?;
+    let issuer =
+        Issuer::from_ca_cert_pem(root, KeyPair::from_pem(&String::from_utf8_lossy(root_key))?)?;
     let key = KeyPair::generate()?;
     let now = date_time_ymd(1970, 1, 1) + now.since(WallTime(0));
     let mut params = CertificateParams::new([host.to_owned()])?;
     params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::OrganizationName, "shoal");
+    params
+        .distinguished_name
+        .push(DnType::OrganizationName, "shoal");
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
@@ -47,5 +55,8 @@ pub fn sign(host: &str, root: &str, root_key: &[u8], now: WallTime) -> Result<Bu
 }
 
 fn bundle(certificate: &rcgen::Certificate, key: &KeyPair) -> Result<Bundle, BundleError> {
-    Bundle::from_parts(&certificate.pem(), Zeroizing::new(key.serialize_pem()).as_bytes())
+    Bundle::from_parts(
+        &certificate.pem(),
+        Zeroizing::new(key.serialize_pem()).as_bytes(),
+    )
 }

@@ -27,24 +27,37 @@ pub(super) async fn run(host: &str, thumbprint: &str) -> Result<(), Unreachable>
     };
     // /etc/hosts gives a machine's own name a loopback address, which says nothing about DNS.
     let addresses = addresses.filter(|address| !address.ip().is_loopback());
-    let checks = BTreeSet::from_iter(addresses).into_iter().take(ADDRESSES_MAX).map(|address| async move {
-        let fetched = timeout(TIMEOUT, fetch(address, host, thumbprint)).await;
-        fetched
-            .map_err(io::Error::from)
-            .flatten()
-            .map_err(|error| Unreachable::Address(address.ip(), error.to_string()))
-    });
+    let checks = BTreeSet::from_iter(addresses)
+        .into_iter()
+        .take(ADDRESSES_MAX)
+        .map(|address| async move {
+            let fetched = timeout(TIMEOUT, fetch(address, host, thumbprint)).await;
+            fetched
+                .map_err(io::Error::from)
+                .flatten()
+                .map_err(|error| Unreachable::Address(address.ip(), error.to_string()))
+        });
     join_all(checks).await.into_iter().collect()
 }
 
 async fn fetch(address: SocketAddr, host: &str, thumbprint: &str) -> io::Result<()> {
     let token = format!("self-check-{:032x}", rand::random::<u128>());
     // HTTP/1.0, so that the body is not chunked and ends with the connection.
-    let request = format!("GET /.well-known/acme-challenge/{token} HTTP/1.0\r\nHost: {host}\r\n\r\n");
+    let request =
+        format!("GET /.well-known/acme-challenge/{token} HTTP/1.0\r\nHost: {host}\r\n\r\n");
     let mut stream = TcpStream::connect(address).await?;
     stream.write_all(request.as_bytes()).await?;
     let mut response = Vec::new();
-    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await?;
-    let is_ours = response.trim_ascii_end().ends_with(format!("{token}.{thumbprint}").as_bytes());
-    if is_ours { Ok(()) } else { Err(io::Error::other("another server answers")) }
+    stream
+        .take(RESPONSE_BYTES_MAX)
+        .read_to_end(&mut response)
+        .await?;
+    let is_ours = response
+        .trim_ascii_end()
+        .ends_with(format!("{token}.{thumbprint}").as_bytes());
+    if is_ours {
+        Ok(())
+    } else {
+        Err(io::Error::other("another server answers"))
+    }
 }

@@ -78,53 +78,104 @@ pub fn load(command: Command, arguments: Vec<OsString>) -> Result<Loaded, LoadEr
     load_with_default(command, arguments, Path::new(FILE_DEFAULT))
 }
 
-fn load_with_default(command: Command, mut arguments: Vec<OsString>, default: &Path) -> Result<Loaded, LoadError> {
-    let given = command.clone().try_get_matches_from(&arguments).map_err(LoadError::CommandLine)?;
+fn load_with_default(
+    command: Command,
+    mut arguments: Vec<OsString>,
+    default: &Path,
+) -> Result<Loaded, LoadError> {
+    let given = command
+        .clone()
+        .try_get_matches_from(&arguments)
+        .map_err(LoadError::CommandLine)?;
     let named = given.get_one::<PathBuf>("config").cloned();
-    let path = named.or_else(|| default.try_exists().unwrap_or(true).then(|| default.to_owned()));
+    let path = named.or_else(|| {
+        default
+            .try_exists()
+            .unwrap_or(true)
+            .then(|| default.to_owned())
+    });
     let (mut entries, unknown) = match &path {
         Some(path) => read(&command, path)?,
         None => Default::default(),
     };
     for entry in &mut entries {
         let source = given.value_source(&id_of(&command, &entry.key));
-        entry.is_effective = !matches!(source, Some(ValueSource::CommandLine | ValueSource::EnvVariable));
+        entry.is_effective = !matches!(
+            source,
+            Some(ValueSource::CommandLine | ValueSource::EnvVariable)
+        );
         if entry.is_effective {
             arguments.extend(entry.arguments.iter().map(OsString::from));
         }
     }
-    let matches = command.clone().try_get_matches_from(&arguments).map_err(|error| {
-        let text = error.to_string();
-        let words: Vec<&str> = text.split(|c: char| c.is_whitespace() || c == '\'').collect();
-        let is_mentioned = |entry: &&Entry| entry.is_effective && words.contains(&format!("--{}", entry.key).as_str());
-        match (entries.iter().find(is_mentioned), &path) {
-            (Some(entry), Some(path)) => {
-                let reason = first_line(&error);
-                let key = &entry.key;
-                let line = entry.line;
-                LoadError::Conflict(format!("{reason}\n{key} is set in {}:{line}", path.display()))
+    let matches = command
+        .clone()
+        .try_get_matches_from(&arguments)
+        .map_err(|error| {
+            let text = error.to_string();
+            let words: Vec<&str> = text
+                .split(|c: char| c.is_whitespace() || c == '\'')
+                .collect();
+            let is_mentioned = |entry: &&Entry| {
+                entry.is_effective && words.contains(&format!("--{}", entry.key).as_str())
+            };
+            match (entries.iter().find(is_mentioned), &path) {
+                (Some(entry), Some(path)) => {
+                    let reason = first_line(&error);
+                    let key = &entry.key;
+                    let line = entry.line;
+                    LoadError::Conflict(format!(
+                        "{reason}\n{key} is set in {}:{line}",
+                        path.display()
+                    ))
+                }
+                _ => LoadError::CommandLine(error),
             }
-            _ => LoadError::CommandLine(error),
-        }
-    })?;
+        })?;
     let config = Config::from_arg_matches(&matches).map_err(LoadError::CommandLine)?;
     config.validate().map_err(LoadError::Conflict)?;
-    Ok(Loaded { config, command, matches, entries, unknown, path })
+    Ok(Loaded {
+        config,
+        command,
+        matches,
+        entries,
+        unknown,
+        path,
+    })
 }
 
 /// Reads the file. Returns its settings, and an error for each key that is not known and not misspelled either.
 fn read(command: &Command, path: &Path) -> Result<(Vec<Entry>, Vec<LoadError>), LoadError> {
-    let unreadable = |source| LoadError::Unreadable { path: path.to_owned(), source };
+    let unreadable = |source| LoadError::Unreadable {
+        path: path.to_owned(),
+        source,
+    };
     let length = fs::metadata(path).map_err(unreadable)?.len();
     if length > FILE_BYTES_MAX {
-        return Err(unreadable(io::Error::other(format!("it has {length} bytes, more than {FILE_BYTES_MAX}"))));
+        return Err(unreadable(io::Error::other(format!(
+            "it has {length} bytes, more than {FILE_BYTES_MAX}"
+        ))));
     }
     let bytes = fs::read(path).map_err(unreadable)?;
     let text = shoal_protocol::text::decode(&bytes).map_err(|error| unreadable(error.into()))?;
-    let line_of = |at: usize| text.as_bytes()[..at.min(text.len())].iter().filter(|byte| **byte == b'\n').count() + 1;
-    let at = |at: usize, reason: String| LoadError::Line { path: path.to_owned(), line: line_of(at), reason };
-    let table = DeTable::parse(&text)
-        .map_err(|error| at(error.span().map_or(0, |span| span.start), error.message().to_owned()))?;
+    let line_of = |at: usize| {
+        text.as_bytes()[..at.min(text.len())]
+            .iter()
+            .filter(|byte| **byte == b'\n')
+            .count()
+            + 1
+    };
+    let at = |at: usize, reason: String| LoadError::Line {
+        path: path.to_owned(),
+        line: line_of(at),
+        reason,
+    };
+    let table = DeTable::parse(&text).map_err(|error| {
+        at(
+            error.span().map_or(0, |span| span.start),
+            error.message().to_owned(),
+        )
+    })?;
     let mut entries = Vec::new();
     let mut unknown = Vec::new();
     for (key, value) in table.get_ref() {
@@ -132,14 +183,25 @@ fn read(command: &Command, path: &Path) -> Result<(Vec<Entry>, Vec<LoadError>), 
         let name = key.get_ref();
         let Some(argument) = find_setting(command, name) else {
             if let Some(meant) = suggest_key(command, name) {
-                return Err(at(begin, format!("unknown key '{name}': did you mean '{meant}'?")));
+                return Err(at(
+                    begin,
+                    format!("unknown key '{name}': did you mean '{meant}'?"),
+                ));
             }
-            unknown.push(at(begin, format!("unknown key '{name}': keys are the long names of shoald's flags")));
+            unknown.push(at(
+                begin,
+                format!("unknown key '{name}': keys are the long names of shoald's flags"),
+            ));
             continue;
         };
         let arguments = arguments(argument, value.get_ref()).map_err(|reason| at(begin, reason))?;
         check(command, &arguments).map_err(|reason| at(begin, reason))?;
-        entries.push(Entry { key: key.get_ref().to_string(), line: line_of(begin), arguments, is_effective: false });
+        entries.push(Entry {
+            key: key.get_ref().to_string(),
+            line: line_of(begin),
+            arguments,
+            is_effective: false,
+        });
     }
     entries.sort_by_key(|entry| entry.line);
     Ok((entries, unknown))
@@ -147,7 +209,11 @@ fn read(command: &Command, path: &Path) -> Result<(Vec<Entry>, Vec<LoadError>), 
 
 /// Returns the flags that the file may set.
 fn settings(command: &Command) -> impl Iterator<Item = &Arg> {
-    command.get_arguments().filter(|argument| argument.get_long().is_some_and(|long| !NOT_IN_FILE.contains(&long)))
+    command.get_arguments().filter(|argument| {
+        argument
+            .get_long()
+            .is_some_and(|long| !NOT_IN_FILE.contains(&long))
+    })
 }
 
 fn find_setting<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
@@ -158,15 +224,22 @@ fn find_setting<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
 fn suggest_key<'a>(command: &'a Command, key: &str) -> Option<&'a str> {
     let dashed = key.to_lowercase().replace('_', "-");
     let other = |name: &str| {
-        let is_alias = |argument: &&Arg| argument.get_all_aliases().is_some_and(|aliases| aliases.contains(&name));
+        let is_alias = |argument: &&Arg| {
+            argument
+                .get_all_aliases()
+                .is_some_and(|aliases| aliases.contains(&name))
+        };
         find_setting(command, name).or_else(|| settings(command).find(is_alias))
     };
     // Docker's configuration file has plural names for lists, such as `hosts`.
-    other(&dashed).or_else(|| other(dashed.trim_end_matches('s'))).and_then(Arg::get_long)
+    other(&dashed)
+        .or_else(|| other(dashed.trim_end_matches('s')))
+        .and_then(Arg::get_long)
 }
 
 fn id_of(command: &Command, key: &str) -> String {
-    find_setting(command, key).map_or_else(|| key.to_owned(), |argument| argument.get_id().to_string())
+    find_setting(command, key)
+        .map_or_else(|| key.to_owned(), |argument| argument.get_id().to_string())
 }
 
 fn is_boolean(argument: &Arg) -> bool {
@@ -184,8 +257,12 @@ fn is_list(argument: &Arg) -> bool {
 /// Translates a value of the file to arguments of the command line.
 fn arguments(argument: &Arg, value: &DeValue<'_>) -> Result<Vec<String>, String> {
     let key = argument.get_long().unwrap_or_default();
-    let wrong =
-        |wants: &str, value: &DeValue<'_>| format!("'{key}' takes {wants}, not {}", with_article(value.type_str()));
+    let wrong = |wants: &str, value: &DeValue<'_>| {
+        format!(
+            "'{key}' takes {wants}, not {}",
+            with_article(value.type_str())
+        )
+    };
     match value {
         DeValue::Boolean(on) if is_boolean(argument) => Ok(match argument.get_action() {
             ArgAction::SetTrue if *on => vec![format!("--{key}")],
@@ -201,8 +278,14 @@ fn arguments(argument: &Arg, value: &DeValue<'_>) -> Result<Vec<String>, String>
         DeValue::Array(values) if is_list(argument) => values
             .iter()
             .map(|value| match value.get_ref() {
-                DeValue::String(text) if argument.get_value_delimiter().is_some_and(|mark| text.contains(mark)) => {
-                    Err(format!("'{text}' has a comma, which separates values of '{key}'"))
+                DeValue::String(text)
+                    if argument
+                        .get_value_delimiter()
+                        .is_some_and(|mark| text.contains(mark)) =>
+                {
+                    Err(format!(
+                        "'{text}' has a comma, which separates values of '{key}'"
+                    ))
                 }
                 DeValue::String(text) => Ok(format!("--{key}={text}")),
                 other => Err(wrong("strings", other)),
@@ -215,14 +298,26 @@ fn arguments(argument: &Arg, value: &DeValue<'_>) -> Result<Vec<String>, String>
 }
 
 fn with_article(kind: &str) -> String {
-    format!("{} {kind}", if kind.starts_with(['a', 'e', 'i', 'o', 'u']) { "an" } else { "a" })
+    format!(
+        "{} {kind}",
+        if kind.starts_with(['a', 'e', 'i', 'o', 'u']) {
+            "an"
+        } else {
+            "a"
+        }
+    )
 }
 
 /// Parses one setting without the others, so that an error is about this one.
 fn check(command: &Command, arguments: &[String]) -> Result<(), String> {
-    let alone = command.clone().mut_args(|argument| argument.env(None::<&str>));
+    let alone = command
+        .clone()
+        .mut_args(|argument| argument.env(None::<&str>));
     let program = std::iter::once("shoald".to_owned());
-    alone.try_get_matches_from(program.chain(arguments.iter().cloned())).map(drop).map_err(|error| first_line(&error))
+    alone
+        .try_get_matches_from(program.chain(arguments.iter().cloned()))
+        .map(drop)
+        .map_err(|error| first_line(&error))
 }
 
 fn first_line(error: &clap::Error) -> String {
@@ -234,7 +329,13 @@ fn first_line(error: &clap::Error) -> String {
 impl Loaded {
     /// Returns true if the configuration is only to be checked.
     pub fn is_check(&self) -> bool {
-        self.config.validate || self.matches.try_get_one::<bool>("check").ok().flatten().is_some_and(|check| *check)
+        self.config.validate
+            || self
+                .matches
+                .try_get_one::<bool>("check")
+                .ok()
+                .flatten()
+                .is_some_and(|check| *check)
     }
 
     /// Returns the effective configuration in the format of the file, with the origin of each setting as a comment.
@@ -245,9 +346,17 @@ impl Loaded {
             let key = argument.get_long().unwrap_or_default();
             let origin = self.origin(argument, key);
             let values: Vec<String> = if is_boolean(argument) {
-                self.matches.get_one::<bool>(id).map(bool::to_string).into_iter().collect()
+                self.matches
+                    .get_one::<bool>(id)
+                    .map(bool::to_string)
+                    .into_iter()
+                    .collect()
             } else if is_number(argument) {
-                self.matches.get_one::<u64>(id).map(u64::to_string).into_iter().collect()
+                self.matches
+                    .get_one::<u64>(id)
+                    .map(u64::to_string)
+                    .into_iter()
+                    .collect()
             } else {
                 let raw = self.matches.get_raw(id).into_iter().flatten();
                 raw.map(|value| quoted(&value.to_string_lossy())).collect()
@@ -270,15 +379,18 @@ impl Loaded {
     }
 
     fn origin(&self, argument: &Arg, key: &str) -> String {
-        let entry = self.entries.iter().find(|entry| entry.is_effective && entry.key == key);
+        let entry = self
+            .entries
+            .iter()
+            .find(|entry| entry.is_effective && entry.key == key);
         if let (Some(entry), Some(path)) = (entry, &self.path) {
             return format!("{}:{}", path.display(), entry.line);
         }
         match self.matches.value_source(argument.get_id().as_str()) {
             Some(ValueSource::CommandLine) => "flag".to_owned(),
-            Some(ValueSource::EnvVariable) => {
-                argument.get_env().map_or_else(String::new, |name| name.to_string_lossy().into_owned())
-            }
+            Some(ValueSource::EnvVariable) => argument
+                .get_env()
+                .map_or_else(String::new, |name| name.to_string_lossy().into_owned()),
             _ => "default".to_owned(),
         }
     }
@@ -286,7 +398,9 @@ impl Loaded {
 
 /// Quotes a string for TOML. Its basic strings know all escapes of JSON, and DEL has to be escaped as well.
 fn quoted(text: &str) -> String {
-    serde_json::Value::from(text).to_string().replace('\u{7f}', "\\u007f")
+    serde_json::Value::from(text)
+        .to_string()
+        .replace('\u{7f}', "\\u007f")
 }
 
 #[cfg(test)]
@@ -301,12 +415,18 @@ mod tests {
         let path = directory.path().join("f.toml");
         fs::write(&path, text).unwrap();
         let command = Config::command().mut_args(|argument| argument.env(None::<&str>));
-        let command = variables
-            .iter()
-            .fold(command, |command, (id, name)| command.mut_arg(id, |argument| argument.env((*name).to_owned())));
+        let command = variables.iter().fold(command, |command, (id, name)| {
+            command.mut_arg(id, |argument| argument.env((*name).to_owned()))
+        });
         let arguments = ["shoald", "--config"].map(OsString::from).into_iter();
-        let arguments = arguments.chain([path.clone().into_os_string()]).chain(flags.iter().map(OsString::from));
-        let shown = |error: LoadError| error.to_string().replace(&path.display().to_string(), "f.toml");
+        let arguments = arguments
+            .chain([path.clone().into_os_string()])
+            .chain(flags.iter().map(OsString::from));
+        let shown = |error: LoadError| {
+            error
+                .to_string()
+                .replace(&path.display().to_string(), "f.toml")
+        };
         load_with_default(command, arguments.collect(), Path::new("/nowhere")).map_err(shown)
     }
 
@@ -315,15 +435,24 @@ mod tests {
         let text = "hostname = 'file'\ndriver = \"fake\"\nlog-level = 'debug'\nmulticast = false\ninit = true\n\
                     host = ['unix:///a', 'tcp://127.0.0.1']\nlabel = 'zone=a'\n";
         // A variable that cargo sets wherever this test runs.
-        let variables = [("log_level", "CARGO_PKG_NAME"), ("hostname", "CARGO_PKG_NAME")];
+        let variables = [
+            ("log_level", "CARGO_PKG_NAME"),
+            ("hostname", "CARGO_PKG_NAME"),
+        ];
         let loaded = loaded(text, &["--hostname", "flag"], &variables).unwrap();
         let config = &loaded.config;
         assert_eq!(config.hostname.as_deref(), Some("flag"));
         assert_eq!(config.log_level, "shoal-node");
         assert_eq!(config.driver, super::super::DriverChoice::Fake);
-        assert_eq!((config.multicast, config.init, config.hosts.len()), (false, true, 2));
+        assert_eq!(
+            (config.multicast, config.init, config.hosts.len()),
+            (false, true, 2)
+        );
         assert_eq!(config.engine_labels()["zone"], "a");
-        let effective = loaded.effective().replace(&loaded.path.as_ref().unwrap().display().to_string(), "f.toml");
+        let effective = loaded.effective().replace(
+            &loaded.path.as_ref().unwrap().display().to_string(),
+            "f.toml",
+        );
         for line in [
             "hostname = \"flag\" # flag",
             "log-level = \"shoal-node\" # CARGO_PKG_NAME",
@@ -333,7 +462,10 @@ mod tests {
             "log-format = \"text\" # default",
             "# publish-addr is not set",
         ] {
-            assert!(effective.lines().any(|one| one == line), "{line}\n{effective}");
+            assert!(
+                effective.lines().any(|one| one == line),
+                "{line}\n{effective}"
+            );
         }
     }
 
@@ -350,17 +482,30 @@ mod tests {
         ];
         let first = loaded("", &flags, &[]).unwrap();
         let second = loaded(&first.effective(), &[], &[]).unwrap();
-        assert_eq!(format!("{:?}", second.config.labels), format!("{:?}", first.config.labels));
+        assert_eq!(
+            format!("{:?}", second.config.labels),
+            format!("{:?}", first.config.labels)
+        );
         assert_eq!(second.config.hosts, first.config.hosts);
         assert_eq!(second.config.drain_timeout, 7);
-        assert_eq!((second.config.tls, second.config.driver), (true, first.config.driver));
+        assert_eq!(
+            (second.config.tls, second.config.driver),
+            (true, first.config.driver)
+        );
     }
 
     #[test]
     fn files_from_other_systems_are_read() {
-        for text in ["\u{feff}hostname = 'a'\r\ninit = true\r\n", "hostname = 'a'\rinit = true\r"] {
+        for text in [
+            "\u{feff}hostname = 'a'\r\ninit = true\r\n",
+            "hostname = 'a'\rinit = true\r",
+        ] {
             let config = loaded(text, &[], &[]).unwrap().config;
-            assert_eq!((config.hostname.as_deref(), config.init), (Some("a"), true), "{text:?}");
+            assert_eq!(
+                (config.hostname.as_deref(), config.init),
+                (Some("a"), true),
+                "{text:?}"
+            );
         }
     }
 
@@ -374,22 +519,74 @@ mod tests {
     #[test]
     fn mistakes_are_refused_with_their_line() {
         for (text, flags, want) in [
-            ("\ndata_dir = '/a'", &[][..], "f.toml:2: unknown key 'data_dir': did you mean 'data-dir'?"),
-            ("hosts = []", &[], "f.toml:1: unknown key 'hosts': did you mean 'host'?"),
-            ("[tls]\nverify = true", &[], "f.toml:1: 'tls' takes true or false, not a table"),
-            ("multicast = 'no'", &[], "f.toml:1: 'multicast' takes true or false, not a string"),
-            ("#\n#\nhostname = 7", &[], "f.toml:3: 'hostname' takes a string, not an integer"),
-            ("drain-timeout = '60s'", &[], "f.toml:1: 'drain-timeout' takes a whole number, not a string"),
-            ("drain-timeout = 0", &[], "f.toml:1: invalid value '0' for '--drain-timeout <SECONDS>'"),
-            ("hostname = ['a']", &[], "f.toml:1: 'hostname' takes a string, not an array"),
-            ("host = ['unix:///a', 1]", &[], "f.toml:1: 'host' takes strings, not an integer"),
+            (
+                "\ndata_dir = '/a'",
+                &[][..],
+                "f.toml:2: unknown key 'data_dir': did you mean 'data-dir'?",
+            ),
+            (
+                "hosts = []",
+                &[],
+                "f.toml:1: unknown key 'hosts': did you mean 'host'?",
+            ),
+            (
+                "[tls]\nverify = true",
+                &[],
+                "f.toml:1: 'tls' takes true or false, not a table",
+            ),
+            (
+                "multicast = 'no'",
+                &[],
+                "f.toml:1: 'multicast' takes true or false, not a string",
+            ),
+            (
+                "#\n#\nhostname = 7",
+                &[],
+                "f.toml:3: 'hostname' takes a string, not an integer",
+            ),
+            (
+                "drain-timeout = '60s'",
+                &[],
+                "f.toml:1: 'drain-timeout' takes a whole number, not a string",
+            ),
+            (
+                "drain-timeout = 0",
+                &[],
+                "f.toml:1: invalid value '0' for '--drain-timeout <SECONDS>'",
+            ),
+            (
+                "hostname = ['a']",
+                &[],
+                "f.toml:1: 'hostname' takes a string, not an array",
+            ),
+            (
+                "host = ['unix:///a', 1]",
+                &[],
+                "f.toml:1: 'host' takes strings, not an integer",
+            ),
             ("label = ['a=b,c']", &[], "f.toml:1: 'a=b,c' has a comma"),
-            ("driver = 'podman'", &[], "f.toml:1: invalid value 'podman' for '--driver <DRIVER>'"),
-            ("\nlisten-addr = 'x'", &[], "f.toml:2: invalid value 'x' for '--listen-addr <IP:PORT>'"),
+            (
+                "driver = 'podman'",
+                &[],
+                "f.toml:1: invalid value 'podman' for '--driver <DRIVER>'",
+            ),
+            (
+                "\nlisten-addr = 'x'",
+                &[],
+                "f.toml:2: invalid value 'x' for '--listen-addr <IP:PORT>'",
+            ),
             ("a = 1\na = 2", &[], "f.toml:2: duplicate key"),
             ("hostname =", &[], "f.toml:1: "),
-            ("init = true", &["--join", "a", "--token", "b"], "init is set in f.toml:1"),
-            ("token-file = 'a'", &["--join", "a", "--token", "b"], "token-file is set in f.toml:1"),
+            (
+                "init = true",
+                &["--join", "a", "--token", "b"],
+                "init is set in f.toml:1",
+            ),
+            (
+                "token-file = 'a'",
+                &["--join", "a", "--token", "b"],
+                "token-file is set in f.toml:1",
+            ),
             ("tlsverify = true", &[], "--host names no tcp://HOST[:PORT]"),
         ] {
             let error = loaded(text, flags, &[]).err().unwrap_or_default();
@@ -404,7 +601,9 @@ mod tests {
         let warnings: Vec<String> = loaded.unknown.iter().map(ToString::to_string).collect();
         assert_eq!(warnings.len(), 2, "{warnings:?}");
         assert!(
-            warnings.iter().any(|text| text.contains("f.toml:1: unknown key 'x': keys are the long names")),
+            warnings
+                .iter()
+                .any(|text| text.contains("f.toml:1: unknown key 'x': keys are the long names")),
             "{warnings:?}"
         );
     }
@@ -412,15 +611,32 @@ mod tests {
     #[test]
     fn a_file_that_was_named_has_to_be_there() {
         let load = |flags: &[&str], default: &str| {
-            let arguments = std::iter::once("shoald").chain(flags.iter().copied()).map(OsString::from).collect();
+            let arguments = std::iter::once("shoald")
+                .chain(flags.iter().copied())
+                .map(OsString::from)
+                .collect();
             load_with_default(Config::command(), arguments, Path::new(default))
         };
-        let error = load(&["--config", "/nowhere/f.toml"], "/nowhere").err().unwrap();
-        assert!(error.to_string().contains("failed to read /nowhere/f.toml: No such file"), "{error}");
+        let error = load(&["--config", "/nowhere/f.toml"], "/nowhere")
+            .err()
+            .unwrap();
+        assert!(
+            error
+                .to_string()
+                .contains("failed to read /nowhere/f.toml: No such file"),
+            "{error}"
+        );
         assert!(load(&[], "/nowhere").unwrap().entries.is_empty());
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("f.toml");
         fs::write(&path, "hostname = 'usual'").unwrap();
-        assert_eq!(load(&[], path.to_str().unwrap()).unwrap().config.hostname.as_deref(), Some("usual"));
+        assert_eq!(
+            load(&[], path.to_str().unwrap())
+                .unwrap()
+                .config
+                .hostname
+                .as_deref(),
+            Some("usual")
+        );
     }
 }

@@ -61,21 +61,38 @@ enum Operation {
 impl Backend {
     /// Wraps a file and writes to it directly.
     pub(super) fn live(file: Box<dyn FileIo>) -> Self {
-        Self(Arc::new(Mutex::new(Inner { file, mode: Mode::Live, may_have_lost_writes: false })))
+        Self(Arc::new(Mutex::new(Inner {
+            file,
+            mode: Mode::Live,
+            may_have_lost_writes: false,
+        })))
     }
 
     /// Wraps a file and buffers all writes until [`Backend::replay`].
     pub(super) fn buffered(file: Box<dyn FileIo>) -> io::Result<Self> {
         let len = file.len()?;
-        let mode = Mode::Buffered(WriteBuffer { len, pages: BTreeMap::new(), log: Vec::new() });
-        Ok(Self(Arc::new(Mutex::new(Inner { file, mode, may_have_lost_writes: false }))))
+        let mode = Mode::Buffered(WriteBuffer {
+            len,
+            pages: BTreeMap::new(),
+            log: Vec::new(),
+        });
+        Ok(Self(Arc::new(Mutex::new(Inner {
+            file,
+            mode,
+            may_have_lost_writes: false,
+        }))))
     }
 
     /// Writes the buffered changes to the file. Later writes go to it directly.
     pub(super) fn replay(&self) -> io::Result<()> {
         let mut inner = self.inner();
-        let Inner { file, mode, may_have_lost_writes } = &mut *inner;
-        let Mode::Buffered(buffer) = std::mem::replace(mode, Mode::Failed(io::ErrorKind::Other)) else {
+        let Inner {
+            file,
+            mode,
+            may_have_lost_writes,
+        } = &mut *inner;
+        let Mode::Buffered(buffer) = std::mem::replace(mode, Mode::Failed(io::ErrorKind::Other))
+        else {
             return Err(earlier_failure(io::ErrorKind::Other));
         };
         for operation in buffer.log {
@@ -85,7 +102,8 @@ impl Backend {
                 Operation::Sync => file.sync(),
             };
             if let Err(error) = result {
-                *may_have_lost_writes = matches!(operation, Operation::Sync) || !super::is_full(&error);
+                *may_have_lost_writes =
+                    matches!(operation, Operation::Sync) || !super::is_full(&error);
                 return Err(error);
             }
         }
@@ -97,7 +115,11 @@ impl Backend {
     /// Syncs the file after its database was closed. Also fails if a write during the close failed.
     pub(super) fn finish(&self) -> io::Result<()> {
         let inner = self.inner();
-        if let Mode::Failed(kind) = inner.mode { Err(earlier_failure(kind)) } else { inner.file.sync() }
+        if let Mode::Failed(kind) = inner.mode {
+            Err(earlier_failure(kind))
+        } else {
+            inner.file.sync()
+        }
     }
 
     /// Returns true if the page cache may hold data that never reached the disk. A write that failed for lack of space
@@ -185,14 +207,19 @@ impl StorageBackend for Backend {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let buffered = |buffer: &mut WriteBuffer, file: &dyn FileIo| buffer.write(file, offset, data);
-        self.inner().change(|file| file.write_all_at(data, offset), buffered)
+        let buffered =
+            |buffer: &mut WriteBuffer, file: &dyn FileIo| buffer.write(file, offset, data);
+        self.inner()
+            .change(|file| file.write_all_at(data, offset), buffered)
     }
 }
 
 impl WriteBuffer {
     fn read(&self, file: &dyn FileIo, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        if offset.checked_add(out.len() as u64).is_none_or(|end| end > self.len) {
+        if offset
+            .checked_add(out.len() as u64)
+            .is_none_or(|end| end > self.len)
+        {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         read_or_zeros(file, offset, out)?;
@@ -293,8 +320,11 @@ mod tests {
     }
 
     fn acts() -> impl Strategy<Value = Vec<Act>> {
-        let write =
-            (0..20_000u64, proptest::collection::vec(any::<u8>(), 1..9000)).prop_map(|(at, data)| Act::Write(at, data));
+        let write = (
+            0..20_000u64,
+            proptest::collection::vec(any::<u8>(), 1..9000),
+        )
+            .prop_map(|(at, data)| Act::Write(at, data));
         let set_len = (0..30_000u64).prop_map(Act::SetLen);
         proptest::collection::vec(prop_oneof![write, set_len], 0..12)
     }

@@ -23,10 +23,15 @@ pub(super) struct LastFailure(Arc<Mutex<Option<Failure>>>);
 
 impl Failure {
     pub(super) fn now(error: &dyn std::error::Error) -> Self {
-        let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let since_1970 = SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
         let causes = std::iter::successors(error.source(), |error| error.source());
         let error = causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"));
-        Self { at: WallTime(u64::try_from(since_1970.as_nanos()).unwrap_or(u64::MAX)), error }
+        Self {
+            at: WallTime(u64::try_from(since_1970.as_nanos()).unwrap_or(u64::MAX)),
+            error,
+        }
     }
 
     /// Returns the message for operators; `None` if the failure is long ago.
@@ -58,10 +63,16 @@ mod tests {
     #[test]
     fn a_failure_causes_a_warning_for_a_week() {
         let error = std::io::Error::other("input/output error");
-        let failure = Failure { at: WallTime(0), ..Failure::now(&error) };
+        let failure = Failure {
+            at: WallTime(0),
+            ..Failure::now(&error)
+        };
         let day = 86_400 * 1_000_000_000;
         assert!(
-            failure.warning(WallTime(6 * day)).unwrap().contains("1970-01-01T00:00:00.000000000Z: input/output error")
+            failure
+                .warning(WallTime(6 * day))
+                .unwrap()
+                .contains("1970-01-01T00:00:00.000000000Z: input/output error")
         );
         assert_eq!(failure.warning(WallTime(7 * day)), None);
     }

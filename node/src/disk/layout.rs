@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use redb::backends::InMemoryBackend;
-use redb::{Database, ReadableDatabase, ReadableTable, Table, TableDefinition, TableHandle, WriteTransaction};
+use redb::{
+    Database, ReadableDatabase, ReadableTable, Table, TableDefinition, TableHandle,
+    WriteTransaction,
+};
 use serde::{Deserialize, Serialize};
 use shoal_protocol::codec::{self, CodecError};
 use shoal_protocol::{Key, Level, NodeId, Record, Stamp};
@@ -45,9 +48,15 @@ pub(super) enum LayoutError {
     #[error(transparent)]
     Database(#[from] redb::Error),
     #[error("{what}: {source}")]
-    Decode { what: &'static str, source: CodecError },
+    Decode {
+        what: &'static str,
+        source: CodecError,
+    },
     #[error("{what}: {source}")]
-    Encode { what: &'static str, source: CodecError },
+    Encode {
+        what: &'static str,
+        source: CodecError,
+    },
     #[error("{0} is missing or malformed")]
     Malformed(&'static str),
     #[error("failed to copy the store")]
@@ -66,7 +75,13 @@ macro_rules! from_redb {
     )+};
 }
 
-from_redb!(CommitError, DatabaseError, StorageError, TableError, TransactionError);
+from_redb!(
+    CommitError,
+    DatabaseError,
+    StorageError,
+    TableError,
+    TransactionError
+);
 
 /// A record in layout 1. Its `layer` was never anything but `Base`.
 #[derive(Serialize, Deserialize)]
@@ -85,8 +100,23 @@ enum LayerV1 {
 }
 
 impl From<RecordV1> for Record {
-    fn from(RecordV1 { key, stamp, author, schema, layer: LayerV1::Base, body }: RecordV1) -> Self {
-        Self { key, stamp, author, schema, body: body.map(serde_bytes::ByteBuf::into_vec) }
+    fn from(
+        RecordV1 {
+            key,
+            stamp,
+            author,
+            schema,
+            layer: LayerV1::Base,
+            body,
+        }: RecordV1,
+    ) -> Self {
+        Self {
+            key,
+            stamp,
+            author,
+            schema,
+            body: body.map(serde_bytes::ByteBuf::into_vec),
+        }
     }
 }
 
@@ -107,14 +137,19 @@ pub(super) fn initialise(database: &Database) -> Result<(), LayoutError> {
 pub(super) fn load(database: &Database) -> Result<(Loaded, u32), LayoutError> {
     let transaction = database.begin_read()?;
     let values = transaction.open_table(VALUES)?;
-    let read_value = |name| Ok::<_, LayoutError>(values.get(name)?.map(|bytes| bytes.value().to_vec()));
+    let read_value =
+        |name| Ok::<_, LayoutError>(values.get(name)?.map(|bytes| bytes.value().to_vec()));
     let number = |name| read_value(name).map(|bytes| bytes.unwrap_or_default());
-    let version: [u8; 4] = number(LAYOUT)?.try_into().map_err(|_| LayoutError::Malformed("layout version"))?;
+    let version: [u8; 4] = number(LAYOUT)?
+        .try_into()
+        .map_err(|_| LayoutError::Malformed("layout version"))?;
     let version = u32::from_le_bytes(version);
     if version > VERSION {
         return Err(LayoutError::Newer(version));
     }
-    let incarnation: [u8; 8] = number(INCARNATION)?.try_into().map_err(|_| LayoutError::Malformed("incarnation"))?;
+    let incarnation: [u8; 8] = number(INCARNATION)?
+        .try_into()
+        .map_err(|_| LayoutError::Malformed("incarnation"))?;
     let mut records = Vec::new();
     for row in transaction.open_table(RECORDS)?.iter()? {
         let (_, bytes) = row?;
@@ -142,13 +177,19 @@ pub(super) fn load(database: &Database) -> Result<(Loaded, u32), LayoutError> {
         peers,
         settings,
         incarnation: u64::from_le_bytes(incarnation),
-        failure: read_value(FAILURE)?.map(|bytes| decode("failure", &bytes)).transpose()?,
+        failure: read_value(FAILURE)?
+            .map(|bytes| decode("failure", &bytes))
+            .transpose()?,
     };
     Ok((loaded, version))
 }
 
 /// Stores the incarnation durably. `to_migrate` has the records of a layout 1 store, which are rewritten.
-pub(super) fn record_start(database: &Database, incarnation: u64, first: Option<&[Record]>) -> Result<(), LayoutError> {
+pub(super) fn record_start(
+    database: &Database,
+    incarnation: u64,
+    first: Option<&[Record]>,
+) -> Result<(), LayoutError> {
     let transaction = database.begin_write()?;
     {
         let mut values = transaction.open_table(VALUES)?;
@@ -156,7 +197,9 @@ pub(super) fn record_start(database: &Database, incarnation: u64, first: Option<
         if let Some(records) = first {
             let mut rows = transaction.open_table(RECORDS)?;
             rows.retain(|_, _| false)?;
-            records.iter().try_for_each(|record| insert(&mut rows, record))?;
+            records
+                .iter()
+                .try_for_each(|record| insert(&mut rows, record))?;
             values.insert(LAYOUT, VERSION_MIN.to_le_bytes().as_slice())?;
         }
     }
@@ -167,7 +210,11 @@ pub(super) fn record_start(database: &Database, incarnation: u64, first: Option<
 ///
 /// Pages keep remains of replaced data. So the changes are made in memory, and each row of the new store is written
 /// only once.
-pub(super) fn copy_with_changes(from: &Database, to: &Database, batches: &[&Batch]) -> Result<(), LayoutError> {
+pub(super) fn copy_with_changes(
+    from: &Database,
+    to: &Database,
+    batches: &[&Batch],
+) -> Result<(), LayoutError> {
     let changed = super::builder().create_with_backend(InMemoryBackend::new())?;
     copy(from, &changed)?;
     commit(&changed, batches.iter().copied())?;
@@ -179,8 +226,13 @@ fn copy(from: &Database, to: &Database) -> Result<(), LayoutError> {
     let source = from.begin_read()?;
     // Data that is not copied here would be lost with the old store.
     let known = [RECORDS.name(), VALUES.name(), SETTINGS.name()];
-    if source.list_tables()?.any(|table| !known.contains(&table.name())) {
-        return Err(LayoutError::Malformed("the list of tables, which has one that this version does not know,"));
+    if source
+        .list_tables()?
+        .any(|table| !known.contains(&table.name()))
+    {
+        return Err(LayoutError::Malformed(
+            "the list of tables, which has one that this version does not know,",
+        ));
     }
     let transaction = to.begin_write()?;
     {
@@ -204,7 +256,10 @@ fn copy(from: &Database, to: &Database) -> Result<(), LayoutError> {
 }
 
 /// Writes batches in order in one transaction, which is on disk when this returns.
-pub(super) fn commit<'a>(database: &Database, batches: impl Iterator<Item = &'a Batch>) -> Result<(), LayoutError> {
+pub(super) fn commit<'a>(
+    database: &Database,
+    batches: impl Iterator<Item = &'a Batch>,
+) -> Result<(), LayoutError> {
     let transaction = database.begin_write()?;
     for batch in batches {
         apply(&transaction, batch)?;
@@ -223,7 +278,10 @@ fn apply(transaction: &WriteTransaction, batch: &Batch) -> Result<(), LayoutErro
         values.insert(LAYOUT, VERSION_MIN.to_le_bytes().as_slice())?;
     }
     let version = version_of(batch.required_level());
-    let present = values.get(LAYOUT)?.and_then(|bytes| bytes.value().try_into().ok()).map_or(0, u32::from_le_bytes);
+    let present = values
+        .get(LAYOUT)?
+        .and_then(|bytes| bytes.value().try_into().ok())
+        .map_or(0, u32::from_le_bytes);
     if version > present {
         values.insert(LAYOUT, version.to_le_bytes().as_slice())?;
     }
@@ -237,7 +295,11 @@ fn apply(transaction: &WriteTransaction, batch: &Batch) -> Result<(), LayoutErro
         Some(peers) => Some(encode("peers", peers)?),
         None => None,
     };
-    let failure = batch.failure.as_ref().map(|failure| encode("failure", failure)).transpose()?;
+    let failure = batch
+        .failure
+        .as_ref()
+        .map(|failure| encode("failure", failure))
+        .transpose()?;
     let single = [
         (FAILURE, &failure),
         (IDENTITY, &batch.identity),
@@ -280,21 +342,32 @@ fn encode<T: serde::Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>,
     codec::encode(value).map_err(|source| LayoutError::Encode { what, source })
 }
 
-fn decode<T: serde::de::DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, LayoutError> {
+fn decode<T: serde::de::DeserializeOwned>(
+    what: &'static str,
+    bytes: &[u8],
+) -> Result<T, LayoutError> {
     codec::decode(bytes).map_err(|source| LayoutError::Decode { what, source })
 }
 
 #[cfg(test)]
 pub(super) fn set_version(database: &Database, version: u32) {
     let transaction = database.begin_write().unwrap();
-    transaction.open_table(VALUES).unwrap().insert(LAYOUT, version.to_le_bytes().as_slice()).unwrap();
+    transaction
+        .open_table(VALUES)
+        .unwrap()
+        .insert(LAYOUT, version.to_le_bytes().as_slice())
+        .unwrap();
     transaction.commit().unwrap();
 }
 
 #[cfg(test)]
 pub(super) fn set_row(database: &Database, key: &Key, bytes: &[u8]) {
     let transaction = database.begin_write().unwrap();
-    transaction.open_table(RECORDS).unwrap().insert(key.canonical().as_slice(), bytes).unwrap();
+    transaction
+        .open_table(RECORDS)
+        .unwrap()
+        .insert(key.canonical().as_slice(), bytes)
+        .unwrap();
     transaction.commit().unwrap();
 }
 
@@ -304,12 +377,27 @@ pub(super) fn set_first_layout(database: &Database, records: &[Record]) {
     let transaction = database.begin_write().unwrap();
     let mut rows = transaction.open_table(RECORDS).unwrap();
     rows.retain(|_, _| false).unwrap();
-    for Record { key, stamp, author, schema, body } in records.iter().cloned() {
+    for Record {
+        key,
+        stamp,
+        author,
+        schema,
+        body,
+    } in records.iter().cloned()
+    {
         let layer = LayerV1::Base;
         let body = body.map(serde_bytes::ByteBuf::from);
-        let first = RecordV1 { key, stamp, author, schema, layer, body };
+        let first = RecordV1 {
+            key,
+            stamp,
+            author,
+            schema,
+            layer,
+            body,
+        };
         let row = [key.canonical(), vec![0]].concat();
-        rows.insert(row.as_slice(), codec::encode(&first).unwrap().as_slice()).unwrap();
+        rows.insert(row.as_slice(), codec::encode(&first).unwrap().as_slice())
+            .unwrap();
     }
     drop(rows);
     transaction.commit().unwrap();

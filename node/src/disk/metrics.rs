@@ -44,12 +44,19 @@ impl DiskMetrics {
     pub fn slow_disk_warning(&self) -> Option<String> {
         let took = Duration::from_millis(self.last_ms.load(Ordering::Relaxed));
         let text = "this node's disk is slow: its last write took";
-        (took >= SLOW_COMMIT)
-            .then(|| format!("{text} {:.1} s, which delays every change to the cluster", took.as_secs_f64()))
+        (took >= SLOW_COMMIT).then(|| {
+            format!(
+                "{text} {:.1} s, which delays every change to the cluster",
+                took.as_secs_f64()
+            )
+        })
     }
 
     pub(super) fn record_commit(&self, took: Duration, succeeded: bool) {
-        self.last_ms.store(u64::try_from(took.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.last_ms.store(
+            u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
+            Ordering::Relaxed,
+        );
         if succeeded {
             self.seconds.observe(took.as_secs_f64());
         } else {

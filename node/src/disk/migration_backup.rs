@@ -18,8 +18,12 @@ fn backup_path(store: &Path) -> PathBuf {
 
 /// Backs up the unmodified store. `records` is its content.
 pub(super) fn create(data_dir: &Path, store: &Path, records: &[Record]) -> io::Result<()> {
-    let cluster = records.iter().find(|record| record.key == Key::Cluster).map(Value::from_record);
-    if matches!(cluster, Some(Ok(Some(Value::Cluster(cluster)))) if cluster.wanted_lock().is_some()) {
+    let cluster = records
+        .iter()
+        .find(|record| record.key == Key::Cluster)
+        .map(Value::from_record);
+    if matches!(cluster, Some(Ok(Some(Value::Cluster(cluster)))) if cluster.wanted_lock().is_some())
+    {
         return Ok(());
     }
     let copy = backup_path(store);

@@ -16,7 +16,10 @@ use redb::Database;
 
 use super::file_io::FileWrapper;
 use super::layout;
-use super::{Batch, DiskError, create_store, drop_page_cache, io_error, open_buffered, remove_new, rename_into_place};
+use super::{
+    Batch, DiskError, create_store, drop_page_cache, io_error, open_buffered, remove_new,
+    rename_into_place,
+};
 
 /// Number of bytes that are overwritten in one write.
 const ERASE_BLOCK_BYTES: usize = 64 << 10;
@@ -32,11 +35,17 @@ pub(super) fn rewrite(
 ) -> Result<(), DiskError> {
     let data_dir = path.parent().unwrap_or(Path::new("."));
     let new = remove_new(data_dir)?;
-    let replaced =
-        create_store(wrap, &new, |to| super::catch_panic(|| layout::copy_with_changes(&database, to, batches)))
-            .and_then(|()| read_back(wrap, &new))
-            .and_then(|()| OpenOptions::new().write(true).open(path).map_err(|source| io_error("open", path, source)))
-            .and_then(|old| rename_into_place(data_dir, &new, path).map(|()| old));
+    let replaced = create_store(wrap, &new, |to| {
+        super::catch_panic(|| layout::copy_with_changes(&database, to, batches))
+    })
+    .and_then(|()| read_back(wrap, &new))
+    .and_then(|()| {
+        OpenOptions::new()
+            .write(true)
+            .open(path)
+            .map_err(|source| io_error("open", path, source))
+    })
+    .and_then(|old| rename_into_place(data_dir, &new, path).map(|()| old));
     let old = match replaced {
         Ok(old) => old,
         Err(error) => {
@@ -57,9 +66,11 @@ pub(super) fn rewrite(
 fn read_back(wrap: &FileWrapper, new: &Path) -> Result<(), DiskError> {
     drop_page_cache(wrap, new)?;
     match open_buffered(wrap, new, true, |_| Ok(())) {
-        Err(DiskError::Corrupt { .. }) => {
-            Err(io_error("write", new, io::Error::other("the disk silently lost the written data")))
-        }
+        Err(DiskError::Corrupt { .. }) => Err(io_error(
+            "write",
+            new,
+            io::Error::other("the disk silently lost the written data"),
+        )),
         read => read.map(drop),
     }
 }
@@ -69,7 +80,9 @@ pub(super) fn erase(mut file: &File) -> io::Result<()> {
     let mut remaining = file.metadata()?.len();
     let zeros = vec![0; ERASE_BLOCK_BYTES];
     while remaining > 0 {
-        let count = usize::try_from(remaining).unwrap_or(ERASE_BLOCK_BYTES).min(ERASE_BLOCK_BYTES);
+        let count = usize::try_from(remaining)
+            .unwrap_or(ERASE_BLOCK_BYTES)
+            .min(ERASE_BLOCK_BYTES);
         file.write_all(&zeros[..count])?;
         remaining -= count as u64;
     }
@@ -92,12 +105,19 @@ mod tests {
     const SEALED: &[u8] = b"what nobody can read";
 
     fn key(bytes: &[u8]) -> Batch {
-        Batch { identity: Some(bytes.to_vec()), ..Batch::default() }
+        Batch {
+            identity: Some(bytes.to_vec()),
+            ..Batch::default()
+        }
     }
 
     fn shows(dir: &Path) -> bool {
-        let files = fs::read_dir(dir).unwrap().map(|entry| fs::read(entry.unwrap().path()).unwrap());
-        files.into_iter().any(|bytes| bytes.windows(KEY.len()).any(|window| window == KEY))
+        let files = fs::read_dir(dir)
+            .unwrap()
+            .map(|entry| fs::read(entry.unwrap().path()).unwrap());
+        files
+            .into_iter()
+            .any(|bytes| bytes.windows(KEY.len()).any(|window| window == KEY))
     }
 
     fn reopened(dir: &Path) -> (Disk, Loaded) {
@@ -110,7 +130,12 @@ mod tests {
         let (disk, _) = open(dir.path()).unwrap();
         for _ in 0..3 {
             disk.write(key(KEY)).await.unwrap();
-            disk.write(Batch { settings: [("a".to_owned(), "b".to_owned())].into(), ..key(b"") }).await.unwrap();
+            disk.write(Batch {
+                settings: [("a".to_owned(), "b".to_owned())].into(),
+                ..key(b"")
+            })
+            .await
+            .unwrap();
         }
         disk.write(key(KEY)).await.unwrap();
         disk.close().await;
@@ -127,14 +152,27 @@ mod tests {
         let (disk, _) = reopened(dir.path());
         // Another process has the old file open.
         let old = fs::File::open(dir.path().join(STORE_FILE)).unwrap();
-        disk.write(Batch { scrub: true, ..key(SEALED) }).await.unwrap();
-        disk.write(Batch { cluster: Some(b"more".to_vec()), ..Batch::default() }).await.unwrap();
+        disk.write(Batch {
+            scrub: true,
+            ..key(SEALED)
+        })
+        .await
+        .unwrap();
+        disk.write(Batch {
+            cluster: Some(b"more".to_vec()),
+            ..Batch::default()
+        })
+        .await
+        .unwrap();
         disk.close().await;
         assert!(!shows(dir.path()));
         let mut remaining = Vec::new();
         let mut reader = old;
         io::Read::read_to_end(&mut reader, &mut remaining).unwrap();
-        assert!(!remaining.is_empty() && remaining.iter().all(|byte| *byte == 0), "the old file is overwritten");
+        assert!(
+            !remaining.is_empty() && remaining.iter().all(|byte| *byte == 0),
+            "the old file is overwritten"
+        );
         let (disk, after) = reopened(dir.path());
         disk.close().await;
         let want = Loaded {
@@ -144,7 +182,10 @@ mod tests {
             ..before
         };
         assert_eq!(after, want, "all else is there");
-        let mode = fs::metadata(dir.path().join(STORE_FILE)).unwrap().permissions().mode();
+        let mode = fs::metadata(dir.path().join(STORE_FILE))
+            .unwrap()
+            .permissions()
+            .mode();
         assert_eq!(mode & 0o777, 0o600);
     }
 
@@ -157,8 +198,18 @@ mod tests {
             let (disk, _) = open(dir.path()).unwrap();
             let mut some = |most| Some(vec![b'x'; random.random_range(0..most)]);
             let clear = [&some(900).unwrap(), KEY].concat();
-            let before = Batch { cluster: Some(clear), leases: some(400), catalog: some(900), ..key(KEY) };
-            let sealed = Batch { cluster: some(1000), catalog: some(9), scrub: true, ..key(SEALED) };
+            let before = Batch {
+                cluster: Some(clear),
+                leases: some(400),
+                catalog: some(900),
+                ..key(KEY)
+            };
+            let sealed = Batch {
+                cluster: some(1000),
+                catalog: some(9),
+                scrub: true,
+                ..key(SEALED)
+            };
             disk.write(before).await.unwrap();
             disk.write(sealed).await.unwrap();
             disk.close().await;
@@ -173,7 +224,12 @@ mod tests {
         let path = dir.path().join(STORE_FILE);
         let old = fs::read(&path).unwrap();
         let (disk, _) = reopened(dir.path());
-        disk.write(Batch { scrub: true, ..key(SEALED) }).await.unwrap();
+        disk.write(Batch {
+            scrub: true,
+            ..key(SEALED)
+        })
+        .await
+        .unwrap();
         disk.close().await;
         let new = fs::read(&path).unwrap();
 
@@ -185,9 +241,17 @@ mod tests {
             let (disk, loaded) = reopened(dir.path());
             assert_eq!(loaded.identity.as_deref(), Some(KEY), "step {step}");
             assert!(!dir.path().join(NEW_FILE).exists(), "step {step}");
-            disk.write(Batch { scrub: true, ..key(SEALED) }).await.unwrap();
+            disk.write(Batch {
+                scrub: true,
+                ..key(SEALED)
+            })
+            .await
+            .unwrap();
             disk.close().await;
-            assert!(!shows(dir.path()), "it is done with the next try, step {step}");
+            assert!(
+                !shows(dir.path()),
+                "it is done with the next try, step {step}"
+            );
         }
         // A crash after the rename; how much of the old file was overwritten does not matter.
         fs::write(&path, &new).unwrap();
@@ -210,14 +274,32 @@ mod tests {
         let (disk, _) = reopened(dir.path());
         let in_the_way: PathBuf = dir.path().join(NEW_FILE);
         fs::create_dir(&in_the_way).unwrap();
-        let refused = disk.write(Batch { scrub: true, ..key(SEALED) }).await;
+        let refused = disk
+            .write(Batch {
+                scrub: true,
+                ..key(SEALED)
+            })
+            .await;
         assert!(matches!(refused, Err(DiskError::Io { .. })), "{refused:?}");
         fs::remove_dir(&in_the_way).unwrap();
-        disk.write(Batch { cluster: Some(b"more".to_vec()), ..Batch::default() }).await.unwrap();
+        disk.write(Batch {
+            cluster: Some(b"more".to_vec()),
+            ..Batch::default()
+        })
+        .await
+        .unwrap();
         disk.close().await;
         let (disk, loaded) = reopened(dir.path());
-        assert_eq!((loaded.identity.as_deref(), loaded.cluster.as_deref()), (Some(KEY), Some(&b"more"[..])));
-        disk.write(Batch { scrub: true, ..key(SEALED) }).await.unwrap();
+        assert_eq!(
+            (loaded.identity.as_deref(), loaded.cluster.as_deref()),
+            (Some(KEY), Some(&b"more"[..]))
+        );
+        disk.write(Batch {
+            scrub: true,
+            ..key(SEALED)
+        })
+        .await
+        .unwrap();
         disk.close().await;
         assert_eq!(reopened(dir.path()).1.identity.as_deref(), Some(SEALED));
     }

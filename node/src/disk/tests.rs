@@ -15,7 +15,11 @@ use super::*;
 fn record(service: u128, seq: u64, body: &[u8]) -> Record {
     Record {
         key: Key::Service(ServiceId(service)),
-        stamp: Stamp { lineage: 0, epoch: 1, seq },
+        stamp: Stamp {
+            lineage: 0,
+            epoch: 1,
+            seq,
+        },
         author: NodeId(1),
         schema: 1,
         body: Some(body.to_vec()),
@@ -23,7 +27,10 @@ fn record(service: u128, seq: u64, body: &[u8]) -> Record {
 }
 
 fn storing(records: Vec<Record>) -> Batch {
-    Batch { records, ..Batch::default() }
+    Batch {
+        records,
+        ..Batch::default()
+    }
 }
 
 /// Opens the store, acts, closes it, and returns the content when it is opened again.
@@ -42,8 +49,14 @@ async fn reopened(dir: &Path, batches: Vec<Batch>) -> Loaded {
 async fn acknowledged_batches_are_there_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = dir.path().join("not/there/yet");
-    let peers = vec![KnownPeer { id: NodeId(4), addresses: vec!["127.0.0.1:2377".parse().unwrap()] }];
-    let own = Record { key: Key::TaskStatus(NodeId(1), TaskId(1)), ..record(1, 1, b"status") };
+    let peers = vec![KnownPeer {
+        id: NodeId(4),
+        addresses: vec!["127.0.0.1:2377".parse().unwrap()],
+    }];
+    let own = Record {
+        key: Key::TaskStatus(NodeId(1), TaskId(1)),
+        ..record(1, 1, b"status")
+    };
     let first = Batch {
         records: vec![record(1, 1, b"one"), record(2, 1, b"two"), own.clone()],
         identity: Some(b"identity".to_vec()),
@@ -54,7 +67,10 @@ async fn acknowledged_batches_are_there_after_a_restart() {
         settings: BTreeMap::from([("driver".to_owned(), "docker".to_owned())]),
         ..Batch::default()
     };
-    let second = Batch { leases: Some(b"more leases".to_vec()), ..storing(vec![record(1, 2, b"one again")]) };
+    let second = Batch {
+        leases: Some(b"more leases".to_vec()),
+        ..storing(vec![record(1, 2, b"one again")])
+    };
     let loaded = reopened(&data_dir, vec![first, second, Batch::default()]).await;
     assert_eq!(
         loaded,
@@ -83,16 +99,26 @@ async fn an_older_record_does_not_replace_a_newer_one() {
     let dir = tempfile::tempdir().unwrap();
     let old = record(1, 1, b"old");
     let new = record(1, 2, b"new");
-    let loaded = reopened(dir.path(), vec![storing(vec![new.clone()]), storing(vec![old])]).await;
+    let loaded = reopened(
+        dir.path(),
+        vec![storing(vec![new.clone()]), storing(vec![old])],
+    )
+    .await;
     assert_eq!(loaded.records, [new]);
 }
 
 #[tokio::test]
 async fn collected_keys_go_and_no_others() {
     let dir = tempfile::tempdir().unwrap();
-    let slot = |replica| Record { key: Key::Slot(ServiceId(1), SlotName::Replica(replica)), ..record(1, 1, b"slot") };
+    let slot = |replica| Record {
+        key: Key::Slot(ServiceId(1), SlotName::Replica(replica)),
+        ..record(1, 1, b"slot")
+    };
     let all = storing(vec![record(1, 1, b"one"), slot(1), slot(2), slot(256)]);
-    let removal = Batch { removed: vec![slot(1).key], ..Batch::default() };
+    let removal = Batch {
+        removed: vec![slot(1).key],
+        ..Batch::default()
+    };
     let loaded = reopened(dir.path(), vec![all.clone()]).await;
     assert_eq!(loaded.records.len(), all.records.len());
     let loaded = reopened(dir.path(), vec![removal]).await;
@@ -111,10 +137,16 @@ async fn leaving_forgets_the_cluster_and_nothing_else() {
         settings: BTreeMap::from([("driver".to_owned(), "docker".to_owned())]),
         ..Batch::default()
     };
-    let left = Batch { forget_cluster: true, ..storing(vec![record(2, 1, b"two")]) };
+    let left = Batch {
+        forget_cluster: true,
+        ..storing(vec![record(2, 1, b"two")])
+    };
     let loaded = reopened(dir.path(), vec![joined, left]).await;
     assert_eq!(loaded.records, [record(2, 1, b"two")]);
-    assert_eq!((loaded.identity, loaded.cluster, loaded.leases), (Some(b"me".to_vec()), None, None));
+    assert_eq!(
+        (loaded.identity, loaded.cluster, loaded.leases),
+        (Some(b"me".to_vec()), None, None)
+    );
     assert_eq!((loaded.settings.len(), loaded.incarnation), (1, 2));
 }
 
@@ -125,13 +157,18 @@ async fn commits_are_timed_and_failures_counted() {
     let mut registry = prometheus_client::registry::Registry::default();
     disk.metrics().register(&mut registry);
     for seq in 1..=3 {
-        disk.write(storing(vec![record(1, seq, b"one")])).await.unwrap();
+        disk.write(storing(vec![record(1, seq, b"one")]))
+            .await
+            .unwrap();
     }
     let unfit = storing(vec![record(1, 4, &vec![0; 3 * BODY_BYTES_MAX])]);
     disk.write(unfit).await.unwrap_err();
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
-    for line in ["shoal_disk_commit_seconds_count 3", "shoal_disk_commit_errors_total 1"] {
+    for line in [
+        "shoal_disk_commit_seconds_count 3",
+        "shoal_disk_commit_errors_total 1",
+    ] {
         assert!(text.contains(line), "{line}: {text}");
     }
     disk.close().await;
@@ -142,14 +179,24 @@ async fn a_batch_that_cannot_be_stored_is_refused_alone() {
     let dir = tempfile::tempdir().unwrap();
     let (disk, _) = open(dir.path()).unwrap();
     let unfit = storing(vec![record(1, 1, &vec![0; 3 * BODY_BYTES_MAX])]);
-    let [first, refused, last] = [storing(vec![record(2, 1, b"two")]), unfit, storing(vec![record(3, 1, b"three")])]
-        .map(|batch| disk.write(batch));
+    let [first, refused, last] = [
+        storing(vec![record(2, 1, b"two")]),
+        unfit,
+        storing(vec![record(3, 1, b"three")]),
+    ]
+    .map(|batch| disk.write(batch));
     let (first, refused, last) = tokio::join!(first, refused, last);
-    assert!(matches!(refused, Err(DiskError::Unstorable { .. })), "{refused:?}");
+    assert!(
+        matches!(refused, Err(DiskError::Unstorable { .. })),
+        "{refused:?}"
+    );
     first.unwrap();
     last.unwrap();
     disk.close().await;
-    assert!(matches!(disk.write(Batch::default()).await, Err(DiskError::Closed)));
+    assert!(matches!(
+        disk.write(Batch::default()).await,
+        Err(DiskError::Closed)
+    ));
     assert_eq!(open(dir.path()).unwrap().1.records.len(), 2);
 }
 
@@ -167,7 +214,11 @@ async fn a_second_process_learns_that_the_directory_is_in_use() {
 #[test]
 fn open_waits_until_an_ending_process_releases_the_lock() {
     let dir = tempfile::tempdir().unwrap();
-    let mut ending = Command::new("sleep").arg("0.2").stdin(lock(dir.path()).unwrap()).spawn().unwrap();
+    let mut ending = Command::new("sleep")
+        .arg("0.2")
+        .stdin(lock(dir.path()).unwrap())
+        .spawn()
+        .unwrap();
     let opened = open(dir.path());
     ending.wait().unwrap();
     opened.unwrap();
@@ -180,7 +231,10 @@ async fn permissions_that_are_too_wide_are_narrowed() {
     let path = dir.path().join(STORE_FILE);
     std::fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
     reopened(dir.path(), Vec::new()).await;
-    assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(
+        std::fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+        0o600
+    );
 }
 
 #[test]
@@ -189,11 +243,17 @@ fn unusable_paths_are_named_in_the_error() {
     let file = dir.path().join("file");
     std::fs::write(&file, "").unwrap();
     let error = open(&file).unwrap_err();
-    assert!(matches!(&error, DiskError::Io { path, .. } if *path == file), "{error:?}");
+    assert!(
+        matches!(&error, DiskError::Io { path, .. } if *path == file),
+        "{error:?}"
+    );
     let store = dir.path().join(STORE_FILE);
     std::fs::create_dir(&store).unwrap();
     let error = open(dir.path()).unwrap_err();
-    assert!(matches!(&error, DiskError::Io { path, .. } if *path == store), "{error:?}");
+    assert!(
+        matches!(&error, DiskError::Io { path, .. } if *path == store),
+        "{error:?}"
+    );
 }
 
 #[tokio::test]
@@ -211,19 +271,32 @@ fn refused(dir: &Path) -> DiskError {
     let began = Instant::now();
     let error = open(dir).unwrap_err();
     assert!(began.elapsed() < Duration::from_secs(5));
-    assert!(std::fs::read(&path).unwrap() == before, "a refused store was altered");
-    assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
+    assert!(
+        std::fs::read(&path).unwrap() == before,
+        "a refused store was altered"
+    );
+    assert!(
+        error.to_string().contains(path.to_str().unwrap()),
+        "{error}"
+    );
     error
 }
 
 /// Opens the store without the thread that owns it.
 fn store_in(dir: &Path) -> OpenStore {
-    open_store(&file_io::plain(), &dir.join(STORE_FILE), false, |_| Ok(())).unwrap().0
+    open_store(&file_io::plain(), &dir.join(STORE_FILE), false, |_| Ok(()))
+        .unwrap()
+        .0
 }
 
 async fn filled(dir: &Path) -> Vec<Record> {
-    let records: Vec<Record> = (0..50).map(|service| record(service, 1, &[service as u8; 3000])).collect();
-    assert_eq!(reopened(dir, vec![storing(records.clone())]).await.records, records);
+    let records: Vec<Record> = (0..50)
+        .map(|service| record(service, 1, &[service as u8; 3000]))
+        .collect();
+    assert_eq!(
+        reopened(dir, vec![storing(records.clone())]).await.records,
+        records
+    );
     records
 }
 
@@ -240,14 +313,25 @@ async fn a_damaged_store_is_refused_and_left_alone() {
         ("cut short", good[..good.len() / 2].to_vec()),
         (
             "damaged from the first page on",
-            good.iter().enumerate().map(|(at, byte)| if at < 4096 { *byte } else { !byte }).collect(),
+            good.iter()
+                .enumerate()
+                .map(|(at, byte)| if at < 4096 { *byte } else { !byte })
+                .collect(),
         ),
     ];
     for (name, bytes) in cases {
         std::fs::write(&path, bytes).unwrap();
         let error = refused(dir.path());
-        assert!(matches!(error, DiskError::Corrupt { .. }), "{name}: {error:?}");
-        assert!(error.to_string().contains("away and join the cluster again"), "{name}");
+        assert!(
+            matches!(error, DiskError::Corrupt { .. }),
+            "{name}: {error:?}"
+        );
+        assert!(
+            error
+                .to_string()
+                .contains("away and join the cluster again"),
+            "{name}"
+        );
     }
     std::fs::write(&path, good).unwrap();
     assert_eq!(open(dir.path()).unwrap().1.records.len(), 50);
@@ -266,12 +350,19 @@ async fn damage_everywhere(dir: &Path, good: &[u8], allowed: &[&[Record]]) {
         std::fs::write(&path, &bad).unwrap();
         match open(dir) {
             Ok((disk, loaded)) => {
-                assert!(allowed.contains(&&*loaded.records), "byte {at}: {} records", loaded.records.len());
+                assert!(
+                    allowed.contains(&&*loaded.records),
+                    "byte {at}: {} records",
+                    loaded.records.len()
+                );
                 disk.close().await;
             }
             Err(DiskError::Corrupt { .. }) => {
                 refusals += 1;
-                assert!(std::fs::read(&path).unwrap() == bad, "byte {at}: a refused store was altered");
+                assert!(
+                    std::fs::read(&path).unwrap() == bad,
+                    "byte {at}: a refused store was altered"
+                );
             }
             Err(error) => panic!("byte {at}: {error}"),
         }
@@ -296,11 +387,18 @@ async fn no_damaged_byte_goes_unnoticed_after_a_crash() {
     let (disk, _) = open(dir.path()).unwrap();
     for service in 1000..1003 {
         records.push(record(service, 1, b"late"));
-        disk.write(storing(records[records.len() - 1..].to_vec())).await.unwrap();
+        disk.write(storing(records[records.len() - 1..].to_vec()))
+            .await
+            .unwrap();
     }
     let crashed = std::fs::read(dir.path().join(STORE_FILE)).unwrap();
     disk.close().await;
-    damage_everywhere(dir.path(), &crashed, &[&records, &records[..records.len() - 1]]).await;
+    damage_everywhere(
+        dir.path(),
+        &crashed,
+        &[&records, &records[..records.len() - 1]],
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -323,11 +421,20 @@ async fn an_older_layout_is_rewritten() {
     let before = std::fs::read(dir.path().join(STORE_FILE)).unwrap();
     let newer = record(1, 2, b"newer");
     let loaded = reopened(dir.path(), vec![storing(vec![newer.clone()])]).await;
-    let rest = records.iter().filter(|record| record.key != newer.key).count();
+    let rest = records
+        .iter()
+        .filter(|record| record.key != newer.key)
+        .count();
     assert_eq!((loaded.records.len(), rest), (50, 49));
-    assert!(loaded.records.contains(&newer), "written in the place of the old one");
+    assert!(
+        loaded.records.contains(&newer),
+        "written in the place of the old one"
+    );
     let copy = dir.path().join("store.redb.layout-1");
-    assert!(std::fs::read(&copy).unwrap() == before, "the version from before can start with a copy");
+    assert!(
+        std::fs::read(&copy).unwrap() == before,
+        "the version from before can start with a copy"
+    );
     reopened(dir.path(), vec![storing(vec![level()])]).await;
     assert!(!copy.exists(), "the upgrade is finished");
 }
@@ -336,11 +443,20 @@ async fn an_older_layout_is_rewritten() {
 async fn no_copy_is_left_of_a_store_whose_keys_are_to_be_encrypted() {
     use shoal_protocol::value::{ClusterObject, Value};
     let dir = tempfile::tempdir().unwrap();
-    let mut cluster =
-        ClusterObject::first(shoal_protocol::ClusterId(1), NodeId(1), String::new(), Vec::new(), Default::default());
+    let mut cluster = ClusterObject::first(
+        shoal_protocol::ClusterId(1),
+        NodeId(1),
+        String::new(),
+        Vec::new(),
+        Default::default(),
+    );
     cluster.settings.auto_lock = true;
     let body = Some(Value::Cluster(cluster).encode().unwrap());
-    let records = vec![Record { key: Key::Cluster, body, ..record(1, 1, b"") }];
+    let records = vec![Record {
+        key: Key::Cluster,
+        body,
+        ..record(1, 1, b"")
+    }];
     reopened(dir.path(), vec![storing(records.clone())]).await;
     let OpenStore { database, .. } = store_in(dir.path());
     layout::set_first_layout(&database, &records);
@@ -351,26 +467,62 @@ async fn no_copy_is_left_of_a_store_whose_keys_are_to_be_encrypted() {
 
 /// Returns the record with which an upgrade is finished.
 fn level() -> Record {
-    Record { key: Key::LEVEL, ..record(1, 1, b"") }
+    Record {
+        key: Key::LEVEL,
+        ..record(1, 1, b"")
+    }
 }
 
 /// Checks which version of the program can open the store, by the number that all versions compare.
 #[tokio::test]
 async fn the_layout_rises_with_what_is_stored() {
-    let newer = Batch { catalog: Some(Vec::new()), level: Level(3), ..Batch::default() };
-    let left = Batch { forget_cluster: true, ..Batch::default() };
-    let next = Record { key: Key::LEVEL, ..record(1, 2, &shoal_protocol::codec::encode(&Level(4)).unwrap()) };
+    let newer = Batch {
+        catalog: Some(Vec::new()),
+        level: Level(3),
+        ..Batch::default()
+    };
+    let left = Batch {
+        forget_cluster: true,
+        ..Batch::default()
+    };
+    let next = Record {
+        key: Key::LEVEL,
+        ..record(1, 2, &shoal_protocol::codec::encode(&Level(4)).unwrap())
+    };
     for (name, batches, want) in [
         ("a new store", vec![], 2),
-        ("records that every version knows", vec![storing(vec![record(1, 1, b"a")])], 2),
-        ("the record of a finished upgrade", vec![storing(vec![level()]), storing(vec![record(1, 1, b"a")])], 3),
-        ("the record of the next one", vec![storing(vec![level()]), storing(vec![next])], 4),
+        (
+            "records that every version knows",
+            vec![storing(vec![record(1, 1, b"a")])],
+            2,
+        ),
+        (
+            "the record of a finished upgrade",
+            vec![storing(vec![level()]), storing(vec![record(1, 1, b"a")])],
+            3,
+        ),
+        (
+            "the record of the next one",
+            vec![storing(vec![level()]), storing(vec![next])],
+            4,
+        ),
         ("the proposal of it", vec![newer], 3),
-        ("a cluster that was left", vec![storing(vec![level()]), left], 2),
+        (
+            "a cluster that was left",
+            vec![storing(vec![level()]), left],
+            2,
+        ),
     ] {
         let dir = tempfile::tempdir().unwrap();
         reopened(dir.path(), batches).await;
-        let (_, version) = open_store(&file_io::plain(), &dir.path().join(STORE_FILE), false, layout::load).unwrap().1;
+        let (_, version) = open_store(
+            &file_io::plain(),
+            &dir.path().join(STORE_FILE),
+            false,
+            layout::load,
+        )
+        .unwrap()
+        .1;
         assert_eq!(version, want, "{name}");
     }
 }
@@ -382,7 +534,10 @@ async fn a_newer_layout_is_refused() {
     let OpenStore { database, .. } = store_in(dir.path());
     layout::set_version(&database, layout::VERSION + 1);
     drop(database);
-    assert!(matches!(refused(dir.path()), DiskError::Newer { version: 5, .. }));
+    assert!(matches!(
+        refused(dir.path()),
+        DiskError::Newer { version: 5, .. }
+    ));
 }
 
 /// Writes until the process is killed, and prints what was acknowledged.
@@ -391,8 +546,14 @@ async fn a_newer_layout_is_refused() {
 async fn child_that_writes_until_killed() {
     let dir = PathBuf::from(std::env::var_os("SHOAL_TEST_DIR").unwrap());
     let (disk, loaded) = open(&dir).unwrap();
-    for seq in loaded.records.first().map_or(1, |record| record.stamp.seq + 1).. {
-        disk.write(storing(vec![record(1, seq, &[7; 20_000])])).await.unwrap();
+    for seq in loaded
+        .records
+        .first()
+        .map_or(1, |record| record.stamp.seq + 1)..
+    {
+        disk.write(storing(vec![record(1, seq, &[7; 20_000])]))
+            .await
+            .unwrap();
         println!("acknowledged {seq}");
     }
 }
@@ -403,21 +564,35 @@ async fn a_killed_process_loses_nothing_it_acknowledged() {
     let mut acknowledged = 0;
     for round in 1..=5u64 {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "disk::tests::child_that_writes_until_killed", "--ignored", "--nocapture"])
+            .args([
+                "--exact",
+                "disk::tests::child_that_writes_until_killed",
+                "--ignored",
+                "--nocapture",
+            ])
             .env("SHOAL_TEST_DIR", dir.path())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
-        let mut numbers = lines.filter_map(|line| line.split_once("acknowledged ")?.1.parse::<u64>().ok());
-        acknowledged = numbers.by_ref().nth(10 * round as usize).expect("the child writes until it is killed");
+        let lines = BufReader::new(child.stdout.take().unwrap())
+            .lines()
+            .map_while(Result::ok);
+        let mut numbers =
+            lines.filter_map(|line| line.split_once("acknowledged ")?.1.parse::<u64>().ok());
+        acknowledged = numbers
+            .by_ref()
+            .nth(10 * round as usize)
+            .expect("the child writes until it is killed");
         child.kill().unwrap();
         child.wait().unwrap();
         acknowledged = numbers.last().unwrap_or(acknowledged);
         let (disk, loaded) = open(dir.path()).unwrap();
         assert_eq!(loaded.incarnation, 2 * round);
         let stored = loaded.records[0].stamp.seq;
-        assert!(stored >= acknowledged, "{acknowledged} was acknowledged, {stored} is stored");
+        assert!(
+            stored >= acknowledged,
+            "{acknowledged} was acknowledged, {stored} is stored"
+        );
         assert_eq!(loaded.records, [record(1, stored, &[7; 20_000])]);
         disk.close().await;
     }
@@ -433,9 +608,20 @@ fn on_a_small_disk(dir: &Path, bytes: u64, test: impl FnOnce() + Send) {
         let test = scope.spawn(|| {
             // SAFETY: neither file descriptors nor memory are unshared.
             unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.expect("this test needs root");
-            mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).unwrap();
+            mount_change(
+                "/",
+                MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
+            )
+            .unwrap();
             let options = std::ffi::CString::new(format!("size={bytes}")).unwrap();
-            mount("tmpfs", dir, "tmpfs", MountFlags::empty(), options.as_c_str()).unwrap();
+            mount(
+                "tmpfs",
+                dir,
+                "tmpfs",
+                MountFlags::empty(),
+                options.as_c_str(),
+            )
+            .unwrap();
             test();
         });
         test.join().unwrap();
@@ -447,7 +633,9 @@ fn on_a_small_disk(dir: &Path, bytes: u64, test: impl FnOnce() + Send) {
 fn a_full_disk_is_reported_and_works_again_when_it_has_space() {
     let dir = tempfile::tempdir().unwrap();
     on_a_small_disk(dir.path(), 16 << 20, || {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap();
         runtime.block_on(fill_and_recover(dir.path()));
     });
 }
@@ -457,7 +645,9 @@ async fn fill_and_recover(dir: &Path) {
     let mut acknowledged = Vec::new();
     for service in 0..3 {
         acknowledged.push(record(service, 1, &[1; 1000]));
-        disk.write(storing(vec![acknowledged[service as usize].clone()])).await.unwrap();
+        disk.write(storing(vec![acknowledged[service as usize].clone()]))
+            .await
+            .unwrap();
     }
     let ballast = dir.join("ballast");
     for round in 0..3 {
@@ -483,8 +673,15 @@ async fn fill_and_recover(dir: &Path) {
     disk.close().await;
     let (disk, loaded) = open(dir).unwrap();
     for record in acknowledged {
-        let stored = loaded.records.iter().find(|stored| stored.key == record.key);
-        assert!(stored.is_some_and(|stored| stored.stamp >= record.stamp), "{:?}", record.key);
+        let stored = loaded
+            .records
+            .iter()
+            .find(|stored| stored.key == record.key);
+        assert!(
+            stored.is_some_and(|stored| stored.stamp >= record.stamp),
+            "{:?}",
+            record.key
+        );
     }
     disk.close().await;
 }
@@ -494,24 +691,37 @@ async fn fill_and_recover(dir: &Path) {
 fn a_full_disk_still_takes_leases_and_what_is_urgent() {
     let dir = tempfile::tempdir().unwrap();
     on_a_small_disk(dir.path(), 16 << 20, || {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap();
         runtime.block_on(async {
             let (disk, _) = open(dir.path()).unwrap();
             assert!(disk.space_error().is_none());
             // Fills the disk to the last byte: the store has what it needs in reserve.
             fill(&dir.path().join("ballast"));
-            let leases = |epoch: u8| Batch { leases: Some(vec![epoch; 4000]), ..Batch::default() };
+            let leases = |epoch: u8| Batch {
+                leases: Some(vec![epoch; 4000]),
+                ..Batch::default()
+            };
             let records = storing(vec![record(1, 1, b"one")]);
             for epoch in 0..100 {
                 // These batches are queued together and may share a transaction. Still, one may fail while the others
                 // succeed.
-                let urgent =
-                    Batch { room: SpaceNeeded::Reserve, ..storing(vec![record(2, u64::from(epoch), &[1; 2000])]) };
-                let (stored, refused, urgent) =
-                    tokio::join!(disk.write(leases(epoch)), disk.write(records.clone()), disk.write(urgent));
+                let urgent = Batch {
+                    room: SpaceNeeded::Reserve,
+                    ..storing(vec![record(2, u64::from(epoch), &[1; 2000])])
+                };
+                let (stored, refused, urgent) = tokio::join!(
+                    disk.write(leases(epoch)),
+                    disk.write(records.clone()),
+                    disk.write(urgent)
+                );
                 stored.unwrap();
                 urgent.unwrap();
-                assert!(matches!(refused, Err(DiskError::Full { .. })), "{refused:?}");
+                assert!(
+                    matches!(refused, Err(DiskError::Full { .. })),
+                    "{refused:?}"
+                );
             }
             assert!(matches!(disk.space_error(), Some(DiskError::Full { .. })));
             std::fs::remove_file(dir.path().join("ballast")).unwrap();
@@ -519,7 +729,10 @@ fn a_full_disk_still_takes_leases_and_what_is_urgent() {
             disk.write(records).await.unwrap();
             disk.close().await;
             let (disk, loaded) = open(dir.path()).unwrap();
-            assert_eq!((loaded.leases, loaded.records.len()), (Some(vec![99; 4000]), 2));
+            assert_eq!(
+                (loaded.leases, loaded.records.len()),
+                (Some(vec![99; 4000]), 2)
+            );
             disk.close().await;
         });
     });
@@ -549,9 +762,13 @@ fn a_disk_full_on_the_first_start_leaves_no_half_store() {
             }
             let flags = rustix::mount::MountFlags::empty();
             rustix::mount::mount_remount(dir.path(), flags, c"size=16m").unwrap();
-            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .build()
+                .unwrap();
             let (disk, _) = open(dir.path()).unwrap();
-            runtime.block_on(disk.write(storing(vec![record(1, 1, b"one")]))).unwrap();
+            runtime
+                .block_on(disk.write(storing(vec![record(1, 1, b"one")])))
+                .unwrap();
             runtime.block_on(disk.close());
         });
     }

@@ -17,8 +17,8 @@ use tokio::sync::{mpsc, oneshot};
 use super::failure::{Failure, LastFailure};
 use super::file_io::FileWrapper;
 use super::{
-    Batch, DiskError, DiskMetrics, OpenStore, catch_panic, disk_error, io_error, layout, migration_backup,
-    open_buffered,
+    Batch, DiskError, DiskMetrics, OpenStore, catch_panic, disk_error, io_error, layout,
+    migration_backup, open_buffered,
 };
 use super::{rewrite, space_error};
 
@@ -63,7 +63,15 @@ impl Writer {
         failure: LastFailure,
         lock: File,
     ) -> Self {
-        Self { wrap, path, opened: Some(opened), pending_rewrite: None, metrics, failure, _lock: lock }
+        Self {
+            wrap,
+            path,
+            opened: Some(opened),
+            pending_rewrite: None,
+            metrics,
+            failure,
+            _lock: lock,
+        }
     }
 
     pub(super) fn run(mut self, mut queue: mpsc::Receiver<Job>) {
@@ -93,10 +101,16 @@ impl Writer {
     fn write_and_reply(&mut self, batches: Vec<(Box<Batch>, Reply)>) {
         let together = self.write(batches.iter().map(|(batch, _)| &**batch));
         // A batch that is refused because of its records must not make others fail, such as those with leases.
-        let retry_separately =
-            matches!(together, Err(DiskError::Unstorable { .. } | DiskError::Full { .. })) && batches.len() > 1;
+        let retry_separately = matches!(
+            together,
+            Err(DiskError::Unstorable { .. } | DiskError::Full { .. })
+        ) && batches.len() > 1;
         for (batch, reply) in batches {
-            let result = if retry_separately { self.write(std::iter::once(&*batch)) } else { together.clone() };
+            let result = if retry_separately {
+                self.write(std::iter::once(&*batch))
+            } else {
+                together.clone()
+            };
             // An error means that the caller does not wait for the result any more.
             let _ = reply.send(result);
         }
@@ -109,12 +123,15 @@ impl Writer {
         }
         let started = Instant::now();
         let result = self.commit(&batches);
-        self.metrics.record_commit(started.elapsed(), result.is_ok());
+        self.metrics
+            .record_commit(started.elapsed(), result.is_ok());
         result
     }
 
     fn commit(&mut self, batches: &[&Batch]) -> Result<(), DiskError> {
-        if batches.iter().any(|batch| batch.room.is_refused_when_full(!batch.records.is_empty()))
+        if batches
+            .iter()
+            .any(|batch| batch.room.is_refused_when_full(!batch.records.is_empty()))
             && let Some(refusal) = space_error(&self.path)
         {
             return Err(refusal);
@@ -138,7 +155,9 @@ impl Writer {
         if batches.iter().any(|batch| batch.scrub) {
             // The next batch opens the new file.
             rewrite::rewrite(&self.wrap, &self.path, opened.database, batches)?;
-        } else if let Err(error) = catch_panic(|| layout::commit(&opened.database, batches.iter().copied())) {
+        } else if let Err(error) =
+            catch_panic(|| layout::commit(&opened.database, batches.iter().copied()))
+        {
             let error = disk_error(&self.path, error);
             self.close_after_error(opened, &error);
             return Err(error);
@@ -163,14 +182,28 @@ impl Writer {
 
     /// Writes the whole store, changed by `batches`, to a new file.
     fn rewrite(&mut self, batches: &[&Batch]) -> Result<(), DiskError> {
-        let Some(PendingRewrite { failure, last_attempt }) = &mut self.pending_rewrite else { return Ok(()) };
-        if let Some((_, error)) = last_attempt.as_ref().filter(|(at, _)| at.elapsed() < REWRITE_RETRY_DELAY) {
+        let Some(PendingRewrite {
+            failure,
+            last_attempt,
+        }) = &mut self.pending_rewrite
+        else {
+            return Ok(());
+        };
+        if let Some((_, error)) = last_attempt
+            .as_ref()
+            .filter(|(at, _)| at.elapsed() < REWRITE_RETRY_DELAY)
+        {
             return Err(error.clone());
         }
-        let failure_batch = Batch { failure: Some(failure.clone()), ..Batch::default() };
+        let failure_batch = Batch {
+            failure: Some(failure.clone()),
+            ..Batch::default()
+        };
         let batches: Vec<&Batch> = batches.iter().copied().chain([&failure_batch]).collect();
-        let rewritten = open_buffered(&self.wrap, &self.path, true, |_| Ok(()))
-            .and_then(|(opened, ())| rewrite::rewrite(&self.wrap, &self.path, opened.database, &batches));
+        let rewritten =
+            open_buffered(&self.wrap, &self.path, true, |_| Ok(())).and_then(|(opened, ())| {
+                rewrite::rewrite(&self.wrap, &self.path, opened.database, &batches)
+            });
         match rewritten {
             Ok(()) => {
                 tracing::warn!(store = %self.path.display(), "the disk had failed; the store was written to a new file");
@@ -200,7 +233,10 @@ impl Writer {
             tracing::error!(%error, "the disk has failed; rewriting the store into a new file");
             let failure = Failure::now(error);
             self.failure.set(Some(failure.clone()));
-            self.pending_rewrite = Some(PendingRewrite { failure, last_attempt: None });
+            self.pending_rewrite = Some(PendingRewrite {
+                failure,
+                last_attempt: None,
+            });
         }
     }
 

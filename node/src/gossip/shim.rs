@@ -38,7 +38,9 @@ pub(super) fn address_of(node: NodeId) -> SocketAddr {
 }
 
 fn node_at(address: SocketAddr) -> Option<NodeId> {
-    let SocketAddr::V6(address) = address else { return None };
+    let SocketAddr::V6(address) = address else {
+        return None;
+    };
     (address.port() == 0).then(|| NodeId(address.ip().to_bits()))
 }
 
@@ -58,7 +60,12 @@ impl Shim {
         is_paused: Arc<AtomicBool>,
         processed: Arc<Notify>,
     ) -> Self {
-        Self { advertise, channels: Mutex::new(Some(channels)), is_paused, processed }
+        Self {
+            advertise,
+            channels: Mutex::new(Some(channels)),
+            is_paused,
+            processed,
+        }
     }
 }
 
@@ -69,10 +76,16 @@ impl Transport for Shim {
         let (inbound, outbound) = channels.context("the transport was opened before")?;
         let codec = UdpSocket::open(LOOPBACK).await?;
         let codec_address = codec.local_addr()?;
-        let raw = tokio::net::UdpSocket::bind(LOOPBACK).await.context("failed to bind a loopback socket")?;
+        let raw = tokio::net::UdpSocket::bind(LOOPBACK)
+            .await
+            .context("failed to bind a loopback socket")?;
         // A connected socket receives datagrams from its peer only.
-        raw.connect(codec_address).await.context("failed to connect two loopback sockets")?;
-        let raw_address = raw.local_addr().context("failed to read a socket's address")?;
+        raw.connect(codec_address)
+            .await
+            .context("failed to connect two loopback sockets")?;
+        let raw_address = raw
+            .local_addr()
+            .context("failed to read a socket's address")?;
         Ok(Box::new(ShimSocket {
             advertise: self.advertise,
             codec,
@@ -110,7 +123,11 @@ impl Socket for ShimSocket {
         Ok(self.advertise)
     }
 
-    async fn send(&mut self, to: SocketAddr, envelope: ChitchatEnvelope) -> anyhow::Result<SendOutcome> {
+    async fn send(
+        &mut self,
+        to: SocketAddr,
+        envelope: ChitchatEnvelope,
+    ) -> anyhow::Result<SendOutcome> {
         // The rounds that chitchat starts by itself go to real addresses, regardless of links, and are dropped here.
         let Some(to) = node_at(to).filter(|_| !self.is_paused.load(Ordering::Relaxed)) else {
             return Ok(SendOutcome { num_bytes_sent: 0 });
@@ -152,7 +169,10 @@ impl Socket for ShimSocket {
                 Ok(Ok(outcome)) if outcome.from_addr != self.raw_address => {} // From another local process, so it is ignored.
                 Ok(Ok(outcome)) => {
                     self.decoding = None;
-                    self.decoded.push_back(RecvOutcome { from_addr: address_of(from), ..outcome });
+                    self.decoded.push_back(RecvOutcome {
+                        from_addr: address_of(from),
+                        ..outcome
+                    });
                 }
                 Ok(Err(error)) => return Err(error),
                 Err(_) => {

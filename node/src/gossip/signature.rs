@@ -5,8 +5,15 @@ use shoal_identity::NodeKey;
 use shoal_protocol::NodeId;
 
 pub(super) fn sign(key: &NodeKey, incarnation: u64, report: &str) -> String {
-    let signature = key.libp2p().sign(&message(incarnation, report)).expect("Ed25519 signs any message");
-    format!("{} {} {report}", hex::encode(key.public_key()), hex::encode(signature))
+    let signature = key
+        .libp2p()
+        .sign(&message(incarnation, report))
+        .expect("Ed25519 signs any message");
+    format!(
+        "{} {} {report}",
+        hex::encode(key.public_key()),
+        hex::encode(signature)
+    )
 }
 
 /// Returns the report in a signed text, if this incarnation of the node has signed it.
@@ -14,8 +21,13 @@ pub(super) fn verify(node: NodeId, incarnation: u64, signed: &str) -> Option<&st
     let mut parts = signed.splitn(3, ' ');
     let key: [u8; 32] = hex::decode(parts.next()?).ok()?.try_into().ok()?;
     let signature = hex::decode(parts.next()?).ok()?;
-    let report = parts.next().filter(|_| NodeId::from_public_key(&key) == node)?;
-    PublicKey::try_from_bytes(&key).ok()?.verify(&message(incarnation, report), &signature).then_some(report)
+    let report = parts
+        .next()
+        .filter(|_| NodeId::from_public_key(&key) == node)?;
+    PublicKey::try_from_bytes(&key)
+        .ok()?
+        .verify(&message(incarnation, report), &signature)
+        .then_some(report)
 }
 
 /// The prefix keeps these signatures apart from all others by the same key.

@@ -20,7 +20,12 @@ impl Net {
         let id = key.node_id();
         let (outbound, mut frames) = mpsc::channel(64);
         let (sender, known) = watch::channel(Advertised::new());
-        let config = GossipConfig { key, incarnation, advertise: ([127, 0, 0, 1], port).into(), cluster: ClusterId(1) };
+        let config = GossipConfig {
+            key,
+            incarnation,
+            advertise: ([127, 0, 0, 1], port).into(),
+            cluster: ClusterId(1),
+        };
         let gossip = Gossip::spawn(config, outbound, sender).await.unwrap();
         self.0.lock().insert(id, gossip.clone());
         let net = self.clone();
@@ -41,7 +46,14 @@ struct TestGossip {
 
 impl TestGossip {
     async fn hears(&mut self, node: NodeId, fits: impl Fn(&Advertisement) -> bool) {
-        timeout(DEADLINE, self.known.wait_for(|known| known.get(&node).is_some_and(&fits))).await.unwrap().unwrap();
+        timeout(
+            DEADLINE,
+            self.known
+                .wait_for(|known| known.get(&node).is_some_and(&fits)),
+        )
+        .await
+        .unwrap()
+        .unwrap();
     }
 }
 
@@ -54,9 +66,13 @@ async fn reports_spread_at_second_hand_between_nodes_with_one_address() {
     for report in ["first", "second"] {
         author.gossip.publish(report.to_owned());
         author.gossip.gossip_with(between.id);
-        between.hears(author.id, |said| said.report.as_deref() == Some(report)).await;
+        between
+            .hears(author.id, |said| said.report.as_deref() == Some(report))
+            .await;
         reader.gossip.gossip_with(between.id);
-        reader.hears(author.id, |said| said.report.as_deref() == Some(report)).await;
+        reader
+            .hears(author.id, |said| said.report.as_deref() == Some(report))
+            .await;
     }
 }
 
@@ -66,13 +82,20 @@ async fn the_new_address_of_a_restarted_node_spreads() {
     let key = NodeKey::generate();
     let mut first = net.node().await;
     for (incarnation, port) in [(1, 7013), (2, 7012)] {
-        net.start(key.clone(), incarnation, port).await.gossip.gossip_with(first.id);
-        first.hears(key.node_id(), |said| said.address.port() == port).await;
+        net.start(key.clone(), incarnation, port)
+            .await
+            .gossip
+            .gossip_with(first.id);
+        first
+            .hears(key.node_id(), |said| said.address.port() == port)
+            .await;
     }
     // The third node meets only the first, which has both addresses.
     let mut third = net.node().await;
     third.gossip.gossip_with(first.id);
-    third.hears(key.node_id(), |said| said.address.port() == 7012).await;
+    third
+        .hears(key.node_id(), |said| said.address.port() == 7012)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

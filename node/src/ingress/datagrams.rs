@@ -33,7 +33,11 @@ thread_local! {
 /// Returns a socket that sends to a task and receives only from it. `source` is the address that the task sees; `None`
 /// for one of this machine's own.
 pub(super) fn connect(task: SocketAddr, source: Option<SocketAddr>) -> io::Result<UdpSocket> {
-    let family = if task.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let family = if task.is_ipv4() {
+        AddressFamily::INET
+    } else {
+        AddressFamily::INET6
+    };
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)?;
     source.map_or(Ok(()), |source| relay::bind_transparent(&socket, source))?;
@@ -47,7 +51,9 @@ pub(super) fn send(socket: &UdpSocket, datagram: &[u8]) -> io::Result<bool> {
     // tokio's own call sends nothing on a socket that the runtime has not polled yet.
     match rustix::net::send(socket, datagram, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
         Ok(_) => Ok(true),
-        Err(rustix::io::Errno::AGAIN | rustix::io::Errno::NOBUFS | rustix::io::Errno::MSGSIZE) => Ok(false),
+        Err(rustix::io::Errno::AGAIN | rustix::io::Errno::NOBUFS | rustix::io::Errno::MSGSIZE) => {
+            Ok(false)
+        }
         Err(error) => Err(error.into()),
     }
 }
@@ -67,7 +73,9 @@ pub(super) async fn receive(socket: &UdpSocket) -> io::Result<Vec<u8>> {
 
 /// Returns a datagram in the form in which it is written to a stream; `None` if it is too long.
 pub(super) fn frame(datagram: &[u8]) -> Option<Vec<u8>> {
-    let length = u16::try_from(datagram.len()).ok().filter(|_| datagram.len() <= DATAGRAM_BYTES_MAX)?;
+    let length = u16::try_from(datagram.len())
+        .ok()
+        .filter(|_| datagram.len() <= DATAGRAM_BYTES_MAX)?;
     let mut frame = Vec::with_capacity(LENGTH_BYTES + datagram.len());
     frame.extend(length.to_be_bytes());
     frame.extend(datagram);
@@ -75,7 +83,9 @@ pub(super) fn frame(datagram: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Reads a datagram from a stream; `None` at the end of the stream.
-pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> Result<Option<Vec<u8>>, TunnelError> {
+pub(super) async fn read(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> Result<Option<Vec<u8>>, TunnelError> {
     let length = match stream.read_u16().await {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         length => usize::from(length?),
@@ -137,14 +147,21 @@ mod tests {
     async fn datagrams_keep_their_bounds_on_a_stream() {
         let (mut near, mut far) = tokio::io::duplex(1 << 20);
         for bytes in [0, 1, 512, DATAGRAM_BYTES_MAX] {
-            near.write_all(&frame(&vec![7; bytes]).unwrap()).await.unwrap();
+            near.write_all(&frame(&vec![7; bytes]).unwrap())
+                .await
+                .unwrap();
         }
         for bytes in [0, 1, 512, DATAGRAM_BYTES_MAX] {
             assert_eq!(read(&mut far).await.unwrap(), Some(vec![7; bytes]));
         }
         assert_eq!(frame(&vec![7; DATAGRAM_BYTES_MAX + 1]), None);
         near.write_all(&[0xff, 0xff, 1]).await.unwrap();
-        assert!(matches!(read(&mut far).await, Err(TunnelError::Malformed(CodecError::TooLarge { bytes: 65_535 }))));
+        assert!(matches!(
+            read(&mut far).await,
+            Err(TunnelError::Malformed(CodecError::TooLarge {
+                bytes: 65_535
+            }))
+        ));
         drop(near);
         far.read_to_end(&mut Vec::new()).await.unwrap();
         assert_eq!(read(&mut far).await.unwrap(), None);
@@ -155,7 +172,10 @@ mod tests {
         let gone = SocketAddr::from(([127, 0, 0, 1], reserve_port()));
         let socket = connect(gone, None).unwrap();
         assert!(send(&socket, b"anybody?").unwrap());
-        let error = timeout(Duration::from_secs(20), receive(&socket)).await.unwrap().unwrap_err();
+        let error = timeout(Duration::from_secs(20), receive(&socket))
+            .await
+            .unwrap()
+            .unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
     }
 }

@@ -39,9 +39,16 @@ enum Upstream {
 }
 
 /// Forwards `client` until its connection has ended. Waits first if the node forwards too many connections.
-pub(super) async fn forward(shared: &Arc<Shared>, port: &Arc<Port>, client: TcpStream, load: LoadGuard) {
+pub(super) async fn forward(
+    shared: &Arc<Shared>,
+    port: &Arc<Port>,
+    client: TcpStream,
+    load: LoadGuard,
+) {
     // A client that is already gone has no address any more.
-    let Ok(address) = client.peer_addr() else { return };
+    let Ok(address) = client.peer_addr() else {
+        return;
+    };
     let metrics = &port.metrics;
     let Some(permit) = Permit::acquire(shared, port, address.ip()).await else {
         metrics.add(|port| &port.given_up, 1);
@@ -54,7 +61,13 @@ pub(super) async fn forward(shared: &Arc<Shared>, port: &Arc<Port>, client: TcpS
 }
 
 /// Forwards a connection. It counts towards a forwarder's load only while that forwarder relays it.
-async fn forward_permitted(shared: &Shared, port: &Arc<Port>, client: TcpStream, load: LoadGuard, mut permit: Permit) {
+async fn forward_permitted(
+    shared: &Shared,
+    port: &Arc<Port>,
+    client: TcpStream,
+    load: LoadGuard,
+    mut permit: Permit,
+) {
     let metrics = &port.metrics;
     let Some((selected, mut upstream)) = connect(shared, port, &client, &permit).await else {
         metrics.add(|port| &port.given_up, 1);
@@ -70,8 +83,13 @@ async fn forward_permitted(shared: &Shared, port: &Arc<Port>, client: TcpStream,
         Upstream::Task(task, connection) => {
             let _load = load;
             let (touch, evicted) = permit.watch();
-            relay::relay_tcp(client, task, counters(metrics, &touch), relay::either(evicted, connection.task_exited()))
-                .await
+            relay::relay_tcp(
+                client,
+                task,
+                counters(metrics, &touch),
+                relay::either(evicted, connection.task_exited()),
+            )
+            .await
         }
         Upstream::Tunnel(stream, _to_node) => {
             drop(load);
@@ -97,7 +115,14 @@ async fn relay_on_links(
     let relayed = shared.config.links.spawn(async move {
         let client = TcpStream::from_std(client)?;
         let (touch, evicted) = permit.watch();
-        relay::relay(client, relay::Party::Client, stream, counters(&port.metrics, &touch), evicted).await
+        relay::relay(
+            client,
+            relay::Party::Client,
+            stream,
+            counters(&port.metrics, &touch),
+            evicted,
+        )
+        .await
     });
     relayed.await.map_err(io::Error::other)?
 }
@@ -115,8 +140,14 @@ fn counters(metrics: &PortMetrics, touch: &impl Fn()) -> (impl Fn(u64), impl Fn(
 
 /// Sends the PROXY protocol header with the client's address to the task, if the port is set to. It precedes all other
 /// data.
-async fn send_proxy_header(port: &Port, client: &TcpStream, upstream: &mut Upstream) -> io::Result<()> {
-    let Some(version) = port.proxy() else { return Ok(()) };
+async fn send_proxy_header(
+    port: &Port,
+    client: &TcpStream,
+    upstream: &mut Upstream,
+) -> io::Result<()> {
+    let Some(version) = port.proxy() else {
+        return Ok(());
+    };
     let header = proxy_protocol::header(version, client.peer_addr()?, client.local_addr()?);
     match upstream {
         Upstream::Task(task, _) => task.write_all(&header).await,
@@ -144,7 +175,9 @@ async fn connect(
     let mut attempts = FuturesUnordered::new();
     loop {
         let newest = port.choose(&tried, (shared.config.clock)());
-        let started = newest.as_ref().map(|selected| (selected.task, selected.counts.clone()));
+        let started = newest
+            .as_ref()
+            .map(|selected| (selected.task, selected.counts.clone()));
         let wait = match newest {
             Some(selected) => {
                 tried.insert(selected.task);
@@ -217,12 +250,18 @@ async fn connect_local(
     let connection = shared.config.tracker.connect(selected.task);
     let connection = connection.ok_or(TunnelError::Refused(Refusal::NoSuchTask))?;
     let address = SocketAddr::new(selected.backend.address, selected.backend.port);
-    if let Some(source) = client.peer_addr().ok().and_then(|client| shared.transparent_source(selected.task, client)) {
+    if let Some(source) = client
+        .peer_addr()
+        .ok()
+        .and_then(|client| shared.transparent_source(selected.task, client))
+    {
         // Another program may have broken the routing of replies. Hiding the client's address is then better than
         // failing the connection.
         match timeout(HEDGE_DELAY, relay::dial(address, Some(source))).await {
             Ok(Ok(task)) => return Ok(Upstream::Task(task, connection)),
-            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => return Err(error.into()),
+            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                return Err(error.into());
+            }
             Ok(Err(_)) | Err(_) => {
                 debug!(%source, "failed to connect to a task from the client's address; using the host's")
             }
@@ -232,9 +271,14 @@ async fn connect_local(
     Ok(Upstream::Task(task, connection))
 }
 
-async fn open_tunnel(shared: &Shared, selected: &SelectedBackend, permit: &Permit) -> Result<Upstream, TunnelError> {
-    let reservation =
-        permit.reserve_tunnel(selected.backend.node).map_err(|Full| TunnelError::Refused(Refusal::Busy))?;
+async fn open_tunnel(
+    shared: &Shared,
+    selected: &SelectedBackend,
+    permit: &Permit,
+) -> Result<Upstream, TunnelError> {
+    let reservation = permit
+        .reserve_tunnel(selected.backend.node)
+        .map_err(|Full| TunnelError::Refused(Refusal::Busy))?;
     let mut stream = shared.tunnels.open(selected.backend.node).await?;
     tunnel::request(&mut stream, selected.task, selected.backend.port).await?;
     Ok(Upstream::Tunnel(stream, reservation))

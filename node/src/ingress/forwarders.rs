@@ -41,26 +41,38 @@ pub(super) struct LoadGuard(Arc<AtomicUsize>);
 impl Forwarders {
     /// Starts a thread for each processor.
     pub fn start() -> io::Result<Self> {
-        let count = thread::available_parallelism().map_or(1, usize::from).min(FORWARDERS_MAX);
+        let count = thread::available_parallelism()
+            .map_or(1, usize::from)
+            .min(FORWARDERS_MAX);
         let forwarder = |number| {
             let thread = DedicatedRuntime::start(format!("ingress-{number}"))?;
             thread.runtime().spawn(async { set_sched_batch() });
             let runtime = thread.runtime().clone();
-            Ok(Forwarder { _thread: Some(thread), ..Forwarder::new(runtime) })
+            Ok(Forwarder {
+                _thread: Some(thread),
+                ..Forwarder::new(runtime)
+            })
         };
         let forwarders: io::Result<Vec<_>> = (0..count).map(forwarder).collect();
-        Ok(Self { forwarders: forwarders?.into() })
+        Ok(Self {
+            forwarders: forwarders?.into(),
+        })
     }
 
     /// Returns forwarders that use the caller's runtime instead of threads.
     #[cfg(test)]
     pub fn on_current_runtime() -> Self {
-        Self { forwarders: [Forwarder::new(Handle::current())].into() }
+        Self {
+            forwarders: [Forwarder::new(Handle::current())].into(),
+        }
     }
 
     /// Returns the runtimes of all forwarders.
     pub(super) fn runtimes(&self) -> Vec<Handle> {
-        self.forwarders.iter().map(|forwarder| forwarder.runtime.clone()).collect()
+        self.forwarders
+            .iter()
+            .map(|forwarder| forwarder.runtime.clone())
+            .collect()
     }
 
     /// Returns the runtime that accepts the connections of a port.
@@ -77,10 +89,20 @@ impl Forwarders {
         F: Future<Output = ()> + Send + 'static,
     {
         let acceptor = self.for_port(port);
-        let least = self.forwarders.iter().min_by_key(|forwarder| forwarder.count()).unwrap_or(acceptor);
-        let forwarder = if acceptor.count() * 4 <= least.count() * 5 { acceptor } else { least };
+        let least = self
+            .forwarders
+            .iter()
+            .min_by_key(|forwarder| forwarder.count())
+            .unwrap_or(acceptor);
+        let forwarder = if acceptor.count() * 4 <= least.count() * 5 {
+            acceptor
+        } else {
+            least
+        };
         forwarder.connections.fetch_add(1, Ordering::Relaxed);
-        forwarder.runtime.spawn(forward(LoadGuard(forwarder.connections.clone())));
+        forwarder
+            .runtime
+            .spawn(forward(LoadGuard(forwarder.connections.clone())));
     }
 
     /// Returns the forwarder that accepts for a port. Ports are spread over the forwarders by their numbers.
@@ -91,7 +113,11 @@ impl Forwarders {
 
 impl Forwarder {
     fn new(runtime: Handle) -> Self {
-        Self { runtime, _thread: None, connections: Arc::default() }
+        Self {
+            runtime,
+            _thread: None,
+            connections: Arc::default(),
+        }
     }
 
     fn count(&self) -> usize {
@@ -131,11 +157,21 @@ mod tests {
 
     #[tokio::test]
     async fn connections_are_shared_out_evenly() {
-        let forwarders = Forwarders { forwarders: (0..3).map(|_| Forwarder::new(Handle::current())).collect() };
-        let counts = || -> Vec<usize> { forwarders.forwarders.iter().map(Forwarder::count).collect() };
+        let forwarders = Forwarders {
+            forwarders: (0..3).map(|_| Forwarder::new(Handle::current())).collect(),
+        };
+        let counts =
+            || -> Vec<usize> { forwarders.forwarders.iter().map(Forwarder::count).collect() };
         let first = placed(&forwarders, 8081).await;
-        assert_eq!(counts(), [0, 0, 1], "the acceptor's own forwarder, where all are alike");
-        let _second = (placed(&forwarders, 8081).await, placed(&forwarders, 8081).await);
+        assert_eq!(
+            counts(),
+            [0, 0, 1],
+            "the acceptor's own forwarder, where all are alike"
+        );
+        let _second = (
+            placed(&forwarders, 8081).await,
+            placed(&forwarders, 8081).await,
+        );
         assert_eq!(counts(), [1, 1, 1]);
         drop(first);
         let mut many = Vec::new();
@@ -144,11 +180,18 @@ mod tests {
         }
         let of_many = counts();
         assert_eq!(of_many.iter().sum::<usize>(), 32);
-        assert!(of_many.iter().all(|count| (9..=13).contains(count)), "{of_many:?}");
+        assert!(
+            of_many.iter().all(|count| (9..=13).contains(count)),
+            "{of_many:?}"
+        );
         drop(many);
         assert_eq!(counts(), [1, 1, 0]);
         let _other = placed(&forwarders, 8080).await;
-        assert_eq!(counts(), [1, 1, 1], "the forwarder that has none, though others have but one");
+        assert_eq!(
+            counts(),
+            [1, 1, 1],
+            "the forwarder that has none, though others have but one"
+        );
     }
 
     #[tokio::test]
@@ -164,7 +207,11 @@ mod tests {
         drop(held.pop());
         let last = forwarders.forwarders.len() - 1;
         let (_place, thread) = placed(&forwarders, 0).await;
-        assert_eq!(thread, Some(format!("ingress-{last}")), "the forwarder that has none, not the acceptor's");
+        assert_eq!(
+            thread,
+            Some(format!("ingress-{last}")),
+            "the forwarder that has none, not the acceptor's"
+        );
     }
 
     #[tokio::test]
@@ -176,7 +223,10 @@ mod tests {
                 let policy = unsafe { libc::sched_getscheduler(0) };
                 (thread::current().name().map(str::to_owned), policy)
             });
-            assert_eq!(asked.await.unwrap(), (Some(format!("ingress-{number}")), libc::SCHED_BATCH));
+            assert_eq!(
+                asked.await.unwrap(),
+                (Some(format!("ingress-{number}")), libc::SCHED_BATCH)
+            );
         }
     }
 }

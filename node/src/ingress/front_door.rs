@@ -15,7 +15,9 @@ use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::http::{BackendProtocol, HTTPS_PORT, HttpRoute, TlsMode};
 use shoal_protocol::spec::{PublishedPort, Transport};
 use shoal_protocol::{NodeId, TaskId};
-use shoal_proxy::{Backend, Connector, Endpoint, Protocol, Proxy, Route, Scheme, Stream, Table, guarded};
+use shoal_proxy::{
+    Backend, Connector, Endpoint, Protocol, Proxy, Route, Scheme, Stream, Table, guarded,
+};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -50,7 +52,10 @@ pub(super) async fn run(shared: Arc<Shared>, mut tables: watch::Receiver<Arc<Htt
     let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let proxy = Proxy::new(shoal_proxy::Config {
         runtimes: shared.config.forwarders.runtimes(),
-        connector: Arc::new(TaskConnector { shared: shared.clone(), tunnels: FairSemaphore::new(TUNNELS) }),
+        connector: Arc::new(TaskConnector {
+            shared: shared.clone(),
+            tunnels: FairSemaphore::new(TUNNELS),
+        }),
         metrics: shared.metrics.http.clone(),
         limits: shoal_proxy::Limits::for_descriptors(descriptors.unwrap_or(u64::MAX)),
     });
@@ -58,8 +63,14 @@ pub(super) async fn run(shared: Arc<Shared>, mut tables: watch::Receiver<Arc<Htt
     let mut listeners: BTreeMap<u16, AbortOnDropHandle<()>> = BTreeMap::new();
     loop {
         let table = tables.borrow_and_update().clone();
-        proxy.apply(convert(&table, certificates.borrow_and_update().clone(), shared.config.node));
-        let unwanted: Vec<_> = listeners.extract_if(.., |port, _| !table.ports.contains(port)).collect();
+        proxy.apply(convert(
+            &table,
+            certificates.borrow_and_update().clone(),
+            shared.config.node,
+        ));
+        let unwanted: Vec<_> = listeners
+            .extract_if(.., |port, _| !table.ports.contains(port))
+            .collect();
         for (port, listener) in unwanted {
             listener.abort();
             let _ = listener.await;
@@ -83,18 +94,37 @@ pub(super) async fn run(shared: Arc<Shared>, mut tables: watch::Receiver<Arc<Htt
 
 async fn listen(shared: Arc<Shared>, proxy: Proxy, port: u16) {
     let socket = listener::bind_with_retry(&shared, tcp(port), None, listener::open, drop).await;
-    if let Err(error) = proxy.serve(socket, if port == HTTPS_PORT { Scheme::Https } else { Scheme::Http }).await {
+    if let Err(error) = proxy
+        .serve(
+            socket,
+            if port == HTTPS_PORT {
+                Scheme::Https
+            } else {
+                Scheme::Http
+            },
+        )
+        .await
+    {
         tracing::error!(port, %error, "failed to accept connections; the port of HTTP routes is closed");
         shared.set_port_error(tcp(port), error.to_string());
     }
 }
 
 fn tcp(number: u16) -> PublishedPort {
-    PublishedPort { number, transport: Transport::Tcp }
+    PublishedPort {
+        number,
+        transport: Transport::Tcp,
+    }
 }
 
 fn convert(table: &HttpTable, certificates: Certificates, here: NodeId) -> Table {
-    let HttpTable { routes, ports, challenges, settings, .. } = table;
+    let HttpTable {
+        routes,
+        ports,
+        challenges,
+        settings,
+        ..
+    } = table;
     if ports.is_empty() {
         return Table::default();
     }
@@ -105,7 +135,10 @@ fn convert(table: &HttpTable, certificates: Certificates, here: NodeId) -> Table
             .collect(),
         certificates,
         challenges: challenges.clone(),
-        trusted_proxies: settings.trusted_ranges().flat_map(|(address, prefix)| IpNet::new(address, prefix)).collect(),
+        trusted_proxies: settings
+            .trusted_ranges()
+            .flat_map(|(address, prefix)| IpNet::new(address, prefix))
+            .collect(),
         proxy_protocol: settings.proxy_protocol,
     }
 }
@@ -152,11 +185,19 @@ impl Connector for TaskConnector {
         if node == self.shared.config.node {
             let connection = self.shared.config.tracker.connect(task);
             let connection = connection.ok_or_else(|| io::Error::other(Refusal::NoSuchTask))?;
-            return Ok(guarded(relay::dial(endpoint.address, None).await?, connection));
+            return Ok(guarded(
+                relay::dial(endpoint.address, None).await?,
+                connection,
+            ));
         }
-        let permit = self.tunnels.try_acquire(node).ok_or_else(|| io::Error::other(Refusal::Busy))?;
+        let permit = self
+            .tunnels
+            .try_acquire(node)
+            .ok_or_else(|| io::Error::other(Refusal::Busy))?;
         let mut stream = self.shared.tunnels.open(node).await?;
-        tunnel::request(&mut stream, task, endpoint.address.port()).await.map_err(io::Error::other)?;
+        tunnel::request(&mut stream, task, endpoint.address.port())
+            .await
+            .map_err(io::Error::other)?;
         Ok(guarded(stream, permit))
     }
 }

@@ -29,14 +29,23 @@ const BACKLOG: u32 = 4096;
 
 /// Opens a TCP port and forwards its connections until `closing` is cancelled. The socket is closed when this returns.
 pub(super) async fn listen(shared: Arc<Shared>, port: Arc<Port>, closing: CancellationToken) {
-    let opened = closing.run_until_cancelled(open_port(&shared, &port, open)).await;
+    let opened = closing
+        .run_until_cancelled(open_port(&shared, &port, open))
+        .await;
     let Some(listener) = opened else { return };
-    let forwarder = shared.config.forwarders.acceptor(port.published.number).clone();
+    let forwarder = shared
+        .config
+        .forwarders
+        .acceptor(port.published.number)
+        .clone();
     let published = port.published;
     let acceptor_shared = shared.clone();
     // Aborted when this future is dropped. A detached acceptor would keep its own thread alive for ever.
     let accepting = AbortOnDropHandle::new(forwarder.spawn(async move {
-        closing.run_until_cancelled(accept(&acceptor_shared, &port, listener)).await.unwrap_or(Ok(()))
+        closing
+            .run_until_cancelled(accept(&acceptor_shared, &port, listener))
+            .await
+            .unwrap_or(Ok(()))
     }));
     if let Err(error) = accepting.await.map_err(io::Error::other).flatten() {
         error!(port = %published, %error, "failed to accept connections; the published port is closed");
@@ -45,8 +54,16 @@ pub(super) async fn listen(shared: Arc<Shared>, port: Arc<Port>, closing: Cancel
 }
 
 /// Opens a port with `open`, and tries again while that fails.
-pub(super) async fn open_port<T>(shared: &Shared, port: &Port, open: fn(SocketAddr) -> io::Result<T>) -> T {
-    let on_attempt = |result| shared.bind_results.send_modify(|results| drop(results.insert(port.published, result)));
+pub(super) async fn open_port<T>(
+    shared: &Shared,
+    port: &Port,
+    open: fn(SocketAddr) -> io::Result<T>,
+) -> T {
+    let on_attempt = |result| {
+        shared
+            .bind_results
+            .send_modify(|results| drop(results.insert(port.published, result)))
+    };
     bind_with_retry(shared, port.published, port.address, open, on_attempt).await
 }
 
@@ -87,7 +104,10 @@ pub(super) async fn bind_with_retry<T>(
 
 /// Returns the address to listen on, given the node's own address for published ports and that of the service. The
 /// node's address is a limit set by its operator, so a service with another one is refused.
-pub(super) fn listen_address(own: Option<IpAddr>, wanted: Option<IpAddr>) -> io::Result<Option<IpAddr>> {
+pub(super) fn listen_address(
+    own: Option<IpAddr>,
+    wanted: Option<IpAddr>,
+) -> io::Result<Option<IpAddr>> {
     match (own, wanted) {
         (Some(own), Some(wanted)) if !own.is_unspecified() && own != wanted => {
             let reason = format!("published ports of this node are only on {own} (--publish-addr)");
@@ -97,7 +117,11 @@ pub(super) fn listen_address(own: Option<IpAddr>, wanted: Option<IpAddr>) -> io:
     }
 }
 
-fn bind<T>(address: Option<IpAddr>, port: u16, open: fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
+fn bind<T>(
+    address: Option<IpAddr>,
+    port: u16,
+    open: fn(SocketAddr) -> io::Result<T>,
+) -> io::Result<T> {
     match address {
         Some(address) => open(SocketAddr::new(address, port)),
         None => match open(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port)) {
@@ -128,10 +152,15 @@ pub(super) fn open(address: SocketAddr) -> io::Result<std::net::TcpListener> {
 
 /// Accepts connections, each once the port's limit allows another one. Clients that have to wait do so in the kernel's
 /// backlog.
-async fn accept(shared: &Arc<Shared>, port: &Arc<Port>, listener: std::net::TcpListener) -> io::Result<()> {
+async fn accept(
+    shared: &Arc<Shared>,
+    port: &Arc<Port>,
+    listener: std::net::TcpListener,
+) -> io::Result<()> {
     // SAFETY: the listener owns its descriptor, which stays open and unchanged until the `AsyncFd` that holds it is
     // dropped.
-    let listener = unsafe { AsyncFd::register_with_interest(listener, Interest::READABLE) }.map_err(io::Error::from)?;
+    let listener = unsafe { AsyncFd::register_with_interest(listener, Interest::READABLE) }
+        .map_err(io::Error::from)?;
     loop {
         // Yields to the thread's other connections during a flood of new ones.
         tokio::task::coop::consume_budget().await;
@@ -139,8 +168,12 @@ async fn accept(shared: &Arc<Shared>, port: &Arc<Port>, listener: std::net::TcpL
         let admitted = port.admit().await;
         // Accepted without tokio, as another forwarder may forward the connection, and it has to be registered with
         // that forwarder's runtime only.
-        let accepted = waiting
-            .try_io(|listener| Ok(rustix::net::accept_with(listener, SocketFlags::NONBLOCK | SocketFlags::CLOEXEC)?));
+        let accepted = waiting.try_io(|listener| {
+            Ok(rustix::net::accept_with(
+                listener,
+                SocketFlags::NONBLOCK | SocketFlags::CLOEXEC,
+            )?)
+        });
         match accepted {
             Err(_would_block) => {}
             Ok(Ok(client)) => spawn_forwarding(shared, port, admitted, client.into()),
@@ -154,7 +187,12 @@ async fn accept(shared: &Arc<Shared>, port: &Arc<Port>, listener: std::net::TcpL
 }
 
 /// Forwards `client` in a tokio task of its own.
-fn spawn_forwarding(shared: &Arc<Shared>, port: &Arc<Port>, admitted: PortPermit, client: std::net::TcpStream) {
+fn spawn_forwarding(
+    shared: &Arc<Shared>,
+    port: &Arc<Port>,
+    admitted: PortPermit,
+    client: std::net::TcpStream,
+) {
     port.metrics.add(|port| &port.accepted, 1);
     let shared = shared.clone();
     let port = port.clone();
@@ -180,11 +218,17 @@ mod tests {
 
     #[tokio::test]
     async fn accepted_connections_are_set_up_as_the_listener_is() {
-        let listener = TcpListener::from_std(open((Ipv4Addr::LOCALHOST, 0).into()).unwrap()).unwrap();
-        let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let listener =
+            TcpListener::from_std(open((Ipv4Addr::LOCALHOST, 0).into()).unwrap()).unwrap();
+        let _client = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         let (accepted, _) = listener.accept().await.unwrap();
         assert!(sockopt::tcp_nodelay(&accepted).unwrap());
         assert!(sockopt::socket_keepalive(&accepted).unwrap());
-        assert_eq!(sockopt::tcp_keepidle(&accepted).unwrap(), relay::KEEPALIVE_IDLE);
+        assert_eq!(
+            sockopt::tcp_keepidle(&accepted).unwrap(),
+            relay::KEEPALIVE_IDLE
+        );
     }
 }

@@ -89,7 +89,10 @@ impl PortMetrics {
 
     /// Returns the counters of the tasks that are behind the port now. Those of other tasks vanish with their last
     /// connection.
-    pub(super) fn backends(&self, route: &BTreeMap<TaskId, Backend>) -> BTreeMap<TaskId, Arc<BackendCounts>> {
+    pub(super) fn backends(
+        &self,
+        route: &BTreeMap<TaskId, Backend>,
+    ) -> BTreeMap<TaskId, Arc<BackendCounts>> {
         self.metrics.lock().set_backends(self.published, route)
     }
 
@@ -145,7 +148,8 @@ impl Ports {
         route: &BTreeMap<TaskId, Backend>,
     ) -> BTreeMap<TaskId, Arc<BackendCounts>> {
         let elsewhere = self.tracked.iter().filter(|(port, _)| **port != published);
-        let capacity = BACKENDS_MAX.saturating_sub(elsewhere.map(|(_, port)| port.backends.len()).sum());
+        let capacity =
+            BACKENDS_MAX.saturating_sub(elsewhere.map(|(_, port)| port.backends.len()).sum());
         match self.tracked.get_mut(&published) {
             Some(port) => port.backends.set_backends(route, capacity),
             None => self.others.backends.set_backends(route, 0),
@@ -158,10 +162,20 @@ impl IngressMetrics {
     pub(super) fn port(self: &Arc<Self>, published: PublishedPort) -> PortMetrics {
         let mut ports = self.lock();
         let own = match ports.tracked.len() < PORTS_MAX || ports.tracked.contains_key(&published) {
-            true => ports.tracked.entry(published).or_default().connections.clone(),
+            true => ports
+                .tracked
+                .entry(published)
+                .or_default()
+                .connections
+                .clone(),
             false => ports.others.connections.clone(),
         };
-        PortMetrics { metrics: self.clone(), published, port: own, all: self.all.clone() }
+        PortMetrics {
+            metrics: self.clone(),
+            published,
+            port: own,
+            all: self.all.clone(),
+        }
     }
 
     /// Removes the counters of a closed port. The counters of all ports together keep its share.
@@ -178,9 +192,11 @@ impl IngressMetrics {
 type PortFamily = (&'static str, &'static str, fn(&Connections) -> &Counter);
 
 const PORT_COUNTERS: [PortFamily; 7] = [
-    ("shoal_ingress_connections", "Client connections accepted (UDP: flows begun), by published port", |port| {
-        &port.accepted
-    }),
+    (
+        "shoal_ingress_connections",
+        "Client connections accepted (UDP: flows begun), by published port",
+        |port| &port.accepted,
+    ),
     (
         "shoal_ingress_given_up",
         "Client connections (UDP: datagrams) that no task accepted, by published port",
@@ -201,15 +217,26 @@ const PORT_COUNTERS: [PortFamily; 7] = [
         "Times that accepting paused at the connection limit of the port, by published port",
         |port| &port.paused,
     ),
-    ("shoal_ingress_received_bytes", "Bytes from clients to tasks, by published port", |port| &port.bytes_in),
-    ("shoal_ingress_sent_bytes", "Bytes from tasks to clients, by published port", |port| &port.bytes_out),
+    (
+        "shoal_ingress_received_bytes",
+        "Bytes from clients to tasks, by published port",
+        |port| &port.bytes_in,
+    ),
+    (
+        "shoal_ingress_sent_bytes",
+        "Bytes from tasks to clients, by published port",
+        |port| &port.bytes_out,
+    ),
 ];
 
 /// Names and values of a port's labels.
 type Labels = [(&'static str, String); 2];
 
 fn labels_of(published: PublishedPort) -> Labels {
-    [("port", published.number.to_string()), ("protocol", published.transport.name().to_owned())]
+    [
+        ("port", published.number.to_string()),
+        ("protocol", published.transport.name().to_owned()),
+    ]
 }
 
 impl Collector for IngressMetrics {
@@ -219,14 +246,32 @@ impl Collector for IngressMetrics {
             for port in ports.tracked.values_mut() {
                 port.backends.prune();
             }
-            let own = ports.tracked.iter().map(|(published, port)| (labels_of(*published), port.clone()));
+            let own = ports
+                .tracked
+                .iter()
+                .map(|(published, port)| (labels_of(*published), port.clone()));
             let other = || "other".to_owned();
-            let others = ([("port", other()), ("protocol", other())], ports.others.clone());
-            own.chain([others].into_iter().filter(|(_, port)| port.connections.accepted.get() > 0)).collect()
+            let others = (
+                [("port", other()), ("protocol", other())],
+                ports.others.clone(),
+            );
+            own.chain(
+                [others]
+                    .into_iter()
+                    .filter(|(_, port)| port.connections.accepted.get() > 0),
+            )
+            .collect()
         };
-        backends::encode(&mut encoder, exported.iter().map(|(labels, port)| (labels, &port.backends)))?;
-        let ports: Vec<(Labels, Arc<Connections>)> =
-            exported.into_iter().map(|(labels, port)| (labels, port.connections)).collect();
+        backends::encode(
+            &mut encoder,
+            exported
+                .iter()
+                .map(|(labels, port)| (labels, &port.backends)),
+        )?;
+        let ports: Vec<(Labels, Arc<Connections>)> = exported
+            .into_iter()
+            .map(|(labels, port)| (labels, port.connections))
+            .collect();
         for (name, help, value) in PORT_COUNTERS {
             let kind = ConstCounter::new(0u64).metric_type();
             let mut family = encoder.encode_descriptor(name, help, None, kind)?;
@@ -236,31 +281,56 @@ impl Collector for IngressMetrics {
         }
         let name = "shoal_ingress_connected";
         let help = "Client connections (UDP: flows) that reached a task, by published port and whether the task is on this node";
-        let mut family = encoder.encode_descriptor(name, help, None, ConstCounter::new(0u64).metric_type())?;
+        let mut family =
+            encoder.encode_descriptor(name, help, None, ConstCounter::new(0u64).metric_type())?;
         for ([port, protocol], counters) in &ports {
-            for (node, counter) in [("this", &counters.connected_local), ("other", &counters.connected_remote)] {
+            for (node, counter) in [
+                ("this", &counters.connected_local),
+                ("other", &counters.connected_remote),
+            ] {
                 let labels = [port.clone(), protocol.clone(), ("node", node.to_owned())];
                 ConstCounter::new(counter.get()).encode(family.encode_family(&labels)?)?;
             }
         }
         let name = "shoal_ingress_open";
         let help = "Open client connections (UDP: flows), by published port";
-        let mut family = encoder.encode_descriptor(name, help, None, ConstGauge::new(0i64).metric_type())?;
+        let mut family =
+            encoder.encode_descriptor(name, help, None, ConstGauge::new(0i64).metric_type())?;
         for (labels, counters) in &ports {
             let open = i64::try_from(counters.open.get()).unwrap_or(i64::MAX);
             ConstGauge::new(open).encode(family.encode_family(labels)?)?;
         }
         for (name, help, counter) in [
-            ("shoal_ingress_paused", "Connections that waited at the connection limit of the node", &self.paused),
-            ("shoal_ingress_evicted", "Connections reset to make room for others", &self.connections_evicted),
-            ("shoal_ingress_accept_errors", "Connections that the kernel failed to accept", &self.accept_errors),
+            (
+                "shoal_ingress_paused",
+                "Connections that waited at the connection limit of the node",
+                &self.paused,
+            ),
+            (
+                "shoal_ingress_evicted",
+                "Connections reset to make room for others",
+                &self.connections_evicted,
+            ),
+            (
+                "shoal_ingress_accept_errors",
+                "Connections that the kernel failed to accept",
+                &self.accept_errors,
+            ),
             (
                 "shoal_ingress_datagrams_dropped",
                 "Datagrams dropped because the queue to a task was full",
                 &self.datagrams_dropped,
             ),
-            ("shoal_ingress_flows_evicted", "UDP flows ended to make room for others", &self.flows_evicted),
-            ("shoal_ingress_tunnels_served", "Connections forwarded to this node by other nodes", &self.tunnels_served),
+            (
+                "shoal_ingress_flows_evicted",
+                "UDP flows ended to make room for others",
+                &self.flows_evicted,
+            ),
+            (
+                "shoal_ingress_tunnels_served",
+                "Connections forwarded to this node by other nodes",
+                &self.tunnels_served,
+            ),
             (
                 "shoal_ingress_tunnels_refused",
                 "Connections forwarded by other nodes that reached no task on this node",
@@ -268,7 +338,12 @@ impl Collector for IngressMetrics {
             ),
         ] {
             let counter = ConstCounter::new(counter.get());
-            counter.encode(encoder.encode_descriptor(name, help, None, counter.metric_type())?)?;
+            counter.encode(encoder.encode_descriptor(
+                name,
+                help,
+                None,
+                counter.metric_type(),
+            )?)?;
         }
         Ok(())
     }
@@ -283,7 +358,9 @@ pub(crate) fn touch(metrics: &Arc<IngressMetrics>, published: PublishedPort) {
         port: 80,
         suspect: false,
     };
-    metrics.port(published).backends(&BTreeMap::from([(TaskId(1), backend)]));
+    metrics
+        .port(published)
+        .backends(&BTreeMap::from([(TaskId(1), backend)]));
 }
 
 #[cfg(test)]
@@ -305,7 +382,9 @@ mod tests {
         let metrics = Arc::new(IngressMetrics::default());
         let web = metrics.port(PublishedPort::tcp(80));
         let db = metrics.port(PublishedPort::tcp(5432));
-        metrics.port(PublishedPort::udp(80)).add(|port| &port.accepted, 7);
+        metrics
+            .port(PublishedPort::udp(80))
+            .add(|port| &port.accepted, 7);
         web.add(|port| &port.accepted, 2);
         db.add(|port| &port.accepted, 1);
         db.add(|port| &port.open, 1);
@@ -325,7 +404,10 @@ mod tests {
         }
         assert_eq!(metrics.all.accepted.get(), 10);
         metrics.close(PublishedPort::tcp(80));
-        assert!(!text_of(&metrics).contains("port=\"80\",protocol=\"tcp\""), "a port that is closed is not shown");
+        assert!(
+            !text_of(&metrics).contains("port=\"80\",protocol=\"tcp\""),
+            "a port that is closed is not shown"
+        );
         assert_eq!(metrics.all.accepted.get(), 10);
     }
 
@@ -333,10 +415,18 @@ mod tests {
     fn labels_are_bounded() {
         let metrics = Arc::new(IngressMetrics::default());
         for number in 1..=1000 {
-            metrics.port(PublishedPort::tcp(number)).add(|port| &port.accepted, 1);
+            metrics
+                .port(PublishedPort::tcp(number))
+                .add(|port| &port.accepted, 1);
         }
         let text = text_of(&metrics);
-        assert_eq!(text.matches("shoal_ingress_connections_total{").count(), PORTS_MAX + 1);
-        assert!(text.contains("shoal_ingress_connections_total{port=\"other\",protocol=\"other\"} 744"), "{text}");
+        assert_eq!(
+            text.matches("shoal_ingress_connections_total{").count(),
+            PORTS_MAX + 1
+        );
+        assert!(
+            text.contains("shoal_ingress_connections_total{port=\"other\",protocol=\"other\"} 744"),
+            "{text}"
+        );
     }
 }

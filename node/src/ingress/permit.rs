@@ -74,7 +74,11 @@ impl Permit {
         let _waiting = shared.waiting.try_acquire(client_key(client))?;
         let deadline = Instant::now() + PERMIT_TIMEOUT;
         while Instant::now() < deadline {
-            let _ = timeout_at(deadline.min(Instant::now() + RETRY_INTERVAL), shared.pool.freed.notified()).await;
+            let _ = timeout_at(
+                deadline.min(Instant::now() + RETRY_INTERVAL),
+                shared.pool.freed.notified(),
+            )
+            .await;
             if let Ok(permit) = Self::try_acquire(shared, source) {
                 return Some(permit);
             }
@@ -85,9 +89,18 @@ impl Permit {
     fn try_acquire(shared: &Arc<Shared>, source: (u16, IpAddr)) -> Result<Self, Full> {
         let (evict, evicted) = oneshot::channel();
         let used = AtomicU64::new((shared.config.clock)().0);
-        let handle = Arc::new(Handle { last_used: used, evict: Mutex::new(Some(evict)) });
+        let handle = Arc::new(Handle {
+            last_used: used,
+            evict: Mutex::new(Some(evict)),
+        });
         let reservation = shared.pool.reserve(shared, source, &handle)?;
-        Ok(Self { shared: shared.clone(), source, handle, evicted, _reservation: reservation })
+        Ok(Self {
+            shared: shared.clone(),
+            source,
+            handle,
+            evicted,
+            _reservation: reservation,
+        })
     }
 
     /// Reserves an entry in the pool of connections to another node.
@@ -99,7 +112,9 @@ impl Permit {
             }
             tunnels
                 .entry(node)
-                .or_insert_with(|| ConnectionPool::new(self.shared.config.connections_max / NODE_SHARE))
+                .or_insert_with(|| {
+                    ConnectionPool::new(self.shared.config.connections_max / NODE_SHARE)
+                })
                 .clone()
         };
         pool.reserve(&self.shared, self.source, &self.handle)
@@ -107,8 +122,17 @@ impl Permit {
 
     /// Returns a function that records activity, and a future that completes when the connection is evicted.
     pub(super) fn watch(&mut self) -> (impl Fn(), impl Future<Output = ()>) {
-        let Self { shared, handle, evicted, .. } = self;
-        let used = move || handle.last_used.store((shared.config.clock)().0, Ordering::Relaxed);
+        let Self {
+            shared,
+            handle,
+            evicted,
+            ..
+        } = self;
+        let used = move || {
+            handle
+                .last_used
+                .store((shared.config.clock)().0, Ordering::Relaxed)
+        };
         let evicted = async move {
             if evicted.await.is_err() {
                 future::pending().await
@@ -120,7 +144,10 @@ impl Permit {
 
 impl ConnectionPool {
     pub(super) fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { table: Mutex::new(ConnectionTable::new(max)), freed: Notify::new() })
+        Arc::new(Self {
+            table: Mutex::new(ConnectionTable::new(max)),
+            freed: Notify::new(),
+        })
     }
 
     fn reserve(
@@ -136,7 +163,10 @@ impl ConnectionPool {
             evicted.evict();
             shared.metrics.connections_evicted.add(1);
         }
-        Ok(Reservation { pool: self.clone(), id })
+        Ok(Reservation {
+            pool: self.clone(),
+            id,
+        })
     }
 
     fn table(&self) -> MutexGuard<'_, ConnectionTable<Arc<Handle>>> {

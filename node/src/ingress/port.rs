@@ -59,7 +59,13 @@ impl Port {
             address: route.settings.address,
             metrics,
             here: config.node,
-            state: Mutex::new(State { route, balancer: Balancer::default(), rng, counts, admitted: 0 }),
+            state: Mutex::new(State {
+                route,
+                balancer: Balancer::default(),
+                rng,
+                counts,
+                admitted: 0,
+            }),
             capacity_freed: Notify::new(),
         }
     }
@@ -68,10 +74,17 @@ impl Port {
     pub(super) fn set_route(&self, route: Route) -> bool {
         let counts = self.metrics.backends(&route.backends);
         let mut state = self.state();
-        let host = |route: &Route| route.backends.get(&HOST_TASK).map(|backend| backend.address);
+        let host = |route: &Route| {
+            route
+                .backends
+                .get(&HOST_TASK)
+                .map(|backend| backend.address)
+        };
         let has_moved = host(&state.route) != host(&route);
         (state.route, state.counts) = (route, counts);
-        let State { route, balancer, .. } = &mut *state;
+        let State {
+            route, balancer, ..
+        } = &mut *state;
         balancer.retain(route);
         drop(state);
         self.capacity_freed.notify_one();
@@ -84,7 +97,12 @@ impl Port {
         loop {
             {
                 let mut state = self.state();
-                if state.route.settings.connections.is_none_or(|limit| state.admitted < limit.get()) {
+                if state
+                    .route
+                    .settings
+                    .connections
+                    .is_none_or(|limit| state.admitted < limit.get())
+                {
                     state.admitted += 1;
                     return PortPermit(self.clone());
                 }
@@ -98,14 +116,29 @@ impl Port {
     }
 
     /// Chooses a backend that is not in `tried` and counts a connection to it; `None` if there is none.
-    pub(super) fn choose(self: &Arc<Self>, tried: &BTreeSet<TaskId>, now: Time) -> Option<SelectedBackend> {
+    pub(super) fn choose(
+        self: &Arc<Self>,
+        tried: &BTreeSet<TaskId>,
+        now: Time,
+    ) -> Option<SelectedBackend> {
         let mut state = self.state();
-        let State { route, balancer, rng, counts, .. } = &mut *state;
+        let State {
+            route,
+            balancer,
+            rng,
+            counts,
+            ..
+        } = &mut *state;
         let task = balancer.choose(route, self.here, tried, rng, now)?;
         let backend = route.backends.get(&task)?.clone();
         let counts = counts.get(&task)?.clone();
         balancer.opening(task);
-        Some(SelectedBackend { port: self.clone(), task, backend, counts })
+        Some(SelectedBackend {
+            port: self.clone(),
+            task,
+            backend,
+            counts,
+        })
     }
 
     /// Returns true if there is a task behind the port, or one is expected soon.
@@ -162,7 +195,9 @@ impl Drop for SelectedBackend {
     fn drop(&mut self) {
         let mut state = self.port.state();
         state.balancer.closed(self.task);
-        let State { route, balancer, .. } = &mut *state;
+        let State {
+            route, balancer, ..
+        } = &mut *state;
         if !route.backends.contains_key(&self.task) {
             balancer.retain(route);
         }

@@ -40,7 +40,11 @@ const KEEPALIVE_PROBES: u32 = 6;
 ///
 /// `source` is the address that the task sees; `None` for one of this machine's own.
 pub(super) async fn dial(address: SocketAddr, source: Option<SocketAddr>) -> io::Result<TcpStream> {
-    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let family = if address.is_ipv4() {
+        AddressFamily::INET
+    } else {
+        AddressFamily::INET6
+    };
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
     set_socket_options(&socket);
@@ -75,7 +79,13 @@ pub(super) fn bind_transparent(socket: &impl AsFd, client: SocketAddr) -> io::Re
 /// Returns true if a socket is writable now and has no error.
 fn is_writable(socket: &impl AsFd) -> bool {
     let mut polled = [PollFd::new(socket, PollFlags::OUT)];
-    let result = rustix::event::poll(&mut polled, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
+    let result = rustix::event::poll(
+        &mut polled,
+        Some(&Timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        }),
+    );
     result.is_ok() && polled[0].revents() == PollFlags::OUT
 }
 

@@ -14,23 +14,29 @@ impl HostPorts for IngressHandle {
         self.desired.send_if_modified(|desired| {
             let is_taken = desired.table.contains_key(&port) || desired.host.contains_key(&port);
             let is_free = !is_taken && !desired.standalone.contains_key(&port);
-            desired.standalone.extend(is_free.then_some((port, (address, target))));
+            desired
+                .standalone
+                .extend(is_free.then_some((port, (address, target))));
             is_free
         })
     }
 
     fn restore(&self, port: PublishedPort, address: Option<IpAddr>, target: SocketAddr) {
-        self.desired.send_modify(|desired| desired.standalone.extend([(port, (address, target))]));
+        self.desired
+            .send_modify(|desired| desired.standalone.extend([(port, (address, target))]));
     }
 
     async fn opened(&self, port: PublishedPort) -> Result<(), String> {
         let mut results = self.shared.bind_results.subscribe();
-        let results = results.wait_for(|results| results.contains_key(&port)).await;
+        let results = results
+            .wait_for(|results| results.contains_key(&port))
+            .await;
         results.map_err(|error| error.to_string())?[&port].clone()
     }
 
     async fn remove(&self, port: PublishedPort) {
-        self.desired.send_if_modified(|desired| desired.standalone.remove(&port).is_some());
+        self.desired
+            .send_if_modified(|desired| desired.standalone.remove(&port).is_some());
         let mut results = self.shared.bind_results.subscribe();
         let mut desired = self.desired.subscribe();
         // A service may have waited for the port, which then stays open.

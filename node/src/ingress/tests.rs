@@ -44,7 +44,9 @@ impl Tunnels for Nodes {
 
     async fn open_datagrams(&self, node: NodeId) -> io::Result<Box<dyn TunnelStream>> {
         let far = self.0.lock().get(&node).cloned();
-        let Some(far) = far else { return std::future::pending().await };
+        let Some(far) = far else {
+            return std::future::pending().await;
+        };
         let (near_end, far_end) = tokio::io::duplex(1 << 16);
         tokio::spawn(async move { far.serve_datagrams(far_end).await });
         Ok(Box::new(near_end))
@@ -112,7 +114,11 @@ impl EchoTask {
                 });
             }
         });
-        Self { address, served, server }
+        Self {
+            address,
+            served,
+            server,
+        }
     }
 
     async fn kill(self) {
@@ -128,19 +134,35 @@ fn blackhole() -> (TcpListener, Vec<std::net::TcpStream>) {
     let listener = socket.listen(1).unwrap();
     let address = listener.local_addr().unwrap();
     let mut queued = Vec::new();
-    while let Ok(stream) = std::net::TcpStream::connect_timeout(&address, Duration::from_millis(100)) {
+    while let Ok(stream) =
+        std::net::TcpStream::connect_timeout(&address, Duration::from_millis(100))
+    {
         queued.push(stream);
     }
     (listener, queued)
 }
 
 fn backend(node: NodeId, address: SocketAddr) -> Backend {
-    Backend { name: "web.1".into(), node, address: address.ip(), port: address.port(), suspect: false }
+    Backend {
+        name: "web.1".into(),
+        node,
+        address: address.ip(),
+        port: address.port(),
+        suspect: false,
+    }
 }
 
 fn route(backends: &[(u128, NodeId, SocketAddr)]) -> Route {
-    let backends = backends.iter().map(|&(task, node, address)| (TaskId(task), backend(node, address))).collect();
-    Route { service: ServiceId(5), settings: PortSettings::default(), backends, expects_backends: true }
+    let backends = backends
+        .iter()
+        .map(|&(task, node, address)| (TaskId(task), backend(node, address)))
+        .collect();
+    Route {
+        service: ServiceId(5),
+        settings: PortSettings::default(),
+        backends,
+        expects_backends: true,
+    }
 }
 
 fn tcp(port: u16) -> PublishedPort {
@@ -148,8 +170,14 @@ fn tcp(port: u16) -> PublishedPort {
 }
 
 async fn publish(ingress: &IngressHandle, port: u16, backends: &[(u128, NodeId, SocketAddr)]) {
-    ingress.apply(BTreeMap::from([(tcp(port), route(backends))]), BTreeMap::new());
-    wait_for("port open", || async { TcpStream::connect((LOCALHOST, port)).await.is_ok() }).await;
+    ingress.apply(
+        BTreeMap::from([(tcp(port), route(backends))]),
+        BTreeMap::new(),
+    );
+    wait_for("port open", || async {
+        TcpStream::connect((LOCALHOST, port)).await.is_ok()
+    })
+    .await;
 }
 
 async fn wait_for<F: Future<Output = bool>>(what: &str, condition: impl Fn() -> F) {
@@ -158,7 +186,9 @@ async fn wait_for<F: Future<Output = bool>>(what: &str, condition: impl Fn() -> 
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("waited in vain for {what}"));
+    timeout(TIMEOUT, wait)
+        .await
+        .unwrap_or_else(|_| panic!("waited in vain for {what}"));
 }
 
 /// Connects and returns the name of the task that answered.
@@ -168,7 +198,9 @@ async fn connect(port: u16) -> io::Result<(TcpStream, u8)> {
         let name = stream.read_u8().await?;
         Ok((stream, name))
     };
-    timeout(TIMEOUT, connect).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    timeout(TIMEOUT, connect)
+        .await
+        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 async fn connect_when_open(port: u16) -> (TcpStream, u8) {
@@ -199,7 +231,10 @@ async fn both_local_and_remote_tasks_are_reached() {
     // The far node uses the same loopback address, so its listener finds the port taken. Only its route table matters
     // here.
     publish(&near, port, &backends).await;
-    far.apply(BTreeMap::from([(tcp(port), route(&backends))]), BTreeMap::new());
+    far.apply(
+        BTreeMap::from([(tcp(port), route(&backends))]),
+        BTreeMap::new(),
+    );
     let mut names = std::collections::BTreeSet::new();
     for _ in 0..100 {
         let (mut stream, name) = connect(port).await.unwrap();
@@ -217,7 +252,12 @@ async fn a_tunnel_reaches_only_published_ports_of_local_tasks() {
     let other = EchoTask::start(b'b').await;
     let port = reserve_port();
     let far = ingress();
-    publish(&far, port, &[(1, HERE, task.address), (2, THERE, other.address)]).await;
+    publish(
+        &far,
+        port,
+        &[(1, HERE, task.address), (2, THERE, other.address)],
+    )
+    .await;
     for (id, container_port, want) in [
         (1, task.address.port(), None),
         (1, other.address.port(), Some(tunnel::Refusal::NoSuchTask)),
@@ -248,7 +288,10 @@ async fn a_tunnel_to_a_dead_task_is_refused() {
     let (mut near_end, far_end) = tokio::io::duplex(1024);
     tokio::spawn(async move { far.serve_tunnel(far_end, std::future::pending()).await });
     let result = tunnel::request(&mut near_end, TaskId(1), address.port()).await;
-    assert!(matches!(result, Err(TunnelError::Refused(tunnel::Refusal::Refused))), "{result:?}");
+    assert!(
+        matches!(result, Err(TunnelError::Refused(tunnel::Refusal::Refused))),
+        "{result:?}"
+    );
 }
 
 #[tokio::test]
@@ -257,7 +300,12 @@ async fn no_request_fails_when_a_task_dies() {
     let b = EchoTask::start(b'b').await;
     let port = reserve_port();
     let ingress = ingress();
-    publish(&ingress, port, &[(1, HERE, a.address), (2, HERE, b.address)]).await;
+    publish(
+        &ingress,
+        port,
+        &[(1, HERE, a.address), (2, HERE, b.address)],
+    )
+    .await;
     a.kill().await;
     for _ in 0..50 {
         let (mut stream, name) = connect(port).await.unwrap();
@@ -265,7 +313,10 @@ async fn no_request_fails_when_a_task_dies() {
         echo(&mut stream, b"still here").await;
     }
     assert!(ingress.metrics().all.ejections.get() >= 1);
-    assert!(ingress.metrics().all.attempts_failed.get() < 10, "a resting backend is not tried each time");
+    assert!(
+        ingress.metrics().all.attempts_failed.get() < 10,
+        "a resting backend is not tried each time"
+    );
 }
 
 #[tokio::test]
@@ -277,7 +328,10 @@ async fn a_task_that_is_about_to_be_stopped_gets_no_connection_from_anywhere() {
     // Both route tables still list the task that is about to be stopped.
     let backends = [(1, THERE, a.address), (2, HERE, b.address)];
     publish(&near, port, &backends).await;
-    far.apply(BTreeMap::from([(tcp(port), route(&backends))]), BTreeMap::new());
+    far.apply(
+        BTreeMap::from([(tcp(port), route(&backends))]),
+        BTreeMap::new(),
+    );
     let mut open = loop {
         let (stream, name) = connect(port).await.unwrap();
         if name == b'a' {
@@ -285,7 +339,10 @@ async fn a_task_that_is_about_to_be_stopped_gets_no_connection_from_anywhere() {
         }
     };
     let retired = far.tracker().drain(TaskId(1), Duration::ZERO).await;
-    assert!(retired.remaining >= 1, "the connection that it has is counted");
+    assert!(
+        retired.remaining >= 1,
+        "the connection that it has is counted"
+    );
     let begun = a.served.load(Ordering::SeqCst);
     for _ in 0..50 {
         assert_eq!(connect(port).await.unwrap().1, b'b');
@@ -296,7 +353,13 @@ async fn a_task_that_is_about_to_be_stopped_gets_no_connection_from_anywhere() {
     assert_eq!(far.tracker().drain(TaskId(1), TIMEOUT).await.remaining, 0);
     // The same on the node where the task runs.
     let (stream, _) = connect(port).await.unwrap();
-    assert!(near.tracker().drain(TaskId(2), Duration::ZERO).await.remaining >= 1);
+    assert!(
+        near.tracker()
+            .drain(TaskId(2), Duration::ZERO)
+            .await
+            .remaining
+            >= 1
+    );
     drop(stream);
     assert_eq!(near.tracker().drain(TaskId(2), TIMEOUT).await.remaining, 0);
 }
@@ -309,11 +372,24 @@ async fn stalled_tasks_and_silent_nodes_are_passed_over() {
     let ingress = ingress();
     let gone = SocketAddr::new(LOCALHOST, 1);
     let stalled = stalled.local_addr().unwrap();
-    publish(&ingress, port, &[(1, HERE, stalled), (2, NodeId(99), gone), (3, HERE, task.address)]).await;
+    publish(
+        &ingress,
+        port,
+        &[
+            (1, HERE, stalled),
+            (2, NodeId(99), gone),
+            (3, HERE, task.address),
+        ],
+    )
+    .await;
     for _ in 0..20 {
         let start = Instant::now();
         assert_eq!(connect(port).await.unwrap().1, b'a');
-        assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
+        assert!(
+            start.elapsed() < Duration::from_secs(2),
+            "{:?}",
+            start.elapsed()
+        );
     }
 }
 
@@ -343,7 +419,10 @@ async fn a_client_without_backends_is_reset_and_one_that_waits_is_served() {
     let error = connect(port).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
     let waiting = tokio::spawn(connect(port));
-    wait_for("waiting client", || async { ingress.metrics().all.accepted.get() >= 3 }).await;
+    wait_for("waiting client", || async {
+        ingress.metrics().all.accepted.get() >= 3
+    })
+    .await;
     publish(&ingress, port, &[(1, HERE, task.address)]).await;
     assert_eq!(waiting.await.unwrap().unwrap().1, b'a');
 }
@@ -352,11 +431,18 @@ async fn a_client_without_backends_is_reset_and_one_that_waits_is_served() {
 async fn a_client_that_nobody_will_serve_is_not_kept_waiting() {
     let port = reserve_port();
     let ingress = ingress();
-    let nobody = Route { expects_backends: false, ..route(&[]) };
+    let nobody = Route {
+        expects_backends: false,
+        ..route(&[])
+    };
     ingress.apply(BTreeMap::from([(tcp(port), nobody)]), BTreeMap::new());
-    wait_for("port open", || async { TcpStream::connect((LOCALHOST, port)).await.is_ok() }).await;
-    let refused =
-        tokio::time::timeout(forward::CONNECT_TIMEOUT / 2, connect(port)).await.expect("it waits for nothing");
+    wait_for("port open", || async {
+        TcpStream::connect((LOCALHOST, port)).await.is_ok()
+    })
+    .await;
+    let refused = tokio::time::timeout(forward::CONNECT_TIMEOUT / 2, connect(port))
+        .await
+        .expect("it waits for nothing");
     assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
 }
 
@@ -365,7 +451,10 @@ async fn either_side_may_half_close_first() {
     let task = EchoTask::start(b'a').await;
     let port = reserve_port();
     let (near, far) = two_nodes();
-    far.apply(BTreeMap::from([(tcp(port), route(&[(1, THERE, task.address)]))]), BTreeMap::new());
+    far.apply(
+        BTreeMap::from([(tcp(port), route(&[(1, THERE, task.address)]))]),
+        BTreeMap::new(),
+    );
     for node in [HERE, THERE] {
         let nodes = if node == HERE { "local" } else { "remote" };
         publish(&near, port, &[(1, node, task.address)]).await;
@@ -373,10 +462,16 @@ async fn either_side_may_half_close_first() {
         stream.write_all(b"last words").await.unwrap();
         stream.shutdown().await.unwrap();
         let mut rest = Vec::new();
-        timeout(TIMEOUT, stream.read_to_end(&mut rest)).await.unwrap().unwrap();
+        timeout(TIMEOUT, stream.read_to_end(&mut rest))
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(rest, b"last wordsbye", "{nodes}");
     }
-    wait_for("connections to end", || async { near.metrics().all.open.get() == 0 }).await;
+    wait_for("connections to end", || async {
+        near.metrics().all.open.get() == 0
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -441,7 +536,10 @@ async fn bulk_data_arrives_intact_with_backpressure() {
     .await;
     assert!(sent.load(Ordering::SeqCst) < BYTES / 2);
     let mut all = Vec::with_capacity(BYTES);
-    timeout(TIMEOUT, stream.read_to_end(&mut all)).await.unwrap().unwrap();
+    timeout(TIMEOUT, stream.read_to_end(&mut all))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(all.len(), BYTES);
     assert!(all.iter().all(|byte| *byte == 7));
 }
@@ -467,22 +565,44 @@ async fn read_header(bytes: usize) -> SocketAddr {
 async fn a_task_gets_the_address_of_its_client_on_request() {
     let port = reserve_port();
     let (near, far) = two_nodes();
-    for (node, version) in
-        [(HERE, ProxyVersion::V1), (HERE, ProxyVersion::V2), (THERE, ProxyVersion::V1), (THERE, ProxyVersion::V2)]
-    {
+    for (node, version) in [
+        (HERE, ProxyVersion::V1),
+        (HERE, ProxyVersion::V2),
+        (THERE, ProxyVersion::V1),
+        (THERE, ProxyVersion::V2),
+    ] {
         publish(&near, port, &[]).await;
         let client = TcpSocket::new_v4().unwrap();
         client.bind(SocketAddr::new(LOCALHOST, 0)).unwrap();
-        let want = proxy_protocol::header(version, client.local_addr().unwrap(), SocketAddr::new(LOCALHOST, port));
-        let settings = PortSettings { proxy: Some(version), ..PortSettings::default() };
-        let route = Route { settings, ..route(&[(1, node, read_header(want.len()).await)]) };
-        far.apply(BTreeMap::from([(tcp(port), route.clone())]), BTreeMap::new());
+        let want = proxy_protocol::header(
+            version,
+            client.local_addr().unwrap(),
+            SocketAddr::new(LOCALHOST, port),
+        );
+        let settings = PortSettings {
+            proxy: Some(version),
+            ..PortSettings::default()
+        };
+        let route = Route {
+            settings,
+            ..route(&[(1, node, read_header(want.len()).await)])
+        };
+        far.apply(
+            BTreeMap::from([(tcp(port), route.clone())]),
+            BTreeMap::new(),
+        );
         near.apply(BTreeMap::from([(tcp(port), route)]), BTreeMap::new());
         // A client that connects before the route has a backend waits for one.
-        let mut stream = client.connect(SocketAddr::new(LOCALHOST, port)).await.unwrap();
+        let mut stream = client
+            .connect(SocketAddr::new(LOCALHOST, port))
+            .await
+            .unwrap();
         stream.write_all(b"!").await.unwrap();
         let mut got = vec![0; want.len() + 1];
-        timeout(TIMEOUT, stream.read_exact(&mut got)).await.unwrap().unwrap();
+        timeout(TIMEOUT, stream.read_exact(&mut got))
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(got, [&want[..], b"!"].concat(), "{version:?} on {node}");
     }
 }
@@ -495,10 +615,18 @@ async fn a_removed_backend_keeps_its_connections_and_gets_no_new_ones() {
     let ingress = ingress();
     publish(&ingress, port, &[(1, HERE, a.address)]).await;
     let (mut old, _) = connect(port).await.unwrap();
-    publish(&ingress, port, &[(1, HERE, a.address), (2, HERE, b.address)]).await;
+    publish(
+        &ingress,
+        port,
+        &[(1, HERE, a.address), (2, HERE, b.address)],
+    )
+    .await;
     echo(&mut old, b"unchanged").await;
     publish(&ingress, port, &[(2, HERE, b.address)]).await;
-    wait_for("route to move", || async { connect(port).await.unwrap().1 == b'b' }).await;
+    wait_for("route to move", || async {
+        connect(port).await.unwrap().1 == b'b'
+    })
+    .await;
     let served = a.served.load(Ordering::SeqCst);
     for _ in 0..30 {
         assert_eq!(connect(port).await.unwrap().1, b'b');
@@ -506,7 +634,10 @@ async fn a_removed_backend_keeps_its_connections_and_gets_no_new_ones() {
     assert_eq!(a.served.load(Ordering::SeqCst), served);
     echo(&mut old, b"draining").await;
     ingress.apply(BTreeMap::new(), BTreeMap::new());
-    wait_for("port closed", || async { TcpStream::connect((LOCALHOST, port)).await.is_err() }).await;
+    wait_for("port closed", || async {
+        TcpStream::connect((LOCALHOST, port)).await.is_err()
+    })
+    .await;
     echo(&mut old, b"port is gone").await;
 }
 
@@ -529,7 +660,11 @@ async fn the_table_may_change_under_load() {
         })
         .collect();
     for turn in 0.. {
-        let keep = if turn % 3 == 2 { &all[..] } else { &all[turn % 3..turn % 3 + 1] };
+        let keep = if turn % 3 == 2 {
+            &all[..]
+        } else {
+            &all[turn % 3..turn % 3 + 1]
+        };
         ingress.apply(BTreeMap::from([(tcp(port), route(keep))]), BTreeMap::new());
         tokio::task::yield_now().await;
         if clients.iter().all(JoinHandle::is_finished) {
@@ -548,11 +683,17 @@ async fn connections_beyond_the_bound_wait() {
     let port = reserve_port();
     let ingress = Ingress::spawn(config(HERE, 2), Arc::<Nodes>::default());
     publish(&ingress, port, &[(1, HERE, task.address)]).await;
-    wait_for("probe to end", || async { ingress.metrics().all.open.get() == 0 }).await;
+    wait_for("probe to end", || async {
+        ingress.metrics().all.open.get() == 0
+    })
+    .await;
     let (first, _) = connect(port).await.unwrap();
     let (_second, _) = connect(port).await.unwrap();
     let third = tokio::spawn(connect(port));
-    wait_for("accepting to pause", || async { ingress.metrics().paused.get() == 1 }).await;
+    wait_for("accepting to pause", || async {
+        ingress.metrics().paused.get() == 1
+    })
+    .await;
     assert_eq!(ingress.metrics().all.open.get(), 2);
     assert!(!third.is_finished());
     drop(first);
@@ -563,16 +704,29 @@ async fn connections_beyond_the_bound_wait() {
 async fn a_taken_port_is_reported_and_opened_once_it_is_free() {
     let task = EchoTask::start(b'a').await;
     let ingress = ingress();
-    let squatter = TcpListener::bind((LOCALHOST, reserve_port())).await.unwrap();
+    let squatter = TcpListener::bind((LOCALHOST, reserve_port()))
+        .await
+        .unwrap();
     let port = squatter.local_addr().unwrap().port();
-    ingress.apply(BTreeMap::from([(tcp(port), route(&[(1, HERE, task.address)]))]), BTreeMap::new());
+    ingress.apply(
+        BTreeMap::from([(tcp(port), route(&[(1, HERE, task.address)]))]),
+        BTreeMap::new(),
+    );
     let mut errors = ingress.port_errors();
-    let reported = timeout(TIMEOUT, errors.wait_for(|errors| errors.contains_key(&tcp(port)))).await.unwrap().unwrap()
-        [&tcp(port)]
+    let reported = timeout(
+        TIMEOUT,
+        errors.wait_for(|errors| errors.contains_key(&tcp(port))),
+    )
+    .await
+    .unwrap()
+    .unwrap()[&tcp(port)]
         .clone();
     assert!(reported.contains("in use"), "{reported}");
     drop(squatter);
-    timeout(TIMEOUT, errors.wait_for(BTreeMap::is_empty)).await.unwrap().unwrap();
+    timeout(TIMEOUT, errors.wait_for(BTreeMap::is_empty))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(connect(port).await.unwrap().1, b'a');
 }
 
@@ -580,13 +734,20 @@ async fn a_taken_port_is_reported_and_opened_once_it_is_free() {
 async fn a_port_is_opened_on_the_address_of_its_service_alone() {
     let task = EchoTask::start(b'a').await;
     let port = reserve_port();
-    let config = IngressConfig { publish_addr: None, ..config(HERE, CONNECTIONS_MAX) };
+    let config = IngressConfig {
+        publish_addr: None,
+        ..config(HERE, CONNECTIONS_MAX)
+    };
     let ingress = Ingress::spawn(config, Arc::<Nodes>::default());
     let on = |address: &str| Route {
-        settings: PortSettings { address: Some(address.parse().unwrap()), ..PortSettings::default() },
+        settings: PortSettings {
+            address: Some(address.parse().unwrap()),
+            ..PortSettings::default()
+        },
         ..route(&[(1, HERE, task.address)])
     };
-    let apply = |address: &str| ingress.apply(BTreeMap::from([(tcp(port), on(address))]), BTreeMap::new());
+    let apply =
+        |address: &str| ingress.apply(BTreeMap::from([(tcp(port), on(address))]), BTreeMap::new());
     let answers = |address: &str| {
         let address: IpAddr = address.parse().unwrap();
         async move { TcpStream::connect((address, port)).await.is_ok() }
@@ -599,7 +760,11 @@ async fn a_port_is_opened_on_the_address_of_its_service_alone() {
     assert!(!answers("127.0.0.7").await);
     let mut errors = ingress.port_errors();
     apply("192.0.2.1"); // TEST-NET-1, which no machine has
-    let reported = timeout(TIMEOUT, errors.wait_for(|errors| !errors.is_empty())).await.unwrap().unwrap().clone();
+    let reported = timeout(TIMEOUT, errors.wait_for(|errors| !errors.is_empty()))
+        .await
+        .unwrap()
+        .unwrap()
+        .clone();
     assert!(reported[&tcp(port)].contains("192.0.2.1: "), "{reported:?}");
     apply("127.0.0.7");
     wait_for("the first address again", || answers("127.0.0.7")).await;
@@ -619,7 +784,11 @@ fn a_node_that_publishes_on_one_address_opens_no_other() {
         (Some("10.0.0.1"), Some("0.0.0.0"), Err(())),
     ] {
         let got = listener::listen_address(own.map(ip), wanted.map(ip)).map_err(drop);
-        assert_eq!(got, want.map(|address: Option<&str>| address.map(ip)), "{own:?} {wanted:?}");
+        assert_eq!(
+            got,
+            want.map(|address: Option<&str>| address.map(ip)),
+            "{own:?} {wanted:?}"
+        );
     }
 }
 
@@ -634,9 +803,15 @@ async fn a_host_port_leads_to_the_local_task_alone() {
     let far = ingress.clone();
     tokio::spawn(async move { far.serve_tunnel(far_end, std::future::pending()).await });
     let result = tunnel::request(&mut near_end, TaskId::default(), task.address.port()).await;
-    assert!(matches!(result, Err(TunnelError::Refused(tunnel::Refusal::NoSuchTask))));
+    assert!(matches!(
+        result,
+        Err(TunnelError::Refused(tunnel::Refusal::NoSuchTask))
+    ));
     ingress.apply(BTreeMap::new(), BTreeMap::new());
-    wait_for("port closed", || async { TcpStream::connect((LOCALHOST, port)).await.is_err() }).await;
+    wait_for("port closed", || async {
+        TcpStream::connect((LOCALHOST, port)).await.is_err()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -646,5 +821,8 @@ async fn ports_close_with_the_last_handle() {
     let ingress = ingress();
     publish(&ingress, port, &[(1, HERE, task.address)]).await;
     drop(ingress);
-    wait_for("port closed", || async { TcpStream::connect((LOCALHOST, port)).await.is_err() }).await;
+    wait_for("port closed", || async {
+        TcpStream::connect((LOCALHOST, port)).await.is_err()
+    })
+    .await;
 }

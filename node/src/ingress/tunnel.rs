@@ -109,8 +109,14 @@ where
     };
     confirm(&mut stream).await?;
     // Not counted here, as the near node counts the connection's bytes.
-    relay::relay(task, relay::Party::Task, stream, (|_| {}, |_| {}), relay::either(gone, connection.task_exited()))
-        .await?;
+    relay::relay(
+        task,
+        relay::Party::Task,
+        stream,
+        (|_| {}, |_| {}),
+        relay::either(gone, connection.task_exited()),
+    )
+    .await?;
     Ok(())
 }
 
@@ -119,7 +125,9 @@ pub(super) async fn read_request<S: AsyncRead + Unpin, T>(
     stream: &mut S,
     resolve: impl Fn(TaskId, u16) -> Option<T>,
 ) -> Result<Option<T>, TunnelError> {
-    let request: Request = timeout(REQUEST_TIMEOUT, receive(stream)).await.map_err(|_| TunnelError::TimedOut)??;
+    let request: Request = timeout(REQUEST_TIMEOUT, receive(stream))
+        .await
+        .map_err(|_| TunnelError::TimedOut)??;
     Ok(resolve(request.task, request.port))
 }
 
@@ -129,7 +137,9 @@ pub(super) async fn confirm<S: AsyncWrite + Unpin>(stream: &mut S) -> io::Result
 }
 
 /// Refuses a tunnel because this node serves too many.
-pub(super) async fn refuse_busy<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S) -> Result<(), TunnelError> {
+pub(super) async fn refuse_busy<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: &mut S,
+) -> Result<(), TunnelError> {
     refuse(stream, Refusal::Busy).await
 }
 
@@ -143,7 +153,9 @@ pub(super) async fn refuse<S: AsyncRead + AsyncWrite + Unpin>(
     };
     match timeout(REQUEST_TIMEOUT, answer).await {
         Err(_) => Err(TunnelError::TimedOut),
-        Ok(result) => result.map_err(TunnelError::Io).and(Err(TunnelError::Refused(refusal))),
+        Ok(result) => result
+            .map_err(TunnelError::Io)
+            .and(Err(TunnelError::Refused(refusal))),
     }
 }
 
@@ -156,7 +168,9 @@ async fn send<S: AsyncWrite + Unpin>(stream: &mut S, message: &impl Serialize) -
     stream.flush().await
 }
 
-async fn receive<S: AsyncRead + Unpin, T: DeserializeOwned>(stream: &mut S) -> Result<T, TunnelError> {
+async fn receive<S: AsyncRead + Unpin, T: DeserializeOwned>(
+    stream: &mut S,
+) -> Result<T, TunnelError> {
     let length = usize::from(stream.read_u16().await?);
     if length > MESSAGE_BYTES_MAX {
         return Err(CodecError::TooLarge { bytes: length }.into());
@@ -184,8 +198,12 @@ mod tests {
         ] {
             let (mut near, far) = tokio::io::duplex(64);
             near.write_all(bytes).await.unwrap();
-            let error = serve_tunnel(far, nowhere, std::future::pending()).await.unwrap_err();
-            let source = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
+            let error = serve_tunnel(far, nowhere, std::future::pending())
+                .await
+                .unwrap_err();
+            let source = std::error::Error::source(&error)
+                .map(ToString::to_string)
+                .unwrap_or_default();
             assert!(source.contains(want), "{bytes:?}: {error}: {source}");
         }
     }
@@ -193,6 +211,9 @@ mod tests {
     #[tokio::test]
     async fn a_silent_stream_is_dropped() {
         let (_near, far) = tokio::io::duplex(64);
-        assert!(matches!(serve_tunnel(far, nowhere, std::future::pending()).await, Err(TunnelError::TimedOut)));
+        assert!(matches!(
+            serve_tunnel(far, nowhere, std::future::pending()).await,
+            Err(TunnelError::TimedOut)
+        ));
     }
 }

@@ -31,8 +31,16 @@ async fn receive(shared: Arc<Shared>, port: Arc<Port>) {
         match socket.receive(&mut buffer).await {
             // Such a client cannot be answered, as nothing can be sent to port 0.
             Ok(Received { client, .. }) if client.port() == 0 => {}
-            Ok(Received { bytes, client, local }) => {
-                let key = FlowKey { port: port.published.number, client, local };
+            Ok(Received {
+                bytes,
+                client,
+                local,
+            }) => {
+                let key = FlowKey {
+                    port: port.published.number,
+                    client,
+                    local,
+                };
                 forward(&shared, &port, &socket, key, &buffer[..bytes]);
             }
             Err(error) => {
@@ -45,7 +53,13 @@ async fn receive(shared: Arc<Shared>, port: Arc<Port>) {
 }
 
 /// Forwards a client's datagram without blocking. It is dropped if a queue is full.
-fn forward(shared: &Arc<Shared>, port: &Arc<Port>, socket: &Arc<PortSocket>, key: FlowKey, datagram: &[u8]) {
+fn forward(
+    shared: &Arc<Shared>,
+    port: &Arc<Port>,
+    socket: &Arc<PortSocket>,
+    key: FlowKey,
+    datagram: &[u8],
+) {
     let mut tried = BTreeSet::new();
     // The loop ends, because each further round has one backend fewer to try.
     loop {
@@ -53,7 +67,13 @@ fn forward(shared: &Arc<Shared>, port: &Arc<Port>, socket: &Arc<PortSocket>, key
         let sent = shared
             .flows()
             .sent(&key, |task| port.keeps_flow(task, now), now)
-            .map(|(id, upstream)| (id, upstream.task(), upstream.send(shared, key.client.ip(), datagram)));
+            .map(|(id, upstream)| {
+                (
+                    id,
+                    upstream.task(),
+                    upstream.send(shared, key.client.ip(), datagram),
+                )
+            });
         let (id, task, sent) = match sent {
             Some(sent) => sent,
             None => match start_flow(shared, port, socket, key, &mut tried, datagram) {
@@ -65,7 +85,11 @@ fn forward(shared: &Arc<Shared>, port: &Arc<Port>, socket: &Arc<PortSocket>, key
             },
         };
         match sent {
-            Ok(true) => return port.metrics.add(|port| &port.bytes_in, datagram.len() as u64),
+            Ok(true) => {
+                return port
+                    .metrics
+                    .add(|port| &port.bytes_in, datagram.len() as u64);
+            }
             Ok(false) => return shared.metrics.datagrams_dropped.add(1),
             Err(error) => {
                 tried.insert(task);

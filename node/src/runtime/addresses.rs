@@ -65,19 +65,28 @@ fn choose_on(
 ) -> Result<Addresses, String> {
     let previous = resolved(settings).filter(|_| is_member);
     // A member whose DHCP lease is late must not move to IPv6, which the others may lack.
-    machine.route.take_if(|ip| ip.is_ipv6() && previous.is_some_and(|previous| previous.advertised.is_ipv4()));
-    Addresses::choose(&given(settings, config), config, &machine).or_else(|error| previous.ok_or(error))
+    machine.route.take_if(|ip| {
+        ip.is_ipv6() && previous.is_some_and(|previous| previous.advertised.is_ipv4())
+    });
+    Addresses::choose(&given(settings, config), config, &machine)
+        .or_else(|error| previous.ok_or(error))
 }
 
 /// Returns provisional addresses for a node that is in no cluster yet. They need not be reachable.
 pub(super) fn provisional(config: &Config, settings: &BTreeMap<String, String>) -> Addresses {
-    let none = Addresses { listen: config.listen_addr, advertised: config.listen_addr };
+    let none = Addresses {
+        listen: config.listen_addr,
+        advertised: config.listen_addr,
+    };
     choose(config, settings, true).unwrap_or(none)
 }
 
 fn resolved(settings: &BTreeMap<String, String>) -> Option<Addresses> {
     let (listen, advertised) = settings.get(RESOLVED)?.split_once(' ')?;
-    Some(Addresses { listen: listen.parse().ok()?, advertised: advertised.parse().ok()? })
+    Some(Addresses {
+        listen: listen.parse().ok()?,
+        advertised: advertised.parse().ok()?,
+    })
 }
 
 fn given(settings: &BTreeMap<String, String>, config: &Config) -> AddressOptions {
@@ -85,21 +94,33 @@ fn given(settings: &BTreeMap<String, String>, config: &Config) -> AddressOptions
         return AddressOptions::default();
     }
     let text = |name| settings.get(name).cloned().unwrap_or_default();
-    AddressOptions { listen: text(LISTEN), advertise: text(ADVERTISE) }
+    AddressOptions {
+        listen: text(LISTEN),
+        advertise: text(ADVERTISE),
+    }
 }
 
 fn flags(config: &Config) -> String {
-    let advertise = config.advertise_addr.map(|address| (address.ip, address.port));
+    let advertise = config
+        .advertise_addr
+        .map(|address| (address.ip, address.port));
     format!("{} {advertise:?}", config.listen_addr)
 }
 
 impl Daemon {
     /// Chooses the addresses for a membership that is about to begin.
-    pub(super) fn choose_addresses(&mut self, given: AddressOptions) -> Result<(), MembershipError> {
+    pub(super) fn choose_addresses(
+        &mut self,
+        given: AddressOptions,
+    ) -> Result<(), MembershipError> {
         let chosen = Addresses::choose(&given, &self.config, &machine::addresses());
         self.addresses = chosen.map_err(MembershipError::Invalid)?;
         let AddressOptions { listen, advertise } = given;
-        for (name, text) in [(LISTEN, listen), (ADVERTISE, advertise), (FLAGS, flags(&self.config))] {
+        for (name, text) in [
+            (LISTEN, listen),
+            (ADVERTISE, advertise),
+            (FLAGS, flags(&self.config)),
+        ] {
             self.settings.insert(name.to_owned(), text);
         }
         Ok(())
@@ -131,7 +152,11 @@ impl Daemon {
             let status = member.control().local_status().clone();
             let address = Some(self.addresses.advertised);
             let ranges = machine.ranges;
-            member.handle(Event::Status(Box::new(NodeStatus { address, ranges, ..status })));
+            member.handle(Event::Status(Box::new(NodeStatus {
+                address,
+                ranges,
+                ..status
+            })));
         }
     }
 
@@ -139,7 +164,12 @@ impl Daemon {
     pub(super) async fn store_addresses(&mut self) {
         let Addresses { listen, advertised } = self.addresses;
         let ip = advertised.ip();
-        if !ip.is_loopback() && !machine::addresses().interfaces.iter().any(|(_, own)| *own == ip) {
+        if !ip.is_loopback()
+            && !machine::addresses()
+                .interfaces
+                .iter()
+                .any(|(_, own)| *own == ip)
+        {
             tracing::warn!(%advertised, "no interface has the advertised address; make sure that it is forwarded to this node");
         }
         let resolved = format!("{listen} {advertised}");
@@ -147,7 +177,10 @@ impl Daemon {
             return;
         }
         self.settings.insert(RESOLVED.to_owned(), resolved);
-        let batch = Batch { settings: self.settings.clone(), ..Batch::default() };
+        let batch = Batch {
+            settings: self.settings.clone(),
+            ..Batch::default()
+        };
         if let Err(error) = self.disk.write(batch).await {
             tracing::warn!(%error, "failed to store this node's addresses");
         }
@@ -174,9 +207,13 @@ mod tests {
             ("0.0.0.0:2377 [fd00::5]:2377", "[fd00::6]:2377"),
             ("0.0.0.0:2377 10.0.0.9:2377", "10.0.0.9:2377"),
         ] {
-            let machine = Machine { route: "fd00::6".parse().ok(), ..Machine::default() };
+            let machine = Machine {
+                route: "fd00::6".parse().ok(),
+                ..Machine::default()
+            };
             let settings = BTreeMap::from([(RESOLVED.to_owned(), previous.to_owned())]);
-            let chosen = choose_on(machine, &Config::parse_from(["shoald"]), &settings, true).unwrap();
+            let chosen =
+                choose_on(machine, &Config::parse_from(["shoald"]), &settings, true).unwrap();
             assert_eq!(chosen.advertised.to_string(), want);
         }
     }
@@ -192,12 +229,27 @@ mod tests {
             setting(RESOLVED, "0.0.0.0:7000 10.0.0.9:7000"),
         ]);
         let at_start = |settings: &BTreeMap<String, String>, flags: &[&str]| {
-            let addresses = choose(&Config::parse_from([&["shoald"], flags].concat()), settings, true).unwrap();
+            let addresses = choose(
+                &Config::parse_from([&["shoald"], flags].concat()),
+                settings,
+                true,
+            )
+            .unwrap();
             format!("{} {}", addresses.listen, addresses.advertised)
         };
         assert_eq!(at_start(&settings, &[]), "0.0.0.0:7000 127.0.0.1:7000");
-        assert_eq!(at_start(&settings, &["--listen-addr=127.0.0.2:8000"]), "127.0.0.2:8000 127.0.0.2:8000");
-        let gone = settings.into_iter().chain([setting(ADVERTISE, "an-interface-that-is-gone")]).collect();
-        assert_eq!(at_start(&gone, &[]), "0.0.0.0:7000 10.0.0.9:7000", "where it was before");
+        assert_eq!(
+            at_start(&settings, &["--listen-addr=127.0.0.2:8000"]),
+            "127.0.0.2:8000 127.0.0.2:8000"
+        );
+        let gone = settings
+            .into_iter()
+            .chain([setting(ADVERTISE, "an-interface-that-is-gone")])
+            .collect();
+        assert_eq!(
+            at_start(&gone, &[]),
+            "0.0.0.0:7000 10.0.0.9:7000",
+            "where it was before"
+        );
     }
 }

@@ -58,7 +58,11 @@ pub(super) fn spawn(event_loop: LoopHandle, backend: Arc<NodeBackend>) {
         let mut holder = Holder::default();
         let mut quorum = QuorumAlert::default();
         loop {
-            let round = event_loop.read_member(|member| Ok(Round::read(member))).await.ok().flatten();
+            let round = event_loop
+                .read_member(|member| Ok(Round::read(member)))
+                .await
+                .ok()
+                .flatten();
             match &round {
                 Some(round) if round.is_holder => holder.run(round, &event_loop, &backend).await,
                 Some(_) | None => holder = Holder::default(),
@@ -67,7 +71,10 @@ pub(super) fn spawn(event_loop: LoopHandle, backend: Arc<NodeBackend>) {
                 Some(round) if round.webhook.is_some() => quorum.run(round, &backend).await,
                 Some(_) | None => quorum = QuorumAlert::default(),
             }
-            tokio::time::sleep(alerts::interval(round.map_or(DELAY_DEFAULT, |round| round.delay))).await;
+            tokio::time::sleep(alerts::interval(
+                round.map_or(DELAY_DEFAULT, |round| round.delay),
+            ))
+            .await;
         }
     });
 }
@@ -76,32 +83,50 @@ impl Round {
     /// Returns `None` on a worker.
     fn read(member: &Member) -> Option<Self> {
         let control = member.control();
-        let cluster = control.store().cluster().filter(|_| control.role() == Role::Manager)?;
+        let cluster = control
+            .store()
+            .cluster()
+            .filter(|_| control.role() == Role::Manager)?;
         let settings = cluster.shown();
         let now = clock::now().time;
         let mut voters = control.leases().voters().members.iter().copied();
         let first = voters.find(|voter| control.nodes().health(*voter) == Health::Alive);
         Some(Self {
             cluster: cluster.id,
-            webhook: settings.alert_webhook.map(|secret| Endpoint::read(member, secret)),
-            heartbeat: settings.alert_heartbeat.map(|secret| Endpoint::read(member, secret)),
-            delay: if settings.alert_delay == 0 { DELAY_DEFAULT } else { Duration::from_nanos(settings.alert_delay) },
+            webhook: settings
+                .alert_webhook
+                .map(|secret| Endpoint::read(member, secret)),
+            heartbeat: settings
+                .alert_heartbeat
+                .map(|secret| Endpoint::read(member, secret)),
+            delay: if settings.alert_delay == 0 {
+                DELAY_DEFAULT
+            } else {
+                Duration::from_nanos(settings.alert_delay)
+            },
             stored: control.store().alerts().cloned().unwrap_or_default(),
             is_holder: control.writable_epoch(LeaseId::CATALOG, now).is_some(),
-            reports_lost_quorum: (!control.has_quorum(now)).then(|| first.is_none_or(|first| first == control.me())),
+            reports_lost_quorum: (!control.has_quorum(now))
+                .then(|| first.is_none_or(|first| first == control.me())),
         })
     }
 
     /// Returns false if another holder has stored alerts since this round began, as it may while a call hangs.
     async fn is_current(&self, event_loop: &LoopHandle) -> bool {
-        let stored = event_loop.read_control(|control, _| control?.store().alerts().cloned()).await;
+        let stored = event_loop
+            .read_control(|control, _| control?.store().alerts().cloned())
+            .await;
         stored.is_ok_and(|stored| stored.unwrap_or_default() == self.stored)
     }
 
     /// Sends a message. Without a webhook it counts as delivered, since its alerts still have to stop the heartbeat.
     async fn deliver(&self, message: Message, alerter: &mut Alerter, alerts: &mut Alerts) {
         let result = match &self.webhook {
-            Some(webhook) => webhook.post(&format!("{}(shoal cluster {})", message.text, self.cluster)).await,
+            Some(webhook) => {
+                webhook
+                    .post(&format!("{}(shoal cluster {})", message.text, self.cluster))
+                    .await
+            }
             None => Ok(()),
         };
         match &result {
@@ -119,24 +144,37 @@ impl Holder {
         let is_enabled = round.webhook.is_some() || round.heartbeat.is_some();
         if alerts.webhook != webhook || !is_enabled {
             // Another webhook has heard nothing yet.
-            alerts = Alerts { webhook, ..Alerts::default() };
+            alerts = Alerts {
+                webhook,
+                ..Alerts::default()
+            };
             *self = Self::default();
         }
-        if is_enabled && let Some(problems) = problems::of_cluster(event_loop, backend, &mut self.local, &alerts).await
+        if is_enabled
+            && let Some(problems) =
+                problems::of_cluster(event_loop, backend, &mut self.local, &alerts).await
         {
-            let due = self.alerter.observe(problems, &mut alerts, round.delay, clock::now().time);
+            let due = self
+                .alerter
+                .observe(problems, &mut alerts, round.delay, clock::now().time);
             if let Some(message) = due.message {
                 round.deliver(message, &mut self.alerter, &mut alerts).await;
             }
             match &round.heartbeat {
-                Some(heartbeat) if due.heartbeat => alerts.heartbeat_error = heartbeat.get().await.err(),
+                Some(heartbeat) if due.heartbeat => {
+                    alerts.heartbeat_error = heartbeat.get().await.err()
+                }
                 Some(_) => {}
                 None => alerts.heartbeat_error = None,
             }
         }
         if alerts != round.stored
             && round.is_current(event_loop).await
-            && let Err(error) = backend.write(Write::RecordAlerts { alerts: alerts.clone() }).await
+            && let Err(error) = backend
+                .write(Write::RecordAlerts {
+                    alerts: alerts.clone(),
+                })
+                .await
         {
             tracing::warn!(%error, "failed to store which alerts were sent; retrying");
             self.unsaved = Some(alerts);
@@ -147,11 +185,22 @@ impl Holder {
 impl QuorumAlert {
     async fn run(&mut self, round: &Round, backend: &NodeBackend) {
         // The node that has reported the loss also reports its end, even if an earlier voter has returned meanwhile.
-        let is_lost = round.reports_lost_quorum.is_some_and(|is_first| is_first || !self.alerts.firing.is_empty());
-        let problems = if is_lost { problems::of_quorum(backend).await } else { Vec::new() };
-        if let Some(message) = self.alerter.observe(problems, &mut self.alerts, round.delay, clock::now().time).message
+        let is_lost = round
+            .reports_lost_quorum
+            .is_some_and(|is_first| is_first || !self.alerts.firing.is_empty());
+        let problems = if is_lost {
+            problems::of_quorum(backend).await
+        } else {
+            Vec::new()
+        };
+        if let Some(message) = self
+            .alerter
+            .observe(problems, &mut self.alerts, round.delay, clock::now().time)
+            .message
         {
-            round.deliver(message, &mut self.alerter, &mut self.alerts).await;
+            round
+                .deliver(message, &mut self.alerter, &mut self.alerts)
+                .await;
         }
     }
 }

@@ -40,7 +40,12 @@ pub(super) async fn serve(
         let router = router.clone();
         let shutdown = shutdown.clone();
         servers.push(tokio::spawn(async move {
-            let Some(socket) = shutdown.run_until_cancelled(retry_until_open(first, open)).await else { return };
+            let Some(socket) = shutdown
+                .run_until_cancelled(retry_until_open(first, open))
+                .await
+            else {
+                return;
+            };
             socket.serve(router, shutdown.cancelled_owned()).await;
         }));
     }
@@ -53,15 +58,25 @@ pub(super) async fn serve(
         let router = router.clone();
         let shutdown = shutdown.clone();
         servers.push(tokio::spawn(async move {
-            let Some(socket) = shutdown.run_until_cancelled(retry_until_open(first, open)).await else { return };
-            socket.serve_metrics(router, shutdown.cancelled_owned()).await;
+            let Some(socket) = shutdown
+                .run_until_cancelled(retry_until_open(first, open))
+                .await
+            else {
+                return;
+            };
+            socket
+                .serve_metrics(router, shutdown.cancelled_owned())
+                .await;
         }));
     }
     Ok(servers)
 }
 
 /// Returns the socket of the first attempt or, if that failed, of the first later one that succeeds.
-async fn retry_until_open<T, E: Display>(first: Result<T, E>, open: impl AsyncFn() -> Result<T, E>) -> T {
+async fn retry_until_open<T, E: Display>(
+    first: Result<T, E>,
+    open: impl AsyncFn() -> Result<T, E>,
+) -> T {
     let mut attempt = first;
     let mut warnings = ThrottledLog::default();
     loop {

@@ -11,9 +11,9 @@ use axum::response::Response;
 use shoal_api::snapshot::source::Source;
 use shoal_api::snapshot::status::{LeaseFacts, LinkFacts, NodeFacts, StatusFacts};
 use shoal_api::{
-    AddressReservation, ApiError, ClusterUpdate, DockerProxy, EventBus, InitOptions, JoinOptions, LocalBackend,
-    LogLines, LogsBackend, ProxyBackend, ShoalBackend, Snapshot, SnapshotBackend, SnapshotQuery, StatusReport,
-    SwarmBackend, SystemBackend,
+    AddressReservation, ApiError, ClusterUpdate, DockerProxy, EventBus, InitOptions, JoinOptions,
+    LocalBackend, LogLines, LogsBackend, ProxyBackend, ShoalBackend, Snapshot, SnapshotBackend,
+    SnapshotQuery, StatusReport, SwarmBackend, SystemBackend,
 };
 use shoal_containers::driver::container_manager::ContainerManager;
 use shoal_containers::driver::exec::{ExecProcess, Program};
@@ -31,7 +31,9 @@ use shoal_control::renewal::Validity;
 use shoal_control::standby::promotion::PlannedPromotion;
 use shoal_control::standby::{Facts, health, promotion};
 use shoal_identity::{Backup, Purpose, UnlockKey};
-use shoal_protocol::docker_api::{ContainerStats, JoinTokens, PeerLink, RebalanceStatus, TaskReachability};
+use shoal_protocol::docker_api::{
+    ContainerStats, JoinTokens, PeerLink, RebalanceStatus, TaskReachability,
+};
 use shoal_protocol::http::{HttpRoute, RenewRequest};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::object::Sealed;
@@ -83,7 +85,12 @@ impl NodeBackend {
         engine: Arc<OnceLock<Arc<DockerProxy>>>,
         events: Arc<EventBus>,
     ) -> Self {
-        Self { event_loop, own, engine, events }
+        Self {
+            event_loop,
+            own,
+            engine,
+            events,
+        }
     }
 
     /// Runs a function on the state of the decisions. Fails outside a cluster.
@@ -91,12 +98,18 @@ impl NodeBackend {
         &self,
         look: impl FnOnce(&Control, Now) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
-        let seen = self.event_loop.read_control(move |control, now| control.map(|control| look(control, now))).await;
+        let seen = self
+            .event_loop
+            .read_control(move |control, now| control.map(|control| look(control, now)))
+            .await;
         seen.map_err(ended)?.ok_or_else(ApiError::not_in_cluster)
     }
 
     async fn shells(&self) -> Result<Shells, ApiError> {
-        Ok(self.event_loop.read_member(|member| Ok(member.shells())).await?)
+        Ok(self
+            .event_loop
+            .read_member(|member| Ok(member.shells()))
+            .await?)
     }
 
     /// Returns the driver of the containers; `None` outside a cluster.
@@ -108,7 +121,11 @@ impl NodeBackend {
         &self,
         command: impl FnOnce(oneshot::Sender<Result<T, MembershipError>>) -> Command,
     ) -> Result<T, ApiError> {
-        self.event_loop.request(command).await.map_err(ended)?.map_err(|error| membership_error(&error))
+        self.event_loop
+            .request(command)
+            .await
+            .map_err(ended)?
+            .map_err(|error| membership_error(&error))
     }
 }
 
@@ -123,9 +140,10 @@ pub(super) fn ended(error: LoopEnded) -> ApiError {
 fn membership_error(error: &MembershipError) -> ApiError {
     match error {
         // Docker answers these errors with status 503.
-        MembershipError::Member | MembershipError::NotMember | MembershipError::Manager | MembershipError::Locked => {
-            ApiError::unavailable(error.to_string())
-        }
+        MembershipError::Member
+        | MembershipError::NotMember
+        | MembershipError::Manager
+        | MembershipError::Locked => ApiError::unavailable(error.to_string()),
         MembershipError::NotLocked => ApiError::new(StatusCode::CONFLICT, error.to_string()),
         MembershipError::WrongKey => ApiError::new(StatusCode::UNAUTHORIZED, error.to_string()),
         MembershipError::Invalid(text) => ApiError::invalid(text.clone()),
@@ -139,7 +157,10 @@ fn snapshot(control: &Control, want: &SnapshotQuery) -> Snapshot {
         store: control.store(),
         me: control.me(),
         role: control.role(),
-        leader: control.leases().holder(LeaseId::CATALOG).map(|(holder, _)| holder),
+        leader: control
+            .leases()
+            .holder(LeaseId::CATALOG)
+            .map(|(holder, _)| holder),
         rotating: control.is_rotation_under_way(),
         state: &state,
     };
@@ -154,7 +175,9 @@ fn status(
     now: Now,
 ) -> StatusReport {
     let store = control.store();
-    let lifetime = store.cluster().map_or(CERTIFICATE_DEFAULT, |cluster| cluster.settings.certificate());
+    let lifetime = store.cluster().map_or(CERTIFICATE_DEFAULT, |cluster| {
+        cluster.settings.certificate()
+    });
     StatusReport::new(&StatusFacts {
         cluster: store.cluster().map(|cluster| cluster.id),
         me: control.me(),
@@ -179,7 +202,12 @@ fn status(
             .collect(),
         level: store.level(),
         quarantined: store.quarantined().len(),
-        failures: control.findings().problems.into_iter().chain(problems).collect(),
+        failures: control
+            .findings()
+            .problems
+            .into_iter()
+            .chain(problems)
+            .collect(),
         notes,
         certificate: Validity { expires, lifetime },
         now: now.wall,
@@ -211,7 +239,8 @@ impl SystemBackend for NodeBackend {
 #[async_trait]
 impl SnapshotBackend for NodeBackend {
     async fn snapshot(&self, want: SnapshotQuery) -> Result<Snapshot, ApiError> {
-        self.read_control(move |control, _| snapshot(control, &want)).await
+        self.read_control(move |control, _| snapshot(control, &want))
+            .await
     }
 
     async fn watch_changes(&self) -> Result<watch::Receiver<()>, ApiError> {
@@ -220,8 +249,14 @@ impl SnapshotBackend for NodeBackend {
 
     async fn status(&self) -> Result<StatusReport, ApiError> {
         let shells = self.shells().await?;
-        let failure = shells.disk.failure().and_then(|failure| failure.warning(self.now()));
-        let obstacle = shells.driver.host_problem().map(|why| format!("no container can start on this node: {why}"));
+        let failure = shells
+            .disk
+            .failure()
+            .and_then(|failure| failure.warning(self.now()));
+        let obstacle = shells
+            .driver
+            .host_problem()
+            .map(|why| format!("no container can start on this node: {why}"));
         let mut shells_say = Findings::default();
         shells_say.local("store", failure);
         shells_say.local("slow-disk", shells.disk.metrics().slow_disk_warning());
@@ -230,13 +265,29 @@ impl SnapshotBackend for NodeBackend {
         shells_say.notes.extend(shells.driver.limitation());
         let certificate = *shells.certificate.borrow();
         let peers = shells.transport.peers();
-        let links = self.event_loop.read_member(|member| Ok(member.link_findings())).await?;
+        let links = self
+            .event_loop
+            .read_member(|member| Ok(member.link_findings()))
+            .await?;
         self.read_control(move |control, now| {
             let link = |peer: PeerInfo| {
                 let patience = control.nodes().patience(peer.node, now.time);
-                (peer.node, LinkFacts { address: peer.remote, round_trip: peer.round_trip, patience })
+                (
+                    peer.node,
+                    LinkFacts {
+                        address: peer.remote,
+                        round_trip: peer.round_trip,
+                        patience,
+                    },
+                )
             };
-            let report = status(control, &peers.into_iter().map(link).collect(), shells_say, certificate, now);
+            let report = status(
+                control,
+                &peers.into_iter().map(link).collect(),
+                shells_say,
+                certificate,
+                now,
+            );
             let mut findings = links;
             control.check_services(now, &mut findings);
             if let Some(message) = control.overdue_rotation(now.time) {
@@ -244,10 +295,19 @@ impl SnapshotBackend for NodeBackend {
             }
             let health = |node| control.nodes().health(node);
             paths::notes::check(control.store(), health, &mut findings);
-            let routes = http::status::check(control.store(), health, control.cluster_time(now), &mut findings);
+            let routes = http::status::check(
+                control.store(),
+                health,
+                control.cluster_time(now),
+                &mut findings,
+            );
             let check = |facts: Facts<'_>| health::check(facts, now.wall, &mut findings);
             let standbys = with_facts(control.store(), control.nodes(), now.time, check);
-            let report = StatusReport { routes, standbys, ..report };
+            let report = StatusReport {
+                routes,
+                standbys,
+                ..report
+            };
             report.with(findings)
         })
         .await
@@ -268,15 +328,25 @@ impl ProxyBackend for NodeBackend {
 #[async_trait]
 impl SwarmBackend for NodeBackend {
     async fn write(&self, write: Write) -> Result<Written, WriteError> {
-        self.event_loop.call_member(|member, reply| member.write(write, reply)).await
+        self.event_loop
+            .call_member(|member, reply| member.write(write, reply))
+            .await
     }
 
     async fn seal(&self, purpose: Purpose, data: Zeroizing<Vec<u8>>) -> Result<Sealed, WriteError> {
-        self.event_loop.read_member(move |member| member.seal(purpose, &data)).await
+        self.event_loop
+            .read_member(move |member| member.seal(purpose, &data))
+            .await
     }
 
-    async fn secret_equals(&self, id: ObjectId, data: Zeroizing<Vec<u8>>) -> Result<bool, WriteError> {
-        self.event_loop.read_member(move |member| member.secret_equals(id, &data)).await
+    async fn secret_equals(
+        &self,
+        id: ObjectId,
+        data: Zeroizing<Vec<u8>>,
+    ) -> Result<bool, WriteError> {
+        self.event_loop
+            .read_member(move |member| member.secret_equals(id, &data))
+            .await
     }
 
     async fn init(&self, founding: InitOptions) -> Result<(), ApiError> {
@@ -305,20 +375,28 @@ impl SwarmBackend for NodeBackend {
     }
 
     async fn rotate(&self, what: ClusterUpdate, version: u64) -> Result<Written, WriteError> {
-        self.event_loop.call_member(move |member, reply| member.rotate(&what, version, reply)).await
+        self.event_loop
+            .call_member(move |member, reply| member.rotate(&what, version, reply))
+            .await
     }
 }
 
 #[async_trait]
 impl LocalBackend for NodeBackend {
     async fn inventory(&self) -> Result<Arc<dyn Inventory>, ApiError> {
-        let Some(driver) = self.driver().await else { return Ok(self.own.storage.get().await?) };
-        driver.inventory().ok_or_else(|| ApiError::unsupported("looking at containers with this node's driver"))
+        let Some(driver) = self.driver().await else {
+            return Ok(self.own.storage.get().await?);
+        };
+        driver
+            .inventory()
+            .ok_or_else(|| ApiError::unsupported("looking at containers with this node's driver"))
     }
 
     async fn container_manager(&self) -> Result<Arc<dyn ContainerManager>, ApiError> {
         let driver = self.driver().await.ok_or_else(ApiError::not_in_cluster)?;
-        driver.container_manager().ok_or_else(|| ApiError::unsupported("keeping containers with this node's driver"))
+        driver
+            .container_manager()
+            .ok_or_else(|| ApiError::unsupported("keeping containers with this node's driver"))
     }
 
     async fn execute(&self, task: TaskId, program: &Program) -> Result<ExecProcess, DriverError> {
@@ -340,7 +418,11 @@ impl LocalBackend for NodeBackend {
     }
 
     async fn remove_container(&self, task: TaskId) -> Result<(), DriverError> {
-        self.driver().await.ok_or(DriverError::NoSuchTask(task))?.remove(task).await
+        self.driver()
+            .await
+            .ok_or(DriverError::NoSuchTask(task))?
+            .remove(task)
+            .await
     }
 
     async fn images(&self) -> Result<Vec<ImageInfo>, DriverError> {
@@ -350,17 +432,34 @@ impl LocalBackend for NodeBackend {
         }
     }
 
-    async fn load_image(&self, mut archive: Box<dyn AsyncRead + Send + Unpin>) -> Result<Vec<String>, DriverError> {
+    async fn load_image(
+        &self,
+        mut archive: Box<dyn AsyncRead + Send + Unpin>,
+    ) -> Result<Vec<String>, DriverError> {
         match self.driver().await {
             Some(driver) => driver.load_image(archive.as_mut()).await,
-            None => self.own.storage.get().await?.load_image(archive.as_mut()).await,
+            None => {
+                self.own
+                    .storage
+                    .get()
+                    .await?
+                    .load_image(archive.as_mut())
+                    .await
+            }
         }
     }
 
     async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {
         match self.driver().await {
             Some(driver) => driver.remove_image(image, force).await,
-            None => self.own.storage.get().await?.remove_image(image, force).await,
+            None => {
+                self.own
+                    .storage
+                    .get()
+                    .await?
+                    .remove_image(image, force)
+                    .await
+            }
         }
     }
 
@@ -371,13 +470,22 @@ impl LocalBackend for NodeBackend {
         }
     }
 
-    async fn reserve_addresses(&self, networks: BTreeSet<ObjectId>) -> Result<AddressReservation, ApiError> {
+    async fn reserve_addresses(
+        &self,
+        networks: BTreeSet<ObjectId>,
+    ) -> Result<AddressReservation, ApiError> {
         super::standalone::reserve(&self.event_loop, self.shells().await?, networks).await
     }
 
     async fn release_addresses(&self, id: TaskId) {
         if let Ok(shells) = self.shells().await {
-            let _ = shells.events.send(Event::Reserve { id, networks: BTreeSet::new() }).await;
+            let _ = shells
+                .events
+                .send(Event::Reserve {
+                    id,
+                    networks: BTreeSet::new(),
+                })
+                .await;
         }
     }
 }
@@ -401,7 +509,13 @@ impl ShoalBackend for NodeBackend {
     }
 
     async fn private_root(&self) -> Result<Option<String>, ApiError> {
-        self.read_control(|control, _| control.store().private_root().map(|root| root.chain.clone())).await
+        self.read_control(|control, _| {
+            control
+                .store()
+                .private_root()
+                .map(|root| root.chain.clone())
+        })
+        .await
     }
 
     async fn renew_certificates(&self, request: RenewRequest) -> Result<(), ApiError> {
@@ -413,19 +527,35 @@ impl ShoalBackend for NodeBackend {
     }
 
     async fn rebalance_status(&self, service: ServiceId) -> Result<RebalanceStatus, ApiError> {
-        self.read_control(move |control, _| control.rebalance_status(service)).await
+        self.read_control(move |control, _| control.rebalance_status(service))
+            .await
     }
 
     async fn backup(&self) -> Result<Backup, ApiError> {
         Ok(self.event_loop.read_member(Member::backup).await?)
     }
 
-    async fn restore(&self, backup: Backup, availability: Availability, force: bool) -> Result<(), ApiError> {
+    async fn restore(
+        &self,
+        backup: Backup,
+        availability: Availability,
+        force: bool,
+    ) -> Result<(), ApiError> {
         let backup = Box::new(backup);
-        self.change(|reply| Command::Restore { backup, availability, force, reply }).await
+        self.change(|reply| Command::Restore {
+            backup,
+            availability,
+            force,
+            reply,
+        })
+        .await
     }
 
-    async fn plan_promotion(&self, volume: String, force: bool) -> Result<PlannedPromotion, ApiError> {
+    async fn plan_promotion(
+        &self,
+        volume: String,
+        force: bool,
+    ) -> Result<PlannedPromotion, ApiError> {
         let planned = self.read_control(move |control, now| {
             let plan = |facts: Facts<'_>| promotion::by_request(facts, &volume, force, now.wall);
             with_facts(control.store(), control.nodes(), now.time, plan)
@@ -439,12 +569,31 @@ impl ShoalBackend for NodeBackend {
 
     async fn links(&self) -> Result<Vec<PeerLink>, ApiError> {
         let overlay = self.shells().await?.overlay;
-        let links = self.event_loop.read_member(|member| Ok(member.links.table.own())).await?;
-        Ok(links.into_iter().map(|link| PeerLink { overlay: overlay.packet_path(link.id), ..link }).collect())
+        let links = self
+            .event_loop
+            .read_member(|member| Ok(member.links.table.own()))
+            .await?;
+        Ok(links
+            .into_iter()
+            .map(|link| PeerLink {
+                overlay: overlay.packet_path(link.id),
+                ..link
+            })
+            .collect())
     }
 
-    async fn check_networks(&self, service: Option<String>) -> Result<Vec<TaskReachability>, ApiError> {
-        let found = self.shells().await?.overlay.check_reachability(service).await;
-        found.map_err(|error| ApiError::unavailable(format!("failed to look which tasks answer: {error}")))
+    async fn check_networks(
+        &self,
+        service: Option<String>,
+    ) -> Result<Vec<TaskReachability>, ApiError> {
+        let found = self
+            .shells()
+            .await?
+            .overlay
+            .check_reachability(service)
+            .await;
+        found.map_err(|error| {
+            ApiError::unavailable(format!("failed to look which tasks answer: {error}"))
+        })
     }
 }

@@ -39,11 +39,16 @@ impl FromManagers {
     async fn managers(&self) -> Vec<NodeId> {
         let managers = self.0.read_control(|control, _| {
             let control = control?;
-            let managers =
-                control.store().nodes().filter(|(_, _, spec)| spec.role == Role::Manager).map(|(node, ..)| node);
+            let managers = control
+                .store()
+                .nodes()
+                .filter(|(_, _, spec)| spec.role == Role::Manager)
+                .map(|(node, ..)| node);
             Some(
                 managers
-                    .filter(|node| *node != control.me() && control.nodes().health(*node) == Health::Alive)
+                    .filter(|node| {
+                        *node != control.me() && control.nodes().health(*node) == Health::Alive
+                    })
                     .collect(),
             )
         });
@@ -51,12 +56,29 @@ impl FromManagers {
     }
 
     async fn request(&self, manager: NodeId, task: TaskId) -> Result<TarStream, ApiError> {
-        let transport = self.0.read_member(|member| Ok(member.shells().transport)).await?;
-        let request = Request::get(format!("/tasks/{task}/image")).header(header::HOST, "shoal").body(Body::empty());
-        let response = call_peer(&transport, manager, request.expect("an ID is valid in a path")).await?;
+        let transport = self
+            .0
+            .read_member(|member| Ok(member.shells().transport))
+            .await?;
+        let request = Request::get(format!("/tasks/{task}/image"))
+            .header(header::HOST, "shoal")
+            .body(Body::empty());
+        let response = call_peer(
+            &transport,
+            manager,
+            request.expect("an ID is valid in a path"),
+        )
+        .await?;
         if !response.status().is_success() {
-            return Err(ApiError::new(response.status(), read_error_message(response).await));
+            return Err(ApiError::new(
+                response.status(),
+                read_error_message(response).await,
+            ));
         }
-        Ok(response.into_body().into_data_stream().map_err(io::Error::other).boxed())
+        Ok(response
+            .into_body()
+            .into_data_stream()
+            .map_err(io::Error::other)
+            .boxed())
     }
 }

@@ -91,7 +91,9 @@ pub enum MembershipError {
     )]
     Manager,
     /// The node's keys are locked and `force` was not set. Source: Docker Engine, the same words.
-    #[error("Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message.")]
+    #[error(
+        "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message."
+    )]
     Locked,
     /// The node's keys are not locked. Source: Docker Engine, the same words.
     #[error("swarm is not locked")]
@@ -153,7 +155,9 @@ impl LoopHandle {
                 None => drop(reply.send(Err(WriteError::NoCluster))),
             }))
         };
-        self.request(command).await.map_err(|LoopEnded| WriteError::ShuttingDown)?
+        self.request(command)
+            .await
+            .map_err(|LoopEnded| WriteError::ShuttingDown)?
     }
 
     /// Runs a function on this node's membership and returns its result.
@@ -162,18 +166,25 @@ impl LoopHandle {
         read: impl FnOnce(&Member) -> Result<T, WriteError> + Send + 'static,
     ) -> Result<T, WriteError> {
         // The caller may have gone away meanwhile.
-        self.call_member(move |member, reply| drop(reply.send(read(member)))).await
+        self.call_member(move |member, reply| drop(reply.send(read(member))))
+            .await
     }
 
     /// Sends a command that contains the sender for its result, and waits for the result.
-    pub(super) async fn request<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, LoopEnded> {
+    pub(super) async fn request<T>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+    ) -> Result<T, LoopEnded> {
         let (sender, receiver) = oneshot::channel();
         self.send(command(sender)).await?;
         receiver.await.map_err(|_| LoopEnded)
     }
 
     async fn send(&self, command: Command) -> Result<(), LoopEnded> {
-        self.commands.send((tracing::Span::current(), command)).await.map_err(|_| LoopEnded)
+        self.commands
+            .send((tracing::Span::current(), command))
+            .await
+            .map_err(|_| LoopEnded)
     }
 }
 
@@ -188,8 +199,8 @@ mod tests {
         use tracing::Instrument;
         let logged = LogCapture::capture();
         let (handle, mut commands) = LoopHandle::new();
-        let request =
-            async move { handle.read_control(|_, _| ()).await }.instrument(tracing::info_span!("request", id = 7));
+        let request = async move { handle.read_control(|_, _| ()).await }
+            .instrument(tracing::info_span!("request", id = 7));
         let answer = async {
             let (span, command) = commands.recv().await.unwrap();
             span.in_scope(|| tracing::info!("working"));
@@ -200,6 +211,10 @@ mod tests {
         let (result, ()) = tokio::join!(request, answer);
         assert!(result.is_ok());
         let line = logged.lines().pop().unwrap();
-        assert_eq!((&line["fields"]["message"], &line["span"]["id"]), (&"working".into(), &7.into()), "{line}");
+        assert_eq!(
+            (&line["fields"]["message"], &line["span"]["id"]),
+            (&"working".into(), &7.into()),
+            "{line}"
+        );
     }
 }

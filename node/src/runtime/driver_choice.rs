@@ -24,13 +24,19 @@ pub const DOCKER: &str = "docker";
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The resources that the fake driver claims to have.
-const FAKE_CAPACITY: Capacity = Capacity { nano_cpus: 2_000_000_000, memory_bytes: 4 << 30 };
+const FAKE_CAPACITY: Capacity = Capacity {
+    nano_cpus: 2_000_000_000,
+    memory_bytes: 4 << 30,
+};
 
 /// Returns true if a Docker Engine runs this node's containers, as far as that is decided before the node joins a
 /// cluster.
 pub fn is_docker(config: &Config, settings: &BTreeMap<String, String>) -> bool {
     let stored = settings.get(SETTING).map(String::as_str);
-    matches!((config.driver, stored), (DriverChoice::Docker, _) | (DriverChoice::Auto, Some(DOCKER)))
+    matches!(
+        (config.driver, stored),
+        (DriverChoice::Docker, _) | (DriverChoice::Auto, Some(DOCKER))
+    )
 }
 
 /// An opened driver, with the choice to store.
@@ -77,17 +83,23 @@ pub async fn open(
             processes: config.default_pids_limit,
             write_limit_bytes: config.container_write_limit.0,
         };
-        Ok::<Arc<dyn Driver>, DriverError>(Arc::new(EmbeddedDriver::open(config, storage.get().await?).await?))
+        Ok::<Arc<dyn Driver>, DriverError>(Arc::new(
+            EmbeddedDriver::open(config, storage.get().await?).await?,
+        ))
     };
     let stored = settings.get(SETTING).map(String::as_str);
     let (driver, chosen) = match (config.driver, stored) {
         (DriverChoice::Docker, _) | (DriverChoice::Auto, Some(DOCKER)) => (docker().await?, None),
-        (DriverChoice::Embedded, _) | (DriverChoice::Auto, Some("embedded")) => (embedded().await?, None),
+        (DriverChoice::Embedded, _) | (DriverChoice::Auto, Some("embedded")) => {
+            (embedded().await?, None)
+        }
         (DriverChoice::Fake, _) => {
             let fake: Arc<dyn Driver> = Arc::new(FakeDriver::new(hostname, FAKE_CAPACITY));
             (fake, None)
         }
-        (DriverChoice::Auto, _) if config.serves_docker_socket() => (embedded().await?, Some("embedded")),
+        (DriverChoice::Auto, _) if config.serves_docker_socket() => {
+            (embedded().await?, Some("embedded"))
+        }
         (DriverChoice::Auto, _) => match tokio::time::timeout(ENGINE_TIMEOUT, docker()).await {
             Ok(Ok(driver)) => (driver, Some(DOCKER)),
             Ok(Err(error)) => {
@@ -95,7 +107,9 @@ pub async fn open(
                 (embedded().await?, Some("embedded"))
             }
             Err(_) => {
-                tracing::info!("timeout while connecting to the Docker Engine; using the embedded driver");
+                tracing::info!(
+                    "timeout while connecting to the Docker Engine; using the embedded driver"
+                );
                 (embedded().await?, Some("embedded"))
             }
         },

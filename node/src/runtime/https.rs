@@ -26,7 +26,10 @@ const RENEW_ATTEMPTS_MAX: usize = 5;
 
 /// Starts the tasks. They end with the membership.
 pub(super) fn spawn(member: &Member, event_loop: &LoopHandle, config: &Config) {
-    let holder = || issuance::Holder { event_loop: event_loop.clone(), changes: member.shells.changed.subscribe() };
+    let holder = || issuance::Holder {
+        event_loop: event_loop.clone(),
+        changes: member.shells.changed.subscribe(),
+    };
     let keys = site_keys::Fetcher {
         event_loop: event_loop.clone(),
         transport: member.transport.clone(),
@@ -34,7 +37,11 @@ pub(super) fn spawn(member: &Member, event_loop: &LoopHandle, config: &Config) {
         tables: member.ingress.http_tables(),
         served: member.ingress.certificates(),
     };
-    let tasks = futures::future::join3(holder().order(config.lets_encrypt), holder().maintain(), keys.run());
+    let tasks = futures::future::join3(
+        holder().order(config.lets_encrypt),
+        holder().maintain(),
+        keys.run(),
+    );
     let events = member.shells.events.clone();
     tokio::spawn(async move {
         tokio::select! {
@@ -46,28 +53,47 @@ pub(super) fn spawn(member: &Member, event_loop: &LoopHandle, config: &Config) {
 }
 
 /// Checks the secrets from which these routes take their certificates.
-pub(super) async fn check_secrets(event_loop: &LoopHandle, routes: &[HttpRoute]) -> Result<(), WriteError> {
+pub(super) async fn check_secrets(
+    event_loop: &LoopHandle,
+    routes: &[HttpRoute],
+) -> Result<(), WriteError> {
     for routes in routes.chunk_by(|a, b| a.options.tls == b.options.tls) {
-        let TlsMode::Secret(name) = &routes[0].options.tls else { continue };
+        let TlsMode::Secret(name) = &routes[0].options.tls else {
+            continue;
+        };
         let wanted = name.clone();
-        let pem =
-            event_loop.read_member(move |member| member.secret_by_name(&wanted).map_err(WriteError::Invalid)).await?;
+        let pem = event_loop
+            .read_member(move |member| member.secret_by_name(&wanted).map_err(WriteError::Invalid))
+            .await?;
         let checked = Bundle::parse(&pem).and_then(|bundle| {
             bundle.check_chain(clock::now().wall)?;
-            routes.iter().try_for_each(|route| bundle.check_name(&route.host))
+            routes
+                .iter()
+                .try_for_each(|route| bundle.check_name(&route.host))
         });
-        checked.map_err(|error| WriteError::Invalid(format!("failed to use secret {name} for TLS: {error}")))?;
+        checked.map_err(|error| {
+            WriteError::Invalid(format!("failed to use secret {name} for TLS: {error}"))
+        })?;
     }
     Ok(())
 }
 
 /// Makes keys due. The holder of the lease may be writing the same records, so a lost race is tried again.
-pub(super) async fn renew(event_loop: &LoopHandle, request: &RenewRequest) -> Result<(), WriteError> {
+pub(super) async fn renew(
+    event_loop: &LoopHandle,
+    request: &RenewRequest,
+) -> Result<(), WriteError> {
     for _ in 0..RENEW_ATTEMPTS_MAX {
         let request = request.clone();
-        let planned = event_loop.read_member(move |member| maintenance::renew(&request, member.control.store()));
-        let Some(write) = planned.await? else { return Ok(()) };
-        match event_loop.call_member(|member, reply| member.write(write, reply)).await {
+        let planned = event_loop
+            .read_member(move |member| maintenance::renew(&request, member.control.store()));
+        let Some(write) = planned.await? else {
+            return Ok(());
+        };
+        match event_loop
+            .call_member(|member, reply| member.write(write, reply))
+            .await
+        {
             Err(WriteError::OutOfSequence) => {}
             result => return result.map(drop),
         }
@@ -77,26 +103,47 @@ pub(super) async fn renew(event_loop: &LoopHandle, request: &RenewRequest) -> Re
 
 impl Member {
     /// Returns a site's chain and private key if the node may have them. The caller has authenticated `node`.
-    pub(super) fn site_key_for(&self, node: NodeId, site: Key, id: u128) -> Result<Zeroizing<Vec<u8>>, AccessError> {
-        let keyring = self.keyring().map_err(|error| AccessError::NotYet(error.to_string()))?;
+    pub(super) fn site_key_for(
+        &self,
+        node: NodeId,
+        site: Key,
+        id: u128,
+    ) -> Result<Zeroizing<Vec<u8>>, AccessError> {
+        let keyring = self
+            .keyring()
+            .map_err(|error| AccessError::NotYet(error.to_string()))?;
         let table = self.ingress.http_tables().borrow().clone();
-        let certificate = authorize_key(self.control.store(), &table, node, site, id).map_err(AccessError::NotYet)?;
+        let certificate = authorize_key(self.control.store(), &table, node, site, id)
+            .map_err(AccessError::NotYet)?;
         let key = keyring.open(Purpose::Tls(site), &certificate.key);
         let key = key.map_err(|error| AccessError::NotYet(error.to_string()))?;
-        Ok(Zeroizing::new([certificate.chain.as_bytes(), &key].concat()))
+        Ok(Zeroizing::new(
+            [certificate.chain.as_bytes(), &key].concat(),
+        ))
     }
 
     fn keyring(&self) -> Result<Keyring, WriteError> {
         self.ensure_can_decrypt()?;
         let (key, cluster) = self.managers_key()?;
-        Ok(Keyring { cluster: cluster.id, generation: cluster.key_generation, key, secrets: self.secrets()?.0 })
+        Ok(Keyring {
+            cluster: cluster.id,
+            generation: cluster.key_generation,
+            key,
+            secrets: self.secrets()?.0,
+        })
     }
 
     /// Decrypts a secret. [`WriteError::Invalid`] means that no manager ever will.
     fn open_secret(&self, id: ObjectId) -> Result<Zeroizing<Vec<u8>>, WriteError> {
         let object = self.control.store().object_with_data(Kind::Secret, id);
-        let object = object.ok_or_else(|| WriteError::Invalid(format!("secret not found: {id}")))?;
-        let sealed = Sealed { key_generation: object.head.key_generation, data: object.data };
-        self.keyring()?.open(id.into(), &sealed).map_err(|error| WriteError::Invalid(error.to_string()))
+        let object =
+            object.ok_or_else(|| WriteError::Invalid(format!("secret not found: {id}")))?;
+        let sealed = Sealed {
+            key_generation: object.head.key_generation,
+            data: object.data,
+        };
+        self.keyring()?
+            .open(id.into(), &sealed)
+            .map_err(|error| WriteError::Invalid(error.to_string()))
     }
 }

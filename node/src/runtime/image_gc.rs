@@ -22,12 +22,20 @@ pub(super) fn spawn(event_loop: LoopHandle, rules: GcPolicy) {
     if rules.is_disabled() {
         return;
     }
-    let interval = rules.retention.map_or(INTERVAL_MAX, |retention| (retention / 4).clamp(INTERVAL_MIN, INTERVAL_MAX));
+    let interval = rules.retention.map_or(INTERVAL_MAX, |retention| {
+        (retention / 4).clamp(INTERVAL_MIN, INTERVAL_MAX)
+    });
     tokio::spawn(async move {
         loop {
             tokio::time::sleep(INTERVAL_MIN).await;
-            let _ = tokio::time::timeout(interval - INTERVAL_MIN, wait_for_disk_pressure(&event_loop, rules)).await;
-            let Some((inventory, images)) = needed_images(&event_loop).await else { continue };
+            let _ = tokio::time::timeout(
+                interval - INTERVAL_MIN,
+                wait_for_disk_pressure(&event_loop, rules),
+            )
+            .await;
+            let Some((inventory, images)) = needed_images(&event_loop).await else {
+                continue;
+            };
             if let Err(error) = inventory.remove_unused(images, rules).await {
                 tracing::warn!(%error, "failed to remove unused images; retrying");
             }
@@ -37,7 +45,10 @@ pub(super) fn spawn(event_loop: LoopHandle, rules: GcPolicy) {
 
 /// Completes when pulls have filled the disk, so that the next collection runs early.
 async fn wait_for_disk_pressure(event_loop: &LoopHandle, rules: GcPolicy) {
-    match event_loop.read_member(|member| Ok(member.shells().driver.inventory())).await {
+    match event_loop
+        .read_member(|member| Ok(member.shells().driver.inventory()))
+        .await
+    {
         Ok(Some(inventory)) => inventory.await_low_disk_space(rules).await,
         Ok(None) | Err(_) => std::future::pending().await,
     }
@@ -48,11 +59,18 @@ async fn wait_for_disk_pressure(event_loop: &LoopHandle, rules: GcPolicy) {
 async fn needed_images(event_loop: &LoopHandle) -> Option<(Arc<dyn Inventory>, BTreeSet<String>)> {
     let found = event_loop.read_member(|member| {
         let control = member.control();
-        let inventory = member.shells().driver.inventory().filter(|_| control.has_quorum(clock::now().time));
-        Ok(inventory.and_then(|inventory| Some((inventory, ServiceImages::from_store(control.store())?))))
+        let inventory = member
+            .shells()
+            .driver
+            .inventory()
+            .filter(|_| control.has_quorum(clock::now().time));
+        Ok(inventory
+            .and_then(|inventory| Some((inventory, ServiceImages::from_store(control.store())?))))
     });
     let (inventory, images) = found.await.ok()??;
     // A cluster may have thousands of services, whose specs take a while to be read.
-    let references = tokio::task::spawn_blocking(|| images.references()).await.ok()?;
+    let references = tokio::task::spawn_blocking(|| images.references())
+        .await
+        .ok()?;
     Some((inventory, references))
 }

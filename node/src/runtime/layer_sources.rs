@@ -23,18 +23,33 @@ impl LayerPeers for LayerSources {
         let image = image.to_owned();
         let candidates = self.0.read_control(move |control, _| {
             control.map(|control| {
-                peers::peers_for(control.store(), control.me(), &image, |node| control.nodes().health(node))
+                peers::peers_for(control.store(), control.me(), &image, |node| {
+                    control.nodes().health(node)
+                })
             })
         });
         candidates.await.ok().flatten().unwrap_or_default()
     }
 
     async fn layer(&self, node: NodeId, diff_id: &str) -> Option<TarStream> {
-        let transport = self.0.read_member(|member| Ok(member.shells().transport)).await.ok()?;
-        let request =
-            Request::get(format!("/shoal/layers/{diff_id}")).header(header::HOST, "shoal").body(Body::empty());
-        let response =
-            call_peer(&transport, node, request.ok()?).await.ok().filter(|response| response.status().is_success())?;
-        Some(response.into_body().into_data_stream().map_err(io::Error::other).boxed())
+        let transport = self
+            .0
+            .read_member(|member| Ok(member.shells().transport))
+            .await
+            .ok()?;
+        let request = Request::get(format!("/shoal/layers/{diff_id}"))
+            .header(header::HOST, "shoal")
+            .body(Body::empty());
+        let response = call_peer(&transport, node, request.ok()?)
+            .await
+            .ok()
+            .filter(|response| response.status().is_success())?;
+        Some(
+            response
+                .into_body()
+                .into_data_stream()
+                .map_err(io::Error::other)
+                .boxed(),
+        )
     }
 }

@@ -10,12 +10,18 @@ use crate::addresses::Machine;
 
 /// Returns the machine's host name.
 pub fn hostname() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
+    rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned()
 }
 
 /// Returns the processor architecture as Docker names it, such as `x86_64`.
 pub fn architecture() -> String {
-    rustix::system::uname().machine().to_string_lossy().into_owned()
+    rustix::system::uname()
+        .machine()
+        .to_string_lossy()
+        .into_owned()
 }
 
 /// Returns the source address of this machine's default route, of IPv4 if it has both; `None` without a route.
@@ -29,8 +35,12 @@ pub fn default_route_address() -> Option<IpAddr> {
         let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
         (!ip.is_unspecified() && !is_link_local).then_some(ip)
     };
-    source(Ipv4Addr::UNSPECIFIED.into(), [192, 0, 2, 1].into())
-        .or_else(|| source(Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into()))
+    source(Ipv4Addr::UNSPECIFIED.into(), [192, 0, 2, 1].into()).or_else(|| {
+        source(
+            Ipv6Addr::UNSPECIFIED.into(),
+            Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into(),
+        )
+    })
 }
 
 /// The shortest prefix of a range that counts as used, in bits.
@@ -44,19 +54,33 @@ fn ranges(routes: &str) -> impl Iterator<Item = Subnet> {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         let to = number(fields.get(1)?)?;
         let mask = number(fields.get(7)?)?;
-        Some(Subnet::new(Ipv4Addr::from_bits(to), mask.leading_ones() as u8))
+        Some(Subnet::new(
+            Ipv4Addr::from_bits(to),
+            mask.leading_ones() as u8,
+        ))
     };
-    routes.lines().skip(1).filter_map(range).filter(|range| range.prefix() >= RANGE_PREFIX_MIN)
+    routes
+        .lines()
+        .skip(1)
+        .filter_map(range)
+        .filter(|range| range.prefix() >= RANGE_PREFIX_MIN)
 }
 
 /// Returns the addresses of all interfaces, the source address of the default route, and the ranges that are in use.
 pub fn addresses() -> Machine {
-    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|interface| {
-        let address = interface.address?;
-        let v4 = address.as_sockaddr_in().map(|address| IpAddr::from(address.ip()));
-        let v6 = address.as_sockaddr_in6().map(|address| IpAddr::from(address.ip()));
-        Some((interface.interface_name, v4.or(v6)?))
-    });
+    let interfaces = nix::ifaddrs::getifaddrs()
+        .into_iter()
+        .flatten()
+        .filter_map(|interface| {
+            let address = interface.address?;
+            let v4 = address
+                .as_sockaddr_in()
+                .map(|address| IpAddr::from(address.ip()));
+            let v6 = address
+                .as_sockaddr_in6()
+                .map(|address| IpAddr::from(address.ip()));
+            Some((interface.interface_name, v4.or(v6)?))
+        });
     let interfaces: Vec<(String, IpAddr)> = interfaces.collect();
     let own = interfaces.iter().filter_map(|(_, address)| match address {
         IpAddr::V4(address) if !address.is_loopback() => Some(Subnet::new(*address, 32)),
@@ -64,11 +88,18 @@ pub fn addresses() -> Machine {
     });
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     let mut used: Vec<Subnet> = ranges(&routes).collect();
-    used.extend(own.filter(|own| !used.iter().any(|range| own.is_within(*range))).collect::<Vec<_>>());
+    used.extend(
+        own.filter(|own| !used.iter().any(|range| own.is_within(*range)))
+            .collect::<Vec<_>>(),
+    );
     used.sort_unstable();
     used.dedup();
     used.truncate(RANGES_MAX);
-    Machine { interfaces, route: default_route_address(), ranges: used }
+    Machine {
+        interfaces,
+        route: default_route_address(),
+        ranges: used,
+    }
 }
 
 /// Reports a state to systemd if it started this daemon with `Type=notify`. Source: sd_notify(3).
@@ -76,13 +107,17 @@ pub fn sd_notify(state: &str) -> io::Result<()> {
     use std::os::linux::net::SocketAddrExt;
     use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-    let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return Ok(()) };
+    let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {
+        return Ok(());
+    };
     let bytes = path.as_encoded_bytes();
     let address = match bytes.strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(&path)?,
     };
-    UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address).map(|_| ())
+    UnixDatagram::unbound()?
+        .send_to_addr(state.as_bytes(), &address)
+        .map(|_| ())
 }
 
 #[cfg(test)]
@@ -96,6 +131,10 @@ mod tests {
             eth0\t0001000A\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n\
             tun0\t0000000A\t00000000\t0001\t0\t0\t0\t000000FF\t0\t0\t0\n";
         let found: Vec<String> = ranges(routes).map(|range| range.to_string()).collect();
-        assert_eq!(found, ["10.0.1.0/24"], "neither the default route nor a company's whole network");
+        assert_eq!(
+            found,
+            ["10.0.1.0/24"],
+            "neither the default route nor a company's whole network"
+        );
     }
 }

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use shoal_control::core::{Action, Control, Event, Notice, PersistBatch, RequestId, TelemetryBatch};
+use shoal_control::core::{
+    Action, Control, Event, Notice, PersistBatch, RequestId, TelemetryBatch,
+};
 use shoal_control::dialer::HANDSHAKE_TIMEOUT;
 use shoal_control::discovery;
 use shoal_control::drain::{DrainOutcome, DrainRequest};
@@ -28,7 +30,9 @@ use super::shells::Shells;
 use crate::agent::AgentHandle;
 use crate::disk::KnownPeer;
 use crate::ingress::IngressHandle;
-use crate::transport::{JoinRefusal, JoinReply, JoinRequest, Priority, TransportEvent, TransportHandle};
+use crate::transport::{
+    JoinRefusal, JoinReply, JoinRequest, Priority, TransportEvent, TransportHandle,
+};
 
 pub(super) mod drain;
 pub(super) mod event_publisher;
@@ -72,7 +76,9 @@ pub(super) enum MemberEvent {
 
 /// A shell has stopped. That never happens in normal operation: the cause is a bug, or a panic that was logged before.
 #[derive(Debug, thiserror::Error)]
-#[error("the daemon's {0} has stopped; tasks keep running and are adopted when shoald is started again")]
+#[error(
+    "the daemon's {0} has stopped; tasks keep running and are adopted when shoald is started again"
+)]
 pub(super) struct ShellStopped(&'static str);
 
 /// The receiver of a write's result.
@@ -152,8 +158,15 @@ impl Member {
     /// Returns when [`Member::tick`] is due.
     pub(super) fn timeout(&self) -> Time {
         let drain = self.drainer.timeout(&self.control);
-        let others = [Some(self.discovery.timeout()), self.renewer.timeout(), drain];
-        others.into_iter().flatten().fold(self.control.poll_timeout(), Time::min)
+        let others = [
+            Some(self.discovery.timeout()),
+            self.renewer.timeout(),
+            drain,
+        ];
+        others
+            .into_iter()
+            .flatten()
+            .fold(self.control.poll_timeout(), Time::min)
     }
 
     /// Waits for the next input. Cancel safe.
@@ -185,7 +198,11 @@ impl Member {
         let started = Instant::now();
         self.control.handle_event(event, clock::now());
         let took = started.elapsed();
-        let TelemetryBatch { notices, counts, changes } = self.control.take_telemetry();
+        let TelemetryBatch {
+            notices,
+            counts,
+            changes,
+        } = self.control.take_telemetry();
         self.telemetry.record_event(counts, took);
         for notice in notices {
             if let Notice::Health { node, .. } = notice {
@@ -195,7 +212,8 @@ impl Member {
         }
         if !changes.is_empty() {
             self.shells.changed.send_replace(());
-            self.publisher.publish(&self.control, &changes, clock::now().wall);
+            self.publisher
+                .publish(&self.control, &changes, clock::now().wall);
         }
     }
 
@@ -227,18 +245,28 @@ impl Member {
             MemberEvent::PortErrors => {
                 let port_errors = by_number(&self.port_errors.borrow_and_update());
                 let status = self.control.local_status().clone();
-                self.handle(Event::Status(Box::new(NodeStatus { port_errors, ..status })));
+                self.handle(Event::Status(Box::new(NodeStatus {
+                    port_errors,
+                    ..status
+                })));
             }
             MemberEvent::PathObstacles => {
                 let path_obstacles = self.path_obstacles.borrow_and_update().clone();
                 let status = self.control.local_status().clone();
-                self.handle(Event::Status(Box::new(NodeStatus { path_obstacles, ..status })));
+                self.handle(Event::Status(Box::new(NodeStatus {
+                    path_obstacles,
+                    ..status
+                })));
             }
             MemberEvent::Volumes => {
                 let volumes = self.volumes.borrow_and_update().clone();
                 let standby = self.standby.borrow_and_update().clone();
                 let status = self.control.local_status().clone();
-                self.handle(Event::Status(Box::new(NodeStatus { volumes, standby, ..status })));
+                self.handle(Event::Status(Box::new(NodeStatus {
+                    volumes,
+                    standby,
+                    ..status
+                })));
             }
             MemberEvent::ShellStopped(shell) => return Err(ShellStopped(shell)),
         }
@@ -246,9 +274,17 @@ impl Member {
     }
 
     /// Starts a write for a client of the API.
-    pub(super) fn write(&mut self, write: Write, reply: oneshot::Sender<Result<Written, WriteError>>) {
+    pub(super) fn write(
+        &mut self,
+        write: Write,
+        reply: oneshot::Sender<Result<Written, WriteError>>,
+    ) {
         // The disk is checked again, because a user may just have freed space.
-        let refusal = self.shells.disk.space_error().map(|error| error.to_string());
+        let refusal = self
+            .shells
+            .disk
+            .space_error()
+            .map(|error| error.to_string());
         if refusal.as_deref() != self.control.storage_refusal() {
             self.handle(Event::Storage(refusal));
         }
@@ -264,7 +300,12 @@ impl Member {
     }
 
     /// Reserves an address in each of these networks for a standalone container.
-    pub(super) fn reserve(&mut self, id: TaskId, networks: BTreeSet<ObjectId>, attachments: AttachmentsSender) {
+    pub(super) fn reserve(
+        &mut self,
+        id: TaskId,
+        networks: BTreeSet<ObjectId>,
+        attachments: AttachmentsSender,
+    ) {
         self.waiters.reservations.insert(id, attachments);
         self.handle(Event::Reserve { id, networks });
     }
@@ -282,26 +323,44 @@ impl Member {
                     let priority = if bulk { Priority::Bulk } else { Priority::High };
                     self.telemetry.record_sent(to, &message);
                     if let Some(&incarnation) = self.incarnations.get(&to) {
-                        self.transport.send_to_incarnation(to, incarnation, &message, priority);
+                        self.transport
+                            .send_to_incarnation(to, incarnation, &message, priority);
                     }
                 }
                 Action::Broadcast { to, message } => self.transport.send_all(&to, &message),
                 Action::Persist { token, batch } => {
                     if self.persist.send((token, *batch)).await.is_err() {
-                        self.handle(Event::PersistFailed { token, error: "the store is closed".to_owned() });
+                        self.handle(Event::PersistFailed {
+                            token,
+                            error: "the store is closed".to_owned(),
+                        });
                     }
                 }
                 Action::Reply { request, result } => self.reply(request, result),
                 Action::Driver { task, call } => self.agent.call(task, call),
                 Action::Adopt { task } => self.agent.adopt(task),
-                Action::Probe { node, address, request, timeout } => self.probe(node, address, request, timeout),
+                Action::Probe {
+                    node,
+                    address,
+                    request,
+                    timeout,
+                } => self.probe(node, address, request, timeout),
                 Action::MeasurePath { node, address } => self.measure_path(node, address),
                 Action::Overlay(plan) => self.shells.overlay.apply(*plan),
-                Action::Standby(plan) => self.shells.moves.iter().for_each(|moves| moves.set_standby_plan(&plan)),
+                Action::Standby(plan) => self
+                    .shells
+                    .moves
+                    .iter()
+                    .for_each(|moves| moves.set_standby_plan(&plan)),
                 Action::OpenNetworks(attachments) => self.open_networks(attachments),
                 Action::Routes { ingress, host } => self.ingress.apply(ingress, host),
                 Action::HttpRoutes(table) => self.ingress.apply_http(table),
-                Action::Peers { known, far, is_star, banned } => {
+                Action::Peers {
+                    known,
+                    far,
+                    is_star,
+                    banned,
+                } => {
                     self.links.gossip.set_paused(is_star);
                     self.set_peers(known, far, banned);
                 }
@@ -313,11 +372,16 @@ impl Member {
                 Action::Removed => stop_reason = Some(StopReason::Removed),
             }
         }
-        self.waiters.reservations.retain(|id, waiter| match self.control.reserved(*id) {
-            Some(attachments) => waiter.send(attachments.clone()).is_ok() && attachments.is_err(),
-            None => !waiter.is_closed(),
-        });
-        self.telemetry.update_gauges(&self.control, clock::now().time);
+        self.waiters
+            .reservations
+            .retain(|id, waiter| match self.control.reserved(*id) {
+                Some(attachments) => {
+                    waiter.send(attachments.clone()).is_ok() && attachments.is_err()
+                }
+                None => !waiter.is_closed(),
+            });
+        self.telemetry
+            .update_gauges(&self.control, clock::now().time);
         stop_reason
     }
 
@@ -325,7 +389,9 @@ impl Member {
         match self.waiters.writes.remove(&request) {
             Some(WriteWaiter::Api(reply, span)) => {
                 span.in_scope(|| match &result {
-                    Ok(Written { index, .. }) => tracing::debug!(write = request, index, "write succeeded"),
+                    Ok(Written { index, .. }) => {
+                        tracing::debug!(write = request, index, "write succeeded")
+                    }
                     Err(error) => tracing::debug!(write = request, %error, "write failed"),
                 });
                 let _ = reply.send(result);
@@ -335,13 +401,19 @@ impl Member {
                     tracing::warn!(%error, "failed to rotate the cluster's keys; retrying");
                 }
             }
-            Some(WriteWaiter::Join { request, role, reply }) => {
+            Some(WriteWaiter::Join {
+                request,
+                role,
+                reply,
+            }) => {
                 let answer = match result {
                     Ok(written) => self.join_reply(&request, role, written.index),
                     Err(error) => Err(JoinRefusal::Unavailable(error.to_string())),
                 };
                 match &answer {
-                    Ok(_) => tracing::info!(node = %request.node, %role, "node admitted to the cluster"),
+                    Ok(_) => {
+                        tracing::info!(node = %request.node, %role, "node admitted to the cluster")
+                    }
                     Err(refusal) => {
                         tracing::warn!(node = %request.node, %role, %refusal, "failed to admit a node");
                     }
@@ -354,7 +426,9 @@ impl Member {
 
     /// Creates or repairs the engine's part of networks.
     fn open_networks(&self, attachments: Vec<Attachment>) {
-        let Some(engine) = self.shells.driver.clone().standalone() else { return };
+        let Some(engine) = self.shells.driver.clone().standalone() else {
+            return;
+        };
         tokio::spawn(async move {
             for attachment in attachments {
                 if let Err(error) = engine.open_network(&attachment).await {
@@ -375,7 +449,13 @@ impl Member {
             };
             probed(node, outcome == ProbeOutcome::Answered);
             // The loop may have ended meanwhile.
-            let _ = sender.send(Event::Probed { node, request, outcome }).await;
+            let _ = sender
+                .send(Event::Probed {
+                    node,
+                    request,
+                    outcome,
+                })
+                .await;
         });
     }
 
@@ -391,21 +471,32 @@ impl Member {
         far: BTreeSet<NodeId>,
         banned: BTreeSet<NodeId>,
     ) {
-        let known: BTreeMap<NodeId, Vec<_>> =
-            known.into_iter().map(|(node, addresses)| (node, addresses.into_iter().collect())).collect();
+        let known: BTreeMap<NodeId, Vec<_>> = known
+            .into_iter()
+            .map(|(node, addresses)| (node, addresses.into_iter().collect()))
+            .collect();
         if let Some(moves) = self.shells.moves.clone() {
             let gone = banned.clone();
             tokio::task::spawn_blocking(move || moves.handle_removed_nodes(&gone)); // writes to the disk
         }
         self.transport.set_banned(banned);
-        let near = known.keys().filter(|node| !far.contains(node)).copied().collect();
-        self.handle_discovery(discovery::Event::Members { near, far: far.clone() });
+        let near = known
+            .keys()
+            .filter(|node| !far.contains(node))
+            .copied()
+            .collect();
+        self.handle_discovery(discovery::Event::Members {
+            near,
+            far: far.clone(),
+        });
         self.set_addresses(known, far);
     }
 
     /// Requests to be drained or resumed, if that is due.
     fn request_drain_if_due(&mut self) {
-        let due = self.drainer.request_if_due(&self.control, &self.transport, clock::now().time);
+        let due = self
+            .drainer
+            .request_if_due(&self.control, &self.transport, clock::now().time);
         if let Some((write, reply)) = due {
             self.write(write, reply);
         }

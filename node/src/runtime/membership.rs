@@ -72,7 +72,9 @@ pub(super) struct InitialState {
 
 /// Returns the status that a node reported last, according to its own disk.
 fn reported_status(records: &[Record], node: NodeId) -> NodeStatus {
-    let status = records.iter().find(|record| record.key == Key::NodeStatus(node));
+    let status = records
+        .iter()
+        .find(|record| record.key == Key::NodeStatus(node));
     match status.map(Value::from_record) {
         Some(Ok(Some(Value::NodeStatus(status)))) => status,
         _ => NodeStatus::default(), // a node that never reported anything
@@ -83,16 +85,22 @@ impl Daemon {
     /// Creates a new cluster with this node as its first manager.
     pub(super) async fn init(&mut self, founding: InitOptions) -> Result<(), MembershipError> {
         self.ensure_no_membership()?;
-        let InitOptions { settings, shown, availability, addresses } = founding;
+        let InitOptions {
+            settings,
+            shown,
+            availability,
+            addresses,
+        } = founding;
         self.choose_addresses(addresses)?;
         let failed = |error: anyhow::Error| MembershipError::Failed(format!("{error:#}"));
         let wall = clock::now().wall;
         let key = NodeKey::generate();
-        let (membership, cluster) =
-            create_cluster(&key, &settings, wall).map_err(|error| MembershipError::Failed(error.to_string()))?;
-        let cluster = ClusterObject { shown, ..cluster }.with_default_node_loss_policy();
-        let (records, leases) = bootstrap::first_records(key.node_id(), availability, cluster, wall)
+        let (membership, cluster) = create_cluster(&key, &settings, wall)
             .map_err(|error| MembershipError::Failed(error.to_string()))?;
+        let cluster = ClusterObject { shown, ..cluster }.with_default_node_loss_policy();
+        let (records, leases) =
+            bootstrap::first_records(key.node_id(), availability, cluster, wall)
+                .map_err(|error| MembershipError::Failed(error.to_string()))?;
         let start = InitialState {
             key,
             membership,
@@ -117,7 +125,15 @@ impl Daemon {
 
     /// Resumes a stored membership.
     pub(super) async fn resume(&mut self, stored: StoredState) -> anyhow::Result<()> {
-        let StoredState { key, membership, records, leases, catalog, left_behind, addresses } = stored;
+        let StoredState {
+            key,
+            membership,
+            records,
+            leases,
+            catalog,
+            left_behind,
+            addresses,
+        } = stored;
         let seeds = self.seeds();
         let transport = None;
         let restarted = true;
@@ -137,28 +153,47 @@ impl Daemon {
     }
 
     /// Starts `Control` and the shells of a member.
-    pub(super) async fn start_member(&mut self, start: InitialState, is_new: bool) -> anyhow::Result<()> {
+    pub(super) async fn start_member(
+        &mut self,
+        start: InitialState,
+        is_new: bool,
+    ) -> anyhow::Result<()> {
         let node = start.key.node_id();
         let cluster = start.membership.cluster()?;
         self.record_membership(&start, is_new).await?;
         let (driver, overlay) = self.open_driver(node, cluster, &start.records).await?;
-        let status = self.node_status(driver.as_ref(), reported_status(&start.records, node)).await?;
+        let status = self
+            .node_status(driver.as_ref(), reported_status(&start.records, node))
+            .await?;
         let found = standalone::startup_events(node, &driver).await?;
 
         let expires = expiry(&start.membership, &start.key.public_key())?;
-        let opened = self.open_transport(start.key.clone(), &start.membership, start.transport).await;
-        let (transport, transport_events) = undo_on_error(opened, driver.as_ref(), is_new && !start.restarted).await?;
-        let links = self.start_links(start.key.clone(), cluster, &transport).await?;
+        let opened = self
+            .open_transport(start.key.clone(), &start.membership, start.transport)
+            .await;
+        let (transport, transport_events) =
+            undo_on_error(opened, driver.as_ref(), is_new && !start.restarted).await?;
+        let links = self
+            .start_links(start.key.clone(), cluster, &transport)
+            .await?;
         let now = clock::now();
         let seed = self.incarnation ^ node.0 as u64 ^ now.wall.0;
-        let discovery =
-            PeerDiscovery::start(&self.config, node, cluster, transport.clone(), start.seeds, seed, now.time);
+        let discovery = PeerDiscovery::start(
+            &self.config,
+            node,
+            cluster,
+            transport.clone(),
+            start.seeds,
+            seed,
+            now.time,
+        );
         let renewer = Renewer::start(start.key, expires, self.disk.clone(), seed, now);
         let ingress = self.start_ingress(node, seed, driver.transparent_subnet(), &transport);
         let (files, file_requests) = fetcher::start(node, transport.clone(), self.config.socket());
         let (reports, driver_reports) = mpsc::channel(EVENTS_MAX);
         let (sender, events) = mpsc::channel(EVENTS_MAX);
-        let (agent, moves) = self.start_agent(node, &driver, &transport, files, ingress.tracker(), reports)?;
+        let (agent, moves) =
+            self.start_agent(node, &driver, &transport, files, ingress.tracker(), reports)?;
         let boot = Boot {
             me: node,
             cluster,
@@ -179,14 +214,27 @@ impl Daemon {
         };
         let control = Control::new(boot, clock::now());
         let member = Member {
-            publisher: EventPublisher::new(self.events.clone(), &control, self.engine.get().is_none(), wall_clock()),
+            publisher: EventPublisher::new(
+                self.events.clone(),
+                &control,
+                self.engine.get().is_none(),
+                wall_clock(),
+            ),
             control,
             membership: start.membership,
             port_errors: ingress.port_errors(),
             path_obstacles: overlay.path_obstacles(),
             volumes: Moves::watch(moves.as_ref(), status.volumes),
             standby: Moves::watch_standby(moves.as_ref(), status.standby),
-            shells: Shells::new(node, driver, overlay, transport.clone(), &renewer, sender.clone(), moves),
+            shells: Shells::new(
+                node,
+                driver,
+                overlay,
+                transport.clone(),
+                &renewer,
+                sender.clone(),
+                moves,
+            ),
             telemetry: self.metrics.telemetry(),
             incarnations: Default::default(),
             renewer,
@@ -215,7 +263,12 @@ impl Daemon {
         found.into_iter().for_each(|event| member.handle(event));
         super::https::spawn(&member, &self.event_loop, &self.config);
         standalone::watch(member.shells.driver.clone(), member.shells.events.clone());
-        standalone::manage(&member.shells, &member.ingress, self.events.clone(), self.config.socket());
+        standalone::manage(
+            &member.shells,
+            &member.ingress,
+            self.events.clone(),
+            self.config.socket(),
+        );
         tracing::info!(%node, %cluster, role = %member.membership.role(), "this node is a member");
         self.member = Some(member);
     }
@@ -228,19 +281,36 @@ impl Daemon {
         cluster: ClusterId,
         records: &[Record],
     ) -> anyhow::Result<(Arc<dyn driver::Driver>, Overlay)> {
-        let overlay = Overlay::start(node, self.links.runtime().clone(), self.metrics.overlay.clone())
-            .context("failed to start the thread for the cluster's networks")?;
+        let overlay = Overlay::start(
+            node,
+            self.links.runtime().clone(),
+            self.metrics.overlay.clone(),
+        )
+        .context("failed to start the thread for the cluster's networks")?;
         let is_ipv6 = self.addresses.advertised.is_ipv6();
-        overlay.set_path_settings(PathSettings { wireguard_port: self.config.wireguard_port, is_ipv6 });
+        overlay.set_path_settings(PathSettings {
+            wireguard_port: self.config.wireguard_port,
+            is_ipv6,
+        });
         overlay.set_initial_plan(plan::initial(records));
         let hostname = self.hostname();
-        let opened =
-            driver_choice::open(&self.config, &hostname, &self.settings, node, cluster, &self.storage, &overlay);
+        let opened = driver_choice::open(
+            &self.config,
+            &hostname,
+            &self.settings,
+            node,
+            cluster,
+            &self.storage,
+            &overlay,
+        );
         let opened = opened.await?;
         if let Some(chosen) = opened.chosen {
             self.store_driver_choice(chosen).await?;
         }
-        Ok((InstrumentedDriver::wrap(opened.driver, self.metrics.driver.clone()), overlay))
+        Ok((
+            InstrumentedDriver::wrap(opened.driver, self.metrics.driver.clone()),
+            overlay,
+        ))
     }
 
     /// Starts the agent, which runs tasks, and the service for named volumes if the driver supports them.
@@ -254,16 +324,37 @@ impl Daemon {
         reports: mpsc::Sender<(TaskId, DriverReport)>,
     ) -> anyhow::Result<(AgentHandle, Option<Arc<Moves>>)> {
         let sources = || Arc::new(TransportSources(transport.clone()));
-        let moves = driver.volumes().map(|volumes| Moves::open(node, &self.config.data_dir, volumes, sources()));
-        let moves = moves.transpose().context("failed to read the pending volume moves")?;
+        let moves = driver
+            .volumes()
+            .map(|volumes| Moves::open(node, &self.config.data_dir, volumes, sources()));
+        let moves = moves
+            .transpose()
+            .context("failed to read the pending volume moves")?;
         let built_images = Arc::new(FromManagers(self.event_loop.clone()));
-        Ok((Agent::spawn(driver.clone(), files, moves.clone(), Some(built_images), tracker, reports), moves))
+        Ok((
+            Agent::spawn(
+                driver.clone(),
+                files,
+                moves.clone(),
+                Some(built_images),
+                tracker,
+                reports,
+            ),
+            moves,
+        ))
     }
 
     async fn store_driver_choice(&mut self, chosen: &str) -> anyhow::Result<()> {
-        self.settings.insert(driver_choice::SETTING.to_owned(), chosen.to_owned());
-        let batch = Batch { settings: self.settings.clone(), ..Batch::default() };
-        self.disk.write(batch).await.context("failed to store the choice of driver")?;
+        self.settings
+            .insert(driver_choice::SETTING.to_owned(), chosen.to_owned());
+        let batch = Batch {
+            settings: self.settings.clone(),
+            ..Batch::default()
+        };
+        self.disk
+            .write(batch)
+            .await
+            .context("failed to store the choice of driver")?;
         super::init_engine_client(&self.engine, &self.config, &self.settings);
         Ok(())
     }
@@ -271,11 +362,17 @@ impl Daemon {
     /// Chooses the Docker Engine before there is a cluster, if the driver is not configured and an engine answers. So
     /// images that users load now are stored where tasks look for them.
     pub(super) async fn detect_engine(&mut self) -> anyhow::Result<()> {
-        let is_undecided =
-            self.config.driver == DriverChoice::Auto && !self.settings.contains_key(driver_choice::SETTING);
-        let address =
-            self.config.docker_host.parse().ok().filter(|_| is_undecided && !self.config.serves_docker_socket());
-        let Some(address) = address else { return Ok(()) };
+        let is_undecided = self.config.driver == DriverChoice::Auto
+            && !self.settings.contains_key(driver_choice::SETTING);
+        let address = self
+            .config
+            .docker_host
+            .parse()
+            .ok()
+            .filter(|_| is_undecided && !self.config.serves_docker_socket());
+        let Some(address) = address else {
+            return Ok(());
+        };
         if DockerProxy::new(address).has_responded().await {
             self.store_driver_choice(driver_choice::DOCKER).await
         } else {
@@ -302,7 +399,13 @@ impl Daemon {
             membership: Some(membership.clone()),
             clock: wall_clock,
         };
-        Ok((self.links.runtime().spawn(transport::spawn(config, sender)).await??, events))
+        Ok((
+            self.links
+                .runtime()
+                .spawn(transport::spawn(config, sender))
+                .await??,
+            events,
+        ))
     }
 
     async fn start_links(
@@ -311,7 +414,12 @@ impl Daemon {
         cluster: ClusterId,
         transport: &TransportHandle,
     ) -> anyhow::Result<LinkState> {
-        let config = GossipConfig { key, incarnation: self.incarnation, advertise: self.addresses.advertised, cluster };
+        let config = GossipConfig {
+            key,
+            incarnation: self.incarnation,
+            advertise: self.addresses.advertised,
+            cluster,
+        };
         Ok(LinkState::start(config, transport.clone(), self.metrics.links.clone()).await?)
     }
 
@@ -339,17 +447,30 @@ impl Daemon {
     }
 
     fn hostname(&self) -> String {
-        self.config.hostname.clone().unwrap_or_else(super::machine::hostname)
+        self.config
+            .hostname
+            .clone()
+            .unwrap_or_else(super::machine::hostname)
     }
 
     /// Returns what this node reports about itself first, with the volumes that it reported before it was restarted.
-    async fn node_status(&self, driver: &dyn driver::Driver, reported: NodeStatus) -> anyhow::Result<NodeStatus> {
-        let capacity = driver.capacity().await.context("failed to measure this node's CPU and memory")?;
+    async fn node_status(
+        &self,
+        driver: &dyn driver::Driver,
+        reported: NodeStatus,
+    ) -> anyhow::Result<NodeStatus> {
+        let capacity = driver
+            .capacity()
+            .await
+            .context("failed to measure this node's CPU and memory")?;
         Ok(NodeStatus {
             nano_cpus: capacity.nano_cpus,
             memory_bytes: capacity.memory_bytes,
             engine: driver.engine(),
-            volumes: driver.volumes().map(|_| reported.volumes).unwrap_or_default(),
+            volumes: driver
+                .volumes()
+                .map(|_| reported.volumes)
+                .unwrap_or_default(),
             standby: reported.standby,
             ..super::base_status(&self.config, self.addresses.advertised)
         })
@@ -357,7 +478,11 @@ impl Daemon {
 }
 
 /// Removes the driver's setup if the membership cannot begin and is the node's first.
-async fn undo_on_error<T>(opened: anyhow::Result<T>, driver: &dyn driver::Driver, is_first: bool) -> anyhow::Result<T> {
+async fn undo_on_error<T>(
+    opened: anyhow::Result<T>,
+    driver: &dyn driver::Driver,
+    is_first: bool,
+) -> anyhow::Result<T> {
     if opened.is_err()
         && is_first
         && let Err(error) = driver.close().await

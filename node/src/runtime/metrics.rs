@@ -74,14 +74,22 @@ struct DirectionLabels {
     direction: &'static str,
 }
 
-const ANSWERED: OutcomeLabels = OutcomeLabels { outcome: "answered" };
+const ANSWERED: OutcomeLabels = OutcomeLabels {
+    outcome: "answered",
+};
 const SILENT: OutcomeLabels = OutcomeLabels { outcome: "silent" };
 const EQUAL: OutcomeLabels = OutcomeLabels { outcome: "equal" };
-const DIFFERENT: OutcomeLabels = OutcomeLabels { outcome: "different" };
+const DIFFERENT: OutcomeLabels = OutcomeLabels {
+    outcome: "different",
+};
 const EXPIRED: ReasonLabels = ReasonLabels { reason: "expired" };
-const GIVEN_BACK: ReasonLabels = ReasonLabels { reason: "given_back" };
+const GIVEN_BACK: ReasonLabels = ReasonLabels {
+    reason: "given_back",
+};
 const SENT: DirectionLabels = DirectionLabels { direction: "sent" };
-const RECEIVED: DirectionLabels = DirectionLabels { direction: "received" };
+const RECEIVED: DirectionLabels = DirectionLabels {
+    direction: "received",
+};
 
 /// The counters of a member. Clones share them.
 #[derive(Debug, Clone)]
@@ -168,15 +176,31 @@ impl MemberMetrics {
     fn register_membership(&self, registry: &mut Registry) {
         let help = "Number of the last daemon start on the data directory of this node, which is higher for each start";
         registry.register("shoal_incarnation", help, self.incarnation.clone());
-        registry.register("shoal_links", "Nodes to which this node is connected", self.links.clone());
+        registry.register(
+            "shoal_links",
+            "Nodes to which this node is connected",
+            self.links.clone(),
+        );
         let help = "Suspicions of other nodes that proved wrong";
         registry.register("shoal_suspicions_refuted", help, self.refuted.clone());
         let help = "Messages of kinds that only a later version knows";
         registry.register("shoal_unknown_messages", help, self.unknown.clone());
-        registry.register("shoal_pings", "Pings sent on open connections", self.pings.clone());
+        registry.register(
+            "shoal_pings",
+            "Pings sent on open connections",
+            self.pings.clone(),
+        );
         let help = "Pings without an answer before the next ping or the end of the connection";
-        registry.register("shoal_pings_unanswered", help, self.pings_unanswered.clone());
-        registry.register("shoal_ping_seconds", "Round-trip time of pings", self.round_trip.clone());
+        registry.register(
+            "shoal_pings_unanswered",
+            help,
+            self.pings_unanswered.clone(),
+        );
+        registry.register(
+            "shoal_ping_seconds",
+            "Round-trip time of pings",
+            self.round_trip.clone(),
+        );
         let help = "Probes of suspected nodes over new connections, by outcome";
         registry.register("shoal_probes", help, self.probes.clone());
     }
@@ -184,44 +208,86 @@ impl MemberMetrics {
     fn register_state(&self, registry: &mut Registry) {
         // The names with "document" are the former ones, and go with the next release.
         for name in ["shoal_state_records", "shoal_document_records"] {
-            registry.register(name, "Records in the replicated state of this node", self.records.clone());
+            registry.register(
+                name,
+                "Records in the replicated state of this node",
+                self.records.clone(),
+            );
         }
         let help = "Comparisons of replicated state digests with other nodes, by outcome";
         registry.register("shoal_digests_compared", help, self.digests.clone());
-        let help =
-            "Longest time for which the replicated state of a connected node has differed from that of this node";
-        for name in ["shoal_state_disagreement_seconds", "shoal_document_disagreement_seconds"] {
+        let help = "Longest time for which the replicated state of a connected node has differed from that of this node";
+        for name in [
+            "shoal_state_disagreement_seconds",
+            "shoal_document_disagreement_seconds",
+        ] {
             registry.register(name, help, self.disagreement.clone());
         }
-        registry.register("shoal_repairs", "Anti-entropy repairs started by this node", self.repairs.clone());
+        registry.register(
+            "shoal_repairs",
+            "Anti-entropy repairs started by this node",
+            self.repairs.clone(),
+        );
         let help = "Records sent and received in anti-entropy repairs, by direction";
         registry.register("shoal_repair_records", help, self.repair_records.clone());
         let help = "Records received in anti-entropy repairs that were new to this node";
-        registry.register("shoal_repair_records_new", help, self.repair_records_new.clone());
+        registry.register(
+            "shoal_repair_records_new",
+            help,
+            self.repair_records_new.clone(),
+        );
     }
 
     fn register_work(&self, registry: &mut Registry) {
-        registry.register("shoal_leases_acquired", "Leases acquired by this node", self.leases_acquired.clone());
+        registry.register(
+            "shoal_leases_acquired",
+            "Leases acquired by this node",
+            self.leases_acquired.clone(),
+        );
         let help = "Leases lost by this node, by reason";
         registry.register("shoal_leases_lost", help, self.leases_lost.clone());
-        registry.register("shoal_lease_renewals", "Lease renewals requested by this node", self.renewals.clone());
+        registry.register(
+            "shoal_lease_renewals",
+            "Lease renewals requested by this node",
+            self.renewals.clone(),
+        );
         let help = "Lease renewals not granted by a majority of the voters before the next was due";
-        registry.register("shoal_lease_renewals_missed", help, self.renewals_missed.clone());
-        registry.register("shoal_decision_seconds", "Time to process one event", self.decisions.clone());
+        registry.register(
+            "shoal_lease_renewals_missed",
+            help,
+            self.renewals_missed.clone(),
+        );
+        registry.register(
+            "shoal_decision_seconds",
+            "Time to process one event",
+            self.decisions.clone(),
+        );
         let help = "Time to process one event that led to reconciling services";
         registry.register("shoal_reconcile_seconds", help, self.reconciles.clone());
-        registry.register("shoal_reconcile_services", "Services reconciled", self.services_planned.clone());
+        registry.register(
+            "shoal_reconcile_services",
+            "Services reconciled",
+            self.services_planned.clone(),
+        );
         let help = "Slots and update states written while reconciling services";
         registry.register("shoal_reconcile_writes", help, self.plan_writes.clone());
     }
 
     fn add(&self, counts: &Counts) {
         self.refuted.inc_by(counts.suspicions_refuted);
-        self.digests.get_or_create(&EQUAL).inc_by(counts.digests_equal);
-        self.digests.get_or_create(&DIFFERENT).inc_by(counts.digests_different);
+        self.digests
+            .get_or_create(&EQUAL)
+            .inc_by(counts.digests_equal);
+        self.digests
+            .get_or_create(&DIFFERENT)
+            .inc_by(counts.digests_different);
         self.repairs.inc_by(counts.repairs_begun);
-        self.repair_records.get_or_create(&SENT).inc_by(counts.repair_records_sent);
-        self.repair_records.get_or_create(&RECEIVED).inc_by(counts.repair_records_received);
+        self.repair_records
+            .get_or_create(&SENT)
+            .inc_by(counts.repair_records_sent);
+        self.repair_records
+            .get_or_create(&RECEIVED)
+            .inc_by(counts.repair_records_received);
         self.repair_records_new.inc_by(counts.repair_records_new);
         self.renewals.inc_by(counts.renewals.asked);
         self.renewals_missed.inc_by(counts.renewals.missed);
@@ -241,7 +307,11 @@ pub(super) struct Telemetry {
 
 impl Telemetry {
     pub(super) fn new(metrics: MemberMetrics, health: HealthMetrics) -> Self {
-        Self { health, metrics, pings: BTreeMap::new() }
+        Self {
+            health,
+            metrics,
+            pings: BTreeMap::new(),
+        }
     }
 
     /// Records the counts and the processing time of one event.
@@ -257,9 +327,13 @@ impl Telemetry {
 
     /// Records the present numbers of connections and records.
     pub(super) fn update_gauges(&self, control: &Control, now: Time) {
-        self.metrics.links.set(control.nodes().connected().len() as u64);
+        self.metrics
+            .links
+            .set(control.nodes().connected().len() as u64);
         self.metrics.records.set(control.store().len() as u64);
-        self.metrics.disagreement.set(control.diverged_for(now).as_secs_f64());
+        self.metrics
+            .disagreement
+            .set(control.diverged_for(now).as_secs_f64());
     }
 
     /// Records a message that is about to be sent.
@@ -273,7 +347,11 @@ impl Telemetry {
     }
 
     /// Records a message that was received. If it answers a ping, returns the time that this took.
-    pub(super) fn record_received(&mut self, from: NodeId, message: &PeerMessage) -> Option<Duration> {
+    pub(super) fn record_received(
+        &mut self,
+        from: NodeId,
+        message: &PeerMessage,
+    ) -> Option<Duration> {
         if !matches!(message, PeerMessage::Pong { .. }) {
             return None;
         }
@@ -299,7 +377,9 @@ impl Telemetry {
     pub(super) fn probe_recorder(&self) -> impl Fn(NodeId, bool) + Send + 'static {
         let probes = self.metrics.probes.clone();
         move |node, is_alive| {
-            probes.get_or_create(if is_alive { &ANSWERED } else { &SILENT }).inc();
+            probes
+                .get_or_create(if is_alive { &ANSWERED } else { &SILENT })
+                .inc();
             tracing::debug!(%node, is_alive, "node probed");
         }
     }
@@ -309,11 +389,21 @@ impl Telemetry {
         match notice {
             Notice::Health { node, health } => self.health.record(node, health),
             Notice::LeaseAcquired { lease, epoch } => self.lease_acquired(lease, epoch),
-            Notice::LeaseLost { lease, epoch, expired } => self.lease_lost(lease, epoch, expired),
-            Notice::Planned { service, epoch, writes } => {
+            Notice::LeaseLost {
+                lease,
+                epoch,
+                expired,
+            } => self.lease_lost(lease, epoch, expired),
+            Notice::Planned {
+                service,
+                epoch,
+                writes,
+            } => {
                 tracing::debug!(%service, epoch, writes, "service plan written");
             }
-            Notice::Warning(trouble) => tracing::error!(trouble, "this node has a problem; run 'shoal status'"),
+            Notice::Warning(trouble) => {
+                tracing::error!(trouble, "this node has a problem; run 'shoal status'")
+            }
         }
     }
 
@@ -323,9 +413,14 @@ impl Telemetry {
     }
 
     fn lease_lost(&self, lease: LeaseId, epoch: u64, expired: bool) {
-        self.metrics.leases_lost.get_or_create(if expired { &EXPIRED } else { &GIVEN_BACK }).inc();
+        self.metrics
+            .leases_lost
+            .get_or_create(if expired { &EXPIRED } else { &GIVEN_BACK })
+            .inc();
         match expired {
-            true => tracing::warn!(%lease, epoch, "lease lost: no majority of the voters renewed it in time"),
+            true => {
+                tracing::warn!(%lease, epoch, "lease lost: no majority of the voters renewed it in time")
+            }
             false => tracing::debug!(%lease, epoch, "lease released"),
         }
     }

@@ -18,16 +18,24 @@ pub(super) async fn call_peer(
     node: NodeId,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let unreachable =
-        |error: &dyn std::fmt::Display| ApiError::unavailable(format!("node {node} cannot be reached: {error}"));
-    let stream = transport.open_api(node).await.map_err(|error| unreachable(&error))?;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| unreachable(&error))?;
+    let unreachable = |error: &dyn std::fmt::Display| {
+        ApiError::unavailable(format!("node {node} cannot be reached: {error}"))
+    };
+    let stream = transport
+        .open_api(node)
+        .await
+        .map_err(|error| unreachable(&error))?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(|error| unreachable(&error))?;
     tokio::spawn(async move {
         // A failure of the connection shows in the response's body.
         let _ = connection.with_upgrades().await;
     });
-    let response = sender.send_request(request).await.map_err(|error| unreachable(&error))?;
+    let response = sender
+        .send_request(request)
+        .await
+        .map_err(|error| unreachable(&error))?;
     Ok(response.map(axum::body::Body::new))
 }
 
@@ -40,23 +48,47 @@ pub(super) async fn call_peer(
 /// A manager may also read this node's problems, list and load images, manage volumes, and exec, attach or copy files
 /// in task containers.
 fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
-    let task_route = path.strip_prefix("/tasks/").and_then(|rest| rest.split_once('/')).map(|(_, what)| what);
-    let is_exec =
-        task_route.is_some_and(|what| matches!(what, "exec" | "attach" | "resize") || what.starts_with("exec/"));
-    let is_volume = path.starts_with("/shoal/volumes/") && !path.ends_with("/move") && !path.ends_with("/promote");
-    let move_step = path.strip_prefix("/shoal/moves/").and_then(|rest| rest.split_once('/')).map(|(_, step)| step);
+    let task_route = path
+        .strip_prefix("/tasks/")
+        .and_then(|rest| rest.split_once('/'))
+        .map(|(_, what)| what);
+    let is_exec = task_route.is_some_and(|what| {
+        matches!(what, "exec" | "attach" | "resize") || what.starts_with("exec/")
+    });
+    let is_volume = path.starts_with("/shoal/volumes/")
+        && !path.ends_with("/move")
+        && !path.ends_with("/promote");
+    let move_step = path
+        .strip_prefix("/shoal/moves/")
+        .and_then(|rest| rest.split_once('/'))
+        .map(|(_, step)| step);
     match *method {
         Method::GET | Method::HEAD | Method::PUT if task_route == Some("archive") => is_manager,
-        Method::GET if matches!(path, "/shoal/links" | "/shoal/networks/check" | "/shoal/stats" | "/shoal/volumes") => {
+        Method::GET
+            if matches!(
+                path,
+                "/shoal/links" | "/shoal/networks/check" | "/shoal/stats" | "/shoal/volumes"
+            ) =>
+        {
             true
         }
-        Method::GET if matches!(path, "/shoal/paths" | "/shoal/problems" | "/shoal/tagged") => is_manager,
+        Method::GET if matches!(path, "/shoal/paths" | "/shoal/problems" | "/shoal/tagged") => {
+            is_manager
+        }
         Method::GET if path.starts_with("/shoal/layers/") || task_route == Some("image") => true,
-        Method::GET => task_route == Some("logs") || is_manager && (is_volume || is_exec || path == "/shoal/images"),
+        Method::GET => {
+            task_route == Some("logs")
+                || is_manager && (is_volume || is_exec || path == "/shoal/images")
+        }
         Method::POST => {
-            matches!(path, "/shoal/self/drain" | "/shoal/self/resume" | "/shoal/standby/round")
-                || matches!(move_step, Some("files" | "give" | "confirm" | "decline" | "base" | "identity"))
-                || is_manager && (path == "/images/load" || is_volume || is_exec || move_step == Some("finish"))
+            matches!(
+                path,
+                "/shoal/self/drain" | "/shoal/self/resume" | "/shoal/standby/round"
+            ) || matches!(
+                move_step,
+                Some("files" | "give" | "confirm" | "decline" | "base" | "identity")
+            ) || is_manager
+                && (path == "/images/load" || is_volume || is_exec || move_step == Some("finish"))
         }
         Method::DELETE => is_manager && is_volume,
         _ => false,
@@ -65,14 +97,20 @@ fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
 
 /// Serves this node's API to another node over one connection.
 pub(super) async fn serve_peer(stream: PeerStream, router: Router, from: NodeId, role: Role) {
-    let guard = axum::middleware::from_fn(move |mut request: Request, next: axum::middleware::Next| async move {
-        if is_allowed_for_peer(request.method(), request.uri().path(), role == Role::Manager) {
-            request.extensions_mut().insert(FromPeer(from, role));
-            next.run(request).await
-        } else {
-            ApiError::not_found("page", request.uri().path()).into_response()
-        }
-    });
+    let guard = axum::middleware::from_fn(
+        move |mut request: Request, next: axum::middleware::Next| async move {
+            if is_allowed_for_peer(
+                request.method(),
+                request.uri().path(),
+                role == Role::Manager,
+            ) {
+                request.extensions_mut().insert(FromPeer(from, role));
+                next.run(request).await
+            } else {
+                ApiError::not_found("page", request.uri().path()).into_response()
+            }
+        },
+    );
     let gone = stream.gone();
     listen::serve_stream(stream, gone, router.layer(guard)).await;
 }
@@ -138,7 +176,11 @@ mod tests {
             (Method::POST, "/shoal/services/web/move", true, false),
             (Method::DELETE, "/services/web", true, false),
         ] {
-            assert_eq!(is_allowed_for_peer(&method, path, manager), want, "{method} {path} {manager}");
+            assert_eq!(
+                is_allowed_for_peer(&method, path, manager),
+                want,
+                "{method} {path} {manager}"
+            );
         }
     }
 }

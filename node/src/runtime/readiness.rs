@@ -67,7 +67,9 @@ impl PendingStart {
 
     /// Returns the loaded state once all prerequisites are ready. Cancel safe.
     pub(super) async fn ready(&mut self) -> Loaded {
-        let Some((_, task)) = &mut self.held else { return std::future::pending().await };
+        let Some((_, task)) = &mut self.held else {
+            return std::future::pending().await;
+        };
         if let Err(error) = task.await {
             tracing::error!(%error, "failed to wait for this node's prerequisites; starting anyway");
         }
@@ -93,12 +95,21 @@ impl Prerequisites {
                 addresses.listen
             ));
         }
-        let address =
-            self.config.docker_host.parse().ok().filter(|_| driver_choice::is_docker(&self.config, &self.settings));
-        let Some(engine) = address.map(DockerProxy::new) else { return Ok(()) };
+        let address = self
+            .config
+            .docker_host
+            .parse()
+            .ok()
+            .filter(|_| driver_choice::is_docker(&self.config, &self.settings));
+        let Some(engine) = address.map(DockerProxy::new) else {
+            return Ok(());
+        };
         match engine.has_responded().await {
             true => Ok(()),
-            false => Err(format!("the Docker Engine at {} does not answer; start it", self.config.docker_host)),
+            false => Err(format!(
+                "the Docker Engine at {} does not answer; start it",
+                self.config.docker_host
+            )),
         }
     }
 
@@ -123,8 +134,14 @@ impl Daemon {
     /// ready for it.
     pub(super) async fn enter_cluster_when_ready(&mut self, loaded: Loaded) -> anyhow::Result<()> {
         let is_member = loaded.cluster.is_some();
-        let prerequisites = Prerequisites { config: self.config.clone(), settings: self.settings.clone(), is_member };
-        let Err(reason) = prerequisites.check().await else { return self.enter_cluster(loaded).await };
+        let prerequisites = Prerequisites {
+            config: self.config.clone(),
+            settings: self.settings.clone(),
+            is_member,
+        };
+        let Err(reason) = prerequisites.check().await else {
+            return self.enter_cluster(loaded).await;
+        };
         self.pending_start.missing.set(Some(reason));
         let task = tokio::spawn(prerequisites.wait(self.pending_start.missing()));
         self.pending_start.held = Some((loaded, task));

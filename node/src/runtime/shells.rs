@@ -62,7 +62,17 @@ impl Shells {
         overlay.set_links(TransportLinks(transport.clone()));
         let disk = renewer.disk.clone();
         let certificate = renewer.expires();
-        Self { node, driver, overlay, transport, disk, certificate, events, changed: watch::Sender::new(()), moves }
+        Self {
+            node,
+            driver,
+            overlay,
+            transport,
+            disk,
+            certificate,
+            events,
+            changed: watch::Sender::new(()),
+            moves,
+        }
     }
 }
 
@@ -84,13 +94,20 @@ pub(super) async fn stop_all(driver: &Arc<dyn Driver>) {
             }
         }
     });
-    if timeout(STOP_TIMEOUT, futures::future::join_all(stops)).await.is_err() {
+    if timeout(STOP_TIMEOUT, futures::future::join_all(stops))
+        .await
+        .is_err()
+    {
         tracing::warn!("killing containers that have not stopped within {STOP_TIMEOUT:?}");
     }
     match timeout(CLOSE_TIMEOUT, driver.close()).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::error!(%error, "failed to remove the driver's setup on this machine"),
-        Err(_) => tracing::error!("failed to remove the driver's setup on this machine within {CLOSE_TIMEOUT:?}"),
+        Ok(Err(error)) => {
+            tracing::error!(%error, "failed to remove the driver's setup on this machine")
+        }
+        Err(_) => tracing::error!(
+            "failed to remove the driver's setup on this machine within {CLOSE_TIMEOUT:?}"
+        ),
     }
 }
 
@@ -106,8 +123,13 @@ impl Links for TransportLinks {
 
     fn addresses(&self, node: NodeId) -> Vec<IpAddr> {
         // A relayed link shows the relay's address, and a private one that may be a stranger's on this side.
-        let Some(peer) = self.0.peer(node).filter(|peer| peer.relay.is_none()) else { return Vec::new() };
-        let mut addresses = vec![peer.remote.ip().to_canonical(), peer.address.ip().to_canonical()];
+        let Some(peer) = self.0.peer(node).filter(|peer| peer.relay.is_none()) else {
+            return Vec::new();
+        };
+        let mut addresses = vec![
+            peer.remote.ip().to_canonical(),
+            peer.address.ip().to_canonical(),
+        ];
         addresses.dedup();
         addresses
     }

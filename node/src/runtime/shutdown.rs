@@ -21,7 +21,10 @@ pub(super) struct Signals {
 impl Signals {
     pub(super) fn new() -> anyhow::Result<Self> {
         let listen = |kind| signal(kind).context("failed to listen for signals");
-        Ok(Self { terminate: listen(SignalKind::terminate())?, interrupt: listen(SignalKind::interrupt())? })
+        Ok(Self {
+            terminate: listen(SignalKind::terminate())?,
+            interrupt: listen(SignalKind::interrupt())?,
+        })
     }
 
     pub(super) async fn terminate(&mut self) {
@@ -39,7 +42,10 @@ impl Daemon {
             tracing::info!(
                 "shutting down: waiting for this node's containers to stop; a second signal ends the daemon at once"
             );
-            let _ = machine::sd_notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={}", CLEANUP_TIMEOUT.as_micros()));
+            let _ = machine::sd_notify(&format!(
+                "STOPPING=1\nEXTEND_TIMEOUT_USEC={}",
+                CLEANUP_TIMEOUT.as_micros()
+            ));
             self.is_shutting_down = true;
             return true;
         }
@@ -48,7 +54,10 @@ impl Daemon {
             Some(member) if self.config.drain_on_exit => member.start_drain(wait),
             Some(_) | None => return false,
         }
-        tracing::info!(?wait, "shutting down: draining this node first; a second signal ends the daemon at once");
+        tracing::info!(
+            ?wait,
+            "shutting down: draining this node first; a second signal ends the daemon at once"
+        );
         // The service manager's own timeout may be shorter.
         let limit = (wait + STOP_TIMEOUT).as_micros();
         let _ = machine::sd_notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={limit}"));
@@ -58,7 +67,9 @@ impl Daemon {
 
     /// Returns true once the node is drained or the wait for that is over, and logs the outcome.
     pub(super) fn is_ready_to_exit(&self) -> bool {
-        let Some(member) = &self.member else { return !self.leave.is_stopping_containers() };
+        let Some(member) = &self.member else {
+            return !self.leave.is_stopping_containers();
+        };
         match member.drain_outcome() {
             None => return false,
             Some(DrainOutcome::Empty) => tracing::info!("no task is left on this node"),

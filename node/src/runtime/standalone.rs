@@ -43,12 +43,29 @@ const RESERVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the startup events that list the existing containers. Also removes leftover secret and config files of tasks
 /// that are not running, as those tasks are prepared again.
-pub(super) async fn startup_events(node: NodeId, driver: &Arc<dyn Driver>) -> anyhow::Result<[Event; 2]> {
-    let tasks = driver.list().await.context("failed to list this node's containers")?;
-    let running = tasks.iter().filter(|found| matches!(found.state, FoundState::Running(_)));
-    secrets::clear(node, &running.filter(|_| driver.needs_mount_sources()).map(|found| found.task).collect());
+pub(super) async fn startup_events(
+    node: NodeId,
+    driver: &Arc<dyn Driver>,
+) -> anyhow::Result<[Event; 2]> {
+    let tasks = driver
+        .list()
+        .await
+        .context("failed to list this node's containers")?;
+    let running = tasks
+        .iter()
+        .filter(|found| matches!(found.state, FoundState::Running(_)));
+    secrets::clear(
+        node,
+        &running
+            .filter(|_| driver.needs_mount_sources())
+            .map(|found| found.task)
+            .collect(),
+    );
     let standalone = match driver.clone().standalone() {
-        Some(engine) => engine.standalone().await.context("failed to list containers in the cluster's networks")?,
+        Some(engine) => engine
+            .standalone()
+            .await
+            .context("failed to list containers in the cluster's networks")?,
         None => BTreeMap::new(),
     };
     Ok([Event::Standalone(standalone), Event::ContainersFound(tasks)])
@@ -56,7 +73,9 @@ pub(super) async fn startup_events(node: NodeId, driver: &Arc<dyn Driver>) -> an
 
 /// Reports the standalone containers to `Control` until the member stops.
 pub(super) fn watch(driver: Arc<dyn Driver>, events: mpsc::Sender<Event>) {
-    let Some(engine) = driver.standalone() else { return };
+    let Some(engine) = driver.standalone() else {
+        return;
+    };
     tokio::spawn(async move {
         tokio::select! {
             () = events.closed() => {}
@@ -66,10 +85,29 @@ pub(super) fn watch(driver: Arc<dyn Driver>, events: mpsc::Sender<Event>) {
 }
 
 /// Runs the embedded driver's management of standalone containers until the member stops.
-pub(super) fn manage(shells: &Shells, ingress: &IngressHandle, hub: Arc<EventBus>, socket: Option<PathBuf>) {
-    let Some(keeper) = shells.driver.clone().container_manager() else { return };
-    let tell = move |LocalEvent { kind, action, id, attributes }| {
-        hub.publish(events::Event { kind, action, id, attributes, scope: Scope::Local, time: clock::now().wall });
+pub(super) fn manage(
+    shells: &Shells,
+    ingress: &IngressHandle,
+    hub: Arc<EventBus>,
+    socket: Option<PathBuf>,
+) {
+    let Some(keeper) = shells.driver.clone().container_manager() else {
+        return;
+    };
+    let tell = move |LocalEvent {
+                         kind,
+                         action,
+                         id,
+                         attributes,
+                     }| {
+        hub.publish(events::Event {
+            kind,
+            action,
+            id,
+            attributes,
+            scope: Scope::Local,
+            time: clock::now().wall,
+        });
     };
     let moves = shells.moves.clone();
     let admit = Box::new(move |volumes| wait_for_volumes(moves.clone(), volumes).boxed());
@@ -88,9 +126,19 @@ pub(super) fn manage(shells: &Shells, ingress: &IngressHandle, hub: Arc<EventBus
     });
 }
 
-async fn wait_for_volumes(moves: Option<Arc<Moves>>, volumes: BTreeSet<String>) -> Result<Box<dyn Send>, String> {
-    let Some(moves) = moves.filter(|_| !volumes.is_empty()) else { return Ok(Box::new(())) };
-    Ok(Box::new(moves.admit(volumes).await.map_err(|withheld| withheld.to_string())?))
+async fn wait_for_volumes(
+    moves: Option<Arc<Moves>>,
+    volumes: BTreeSet<String>,
+) -> Result<Box<dyn Send>, String> {
+    let Some(moves) = moves.filter(|_| !volumes.is_empty()) else {
+        return Ok(Box::new(()));
+    };
+    Ok(Box::new(
+        moves
+            .admit(volumes)
+            .await
+            .map_err(|withheld| withheld.to_string())?,
+    ))
 }
 
 async fn report_changes(engine: &dyn StandaloneContainers, events: &mpsc::Sender<Event>) {
@@ -106,7 +154,9 @@ async fn report_changes(engine: &dyn StandaloneContainers, events: &mpsc::Sender
                     // If the receiver is gone, this task is about to be cancelled.
                     let _ = events.send(Event::Standalone(found)).await;
                 }
-                Err(error) => tracing::warn!(%error, "failed to look for containers in the cluster's networks"),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to look for containers in the cluster's networks")
+                }
             }
             if let Ok(None) = timeout(POLL_INTERVAL, changes.next()).await {
                 break;
@@ -124,17 +174,25 @@ pub(super) async fn reserve(
     shells: Shells,
     networks: BTreeSet<ObjectId>,
 ) -> Result<AddressReservation, ApiError> {
-    let unsupported = || ApiError::unsupported("connecting containers to networks with this node's driver");
+    let unsupported =
+        || ApiError::unsupported("connecting containers to networks with this node's driver");
     let engine = shells.driver.standalone().ok_or_else(unsupported)?;
     let id = TaskId(rand::random());
     let places = wait_for_attachments(event_loop, id, networks).await?;
     let mut opened = Vec::with_capacity(places.len());
     for mut attachment in places {
         attachment.ipv6 = ipv6_of(&attachment);
-        let name = engine.open_network(&attachment).await.map_err(|error| ApiError::internal(error.to_string()))?;
+        let name = engine
+            .open_network(&attachment)
+            .await
+            .map_err(|error| ApiError::internal(error.to_string()))?;
         opened.push((attachment, name));
     }
-    Ok(AddressReservation { id, node: shells.node, attachments: opened })
+    Ok(AddressReservation {
+        id,
+        node: shells.node,
+        attachments: opened,
+    })
 }
 
 async fn wait_for_attachments(
@@ -142,7 +200,8 @@ async fn wait_for_attachments(
     id: TaskId,
     networks: BTreeSet<ObjectId>,
 ) -> Result<Vec<Attachment>, ApiError> {
-    let (sender, mut places) = watch::channel(Err("this node is busy or is leaving its cluster".to_owned()));
+    let (sender, mut places) =
+        watch::channel(Err("this node is busy or is leaving its cluster".to_owned()));
     let reserve = move |member: &mut Member, reply: oneshot::Sender<_>| {
         member.reserve(id, networks, sender);
         // The caller may have gone away meanwhile.

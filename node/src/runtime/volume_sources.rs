@@ -34,17 +34,30 @@ impl TransportSources {
         self.send(node, path, Body::empty(), RESPONSE_TIMEOUT).await
     }
 
-    async fn send(&self, node: NodeId, path: String, body: Body, limit: Duration) -> Result<Response, MoveError> {
-        let request = Request::builder().method(Method::POST).uri(path).header(header::HOST, "shoal").body(body);
+    async fn send(
+        &self,
+        node: NodeId,
+        path: String,
+        body: Body,
+        limit: Duration,
+    ) -> Result<Response, MoveError> {
+        let request = Request::builder()
+            .method(Method::POST)
+            .uri(path)
+            .header(header::HOST, "shoal")
+            .body(body);
         let request = request.map_err(|error| MoveError::Failed(error.to_string()))?;
         let response = tokio::time::timeout(limit, call_peer(&self.0, node, request)).await;
-        let response = response.map_err(|_| MoveError::Unreachable(format!("node {node} does not answer")))?;
+        let response =
+            response.map_err(|_| MoveError::Unreachable(format!("node {node} does not answer")))?;
         let response = response.map_err(|error| MoveError::Unreachable(error.message))?;
         match response.status() {
             status if status.is_success() => Ok(response),
             StatusCode::NOT_FOUND => Err(MoveError::Unknown),
             StatusCode::CONFLICT => Err(MoveError::InUse(read_error_message(response).await)),
-            StatusCode::SERVICE_UNAVAILABLE => Err(MoveError::Unreachable(read_error_message(response).await)),
+            StatusCode::SERVICE_UNAVAILABLE => {
+                Err(MoveError::Unreachable(read_error_message(response).await))
+            }
             _ => Err(MoveError::Failed(read_error_message(response).await)),
         }
     }
@@ -52,42 +65,92 @@ impl TransportSources {
 
 #[async_trait]
 impl SourceClient for TransportSources {
-    async fn files(&self, node: NodeId, ticket: &str, have: u64, last: bool) -> Result<(u64, TarStream), MoveError> {
-        let response =
-            self.request(node, format!("/shoal/moves/{ticket}/files?have={have}&last={}", u8::from(last))).await?;
-        let copy = response.headers().get(COPY_HEADER).and_then(|copy| copy.to_str().ok()?.parse().ok());
-        let copy =
-            copy.ok_or_else(|| MoveError::Failed(format!("node {node} sent the volume without a copy number")))?;
-        Ok((copy, response.into_body().into_data_stream().map_err(io::Error::other).boxed()))
+    async fn files(
+        &self,
+        node: NodeId,
+        ticket: &str,
+        have: u64,
+        last: bool,
+    ) -> Result<(u64, TarStream), MoveError> {
+        let response = self
+            .request(
+                node,
+                format!(
+                    "/shoal/moves/{ticket}/files?have={have}&last={}",
+                    u8::from(last)
+                ),
+            )
+            .await?;
+        let copy = response
+            .headers()
+            .get(COPY_HEADER)
+            .and_then(|copy| copy.to_str().ok()?.parse().ok());
+        let copy = copy.ok_or_else(|| {
+            MoveError::Failed(format!("node {node} sent the volume without a copy number"))
+        })?;
+        Ok((
+            copy,
+            response
+                .into_body()
+                .into_data_stream()
+                .map_err(io::Error::other)
+                .boxed(),
+        ))
     }
 
     async fn hand_over(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
-        self.request(node, format!("/shoal/moves/{ticket}/give")).await.map(drop)
+        self.request(node, format!("/shoal/moves/{ticket}/give"))
+            .await
+            .map(drop)
     }
 
     async fn confirm(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
-        self.request(node, format!("/shoal/moves/{ticket}/confirm")).await.map(drop)
+        self.request(node, format!("/shoal/moves/{ticket}/confirm"))
+            .await
+            .map(drop)
     }
 
     async fn decline(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
-        self.request(node, format!("/shoal/moves/{ticket}/decline")).await.map(drop)
+        self.request(node, format!("/shoal/moves/{ticket}/decline"))
+            .await
+            .map(drop)
     }
 
-    async fn set_base(&self, node: NodeId, ticket: &str, snapshot: TarStream) -> Result<(), MoveError> {
+    async fn set_base(
+        &self,
+        node: NodeId,
+        ticket: &str,
+        snapshot: TarStream,
+    ) -> Result<(), MoveError> {
         let path = format!("/shoal/moves/{ticket}/base");
-        self.send(node, path, Body::from_stream(snapshot), UPLOAD_TIMEOUT).await.map(drop)
+        self.send(node, path, Body::from_stream(snapshot), UPLOAD_TIMEOUT)
+            .await
+            .map(drop)
     }
 
     async fn identity(&self, node: NodeId, ticket: &str) -> Result<Option<Identity>, MoveError> {
-        let body = self.request(node, format!("/shoal/moves/{ticket}/identity")).await?.into_body();
-        let json = tokio::time::timeout(RESPONSE_TIMEOUT, axum::body::to_bytes(body, IDENTITY_BYTES_MAX)).await;
+        let body = self
+            .request(node, format!("/shoal/moves/{ticket}/identity"))
+            .await?
+            .into_body();
+        let json = tokio::time::timeout(
+            RESPONSE_TIMEOUT,
+            axum::body::to_bytes(body, IDENTITY_BYTES_MAX),
+        )
+        .await;
         let json = json.map_err(io::Error::from)?.map_err(io::Error::other)?;
         Ok(serde_json::from_slice(&json).map_err(io::Error::from)?)
     }
 
     async fn round(&self, node: NodeId, request: TarStream) -> Result<TarStream, MoveError> {
         let path = "/shoal/standby/round".to_owned();
-        let response = self.send(node, path, Body::from_stream(request), UPLOAD_TIMEOUT).await?;
-        Ok(response.into_body().into_data_stream().map_err(io::Error::other).boxed())
+        let response = self
+            .send(node, path, Body::from_stream(request), UPLOAD_TIMEOUT)
+            .await?;
+        Ok(response
+            .into_body()
+            .into_data_stream()
+            .map_err(io::Error::other)
+            .boxed())
     }
 }

@@ -29,34 +29,58 @@ impl<U: UpgradeInfo> UpgradeInfo for WithBackpressure<U> {
     }
 }
 
-impl<C, U: InboundConnectionUpgrade<FlushFirst<C>>> InboundConnectionUpgrade<C> for WithBackpressure<U> {
+impl<C, U: InboundConnectionUpgrade<FlushFirst<C>>> InboundConnectionUpgrade<C>
+    for WithBackpressure<U>
+{
     type Output = U::Output;
     type Error = U::Error;
     type Future = U::Future;
 
     fn upgrade_inbound(self, inner: C, info: U::Info) -> U::Future {
-        self.0.upgrade_inbound(FlushFirst { inner, is_flushing: false }, info)
+        self.0.upgrade_inbound(
+            FlushFirst {
+                inner,
+                is_flushing: false,
+            },
+            info,
+        )
     }
 }
 
-impl<C, U: OutboundConnectionUpgrade<FlushFirst<C>>> OutboundConnectionUpgrade<C> for WithBackpressure<U> {
+impl<C, U: OutboundConnectionUpgrade<FlushFirst<C>>> OutboundConnectionUpgrade<C>
+    for WithBackpressure<U>
+{
     type Output = U::Output;
     type Error = U::Error;
     type Future = U::Future;
 
     fn upgrade_outbound(self, inner: C, info: U::Info) -> U::Future {
-        self.0.upgrade_outbound(FlushFirst { inner, is_flushing: false }, info)
+        self.0.upgrade_outbound(
+            FlushFirst {
+                inner,
+                is_flushing: false,
+            },
+            info,
+        )
     }
 }
 
 impl<C: AsyncRead + Unpin> AsyncRead for FlushFirst<C> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.inner).poll_read(cx, buffer)
     }
 }
 
 impl<C: AsyncWrite + Unpin> AsyncWrite for FlushFirst<C> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         if self.is_flushing {
             ready!(self.as_mut().poll_flush(cx))?;
         }

@@ -15,11 +15,12 @@ use libp2p::core::Endpoint;
 use libp2p::core::transport::PortUse;
 use libp2p::core::upgrade::{InboundUpgrade, OutboundUpgrade, UpgradeInfo};
 use libp2p::swarm::handler::{
-    ConnectionEvent, DialUpgradeError, FullyNegotiatedInbound, FullyNegotiatedOutbound, StreamUpgradeError,
+    ConnectionEvent, DialUpgradeError, FullyNegotiatedInbound, FullyNegotiatedOutbound,
+    StreamUpgradeError,
 };
 use libp2p::swarm::{
-    ConnectionDenied, ConnectionHandler, ConnectionHandlerEvent, ConnectionId, FromSwarm, NetworkBehaviour,
-    NotifyHandler, Stream, StreamProtocol, SubstreamProtocol, ToSwarm,
+    ConnectionDenied, ConnectionHandler, ConnectionHandlerEvent, ConnectionId, FromSwarm,
+    NetworkBehaviour, NotifyHandler, Stream, StreamProtocol, SubstreamProtocol, ToSwarm,
 };
 use libp2p::{Multiaddr, PeerId};
 use tokio::sync::oneshot;
@@ -54,7 +55,11 @@ pub(super) struct Streams {
 impl Streams {
     /// Creates a behaviour that accepts streams of these protocols.
     pub(super) fn new(accepted: Vec<StreamProtocol>) -> Self {
-        Self { accepted, requests: VecDeque::new(), arrived: VecDeque::new() }
+        Self {
+            accepted,
+            requests: VecDeque::new(),
+            arrived: VecDeque::new(),
+        }
     }
 
     /// Opens a stream on a connection, of the first of these protocols that the peer knows. If the connection ends
@@ -68,11 +73,16 @@ impl Streams {
         protocols: Vec<StreamProtocol>,
         reply: OpenReply,
     ) {
-        self.requests.push_back((peer, connection, Open { protocols, reply }));
+        self.requests
+            .push_back((peer, connection, Open { protocols, reply }));
     }
 
     fn handler(&self) -> Handler {
-        Handler { accepted: self.accepted.clone(), requests: VecDeque::new(), arrived: VecDeque::new() }
+        Handler {
+            accepted: self.accepted.clone(),
+            requests: VecDeque::new(),
+            arrived: VecDeque::new(),
+        }
     }
 }
 
@@ -103,14 +113,27 @@ impl NetworkBehaviour for Streams {
 
     fn on_swarm_event(&mut self, _: FromSwarm<'_>) {}
 
-    fn on_connection_handler_event(&mut self, _: PeerId, connection: ConnectionId, event: Negotiated) {
+    fn on_connection_handler_event(
+        &mut self,
+        _: PeerId,
+        connection: ConnectionId,
+        event: Negotiated,
+    ) {
         let Negotiated { protocol, stream } = event;
-        self.arrived.push_back(Inbound { connection, protocol, stream });
+        self.arrived.push_back(Inbound {
+            connection,
+            protocol,
+            stream,
+        });
     }
 
     fn poll(&mut self, _: &mut Context<'_>) -> Poll<ToSwarm<Inbound, Open>> {
         if let Some((peer_id, connection, event)) = self.requests.pop_front() {
-            return Poll::Ready(ToSwarm::NotifyHandler { peer_id, handler: NotifyHandler::One(connection), event });
+            return Poll::Ready(ToSwarm::NotifyHandler {
+                peer_id,
+                handler: NotifyHandler::One(connection),
+                event,
+            });
         }
         match self.arrived.pop_front() {
             Some(inbound) => Poll::Ready(ToSwarm::GenerateEvent(inbound)),
@@ -148,7 +171,10 @@ impl ConnectionHandler for Handler {
         true // The event loop decides which connections end, and when.
     }
 
-    fn poll(&mut self, _: &mut Context<'_>) -> Poll<ConnectionHandlerEvent<Protocols, OpenReply, Negotiated>> {
+    fn poll(
+        &mut self,
+        _: &mut Context<'_>,
+    ) -> Poll<ConnectionHandlerEvent<Protocols, OpenReply, Negotiated>> {
         if let Some(Open { protocols, reply }) = self.requests.pop_front() {
             let protocol = SubstreamProtocol::new(Protocols(protocols), reply);
             return Poll::Ready(ConnectionHandlerEvent::OutboundSubstreamRequest { protocol });
@@ -163,16 +189,23 @@ impl ConnectionHandler for Handler {
         self.requests.push_back(open);
     }
 
-    fn on_connection_event(&mut self, event: ConnectionEvent<'_, Protocols, Protocols, (), OpenReply>) {
+    fn on_connection_event(
+        &mut self,
+        event: ConnectionEvent<'_, Protocols, Protocols, (), OpenReply>,
+    ) {
         // If the receiver of a reply is gone, the stream is dropped here, which closes it.
         match event {
             ConnectionEvent::FullyNegotiatedInbound(FullyNegotiatedInbound {
-                protocol: (stream, protocol), ..
+                protocol: (stream, protocol),
+                ..
             }) => {
                 self.arrived.push_back(Negotiated { protocol, stream });
                 self.arrived.truncate(INBOUND_WAITING_MAX);
             }
-            ConnectionEvent::FullyNegotiatedOutbound(FullyNegotiatedOutbound { protocol, info }) => {
+            ConnectionEvent::FullyNegotiatedOutbound(FullyNegotiatedOutbound {
+                protocol,
+                info,
+            }) => {
                 let _ = info.send(Ok(protocol));
             }
             ConnectionEvent::DialUpgradeError(DialUpgradeError { info, error }) => {

@@ -45,7 +45,10 @@ impl Bypass {
     }
 
     pub(super) fn is_open(&self) -> bool {
-        self.queue.lock().as_ref().is_some_and(|queue| !queue.is_closed())
+        self.queue
+            .lock()
+            .as_ref()
+            .is_some_and(|queue| !queue.is_closed())
     }
 
     pub(super) fn send(&self, message: &LeaseMessage) {
@@ -75,9 +78,13 @@ impl Bypass {
         };
         let read = async {
             loop {
-                let message: Option<LeaseMessage> = timeout(SILENCE_MAX, wire::read(&mut reader)).await??;
+                let message: Option<LeaseMessage> =
+                    timeout(SILENCE_MAX, wire::read(&mut reader)).await??;
                 if let Some(message) = message.map(PeerMessage::Lease)
-                    && events.send(TransportEvent::Message { from, message }).await.is_err()
+                    && events
+                        .send(TransportEvent::Message { from, message })
+                        .await
+                        .is_err()
                 {
                     return io::Result::Ok(());
                 }
@@ -92,7 +99,10 @@ impl Bypass {
 
 /// Returns the message if it may take a bypass. A release may not: it has to follow its holder's last records.
 pub(super) fn renewal(message: &PeerMessage) -> Option<&LeaseMessage> {
-    let PeerMessage::Lease(message) = message else { return None };
-    let is_request = matches!(message, LeaseMessage::Request { releases, .. } if releases.is_empty());
+    let PeerMessage::Lease(message) = message else {
+        return None;
+    };
+    let is_request =
+        matches!(message, LeaseMessage::Request { releases, .. } if releases.is_empty());
     (is_request || matches!(message, LeaseMessage::Answers { .. })).then_some(message)
 }

@@ -37,7 +37,10 @@ struct Pending {
 
 impl Circuits {
     /// Sets the circuit that the next dial of a circuit's address gets.
-    pub(super) fn prepare_dial(&self, opening: impl Future<Output = io::Result<PeerStream>> + Send + 'static) {
+    pub(super) fn prepare_dial(
+        &self,
+        opening: impl Future<Output = io::Result<PeerStream>> + Send + 'static,
+    ) {
         self.0.lock().outbound = Some(opening.map_ok(TokioAsyncReadCompatExt::compat).boxed());
     }
 
@@ -58,7 +61,11 @@ impl Transport for Circuits {
     type ListenerUpgrade = Ready<io::Result<Circuit>>;
     type Dial = BoxFuture<'static, io::Result<Circuit>>;
 
-    fn listen_on(&mut self, _: ListenerId, address: Multiaddr) -> Result<(), TransportError<io::Error>> {
+    fn listen_on(
+        &mut self,
+        _: ListenerId,
+        address: Multiaddr,
+    ) -> Result<(), TransportError<io::Error>> {
         Err(TransportError::MultiaddrNotSupported(address))
     }
 
@@ -66,12 +73,20 @@ impl Transport for Circuits {
         false
     }
 
-    fn dial(&mut self, address: Multiaddr, _: DialOpts) -> Result<Self::Dial, TransportError<io::Error>> {
-        let circuit = super::multiaddr::relay_of(&address).and_then(|_| self.0.lock().outbound.take());
+    fn dial(
+        &mut self,
+        address: Multiaddr,
+        _: DialOpts,
+    ) -> Result<Self::Dial, TransportError<io::Error>> {
+        let circuit =
+            super::multiaddr::relay_of(&address).and_then(|_| self.0.lock().outbound.take());
         circuit.ok_or(TransportError::MultiaddrNotSupported(address))
     }
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<TransportEvent<Self::ListenerUpgrade, io::Error>> {
+    fn poll(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<TransportEvent<Self::ListenerUpgrade, io::Error>> {
         let mut pending = self.0.lock();
         let Some((address, circuit)) = pending.inbound.pop_front() else {
             pending.waker = Some(cx.waker().clone());

@@ -69,13 +69,28 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) enum Command {
     /// Opens a stream on a connection, of the first of these protocols that the peer knows.
-    Open { peer: PeerId, connection: ConnectionId, protocols: Vec<StreamProtocol>, reply: OpenReply },
+    Open {
+        peer: PeerId,
+        connection: ConnectionId,
+        protocols: Vec<StreamProtocol>,
+        reply: OpenReply,
+    },
     /// Dials a far member. Drops `reply` once there is a link or the attempt has failed.
-    Link { node: NodeId, reply: oneshot::Sender<()> },
+    Link {
+        node: NodeId,
+        reply: oneshot::Sender<()>,
+    },
     /// Dials a new connection and replies whether the node completes a handshake.
-    Probe { node: NodeId, address: SocketAddr, reply: oneshot::Sender<ProbeOutcome> },
+    Probe {
+        node: NodeId,
+        address: SocketAddr,
+        reply: oneshot::Sender<ProbeOutcome>,
+    },
     /// Dials a connection that will carry no link, in order to join or to probe the path MTU.
-    Connect { address: SocketAddr, reply: oneshot::Sender<io::Result<(PeerId, ConnectionId)>> },
+    Connect {
+        address: SocketAddr,
+        reply: oneshot::Sender<io::Result<(PeerId, ConnectionId)>>,
+    },
     /// Closes a connection.
     Close { connection: ConnectionId },
 }
@@ -83,19 +98,40 @@ pub(super) enum Command {
 /// A message of a spawned task to the event loop.
 enum TaskEvent {
     /// The outcome of a handshake with a node that this one dialled.
-    OutboundHandshake { connection: ConnectionId, member: Option<NodeId>, address: SocketAddr, outcome: Outcome },
+    OutboundHandshake {
+        connection: ConnectionId,
+        member: Option<NodeId>,
+        address: SocketAddr,
+        outcome: Outcome,
+    },
     /// The first message of a handshake from a node that dialled. It has to be answered on the stream.
-    InboundHandshake { connection: ConnectionId, purpose: Purpose, peer: Result<Peer, Refusal>, stream: PeerStream },
+    InboundHandshake {
+        connection: ConnectionId,
+        purpose: Purpose,
+        peer: Result<Peer, Refusal>,
+        stream: PeerStream,
+    },
     /// The control stream that this node opened.
-    Control { connection: ConnectionId, stream: Stream, level: Level },
+    Control {
+        connection: ConnectionId,
+        stream: Stream,
+        level: Level,
+    },
     /// A link ended, perhaps because the peer violated the protocol.
-    LinkEnded { link: Arc<Link>, violation: Option<String> },
+    LinkEnded {
+        link: Arc<Link>,
+        violation: Option<String>,
+    },
     /// The link to a node is stalled.
     LinkStalled(NodeId),
     /// A linked node asks for a circuit.
     Hop(relay::Hop),
     /// A joining node was served.
-    JoinServed { connection: ConnectionId, source: IpAddr, admitted: bool },
+    JoinServed {
+        connection: ConnectionId,
+        source: IpAddr,
+        admitted: bool,
+    },
     /// The connection is not needed any more.
     Close(ConnectionId),
 }
@@ -140,22 +176,43 @@ pub(super) fn start(
     events: mpsc::Sender<TransportEvent>,
     commands: mpsc::Receiver<Command>,
 ) -> Result<Arc<SharedState>, TransportError> {
-    let TransportConfig { key, listen, mut advertise, membership, clock } = config;
+    let TransportConfig {
+        key,
+        listen,
+        mut advertise,
+        membership,
+        clock,
+    } = config;
     // libp2p listens with SO_REUSEPORT, with which two daemons could share a port unnoticed. So the port is first bound
     // without it, which fails if it is taken.
-    let refused = |source| TransportError::Listen { address: listen, source };
-    let listen = std::net::TcpListener::bind(listen).and_then(|listener| listener.local_addr()).map_err(refused)?;
+    let refused = |source| TransportError::Listen {
+        address: listen,
+        source,
+    };
+    let listen = std::net::TcpListener::bind(listen)
+        .and_then(|listener| listener.local_addr())
+        .map_err(refused)?;
     if advertise.port() == 0 {
         advertise.set_port(listen.port());
     }
     let admission = Admission::new(membership)?;
     let incarnation = u64::from_le_bytes(shoal_identity::random()?);
-    let shared = SharedState::new(key.public_key(), listen, advertise, incarnation, clock, admission);
+    let shared = SharedState::new(
+        key.public_key(),
+        listen,
+        advertise,
+        incarnation,
+        clock,
+        admission,
+    );
     let circuits = Circuits::default();
     let mut swarm = build_swarm(&key, shared.sockets.clone(), circuits.clone())?;
     swarm
         .listen_on(multiaddr(listen))
-        .map_err(|error| TransportError::Listen { address: listen, source: io::Error::other(error) })?;
+        .map_err(|error| TransportError::Listen {
+            address: listen,
+            source: io::Error::other(error),
+        })?;
     // 0.0.0.0 is the default, also of Docker's clients, so it has to cover the address that others are told to dial.
     if listen.ip() == Ipv4Addr::UNSPECIFIED && advertise.is_ipv6() {
         let address = SocketAddr::from((Ipv6Addr::UNSPECIFIED, listen.port()));
@@ -194,7 +251,11 @@ pub(super) fn start(
 }
 
 impl EventLoop {
-    async fn run(mut self, mut commands: mpsc::Receiver<Command>, mut task_receiver: mpsc::Receiver<TaskEvent>) {
+    async fn run(
+        mut self,
+        mut commands: mpsc::Receiver<Command>,
+        mut task_receiver: mpsc::Receiver<TaskEvent>,
+    ) {
         let closing = self.shared.closing.clone();
         let mut interfaces = NetlinkMonitor::addresses();
         loop {
@@ -224,27 +285,53 @@ impl EventLoop {
 
     fn on_event(&mut self, event: Libp2pEvent) {
         match event {
-            Libp2pEvent::ConnectionEstablished { peer_id, connection_id, endpoint, .. } => {
+            Libp2pEvent::ConnectionEstablished {
+                peer_id,
+                connection_id,
+                endpoint,
+                ..
+            } => {
                 self.on_connected(peer_id, connection_id, &endpoint);
             }
             Libp2pEvent::ConnectionClosed { connection_id, .. } => {
-                if let Some(Connection { state: State::Linked(link), .. }) = self.connections.remove(&connection_id) {
+                if let Some(Connection {
+                    state: State::Linked(link),
+                    ..
+                }) = self.connections.remove(&connection_id)
+                {
                     link.close();
                 }
             }
-            Libp2pEvent::OutgoingConnectionError { connection_id, error, .. } => {
+            Libp2pEvent::OutgoingConnectionError {
+                connection_id,
+                error,
+                ..
+            } => {
                 let reason = error.to_string();
                 if let Some((address, dial)) = self.dialling.remove(&connection_id) {
                     tracing::debug!(%address, %reason, "failed to dial a node");
-                    self.dial_failed(address, dial, io::Error::new(dial::error_kind(&error), reason));
+                    self.dial_failed(
+                        address,
+                        dial,
+                        io::Error::new(dial::error_kind(&error), reason),
+                    );
                 }
             }
-            Libp2pEvent::IncomingConnectionError { send_back_addr, error, .. } => {
+            Libp2pEvent::IncomingConnectionError {
+                send_back_addr,
+                error,
+                ..
+            } => {
                 tracing::debug!(source = %send_back_addr, %error, "an incoming connection failed");
             }
             Libp2pEvent::Behaviour(BehaviourEvent::Streams(inbound)) => self.on_stream(inbound),
-            Libp2pEvent::Behaviour(BehaviourEvent::Limits(never) | BehaviourEvent::Handshakes(never)) => match never {},
-            Libp2pEvent::ListenerClosed { reason: Err(error), .. } | Libp2pEvent::ListenerError { error, .. } => {
+            Libp2pEvent::Behaviour(
+                BehaviourEvent::Limits(never) | BehaviourEvent::Handshakes(never),
+            ) => match never {},
+            Libp2pEvent::ListenerClosed {
+                reason: Err(error), ..
+            }
+            | Libp2pEvent::ListenerError { error, .. } => {
                 tracing::error!(address = %self.shared.listen, %error, "failed to accept connections from other nodes");
             }
             _ => {} // The enum is non-exhaustive and foreign; the other events are irrelevant here.
@@ -260,8 +347,15 @@ impl EventLoop {
         let dial = self.dialling.remove(&connection);
         let deadline = Some(Instant::now() + ADMISSION_TIMEOUT);
         let relay = relay_of(endpoint.get_remote_address());
-        let entry =
-            Connection { peer, public_key, remote, relay, dialled: dial.is_some(), state: State::New, deadline };
+        let entry = Connection {
+            peer,
+            public_key,
+            remote,
+            relay,
+            dialled: dial.is_some(),
+            state: State::New,
+            deadline,
+        };
         self.connections.insert(connection, entry);
         match dial {
             None => self.evict_unadmitted(),
@@ -271,14 +365,30 @@ impl EventLoop {
 
     fn on_task_event(&mut self, event: TaskEvent) {
         match event {
-            TaskEvent::OutboundHandshake { connection, member, address, outcome } => {
+            TaskEvent::OutboundHandshake {
+                connection,
+                member,
+                address,
+                outcome,
+            } => {
                 self.on_outbound_handshake(connection, member, address, outcome);
             }
-            TaskEvent::InboundHandshake { connection, purpose, peer, stream } => {
-                self.on_inbound_handshake(connection, purpose, peer, stream)
-            }
-            TaskEvent::Control { connection, stream, level } => {
-                if let Some(Connection { state: State::Admitted(peer), .. }) = self.connections.get(&connection) {
+            TaskEvent::InboundHandshake {
+                connection,
+                purpose,
+                peer,
+                stream,
+            } => self.on_inbound_handshake(connection, purpose, peer, stream),
+            TaskEvent::Control {
+                connection,
+                stream,
+                level,
+            } => {
+                if let Some(Connection {
+                    state: State::Admitted(peer),
+                    ..
+                }) = self.connections.get(&connection)
+                {
                     let peer = *peer;
                     self.start_link(connection, peer, stream, level);
                 }
@@ -296,7 +406,11 @@ impl EventLoop {
             }
             TaskEvent::LinkStalled(node) => self.redial(node),
             TaskEvent::Hop(hop) => self.relay(hop),
-            TaskEvent::JoinServed { connection, source, admitted } => {
+            TaskEvent::JoinServed {
+                connection,
+                source,
+                admitted,
+            } => {
                 if admitted {
                     self.limiter.refund(source);
                 }
@@ -311,13 +425,25 @@ impl EventLoop {
 
     fn on_command(&mut self, command: Command) {
         match command {
-            Command::Open { peer, connection, protocols, reply } => {
+            Command::Open {
+                peer,
+                connection,
+                protocols,
+                reply,
+            } => {
                 if self.connections.contains_key(&connection) {
-                    self.swarm.behaviour_mut().streams.open(peer, connection, protocols, reply);
+                    self.swarm
+                        .behaviour_mut()
+                        .streams
+                        .open(peer, connection, protocols, reply);
                 }
             }
             Command::Link { node, reply } => self.link_on_demand(node, reply),
-            Command::Probe { node, address, reply } => self.probe(node, address, Some(reply)),
+            Command::Probe {
+                node,
+                address,
+                reply,
+            } => self.probe(node, address, Some(reply)),
             Command::Connect { address, reply } => self.dial(address, Dial::Connect(reply)),
             Command::Close { connection } => self.close(connection),
         }
@@ -338,8 +464,11 @@ impl EventLoop {
             let shared = &self.shared;
             let mut relayed = shared.links();
             relayed.retain(|link| link.relay.is_some() && !self.dialer.is_member(link.node()));
-            self.dialer.set_members(peers, |node| shared.link(node).is_some(), now);
-            relayed.iter().for_each(|link| self.dialer.relayed(link.node()));
+            self.dialer
+                .set_members(peers, |node| shared.link(node).is_some(), now);
+            relayed
+                .iter()
+                .for_each(|link| self.dialer.relayed(link.node()));
         }
         for address in changes.dials {
             self.dial_seed(address);
@@ -361,9 +490,14 @@ impl EventLoop {
     fn on_timer(&mut self) {
         self.dial_members();
         let now = Instant::now();
-        let is_expired = |connection: &Connection| connection.deadline.is_some_and(|deadline| deadline <= now);
-        let expired: Vec<_> =
-            self.connections.iter().filter(|(_, connection)| is_expired(connection)).map(|(id, _)| *id).collect();
+        let is_expired =
+            |connection: &Connection| connection.deadline.is_some_and(|deadline| deadline <= now);
+        let expired: Vec<_> = self
+            .connections
+            .iter()
+            .filter(|(_, connection)| is_expired(connection))
+            .map(|(id, _)| *id)
+            .collect();
         for id in expired {
             self.close(id);
         }
@@ -389,7 +523,9 @@ impl EventLoop {
         for (id, connection) in &self.connections {
             match &connection.state {
                 State::Admitted(peer) if !is_admitted(&peer.certificate) => rejected.push(*id),
-                State::Linked(link) if !is_admitted(&link.certificate()) || link.level < lowest => link.close(),
+                State::Linked(link) if !is_admitted(&link.certificate()) || link.level < lowest => {
+                    link.close()
+                }
                 State::New | State::Handshaking | State::Closing | State::Joining => {}
                 State::Admitted(_) | State::Linked(_) | State::Bypass => {}
             }
@@ -401,9 +537,15 @@ impl EventLoop {
     }
 
     fn next_timer(&self) -> Instant {
-        let deadlines = self.connections.values().filter_map(|connection| connection.deadline);
+        let deadlines = self
+            .connections
+            .values()
+            .filter_map(|connection| connection.deadline);
         let unused_check = self.dialer.has_on_demand().then_some(self.unused_check);
-        deadlines.chain(self.next_dial()).chain(unused_check).fold(self.expiry_check, Instant::min)
+        deadlines
+            .chain(self.next_dial())
+            .chain(unused_check)
+            .fold(self.expiry_check, Instant::min)
     }
 
     fn open(
@@ -413,7 +555,10 @@ impl EventLoop {
         protocols: Vec<StreamProtocol>,
     ) -> oneshot::Receiver<io::Result<(Stream, StreamProtocol)>> {
         let (reply, stream) = oneshot::channel();
-        self.swarm.behaviour_mut().streams.open(peer, id, protocols, reply);
+        self.swarm
+            .behaviour_mut()
+            .streams
+            .open(peer, id, protocols, reply);
         stream
     }
 
@@ -444,7 +589,9 @@ impl EventLoop {
     /// Returns true if another log message about a misbehaving peer is allowed: one a second.
     fn may_warn(&mut self) -> bool {
         let now = Instant::now();
-        let may = self.last_warning.is_none_or(|last| now - last >= Duration::from_secs(1));
+        let may = self
+            .last_warning
+            .is_none_or(|last| now - last >= Duration::from_secs(1));
         if may {
             self.last_warning = Some(now);
         }

@@ -45,7 +45,11 @@ struct Frame {
 impl Frame {
     fn new(body_bytes: usize) -> Self {
         let length = u16::try_from(body_bytes).expect("no body is longer than BODY_BYTES_MAX");
-        Self { header: length.to_be_bytes(), header_left: HEADER_BYTES, body_left: body_bytes }
+        Self {
+            header: length.to_be_bytes(),
+            header_left: HEADER_BYTES,
+            body_left: body_bytes,
+        }
     }
 
     fn rest_of_header(&mut self) -> &mut [u8] {
@@ -68,8 +72,14 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Framed<S> {
         }
     }
 
-    fn poll_frames(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Some(reader) = self.reader.as_mut().filter(|_| buffer.remaining() > 0) else { return Poll::Ready(Ok(())) };
+    fn poll_frames(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Some(reader) = self.reader.as_mut().filter(|_| buffer.remaining() > 0) else {
+            return Poll::Ready(Ok(()));
+        };
         let frame = &mut self.incoming;
         while frame.header_left > 0 {
             frame.header_left -= ready!(poll_read_some(reader, cx, frame.rest_of_header()))?;
@@ -91,7 +101,9 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Framed<S> {
 
     /// Keeps reading in the background after the half-close, to detect a reset.
     fn watch_for_reset(&mut self) {
-        let Some(mut reader) = self.reader.take() else { return };
+        let Some(mut reader) = self.reader.take() else {
+            return;
+        };
         let gone = self.gone.clone();
         self.watcher = Some(AbortOnDropHandle::new(tokio::spawn(async move {
             // Nothing may follow a half-close, so any result is the end.
@@ -110,7 +122,10 @@ fn poll_read_some(
     let mut unfilled = ReadBuf::new(unfilled);
     ready!(Pin::new(reader).poll_read(cx, &mut unfilled))?;
     Poll::Ready(match unfilled.filled().len() {
-        0 => Err(io::Error::new(io::ErrorKind::ConnectionReset, "the other node has dropped the stream")),
+        0 => Err(io::Error::new(
+            io::ErrorKind::ConnectionReset,
+            "the other node has dropped the stream",
+        )),
         count => Ok(count),
     })
 }
@@ -128,7 +143,11 @@ fn poll_write_some(
 }
 
 impl<S: AsyncRead + AsyncWrite + Send + 'static> AsyncRead for Framed<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let start = buffer.filled().len();
         // Takes all frames that have arrived, so that a large transfer needs few system calls of the reader.
         loop {
@@ -148,8 +167,17 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> AsyncRead for Framed<S> {
 }
 
 impl<S: AsyncWrite> AsyncWrite for Framed<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let Self { writer, outgoing, is_shut_down, .. } = &mut *self;
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let Self {
+            writer,
+            outgoing,
+            is_shut_down,
+            ..
+        } = &mut *self;
         if *is_shut_down {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
@@ -171,7 +199,11 @@ impl<S: AsyncWrite> AsyncWrite for Framed<S> {
         while outgoing.header_left > 0 {
             outgoing.header_left -= ready!(poll_write_some(writer, cx, outgoing.rest_of_header()))?;
         }
-        let count = ready!(poll_write_some(writer, cx, &bytes[..bytes.len().min(outgoing.body_left)]))?;
+        let count = ready!(poll_write_some(
+            writer,
+            cx,
+            &bytes[..bytes.len().min(outgoing.body_left)]
+        ))?;
         outgoing.body_left -= count;
         Poll::Ready(Ok(count))
     }
@@ -181,9 +213,16 @@ impl<S: AsyncWrite> AsyncWrite for Framed<S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self { writer, outgoing, is_shut_down, .. } = &mut *self;
+        let Self {
+            writer,
+            outgoing,
+            is_shut_down,
+            ..
+        } = &mut *self;
         if outgoing.body_left > 0 {
-            return Poll::Ready(Err(io::Error::other("a write to the stream was not finished")));
+            return Poll::Ready(Err(io::Error::other(
+                "a write to the stream was not finished",
+            )));
         }
         if !std::mem::replace(is_shut_down, true) {
             *outgoing = Frame::new(0);

@@ -40,25 +40,35 @@ pub(super) async fn initiate(
         return Outcome::Untrusted(Refusal::NotInCluster);
     };
     let exchange = async {
-        wire::write(stream, &Hello { purpose, introduction }).await?;
+        wire::write(
+            stream,
+            &Hello {
+                purpose,
+                introduction,
+            },
+        )
+        .await?;
         wire::read::<HelloReply>(stream).await
     };
     match timeout(HANDSHAKE_TIMEOUT, exchange).await {
         Err(_) => Outcome::Failed(io::ErrorKind::TimedOut.into()),
         Ok(Err(error)) => Outcome::Failed(error),
         Ok(Ok(HelloReply::Refused(reason, certificate))) => {
-            let by = certificate.and_then(|certificate| shared.admit(&certificate, public_key).ok());
+            let by =
+                certificate.and_then(|certificate| shared.admit(&certificate, public_key).ok());
             Outcome::Refused(reason, by)
         }
-        Ok(Ok(HelloReply::Welcome(theirs))) => match shared.admit(&theirs.certificate, public_key) {
-            Err(refusal) => Outcome::Untrusted(refusal),
-            Ok(certificate) => Outcome::Admitted(Peer {
-                certificate,
-                incarnation: theirs.incarnation,
-                advertise: theirs.advertise,
-                dialled: true,
-            }),
-        },
+        Ok(Ok(HelloReply::Welcome(theirs))) => {
+            match shared.admit(&theirs.certificate, public_key) {
+                Err(refusal) => Outcome::Untrusted(refusal),
+                Ok(certificate) => Outcome::Admitted(Peer {
+                    certificate,
+                    incarnation: theirs.incarnation,
+                    advertise: theirs.advertise,
+                    dialled: true,
+                }),
+            }
+        }
     }
 }
 
@@ -70,17 +80,23 @@ pub(super) async fn read_hello(
 ) -> io::Result<(Purpose, Result<Peer, Refusal>)> {
     let hello: Hello = timeout(HANDSHAKE_TIMEOUT, wire::read(stream)).await??;
     let theirs = hello.introduction;
-    let peer = shared.admit(&theirs.certificate, public_key).map(|certificate| Peer {
-        certificate,
-        incarnation: theirs.incarnation,
-        advertise: theirs.advertise,
-        dialled: false,
-    });
+    let peer = shared
+        .admit(&theirs.certificate, public_key)
+        .map(|certificate| Peer {
+            certificate,
+            incarnation: theirs.incarnation,
+            advertise: theirs.advertise,
+            dialled: false,
+        });
     Ok((hello.purpose, peer))
 }
 
 /// Answers a handshake with this node's own certificate or with a refusal.
-pub(super) async fn reply(shared: &SharedState, refusal: Option<Refusal>, stream: &mut PeerStream) -> io::Result<()> {
+pub(super) async fn reply(
+    shared: &SharedState,
+    refusal: Option<Refusal>,
+    stream: &mut PeerStream,
+) -> io::Result<()> {
     let reply = match (refusal, shared.introduction()) {
         (None, Some(introduction)) => HelloReply::Welcome(introduction),
         (None, None) => HelloReply::Refused(Refusal::NotInCluster, None),

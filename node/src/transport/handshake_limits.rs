@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 use libp2p::core::Endpoint;
 use libp2p::core::transport::PortUse;
 use libp2p::swarm::{
-    ConnectionDenied, ConnectionId, FromSwarm, ListenFailure, NetworkBehaviour, THandlerInEvent, ToSwarm, dummy,
+    ConnectionDenied, ConnectionId, FromSwarm, ListenFailure, NetworkBehaviour, THandlerInEvent,
+    ToSwarm, dummy,
 };
 use libp2p::{Multiaddr, PeerId};
 use shoal_control::connections::client_key;
@@ -48,12 +49,26 @@ pub(super) struct Unadmitted<K> {
 ///
 /// It is the oldest connection of the address that has most of them, but those that ask to join go last. Among
 /// addresses with equally many, those of members go last.
-pub(super) fn choose_victim<K: Copy>(unadmitted: &[Unadmitted<K>], is_member: impl Fn(IpAddr) -> bool) -> Option<K> {
+pub(super) fn choose_victim<K: Copy>(
+    unadmitted: &[Unadmitted<K>],
+    is_member: impl Fn(IpAddr) -> bool,
+) -> Option<K> {
     if unadmitted.len() <= UNADMITTED_MAX {
         return None;
     }
-    let count = |source| unadmitted.iter().filter(|other| client_key(other.source) == client_key(source)).count();
-    let first = unadmitted.iter().min_by_key(|one| (Reverse(count(one.source)), is_member(one.source), one.is_joining));
+    let count = |source| {
+        unadmitted
+            .iter()
+            .filter(|other| client_key(other.source) == client_key(source))
+            .count()
+    };
+    let first = unadmitted.iter().min_by_key(|one| {
+        (
+            Reverse(count(one.source)),
+            is_member(one.source),
+            one.is_joining,
+        )
+    });
     first.map(|one| one.id)
 }
 
@@ -110,7 +125,11 @@ impl HandshakeLimits {
     fn try_start(&mut self, id: ConnectionId, source: IpAddr) -> Result<(), TooMany> {
         let source = client_key(source);
         let is_member = self.members.contains(&source);
-        let permits = if is_member { &self.member_permits } else { &self.other_permits };
+        let permits = if is_member {
+            &self.member_permits
+        } else {
+            &self.other_permits
+        };
         let permit = permits.try_acquire(source).ok_or(TooMany)?;
         if is_member && !self.member_rate.take(Time(0) + self.started.elapsed()) {
             return Err(TooMany);
@@ -131,7 +150,8 @@ impl NetworkBehaviour for HandshakeLimits {
         remote: &Multiaddr,
     ) -> Result<(), ConnectionDenied> {
         let source = socket_address(remote).ok_or_else(|| ConnectionDenied::new(TooMany))?;
-        self.try_start(id, source.ip()).map_err(ConnectionDenied::new)
+        self.try_start(id, source.ip())
+            .map_err(ConnectionDenied::new)
     }
 
     fn handle_established_inbound_connection(
@@ -178,25 +198,60 @@ mod tests {
     const MEMBER: [u8; 4] = [10, 0, 0, 1];
 
     fn stranger(id: usize, source: impl Into<IpAddr>) -> Unadmitted<usize> {
-        Unadmitted { id, source: source.into(), is_joining: false }
+        Unadmitted {
+            id,
+            source: source.into(),
+            is_joining: false,
+        }
     }
 
     #[test]
     fn the_address_with_most_connections_loses_the_oldest() {
         let alone = |id: usize| stranger(id, [10, 1, 0, u8::try_from(id).unwrap()]);
         let greedy = |id| stranger(id, [10, 9, 9, 9]);
-        let joins = |id| Unadmitted { is_joining: true, ..greedy(id) };
+        let joins = |id| Unadmitted {
+            is_joining: true,
+            ..greedy(id)
+        };
         let member = |id| stranger(id, MEMBER);
         for (name, unadmitted, want) in [
-            ("room for all", (0..32).map(greedy).collect::<Vec<_>>(), None),
-            ("one address has all", (0..33).map(greedy).collect(), Some(0)),
-            ("one address has all but one", [alone(0)].into_iter().chain((1..33).map(greedy)).collect(), Some(1)),
-            ("one asks to join", [joins(0)].into_iter().chain((1..33).map(greedy)).collect(), Some(1)),
+            (
+                "room for all",
+                (0..32).map(greedy).collect::<Vec<_>>(),
+                None,
+            ),
+            (
+                "one address has all",
+                (0..33).map(greedy).collect(),
+                Some(0),
+            ),
+            (
+                "one address has all but one",
+                [alone(0)].into_iter().chain((1..33).map(greedy)).collect(),
+                Some(1),
+            ),
+            (
+                "one asks to join",
+                [joins(0)].into_iter().chain((1..33).map(greedy)).collect(),
+                Some(1),
+            ),
             ("many addresses", (0..33).map(alone).collect(), Some(0)),
-            ("a member's is the oldest", [member(0)].into_iter().chain((1..33).map(alone)).collect(), Some(1)),
-            ("a member's address has most", [alone(0)].into_iter().chain((1..33).map(member)).collect(), Some(1)),
+            (
+                "a member's is the oldest",
+                [member(0)].into_iter().chain((1..33).map(alone)).collect(),
+                Some(1),
+            ),
+            (
+                "a member's address has most",
+                [alone(0)].into_iter().chain((1..33).map(member)).collect(),
+                Some(1),
+            ),
         ] {
-            assert_eq!(choose_victim(&unadmitted, |source| source == IpAddr::from(MEMBER)), want, "{name}");
+            assert_eq!(
+                choose_victim(&unadmitted, |source| source == IpAddr::from(MEMBER)),
+                want,
+                "{name}"
+            );
         }
     }
 
@@ -206,11 +261,22 @@ mod tests {
         handshakes.set_members([IpAddr::from(MEMBER)].into_iter());
         let mut ids = (0..).map(ConnectionId::new_unchecked);
         let mut begin = |source: [u8; 4], count: usize| {
-            (0..count).filter(|_| handshakes.try_start(ids.next().unwrap(), source.into()).is_ok()).count()
+            (0..count)
+                .filter(|_| {
+                    handshakes
+                        .try_start(ids.next().unwrap(), source.into())
+                        .is_ok()
+                })
+                .count()
         };
         assert_eq!(begin([10, 9, 9, 9], 400), HANDSHAKES.per_source);
         assert_eq!(begin([10, 1, 0, 1], 1), 1, "another address has its share");
-        assert_eq!((2..200).map(|last| begin([10, 1, 0, last], 1)).sum::<usize>(), HANDSHAKES.total - 33);
+        assert_eq!(
+            (2..200)
+                .map(|last| begin([10, 1, 0, last], 1))
+                .sum::<usize>(),
+            HANDSHAKES.total - 33
+        );
         assert_eq!(begin(MEMBER, 400), HANDSHAKES.per_source);
     }
 

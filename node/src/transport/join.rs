@@ -25,7 +25,8 @@ use super::state::{self, SharedState};
 use super::stream::PeerStream;
 use super::wire::{self, HELLO_TIMEOUT, JoinResponse, JoinStep, RenewResponse};
 use super::{
-    JoinRefusal, JoinReply, JoinRequest, PORT_DEFAULT, Renewed, TransportEvent, TransportHandle, request_decision,
+    JoinRefusal, JoinReply, JoinRequest, PORT_DEFAULT, Renewed, TransportEvent, TransportHandle,
+    request_decision,
 };
 
 /// Time that the managers have to decide about a joining node, which takes a write by quorum.
@@ -58,7 +59,10 @@ pub enum JoinError {
     },
     /// No node answers at the address.
     #[error("failed to reach {address}")]
-    Unreachable { address: SocketAddr, source: io::Error },
+    Unreachable {
+        address: SocketAddr,
+        source: io::Error,
+    },
     /// The node that answered belongs to another cluster than the token. The secret was not sent.
     #[error(
         "remote CA does not match fingerprint: the node at {address} belongs to another cluster than the join token"
@@ -103,7 +107,12 @@ impl TransportHandle {
         for seed in seeds {
             match resolve(seed).await {
                 Ok(addresses) => queue.extend(addresses),
-                Err(source) => last_error = JoinError::Unresolvable { seed: seed.clone(), source },
+                Err(source) => {
+                    last_error = JoinError::Unresolvable {
+                        seed: seed.clone(),
+                        source,
+                    }
+                }
             }
         }
         let mut tried = BTreeSet::new();
@@ -115,7 +124,10 @@ impl TransportHandle {
                 Ok(Answer::Admitted(reply)) => return Ok(reply),
                 Ok(Answer::Managers(managers)) => {
                     if managers.is_empty() {
-                        last_error = JoinError::Refused { address, reason: JoinRefusal::NoManager };
+                        last_error = JoinError::Refused {
+                            address,
+                            reason: JoinRefusal::NoManager,
+                        };
                     }
                     queue.extend(managers);
                 }
@@ -137,8 +149,13 @@ impl TransportHandle {
         }
         let linked: BTreeSet<_> = self.peers().into_iter().map(|peer| peer.address).collect();
         let own = [self.advertise_address(), self.listen_address()];
-        let worth_dialling = |address: &SocketAddr| !linked.contains(address) && !own.contains(address);
-        addresses.into_iter().filter(worth_dialling).take(ADDRESSES_MAX).for_each(|address| self.dial(address));
+        let worth_dialling =
+            |address: &SocketAddr| !linked.contains(address) && !own.contains(address);
+        addresses
+            .into_iter()
+            .filter(worth_dialling)
+            .take(ADDRESSES_MAX)
+            .for_each(|address| self.dial(address));
     }
 
     /// Asks a linked manager for a new certificate, and verifies that it is valid for this node's key.
@@ -148,9 +165,15 @@ impl TransportHandle {
             wire::write(&mut stream, &()).await?;
             wire::read::<RenewResponse>(&mut stream).await
         };
-        match timeout(DECISION_TIMEOUT + HELLO_TIMEOUT, exchange).await.map_err(io::Error::from)?? {
+        match timeout(DECISION_TIMEOUT + HELLO_TIMEOUT, exchange)
+            .await
+            .map_err(io::Error::from)??
+        {
             RenewResponse::Refused(reason) => Err(RenewError::Refused(reason)),
-            RenewResponse::Renewed(renewed) => match self.shared.admit(&renewed.certificate, &self.shared.public_key) {
+            RenewResponse::Renewed(renewed) => match self
+                .shared
+                .admit(&renewed.certificate, &self.shared.public_key)
+            {
                 Ok(_) => Ok(renewed),
                 Err(refusal) => Err(RenewError::Refused(refusal.to_string())),
             },
@@ -165,7 +188,9 @@ impl TransportHandle {
     ) -> Result<Answer, JoinError> {
         let unreachable = |source| JoinError::Unreachable { address, source };
         let (peer, connection) = self.connect(address).await.map_err(unreachable)?;
-        let answer = self.join_over(peer, connection, address, token, availability).await;
+        let answer = self
+            .join_over(peer, connection, address, token, availability)
+            .await;
         let _ = self.commands.send(Command::Close { connection }).await;
         answer
     }
@@ -173,8 +198,13 @@ impl TransportHandle {
     pub(super) async fn connect(&self, address: SocketAddr) -> io::Result<(PeerId, ConnectionId)> {
         let gone = |_| io::Error::from(io::ErrorKind::NotConnected);
         let (reply, connected) = oneshot::channel();
-        self.commands.send(Command::Connect { address, reply }).await.map_err(|_| gone(()))?;
-        timeout(CONNECT_TIMEOUT, connected).await?.map_err(|_| gone(()))?
+        self.commands
+            .send(Command::Connect { address, reply })
+            .await
+            .map_err(|_| gone(()))?;
+        timeout(CONNECT_TIMEOUT, connected)
+            .await?
+            .map_err(|_| gone(()))?
     }
 
     async fn join_over(
@@ -188,14 +218,27 @@ impl TransportHandle {
         let unreachable = |source| JoinError::Unreachable { address, source };
         let refused = |reason| JoinError::Refused { address, reason };
         let untrusted = |reason: String| JoinError::Untrusted { address, reason };
-        let public_key = public_key(&peer).ok_or_else(|| untrusted("its key is not Ed25519".into()))?;
-        let open = self.open_on(peer, connection, protocols::names(&protocols::JOIN).collect());
-        let stream = with_timeout(HELLO_TIMEOUT, open).await.map_err(unreachable)?;
+        let public_key =
+            public_key(&peer).ok_or_else(|| untrusted("its key is not Ed25519".into()))?;
+        let open = self.open_on(
+            peer,
+            connection,
+            protocols::names(&protocols::JOIN).collect(),
+        );
+        let stream = with_timeout(HELLO_TIMEOUT, open)
+            .await
+            .map_err(unreachable)?;
         let mut stream = PeerStream::new(stream);
 
-        let answer = with_timeout(HELLO_TIMEOUT, exchange(&mut stream, &JoinStep::Root)).await.map_err(unreachable)?;
+        let answer = with_timeout(HELLO_TIMEOUT, exchange(&mut stream, &JoinStep::Root))
+            .await
+            .map_err(unreachable)?;
         let (root_pem, certificate, managers) = match answer {
-            JoinResponse::Root { root_pem, certificate, managers } => (root_pem, certificate, managers),
+            JoinResponse::Root {
+                root_pem,
+                certificate,
+                managers,
+            } => (root_pem, certificate, managers),
             JoinResponse::Refused(reason) => return Err(refused(reason)),
             JoinResponse::Admitted(_) => return Err(untrusted("it violated the protocol".into())),
         };
@@ -205,23 +248,35 @@ impl TransportHandle {
         }
         // The clocks may differ: a manager that was demoted or removed has no certificate of the root that the token
         // names.
-        let seed = root.verify(&certificate, &public_key).map_err(|error| untrusted(error.to_string()))?;
+        let seed = root
+            .verify(&certificate, &public_key)
+            .map_err(|error| untrusted(error.to_string()))?;
         if seed.granted.role != Role::Manager {
-            return Ok(Answer::Managers(managers.into_iter().take(MANAGERS_MAX).collect()));
+            return Ok(Answer::Managers(
+                managers.into_iter().take(MANAGERS_MAX).collect(),
+            ));
         }
 
         let secret = token.secret.clone();
         let advertise = self.shared.advertise;
-        let request = JoinStep::Admit { secret, advertise, availability };
+        let request = JoinStep::Admit {
+            secret,
+            advertise,
+            availability,
+        };
         let deciding = exchange(&mut stream, &request);
-        match with_timeout(DECISION_TIMEOUT + HELLO_TIMEOUT, deciding).await.map_err(unreachable)? {
+        match with_timeout(DECISION_TIMEOUT + HELLO_TIMEOUT, deciding)
+            .await
+            .map_err(unreachable)?
+        {
             JoinResponse::Root { .. } => Err(untrusted("it violated the protocol".into())),
             JoinResponse::Refused(reason) => Err(refused(reason)),
             JoinResponse::Admitted(reply) => {
                 let own = root
                     .verify(&reply.membership.certificate, &self.shared.public_key)
                     .map_err(|error| untrusted(error.to_string()))?;
-                if reply.membership.root_pem != root_pem || reply.membership.granted != own.granted {
+                if reply.membership.root_pem != root_pem || reply.membership.granted != own.granted
+                {
                     return Err(untrusted("its answer contradicts itself".into()));
                 }
                 Ok(Answer::Admitted(reply))
@@ -266,29 +321,50 @@ pub(super) async fn serve(
     stream: &mut PeerStream,
 ) -> io::Result<bool> {
     let JoinStep::Root = with_timeout(HELLO_TIMEOUT, wire::read(stream)).await? else {
-        return Err(wire::invalid("the secret was sent before the root was requested"));
+        return Err(wire::invalid(
+            "the secret was sent before the root was requested",
+        ));
     };
     let (answer, role) = root_response(shared);
     with_timeout(HELLO_TIMEOUT, wire::write(stream, &answer)).await?;
     if role != Some(Role::Manager) {
         return Ok(false);
     }
-    let JoinStep::Admit { secret, advertise, availability } = with_timeout(HELLO_TIMEOUT, wire::read(stream)).await?
+    let JoinStep::Admit {
+        secret,
+        advertise,
+        availability,
+    } = with_timeout(HELLO_TIMEOUT, wire::read(stream)).await?
     else {
         return Err(wire::invalid("the root was requested twice"));
     };
     let node = NodeId::from_public_key(&public_key);
     let address = dial_address(advertise, source);
-    let request = JoinRequest { node, public_key, address, source: source.ip(), secret, availability, level };
+    let request = JoinRequest {
+        node,
+        public_key,
+        address,
+        source: source.ip(),
+        secret,
+        availability,
+        level,
+    };
     let decision = match shared.admission().banned.contains(&node) {
         true => Err(JoinRefusal::Banned),
         false => Ok(()),
     };
     let decision = match decision {
         Err(refusal) => Err(refusal),
-        Ok(()) => request_decision(events, DECISION_TIMEOUT, |reply| TransportEvent::Join { request, reply })
-            .await
-            .unwrap_or_else(|| Err(JoinRefusal::Unavailable("the managers did not decide in time".into()))),
+        Ok(()) => request_decision(events, DECISION_TIMEOUT, |reply| TransportEvent::Join {
+            request,
+            reply,
+        })
+        .await
+        .unwrap_or_else(|| {
+            Err(JoinRefusal::Unavailable(
+                "the managers did not decide in time".into(),
+            ))
+        }),
     };
     let admitted = decision.is_ok();
     let answer = match decision {
@@ -303,7 +379,11 @@ pub(super) async fn serve(
 pub(super) async fn refuse_busy(stream: &mut PeerStream) -> io::Result<()> {
     // A stream that is closed before everything was read is reset, and the answer with it.
     with_timeout(HELLO_TIMEOUT, wire::read::<JoinStep>(stream)).await?;
-    with_timeout(HELLO_TIMEOUT, wire::write(stream, &JoinResponse::Refused(JoinRefusal::Busy))).await
+    with_timeout(
+        HELLO_TIMEOUT,
+        wire::write(stream, &JoinResponse::Refused(JoinRefusal::Busy)),
+    )
+    .await
 }
 
 /// Serves a member that wants a new certificate.
@@ -319,10 +399,16 @@ pub(super) async fn serve_renewal(
     let decision = match is_manager {
         false => Some(Err("this node is not a manager".to_owned())),
         true => {
-            request_decision(events, DECISION_TIMEOUT, |reply| TransportEvent::Renew { from, public_key, reply }).await
+            request_decision(events, DECISION_TIMEOUT, |reply| TransportEvent::Renew {
+                from,
+                public_key,
+                reply,
+            })
+            .await
         }
     };
-    let answer = match decision.unwrap_or_else(|| Err("the managers did not decide in time".into())) {
+    let answer = match decision.unwrap_or_else(|| Err("the managers did not decide in time".into()))
+    {
         Ok(renewed) => RenewResponse::Renewed(renewed),
         Err(reason) => RenewResponse::Refused(reason),
     };
@@ -348,7 +434,14 @@ fn root_response(shared: &SharedState) -> (JoinResponse, Option<Role>) {
     };
     let root_pem = trust.newest().pem().to_owned();
     let certificate = membership.certificate.clone();
-    (JoinResponse::Root { root_pem, certificate, managers }, Some(membership.role()))
+    (
+        JoinResponse::Root {
+            root_pem,
+            certificate,
+            managers,
+        },
+        Some(membership.role()),
+    )
 }
 
 /// Returns the address at which to dial a joining node. If it does not know its own IP address, the source address is
@@ -365,7 +458,10 @@ async fn exchange(stream: &mut PeerStream, request: &JoinStep) -> io::Result<Joi
     wire::read(stream).await
 }
 
-async fn with_timeout<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_timeout<T>(
+    limit: Duration,
+    work: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
     timeout(limit, work).await?
 }
 
@@ -381,9 +477,14 @@ async fn resolve(seed: &str) -> io::Result<Vec<SocketAddr>> {
         Some((_, port)) if port.parse::<u16>().is_ok() => seed.to_owned(),
         _ => format!("{seed}:{PORT_DEFAULT}"),
     };
-    let addresses: Vec<_> = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(with_port)).await??.collect();
+    let addresses: Vec<_> = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(with_port))
+        .await??
+        .collect();
     match addresses.is_empty() {
-        true => Err(io::Error::new(io::ErrorKind::NotFound, "no address is known for this name")),
+        true => Err(io::Error::new(
+            io::ErrorKind::NotFound,
+            "no address is known for this name",
+        )),
         false => Ok(addresses),
     }
 }

@@ -56,7 +56,9 @@ pub enum JoinRefusal {
     #[error("A valid join token is necessary to join this cluster")]
     InvalidToken,
     /// The node was removed before. It needs a new identity.
-    #[error("this node was removed from the cluster: its data directory must be removed before it can join again")]
+    #[error(
+        "this node was removed from the cluster: its data directory must be removed before it can join again"
+    )]
     Banned,
     /// The cluster has its maximum number of nodes.
     #[error("the cluster is full")]

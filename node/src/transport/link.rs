@@ -169,7 +169,13 @@ impl Link {
             last_read_ms: AtomicU64::new(0),
             round_trip_us: AtomicU64::new(0),
         };
-        (Arc::new(link), Queues { high: high_queue, bulk: bulk_queue })
+        (
+            Arc::new(link),
+            Queues {
+                high: high_queue,
+                bulk: bulk_queue,
+            },
+        )
     }
 
     pub(super) fn node(&self) -> NodeId {
@@ -178,13 +184,21 @@ impl Link {
 
     /// Returns the address that was dialled, or else the source with the advertised port; `None` behind a relay.
     pub(super) fn observed_address(&self) -> Option<SocketAddr> {
-        let port = if self.peer.dialled { self.remote.port() } else { self.peer.advertise.port() };
-        self.relay.is_none().then(|| SocketAddr::new(self.remote.ip(), port))
+        let port = if self.peer.dialled {
+            self.remote.port()
+        } else {
+            self.peer.advertise.port()
+        };
+        self.relay
+            .is_none()
+            .then(|| SocketAddr::new(self.remote.ip(), port))
     }
 
     /// Returns what the kernel knows of the connection; `None` behind a relay.
     pub(super) fn socket(&self, sockets: &Sockets) -> Option<SocketInfo> {
-        sockets.info(self.remote, self.started).filter(|_| self.relay.is_none())
+        sockets
+            .info(self.remote, self.started)
+            .filter(|_| self.relay.is_none())
     }
 
     /// Returns the certificate that the peer presented last.
@@ -199,12 +213,15 @@ impl Link {
 
     /// Returns the round-trip time of the last ping; `None` before the first reply.
     pub(super) fn round_trip(&self) -> Option<Duration> {
-        Some(self.round_trip_us.load(Ordering::Relaxed)).filter(|us| *us > 0).map(Duration::from_micros)
+        Some(self.round_trip_us.load(Ordering::Relaxed))
+            .filter(|us| *us > 0)
+            .map(Duration::from_micros)
     }
 
     /// Records the round-trip time of a ping.
     pub(super) fn record_round_trip(&self, round_trip: Duration) {
-        self.round_trip_us.store((round_trip.as_micros() as u64).max(1), Ordering::Relaxed);
+        self.round_trip_us
+            .store((round_trip.as_micros() as u64).max(1), Ordering::Relaxed);
     }
 
     /// Sets the silence after which the link is closed.
@@ -229,7 +246,10 @@ impl Link {
             Priority::Bulk => (&self.bulk, BULK_BYTES_MAX),
         };
         let before = self.queued.fetch_add(frame.len(), Ordering::Relaxed);
-        let queued = Queued { frame, budget: self.queued.clone() };
+        let queued = Queued {
+            frame,
+            budget: self.queued.clone(),
+        };
         before < limit && queue.try_send(queued).is_ok()
     }
 
@@ -241,13 +261,22 @@ impl Link {
     /// Records that a stream was opened. Streams of packets do not drain, as their senders simply open new ones.
     pub(super) fn register_stream(&self, protocol: &StreamProtocol) -> LinkTie {
         *self.last_stream.lock() = Some(Instant::now());
-        let ended = if [PACKETS, DATAGRAMS].contains(protocol) { &self.retired } else { &self.closing };
-        LinkTie { ended: ended.clone(), activity: self.activity.clone() }
+        let ended = if [PACKETS, DATAGRAMS].contains(protocol) {
+            &self.retired
+        } else {
+            &self.closing
+        };
+        LinkTie {
+            ended: ended.clone(),
+            activity: self.activity.clone(),
+        }
     }
 
     /// Returns true if a stream was opened within this time.
     pub(super) fn has_stream_within(&self, time: Duration) -> bool {
-        self.last_stream.lock().is_some_and(|at| at.elapsed() < time)
+        self.last_stream
+            .lock()
+            .is_some_and(|at| at.elapsed() < time)
     }
 
     /// Drains the link because another one to the same process replaces it. The owner gets no event.
@@ -265,14 +294,24 @@ impl Link {
     /// A connection from a restarted process always does, and any replaces a link that seems dead. Otherwise direct
     /// wins over relayed. Among equals, the newer wins if the same side dialled or has moved, as that side has given up
     /// the older. If both sides dialled at once, both keep the one that the node with the lower identifier dialled.
-    pub(super) fn yields_to(&self, new: &Peer, remote: SocketAddr, relay: Option<NodeId>, own: NodeId) -> bool {
-        if new.incarnation != self.peer.incarnation || self.is_stalled() || self.silence() > HEALTHY_SILENCE_MAX {
+    pub(super) fn yields_to(
+        &self,
+        new: &Peer,
+        remote: SocketAddr,
+        relay: Option<NodeId>,
+        own: NodeId,
+    ) -> bool {
+        if new.incarnation != self.peer.incarnation
+            || self.is_stalled()
+            || self.silence() > HEALTHY_SILENCE_MAX
+        {
             return true;
         }
         if relay.is_some() != self.relay.is_some() {
             return relay.is_none();
         }
-        let has_moved = (relay.is_some() || remote.ip() != self.remote.ip()) && self.started.elapsed() > SILENCE_MAX;
+        let has_moved = (relay.is_some() || remote.ip() != self.remote.ip())
+            && self.started.elapsed() > SILENCE_MAX;
         has_moved || new.dialled == self.peer.dialled || new.dialled == (own < new.certificate.node)
     }
 
@@ -300,15 +339,33 @@ impl Link {
                 None => true,
             };
             if is_new {
-                let Peer { certificate: Certificate { node, granted, .. }, advertise, incarnation, .. } = link.peer;
-                let _ = events.send(TransportEvent::Up { node, granted, address: advertise, incarnation }).await;
+                let Peer {
+                    certificate: Certificate { node, granted, .. },
+                    advertise,
+                    incarnation,
+                    ..
+                } = link.peer;
+                let _ = events
+                    .send(TransportEvent::Up {
+                        node,
+                        granted,
+                        address: advertise,
+                        incarnation,
+                    })
+                    .await;
             }
-            let violation = link.retired.run_until_cancelled(link.read(&mut reader, &events, watch)).await.flatten();
+            let violation = link
+                .retired
+                .run_until_cancelled(link.read(&mut reader, &events, watch))
+                .await
+                .flatten();
             // The end of a link that still works must not reach the peer before the start of its successor.
             let is_in_use = link.has_streams() || link.relay.is_some();
             if link.replaced.load(Ordering::SeqCst) && is_in_use && violation.is_none() {
                 tokio::spawn(async move {
-                    link.closing.run_until_cancelled(link.drain(&mut reader)).await;
+                    link.closing
+                        .run_until_cancelled(link.drain(&mut reader))
+                        .await;
                     link.close();
                     writing.abort();
                     ended(link, None).await;
@@ -346,9 +403,14 @@ impl Link {
             };
             let has_read = read.is_some();
             match read {
-                None => events.send(TransportEvent::DataReceived { from }).await.ok()?,
+                None => events
+                    .send(TransportEvent::DataReceived { from })
+                    .await
+                    .ok()?,
                 Some(Err(_)) => {
-                    let is_acknowledged = self.socket(&sockets).is_some_and(|socket| socket.ack_wait < SILENCE_STEP);
+                    let is_acknowledged = self
+                        .socket(&sockets)
+                        .is_some_and(|socket| socket.ack_wait < SILENCE_STEP);
                     match silence.step(started.elapsed(), is_acknowledged, *self.patience.lock()) {
                         Verdict::Wait => {}
                         Verdict::Redial => {
@@ -364,14 +426,18 @@ impl Link {
             }
             silence = Silence::default();
             self.stalled.store(false, Ordering::Relaxed);
-            self.last_read_ms.store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
+            self.last_read_ms
+                .store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
             // A ping may be waiting behind bulk data, so the keep-alive of a link in use stands in for its answer.
             let is_keepalive = buffer[..] == [0; LENGTH_BYTES] && self.has_streams();
             loop {
                 match take_message(&mut buffer) {
                     Ok(Some(received)) => {
                         let event = match received {
-                            Received::Known(message) => TransportEvent::Message { from, message: *message },
+                            Received::Known(message) => TransportEvent::Message {
+                                from,
+                                message: *message,
+                            },
                             Received::Unknown(number) => TransportEvent::Unknown { from, number },
                         };
                         if events.send(event).await.is_err() {
@@ -397,7 +463,9 @@ impl Link {
         let mut used_at = Instant::now();
         // The last bytes of a stream may still be on their way after it was dropped here.
         while used_at.elapsed() < limit {
-            let Ok(Ok(1..)) = tokio::time::timeout(limit, reader.read(&mut discarded)).await else { return };
+            let Ok(Ok(1..)) = tokio::time::timeout(limit, reader.read(&mut discarded)).await else {
+                return;
+            };
             if self.has_streams() {
                 used_at = Instant::now();
             }
@@ -437,7 +505,11 @@ impl Link {
                 batch.extend_from_slice(&wire::length(&queued.frame));
                 batch.extend_from_slice(&queued.frame);
                 next = match batch.len() {
-                    ..BATCH_BYTES => queues.high.try_recv().or_else(|_| queues.bulk.try_recv()).ok(),
+                    ..BATCH_BYTES => queues
+                        .high
+                        .try_recv()
+                        .or_else(|_| queues.bulk.try_recv())
+                        .ok(),
                     BATCH_BYTES.. => None,
                 };
             }
@@ -445,7 +517,9 @@ impl Link {
     }
 
     fn silence(&self) -> Duration {
-        self.started.elapsed().saturating_sub(Duration::from_millis(self.last_read_ms.load(Ordering::Relaxed)))
+        self.started.elapsed().saturating_sub(Duration::from_millis(
+            self.last_read_ms.load(Ordering::Relaxed),
+        ))
     }
 }
 
@@ -462,7 +536,9 @@ fn take_message(buffer: &mut BytesMut) -> Result<Option<Received>, String> {
     while let Some(length) = buffer.first_chunk::<LENGTH_BYTES>() {
         let length = u32::from_be_bytes(*length) as usize;
         if length > FRAME_BYTES_MAX {
-            return Err(format!("a frame of {length} bytes is over the limit of {FRAME_BYTES_MAX}"));
+            return Err(format!(
+                "a frame of {length} bytes is over the limit of {FRAME_BYTES_MAX}"
+            ));
         }
         if buffer.len() < LENGTH_BYTES + length {
             buffer.reserve((LENGTH_BYTES + length - buffer.len()).min(BATCH_BYTES));
@@ -496,14 +572,24 @@ mod tests {
         buffer.extend_from_slice(&frame[..50]);
         assert_eq!(take_message(&mut buffer), Ok(None));
         buffer.extend_from_slice(&frame[50..]);
-        assert_eq!(take_message(&mut buffer), Ok(Some(Received::Known(PeerMessage::Gossip(vec![7; 100]).into()))));
+        assert_eq!(
+            take_message(&mut buffer),
+            Ok(Some(Received::Known(
+                PeerMessage::Gossip(vec![7; 100]).into()
+            )))
+        );
         assert_eq!(take_message(&mut buffer), Ok(None));
         assert!(buffer.is_empty());
     }
 
     #[test]
     fn a_kind_of_message_that_was_added_later_is_skipped() {
-        let ping = PeerMessage::Ping { digest: 5, clock: WallTime(0) }.encode(Level::FIRST).unwrap();
+        let ping = PeerMessage::Ping {
+            digest: 5,
+            clock: WallTime(0),
+        }
+        .encode(Level::FIRST)
+        .unwrap();
         let later = [codec::VERSION, 99, 1, 2, 3];
         let grown = [ping.as_slice(), &[0, 1, 2]].concat();
         let mut buffer = BytesMut::new();
@@ -512,8 +598,14 @@ mod tests {
             buffer.extend_from_slice(frame);
         }
         assert_eq!(take_message(&mut buffer), Ok(Some(Received::Unknown(99))));
-        let known = PeerMessage::Ping { digest: 5, clock: WallTime(0) };
-        assert_eq!(take_message(&mut buffer), Ok(Some(Received::Known(known.into()))));
+        let known = PeerMessage::Ping {
+            digest: 5,
+            clock: WallTime(0),
+        };
+        assert_eq!(
+            take_message(&mut buffer),
+            Ok(Some(Received::Known(known.into())))
+        );
         assert!(buffer.is_empty());
     }
 

@@ -23,7 +23,17 @@ use super::stream::PeerStream;
 use super::wire::Purpose;
 
 /// The sizes that are tried, in bytes: the usual MTUs of tunnels, PPPoE and Ethernet.
-const SIZES: [u16; 9] = [PACKET_BYTES_MIN, 1024, 1280, 1360, 1400, 1420, 1450, 1492, 1500];
+const SIZES: [u16; 9] = [
+    PACKET_BYTES_MIN,
+    1024,
+    1280,
+    1360,
+    1400,
+    1420,
+    1450,
+    1492,
+    1500,
+];
 
 /// Size of the largest packet that is tried: a jumbo frame.
 const PACKET_BYTES_MAX: u16 = 9000;
@@ -37,7 +47,9 @@ const ECHO_TIMEOUT: (Duration, u32) = (Duration::from_secs(2), 8);
 impl TransportHandle {
     /// Tests whether large packets vanish on the way to a directly linked node, or on the way back.
     pub async fn probe_mtu(&self, node: NodeId) -> MtuOutcome {
-        self.find_black_hole(node).await.unwrap_or(MtuOutcome::Inconclusive)
+        self.find_black_hole(node)
+            .await
+            .unwrap_or(MtuOutcome::Inconclusive)
     }
 
     /// Limits the IP packets on present and later links to a node to this many bytes, or lifts the limit.
@@ -52,37 +64,62 @@ impl TransportHandle {
     }
 
     async fn find_black_hole(&self, node: NodeId) -> Option<MtuOutcome> {
-        let link = self.shared.link(node).filter(|link| link.level >= Level::RELAYS)?;
+        let link = self
+            .shared
+            .link(node)
+            .filter(|link| link.level >= Level::RELAYS)?;
         let address = link.observed_address()?;
-        let full = self.shared.socket_of(&link)?.mtu.clamp(PACKET_BYTES_MIN.into(), PACKET_BYTES_MAX.into()) as u16;
+        let full = self
+            .shared
+            .socket_of(&link)?
+            .mtu
+            .clamp(PACKET_BYTES_MIN.into(), PACKET_BYTES_MAX.into()) as u16;
         if self.count_echoes(node, address, &[full]).await? == 1 {
             return Some(MtuOutcome::Clear);
         }
-        let sizes: Vec<u16> = SIZES.into_iter().filter(|size| *size < full).chain([full]).collect();
+        let sizes: Vec<u16> = SIZES
+            .into_iter()
+            .filter(|size| *size < full)
+            .chain([full])
+            .collect();
         let passed = self.count_echoes(node, address, &sizes).await?;
         // An outage or an overload hardly begins at the same size twice.
         let edge = sizes.get(passed.checked_sub(1)?..=passed)?;
-        (self.count_echoes(node, address, edge).await? == 1).then_some(MtuOutcome::BlackHole(edge[0]))
+        (self.count_echoes(node, address, edge).await? == 1)
+            .then_some(MtuOutcome::BlackHole(edge[0]))
     }
 
     /// Sends packets of these sizes on a new connection, and returns how many came back before one did not.
-    async fn count_echoes(&self, node: NodeId, address: SocketAddr, sizes: &[u16]) -> Option<usize> {
+    async fn count_echoes(
+        &self,
+        node: NodeId,
+        address: SocketAddr,
+        sizes: &[u16],
+    ) -> Option<usize> {
         let (peer, connection) = self.connect(address).await.ok()?;
         let counted = async {
             let key = public_key(&peer).filter(|key| NodeId::from_public_key(key) == node)?;
             let began = Instant::now();
-            let mut stream = PeerStream::new(self.open_on(peer, connection, vec![HELLO]).await.ok()?);
-            let Outcome::Admitted(_) = handshake::initiate(&self.shared, &key, Purpose::Probe, &mut stream).await
+            let mut stream =
+                PeerStream::new(self.open_on(peer, connection, vec![HELLO]).await.ok()?);
+            let Outcome::Admitted(_) =
+                handshake::initiate(&self.shared, &key, Purpose::Probe, &mut stream).await
             else {
                 return None;
             };
             let limit = ECHO_TIMEOUT.0 + began.elapsed() * ECHO_TIMEOUT.1;
             for (passed, size) in sizes.iter().enumerate() {
                 let exchange = async {
-                    write_padding(&mut stream, size - (header_bytes(address) + FRAMING_BYTES) as u16).await?;
+                    write_padding(
+                        &mut stream,
+                        size - (header_bytes(address) + FRAMING_BYTES) as u16,
+                    )
+                    .await?;
                     read_padding(&mut stream).await
                 };
-                let Ok(echoed) = timeout(limit, exchange).await else { return Some(passed) };
+                let Ok(echoed) = timeout(limit, exchange).await else {
+                    return Some(passed);
+                };
                 echoed.ok()?;
             }
             Some(sizes.len())
@@ -103,7 +140,9 @@ pub(super) async fn echo(stream: &mut PeerStream) -> io::Result<()> {
 }
 
 async fn write_padding(stream: &mut PeerStream, bytes: u16) -> io::Result<()> {
-    stream.write_all(&[&bytes.to_be_bytes()[..], &vec![0; bytes.into()]].concat()).await?;
+    stream
+        .write_all(&[&bytes.to_be_bytes()[..], &vec![0; bytes.into()]].concat())
+        .await?;
     stream.flush().await
 }
 

@@ -15,18 +15,24 @@ pub(super) fn public_key(peer: &PeerId) -> Option<[u8; 32]> {
 
 /// Converts a socket address to a `Multiaddr`.
 pub(super) fn multiaddr(address: SocketAddr) -> Multiaddr {
-    Multiaddr::empty().with(address.ip().into()).with(Protocol::Tcp(address.port()))
+    Multiaddr::empty()
+        .with(address.ip().into())
+        .with(Protocol::Tcp(address.port()))
 }
 
 /// Returns the `Multiaddr` of a circuit through the relay at an address.
 pub(super) fn circuit_address(address: SocketAddr, relay: PeerId) -> Multiaddr {
-    multiaddr(address).with(Protocol::P2p(relay)).with(Protocol::P2pCircuit)
+    multiaddr(address)
+        .with(Protocol::P2p(relay))
+        .with(Protocol::P2pCircuit)
 }
 
 /// Returns the relay in the `Multiaddr` of a circuit; `None` for others.
 pub(super) fn relay_of(address: &Multiaddr) -> Option<NodeId> {
     let mut parts = address.iter().skip(2);
-    let (Protocol::P2p(relay), Protocol::P2pCircuit) = (parts.next()?, parts.next()?) else { return None };
+    let (Protocol::P2p(relay), Protocol::P2pCircuit) = (parts.next()?, parts.next()?) else {
+        return None;
+    };
     Some(NodeId::from_public_key(&public_key(&relay)?))
 }
 

@@ -45,17 +45,27 @@ pub(super) const FRAMED: [(StreamProtocol, StreamProtocol); 4] = [
 /// Returns the framed version of a protocol, if there is one at this level.
 pub(super) fn framed(plain: &StreamProtocol, level: Level) -> Option<StreamProtocol> {
     let pair = FRAMED.into_iter().find(|(name, _)| name == plain);
-    pair.map(|(_, framed)| framed).filter(|_| level >= Level::FRAMED_STREAMS)
+    pair.map(|(_, framed)| framed)
+        .filter(|_| level >= Level::FRAMED_STREAMS)
 }
 
 /// Returns the unframed version of a framed protocol; `None` for any other protocol.
 pub(super) fn plain(framed: &StreamProtocol) -> Option<StreamProtocol> {
-    FRAMED.into_iter().find(|(_, name)| name == framed).map(|(plain, _)| plain)
+    FRAMED
+        .into_iter()
+        .find(|(_, name)| name == framed)
+        .map(|(plain, _)| plain)
 }
 
 /// Returns the level that two nodes have in common if they agreed on this protocol; `None` if it is none of these.
-pub(super) fn level_of(protocol: &StreamProtocol, known: &[(StreamProtocol, Level)]) -> Option<Level> {
-    known.iter().find(|(name, _)| name == protocol).map(|(_, level)| *level)
+pub(super) fn level_of(
+    protocol: &StreamProtocol,
+    known: &[(StreamProtocol, Level)],
+) -> Option<Level> {
+    known
+        .iter()
+        .find(|(name, _)| name == protocol)
+        .map(|(_, level)| *level)
 }
 
 /// Returns the names of protocols, to propose or accept them.

@@ -35,11 +35,17 @@ impl RateLimiter {
         let now = Time(0) + now.duration_since(*self.origin.get_or_insert(now));
         if self.buckets.len() >= ADDRESSES_MAX
             && !self.buckets.contains_key(&source)
-            && let Some((&fullest, _)) = self.buckets.iter().min_by_key(|(_, bucket)| bucket.full_at())
+            && let Some((&fullest, _)) = self
+                .buckets
+                .iter()
+                .min_by_key(|(_, bucket)| bucket.full_at())
         {
             self.buckets.remove(&fullest);
         }
-        self.buckets.entry(source).or_insert_with(|| TokenBucket::new(BURST, REFILL)).take(now)
+        self.buckets
+            .entry(source)
+            .or_insert_with(|| TokenBucket::new(BURST, REFILL))
+            .take(now)
     }
 
     /// Refunds an attempt that turned out to be legitimate.
@@ -74,13 +80,22 @@ mod tests {
     fn an_attacker_with_many_addresses_keeps_no_node_from_joining() {
         let start = Instant::now();
         let mut limiter = RateLimiter::default();
-        let in_one_network = |host: u64| IpAddr::V6((0x2001_0db8_u128 << 96 | u128::from(host)).into());
-        assert_eq!((0..100).filter(|host| limiter.allow(in_one_network(*host), start)).count(), BURST as usize);
+        let in_one_network =
+            |host: u64| IpAddr::V6((0x2001_0db8_u128 << 96 | u128::from(host)).into());
+        assert_eq!(
+            (0..100)
+                .filter(|host| limiter.allow(in_one_network(*host), start))
+                .count(),
+            BURST as usize
+        );
         for address in 0..5000u32 {
             limiter.allow(IpAddr::V4(address.into()), start);
         }
         assert_eq!(limiter.buckets.len(), ADDRESSES_MAX);
         assert!(limiter.allow([10, 0, 0, 1].into(), start));
-        assert!(!limiter.allow(in_one_network(1), start), "a used burst is remembered");
+        assert!(
+            !limiter.allow(in_one_network(1), start),
+            "a used burst is remembered"
+        );
     }
 }

@@ -57,7 +57,10 @@ impl TransportHandle {
             wire::write(&mut stream, &SecretRequest { task, what }).await?;
             wire::read_at_most::<SecretResponse>(FRAME_BYTES_MAX, &mut stream).await
         };
-        match timeout(HELLO_TIMEOUT * 2, exchange).await.map_err(io::Error::from)?? {
+        match timeout(HELLO_TIMEOUT * 2, exchange)
+            .await
+            .map_err(io::Error::from)??
+        {
             SecretResponse::Secret(bytes) => Ok(Zeroizing::new(bytes)),
             SecretResponse::NotYet(reason) => Err(AccessError::NotYet(reason).into()),
             SecretResponse::Refused(reason) => Err(AccessError::Refused(reason).into()),
@@ -80,8 +83,13 @@ pub(super) async fn serve(
     let decision = match permit {
         _ if !is_manager(shared) => not_yet("the contacted node is not a manager"),
         Ok(_) => {
-            match request_decision(events, HELLO_TIMEOUT, |reply| TransportEvent::Secret { from, task, what, reply })
-                .await
+            match request_decision(events, HELLO_TIMEOUT, |reply| TransportEvent::Secret {
+                from,
+                task,
+                what,
+                reply,
+            })
+            .await
             {
                 Some(decision) => decision,
                 None => not_yet("the manager did not decide in time"),
@@ -103,5 +111,7 @@ pub(super) async fn serve(
 
 fn is_manager(shared: &SharedState) -> bool {
     let admission = shared.admission();
-    admission.credentials().is_some_and(|(membership, _)| membership.role() == Role::Manager)
+    admission
+        .credentials()
+        .is_some_and(|(membership, _)| membership.role() == Role::Manager)
 }

@@ -17,13 +17,24 @@ impl TransportHandle {
     /// Queues a message for a linked node. Returns false and drops the message if there is no link, if the queue is
     /// full, or if the node runs a version that does not know such a message. Never waits.
     pub fn send(&self, to: NodeId, message: &PeerMessage, priority: Priority) -> bool {
-        self.shared.link(to).is_some_and(|link| self.send_on(&link, message, priority))
+        self.shared
+            .link(to)
+            .is_some_and(|link| self.send_on(&link, message, priority))
     }
 
     /// Like [`TransportHandle::send`], but drops the message if the peer has restarted since `incarnation`. Otherwise a
     /// lagging caller could deliver a reply to a new process that has lost the unsaved state behind the request.
-    pub fn send_to_incarnation(&self, to: NodeId, incarnation: u64, message: &PeerMessage, priority: Priority) -> bool {
-        let link = self.shared.link(to).filter(|link| link.peer.incarnation == incarnation);
+    pub fn send_to_incarnation(
+        &self,
+        to: NodeId,
+        incarnation: u64,
+        message: &PeerMessage,
+        priority: Priority,
+    ) -> bool {
+        let link = self
+            .shared
+            .link(to)
+            .filter(|link| link.peer.incarnation == incarnation);
         link.is_some_and(|link| self.send_on(&link, message, priority))
     }
 
@@ -31,8 +42,15 @@ impl TransportHandle {
     pub fn send_all(&self, to: &[NodeId], message: &PeerMessage) {
         let mut frames = BTreeMap::new();
         let needed = message.level();
-        for link in to.iter().filter_map(|node| self.shared.link(*node)).filter(|link| link.level >= needed) {
-            if let Some(frame) = frames.entry(link.level).or_insert_with(|| encode(message, link.level)) {
+        for link in to
+            .iter()
+            .filter_map(|node| self.shared.link(*node))
+            .filter(|link| link.level >= needed)
+        {
+            if let Some(frame) = frames
+                .entry(link.level)
+                .or_insert_with(|| encode(message, link.level))
+            {
                 link.send(frame.clone(), Priority::High);
                 self.copy_to_bypass(&link, message);
             }
@@ -52,11 +70,19 @@ impl TransportHandle {
 
     /// Sends a renewal of leases past a link's backlog. The end that dialled the link also dials the bypass.
     fn copy_to_bypass(&self, link: &Link, message: &PeerMessage) {
-        let Some(renewal) = bypass::renewal(message).filter(|_| link.level >= Level::RELAYS) else { return };
+        let Some(renewal) = bypass::renewal(message).filter(|_| link.level >= Level::RELAYS) else {
+            return;
+        };
         if link.peer.dialled && link.bypass.take_dial() {
-            self.shared.change(|changes| changes.bypasses.extend([link.node()]));
+            self.shared
+                .change(|changes| changes.bypasses.extend([link.node()]));
         }
-        if link.streams() >= BUSY_STREAMS_MIN || self.shared.socket_of(link).is_some_and(|socket| socket.has_backlog) {
+        if link.streams() >= BUSY_STREAMS_MIN
+            || self
+                .shared
+                .socket_of(link)
+                .is_some_and(|socket| socket.has_backlog)
+        {
             link.bypass.send(renewal);
         }
     }

@@ -61,15 +61,23 @@ pub(super) struct Silence {
 
 impl Silence {
     /// Records a read that timed out after `waited`.
-    pub(super) fn step(&mut self, waited: Duration, is_acknowledged: bool, patience: Patience) -> Verdict {
+    pub(super) fn step(
+        &mut self,
+        waited: Duration,
+        is_acknowledged: bool,
+        patience: Patience,
+    ) -> Verdict {
         if waited < SILENCE_STEP + STEP_OVERRUN_MAX {
             self.counted += SILENCE_STEP;
             self.had_outage |= !is_acknowledged;
         }
         let timeout = patience.limit();
         let is_busy = !self.had_outage && !patience.is_gone;
-        let (redial_after, close_after) =
-            if is_busy { (BUSY_REDIAL_AFTER, timeout.max(BUSY_SILENCE_MAX)) } else { (HEALTHY_SILENCE_MAX, timeout) };
+        let (redial_after, close_after) = if is_busy {
+            (BUSY_REDIAL_AFTER, timeout.max(BUSY_SILENCE_MAX))
+        } else {
+            (HEALTHY_SILENCE_MAX, timeout)
+        };
         if self.counted >= close_after {
             Verdict::Close
         } else if self.counted > redial_after && close_after > SILENCE_MAX {
@@ -87,7 +95,10 @@ mod tests {
     #[test]
     fn a_busy_peer_gets_more_time_than_a_broken_path() {
         let lan = Patience::default();
-        let far = Patience { timeout: Duration::from_secs(15), ..lan };
+        let far = Patience {
+            timeout: Duration::from_secs(15),
+            ..lan
+        };
         for (name, patience, unacknowledged, redial_at, close_at) in [
             ("a cut cable", lan, 2..99, None, 3),
             ("an outage of a far link", far, 2..99, Some(2), 12),
@@ -95,23 +106,57 @@ mod tests {
             ("busy", lan, 0..0, Some(8), 15),
             ("busy and far", far, 0..0, Some(8), 15),
             ("busy, then cut", lan, 6..99, None, 6),
-            ("declared failed", Patience { is_gone: true, ..lan }, 0..0, None, 3),
-            ("endless patience", Patience { timeout: Duration::MAX, ..lan }, 0..0, Some(8), 45),
+            (
+                "declared failed",
+                Patience {
+                    is_gone: true,
+                    ..lan
+                },
+                0..0,
+                None,
+                3,
+            ),
+            (
+                "endless patience",
+                Patience {
+                    timeout: Duration::MAX,
+                    ..lan
+                },
+                0..0,
+                Some(8),
+                45,
+            ),
         ] {
             let first = |verdict| {
                 let mut silence = Silence::default();
-                (1..99).find(|step| silence.step(SILENCE_STEP, !unacknowledged.contains(step), patience) == verdict)
+                (1..99).find(|step| {
+                    silence.step(SILENCE_STEP, !unacknowledged.contains(step), patience) == verdict
+                })
             };
-            assert_eq!((first(Verdict::Redial), first(Verdict::Close)), (redial_at, Some(close_at)), "{name}");
+            assert_eq!(
+                (first(Verdict::Redial), first(Verdict::Close)),
+                (redial_at, Some(close_at)),
+                "{name}"
+            );
         }
     }
 
     #[test]
     fn a_local_stall_does_not_count_as_silence() {
-        for (waited_ms, want_ms) in [(1334, 1334), (1833, 1334), (1834, 0), (4000, 0), (60_000, 0)] {
+        for (waited_ms, want_ms) in [
+            (1334, 1334),
+            (1833, 1334),
+            (1834, 0),
+            (4000, 0),
+            (60_000, 0),
+        ] {
             let mut silence = Silence::default();
             silence.step(Duration::from_millis(waited_ms), false, Patience::default());
-            assert_eq!(silence.counted, Duration::from_millis(want_ms), "{waited_ms}");
+            assert_eq!(
+                silence.counted,
+                Duration::from_millis(want_ms),
+                "{waited_ms}"
+            );
         }
     }
 }

@@ -81,28 +81,53 @@ impl Sockets {
             segment_bytes_max: segment_bytes_max.clone(),
         };
         self.0.lock().entry(remote).or_default().push(entry);
-        Ok(Socket { stream, remote, sockets: self, segment_bytes_max })
+        Ok(Socket {
+            stream,
+            remote,
+            sockets: self,
+            segment_bytes_max,
+        })
     }
 
     /// Limits the IP packets of the sockets to an address that were open at a time.
     pub(super) fn limit_packets(&self, remote: SocketAddr, open_at: Instant, bytes: Option<u16>) {
-        let data = |bytes: u16| usize::from(bytes.max(PACKET_BYTES_MIN)) - header_bytes(remote) - SACK_BYTES_MAX;
-        for entry in self.0.lock().get(&remote).into_iter().flatten().filter(|entry| entry.opened <= open_at) {
-            entry.segment_bytes_max.store(bytes.map_or(0, data), Ordering::Relaxed);
+        let data = |bytes: u16| {
+            usize::from(bytes.max(PACKET_BYTES_MIN)) - header_bytes(remote) - SACK_BYTES_MAX
+        };
+        for entry in self
+            .0
+            .lock()
+            .get(&remote)
+            .into_iter()
+            .flatten()
+            .filter(|entry| entry.opened <= open_at)
+        {
+            entry
+                .segment_bytes_max
+                .store(bytes.map_or(0, data), Ordering::Relaxed);
         }
     }
 
     /// Describes the newest socket to an address that was open at a time. Source: Linux, `struct tcp_info`.
     pub(super) fn info(&self, remote: SocketAddr, open_at: Instant) -> Option<SocketInfo> {
         let sockets = self.0.lock();
-        let entry = sockets.get(&remote)?.iter().rfind(|entry| entry.opened <= open_at)?;
+        let entry = sockets
+            .get(&remote)?
+            .iter()
+            .rfind(|entry| entry.opened <= open_at)?;
         let socket = entry.descriptor;
         // SAFETY: the structure consists of integers.
         let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
         let mut length = size_of_val(&info) as libc::socklen_t;
         // SAFETY: the kernel writes at most `length` bytes, and the lock keeps the socket open.
         let result = unsafe {
-            libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut length)
+            libc::getsockopt(
+                socket,
+                libc::IPPROTO_TCP,
+                libc::TCP_INFO,
+                (&raw mut info).cast(),
+                &raw mut length,
+            )
         };
         let is_delivered = info.tcpi_unacked == 0 && info.tcpi_notsent_bytes == 0;
         (result == 0 && info.tcpi_min_rtt != u32::MAX).then(|| SocketInfo {
@@ -118,7 +143,11 @@ impl Sockets {
                     .saturating_sub(info.tcpi_retransmits.into()),
             },
             has_backlog: info.tcpi_notsent_bytes > 0,
-            ack_wait: Duration::from_millis(if is_delivered { 0 } else { info.tcpi_last_ack_recv.into() }),
+            ack_wait: Duration::from_millis(if is_delivered {
+                0
+            } else {
+                info.tcpi_last_ack_recv.into()
+            }),
             mtu: info.tcpi_pmtu,
         })
     }
@@ -133,11 +162,22 @@ fn set_options(stream: &TcpStream) -> io::Result<()> {
     let limit = std::ptr::from_ref(&UNSENT_BYTES_MAX).cast();
     let length = size_of_val(&UNSENT_BYTES_MAX) as libc::socklen_t;
     // SAFETY: the socket is open, and the kernel reads `length` bytes of a constant.
-    if unsafe { libc::setsockopt(stream.0.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, limit, length) } != 0
+    if unsafe {
+        libc::setsockopt(
+            stream.0.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            libc::TCP_NOTSENT_LOWAT,
+            limit,
+            length,
+        )
+    } != 0
     {
         return Err(io::Error::last_os_error());
     }
-    Ok(rustix::net::sockopt::set_tcp_congestion(&stream.0, CONGESTION_CONTROL)?)
+    Ok(rustix::net::sockopt::set_tcp_congestion(
+        &stream.0,
+        CONGESTION_CONTROL,
+    )?)
 }
 
 impl Drop for Socket {
@@ -152,20 +192,34 @@ impl Drop for Socket {
 }
 
 impl AsyncRead for Socket {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for Socket {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let segment = match self.segment_bytes_max.load(Ordering::Relaxed) {
             0 => return Pin::new(&mut self.stream).poll_write(cx, bytes),
             limit => &bytes[..bytes.len().min(limit)],
         };
         // TCP_MAXSEG has no effect on an open connection. Linux does not merge data across MSG_EOR.
         let stream = &self.stream.0;
-        let send = || Ok(rustix::net::send(stream, segment, SendFlags::EOR | SendFlags::NOSIGNAL)?);
+        let send = || {
+            Ok(rustix::net::send(
+                stream,
+                segment,
+                SendFlags::EOR | SendFlags::NOSIGNAL,
+            )?)
+        };
         loop {
             ready!(stream.poll_write_ready(cx))?;
             match stream.try_io(Interest::WRITABLE, send) {

@@ -82,15 +82,28 @@ impl Admission {
     }
 
     /// Replaces this node's membership.
-    pub(super) fn set_membership(&mut self, membership: Option<Membership>) -> Result<(), TransportError> {
-        self.trust = membership.as_ref().map(|own| Trust::from_state(own, &self.replicated)).transpose()?;
+    pub(super) fn set_membership(
+        &mut self,
+        membership: Option<Membership>,
+    ) -> Result<(), TransportError> {
+        self.trust = membership
+            .as_ref()
+            .map(|own| Trust::from_state(own, &self.replicated))
+            .transpose()?;
         self.membership = membership;
         Ok(())
     }
 
     /// Replaces the roots and members of the replicated state.
-    pub(super) fn set_replicated(&mut self, replicated: ReplicatedTrust) -> Result<(), TransportError> {
-        self.trust = self.membership.as_ref().map(|own| Trust::from_state(own, &replicated)).transpose()?;
+    pub(super) fn set_replicated(
+        &mut self,
+        replicated: ReplicatedTrust,
+    ) -> Result<(), TransportError> {
+        self.trust = self
+            .membership
+            .as_ref()
+            .map(|own| Trust::from_state(own, &replicated))
+            .transpose()?;
         self.replicated = replicated;
         Ok(())
     }
@@ -135,21 +148,34 @@ impl SharedState {
     }
 
     /// Verifies a peer's certificate and that the peer is not banned.
-    pub(super) fn admit(&self, certificate: &[u8], public_key: &[u8; 32]) -> Result<Certificate, Refusal> {
+    pub(super) fn admit(
+        &self,
+        certificate: &[u8],
+        public_key: &[u8; 32],
+    ) -> Result<Certificate, Refusal> {
         let admission = self.admission();
         let (_, trust) = admission.credentials().ok_or(Refusal::NotInCluster)?;
         // Checked first, so that a banned node is told the reason even if its certificate has expired.
-        if admission.banned.contains(&NodeId::from_public_key(public_key)) {
+        if admission
+            .banned
+            .contains(&NodeId::from_public_key(public_key))
+        {
             return Err(Refusal::Banned);
         }
-        trust.verify(certificate, public_key, (self.clock)()).map_err(|error| Refusal::Certificate(error.to_string()))
+        trust
+            .verify(certificate, public_key, (self.clock)())
+            .map_err(|error| Refusal::Certificate(error.to_string()))
     }
 
     /// Returns this node's part of a handshake; `None` outside of a cluster.
     pub(super) fn introduction(&self) -> Option<Introduction> {
         let admission = self.admission();
         let certificate = admission.credentials()?.0.certificate.clone();
-        Some(Introduction { certificate, incarnation: self.incarnation, advertise: self.advertise })
+        Some(Introduction {
+            certificate,
+            incarnation: self.incarnation,
+            advertise: self.advertise,
+        })
     }
 
     pub(super) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
@@ -173,14 +199,22 @@ impl SharedState {
             address: link.observed_address(),
             is_outbound: link.peer.dialled,
             // Both err upwards: a ping waits for busy daemons, and the kernel for delayed acknowledgements.
-            round_trip: link.round_trip().into_iter().chain(socket.map(|socket| socket.round_trip)).min(),
+            round_trip: link
+                .round_trip()
+                .into_iter()
+                .chain(socket.map(|socket| socket.round_trip))
+                .min(),
             segments: socket.map(|socket| socket.segments).unwrap_or_default(),
         }
     }
 
     pub(super) fn apply_packet_limit(&self, link: &Link) {
         if link.relay.is_none() {
-            self.sockets.limit_packets(link.remote, link.started, self.packet_limits.lock().get(&link.node()).copied());
+            self.sockets.limit_packets(
+                link.remote,
+                link.started,
+                self.packet_limits.lock().get(&link.node()).copied(),
+            );
         }
     }
 
@@ -193,7 +227,9 @@ impl SharedState {
     pub(super) fn remove_link(&self, link: &Link) -> bool {
         let mut links = self.links.write();
         let node = link.peer.certificate.node;
-        let is_current = links.get(&node).is_some_and(|current| current.connection == link.connection);
+        let is_current = links
+            .get(&node)
+            .is_some_and(|current| current.connection == link.connection);
         if is_current {
             links.remove(&node);
         }

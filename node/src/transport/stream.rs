@@ -38,17 +38,33 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 impl PeerStream {
     /// Returns a stream that does not depend on a link.
     pub(super) fn new(stream: Stream) -> Self {
-        Self { inner: Box::new(stream.compat()), gone: CancellationToken::new(), _permit: None }
+        Self {
+            inner: Box::new(stream.compat()),
+            gone: CancellationToken::new(),
+            _permit: None,
+        }
     }
 
     /// Returns a stream that fails once its link has ended. Without that, streams of a dead connection would hang:
     /// libp2p tries to send what is left before it closes the connection, which may take minutes to fail.
-    pub(super) fn on_link(stream: Stream, link: LinkTie, permit: Permit<NodeId>, is_framed: bool) -> Self {
+    pub(super) fn on_link(
+        stream: Stream,
+        link: LinkTie,
+        permit: Permit<NodeId>,
+        is_framed: bool,
+    ) -> Self {
         let stream = Cancellable::new(stream.compat(), link);
         let gone = CancellationToken::new();
-        let inner: Box<dyn Duplex> =
-            if is_framed { Box::new(Framed::new(stream, gone.clone())) } else { Box::new(stream) };
-        Self { inner, gone, _permit: Some(permit) }
+        let inner: Box<dyn Duplex> = if is_framed {
+            Box::new(Framed::new(stream, gone.clone()))
+        } else {
+            Box::new(stream)
+        };
+        Self {
+            inner,
+            gone,
+            _permit: Some(permit),
+        }
     }
 
     /// Returns a token that is cancelled once the stream was read to EOF and the peer has dropped it. EOF alone could
@@ -65,13 +81,21 @@ impl fmt::Debug for PeerStream {
 }
 
 impl AsyncRead for PeerStream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.inner).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for PeerStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.inner).poll_write(cx, bytes)
     }
 
@@ -107,7 +131,12 @@ impl<S> Cancellable<S> {
             reader: Box::pin(ended.clone().cancelled_owned()),
             writer: Box::pin(ended.cancelled_owned()),
         };
-        Self { inner, ended, activity, was_empty: false }
+        Self {
+            inner,
+            ended,
+            activity,
+            was_empty: false,
+        }
     }
 
     /// Turns a pending operation into an error once the link has ended.
@@ -128,11 +157,17 @@ impl<S> Cancellable<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Cancellable<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.inner).poll_read(cx, buffer);
         // A slow reader finds buffered data long after the peer has died, so only data that was waited for counts.
-        if std::mem::replace(&mut self.was_empty, polled.is_pending()) && buffer.filled().len() > before {
+        if std::mem::replace(&mut self.was_empty, polled.is_pending())
+            && buffer.filled().len() > before
+        {
             self.activity.record();
         }
         self.fail_if_cancelled(polled, |ended| &mut ended.reader, cx)
@@ -140,7 +175,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for Cancellable<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Cancellable<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         // Checked first, as a connection that drains would still accept the bytes.
         match self.fail_if_cancelled(Poll::Pending, |ended| &mut ended.writer, cx) {
             Poll::Pending => Pin::new(&mut self.inner).poll_write(cx, bytes),
@@ -171,11 +210,21 @@ mod tests {
     const WAIT: Duration = Duration::from_secs(20);
 
     /// Returns a stream that is full, as its other end is not read, with that other end.
-    async fn full() -> (Cancellable<tokio::io::DuplexStream>, tokio::io::DuplexStream, CancellationToken) {
+    async fn full() -> (
+        Cancellable<tokio::io::DuplexStream>,
+        tokio::io::DuplexStream,
+        CancellationToken,
+    ) {
         let (near, mut far) = tokio::io::duplex(4);
         far.write_all(b"left").await.unwrap();
         let token = CancellationToken::new();
-        let mut stream = Cancellable::new(near, LinkTie { ended: token.clone(), activity: Arc::default() });
+        let mut stream = Cancellable::new(
+            near,
+            LinkTie {
+                ended: token.clone(),
+                activity: Arc::default(),
+            },
+        );
         stream.write_all(b"full").await.unwrap();
         (stream, far, token)
     }
@@ -195,8 +244,24 @@ mod tests {
         assert!(!reading.is_finished() && !writing.is_finished());
         token.cancel();
         let broken = io::ErrorKind::ConnectionAborted;
-        assert_eq!(timeout(WAIT, reading).await.unwrap().unwrap().unwrap_err().kind(), broken);
-        assert_eq!(timeout(WAIT, writing).await.unwrap().unwrap().unwrap_err().kind(), broken);
+        assert_eq!(
+            timeout(WAIT, reading)
+                .await
+                .unwrap()
+                .unwrap()
+                .unwrap_err()
+                .kind(),
+            broken
+        );
+        assert_eq!(
+            timeout(WAIT, writing)
+                .await
+                .unwrap()
+                .unwrap()
+                .unwrap_err()
+                .kind(),
+            broken
+        );
     }
 
     #[tokio::test]
@@ -204,8 +269,14 @@ mod tests {
         let (mut stream, _far, token) = full().await;
         token.cancel();
         let mut read = [0; 4];
-        timeout(WAIT, stream.read_exact(&mut read)).await.unwrap().unwrap();
+        timeout(WAIT, stream.read_exact(&mut read))
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(&read, b"left");
-        assert_eq!(stream.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
+        assert_eq!(
+            stream.read_u8().await.unwrap_err().kind(),
+            io::ErrorKind::ConnectionAborted
+        );
     }
 }

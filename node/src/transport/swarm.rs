@@ -20,7 +20,8 @@ use super::behaviour::Streams;
 use super::circuits::Circuits;
 use super::handshake_limits::HandshakeLimits;
 use super::protocols::{
-    API, CONTROL, DATAGRAMS, FRAMED, HELLO, JOIN, LEASES, PACKETS, RELAY_HOP, RELAY_STOP, RENEW, SECRET, TUNNEL, names,
+    API, CONTROL, DATAGRAMS, FRAMED, HELLO, JOIN, LEASES, PACKETS, RELAY_HOP, RELAY_STOP, RENEW,
+    SECRET, TUNNEL, names,
 };
 use super::socket::Sockets;
 
@@ -65,7 +66,8 @@ pub(super) fn build_swarm(
     circuits: Circuits,
 ) -> Result<Swarm<Behaviour>, TransportError> {
     let pair = key.libp2p();
-    let noise = noise::Config::new(&pair).map_err(|error| TransportError::Noise(error.to_string()))?;
+    let noise =
+        noise::Config::new(&pair).map_err(|error| TransportError::Noise(error.to_string()))?;
     let mut yamux = yamux::Config::default();
     yamux.set_max_num_streams(YAMUX_STREAMS_MAX);
     let tcp = tcp::tokio::Transport::new(tcp::Config::new().nodelay(true));
@@ -82,24 +84,41 @@ pub(super) fn build_swarm(
         .with_max_pending_outgoing(Some(DIALS_MAX))
         .with_max_established_per_peer(Some(PER_PEER_MAX))
         .with_max_established(Some(CONNECTIONS_MAX));
-    let others = [HELLO, LEASES, TUNNEL, DATAGRAMS, PACKETS, API, RENEW, SECRET, RELAY_HOP, RELAY_STOP];
+    let others = [
+        HELLO, LEASES, TUNNEL, DATAGRAMS, PACKETS, API, RENEW, SECRET, RELAY_HOP, RELAY_STOP,
+    ];
     let others = others.into_iter().chain(FRAMED.map(|(_, framed)| framed));
     let behaviour = Behaviour {
         limits: connection_limits::Behaviour::new(limits),
         handshakes: HandshakeLimits::default(),
-        streams: Streams::new(others.into_iter().chain(names(&JOIN)).chain(names(&CONTROL)).collect()),
+        streams: Streams::new(
+            others
+                .into_iter()
+                .chain(names(&JOIN))
+                .chain(names(&CONTROL))
+                .collect(),
+        ),
     };
     // The opener of each protocol writes first, so the protocol's name can be sent together with its first bytes.
     let config = swarm::Config::with_tokio_executor()
         .with_substream_upgrade_protocol_override(Version::V1Lazy)
         .with_max_negotiating_inbound_streams(NEGOTIATING_MAX);
-    Ok(Swarm::new(transport, behaviour, pair.public().to_peer_id(), config))
+    Ok(Swarm::new(
+        transport,
+        behaviour,
+        pair.public().to_peer_id(),
+        config,
+    ))
 }
 
 /// Waits for the first bytes on an inbound connection, and rejects it if the peer has already closed it. An overloaded
 /// node has a backlog of such connections, and their handshakes would starve the live ones.
 async fn wait_for_first_bytes(stream: TcpStream, end: ConnectedPoint) -> io::Result<TcpStream> {
-    if end.is_listener() && timeout(FIRST_BYTES_TIMEOUT, stream.0.ready(Interest::READABLE)).await??.is_read_closed() {
+    if end.is_listener()
+        && timeout(FIRST_BYTES_TIMEOUT, stream.0.ready(Interest::READABLE))
+            .await??
+            .is_read_closed()
+    {
         return Err(io::ErrorKind::ConnectionAborted.into());
     }
     Ok(stream)

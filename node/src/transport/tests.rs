@@ -41,10 +41,15 @@ struct TestCluster {
 
 impl TestCluster {
     fn new() -> Self {
-        let (membership, object) = create_cluster(&NodeKey::generate(), &Default::default(), NOW).unwrap();
+        let (membership, object) =
+            create_cluster(&NodeKey::generate(), &Default::default(), NOW).unwrap();
         let manager_key = membership.manager_key.clone().unwrap();
         let secrets = ClusterSecrets::open(&object.sealed, &manager_key, object.id).unwrap();
-        Self { root: membership.root().unwrap(), secrets, manager_key }
+        Self {
+            root: membership.root().unwrap(),
+            secrets,
+            manager_key,
+        }
     }
 
     fn membership_at(&self, key: &NodeKey, role: Role, at: WallTime) -> Membership {
@@ -52,7 +57,12 @@ impl TestCluster {
             root_pem: self.root.pem().to_owned(),
             certificate: self
                 .secrets
-                .issue(&self.root, &key.public_key(), RoleGrant::first(role), (at, CERTIFICATE_DEFAULT))
+                .issue(
+                    &self.root,
+                    &key.public_key(),
+                    RoleGrant::first(role),
+                    (at, CERTIFICATE_DEFAULT),
+                )
                 .unwrap(),
             granted: RoleGrant::first(role),
             manager_key: (role == Role::Manager).then(|| self.manager_key.clone()),
@@ -91,9 +101,20 @@ impl TestNode {
     ) -> Self {
         let (sender, events) = mpsc::channel(1024);
         let address = SocketAddr::from(([127, 0, 0, 1], port));
-        let config = TransportConfig { key: key.clone(), listen: address, advertise: address, membership, clock };
+        let config = TransportConfig {
+            key: key.clone(),
+            listen: address,
+            advertise: address,
+            membership,
+            clock,
+        };
         let handle = spawn(config, sender).await.unwrap();
-        Self { id: key.node_id(), key, handle, events }
+        Self {
+            id: key.node_id(),
+            key,
+            handle,
+            events,
+        }
     }
 
     fn address(&self) -> SocketAddr {
@@ -102,30 +123,59 @@ impl TestNode {
 
     /// Has the node's replicated state list these members, beside itself.
     fn lists(&self, others: &[NodeId]) {
-        let listed = others.iter().chain([&self.id]).map(|node| (*node, Role::Worker)).collect();
-        self.handle.set_trust(shoal_control::core::Trust { listed, ..Default::default() }).unwrap();
+        let listed = others
+            .iter()
+            .chain([&self.id])
+            .map(|node| (*node, Role::Worker))
+            .collect();
+        self.handle
+            .set_trust(shoal_control::core::Trust {
+                listed,
+                ..Default::default()
+            })
+            .unwrap();
     }
 
     fn knows(&self, others: &[&TestNode]) {
-        self.handle.set_peers(others.iter().map(|other| (other.id, vec![other.address()])).collect());
+        self.handle.set_peers(
+            others
+                .iter()
+                .map(|other| (other.id, vec![other.address()]))
+                .collect(),
+        );
     }
 
     /// Waits for an event for which `wanted` returns a value.
-    async fn expect<T>(&mut self, what: &str, mut wanted: impl FnMut(TransportEvent) -> Option<T>) -> T {
+    async fn expect<T>(
+        &mut self,
+        what: &str,
+        mut wanted: impl FnMut(TransportEvent) -> Option<T>,
+    ) -> T {
         let found = async {
             loop {
-                let event = self.events.recv().await.unwrap_or_else(|| panic!("stopped before: {what}"));
+                let event = self
+                    .events
+                    .recv()
+                    .await
+                    .unwrap_or_else(|| panic!("stopped before: {what}"));
                 if let Some(found) = wanted(event) {
                     return found;
                 }
             }
         };
-        tokio::time::timeout(DEADLINE, found).await.unwrap_or_else(|_| panic!("not in time: {what}"))
+        tokio::time::timeout(DEADLINE, found)
+            .await
+            .unwrap_or_else(|_| panic!("not in time: {what}"))
     }
 
     async fn expect_up(&mut self, other: NodeId) -> (Role, SocketAddr) {
         self.expect("up", |event| match event {
-            TransportEvent::Up { node, granted, address, .. } if node == other => Some((granted.role, address)),
+            TransportEvent::Up {
+                node,
+                granted,
+                address,
+                ..
+            } if node == other => Some((granted.role, address)),
             _ => None,
         })
         .await
@@ -141,7 +191,10 @@ impl TestNode {
 
     async fn expect_message(&mut self, from: NodeId) -> PeerMessage {
         self.expect("message", |event| match event {
-            TransportEvent::Message { from: sender, message } if sender == from => Some(message),
+            TransportEvent::Message {
+                from: sender,
+                message,
+            } if sender == from => Some(message),
             _ => None,
         })
         .await

@@ -131,7 +131,10 @@ pub(crate) enum SecretResponse {
 }
 
 /// Writes one message and flushes it.
-pub(super) async fn write<T: Serialize>(stream: &mut (impl AsyncWrite + Unpin), message: &T) -> io::Result<()> {
+pub(super) async fn write<T: Serialize>(
+    stream: &mut (impl AsyncWrite + Unpin),
+    message: &T,
+) -> io::Result<()> {
     let frame = Zeroizing::new(codec::encode(message).map_err(io::Error::other)?);
     stream.write_all(&length(&frame)).await?;
     stream.write_all(&frame).await?;
@@ -139,7 +142,9 @@ pub(super) async fn write<T: Serialize>(stream: &mut (impl AsyncWrite + Unpin), 
 }
 
 /// Reads one message of at most [`EARLY_FRAME_BYTES_MAX`] bytes.
-pub(super) async fn read<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+pub(super) async fn read<T: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> io::Result<T> {
     read_at_most(EARLY_FRAME_BYTES_MAX, stream).await
 }
 
@@ -150,7 +155,9 @@ pub(super) async fn read_at_most<T: DeserializeOwned>(
 ) -> io::Result<T> {
     let length = stream.read_u32().await? as usize;
     if length > limit {
-        return Err(invalid(format!("a frame of {length} bytes exceeds the limit of {limit}")));
+        return Err(invalid(format!(
+            "a frame of {length} bytes exceeds the limit of {limit}"
+        )));
     }
     let mut frame = Zeroizing::new(vec![0; length]);
     stream.read_exact(&mut frame).await?;
@@ -159,7 +166,9 @@ pub(super) async fn read_at_most<T: DeserializeOwned>(
 
 /// Returns the length of a frame as it is written before the frame.
 pub(super) fn length(frame: &[u8]) -> [u8; LENGTH_BYTES] {
-    u32::try_from(frame.len()).expect("the codec limits frames to far less").to_be_bytes()
+    u32::try_from(frame.len())
+        .expect("the codec limits frames to far less")
+        .to_be_bytes()
 }
 
 /// Returns the error for a peer that violates the protocol.

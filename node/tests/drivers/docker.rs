@@ -14,7 +14,8 @@ use shoal_containers::driver::{Driver, DriverError};
 use shoal_control::overlay::Attachment;
 use shoal_control::task::plan::{LABEL_CLUSTER, container_plan};
 use shoal_control::task::{
-    Assignment, ContainerPlan, DriverCall, DriverReport, FoundState, NodeIdentity, PreStop, ServiceAnnotations,
+    Assignment, ContainerPlan, DriverCall, DriverReport, FoundState, NodeIdentity, PreStop,
+    ServiceAnnotations,
 };
 use shoal_network::overlay::{Overlay, OverlayMetrics};
 use shoal_node::agent::Agent;
@@ -61,7 +62,9 @@ fn plan(node: &NodeIdentity, image: &TestImage, number: u128, host_port: u16) ->
     let template = TaskTemplate {
         container_spec: ContainerSpec {
             image: image.reference.clone(),
-            command: ["/bin/sh", "-c", "trap 'exit 0' TERM; sleep 1000 & wait"].map(str::to_owned).to_vec(),
+            command: ["/bin/sh", "-c", "trap 'exit 0' TERM; sleep 1000 & wait"]
+                .map(str::to_owned)
+                .to_vec(),
             ..ContainerSpec::default()
         },
         ..TaskTemplate::default()
@@ -77,13 +80,17 @@ fn plan(node: &NodeIdentity, image: &TestImage, number: u128, host_port: u16) ->
         slot: SlotName::Node(node.id),
         desired: TaskState::Running,
         template: Ok(Arc::new(template.clone())),
-        annotations: Ok(ServiceAnnotations { name: "shared".to_owned(), ..ServiceAnnotations::default() }),
+        annotations: Ok(ServiceAnnotations {
+            name: "shared".to_owned(),
+            ..ServiceAnnotations::default()
+        }),
         attachments: Ok(Vec::new()),
         ports: vec![port],
         generic: Default::default(),
         fenced: false,
     };
-    container_plan(TaskId(node.id.0 ^ number), &wanted, &template, node).expect("nothing in it is a template")
+    container_plan(TaskId(node.id.0 ^ number), &wanted, &template, node)
+        .expect("nothing in it is a template")
 }
 
 #[tokio::test]
@@ -91,7 +98,11 @@ fn plan(node: &NodeIdentity, image: &TestImage, number: u128, host_port: u16) ->
 async fn the_docker_driver_conforms() -> anyhow::Result<()> {
     let node = test_node();
     let driver = connect(&node).await?;
-    ensure!(driver.engine().starts_with("docker "), "{}", driver.engine());
+    ensure!(
+        driver.engine().starts_with("docker "),
+        "{}",
+        driver.engine()
+    );
     let image = TestImage::build()?;
     conformance::run(&driver, &node, &image).await?;
     conformance::run_isolated(&driver, &node, &image).await
@@ -110,16 +121,32 @@ async fn nodes_share_an_engine_and_a_restarted_daemon_finds_its_own() -> anyhow:
     let plan = plan(&one, &image, 1, 0);
     first.prepare(&plan).await?;
     let running = first.start(plan.task).await?;
-    ensure!(second.list().await?.is_empty(), "another node's containers are not listed");
+    ensure!(
+        second.list().await?.is_empty(),
+        "another node's containers are not listed"
+    );
     let foreign = second.start(plan.task).await;
-    ensure!(matches!(foreign, Err(DriverError::NoSuchTask(_))), "nor touched: {foreign:?}");
+    ensure!(
+        matches!(foreign, Err(DriverError::NoSuchTask(_))),
+        "nor touched: {foreign:?}"
+    );
 
     let restarted = connect(&one).await?;
     let found = restarted.list().await?;
-    ensure!(found.len() == 1 && found[0].state == FoundState::Running(running), "{found:?}");
+    ensure!(
+        found.len() == 1 && found[0].state == FoundState::Running(running),
+        "{found:?}"
+    );
     ensure!(found[0].slot == SlotName::Node(one.id), "{found:?}");
-    let in_another_cluster = connect(&NodeIdentity { cluster: other.cluster, ..one.clone() }).await?;
-    ensure!(in_another_cluster.list().await?.is_empty(), "those of another cluster are not this one's");
+    let in_another_cluster = connect(&NodeIdentity {
+        cluster: other.cluster,
+        ..one.clone()
+    })
+    .await?;
+    ensure!(
+        in_another_cluster.list().await?.is_empty(),
+        "those of another cluster are not this one's"
+    );
 
     tokio::time::timeout(CALL_TIMEOUT, restarted.stop(plan.task)).await??;
     let exit = tokio::time::timeout(CALL_TIMEOUT, first.wait(plan.task)).await??;
@@ -158,8 +185,10 @@ async fn an_engine_that_is_not_there_is_an_error() -> anyhow::Result<()> {
     engine_host()?;
     let dir = tempfile::tempdir()?;
     let host = format!("unix://{}/docker.sock", dir.path().display());
-    let error =
-        DockerDriver::connect(config(host.clone(), &test_node())?).await.err().context("connected to nothing")?;
+    let error = DockerDriver::connect(config(host.clone(), &test_node())?)
+        .await
+        .err()
+        .context("connected to nothing")?;
     ensure!(error.to_string().contains(&host), "{error}");
     Ok(())
 }
@@ -168,21 +197,41 @@ async fn an_engine_that_is_not_there_is_an_error() -> anyhow::Result<()> {
 #[ignore = "needs root and Docker Engine"]
 async fn addresses_of_a_cluster_that_was_left_are_free() -> anyhow::Result<()> {
     let host = engine_host()?;
-    let driver = Arc::new(connect(&test_node()).await?).standalone().context("an engine has other containers")?;
+    let driver = Arc::new(connect(&test_node()).await?)
+        .standalone()
+        .context("an engine has other containers")?;
     let attachment = |network: u128, subnet: &str| {
         let subnet: Subnet = subnet.parse()?;
         let gateway = subnet.host(1);
         let address = subnet.host(2);
         let name = format!("net{network}");
         let network = ObjectId(network);
-        anyhow::Ok(Attachment { network, name, address, subnet, gateway, ipv6: None, mtu: 1280, is_internal: false })
+        anyhow::Ok(Attachment {
+            network,
+            name,
+            address,
+            subnet,
+            gateway,
+            ipv6: None,
+            mtu: 1280,
+            is_internal: false,
+        })
     };
     let docker = |words: &str| {
-        let output = Command::new("docker").args(["--host", &host]).args(words.split(' ')).output()?;
-        ensure!(output.status.success(), "{words}: {}", String::from_utf8_lossy(&output.stderr));
+        let output = Command::new("docker")
+            .args(["--host", &host])
+            .args(words.split(' '))
+            .output()?;
+        ensure!(
+            output.status.success(),
+            "{words}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         anyhow::Ok(())
     };
-    docker(&format!("network create --subnet 10.77.1.0/24 --label {LABEL_CLUSTER}=gone shoal-gone"))?;
+    docker(&format!(
+        "network create --subnet 10.77.1.0/24 --label {LABEL_CLUSTER}=gone shoal-gone"
+    ))?;
     docker("network create --subnet 10.77.2.0/24 shop_default")?;
     let made = driver.open_network(&attachment(1, "10.77.1.0/24")?).await;
     let refused = driver.open_network(&attachment(2, "10.77.2.0/24")?).await;
@@ -190,9 +239,18 @@ async fn addresses_of_a_cluster_that_was_left_are_free() -> anyhow::Result<()> {
     // This engine's bridges are in a network namespace of their own, so the node cannot be connected to the one that
     // was created.
     let error = made.err().context("connected")?.to_string();
-    ensure!(error.starts_with("failed to connect this node to the network net1"), "{error}");
-    let error = refused.err().context("a user's network was taken")?.to_string();
-    ensure!(error.ends_with("remove it with 'docker network rm shop_default'"), "{error}");
+    ensure!(
+        error.starts_with("failed to connect this node to the network net1"),
+        "{error}"
+    );
+    let error = refused
+        .err()
+        .context("a user's network was taken")?
+        .to_string();
+    ensure!(
+        error.ends_with("remove it with 'docker network rm shop_default'"),
+        "{error}"
+    );
     Ok(())
 }
 
@@ -203,7 +261,9 @@ struct Engine {
 
 impl Engine {
     fn up() -> anyhow::Result<Self> {
-        let engine = Self { dir: tempfile::tempdir()? };
+        let engine = Self {
+            dir: tempfile::tempdir()?,
+        };
         engine.command("up", &[])?;
         Ok(engine)
     }
@@ -214,8 +274,16 @@ impl Engine {
 
     fn command(&self, command: &str, options: &[&str]) -> anyhow::Result<()> {
         let script: PathBuf = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/engine");
-        let output = Command::new(script).arg(command).arg(self.dir.path()).args(options).output()?;
-        ensure!(output.status.success(), "engine {command}: {}", String::from_utf8_lossy(&output.stderr));
+        let output = Command::new(script)
+            .arg(command)
+            .arg(self.dir.path())
+            .args(options)
+            .output()?;
+        ensure!(
+            output.status.success(),
+            "engine {command}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         Ok(())
     }
 }
@@ -244,8 +312,14 @@ async fn an_end_is_seen_across_a_restart_of_the_engine() -> anyhow::Result<()> {
     let agent = Agent::spawn(driver, files, None, None, Arc::default(), sender);
     agent.call(task, DriverCall::Prepare(Box::new(plan)));
     agent.call(task, DriverCall::Start(task));
-    let mut next =
-        async || anyhow::Ok(tokio::time::timeout(CALL_TIMEOUT, reports.recv()).await?.context("no report")?.1);
+    let mut next = async || {
+        anyhow::Ok(
+            tokio::time::timeout(CALL_TIMEOUT, reports.recv())
+                .await?
+                .context("no report")?
+                .1,
+        )
+    };
     ensure!(matches!(next().await?, DriverReport::Prepared { .. }));
     ensure!(matches!(next().await?, DriverReport::Started(_)));
 
@@ -256,7 +330,14 @@ async fn an_end_is_seen_across_a_restart_of_the_engine() -> anyhow::Result<()> {
         report = next().await?; // the daemon saw that the process is gone before the engine answered
     }
     ensure!(matches!(report, DriverReport::Exited { .. }), "{report:?}");
-    agent.call(task, DriverCall::Stop { task, grace: Duration::from_secs(1), pre_stop: PreStop::default() });
+    agent.call(
+        task,
+        DriverCall::Stop {
+            task,
+            grace: Duration::from_secs(1),
+            pre_stop: PreStop::default(),
+        },
+    );
     agent.call(task, DriverCall::Remove(task));
     ensure!(next().await? == DriverReport::Stopped);
     ensure!(next().await? == DriverReport::Removed);
@@ -286,7 +367,9 @@ impl Daemon {
         let path = |name: &str| dir.path().join(name).to_string_lossy().into_owned();
         let mut params = rcgen::CertificateParams::new([])?;
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-        params.distinguished_name.push(rcgen::DnType::CommonName, "ca");
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, "ca");
         let ca = rcgen::CertifiedIssuer::self_signed(params, rcgen::KeyPair::generate()?)?;
         std::fs::write(path("ca"), ca.pem())?;
         for (name, usage) in [
@@ -299,7 +382,9 @@ impl Daemon {
             std::fs::write(path(name), params.signed_by(&key, &ca)?.pem())?;
             std::fs::write(path(&format!("{name}-key")), key.serialize_pem())?;
         }
-        let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
+        let port = std::net::TcpListener::bind("127.0.0.1:0")?
+            .local_addr()?
+            .port();
         let client_args = |of: &str| {
             let flags = [
                 ("--host", format!("tcp://localhost:{port}")),
@@ -307,7 +392,9 @@ impl Daemon {
                 ("--tlscert", path(of)),
                 ("--tlskey", path(&format!("{of}-key"))),
             ];
-            let flags = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
+            let flags = flags
+                .into_iter()
+                .flat_map(|(flag, value)| [flag.to_owned(), value]);
             flags.chain(["--tlsverify".to_owned()]).collect::<Vec<_>>()
         };
         let server = client_args("server");
@@ -322,15 +409,30 @@ impl Daemon {
         dir: tempfile::TempDir,
     ) -> anyhow::Result<Self> {
         let process = Command::new(env!("CARGO_BIN_EXE_shoald"))
-            .args(["--driver", "docker", "--docker-host", engine, "--listen-addr", "127.0.0.1:0", "--multicast=false"])
+            .args([
+                "--driver",
+                "docker",
+                "--docker-host",
+                engine,
+                "--listen-addr",
+                "127.0.0.1:0",
+                "--multicast=false",
+            ])
             .arg("--data-dir")
             .arg(dir.path().join("data"))
             .args(flags)
             .spawn()?;
-        let daemon = Self { process, client_args, _dir: dir };
+        let daemon = Self {
+            process,
+            client_args,
+            _dir: dir,
+        };
         let deadline = std::time::Instant::now() + CALL_TIMEOUT;
         while daemon.docker(&["version"]).output()?.status.code() != Some(0) {
-            ensure!(std::time::Instant::now() < deadline, "the daemon does not answer");
+            ensure!(
+                std::time::Instant::now() < deadline,
+                "the daemon does not answer"
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
         Ok(daemon)
@@ -340,8 +442,14 @@ impl Daemon {
     fn docker(&self, arguments: &[&str]) -> Command {
         // A client that waits forever must fail the test instead of blocking it.
         let mut command = Command::new("timeout");
-        command.args(["60", "docker"]).args(&self.client_args).args(arguments);
-        command.env("DOCKER_BUILDKIT", "0").env("DOCKER_CLI_HINTS", "false").stdin(std::process::Stdio::null());
+        command
+            .args(["60", "docker"])
+            .args(&self.client_args)
+            .args(arguments);
+        command
+            .env("DOCKER_BUILDKIT", "0")
+            .env("DOCKER_CLI_HINTS", "false")
+            .stdin(std::process::Stdio::null());
         command
     }
 
@@ -349,13 +457,21 @@ impl Daemon {
         let output = self.docker(arguments).output()?;
         let out = String::from_utf8_lossy(&output.stdout);
         let err = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "docker {}: {out}{err}", arguments.join(" "));
+        ensure!(
+            output.status.success(),
+            "docker {}: {out}{err}",
+            arguments.join(" ")
+        );
         Ok(out.into_owned())
     }
 
     fn refused(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let output = self.docker(arguments).output()?;
-        ensure!(!output.status.success(), "docker {} was not refused", arguments.join(" "));
+        ensure!(
+            !output.status.success(),
+            "docker {} was not refused",
+            arguments.join(" ")
+        );
         Ok(String::from_utf8_lossy(&output.stderr).into_owned())
     }
 }
@@ -372,8 +488,15 @@ fn run_with_input(mut command: Command, input: &[u8]) -> anyhow::Result<String> 
     use std::io::Write;
     use std::process::Stdio;
 
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-    child.stdin.take().context("it has an input")?.write_all(input)?;
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()?;
+    child
+        .stdin
+        .take()
+        .context("it has an input")?
+        .write_all(input)?;
     let output = child.wait_with_output()?;
     ensure!(output.status.success(), "{command:?}: {}", output.status);
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
@@ -397,23 +520,68 @@ fn drives_the_engine(daemon: &Daemon) -> anyhow::Result<()> {
     let tag = format!("{name}:built");
 
     let loaded = run_with_input(daemon.docker(&["load"]), &image.archive)?;
-    ensure!(loaded.contains(&format!("Loaded image: {}", image.reference)), "{loaded}");
+    ensure!(
+        loaded.contains(&format!("Loaded image: {}", image.reference)),
+        "{loaded}"
+    );
     ensure!(daemon.ok(&["run", "--rm", &image.reference, "echo", "hi"])? == "hi\n");
     let script = "while read line; do echo got $line; done; echo end";
-    let said = run_with_input(daemon.docker(&["run", "--rm", "-i", &image.reference, "sh", "-c", script]), b"a\nb\n")?;
+    let said = run_with_input(
+        daemon.docker(&["run", "--rm", "-i", &image.reference, "sh", "-c", script]),
+        b"a\nb\n",
+    )?;
     ensure!(said == "got a\ngot b\nend\n", "{said}");
 
-    daemon.ok(&["run", "-d", "--name", &name, &image.reference, "sh", "-c", "echo started; sleep 1000"])?;
+    daemon.ok(&[
+        "run",
+        "-d",
+        "--name",
+        &name,
+        &image.reference,
+        "sh",
+        "-c",
+        "echo started; sleep 1000",
+    ])?;
     let check = || -> anyhow::Result<()> {
-        ensure!(daemon.ok(&["ps", "--format", "{{.Names}}", "--filter", &format!("name={name}")])?.trim() == name);
+        ensure!(
+            daemon
+                .ok(&[
+                    "ps",
+                    "--format",
+                    "{{.Names}}",
+                    "--filter",
+                    &format!("name={name}")
+                ])?
+                .trim()
+                == name
+        );
         ensure!(daemon.ok(&["exec", &name, "echo", "inside"])? == "inside\n");
-        ensure!(daemon.docker(&["exec", &name, "sh", "-c", "exit 3"]).status()?.code() == Some(3));
-        let echoed = run_with_input(daemon.docker(&["exec", "-i", &name, "cat"]), &[b'x'; 300_000])?;
+        ensure!(
+            daemon
+                .docker(&["exec", &name, "sh", "-c", "exit 3"])
+                .status()?
+                .code()
+                == Some(3)
+        );
+        let echoed = run_with_input(
+            daemon.docker(&["exec", "-i", &name, "cat"]),
+            &[b'x'; 300_000],
+        )?;
         ensure!(echoed.len() == 300_000, "{} bytes", echoed.len());
         ensure!(daemon.ok(&["logs", &name])? == "started\n");
         ensure!(daemon.ok(&["top", &name])?.contains("sleep 1000"));
-        ensure!(daemon.ok(&["stats", "--no-stream", "--format", "{{.Name}}", &name])?.trim() == name);
-        ensure!(daemon.ok(&["inspect", "--format", "{{.State.Status}}", &name])?.trim() == "running");
+        ensure!(
+            daemon
+                .ok(&["stats", "--no-stream", "--format", "{{.Name}}", &name])?
+                .trim()
+                == name
+        );
+        ensure!(
+            daemon
+                .ok(&["inspect", "--format", "{{.State.Status}}", &name])?
+                .trim()
+                == "running"
+        );
         let dir = tempfile::tempdir()?;
         let path = |name: &str| dir.path().join(name).to_string_lossy().into_owned();
         std::fs::write(path("file"), "copied")?;
@@ -422,19 +590,42 @@ fn drives_the_engine(daemon: &Daemon) -> anyhow::Result<()> {
         ensure!(std::fs::read_to_string(path("back"))? == "copied");
         let dockerfile = format!("FROM {}\nCOPY file /file\nRUN cat /file\n", image.reference);
         std::fs::write(path("Dockerfile"), dockerfile)?;
-        ensure!(daemon.ok(&["build", "-t", &tag, &path("")])?.contains("RUN cat /file"));
+        ensure!(
+            daemon
+                .ok(&["build", "-t", &tag, &path("")])?
+                .contains("RUN cat /file")
+        );
         // Check the image, not the output of the build: an engine may lose what a step writes just before its end.
         let built = daemon.ok(&["create", &tag, "true"])?;
         daemon.ok(&["cp", &format!("{}:/file", built.trim()), &path("built")])?;
         ensure!(std::fs::read_to_string(path("built"))? == "copied");
         daemon.ok(&["rm", built.trim()])?;
-        ensure!(daemon.ok(&["image", "inspect", "--format", "{{.Os}}", &tag])?.trim() == "linux");
+        ensure!(
+            daemon
+                .ok(&["image", "inspect", "--format", "{{.Os}}", &tag])?
+                .trim()
+                == "linux"
+        );
         ensure!(daemon.ok(&["images", "-q", &tag])?.lines().count() == 1);
         daemon.ok(&["volume", "create", &name])?;
-        ensure!(daemon.ok(&["volume", "ls", "-q"])?.lines().any(|volume| volume == name));
+        ensure!(
+            daemon
+                .ok(&["volume", "ls", "-q"])?
+                .lines()
+                .any(|volume| volume == name)
+        );
         daemon.ok(&["system", "df"])?;
-        ensure!(daemon.ok(&["info", "--format", "{{.Driver}} {{.Swarm.LocalNodeState}}"])?.ends_with(" inactive\n"));
-        ensure!(daemon.ok(&["version", "--format", "{{.Server.Version}}"])?.trim() == env!("CARGO_PKG_VERSION"));
+        ensure!(
+            daemon
+                .ok(&["info", "--format", "{{.Driver}} {{.Swarm.LocalNodeState}}"])?
+                .ends_with(" inactive\n")
+        );
+        ensure!(
+            daemon
+                .ok(&["version", "--format", "{{.Server.Version}}"])?
+                .trim()
+                == env!("CARGO_PKG_VERSION")
+        );
         Ok(())
     };
     let checked = check();
@@ -460,13 +651,28 @@ fn follows_output(daemon: &Daemon) -> anyhow::Result<()> {
     let image = TestImage::build()?;
     let name = format!("shoal-follow-{}", std::process::id());
     run_with_input(daemon.docker(&["load", "-q"]), &image.archive)?;
-    daemon.ok(&["create", "-i", "--name", &name, &image.reference, "sh", "-c", "read line; echo heard $line"])?;
+    daemon.ok(&[
+        "create",
+        "-i",
+        "--name",
+        &name,
+        &image.reference,
+        "sh",
+        "-c",
+        "read line; echo heard $line",
+    ])?;
     daemon.ok(&["start", &name])?;
-    let logs = daemon.docker(&["logs", "-f", &name]).stdout(std::process::Stdio::piped()).spawn()?;
+    let logs = daemon
+        .docker(&["logs", "-f", &name])
+        .stdout(std::process::Stdio::piped())
+        .spawn()?;
     let attached = run_with_input(daemon.docker(&["attach", &name]), b"it\n")?;
     let followed = String::from_utf8(logs.wait_with_output()?.stdout)?;
     daemon.ok(&["rm", "-f", &name])?;
-    ensure!(attached == "heard it\n" && followed == attached, "{attached} {followed}");
+    ensure!(
+        attached == "heard it\n" && followed == attached,
+        "{attached} {followed}"
+    );
     Ok(())
 }
 
@@ -478,8 +684,17 @@ fn the_engines_own_swarm_is_out_of_reach() -> anyhow::Result<()> {
     let refused = daemon.refused(&["swarm", "join", "--token", "SWMTKN-1-x-y", "127.0.0.1"])?;
     ensure!(refused.contains("valid join token"), "{refused}");
     daemon.refused(&["secret", "ls"])?;
-    ensure!(daemon.refused(&["service", "ls"])?.contains("This node is not a swarm manager"));
-    let state = Command::new("docker").args(["-H", &host, "info", "--format", "{{.Swarm.LocalNodeState}}"]).output()?;
-    ensure!(String::from_utf8_lossy(&state.stdout).trim() == "inactive", "{state:?}");
+    ensure!(
+        daemon
+            .refused(&["service", "ls"])?
+            .contains("This node is not a swarm manager")
+    );
+    let state = Command::new("docker")
+        .args(["-H", &host, "info", "--format", "{{.Swarm.LocalNodeState}}"])
+        .output()?;
+    ensure!(
+        String::from_utf8_lossy(&state.stdout).trim() == "inactive",
+        "{state:?}"
+    );
     Ok(())
 }

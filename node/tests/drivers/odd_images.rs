@@ -94,16 +94,30 @@ impl Drivers {
         (row.make)(&mut image);
         let reference = format!("odd/{number}:1");
         let archive = image.archive(&reference)?;
-        let plan = self.plan(number, ContainerSpec { image: reference, ..image.spec });
-        let (engine, own) =
-            tokio::join!(observe(&self.engine, &archive, &plan, row.end), observe(&self.own, &archive, &plan, row.end));
+        let plan = self.plan(
+            number,
+            ContainerSpec {
+                image: reference,
+                ..image.spec
+            },
+        );
+        let (engine, own) = tokio::join!(
+            observe(&self.engine, &archive, &plan, row.end),
+            observe(&self.own, &archive, &plan, row.end)
+        );
         let engine = engine.context("Docker Engine")?;
         let own = own.context("shoal")?;
         for text in row.shows {
-            ensure!(engine.shows(text), "Docker Engine does not show {text:?}: {engine:#?}");
+            ensure!(
+                engine.shows(text),
+                "Docker Engine does not show {text:?}: {engine:#?}"
+            );
         }
         let only = |one: &Observed, other: &Observed, side: &str| {
-            one.lines.difference(&other.lines).map(|line| format!("{side} {line}")).collect::<Vec<_>>()
+            one.lines
+                .difference(&other.lines)
+                .map(|line| format!("{side} {line}"))
+                .collect::<Vec<_>>()
         };
         let mut differences = [only(&engine, &own, "-"), only(&own, &engine, "+")].concat();
         for (text, reason) in row.differs {
@@ -115,7 +129,9 @@ impl Drivers {
         differences.retain(|line| !row.differs.iter().any(|(text, _)| line.contains(text)));
         let count = differences.len();
         differences.truncate(DIFFERENCES_SHOWN);
-        let errors = [engine.error, own.error].map(Option::unwrap_or_default).join("\n  ");
+        let errors = [engine.error, own.error]
+            .map(Option::unwrap_or_default)
+            .join("\n  ");
         ensure!(
             count == 0,
             "{count} differences, Docker Engine (-) and shoal (+):\n  {}\n  {errors}",
@@ -161,15 +177,28 @@ impl Observed {
 }
 
 /// Loads an image and runs it to its end.
-async fn observe(driver: &dyn Driver, mut archive: &[u8], plan: &ContainerPlan, end: End) -> anyhow::Result<Observed> {
+async fn observe(
+    driver: &dyn Driver,
+    mut archive: &[u8],
+    plan: &ContainerPlan,
+    end: End,
+) -> anyhow::Result<Observed> {
     let run = async {
         driver.load_image(&mut archive).await?;
         driver.prepare(plan).await?;
         driver.start(plan.task).await
     };
-    let seen = match timeout(CALL_TIMEOUT, run).await.context("it does not start")? {
-        Err(error) => Observed { lines: ["refused".to_owned()].into(), error: Some(error.to_string()) },
-        Ok(_) => timeout(CALL_TIMEOUT, run_to_exit(driver, plan.task, end)).await.context("it does not end")??,
+    let seen = match timeout(CALL_TIMEOUT, run)
+        .await
+        .context("it does not start")?
+    {
+        Err(error) => Observed {
+            lines: ["refused".to_owned()].into(),
+            error: Some(error.to_string()),
+        },
+        Ok(_) => timeout(CALL_TIMEOUT, run_to_exit(driver, plan.task, end))
+            .await
+            .context("it does not end")??,
     };
     driver.remove(plan.task).await?;
     Ok(seen)
@@ -187,28 +216,51 @@ async fn run_to_exit(driver: &dyn Driver, task: TaskId, end: End) -> anyhow::Res
         }
         End::Checked => {
             let health = driver.health(task, Some(HealthStatus::Starting)).await?;
-            let health = health.map(|report| format!("health {:?}: {}", report.status, report.output.trim_end()));
-            seen.lines.insert(health.unwrap_or_else(|| "no health check".to_owned()));
+            let health = health
+                .map(|report| format!("health {:?}: {}", report.status, report.output.trim_end()));
+            seen.lines
+                .insert(health.unwrap_or_else(|| "no health check".to_owned()));
             return Ok(seen);
         }
     }
     let exit = driver.wait(task).await?;
-    seen.lines = lines(driver, task).await?.iter().map(|line| comparable(line)).collect();
+    seen.lines = lines(driver, task)
+        .await?
+        .iter()
+        .map(|line| comparable(line))
+        .collect();
     seen.lines.insert(format!("exit {}", exit.code));
     Ok(seen)
 }
 
 async fn lines(driver: &dyn Driver, task: TaskId) -> anyhow::Result<Vec<String>> {
-    let lines: Vec<_> = driver.logs(task, LogQuery::default()).await?.collect().await;
-    lines.into_iter().map(|line| Ok(String::from_utf8_lossy(&line?.bytes).trim_end_matches('\n').to_owned())).collect()
+    let lines: Vec<_> = driver
+        .logs(task, LogQuery::default())
+        .await?
+        .collect()
+        .await;
+    lines
+        .into_iter()
+        .map(|line| {
+            Ok(String::from_utf8_lossy(&line?.bytes)
+                .trim_end_matches('\n')
+                .to_owned())
+        })
+        .collect()
 }
 
 /// Returns a line without what depends on the moment or the file system: the time of new files, and sizes and links of
 /// directories.
 fn comparable(line: &str) -> String {
     let fields: Vec<&str> = line.splitn(8, '|').collect();
-    let [kind, mode, owner, device, mut size, mut links, time, name] = fields[..] else { return line.to_owned() };
-    let time = if time.parse::<u64>().is_ok_and(|time| time > NEW_SINCE) { "new" } else { time };
+    let [kind, mode, owner, device, mut size, mut links, time, name] = fields[..] else {
+        return line.to_owned();
+    };
+    let time = if time.parse::<u64>().is_ok_and(|time| time > NEW_SINCE) {
+        "new"
+    } else {
+        time
+    };
     if kind == "entry directory" {
         (size, links) = ("", "");
     }
@@ -222,21 +274,33 @@ fn comparable(line: &str) -> String {
 #[ignore = "needs root and Docker Engine"]
 fn odd_images_run_as_with_docker_engine() {
     // SAFETY: only the network is separated; file descriptor tables stay shared.
-    unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNET) }.expect("tests need root");
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    runtime.expect("threads can be made").block_on(compare_all()).expect("the same on both sides");
+    unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNET) }
+        .expect("tests need root");
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build();
+    runtime
+        .expect("threads can be made")
+        .block_on(compare_all())
+        .expect("the same on both sides");
 }
 
 async fn compare_all() -> anyhow::Result<()> {
     let only = std::env::var("SHOAL_ODD_IMAGES").unwrap_or_default();
     let chosen = |row: &Row| row.name.contains(&only) || row.builder.contains(&only);
     let rows: Vec<Row> = rows::all().into_iter().filter(chosen).collect();
-    ensure!(!rows.is_empty(), "no row has {only:?} in its name or builder");
+    ensure!(
+        !rows.is_empty(),
+        "no row has {only:?} in its name or builder"
+    );
     let data = tempfile::tempdir()?;
     let drivers = Drivers::open(data.path()).await?;
     let one = async |(number, row): (usize, &Row)| {
         let compared = drivers.compare(number, row).await;
-        compared.err().map(|error| format!("{}, {}: {error:#}", row.builder, row.name))
+        compared
+            .err()
+            .map(|error| format!("{}, {}: {error:#}", row.builder, row.name))
     };
     let failed: Vec<String> = futures::stream::iter(rows.iter().enumerate())
         .map(one)
@@ -246,6 +310,12 @@ async fn compare_all() -> anyhow::Result<()> {
         .await;
     drivers.engine.close().await?;
     drivers.own.close().await?;
-    ensure!(failed.is_empty(), "{} of {} images differ:\n{}", failed.len(), rows.len(), failed.join("\n"));
+    ensure!(
+        failed.is_empty(),
+        "{} of {} images differ:\n{}",
+        failed.len(),
+        rows.len(),
+        failed.join("\n")
+    );
     Ok(())
 }

@@ -12,7 +12,9 @@ use bincode::de::read::Reader;
 use bincode::error::DecodeError;
 use bincode::serde::OwnedSerdeDecoder;
 use serde::de::value::U32Deserializer;
-use serde::de::{DeserializeSeed, Deserializer, EnumAccess, IntoDeserializer, SeqAccess, VariantAccess, Visitor};
+use serde::de::{
+    DeserializeSeed, Deserializer, EnumAccess, IntoDeserializer, SeqAccess, VariantAccess, Visitor,
+};
 use serde::{Deserialize, de};
 
 /// Upper bound on the zero bytes that replace one missing field. A type that needs more cannot be appended to another
@@ -32,18 +34,32 @@ pub(super) struct Frame<'a> {
 
 impl<'a> Frame<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Self {
-        Self { remaining: Cell::new(bytes), is_padded: Cell::new(false), unknown_variant: Cell::new(None) }
+        Self {
+            remaining: Cell::new(bytes),
+            is_padded: Cell::new(false),
+            unknown_variant: Cell::new(None),
+        }
     }
 
     /// Decodes the value at the beginning of the frame.
-    pub(super) fn read<T: de::DeserializeOwned>(&self, config: impl Config) -> Result<T, DecodeError> {
+    pub(super) fn read<T: de::DeserializeOwned>(
+        &self,
+        config: impl Config,
+    ) -> Result<T, DecodeError> {
         let mut decoder = OwnedSerdeDecoder::from_reader(FrameReader(self), config);
-        T::deserialize(Outermost { frame: self, decoder: &mut decoder })
+        T::deserialize(Outermost {
+            frame: self,
+            decoder: &mut decoder,
+        })
     }
 
     /// Returns the number of bytes that a later version added.
     pub(super) fn trailing_bytes(&self) -> usize {
-        if self.is_padded.get() { 0 } else { self.remaining.get().len() }
+        if self.is_padded.get() {
+            0
+        } else {
+            self.remaining.get().len()
+        }
     }
 
     /// Returns the index of the variant if this version does not know it.
@@ -58,7 +74,9 @@ impl Reader for FrameReader<'_, '_> {
     fn read(&mut self, bytes: &mut [u8]) -> Result<(), DecodeError> {
         let left = self.0.remaining.get();
         let Some((now, later)) = left.split_at_checked(bytes.len()) else {
-            return Err(DecodeError::UnexpectedEnd { additional: bytes.len() - left.len() });
+            return Err(DecodeError::UnexpectedEnd {
+                additional: bytes.len() - left.len(),
+            });
         };
         bytes.copy_from_slice(now);
         self.0.remaining.set(later);
@@ -70,7 +88,9 @@ impl Reader for FrameReader<'_, '_> {
     }
 
     fn consume(&mut self, count: usize) {
-        self.0.remaining.set(self.0.remaining.get().get(count..).unwrap_or_default());
+        self.0
+            .remaining
+            .set(self.0.remaining.get().get(count..).unwrap_or_default());
     }
 }
 
@@ -83,8 +103,16 @@ struct Outermost<'d, 'f, 'a, C: Config> {
 }
 
 impl<C: Config> Outermost<'_, '_, '_, C> {
-    fn fields<'de, V: Visitor<'de>>(self, count: usize, visitor: V) -> Result<V::Value, DecodeError> {
-        visitor.visit_seq(Fields { outermost: self, count, next: 0 })
+    fn fields<'de, V: Visitor<'de>>(
+        self,
+        count: usize,
+        visitor: V,
+    ) -> Result<V::Value, DecodeError> {
+        visitor.visit_seq(Fields {
+            outermost: self,
+            count,
+            next: 0,
+        })
     }
 }
 
@@ -109,7 +137,11 @@ impl<'de, C: Config> Deserializer<'de> for Outermost<'_, '_, '_, C> {
         deserialize_unit_struct(name: &'static str) deserialize_tuple(count: usize)
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, DecodeError> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, DecodeError> {
         visitor.visit_newtype_struct(self)
     }
 
@@ -137,7 +169,10 @@ impl<'de, C: Config> Deserializer<'de> for Outermost<'_, '_, '_, C> {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, DecodeError> {
-        visitor.visit_enum(Variant { outermost: self, count: variants.len() })
+        visitor.visit_enum(Variant {
+            outermost: self,
+            count: variants.len(),
+        })
     }
 
     fn is_human_readable(&self) -> bool {
@@ -155,7 +190,10 @@ struct Fields<'d, 'f, 'a, C: Config> {
 impl<'de, C: Config> SeqAccess<'de> for Fields<'_, '_, '_, C> {
     type Error = DecodeError;
 
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, DecodeError> {
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, DecodeError> {
         if self.next == self.count {
             return Ok(None);
         }
@@ -184,7 +222,10 @@ impl<'de, 'd, 'f, 'a, C: Config> EnumAccess<'de> for Variant<'d, 'f, 'a, C> {
     type Error = DecodeError;
     type Variant = Outermost<'d, 'f, 'a, C>;
 
-    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self::Variant), DecodeError> {
+    fn variant_seed<V: DeserializeSeed<'de>>(
+        self,
+        seed: V,
+    ) -> Result<(V::Value, Self::Variant), DecodeError> {
         let number = u32::deserialize(self.outermost.decoder.as_deserializer())?;
         if number as usize >= self.count {
             self.outermost.frame.unknown_variant.set(Some(number));
@@ -201,11 +242,18 @@ impl<'de, C: Config> VariantAccess<'de> for Outermost<'_, '_, '_, C> {
         Ok(())
     }
 
-    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, DecodeError> {
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(
+        self,
+        seed: T,
+    ) -> Result<T::Value, DecodeError> {
         seed.deserialize(self)
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, count: usize, visitor: V) -> Result<V::Value, DecodeError> {
+    fn tuple_variant<V: Visitor<'de>>(
+        self,
+        count: usize,
+        visitor: V,
+    ) -> Result<V::Value, DecodeError> {
         self.fields(count, visitor)
     }
 

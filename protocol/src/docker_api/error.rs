@@ -26,9 +26,14 @@ pub enum KnownError {
 impl KnownError {
     /// Recognises the message of a response, which may have a prefix such as Swarm's `rpc error: …`.
     pub fn parse(message: &str) -> Option<Self> {
-        [Self::NotInCluster, Self::ImmutableData, Self::OutOfSequence, Self::WrongPassphrase]
-            .into_iter()
-            .find(|known| message.contains(&known.to_string()))
+        [
+            Self::NotInCluster,
+            Self::ImmutableData,
+            Self::OutOfSequence,
+            Self::WrongPassphrase,
+        ]
+        .into_iter()
+        .find(|known| message.contains(&known.to_string()))
     }
 }
 
@@ -39,10 +44,22 @@ mod tests {
     #[test]
     fn messages_of_released_daemons_are_recognised() {
         for (message, want) in [
-            ("rpc error: code = InvalidArgument desc = only updates to Labels are allowed", Some(ImmutableData)),
-            (&crate::write::WriteError::OutOfSequence.to_string(), Some(OutOfSequence)),
-            ("failed to open the backup: the passphrase is wrong or the file is damaged", Some(WrongPassphrase)),
-            ("This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state.", None),
+            (
+                "rpc error: code = InvalidArgument desc = only updates to Labels are allowed",
+                Some(ImmutableData),
+            ),
+            (
+                &crate::write::WriteError::OutOfSequence.to_string(),
+                Some(OutOfSequence),
+            ),
+            (
+                "failed to open the backup: the passphrase is wrong or the file is damaged",
+                Some(WrongPassphrase),
+            ),
+            (
+                "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state.",
+                None,
+            ),
         ] {
             assert_eq!(KnownError::parse(message), want, "{message}");
         }

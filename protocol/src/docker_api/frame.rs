@@ -27,7 +27,11 @@ pub fn encode(stream: Stream, parts: &[&[u8]]) -> Vec<u8> {
     let length: usize = parts.iter().map(|part| part.len()).sum();
     let mut frame = Vec::with_capacity(HEADER_BYTES + length);
     frame.extend([stream as u8, 0, 0, 0]);
-    frame.extend(u32::try_from(length).expect("a line of output is far below 4 GiB").to_be_bytes());
+    frame.extend(
+        u32::try_from(length)
+            .expect("a line of output is far below 4 GiB")
+            .to_be_bytes(),
+    );
     for part in parts {
         frame.extend_from_slice(part);
     }
@@ -36,7 +40,9 @@ pub fn encode(stream: Stream, parts: &[&[u8]]) -> Vec<u8> {
 
 /// Returns the stream and the payload of the first frame in `buffer`, or `None` if that frame is incomplete.
 pub fn decode(buffer: &[u8]) -> Result<Option<(Stream, &[u8])>, Malformed> {
-    let Some((header, rest)) = buffer.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
+    let Some((header, rest)) = buffer.split_first_chunk::<HEADER_BYTES>() else {
+        return Ok(None);
+    };
     let [stream, _, _, _, length @ ..] = *header;
     let stream = match stream {
         0 | 1 => Stream::Stdout,

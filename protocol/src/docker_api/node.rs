@@ -36,12 +36,22 @@ pub struct Node {
 impl Node {
     /// Returns true if the node runs its containers with Docker Engine.
     pub fn has_engine(&self) -> bool {
-        !self.description.engine.plugins.iter().any(|plugin| plugin.name.starts_with(crate::value::EMBEDDED))
+        !self
+            .description
+            .engine
+            .plugins
+            .iter()
+            .any(|plugin| plugin.name.starts_with(crate::value::EMBEDDED))
     }
 
     /// Returns true if a placement constraint holds for the node.
     pub fn satisfies(&self, constraint: &Constraint) -> bool {
-        let Description { hostname, platform, engine, .. } = &self.description;
+        let Description {
+            hostname,
+            platform,
+            engine,
+            ..
+        } = &self.description;
         constraint.matches(match &constraint.key {
             ConstraintKey::Ip => return constraint.matches_ip(self.status.addr.parse().ok()),
             ConstraintKey::NodeId => &self.id,

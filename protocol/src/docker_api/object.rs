@@ -48,13 +48,26 @@ pub struct FileBody {
 impl FileBody {
     /// Combines a spec with its data.
     pub fn new(spec: FileSpec, data: Option<String>) -> Self {
-        let FileSpec { name, labels, driver, templating } = spec;
-        Self { name, labels, driver, templating, data }
+        let FileSpec {
+            name,
+            labels,
+            driver,
+            templating,
+        } = spec;
+        Self {
+            name,
+            labels,
+            driver,
+            templating,
+            data,
+        }
     }
 }
 
 impl std::fmt::Debug for FileBody {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("FileBody").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("FileBody")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
     }
 }

@@ -65,7 +65,10 @@ pub struct VirtualIp {
 }
 
 /// Serializes `None` as an empty object, and writes the list of ports even if it is empty.
-fn none_as_empty<S: Serializer>(spec: &Option<EndpointSpec>, serializer: S) -> Result<S::Ok, S::Error> {
+fn none_as_empty<S: Serializer>(
+    spec: &Option<EndpointSpec>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     match spec {
         Some(EndpointSpec { mode, ports }) => {
             let mut object = serializer.serialize_struct("EndpointSpec", 2)?;
@@ -101,14 +104,16 @@ impl Service {
     /// Returns the number of running and of desired tasks. The second one shrinks as tasks complete for good. Both
     /// are 0 if tasks were not counted.
     pub fn counts(&self) -> (u64, u64) {
-        let Some(status) = self.service_status else { return (0, 0) };
+        let Some(status) = self.service_status else {
+            return (0, 0);
+        };
         let desired = match self.spec.mode.kind() {
-            ModeKind::ReplicatedJob { completions, .. } => {
-                status.desired_tasks.min(completions.saturating_sub(status.completed_tasks))
-            }
-            ModeKind::Replicated { .. } | ModeKind::Global | ModeKind::GlobalJob => {
-                status.desired_tasks.saturating_sub(self.completed_replicas().unwrap_or(0))
-            }
+            ModeKind::ReplicatedJob { completions, .. } => status
+                .desired_tasks
+                .min(completions.saturating_sub(status.completed_tasks)),
+            ModeKind::Replicated { .. } | ModeKind::Global | ModeKind::GlobalJob => status
+                .desired_tasks
+                .saturating_sub(self.completed_replicas().unwrap_or(0)),
         };
         (status.running_tasks, desired)
     }

@@ -106,8 +106,16 @@ impl MemoryStats {
     pub fn used(&self) -> Option<u64> {
         let usage = self.usage?;
         let stats = self.stats.as_ref();
-        let cache = stats.and_then(|stats| stats.get("total_inactive_file").or_else(|| stats.get("inactive_file")));
-        Some(cache.and_then(|cache| usage.checked_sub(*cache)).unwrap_or(usage))
+        let cache = stats.and_then(|stats| {
+            stats
+                .get("total_inactive_file")
+                .or_else(|| stats.get("inactive_file"))
+        });
+        Some(
+            cache
+                .and_then(|cache| usage.checked_sub(*cache))
+                .unwrap_or(usage),
+        )
     }
 }
 

@@ -58,7 +58,11 @@ pub struct Task {
 impl Task {
     /// Returns the host name of the task's node, or the node's identifier if the name is unknown.
     pub fn node_name(&self) -> &str {
-        if self.node_hostname.is_empty() { &self.node_id } else { &self.node_hostname }
+        if self.node_hostname.is_empty() {
+            &self.node_id
+        } else {
+            &self.node_hostname
+        }
     }
 }
 

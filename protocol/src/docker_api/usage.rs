@@ -56,7 +56,10 @@ impl TaskUsage {
     /// Returns the number of processors that the task has kept busy since an earlier reading: 0.5 is half of one.
     /// `None` if that reading is not an earlier one of the same container.
     pub fn cpu_load_since(&self, before: &Self) -> Option<f64> {
-        let passed = self.time_ns.checked_sub(before.time_ns).filter(|passed| *passed > 0)?;
+        let passed = self
+            .time_ns
+            .checked_sub(before.time_ns)
+            .filter(|passed| *passed > 0)?;
         let worked = self.processor_ns.checked_sub(before.processor_ns)?;
         (before.container_id == self.container_id).then(|| worked as f64 / passed as f64)
     }

@@ -49,7 +49,9 @@ pub struct NodeVolume {
 impl NodeVolume {
     /// Returns true if no container uses the volume, and it is neither a standby copy nor was set aside.
     pub fn is_dangling(&self) -> bool {
-        self.users.is_empty() && self.copy_age_seconds.is_none() && !self.labels.contains_key(LABEL_SET_ASIDE)
+        self.users.is_empty()
+            && self.copy_age_seconds.is_none()
+            && !self.labels.contains_key(LABEL_SET_ASIDE)
     }
 }
 
@@ -108,7 +110,8 @@ pub struct StandbyStatus {
 impl StandbyStatus {
     /// Returns the age of the copy for people, such as `1m5s`.
     pub fn age(&self) -> String {
-        self.age_seconds.map_or_else(|| "no copy yet".to_owned(), age_text)
+        self.age_seconds
+            .map_or_else(|| "no copy yet".to_owned(), age_text)
     }
 }
 

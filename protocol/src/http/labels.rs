@@ -86,7 +86,11 @@ pub fn parse(labels: &Labels) -> Result<Vec<HttpRoute>, String> {
         match (parts.next(), ports.get_mut(&port)) {
             (None, _) => drop(ports.insert(port, (value, RouteOptions::default()))),
             (Some(option), Some((_, options))) => options.set(option, value).map_err(in_label)?,
-            (Some(_), None) => return Err(in_label(format!("port {port} has no names; add {PREFIX}{port}=NAME"))),
+            (Some(_), None) => {
+                return Err(in_label(format!(
+                    "port {port} has no names; add {PREFIX}{port}=NAME"
+                )));
+            }
         }
     }
     let mut routes = Vec::new();
@@ -103,7 +107,12 @@ pub fn parse(labels: &Labels) -> Result<Vec<HttpRoute>, String> {
             if !seen.insert((host.clone(), path.clone())) {
                 return Err(in_label(format!("{host}{path} is named twice; remove one")));
             }
-            routes.push(HttpRoute { host, path, port, options: options.clone() });
+            routes.push(HttpRoute {
+                host,
+                path,
+                port,
+                options: options.clone(),
+            });
         }
     }
     Ok(routes)
@@ -124,26 +133,43 @@ pub fn parse_name(text: &str) -> Result<(String, String), String> {
     let is_dns_label = |label: &str| {
         (1..=DNS_LABEL_BYTES_MAX).contains(&label.len())
             && label.trim_matches('-') == label
-            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+            && label
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
     };
     let is_segment = |segment: &str| {
         !["", ".", ".."].contains(&segment)
-            && segment.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._~@+".contains(&byte))
+            && segment
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-._~@+".contains(&byte))
     };
     let remedy = if !host.is_ascii() {
         "write an international name in its xn-- form"
     } else if host.contains(':') {
         "leave out the scheme and the port"
-    } else if host.len() > HOST_BYTES_MAX || !host.strip_prefix("*.").unwrap_or(&host).split('.').all(is_dns_label) {
+    } else if host.len() > HOST_BYTES_MAX
+        || !host
+            .strip_prefix("*.")
+            .unwrap_or(&host)
+            .split('.')
+            .all(is_dns_label)
+    {
         "expected a host name such as example.com or *.example.com, and commas between names"
-    } else if host.rsplit('.').next().is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit())) {
+    } else if host
+        .rsplit('.')
+        .next()
+        .is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()))
+    {
         "use a host name, or publish a port to be reached by address"
     } else if path.len() > PATH_BYTES_MAX || !path.split('/').skip(1).all(is_segment) {
         "expected a path prefix such as /api/v1, of letters, digits and -._~@+"
     } else {
         return Ok((host, path.to_owned()));
     };
-    Err(format!("'{}' is not a route: {remedy}", text.escape_debug()))
+    Err(format!(
+        "'{}' is not a route: {remedy}",
+        text.escape_debug()
+    ))
 }
 
 /// Returns the names of the secrets that have the certificates of these routes.
@@ -161,22 +187,36 @@ pub fn rename_secrets(labels: &mut Labels, rename: impl Fn(&str) -> Option<Strin
 }
 
 fn secret_of<'a>(label: &str, value: &'a str) -> Option<&'a str> {
-    value.strip_prefix("secret:").filter(|_| label.starts_with(PREFIX) && label.ends_with(".tls"))
+    value
+        .strip_prefix("secret:")
+        .filter(|_| label.starts_with(PREFIX) && label.ends_with(".tls"))
 }
 
 impl RouteOptions {
     /// Sets an option from the last part of its label, and its value.
     pub fn set(&mut self, option: &str, value: &str) -> Result<(), String> {
-        let duration = || value.parse().map(|Nanos(nanos)| Duration::from_nanos(nanos));
+        let duration = || {
+            value
+                .parse()
+                .map(|Nanos(nanos)| Duration::from_nanos(nanos))
+        };
         match (option, value) {
             ("tls", _) => self.tls = value.parse()?,
             ("protocol", "http") => self.protocol = BackendProtocol::Http,
             ("protocol", "h2c") => self.protocol = BackendProtocol::H2c,
-            ("protocol", _) => return Err(format!("'{value}' is not a protocol: expected http or h2c")),
+            ("protocol", _) => {
+                return Err(format!("'{value}' is not a protocol: expected http or h2c"));
+            }
             ("hsts", _) => self.hsts = Some(duration()?),
-            ("timeout", _) if duration()?.is_zero() => return Err("expected a timeout above 0, such as 5m".to_owned()),
+            ("timeout", _) if duration()?.is_zero() => {
+                return Err("expected a timeout above 0, such as 5m".to_owned());
+            }
             ("timeout", _) => self.timeout = Some(duration()?),
-            _ => return Err(format!("'{option}' is not an option: expected tls, protocol, hsts or timeout")),
+            _ => {
+                return Err(format!(
+                    "'{option}' is not an option: expected tls, protocol, hsts or timeout"
+                ));
+            }
         }
         Ok(())
     }
@@ -190,8 +230,12 @@ impl FromStr for TlsMode {
             ("auto", _) => Ok(Self::Auto),
             ("internal", _) => Ok(Self::Internal),
             ("off", _) => Ok(Self::Off),
-            (_, Some(name)) if (1..=NAME_CHARS_MAX).contains(&name.len()) => Ok(Self::Secret(name.to_owned())),
-            _ => Err(format!("'{text}' is not a source of certificates: expected auto, internal, secret:NAME or off")),
+            (_, Some(name)) if (1..=NAME_CHARS_MAX).contains(&name.len()) => {
+                Ok(Self::Secret(name.to_owned()))
+            }
+            _ => Err(format!(
+                "'{text}' is not a source of certificates: expected auto, internal, secret:NAME or off"
+            )),
         }
     }
 }
@@ -215,15 +259,32 @@ mod tests {
 
     fn parsed(labels: &str) -> Result<Vec<HttpRoute>, String> {
         let pairs = labels.split(';').filter_map(|pair| pair.split_once('='));
-        parse(&pairs.map(|(label, value)| (format!("{PREFIX}{label}"), value.to_owned())).collect())
+        parse(
+            &pairs
+                .map(|(label, value)| (format!("{PREFIX}{label}"), value.to_owned()))
+                .collect(),
+        )
     }
 
     #[test]
     fn names_are_normalized_and_get_the_options_of_their_port() {
-        let routes = parsed("80=Example.COM., example.com/Api/;8080=*.lan;8080.tls=secret:lan").unwrap();
-        let show = |route: &HttpRoute| format!("{}{}:{} {}", route.host, route.path, route.port, route.options.tls);
+        let routes =
+            parsed("80=Example.COM., example.com/Api/;8080=*.lan;8080.tls=secret:lan").unwrap();
+        let show = |route: &HttpRoute| {
+            format!(
+                "{}{}:{} {}",
+                route.host, route.path, route.port, route.options.tls
+            )
+        };
         let shown: Vec<String> = routes.iter().map(show).collect();
-        assert_eq!(shown, ["example.com:80 auto", "example.com/Api:80 auto", "*.lan:8080 secret:lan"]);
+        assert_eq!(
+            shown,
+            [
+                "example.com:80 auto",
+                "example.com/Api:80 auto",
+                "*.lan:8080 secret:lan"
+            ]
+        );
     }
 
     #[test]

@@ -43,16 +43,27 @@ pub struct AcmeSettings {
 impl HttpSettings {
     /// Returns the trusted proxies, each as an address and a prefix length.
     pub fn trusted_ranges(&self) -> impl Iterator<Item = (IpAddr, u8)> {
-        self.trusted_proxies.iter().filter_map(|range| parse_range(range))
+        self.trusted_proxies
+            .iter()
+            .filter_map(|range| parse_range(range))
     }
 
     /// Refuses settings that cannot work.
     pub fn check(&self) -> Result<(), String> {
-        if let Some(range) = self.trusted_proxies.iter().find(|range| parse_range(range).is_none()) {
-            return Err(format!("trusted proxy '{range}' is malformed: expected an address or a CIDR range"));
+        if let Some(range) = self
+            .trusted_proxies
+            .iter()
+            .find(|range| parse_range(range).is_none())
+        {
+            return Err(format!(
+                "trusted proxy '{range}' is malformed: expected an address or a CIDR range"
+            ));
         }
         if self.proxy_protocol && self.trusted_proxies.is_empty() {
-            return Err("only trusted proxies may use the PROXY protocol: set --trusted-proxies too".to_owned());
+            return Err(
+                "only trusted proxies may use the PROXY protocol: set --trusted-proxies too"
+                    .to_owned(),
+            );
         }
         self.acme.check()
     }
@@ -61,19 +72,41 @@ impl HttpSettings {
 impl AcmeSettings {
     /// Returns the URL of the directory in use.
     pub fn directory(&self) -> &str {
-        if self.directory.is_empty() { LETS_ENCRYPT } else { &self.directory }
+        if self.directory.is_empty() {
+            LETS_ENCRYPT
+        } else {
+            &self.directory
+        }
     }
 
     fn check(&self) -> Result<(), String> {
-        let is_word = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
-        let is_email = self.email.split_once('@').is_some_and(|(user, domain)| is_word(user) && is_word(domain));
-        let is_root = self.root.contains("-----BEGIN CERTIFICATE-----") && !self.root.contains("PRIVATE KEY");
-        if !self.directory().strip_prefix("https://").is_some_and(is_word) {
-            Err(format!("ACME directory '{}' is malformed: expected a URL that begins with https://", self.directory))
+        let is_word =
+            |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
+        let is_email = self
+            .email
+            .split_once('@')
+            .is_some_and(|(user, domain)| is_word(user) && is_word(domain));
+        let is_root =
+            self.root.contains("-----BEGIN CERTIFICATE-----") && !self.root.contains("PRIVATE KEY");
+        if !self
+            .directory()
+            .strip_prefix("https://")
+            .is_some_and(is_word)
+        {
+            Err(format!(
+                "ACME directory '{}' is malformed: expected a URL that begins with https://",
+                self.directory
+            ))
         } else if !self.email.is_empty() && !is_email {
-            Err(format!("ACME contact '{}' is malformed: expected an email address", self.email))
+            Err(format!(
+                "ACME contact '{}' is malformed: expected an email address",
+                self.email
+            ))
         } else if !self.root.is_empty() && !is_root {
-            Err("the ACME root is malformed: expected certificates in PEM format, and no key".to_owned())
+            Err(
+                "the ACME root is malformed: expected certificates in PEM format, and no key"
+                    .to_owned(),
+            )
         } else if self.eab_id.is_empty() != self.eab_secret.is_empty() {
             Err("external account binding is incomplete: set both --acme-eab-id and --acme-eab-secret".to_owned())
         } else {
@@ -97,11 +130,20 @@ mod tests {
     #[test]
     fn settings_that_cannot_work_are_refused() {
         let check = |json| serde_json::from_str::<HttpSettings>(json).unwrap().check();
-        assert_eq!(check(r#"{"TrustedProxies": ["192.0.2.1", "2001:db8::/64"], "ProxyProtocol": true}"#), Ok(()));
+        assert_eq!(
+            check(r#"{"TrustedProxies": ["192.0.2.1", "2001:db8::/64"], "ProxyProtocol": true}"#),
+            Ok(())
+        );
         for (json, remedy) in [
-            (r#"{"TrustedProxies": ["192.0.2.0/33"]}"#, "expected an address"),
+            (
+                r#"{"TrustedProxies": ["192.0.2.0/33"]}"#,
+                "expected an address",
+            ),
             (r#"{"ProxyProtocol": true}"#, "set --trusted-proxies"),
-            (r#"{"ACME": {"Directory": "http://ca.test"}}"#, "begins with https://"),
+            (
+                r#"{"ACME": {"Directory": "http://ca.test"}}"#,
+                "begins with https://",
+            ),
             (r#"{"ACME": {"Email": "me"}}"#, "expected an email address"),
             (r#"{"ACME": {"Root": "root.pem"}}"#, "PEM format"),
             (r#"{"ACME": {"EABKeyID": "1"}}"#, "set both"),

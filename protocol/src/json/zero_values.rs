@@ -6,7 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::de::value::MapDeserializer;
-use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, IntoDeserializer, MapAccess, SeqAccess, Visitor};
+use serde::de::{
+    DeserializeOwned, DeserializeSeed, Deserializer, IntoDeserializer, MapAccess, SeqAccess,
+    Visitor,
+};
 use serde::forward_to_deserialize_any;
 use serde_json::{Map, Value};
 
@@ -27,7 +30,12 @@ impl ZeroValues {
     /// Returns the fields of a type. If the type cannot be read from nothing, some fields are missing.
     pub fn of_type<T: DeserializeOwned>() -> Self {
         let mut zeros = Self::default();
-        let read = T::deserialize(Probe { parent: "", name: "", zeros: &mut zeros, zero: &mut Value::Null });
+        let read = T::deserialize(Probe {
+            parent: "",
+            name: "",
+            zeros: &mut zeros,
+            zero: &mut Value::Null,
+        });
         debug_assert!(read.is_ok(), "{:?}", read.err());
         zeros
     }
@@ -39,7 +47,10 @@ impl ZeroValues {
             return Some(Value::Null);
         }
         let by_name = || self.fields.iter().find(|((_, field), _)| *field == name);
-        self.fields.get_key_value(&(parent, name)).or_else(by_name).map(|(_, zero)| zero.clone())
+        self.fields
+            .get_key_value(&(parent, name))
+            .or_else(by_name)
+            .map(|(_, zero)| zero.clone())
     }
 
     /// Returns the names of all fields, each after the name of the field that holds its object.
@@ -99,10 +110,17 @@ impl<'de> Deserializer<'de> for Probe<'_> {
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, JsonError> {
         // The value is absent, but the type inside the option has fields to record.
-        visitor.visit_some(Probe { zero: &mut Value::Null, ..self })
+        visitor.visit_some(Probe {
+            zero: &mut Value::Null,
+            ..self
+        })
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value, JsonError> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        visitor: V,
+    ) -> Result<V::Value, JsonError> {
         visitor.visit_newtype_struct(self)
     }
 
@@ -124,7 +142,12 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         visitor: V,
     ) -> Result<V::Value, JsonError> {
         *self.zero = Value::Object(Map::new());
-        visitor.visit_map(AllFields { parent: self.name, fields: fields.iter(), next: "", zeros: self.zeros })
+        visitor.visit_map(AllFields {
+            parent: self.name,
+            fields: fields.iter(),
+            next: "",
+            zeros: self.zeros,
+        })
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -134,7 +157,9 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         visitor: V,
     ) -> Result<V::Value, JsonError> {
         *self.zero = Value::from("");
-        visitor.visit_enum(VariantName(variants.first().copied().unwrap_or_default().to_owned()))
+        visitor.visit_enum(VariantName(
+            variants.first().copied().unwrap_or_default().to_owned(),
+        ))
     }
 
     forward_to_deserialize_any! {
@@ -148,8 +173,16 @@ struct OneItem<'a>(Option<Probe<'a>>);
 impl<'de> SeqAccess<'de> for OneItem<'_> {
     type Error = JsonError;
 
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, JsonError> {
-        let item = self.0.take().map(|list| seed.deserialize(Probe { zero: &mut Value::Null, ..list }));
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, JsonError> {
+        let item = self.0.take().map(|list| {
+            seed.deserialize(Probe {
+                zero: &mut Value::Null,
+                ..list
+            })
+        });
         item.transpose()
     }
 }
@@ -165,16 +198,25 @@ struct AllFields<'a> {
 impl<'de> MapAccess<'de> for AllFields<'_> {
     type Error = JsonError;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, JsonError> {
-        let Some(name) = self.fields.next() else { return Ok(None) };
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, JsonError> {
+        let Some(name) = self.fields.next() else {
+            return Ok(None);
+        };
         self.next = name;
         seed.deserialize((*name).into_deserializer()).map(Some)
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, JsonError> {
         let mut zero = Value::Null;
-        let value =
-            seed.deserialize(Probe { parent: self.parent, name: self.next, zeros: self.zeros, zero: &mut zero })?;
+        let value = seed.deserialize(Probe {
+            parent: self.parent,
+            name: self.next,
+            zeros: self.zeros,
+            zero: &mut zero,
+        })?;
         self.zeros.fields.insert((self.parent, self.next), zero);
         Ok(value)
     }

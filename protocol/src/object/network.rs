@@ -95,14 +95,23 @@ pub struct Block {
 impl Block {
     /// Returns a block whose gateway is the first address.
     pub fn new(subnet: Subnet) -> Self {
-        Self { subnet, range: None, gateway: subnet.host(1) }
+        Self {
+            subnet,
+            range: None,
+            gateway: subnet.host(1),
+        }
     }
 }
 
 /// Returns the identifier of a cluster's [`INGRESS`] network.
 pub fn ingress_id(cluster: ClusterId) -> ObjectId {
-    let hash = Sha256::new().chain_update(b"shoal ingress network").chain_update(cluster.0.to_le_bytes()).finalize();
-    ObjectId(u128::from_le_bytes(hash[..16].try_into().expect("SHA-256 has 32 bytes")))
+    let hash = Sha256::new()
+        .chain_update(b"shoal ingress network")
+        .chain_update(cluster.0.to_le_bytes())
+        .finalize();
+    ObjectId(u128::from_le_bytes(
+        hash[..16].try_into().expect("SHA-256 has 32 bytes"),
+    ))
 }
 
 /// The request to create a network. Source: Docker Engine API v1.50, `NetworkCreateRequest`.
@@ -201,8 +210,13 @@ impl NetworkRequest {
 
     /// Returns the IPv6 block of the network with this identifier; `None` if the network has no IPv6.
     pub fn ipv6(&self, id: ObjectId) -> Option<Ipv6Subnet> {
-        let named = self.ipam.config.iter().find_map(|config| config.subnet.parse().ok());
-        self.enable_ipv6.then(|| named.unwrap_or_else(|| Ipv6Subnet::default_for(id)))
+        let named = self
+            .ipam
+            .config
+            .iter()
+            .find_map(|config| config.subnet.parse().ok());
+        self.enable_ipv6
+            .then(|| named.unwrap_or_else(|| Ipv6Subnet::default_for(id)))
     }
 
     /// Returns the MTU that the user chose, in bytes.
@@ -212,7 +226,9 @@ impl NetworkRequest {
 
     /// Returns true if the user turned encryption off, and did not also ask for it.
     pub fn is_plain(&self) -> bool {
-        self.options.get(ENCRYPTION_OPTION).is_some_and(|value| value == "off")
+        self.options
+            .get(ENCRYPTION_OPTION)
+            .is_some_and(|value| value == "off")
             && !self.options.contains_key(DOCKER_ENCRYPTION_OPTION)
     }
 
@@ -230,8 +246,14 @@ impl NetworkSpec {
             return unsupported(&format!("networks of the scope '{}' are", request.scope));
         }
         if request.driver != "overlay" {
-            let driver = if request.driver.is_empty() { "bridge" } else { &request.driver };
-            return invalid(format!("networks of the cluster cannot have the driver '{driver}': use --driver overlay"));
+            let driver = if request.driver.is_empty() {
+                "bridge"
+            } else {
+                &request.driver
+            };
+            return invalid(format!(
+                "networks of the cluster cannot have the driver '{driver}': use --driver overlay"
+            ));
         }
         validate_name(&request.name)?;
         check_encryption(&request)?;
@@ -241,13 +263,24 @@ impl NetworkSpec {
     /// Checks a request for a network of one node. As with Docker, its name may be nearly any text.
     pub fn local(request: &NetworkRequest) -> Result<Self, SpecError> {
         if !["", "bridge"].contains(&request.driver.as_str()) {
-            return unsupported(&format!("without Docker Engine, networks with the driver '{}' are", request.driver));
+            return unsupported(&format!(
+                "without Docker Engine, networks with the driver '{}' are",
+                request.driver
+            ));
         }
         if request.name.trim().is_empty() || request.name.len() > LOCAL_NAME_BYTES_MAX {
-            return invalid(format!("a network's name must have 1 to {LOCAL_NAME_BYTES_MAX} bytes"));
+            return invalid(format!(
+                "a network's name must have 1 to {LOCAL_NAME_BYTES_MAX} bytes"
+            ));
         }
-        if request.name.contains(|char: char| char.is_whitespace() || char.is_control()) {
-            return invalid(format!("invalid name: {:?} contains white space", request.name));
+        if request
+            .name
+            .contains(|char: char| char.is_whitespace() || char.is_control())
+        {
+            return invalid(format!(
+                "invalid name: {:?} contains white space",
+                request.name
+            ));
         }
         Self::from_request(request.clone())
     }
@@ -256,7 +289,10 @@ impl NetworkSpec {
         let has_config = !request.config_from.network.is_empty() || request.config_only;
         for (is_given, what) in [
             (request.ingress, "additional ingress networks are"),
-            (request.enable_ipv4 == Some(false), "networks without IPv4 are"),
+            (
+                request.enable_ipv4 == Some(false),
+                "networks without IPv4 are",
+            ),
             (has_config, "configuration-only networks are"),
         ] {
             if is_given {
@@ -265,51 +301,97 @@ impl NetworkSpec {
         }
         check_ipv6(&request)?;
         if request.name == "default" || NodeNetwork::named(&request.name).is_some() {
-            return invalid(format!("operation is not permitted on predefined {} network ", request.name));
+            return invalid(format!(
+                "operation is not permitted on predefined {} network ",
+                request.name
+            ));
         }
-        let NetworkRequest { name, labels, internal, attachable, options, .. } = request;
-        Ok(Self { name, labels, internal, attachable, options, blocks: read_ipam(&request.ipam)? })
+        let NetworkRequest {
+            name,
+            labels,
+            internal,
+            attachable,
+            options,
+            ..
+        } = request;
+        Ok(Self {
+            name,
+            labels,
+            internal,
+            attachable,
+            options,
+            blocks: read_ipam(&request.ipam)?,
+        })
     }
 }
 
 fn check_encryption(request: &NetworkRequest) -> Result<(), SpecError> {
     match request.options.get(ENCRYPTION_OPTION).map(String::as_str) {
-        Some("off") if !request.is_plain() => {
-            invalid(format!("the options {ENCRYPTION_OPTION}=off and {DOCKER_ENCRYPTION_OPTION} conflict: remove one"))
-        }
+        Some("off") if !request.is_plain() => invalid(format!(
+            "the options {ENCRYPTION_OPTION}=off and {DOCKER_ENCRYPTION_OPTION} conflict: remove one"
+        )),
         None | Some("on" | "off") => Ok(()),
-        Some(other) => invalid(format!("invalid option {ENCRYPTION_OPTION}={other}: use on or off")),
+        Some(other) => invalid(format!(
+            "invalid option {ENCRYPTION_OPTION}={other}: use on or off"
+        )),
     }
 }
 
 /// Checks the settings for IPv6. They are not kept in the spec, because [`NetworkRequest::ipv6`] reads them from the
 /// request.
 fn check_ipv6(request: &NetworkRequest) -> Result<(), SpecError> {
-    if let Some(mtu) = request.mtu().filter(|mtu| request.enable_ipv6 && *mtu < IPV6_MTU_MIN) {
-        return invalid(format!("IPv6 needs an MTU of at least {IPV6_MTU_MIN} bytes: {MTU_OPTION} is {mtu}"));
+    if let Some(mtu) = request
+        .mtu()
+        .filter(|mtu| request.enable_ipv6 && *mtu < IPV6_MTU_MIN)
+    {
+        return invalid(format!(
+            "IPv6 needs an MTU of at least {IPV6_MTU_MIN} bytes: {MTU_OPTION} is {mtu}"
+        ));
     }
     let mut configs = request.ipam.config.iter().filter(|config| is_ipv6(config));
-    let Some(IpamConfig { subnet, ip_range, gateway, auxiliary_addresses }) = configs.next() else { return Ok(()) };
+    let Some(IpamConfig {
+        subnet,
+        ip_range,
+        gateway,
+        auxiliary_addresses,
+    }) = configs.next()
+    else {
+        return Ok(());
+    };
     if !request.enable_ipv6 {
-        return invalid(format!("subnet {subnet} is for a network with IPv6: use --ipv6 (EnableIPv6)"));
+        return invalid(format!(
+            "subnet {subnet} is for a network with IPv6: use --ipv6 (EnableIPv6)"
+        ));
     }
     for (is_given, what) in [
-        (configs.next().is_some(), "several IPv6 subnets in a network are"),
+        (
+            configs.next().is_some(),
+            "several IPv6 subnets in a network are",
+        ),
         (!ip_range.is_empty(), "the IPRange of an IPv6 subnet is"),
-        (auxiliary_addresses.is_set, "AuxiliaryAddresses of a subnet is"),
+        (
+            auxiliary_addresses.is_set,
+            "AuxiliaryAddresses of a subnet is",
+        ),
     ] {
         if is_given {
             return unsupported(what);
         }
     }
-    let block: Ipv6Subnet = subnet.parse().map_err(|error| SpecError::Invalid(format!("invalid subnet: {error}")))?;
+    let block: Ipv6Subnet = subnet
+        .parse()
+        .map_err(|error| SpecError::Invalid(format!("invalid subnet: {error}")))?;
     if block.prefix() > Ipv6Subnet::PREFIX_MAX {
         let most = Ipv6Subnet::PREFIX_MAX;
-        return invalid(format!("invalid subnet: {block} is too small, an IPv6 subnet has a prefix of {most} at most"));
+        return invalid(format!(
+            "invalid subnet: {block} is too small, an IPv6 subnet has a prefix of {most} at most"
+        ));
     }
     // Lower addresses have special meanings; higher ones are link-local or multicast.
     if !(0x0100..0xfe80).contains(&block.first().segments()[0]) {
-        return invalid(format!("invalid subnet: {block} has no addresses for containers"));
+        return invalid(format!(
+            "invalid subnet: {block} has no addresses for containers"
+        ));
     }
     if !gateway.is_empty() && !gateway.parse().is_ok_and(|gateway| block.contains(gateway)) {
         return invalid(format!("no matching subnet for gateway {gateway}"));
@@ -323,18 +405,35 @@ fn is_ipv6(config: &IpamConfig) -> bool {
 
 fn read_ipam(ipam: &Ipam) -> Result<Vec<Block>, SpecError> {
     if !["", "default"].contains(&ipam.driver.as_str()) {
-        return unsupported(&format!("IPAM drivers other than 'default' ('{}') are", ipam.driver));
+        return unsupported(&format!(
+            "IPAM drivers other than 'default' ('{}') are",
+            ipam.driver
+        ));
     }
-    if ipam.options.as_ref().is_some_and(|options| !options.is_empty()) {
+    if ipam
+        .options
+        .as_ref()
+        .is_some_and(|options| !options.is_empty())
+    {
         return unsupported("options of the IPAM driver are");
     }
-    let blocks: Vec<Block> =
-        ipam.config.iter().filter(|config| !is_ipv6(config)).map(read_block).collect::<Result<_, _>>()?;
+    let blocks: Vec<Block> = ipam
+        .config
+        .iter()
+        .filter(|config| !is_ipv6(config))
+        .map(read_block)
+        .collect::<Result<_, _>>()?;
     if blocks.len() > BLOCKS_MAX {
-        return invalid(format!("{} subnets exceed the limit of {BLOCKS_MAX}", blocks.len()));
+        return invalid(format!(
+            "{} subnets exceed the limit of {BLOCKS_MAX}",
+            blocks.len()
+        ));
     }
     for (number, block) in blocks.iter().enumerate() {
-        if blocks[..number].iter().any(|other| other.subnet.overlaps(block.subnet)) {
+        if blocks[..number]
+            .iter()
+            .any(|other| other.subnet.overlaps(block.subnet))
+        {
             return invalid("multiple overlapping subnet configuration is not supported");
         }
     }
@@ -342,34 +441,50 @@ fn read_ipam(ipam: &Ipam) -> Result<Vec<Block>, SpecError> {
 }
 
 fn read_block(config: &IpamConfig) -> Result<Block, SpecError> {
-    let IpamConfig { subnet, ip_range: range, gateway, auxiliary_addresses } = config;
+    let IpamConfig {
+        subnet,
+        ip_range: range,
+        gateway,
+        auxiliary_addresses,
+    } = config;
     if auxiliary_addresses.is_set {
         return unsupported("AuxiliaryAddresses of a subnet is");
     }
     let block = |what: &str, text: &str| {
-        text.parse::<Subnet>().map_err(|error| SpecError::Invalid(format!("invalid {what}: {error}")))
+        text.parse::<Subnet>()
+            .map_err(|error| SpecError::Invalid(format!("invalid {what}: {error}")))
     };
     if subnet.is_empty() {
         return invalid("every ip-range or gateway must have a corresponding subnet");
     }
     let subnet = block("subnet", subnet)?;
     if subnet.prefix() > PREFIX_MAX {
-        return invalid(format!("invalid subnet: {subnet} has no room for a gateway and a task"));
+        return invalid(format!(
+            "invalid subnet: {subnet} has no room for a gateway and a task"
+        ));
     }
-    let range = if range.is_empty() { None } else { Some(block("ip-range", range)?) };
+    let range = if range.is_empty() {
+        None
+    } else {
+        Some(block("ip-range", range)?)
+    };
     if let Some(range) = range.filter(|range| !range.is_within(subnet)) {
         return invalid(format!("no matching subnet for range {range}"));
     }
     let gateway = match gateway.as_str() {
         "" => subnet.host(1),
-        text => {
-            text.parse().map_err(|_| SpecError::Invalid(format!("invalid gateway: '{text}' is not an IPv4 address")))?
-        }
+        text => text.parse().map_err(|_| {
+            SpecError::Invalid(format!("invalid gateway: '{text}' is not an IPv4 address"))
+        })?,
     };
     if !subnet.contains(gateway) {
         return invalid(format!("no matching subnet for gateway {gateway}"));
     }
-    Ok(Block { subnet, range, gateway })
+    Ok(Block {
+        subnet,
+        range,
+        gateway,
+    })
 }
 
 #[cfg(test)]
@@ -393,7 +508,9 @@ mod tests {
         want.extend([1, 13]);
         want.extend(b"10.0.1.128/25");
         want.extend([10, 0, 0, 1]);
-        let state = NetworkState { blocks: vec![block] };
+        let state = NetworkState {
+            blocks: vec![block],
+        };
         assert_eq!(codec::encode(&state).unwrap(), want);
         assert_eq!(codec::decode::<NetworkState>(&want).unwrap(), state);
     }
@@ -402,8 +519,19 @@ mod tests {
     fn networks_of_dockers_client_are_read() {
         let plain = r#","Scope":"","IPAM":{"Driver":"default","Options":{},"Config":[]},"Internal":false,"Attachable":false,
             "Ingress":false,"ConfigOnly":false,"ConfigFrom":null,"Options":{},"Labels":{},"CheckDuplicate":true,"EnableIPv6":false"#;
-        assert_eq!(parse(plain).unwrap(), NetworkSpec { name: "ov".to_owned(), ..NetworkSpec::default() });
-        assert_eq!(parse(r#","IPAM":null,"Options":null,"Novelty":1"#).unwrap().blocks, []);
+        assert_eq!(
+            parse(plain).unwrap(),
+            NetworkSpec {
+                name: "ov".to_owned(),
+                ..NetworkSpec::default()
+            }
+        );
+        assert_eq!(
+            parse(r#","IPAM":null,"Options":null,"Novelty":1"#)
+                .unwrap()
+                .blocks,
+            []
+        );
         let full = parse(
             r#","IPAM":{"Config":[{"Subnet":"10.50.0.0/24","Gateway":"10.50.0.9","IPRange":"10.50.0.128/25"}]},
             "Attachable":true,"Internal":true,"Options":{"encrypted":""},"Labels":{"a":"b"}"#,
@@ -411,20 +539,47 @@ mod tests {
         .unwrap();
         assert!(full.internal && full.attachable && full.options.contains_key("encrypted"));
         let shown = &full.blocks[0];
-        assert_eq!((shown.subnet.to_string(), shown.gateway), ("10.50.0.0/24".to_owned(), Ipv4Addr::new(10, 50, 0, 9)));
-        assert_eq!(shown.range.map(|range| range.to_string()), Some("10.50.0.128/25".to_owned()));
+        assert_eq!(
+            (shown.subnet.to_string(), shown.gateway),
+            ("10.50.0.0/24".to_owned(), Ipv4Addr::new(10, 50, 0, 9))
+        );
+        assert_eq!(
+            shown.range.map(|range| range.to_string()),
+            Some("10.50.0.128/25".to_owned())
+        );
     }
 
     #[test]
     fn unsupported_settings_of_networks_are_refused() {
         for (more, want) in [
-            (r#","Driver":"bridge""#, "networks of the cluster cannot have the driver 'bridge': use --driver overlay"),
-            (r#","Scope":"local""#, "networks of the scope 'local' are not supported yet"),
-            (r#","Ingress":true"#, "additional ingress networks are not supported yet"),
-            (r#","ConfigFrom":{"Network":"x"}"#, "configuration-only networks are not supported yet"),
-            (r#","Name":"a b""#, "name must be valid as a DNS name component"),
-            (r#","Name":"host""#, "operation is not permitted on predefined host network "),
-            (r#","IPAM":{"Driver":"x"}"#, "IPAM drivers other than 'default' ('x') are not supported yet"),
+            (
+                r#","Driver":"bridge""#,
+                "networks of the cluster cannot have the driver 'bridge': use --driver overlay",
+            ),
+            (
+                r#","Scope":"local""#,
+                "networks of the scope 'local' are not supported yet",
+            ),
+            (
+                r#","Ingress":true"#,
+                "additional ingress networks are not supported yet",
+            ),
+            (
+                r#","ConfigFrom":{"Network":"x"}"#,
+                "configuration-only networks are not supported yet",
+            ),
+            (
+                r#","Name":"a b""#,
+                "name must be valid as a DNS name component",
+            ),
+            (
+                r#","Name":"host""#,
+                "operation is not permitted on predefined host network ",
+            ),
+            (
+                r#","IPAM":{"Driver":"x"}"#,
+                "IPAM drivers other than 'default' ('x') are not supported yet",
+            ),
             (
                 r#","IPAM":{"Config":[{"Gateway":"10.0.0.1"}]}"#,
                 "every ip-range or gateway must have a corresponding subnet",
@@ -466,7 +621,13 @@ mod tests {
         ] {
             let field = format!(r#""Options":{{{options}}}"#);
             assert_eq!(parse(&format!(",{field}")).is_ok(), is_valid, "{options}");
-            assert_eq!(NetworkRequest::read(&format!("{{{field}}}")).unwrap().is_plain(), is_plain, "{options}");
+            assert_eq!(
+                NetworkRequest::read(&format!("{{{field}}}"))
+                    .unwrap()
+                    .is_plain(),
+                is_plain,
+                "{options}"
+            );
         }
     }
 
@@ -484,8 +645,14 @@ mod tests {
         for (config, want) in [
             ("", Ok((0, derived.clone()))),
             (r#"{"Subnet":"10.9.0.0/24"}"#, Ok((1, derived))),
-            (r#"{"Subnet":"fd00:1::/64","Gateway":"fd00:1::1"}"#, Ok((0, named.clone()))),
-            (r#"{"Subnet":"10.9.0.0/24","Gateway":"10.9.0.1"},{"Subnet":"fd00:1::/64"}"#, Ok((1, named))),
+            (
+                r#"{"Subnet":"fd00:1::/64","Gateway":"fd00:1::1"}"#,
+                Ok((0, named.clone())),
+            ),
+            (
+                r#"{"Subnet":"10.9.0.0/24","Gateway":"10.9.0.1"},{"Subnet":"fd00:1::/64"}"#,
+                Ok((1, named)),
+            ),
             (
                 r#"{"Subnet":"fd00::/64"},{"Subnet":"fd01::/64"}"#,
                 invalid("several IPv6 subnets in a network are not supported yet"),
@@ -496,10 +663,18 @@ mod tests {
             ),
             (
                 r#"{"Subnet":"fd00::/112"}"#,
-                invalid("invalid subnet: fd00::/112 is too small, an IPv6 subnet has a prefix of 96 at most"),
+                invalid(
+                    "invalid subnet: fd00::/112 is too small, an IPv6 subnet has a prefix of 96 at most",
+                ),
             ),
-            (r#"{"Subnet":"fe80::/64"}"#, invalid("invalid subnet: fe80::/64 has no addresses for containers")),
-            (r#"{"Subnet":"fd00::/64","Gateway":"fd01::1"}"#, invalid("no matching subnet for gateway fd01::1")),
+            (
+                r#"{"Subnet":"fe80::/64"}"#,
+                invalid("invalid subnet: fe80::/64 has no addresses for containers"),
+            ),
+            (
+                r#"{"Subnet":"fd00::/64","Gateway":"fd01::1"}"#,
+                invalid("no matching subnet for gateway fd01::1"),
+            ),
         ] {
             assert_eq!(read(config), want, "{config}");
         }
@@ -508,7 +683,8 @@ mod tests {
             "subnet fd00::/64 is for a network with IPv6: use --ipv6 (EnableIPv6)"
         );
         assert_eq!(
-            parse(r#","EnableIPv6":true,"Options":{"com.docker.network.driver.mtu":"1200"}"#).unwrap_err(),
+            parse(r#","EnableIPv6":true,"Options":{"com.docker.network.driver.mtu":"1200"}"#)
+                .unwrap_err(),
             "IPv6 needs an MTU of at least 1280 bytes: com.docker.network.driver.mtu is 1200"
         );
         assert_eq!(NetworkRequest::default().ipv6(ObjectId(1)), None);

@@ -123,7 +123,8 @@ impl Dispatcher {
     /// Returns the period, if a user has chosen it.
     pub fn chosen_period(&self) -> Option<Duration> {
         let period = Duration::from_nanos(self.heartbeat_period);
-        (!period.is_zero() && (period != HEARTBEAT_DEFAULT || self.is_chosen == Some(true))).then_some(period)
+        (!period.is_zero() && (period != HEARTBEAT_DEFAULT || self.is_chosen == Some(true)))
+            .then_some(period)
     }
 }
 
@@ -175,16 +176,34 @@ impl ClusterSpec {
             election_tick: 10,
             heartbeat_tick: 1,
         };
-        let dispatcher = Dispatcher { heartbeat_period: HEARTBEAT_DEFAULT.as_nanos() as u64, is_chosen: None };
+        let dispatcher = Dispatcher {
+            heartbeat_period: HEARTBEAT_DEFAULT.as_nanos() as u64,
+            is_chosen: None,
+        };
         let labels = Some(BTreeMap::new());
-        Self { name: NAME.to_owned(), labels, raft, dispatcher, data_path_port: DATA_PATH_PORT, ..Self::default() }
+        Self {
+            name: NAME.to_owned(),
+            labels,
+            raft,
+            dispatcher,
+            data_path_port: DATA_PATH_PORT,
+            ..Self::default()
+        }
     }
 
     /// Returns the names of the secrets that settings refer to, each after the flag that sets it.
     pub fn secrets(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        let named = [("--alert-webhook", &self.alert_webhook), ("--alert-heartbeat", &self.alert_heartbeat)];
-        let eab = self.http.iter().map(|http| ("--acme-eab-secret", &*http.acme.eab_secret));
-        let named = named.into_iter().filter_map(|(flag, name)| Some((flag, name.as_deref()?)));
+        let named = [
+            ("--alert-webhook", &self.alert_webhook),
+            ("--alert-heartbeat", &self.alert_heartbeat),
+        ];
+        let eab = self
+            .http
+            .iter()
+            .map(|http| ("--acme-eab-secret", &*http.acme.eab_secret));
+        let named = named
+            .into_iter()
+            .filter_map(|(flag, name)| Some((flag, name.as_deref()?)));
         named.chain(eab.filter(|(_, name)| !name.is_empty()))
     }
 
@@ -199,15 +218,25 @@ impl ClusterSpec {
                 self.on_node_loss
             ));
         }
-        if self.alert_delay != 0 && !ALERT_DELAYS.contains(&Duration::from_nanos(self.alert_delay)) {
+        if self.alert_delay != 0 && !ALERT_DELAYS.contains(&Duration::from_nanos(self.alert_delay))
+        {
             return invalid("--alert-delay has to be between 1s and 24h");
         }
-        self.http.iter().try_for_each(HttpSettings::check).map_err(SpecError::Invalid)?;
+        self.http
+            .iter()
+            .try_for_each(HttpSettings::check)
+            .map_err(SpecError::Invalid)?;
         let ca = &self.ca_config;
         for (is_given, what) in [
             (ca.external_cas.is_set, "an external CA (--external-ca) is"),
-            (ca.signing_ca_cert.is_set || ca.signing_ca_key.is_set, "a custom root CA (--ca-cert, --ca-key) is"),
-            (self.task_defaults.log_driver.is_some(), "a log driver for all services is"),
+            (
+                ca.signing_ca_cert.is_set || ca.signing_ca_key.is_set,
+                "a custom root CA (--ca-cert, --ca-key) is",
+            ),
+            (
+                self.task_defaults.log_driver.is_some(),
+                "a log driver for all services is",
+            ),
         ] {
             if is_given {
                 return unsupported(what);
@@ -231,7 +260,9 @@ impl ClusterSpec {
         if !sent.on_node_loss.is_empty() {
             self.on_node_loss.clone_from(&sent.on_node_loss);
         }
-        let name = |new: &Option<String>, old: Option<String>| new.clone().or(old).filter(|name| !name.is_empty());
+        let name = |new: &Option<String>, old: Option<String>| {
+            new.clone().or(old).filter(|name| !name.is_empty())
+        };
         self.alert_webhook = name(&sent.alert_webhook, self.alert_webhook.take());
         self.alert_heartbeat = name(&sent.alert_heartbeat, self.alert_heartbeat.take());
         let or = |new: u64, old: u64| if new == 0 { old } else { new };
@@ -241,14 +272,31 @@ impl ClusterSpec {
         self.raft = Raft {
             snapshot_interval: or(new.snapshot_interval, old.snapshot_interval),
             keep_old_snapshots: new.keep_old_snapshots.or(old.keep_old_snapshots),
-            log_entries_for_slow_followers: or(new.log_entries_for_slow_followers, old.log_entries_for_slow_followers),
-            election_tick: if new.election_tick == 0 { old.election_tick } else { new.election_tick },
-            heartbeat_tick: if new.heartbeat_tick == 0 { old.heartbeat_tick } else { new.heartbeat_tick },
+            log_entries_for_slow_followers: or(
+                new.log_entries_for_slow_followers,
+                old.log_entries_for_slow_followers,
+            ),
+            election_tick: if new.election_tick == 0 {
+                old.election_tick
+            } else {
+                new.election_tick
+            },
+            heartbeat_tick: if new.heartbeat_tick == 0 {
+                old.heartbeat_tick
+            } else {
+                new.heartbeat_tick
+            },
         };
         self.ca_config.force_rotate = or(sent.ca_config.force_rotate, self.ca_config.force_rotate);
-        self.dispatcher.heartbeat_period = or(sent.dispatcher.heartbeat_period, self.dispatcher.heartbeat_period);
-        self.dispatcher.is_chosen =
-            sent.dispatcher.is_chosen.or(self.dispatcher.is_chosen).filter(|is_chosen| *is_chosen);
+        self.dispatcher.heartbeat_period = or(
+            sent.dispatcher.heartbeat_period,
+            self.dispatcher.heartbeat_period,
+        );
+        self.dispatcher.is_chosen = sent
+            .dispatcher
+            .is_chosen
+            .or(self.dispatcher.is_chosen)
+            .filter(|is_chosen| *is_chosen);
     }
 }
 
@@ -303,7 +351,9 @@ pub struct JoinRequest {
 
 impl std::fmt::Debug for JoinRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("JoinRequest").field("remote_addrs", &self.remote_addrs).finish_non_exhaustive()
+        f.debug_struct("JoinRequest")
+            .field("remote_addrs", &self.remote_addrs)
+            .finish_non_exhaustive()
     }
 }
 
@@ -318,24 +368,42 @@ mod tests {
     #[test]
     fn zero_values_leave_the_settings_as_they_are() {
         let mut kept = ClusterSpec::swarm_default();
-        let sent =
-            r#"{"Raft":{"SnapshotInterval":5000},"Labels":{"a":"b"},"Orchestration":{"TaskHistoryRetentionLimit":23}}"#;
+        let sent = r#"{"Raft":{"SnapshotInterval":5000},"Labels":{"a":"b"},"Orchestration":{"TaskHistoryRetentionLimit":23}}"#;
         kept.merge(&read(sent));
-        assert_eq!((kept.raft.snapshot_interval, kept.raft.log_entries_for_slow_followers), (5000, 500));
+        assert_eq!(
+            (
+                kept.raft.snapshot_interval,
+                kept.raft.log_entries_for_slow_followers
+            ),
+            (5000, 500)
+        );
         let before = kept.clone();
         kept.merge(&read(r#"{"Raft":{},"Labels":null,"Dispatcher":null}"#));
         assert_eq!(kept, before);
         kept.merge(&read(r#"{"Labels":{}}"#));
-        assert_eq!(kept.labels, Some(BTreeMap::new()), "none are another thing than nothing said");
+        assert_eq!(
+            kept.labels,
+            Some(BTreeMap::new()),
+            "none are another thing than nothing said"
+        );
         assert_eq!(kept.orchestration.task_history_retention_limit, Some(23));
     }
 
     #[test]
     fn only_unsupported_settings_with_an_effect_are_refused() {
         for (json, want) in [
-            (r#"{"AcceptancePolicy":{"Policies":[{"Role":"manager"}]},"Raft":{"ElectionTick":3}}"#, None),
-            (r#"{"CAConfig":{"ExternalCAs":[],"SigningCACert":""}}"#, None),
-            (r#"{"Name":"other"}"#, Some("modification of cluster name is not allowed")),
+            (
+                r#"{"AcceptancePolicy":{"Policies":[{"Role":"manager"}]},"Raft":{"ElectionTick":3}}"#,
+                None,
+            ),
+            (
+                r#"{"CAConfig":{"ExternalCAs":[],"SigningCACert":""}}"#,
+                None,
+            ),
+            (
+                r#"{"Name":"other"}"#,
+                Some("modification of cluster name is not allowed"),
+            ),
             (
                 r#"{"CAConfig":{"ExternalCAs":[{"URL":"x"}]}}"#,
                 Some("an external CA (--external-ca) is not supported yet"),
@@ -345,7 +413,15 @@ mod tests {
                 Some("a log driver for all services is not supported yet"),
             ),
         ] {
-            assert_eq!(read(json).check().err().map(|error| error.to_string()).as_deref(), want, "{json}");
+            assert_eq!(
+                read(json)
+                    .check()
+                    .err()
+                    .map(|error| error.to_string())
+                    .as_deref(),
+                want,
+                "{json}"
+            );
         }
     }
 }

@@ -74,7 +74,11 @@ impl FromStr for Constraint {
         if value.is_empty() || !value.chars().all(is_value_char) {
             return Err(InvalidConstraint::Value(value.to_owned()));
         }
-        Ok(Self { key: parse_key(key)?, equal, value: value.to_owned() })
+        Ok(Self {
+            key: parse_key(key)?,
+            equal,
+            value: value.to_owned(),
+        })
     }
 }
 
@@ -103,9 +107,15 @@ pub(super) fn parse_key(key: &str) -> Result<ConstraintKey, InvalidConstraint> {
 
 fn is_key(key: &str) -> bool {
     let mut chars = key.chars();
-    let first = chars.next().is_some_and(|char| char.is_ascii_alphabetic() || char == '_');
+    let first = chars
+        .next()
+        .is_some_and(|char| char.is_ascii_alphabetic() || char == '_');
     let rest = chars.as_str();
-    first && !rest.is_empty() && rest.chars().all(|char| char.is_ascii_alphanumeric() || "-_.".contains(char))
+    first
+        && !rest.is_empty()
+        && rest
+            .chars()
+            .all(|char| char.is_ascii_alphanumeric() || "-_.".contains(char))
 }
 
 fn is_value_char(char: char) -> bool {
@@ -115,9 +125,11 @@ fn is_value_char(char: char) -> bool {
 /// Returns true if the address lies in the block; `None` if the prefix is too long for the block's address family.
 fn is_within(address: IpAddr, block: IpAddr, prefix: u32) -> Option<bool> {
     let (address, block, bits) = match (address, block) {
-        (IpAddr::V4(address), IpAddr::V4(block)) => {
-            (u128::from(address.to_bits()), u128::from(block.to_bits()), 32_u32)
-        }
+        (IpAddr::V4(address), IpAddr::V4(block)) => (
+            u128::from(address.to_bits()),
+            u128::from(block.to_bits()),
+            32_u32,
+        ),
         (IpAddr::V6(address), IpAddr::V6(block)) => (address.to_bits(), block.to_bits(), 128),
         (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => return Some(false),
     };
@@ -131,7 +143,11 @@ impl Constraint {
     pub fn matches_ip(&self, actual: Option<IpAddr>) -> bool {
         let Some(actual) = actual else { return false };
         let is_same = match self.value.split_once('/') {
-            None => self.value.parse().ok().map(|wanted: IpAddr| wanted == actual),
+            None => self
+                .value
+                .parse()
+                .ok()
+                .map(|wanted: IpAddr| wanted == actual),
             Some((block, prefix)) => {
                 let block = block.parse::<IpAddr>().ok().zip(prefix.parse::<u32>().ok());
                 block.and_then(|(block, prefix)| is_within(actual, block, prefix))
@@ -154,25 +170,64 @@ mod tests {
 
     #[test]
     fn constraints_are_read_as_docker_reads_them() {
-        let parsed = |key, equal, value: &str| Ok(Constraint { key, equal, value: value.to_owned() });
+        let parsed = |key, equal, value: &str| {
+            Ok(Constraint {
+                key,
+                equal,
+                value: value.to_owned(),
+            })
+        };
         for (text, want) in [
-            ("node.hostname==n1", parsed(ConstraintKey::Hostname, true, "n1")),
-            ("node.platform.os == linux", parsed(ConstraintKey::Os, true, "linux")),
-            ("NODE.ROLE!=Manager", parsed(ConstraintKey::Role, false, "Manager")),
-            ("Node.Labels.Zone==a b", parsed(ConstraintKey::NodeLabel("Zone".into()), true, "a b")),
-            ("engine.labels.com.x/y==1", Err(InvalidConstraint::Key("engine.labels.com.x/y".into()))),
-            ("engine.labels.disk==ssd", parsed(ConstraintKey::EngineLabel("disk".into()), true, "ssd")),
+            (
+                "node.hostname==n1",
+                parsed(ConstraintKey::Hostname, true, "n1"),
+            ),
+            (
+                "node.platform.os == linux",
+                parsed(ConstraintKey::Os, true, "linux"),
+            ),
+            (
+                "NODE.ROLE!=Manager",
+                parsed(ConstraintKey::Role, false, "Manager"),
+            ),
+            (
+                "Node.Labels.Zone==a b",
+                parsed(ConstraintKey::NodeLabel("Zone".into()), true, "a b"),
+            ),
+            (
+                "engine.labels.com.x/y==1",
+                Err(InvalidConstraint::Key("engine.labels.com.x/y".into())),
+            ),
+            (
+                "engine.labels.disk==ssd",
+                parsed(ConstraintKey::EngineLabel("disk".into()), true, "ssd"),
+            ),
             ("node.id==abc", parsed(ConstraintKey::NodeId, true, "abc")),
-            ("node.platform.arch==x86_64", parsed(ConstraintKey::Architecture, true, "x86_64")),
+            (
+                "node.platform.arch==x86_64",
+                parsed(ConstraintKey::Architecture, true, "x86_64"),
+            ),
             ("node.role", Err(InvalidConstraint::Operator)),
             ("node.role=manager", Err(InvalidConstraint::Operator)),
             ("==a", Err(InvalidConstraint::Key(String::new()))),
             ("node.role==", Err(InvalidConstraint::Value(String::new()))),
-            ("node.role==a;b", Err(InvalidConstraint::Value("a;b".into()))),
+            (
+                "node.role==a;b",
+                Err(InvalidConstraint::Value("a;b".into())),
+            ),
             ("node.role===a", Err(InvalidConstraint::Value("=a".into()))),
-            ("node.ip==10.0.0.1", parsed(ConstraintKey::Ip, true, "10.0.0.1")),
-            ("node.engine==a", Err(InvalidConstraint::UnknownKey("node.engine".into()))),
-            ("node.labels.==a", Err(InvalidConstraint::UnknownKey("node.labels.".into()))),
+            (
+                "node.ip==10.0.0.1",
+                parsed(ConstraintKey::Ip, true, "10.0.0.1"),
+            ),
+            (
+                "node.engine==a",
+                Err(InvalidConstraint::UnknownKey("node.engine".into())),
+            ),
+            (
+                "node.labels.==a",
+                Err(InvalidConstraint::UnknownKey("node.labels.".into())),
+            ),
         ] {
             assert_eq!(text.parse::<Constraint>(), want, "{text}");
         }

@@ -218,12 +218,14 @@ pub struct Privileges {
 impl Privileges {
     /// Returns true if the container may use every system call.
     pub fn is_seccomp_unconfined(&self) -> bool {
-        self.seccomp.is_some_and(|seccomp| seccomp.mode == SeccompMode::Unconfined)
+        self.seccomp
+            .is_some_and(|seccomp| seccomp.mode == SeccompMode::Unconfined)
     }
 
     /// Returns true if AppArmor shall not confine the container.
     pub fn is_app_armor_disabled(&self) -> bool {
-        self.app_armor.is_some_and(|app_armor| app_armor.mode == AppArmorMode::Disabled)
+        self.app_armor
+            .is_some_and(|app_armor| app_armor.mode == AppArmorMode::Disabled)
     }
 }
 
@@ -352,17 +354,34 @@ pub fn capability(text: &str) -> Option<&'static str> {
     if name == CAPABILITY_ALL || name == "CAP_ALL" {
         return Some(CAPABILITY_ALL);
     }
-    CAPABILITIES.into_iter().find(|known| *known == name || known.strip_prefix("CAP_") == Some(&name))
+    CAPABILITIES
+        .into_iter()
+        .find(|known| *known == name || known.strip_prefix("CAP_") == Some(&name))
 }
 
 /// Checks the settings of a container. Error texts follow Docker's where it has them.
 pub(super) fn validate(settings: &ContainerSpec) -> Result<(), SpecError> {
     if let Some(privileges) = &settings.privileges {
-        let Privileges { credential_spec, selinux_context, seccomp, app_armor: _, no_new_privileges: _ } = privileges;
-        let SelinuxContext { disable: _, user, role, r#type, level } = selinux_context.unwrap_or_default();
+        let Privileges {
+            credential_spec,
+            selinux_context,
+            seccomp,
+            app_armor: _,
+            no_new_privileges: _,
+        } = privileges;
+        let SelinuxContext {
+            disable: _,
+            user,
+            role,
+            r#type,
+            level,
+        } = selinux_context.unwrap_or_default();
         for (is_given, what) in [
             (credential_spec.is_set, "credential specs are"),
-            ([user, role, r#type, level].iter().any(|part| part.is_set), "SELinux labels are"),
+            (
+                [user, role, r#type, level].iter().any(|part| part.is_set),
+                "SELinux labels are",
+            ),
             (
                 seccomp.is_some_and(|own| own.mode == SeccompMode::Custom || own.profile.is_set),
                 "custom seccomp profiles are",
@@ -374,7 +393,11 @@ pub(super) fn validate(settings: &ContainerSpec) -> Result<(), SpecError> {
         }
     }
     device::validate(&settings.devices)?;
-    for name in settings.capability_add.iter().chain(&settings.capability_drop) {
+    for name in settings
+        .capability_add
+        .iter()
+        .chain(&settings.capability_drop)
+    {
         if capability(name).is_none() {
             return invalid(format!("invalid capability: {name:?}"));
         }
@@ -385,15 +408,26 @@ pub(super) fn validate(settings: &ContainerSpec) -> Result<(), SpecError> {
         }
         let is_above = *hard != -1 && (*soft == -1 || soft > hard);
         if *soft < -1 || *hard < -1 || is_above {
-            return invalid(format!("ulimit soft limit must be less than or equal to hard limit: {soft} > {hard}"));
+            return invalid(format!(
+                "ulimit soft limit must be less than or equal to hard limit: {soft} > {hard}"
+            ));
         }
     }
     if !(-1000..=1000).contains(&settings.oom_score_adj) {
         let score = settings.oom_score_adj;
-        return invalid(format!("Invalid value {score}, range for oom score adj is [-1000, 1000]"));
+        return invalid(format!(
+            "Invalid value {score}, range for oom score adj is [-1000, 1000]"
+        ));
     }
-    if settings.groups.iter().any(|group| group.is_empty() || group.contains([':', '\n'])) {
-        return invalid(format!("invalid supplementary groups: {:?}", settings.groups));
+    if settings
+        .groups
+        .iter()
+        .any(|group| group.is_empty() || group.contains([':', '\n']))
+    {
+        return invalid(format!(
+            "invalid supplementary groups: {:?}",
+            settings.groups
+        ));
     }
     for entry in &settings.hosts {
         let mut words = entry.split_whitespace();
@@ -411,12 +445,20 @@ pub(super) fn validate(settings: &ContainerSpec) -> Result<(), SpecError> {
         }
     }
     let words = settings.dns.search.iter().chain(&settings.dns.options);
-    if let Some(bad) = words.into_iter().find(|word| word.is_empty() || word.chars().any(char::is_whitespace)) {
-        return invalid(format!("{bad:?} is not a valid search domain or DNS option"));
+    if let Some(bad) = words
+        .into_iter()
+        .find(|word| word.is_empty() || word.chars().any(char::is_whitespace))
+    {
+        return invalid(format!(
+            "{bad:?} is not a valid search domain or DNS option"
+        ));
     }
     let is_name = |name: &str| {
         name.split('.').all(|part| {
-            !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+            !part.is_empty()
+                && part
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
         }) && name.contains('.')
     };
     match settings.sysctls.keys().find(|name| !is_name(name)) {
@@ -428,22 +470,33 @@ pub(super) fn validate(settings: &ContainerSpec) -> Result<(), SpecError> {
 impl ContainerSpec {
     /// Returns true if stdin closes with that of the first attached client: see [`STDIN_ONCE`].
     pub fn is_stdin_once(&self) -> bool {
-        self.labels.get(STDIN_ONCE).is_some_and(|value| value == "true")
+        self.labels
+            .get(STDIN_ONCE)
+            .is_some_and(|value| value == "true")
     }
 
     /// Returns true if the container's output waits for a first client: see [`AWAIT_CLIENT`].
     pub fn awaits_client(&self) -> bool {
-        self.labels.get(AWAIT_CLIENT).is_some_and(|value| value == "true")
+        self.labels
+            .get(AWAIT_CLIENT)
+            .is_some_and(|value| value == "true")
     }
 
     /// Returns the reference that a node pulls if it lacks the image.
     pub fn image_to_pull(&self) -> &str {
-        self.resolved_images.iter().find(|image| !crate::image::is_digest(image)).unwrap_or(&self.image)
+        self.resolved_images
+            .iter()
+            .find(|image| !crate::image::is_digest(image))
+            .unwrap_or(&self.image)
     }
 
     /// Returns the image IDs that a task may run; empty if any is allowed.
     pub fn image_ids(&self) -> Vec<&str> {
-        self.resolved_images.iter().map(String::as_str).filter(|image| crate::image::is_digest(image)).collect()
+        self.resolved_images
+            .iter()
+            .map(String::as_str)
+            .filter(|image| crate::image::is_digest(image))
+            .collect()
     }
 }
 
@@ -460,7 +513,10 @@ mod tests {
             "CapabilityDrop":["ALL"],"Ulimits":[{"Name":"nofile","Hard":2,"Soft":1}],"OomScoreAdj":-5}"#,
         );
         assert_eq!(validate(&settings), Ok(()));
-        assert_eq!((settings.init, settings.tty, settings.ulimits[0].soft), (Some(true), true, 1));
+        assert_eq!(
+            (settings.init, settings.tty, settings.ulimits[0].soft),
+            (Some(true), true, 1)
+        );
         for json in [
             r#"{"CapabilityAdd":["FLY"]}"#,
             r#"{"CapabilityDrop":["CAP_"]}"#,
@@ -483,7 +539,9 @@ mod tests {
             assert!(validate(&read(json)).is_err(), "{json}");
         }
         assert_eq!(
-            validate(&read(r#"{"Hosts":["host-gateway h"],"Ulimits":[{"Name":"core","Soft":-1,"Hard":-1}]}"#)),
+            validate(&read(
+                r#"{"Hosts":["host-gateway h"],"Ulimits":[{"Name":"core","Soft":-1,"Hard":-1}]}"#
+            )),
             Ok(())
         );
     }

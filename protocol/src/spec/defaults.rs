@@ -1,8 +1,8 @@
 //! A service's spec as Swarm shows it: with the fields that Swarm adds when it stores a spec, and with defaults.
 
 use super::{
-    Maybe, ModeKind, NodeNetwork, RESTART_DELAY_NANOS_DEFAULT, RestartCondition, STOP_GRACE_NANOS_DEFAULT, ServiceSpec,
-    UpdateConfig,
+    Maybe, ModeKind, NodeNetwork, RESTART_DELAY_NANOS_DEFAULT, RestartCondition,
+    STOP_GRACE_NANOS_DEFAULT, ServiceSpec, UpdateConfig,
 };
 
 impl ServiceSpec {
@@ -15,7 +15,10 @@ impl ServiceSpec {
             ModeKind::Replicated { replicas } => {
                 spec.mode.replicated.get_or_insert_default().replicas = Some(replicas);
             }
-            ModeKind::ReplicatedJob { completions, concurrent } => {
+            ModeKind::ReplicatedJob {
+                completions,
+                concurrent,
+            } => {
                 let job = spec.mode.replicated_job.get_or_insert_default();
                 (job.max_concurrent, job.total_completions) = (Some(concurrent), Some(completions));
             }
@@ -23,7 +26,11 @@ impl ServiceSpec {
         }
         spec.endpoint_spec = Maybe::from((*spec.endpoint_spec).clone());
         // Clients look up the networks of a service by identifier.
-        for network in spec.networks.iter_mut().chain(&mut spec.task_template.networks) {
+        for network in spec
+            .networks
+            .iter_mut()
+            .chain(&mut spec.task_template.networks)
+        {
             if let Some(own) = NodeNetwork::named(&network.target) {
                 network.target = own.id();
             }
@@ -41,7 +48,11 @@ impl ServiceSpec {
         let is_job = spec.mode.is_job();
         if !is_job {
             for policy in [&mut spec.update_config, &mut spec.rollback_config] {
-                *policy = Some(policy.as_ref().map_or_else(UpdateConfig::swarm_default, UpdateConfig::with_defaults));
+                *policy = Some(
+                    policy
+                        .as_ref()
+                        .map_or_else(UpdateConfig::swarm_default, UpdateConfig::with_defaults),
+                );
             }
         }
         let had_policy = !spec.task_template.restart_policy.is_absent();
@@ -50,7 +61,10 @@ impl ServiceSpec {
         if is_job && !had_policy {
             policy.condition = RestartCondition::OnFailure;
         }
-        spec.task_template.container_spec.stop_grace_period.get_or_insert(STOP_GRACE_NANOS_DEFAULT);
+        spec.task_template
+            .container_spec
+            .stop_grace_period
+            .get_or_insert(STOP_GRACE_NANOS_DEFAULT);
         spec
     }
 }
@@ -89,8 +103,14 @@ mod tests {
     fn jobs_are_shown_with_their_numbers() {
         let job = json!({"Name": "j", "TaskTemplate": {"ContainerSpec": {"Image": "x"}}, "Mode": {"ReplicatedJob": {"MaxConcurrent": 2}}});
         let shown = shown(job, ServiceSpec::with_defaults);
-        assert_eq!(shown["Mode"], json!({"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 2}}));
-        assert_eq!(shown["TaskTemplate"]["RestartPolicy"]["Condition"], "on-failure");
+        assert_eq!(
+            shown["Mode"],
+            json!({"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 2}})
+        );
+        assert_eq!(
+            shown["TaskTemplate"]["RestartPolicy"]["Condition"],
+            "on-failure"
+        );
         assert!(shown.get("UpdateConfig").is_none());
     }
 }

@@ -29,27 +29,47 @@ pub struct DeviceMapping {
 impl DeviceMapping {
     /// Returns the normalised path in the container.
     pub fn target(&self) -> String {
-        clean_path(if self.path_in_container.is_empty() { &self.path_on_host } else { &self.path_in_container })
+        clean_path(if self.path_in_container.is_empty() {
+            &self.path_on_host
+        } else {
+            &self.path_in_container
+        })
     }
 
     /// Returns the permissions in force.
     pub fn permissions(&self) -> &str {
-        if self.cgroup_permissions.is_empty() { ALL_PERMISSIONS } else { &self.cgroup_permissions }
+        if self.cgroup_permissions.is_empty() {
+            ALL_PERMISSIONS
+        } else {
+            &self.cgroup_permissions
+        }
     }
 
     fn validate(&self) -> Result<(), SpecError> {
         let target = Some(&self.path_in_container).filter(|path| !path.is_empty());
         for path in [&self.path_on_host].into_iter().chain(target) {
             if path.len() > PATH_BYTES_MAX {
-                return invalid(format!("a device's path of {} bytes exceeds {PATH_BYTES_MAX}", path.len()));
+                return invalid(format!(
+                    "a device's path of {} bytes exceeds {PATH_BYTES_MAX}",
+                    path.len()
+                ));
             }
             if !path.starts_with('/') || path.contains('\0') || clean_path(path) == "/" {
-                return invalid(format!("invalid device path {path:?}: use an absolute path such as /dev/dri"));
+                return invalid(format!(
+                    "invalid device path {path:?}: use an absolute path such as /dev/dri"
+                ));
             }
         }
         let permissions = self.permissions();
-        if ALL_PERMISSIONS.chars().filter(|letter| permissions.contains(*letter)).count() != permissions.len() {
-            return invalid(format!("invalid device permissions {permissions:?}: use each of r, w and m at most once"));
+        if ALL_PERMISSIONS
+            .chars()
+            .filter(|letter| permissions.contains(*letter))
+            .count()
+            != permissions.len()
+        {
+            return invalid(format!(
+                "invalid device permissions {permissions:?}: use each of r, w and m at most once"
+            ));
         }
         Ok(())
     }
@@ -65,7 +85,11 @@ impl FromStr for DeviceMapping {
             [source, target] if target.contains('/') => (source, target, ALL_PERMISSIONS),
             [source, permissions] => (source, source, permissions),
             [source, target, permissions] => (source, target, permissions),
-            _ => return invalid(format!("invalid device {text:?}: use SOURCE[:TARGET][:PERMISSIONS]")),
+            _ => {
+                return invalid(format!(
+                    "invalid device {text:?}: use SOURCE[:TARGET][:PERMISSIONS]"
+                ));
+            }
         };
         let device = Self {
             path_on_host: source.to_owned(),
@@ -78,13 +102,22 @@ impl FromStr for DeviceMapping {
 
 impl fmt::Display for DeviceMapping {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}:{}", self.path_on_host, self.target(), self.permissions())
+        write!(
+            f,
+            "{}:{}:{}",
+            self.path_on_host,
+            self.target(),
+            self.permissions()
+        )
     }
 }
 
 pub(super) fn validate(devices: &[DeviceMapping]) -> Result<(), SpecError> {
     if devices.len() > DEVICES_MAX {
-        return invalid(format!("ContainerSpec: {} devices exceed the limit of {DEVICES_MAX}", devices.len()));
+        return invalid(format!(
+            "ContainerSpec: {} devices exceed the limit of {DEVICES_MAX}",
+            devices.len()
+        ));
     }
     devices.iter().try_for_each(DeviceMapping::validate)
 }
@@ -109,7 +142,15 @@ mod tests {
             ("vendor.test/gpu=all", None),
             ("", None),
         ] {
-            assert_eq!(text.parse().ok().as_ref().map(DeviceMapping::to_string).as_deref(), want, "{text}");
+            assert_eq!(
+                text.parse()
+                    .ok()
+                    .as_ref()
+                    .map(DeviceMapping::to_string)
+                    .as_deref(),
+                want,
+                "{text}"
+            );
         }
     }
 }

@@ -10,14 +10,18 @@ use crate::json;
 /// Parses JSON of at most `limit` bytes.
 pub(crate) fn read<T: DeserializeOwned>(json: &str, limit: usize) -> Result<T, SpecError> {
     if json.len() > limit {
-        return invalid(format!("spec of {} bytes is larger than the limit of {limit}", json.len()));
+        return invalid(format!(
+            "spec of {} bytes is larger than the limit of {limit}",
+            json.len()
+        ));
     }
-    let value: Value =
-        serde_json::from_str(json).map_err(|error| SpecError::Invalid(format!("spec is not JSON: {error}")))?;
+    let value: Value = serde_json::from_str(json)
+        .map_err(|error| SpecError::Invalid(format!("spec is not JSON: {error}")))?;
     if !value.is_object() {
         return invalid("spec is not a JSON object");
     }
-    json::read_value(value).map_err(|error| SpecError::Invalid(format!("spec is malformed: {error}")))
+    json::read_value(value)
+        .map_err(|error| SpecError::Invalid(format!("spec is malformed: {error}")))
 }
 
 /// Returns a spec as JSON. This cannot fail, because specs consist of texts, numbers, lists and maps with text keys.

@@ -117,7 +117,10 @@ impl FileTarget {
         let number = |what: &str, text: &str| match text {
             "" => Ok(0),
             text => text.parse::<u32>().map_err(|_| {
-                SpecError::Invalid(format!("invalid {what} '{text}' of the file {}: expected a number", self.name))
+                SpecError::Invalid(format!(
+                    "invalid {what} '{text}' of the file {}: expected a number",
+                    self.name
+                ))
             }),
         };
         let mode = self.mode.unwrap_or(MODE_DEFAULT) & 0o777;
@@ -128,21 +131,34 @@ impl FileTarget {
 /// Checks the secrets and configs of a container. Error texts follow SwarmKit's `validateSecretRefsSpec` where it has
 /// them.
 pub(super) fn validate(container: &ContainerSpec) -> Result<(), SpecError> {
-    let mounts = container.mounts.iter().map(|mount| clean_path(&mount.target));
+    let mounts = container
+        .mounts
+        .iter()
+        .map(|mount| clean_path(&mount.target));
     let mut paths: BTreeSet<String> = mounts.collect();
     let mut targets: BTreeMap<(Kind, &str), &str> = BTreeMap::new();
     for reference in container.files() {
-        let FileReference { kind, id, name, file } = reference;
+        let FileReference {
+            kind,
+            id,
+            name,
+            file,
+        } = reference;
         let kind_name = kind.name();
         if id.is_empty() || name.is_empty() {
             return invalid(format!("malformed {kind_name} reference"));
         }
         let (Some(file), Some(path)) = (file, reference.path()) else {
-            return invalid(format!("malformed {kind_name} reference, no target provided"));
+            return invalid(format!(
+                "malformed {kind_name} reference, no target provided"
+            ));
         };
-        let is_path = !file.name.is_empty() && file.name.len() <= PATH_BYTES_MAX && !file.name.contains('\0');
+        let is_path =
+            !file.name.is_empty() && file.name.len() <= PATH_BYTES_MAX && !file.name.contains('\0');
         if !is_path || path == "/" || file.name.ends_with('/') {
-            return invalid(format!("malformed file {kind_name} reference, invalid target file name provided"));
+            return invalid(format!(
+                "malformed file {kind_name} reference, invalid target file name provided"
+            ));
         }
         if let Some(other) = targets.insert((kind, &file.name), name) {
             return invalid(format!(
@@ -151,16 +167,24 @@ pub(super) fn validate(container: &ContainerSpec) -> Result<(), SpecError> {
             ));
         }
         if !paths.insert(path) {
-            return invalid(format!("ContainerSpec: duplicate mount point: {}", file.name));
+            return invalid(format!(
+                "ContainerSpec: duplicate mount point: {}",
+                file.name
+            ));
         }
         file.owner_and_mode()?;
     }
     if container.configs.iter().any(|config| config.runtime.is_set) {
         return unsupported("configs that are not mounted as files are");
     }
-    for (what, count) in [("secrets", container.secrets.len()), ("configs", container.configs.len())] {
+    for (what, count) in [
+        ("secrets", container.secrets.len()),
+        ("configs", container.configs.len()),
+    ] {
         if count > FILES_MAX {
-            return invalid(format!("ContainerSpec: {count} {what} exceed the limit of {FILES_MAX}"));
+            return invalid(format!(
+                "ContainerSpec: {count} {what} exceed the limit of {FILES_MAX}"
+            ));
         }
     }
     Ok(())
@@ -172,7 +196,9 @@ mod tests {
     use crate::spec::ServiceSpec;
 
     fn parse(container: &str) -> Result<ServiceSpec, String> {
-        let json = format!(r#"{{"Name":"web","TaskTemplate":{{"ContainerSpec":{{"Image":"x",{container}}}}}}}"#);
+        let json = format!(
+            r#"{{"Name":"web","TaskTemplate":{{"ContainerSpec":{{"Image":"x",{container}}}}}}}"#
+        );
         ServiceSpec::parse(&json).map_err(|error| error.to_string())
     }
 
@@ -188,15 +214,22 @@ mod tests {
         let files: Vec<_> = spec.task_template.container_spec.files().collect();
         let paths: Vec<_> = files.iter().map(|file| file.path().unwrap()).collect();
         assert_eq!(paths, ["/run/secrets/sec1", "/etc/key", "/con1", "/x"]);
-        let modes: Vec<_> = files.iter().map(|file| file.file.unwrap().owner_and_mode().unwrap()).collect();
-        assert_eq!(modes, [(0, 0, 0o444), (33, 0, 0o400), (0, 0, 0o444), (0, 0, 0o444)]);
+        let modes: Vec<_> = files
+            .iter()
+            .map(|file| file.file.unwrap().owner_and_mode().unwrap())
+            .collect();
+        assert_eq!(
+            modes,
+            [(0, 0, 0o444), (33, 0, 0o400), (0, 0, 0o444), (0, 0, 0o444)]
+        );
     }
 
     #[test]
     fn references_that_cannot_work_are_refused() {
         let file = |name: &str| format!(r#""File":{{"Name":"{name}"}},"SecretID":"a""#);
         let secrets = |list: &str| format!(r#""Secrets":[{list}]"#);
-        let secret = |name: &str, target: &str| format!(r#"{{{},"SecretName":"{name}"}}"#, file(target));
+        let secret =
+            |name: &str, target: &str| format!(r#"{{{},"SecretName":"{name}"}}"#, file(target));
         for (container, want) in [
             (secrets(r#"{"SecretName":"s"}"#), "malformed secret reference"),
             (secrets(r#"{"SecretID":"a"}"#), "malformed secret reference"),
@@ -226,7 +259,13 @@ mod tests {
         ] {
             assert_eq!(parse(&container).unwrap_err(), want, "{container}");
         }
-        let many: Vec<String> = (0..=FILES_MAX).map(|number| secret("s", &number.to_string())).collect();
-        assert!(parse(&secrets(&many.join(","))).unwrap_err().contains("exceed the limit of 128"));
+        let many: Vec<String> = (0..=FILES_MAX)
+            .map(|number| secret("s", &number.to_string()))
+            .collect();
+        assert!(
+            parse(&secrets(&many.join(",")))
+                .unwrap_err()
+                .contains("exceed the limit of 128")
+        );
     }
 }

@@ -82,16 +82,28 @@ impl GenericResources {
         let wrong = |reason: String| invalid(format!("could not parse GenericResource: {reason}"));
         let mut values: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for term in terms {
-            match term.split_once('=').map(|(kind, value)| (kind.trim(), value.trim())) {
-                Some((kind, value)) if !kind.is_empty() && !value.is_empty() && !value.contains('=') => {
+            match term
+                .split_once('=')
+                .map(|(kind, value)| (kind.trim(), value.trim()))
+            {
+                Some((kind, value))
+                    if !kind.is_empty() && !value.is_empty() && !value.contains('=') =>
+                {
                     values.entry(kind).or_default().push(value);
                 }
-                _ => return wrong(format!("incorrect term {term}, missing '=' or malformed expression")),
+                _ => {
+                    return wrong(format!(
+                        "incorrect term {term}, missing '=' or malformed expression"
+                    ));
+                }
             }
         }
         let mut resources = BTreeMap::new();
         for (kind, values) in values {
-            let numbers: Vec<i64> = values.iter().filter_map(|value| value.parse().ok()).collect();
+            let numbers: Vec<i64> = values
+                .iter()
+                .filter_map(|value| value.parse().ok())
+                .collect();
             let amount = match (numbers.as_slice(), values.len()) {
                 ([number], 1) => match u64::try_from(*number) {
                     Ok(number) => Amount::Count(number),
@@ -100,7 +112,9 @@ impl GenericResources {
                 ([], _) => Amount::Names(values.iter().map(|name| (*name).to_owned()).collect()),
                 _ => {
                     let all = values.join(" ");
-                    return wrong(format!("mixed discrete and named resources in expression '{kind}=[{all}]'"));
+                    return wrong(format!(
+                        "mixed discrete and named resources in expression '{kind}=[{all}]'"
+                    ));
                 }
             };
             resources.insert(kind.to_owned(), amount);
@@ -120,11 +134,15 @@ impl GenericResources {
         let mut list = Vec::new();
         for (kind, amount) in &self.0 {
             match amount {
-                Amount::Count(count) => {
-                    list.push(GenericResource::discrete(kind, i64::try_from(*count).unwrap_or(i64::MAX)))
-                }
+                Amount::Count(count) => list.push(GenericResource::discrete(
+                    kind,
+                    i64::try_from(*count).unwrap_or(i64::MAX),
+                )),
                 Amount::Names(names) => list.extend(names.iter().map(|name| GenericResource {
-                    named_resource_spec: Some(NamedResource { kind: kind.clone(), value: name.clone() }),
+                    named_resource_spec: Some(NamedResource {
+                        kind: kind.clone(),
+                        value: name.clone(),
+                    }),
                     discrete_resource_spec: None,
                 })),
             }
@@ -137,11 +155,17 @@ impl GenericResources {
     pub fn variables(&self) -> Vec<String> {
         let value = |amount: &Amount| match amount {
             Amount::Count(count) => count.to_string(),
-            Amount::Names(names) => names.iter().map(String::as_str).collect::<Vec<_>>().join(","),
+            Amount::Names(names) => names
+                .iter()
+                .map(String::as_str)
+                .collect::<Vec<_>>()
+                .join(","),
         };
         self.0
             .iter()
-            .map(|(kind, amount)| format!("DOCKER_RESOURCE_{}={}", kind.to_uppercase(), value(amount)))
+            .map(|(kind, amount)| {
+                format!("DOCKER_RESOURCE_{}={}", kind.to_uppercase(), value(amount))
+            })
             .collect()
     }
 
@@ -153,21 +177,35 @@ impl GenericResources {
             })
         };
         if self.0.len() > KINDS_MAX {
-            return invalid(format!("{} kinds of generic resources exceed the limit of {KINDS_MAX}", self.0.len()));
+            return invalid(format!(
+                "{} kinds of generic resources exceed the limit of {KINDS_MAX}",
+                self.0.len()
+            ));
         }
         let count = names().map(BTreeSet::len).sum::<usize>();
         if count > NAMES_MAX {
-            return invalid(format!("{count} named generic resources exceed the limit of {NAMES_MAX}"));
+            return invalid(format!(
+                "{count} named generic resources exceed the limit of {NAMES_MAX}"
+            ));
         }
-        self.0.keys().chain(names().flatten()).try_for_each(|word| check_word(word))
+        self.0
+            .keys()
+            .chain(names().flatten())
+            .try_for_each(|word| check_word(word))
     }
 }
 
 impl GenericResource {
     /// Returns a number of resources of one kind.
     pub fn discrete(kind: &str, value: i64) -> Self {
-        let discrete_resource_spec = Some(DiscreteResource { kind: kind.to_owned(), value });
-        Self { named_resource_spec: None, discrete_resource_spec }
+        let discrete_resource_spec = Some(DiscreteResource {
+            kind: kind.to_owned(),
+            value,
+        });
+        Self {
+            named_resource_spec: None,
+            discrete_resource_spec,
+        }
     }
 }
 
@@ -175,9 +213,17 @@ impl GenericResource {
 /// only numbers can be requested, as in Docker's scheduler.
 pub fn requested_counts(resources: &[GenericResource]) -> BTreeMap<String, u64> {
     let mut wanted: BTreeMap<String, u64> = BTreeMap::new();
-    for GenericResource { named_resource_spec, discrete_resource_spec } in resources {
-        let named = named_resource_spec.iter().map(|named| (&named.kind, u64::MAX));
-        let counted = discrete_resource_spec.iter().map(|some| (&some.kind, u64::try_from(some.value).unwrap_or(0)));
+    for GenericResource {
+        named_resource_spec,
+        discrete_resource_spec,
+    } in resources
+    {
+        let named = named_resource_spec
+            .iter()
+            .map(|named| (&named.kind, u64::MAX));
+        let counted = discrete_resource_spec
+            .iter()
+            .map(|some| (&some.kind, u64::try_from(some.value).unwrap_or(0)));
         for (kind, more) in named.chain(counted) {
             let count = wanted.entry(kind.clone()).or_default();
             *count = count.saturating_add(more);
@@ -190,16 +236,24 @@ pub fn requested_counts(resources: &[GenericResource]) -> BTreeMap<String, u64> 
 /// Checks the resources that a service requests. Source: SwarmKit, `genericresource.ValidateTask`.
 pub(super) fn validate(resources: &[GenericResource]) -> Result<(), SpecError> {
     if resources.len() > KINDS_MAX {
-        return invalid(format!("{} generic resources exceed the limit of {KINDS_MAX}", resources.len()));
+        return invalid(format!(
+            "{} generic resources exceed the limit of {KINDS_MAX}",
+            resources.len()
+        ));
     }
     for resource in resources {
-        let GenericResource { named_resource_spec, discrete_resource_spec } = resource;
+        let GenericResource {
+            named_resource_spec,
+            discrete_resource_spec,
+        } = resource;
         if let Some(NamedResource { kind, value }) = named_resource_spec {
             check_word(kind)?;
             check_word(value)?;
         }
         // An entry without kind and number requests nothing.
-        let discrete = discrete_resource_spec.as_ref().filter(|asked| **asked != DiscreteResource::default());
+        let discrete = discrete_resource_spec
+            .as_ref()
+            .filter(|asked| **asked != DiscreteResource::default());
         if let Some(DiscreteResource { kind, value }) = discrete {
             check_word(kind)?;
             if *value < 0 {
@@ -212,7 +266,8 @@ pub(super) fn validate(resources: &[GenericResource]) -> Result<(), SpecError> {
 
 /// Checks a kind or name. A kind becomes part of the name of an environment variable, a name part of its value.
 fn check_word(word: &str) -> Result<(), SpecError> {
-    let is_fit = |char: char| !char.is_whitespace() && !char.is_control() && char != ',' && char != '=';
+    let is_fit =
+        |char: char| !char.is_whitespace() && !char.is_control() && char != ',' && char != '=';
     if word.is_empty() || word.len() > WORD_BYTES_MAX || !word.chars().all(is_fit) {
         return invalid(format!(
             "'{word}' is not a kind or name of a generic resource: expected 1 to {WORD_BYTES_MAX} bytes without spaces, commas and '='"
@@ -234,9 +289,15 @@ mod tests {
     fn offered_resources_are_a_number_or_names() {
         let offered = parse(&["gpu=UUID2", "ssd=3", " gpu = UUID1 "]).unwrap();
         let names = BTreeSet::from(["UUID1".to_owned(), "UUID2".to_owned()]);
-        let want = BTreeMap::from([("gpu".to_owned(), Amount::Names(names)), ("ssd".to_owned(), Amount::Count(3))]);
+        let want = BTreeMap::from([
+            ("gpu".to_owned(), Amount::Names(names)),
+            ("ssd".to_owned(), Amount::Count(3)),
+        ]);
         assert_eq!(offered.0, want);
-        assert_eq!(offered.variables(), ["DOCKER_RESOURCE_GPU=UUID1,UUID2", "DOCKER_RESOURCE_SSD=3"]);
+        assert_eq!(
+            offered.variables(),
+            ["DOCKER_RESOURCE_GPU=UUID1,UUID2", "DOCKER_RESOURCE_SSD=3"]
+        );
         assert_eq!(
             serde_json::to_string(&offered.list()).unwrap(),
             r#"[{"NamedResourceSpec":{"Kind":"gpu","Value":"UUID1"}},{"NamedResourceSpec":{"Kind":"gpu","Value":"UUID2"}},{"DiscreteResourceSpec":{"Kind":"ssd","Value":3}}]"#
@@ -247,7 +308,10 @@ mod tests {
             (&["=1"], "malformed expression"),
             (&["gpu="], "malformed expression"),
             (&["gpu=-1"], "cannot ask for negative resource gpu"),
-            (&["gpu=1", "gpu=2"], "mixed discrete and named resources in expression 'gpu=[1 2]'"),
+            (
+                &["gpu=1", "gpu=2"],
+                "mixed discrete and named resources in expression 'gpu=[1 2]'",
+            ),
             (&["gpu=1", "gpu=UUID"], "mixed discrete and named resources"),
             (&["g pu=1"], "is not a kind or name"),
         ] {
@@ -265,14 +329,30 @@ mod tests {
             r#"[{"DiscreteResourceSpec":{"Kind":"gpu","Value":2}},{"DiscreteResourceSpec":{"Kind":"ssd","Value":0}}]"#,
         );
         assert_eq!(validate(&asked), Ok(()));
-        assert_eq!(requested_counts(&asked), BTreeMap::from([("gpu".to_owned(), 2)]));
+        assert_eq!(
+            requested_counts(&asked),
+            BTreeMap::from([("gpu".to_owned(), 2)])
+        );
         let by_name = read(r#"[{"NamedResourceSpec":{"Kind":"gpu","Value":"a"}},{}]"#);
         assert_eq!(validate(&by_name), Ok(()));
-        assert_eq!(requested_counts(&by_name), BTreeMap::from([("gpu".to_owned(), u64::MAX)]), "no node has that many");
+        assert_eq!(
+            requested_counts(&by_name),
+            BTreeMap::from([("gpu".to_owned(), u64::MAX)]),
+            "no node has that many"
+        );
         for (json, reason) in [
-            (r#"[{"NamedResourceSpec":{"Kind":"gpu","Value":"a b"}}]"#, "is not a kind or name"),
-            (r#"[{"DiscreteResourceSpec":{"Kind":"gpu","Value":-2}}]"#, "cannot ask for negative resource gpu"),
-            (r#"[{"DiscreteResourceSpec":{"Kind":"","Value":2}}]"#, "is not a kind or name"),
+            (
+                r#"[{"NamedResourceSpec":{"Kind":"gpu","Value":"a b"}}]"#,
+                "is not a kind or name",
+            ),
+            (
+                r#"[{"DiscreteResourceSpec":{"Kind":"gpu","Value":-2}}]"#,
+                "cannot ask for negative resource gpu",
+            ),
+            (
+                r#"[{"DiscreteResourceSpec":{"Kind":"","Value":2}}]"#,
+                "is not a kind or name",
+            ),
         ] {
             let error = validate(&read(json)).unwrap_err().to_string();
             assert!(error.contains(reason), "{json}: {error}");

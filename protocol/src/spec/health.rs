@@ -41,17 +41,30 @@ impl Healthcheck {
     /// Returns true if the command names `host` as a server: in a URL, before a port, or after `-h` or `--host`. Other
     /// mentions do not count, because programs, users and databases are often named like their service.
     pub fn calls_host(&self, host: &str) -> bool {
-        let command = self.test.join(" ").to_ascii_lowercase().replace(['"', '\''], "");
+        let command = self
+            .test
+            .join(" ")
+            .to_ascii_lowercase()
+            .replace(['"', '\''], "");
         let is_in_name = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
-        command.match_indices(&host.to_ascii_lowercase()).any(|(start, found)| {
-            let before = &command[..start];
-            let after = &command[start + found.len()..];
-            let port = after.strip_prefix([':', ' ']).and_then(|rest| rest.split([' ', '/', ';', '|', ')']).next());
-            let has_port = port.is_some_and(|port| port.parse::<u16>().is_ok());
-            let is_user = after.split([' ', '/']).next().is_some_and(|rest| rest.contains('@'));
-            let has_prefix = HOST_PREFIXES.iter().any(|prefix| before.ends_with(prefix));
-            (has_prefix || has_port && !before.ends_with(is_in_name)) && !after.starts_with(is_in_name) && !is_user
-        })
+        command
+            .match_indices(&host.to_ascii_lowercase())
+            .any(|(start, found)| {
+                let before = &command[..start];
+                let after = &command[start + found.len()..];
+                let port = after
+                    .strip_prefix([':', ' '])
+                    .and_then(|rest| rest.split([' ', '/', ';', '|', ')']).next());
+                let has_port = port.is_some_and(|port| port.parse::<u16>().is_ok());
+                let is_user = after
+                    .split([' ', '/'])
+                    .next()
+                    .is_some_and(|rest| rest.contains('@'));
+                let has_prefix = HOST_PREFIXES.iter().any(|prefix| before.ends_with(prefix));
+                (has_prefix || has_port && !before.ends_with(is_in_name))
+                    && !after.starts_with(is_in_name)
+                    && !is_user
+            })
     }
 }
 
@@ -64,14 +77,24 @@ pub(super) fn validate(check: &Healthcheck) -> Result<(), SpecError> {
         ("StartInterval", check.start_interval),
     ] {
         if nanos != 0 && nanos < NANOS_MIN {
-            return invalid(format!("ContainerSpec: {name} in HealthConfig cannot be less than 1ms"));
+            return invalid(format!(
+                "ContainerSpec: {name} in HealthConfig cannot be less than 1ms"
+            ));
         }
     }
-    match check.test.split_first().map(|(kind, rest)| (kind.as_str(), rest)) {
+    match check
+        .test
+        .split_first()
+        .map(|(kind, rest)| (kind.as_str(), rest))
+    {
         None | Some(("NONE", _)) => Ok(()),
-        Some(("CMD" | "CMD-SHELL", [])) => invalid("ContainerSpec: Test in HealthConfig has no command"),
+        Some(("CMD" | "CMD-SHELL", [])) => {
+            invalid("ContainerSpec: Test in HealthConfig has no command")
+        }
         Some(("CMD" | "CMD-SHELL", _)) => Ok(()),
-        Some((kind, _)) => invalid(format!("ContainerSpec: Unknown healthcheck type '{kind}' (expected 'CMD')")),
+        Some((kind, _)) => invalid(format!(
+            "ContainerSpec: Unknown healthcheck type '{kind}' (expected 'CMD')"
+        )),
     }
 }
 
@@ -93,7 +116,10 @@ mod tests {
             ("db members", false),
             ("curl http://db.example.test:80 mydb:80 tasks.db:80", false),
         ] {
-            let check = Healthcheck { test: vec!["CMD-SHELL".to_owned(), command.to_owned()], ..Default::default() };
+            let check = Healthcheck {
+                test: vec!["CMD-SHELL".to_owned(), command.to_owned()],
+                ..Default::default()
+            };
             assert_eq!(check.calls_host("Db"), want, "{command}");
         }
     }
@@ -102,7 +128,15 @@ mod tests {
     fn checks_of_dockers_client_are_read_and_nonsense_refused() {
         let read = |json: &str| crate::json::read::<Healthcheck>(json).unwrap();
         let check = read(r#"{"Test":["CMD-SHELL","true"],"Interval":1000000000,"Retries":2}"#);
-        assert_eq!((check.test.len(), check.interval, check.retries, check.timeout), (2, 1_000_000_000, 2, 0));
+        assert_eq!(
+            (
+                check.test.len(),
+                check.interval,
+                check.retries,
+                check.timeout
+            ),
+            (2, 1_000_000_000, 2, 0)
+        );
         for (json, good) in [
             (r#"{}"#, true),
             (r#"{"Test":null}"#, true),

@@ -21,7 +21,10 @@ impl<T: Default + PartialEq> Maybe<T> {
 
 impl<T> From<T> for Maybe<T> {
     fn from(value: T) -> Self {
-        Self { is_set: true, value }
+        Self {
+            is_set: true,
+            value,
+        }
     }
 }
 
@@ -55,6 +58,7 @@ impl<T: Serialize> Serialize for Maybe<T> {
 
 impl<'de, T: Default + Deserialize<'de>> Deserialize<'de> for Maybe<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Option::<T>::deserialize(deserializer).map(|value| value.map_or_else(Self::default, Self::from))
+        Option::<T>::deserialize(deserializer)
+            .map(|value| value.map_or_else(Self::default, Self::from))
     }
 }

@@ -102,9 +102,16 @@ impl Mode {
         }
         if let Some(job) = &self.replicated_job {
             let concurrent = job.max_concurrent.unwrap_or(1);
-            return ModeKind::ReplicatedJob { completions: job.total_completions.unwrap_or(concurrent), concurrent };
+            return ModeKind::ReplicatedJob {
+                completions: job.total_completions.unwrap_or(concurrent),
+                concurrent,
+            };
         }
-        let replicas = self.replicated.as_ref().and_then(|replicated| replicated.replicas).unwrap_or(1);
+        let replicas = self
+            .replicated
+            .as_ref()
+            .and_then(|replicated| replicated.replicas)
+            .unwrap_or(1);
         ModeKind::Replicated { replicas }
     }
 
@@ -116,9 +123,13 @@ impl Mode {
     /// Sets the number of tasks, or for a job the number of completions. Returns false if the mode has no such number.
     pub fn scale(&mut self, count: u64) -> bool {
         match self.kind() {
-            ModeKind::Replicated { .. } => self.replicated.get_or_insert_default().replicas = Some(count),
+            ModeKind::Replicated { .. } => {
+                self.replicated.get_or_insert_default().replicas = Some(count)
+            }
             ModeKind::ReplicatedJob { .. } => {
-                self.replicated_job.get_or_insert_default().total_completions = Some(count);
+                self.replicated_job
+                    .get_or_insert_default()
+                    .total_completions = Some(count);
             }
             ModeKind::Global | ModeKind::GlobalJob => return false,
         }
@@ -146,12 +157,33 @@ mod tests {
         for (json, want) in [
             ("{}", ModeKind::Replicated { replicas: 1 }),
             (r#"{"Replicated":{}}"#, ModeKind::Replicated { replicas: 1 }),
-            (r#"{"Replicated":{"Replicas":0}}"#, ModeKind::Replicated { replicas: 0 }),
+            (
+                r#"{"Replicated":{"Replicas":0}}"#,
+                ModeKind::Replicated { replicas: 0 },
+            ),
             (r#"{"Global":{}}"#, ModeKind::Global),
             (r#"{"GlobalJob":{}}"#, ModeKind::GlobalJob),
-            (r#"{"ReplicatedJob":{}}"#, ModeKind::ReplicatedJob { completions: 1, concurrent: 1 }),
-            (r#"{"ReplicatedJob":{"MaxConcurrent":2}}"#, ModeKind::ReplicatedJob { completions: 2, concurrent: 2 }),
-            (r#"{"ReplicatedJob":{"TotalCompletions":9}}"#, ModeKind::ReplicatedJob { completions: 9, concurrent: 1 }),
+            (
+                r#"{"ReplicatedJob":{}}"#,
+                ModeKind::ReplicatedJob {
+                    completions: 1,
+                    concurrent: 1,
+                },
+            ),
+            (
+                r#"{"ReplicatedJob":{"MaxConcurrent":2}}"#,
+                ModeKind::ReplicatedJob {
+                    completions: 2,
+                    concurrent: 2,
+                },
+            ),
+            (
+                r#"{"ReplicatedJob":{"TotalCompletions":9}}"#,
+                ModeKind::ReplicatedJob {
+                    completions: 9,
+                    concurrent: 1,
+                },
+            ),
         ] {
             let mode: Mode = serde_json::from_str(json).unwrap();
             assert_eq!(mode.kind(), want, "{json}");

@@ -182,13 +182,24 @@ impl Mount {
     /// Returns the same mount with its paths normalised as Docker does. A valid mount stays valid.
     #[must_use]
     pub fn cleaned(&self) -> Self {
-        let source = if self.kind == MountKind::Bind { clean_path(&self.source) } else { self.source.clone() };
-        Self { source, target: clean_path(&self.target), ..self.clone() }
+        let source = if self.kind == MountKind::Bind {
+            clean_path(&self.source)
+        } else {
+            self.source.clone()
+        };
+        Self {
+            source,
+            target: clean_path(&self.target),
+            ..self.clone()
+        }
     }
 
     /// Returns true for a volume that a plugin manages; only nodes with Docker's engine have plugins.
     pub fn needs_engine(&self) -> bool {
-        let driver = self.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());
+        let driver = self
+            .volume_options
+            .as_ref()
+            .and_then(|options| options.driver_config.as_ref());
         driver.is_some_and(|driver| !["", "local"].contains(&driver.name.as_str()))
     }
 
@@ -199,14 +210,19 @@ impl Mount {
 
     /// Returns true for a named volume whose files are on the node itself, not on a server or with a plugin.
     pub fn is_local_volume(&self) -> bool {
-        let driver = self.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());
+        let driver = self
+            .volume_options
+            .as_ref()
+            .and_then(|options| options.driver_config.as_ref());
         let is_mount = driver.is_some_and(|driver| !driver.options.is_empty());
         self.is_named_volume() && !is_mount && !self.needs_engine() && self.copy_of().is_none()
     }
 
     /// Returns the name of the volume whose standby copy this mounts.
     pub fn copy_of(&self) -> Option<&str> {
-        self.source.strip_suffix(COPY_SUFFIX).filter(|_| self.kind == MountKind::Volume)
+        self.source
+            .strip_suffix(COPY_SUFFIX)
+            .filter(|_| self.kind == MountKind::Volume)
     }
 }
 
@@ -230,7 +246,10 @@ pub fn clean_path(path: &str) -> String {
 /// have them.
 pub(super) fn validate(mounts: &[Mount]) -> Result<(), SpecError> {
     if mounts.len() > MOUNTS_MAX {
-        return invalid(format!("ContainerSpec: {} mounts exceed the limit of {MOUNTS_MAX}", mounts.len()));
+        return invalid(format!(
+            "ContainerSpec: {} mounts exceed the limit of {MOUNTS_MAX}",
+            mounts.len()
+        ));
     }
     let mut targets = BTreeSet::new();
     for mount in mounts {
@@ -238,17 +257,28 @@ pub(super) fn validate(mounts: &[Mount]) -> Result<(), SpecError> {
         validate_options(mount)?;
         mount.refuse_unsupported()?;
         if !targets.insert(clean_path(&mount.target)) {
-            return invalid(format!("ContainerSpec: duplicate mount point: {}", mount.target));
+            return invalid(format!(
+                "ContainerSpec: duplicate mount point: {}",
+                mount.target
+            ));
         }
     }
     Ok(())
 }
 
 fn validate_paths(mount: &Mount) -> Result<(), SpecError> {
-    let Mount { kind, source, target, .. } = mount;
+    let Mount {
+        kind,
+        source,
+        target,
+        ..
+    } = mount;
     for path in [source, target] {
         if path.len() > PATH_BYTES_MAX {
-            return invalid(format!("a mount's path of {} bytes exceeds {PATH_BYTES_MAX}", path.len()));
+            return invalid(format!(
+                "a mount's path of {} bytes exceeds {PATH_BYTES_MAX}",
+                path.len()
+            ));
         }
         if path.contains('\0') {
             return invalid("a mount's path has a NUL byte");
@@ -260,20 +290,32 @@ fn validate_paths(mount: &Mount) -> Result<(), SpecError> {
         MountKind::Cluster => return unsupported("mounts of type 'cluster' are"),
         MountKind::Image => return unsupported("mounts of type 'image' are"),
         MountKind::Bind if !source.starts_with('/') => {
-            return invalid(format!("invalid bind mount source, must be an absolute path: {source}"));
+            return invalid(format!(
+                "invalid bind mount source, must be an absolute path: {source}"
+            ));
         }
         MountKind::Volume if source.starts_with('/') => {
-            return invalid(format!("invalid volume mount source, must not be an absolute path: {source}"));
+            return invalid(format!(
+                "invalid volume mount source, must not be an absolute path: {source}"
+            ));
         }
         MountKind::Volume if mount.copy_of().is_some() && !mount.read_only => {
-            return invalid(format!("the mount of {source} must be read-only: add 'readonly', or ':ro' in a stack"));
+            return invalid(format!(
+                "the mount of {source} must be read-only: add 'readonly', or ':ro' in a stack"
+            ));
         }
-        MountKind::Volume if !source.is_empty() => validate_volume_name(mount.copy_of().unwrap_or(source))?,
-        MountKind::Tmpfs if !source.is_empty() => return invalid("invalid tmpfs source, source must be empty"),
+        MountKind::Volume if !source.is_empty() => {
+            validate_volume_name(mount.copy_of().unwrap_or(source))?
+        }
+        MountKind::Tmpfs if !source.is_empty() => {
+            return invalid("invalid tmpfs source, source must be empty");
+        }
         MountKind::Bind | MountKind::Volume | MountKind::Tmpfs => {}
     }
     if !target.starts_with('/') {
-        return invalid(format!("invalid mount target, must be an absolute path: {target}"));
+        return invalid(format!(
+            "invalid mount target, must be an absolute path: {target}"
+        ));
     }
     if clean_path(target) == "/" {
         return invalid(format!(
@@ -290,8 +332,9 @@ fn validate_subpath(subpath: &str, volume: &str) -> Result<(), SpecError> {
     if !subpath.is_empty() && volume.is_empty() {
         return refused("must not set Subpath when using anonymous volumes");
     }
-    let is_within =
-        subpath.len() <= PATH_BYTES_MAX && !subpath.contains('\0') && !subpath.split('/').any(|name| name == "..");
+    let is_within = subpath.len() <= PATH_BYTES_MAX
+        && !subpath.contains('\0')
+        && !subpath.split('/').any(|name| name == "..");
     if subpath.starts_with('/') || !is_within {
         return refused("subpath must be a relative path within the volume");
     }
@@ -306,10 +349,16 @@ pub fn validate_volume_name(name: &str) -> Result<(), SpecError> {
         ));
     }
     if name.len() > VOLUME_NAME_CHARS_MAX {
-        return invalid(format!("volume name must be {VOLUME_NAME_CHARS_MAX} characters or fewer"));
+        return invalid(format!(
+            "volume name must be {VOLUME_NAME_CHARS_MAX} characters or fewer"
+        ));
     }
     let has_valid_start = name.starts_with(|char: char| char.is_ascii_alphanumeric());
-    if !has_valid_start || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte)) {
+    if !has_valid_start
+        || !name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
+    {
         return invalid(format!(
             "create {name}: \"{name}\" includes invalid characters for a local volume name, only \
              \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" are allowed. If you intended to pass a host directory, use absolute path"
@@ -326,18 +375,35 @@ impl Mount {
         let parts = [
             (self.image_options, "mounts of type 'image' are"),
             (self.cluster_options, "mounts of type 'cluster' are"),
-            (bind.read_only_non_recursive, "a bind mount that is read-only in part is"),
-            (bind.read_only_force_recursive, "the bind option 'readonly' is"),
+            (
+                bind.read_only_non_recursive,
+                "a bind mount that is read-only in part is",
+            ),
+            (
+                bind.read_only_force_recursive,
+                "the bind option 'readonly' is",
+            ),
         ];
-        parts.into_iter().find(|(part, _)| part.is_set).map_or(Ok(()), |(_, what)| unsupported(what))
+        parts
+            .into_iter()
+            .find(|(part, _)| part.is_set)
+            .map_or(Ok(()), |(_, what)| unsupported(what))
     }
 }
 
 fn validate_options(mount: &Mount) -> Result<(), SpecError> {
     for (kind, given, name) in [
         (MountKind::Bind, mount.bind_options.is_some(), "BindOptions"),
-        (MountKind::Volume, mount.volume_options.is_some(), "VolumeOptions"),
-        (MountKind::Tmpfs, mount.tmpfs_options.is_some(), "TmpfsOptions"),
+        (
+            MountKind::Volume,
+            mount.volume_options.is_some(),
+            "VolumeOptions",
+        ),
+        (
+            MountKind::Tmpfs,
+            mount.tmpfs_options.is_some(),
+            "TmpfsOptions",
+        ),
     ] {
         if given && mount.kind != kind {
             return invalid(format!(
@@ -346,16 +412,32 @@ fn validate_options(mount: &Mount) -> Result<(), SpecError> {
             ));
         }
     }
-    if let Some(VolumeOptions { labels, driver_config, subpath, .. }) = &mount.volume_options {
+    if let Some(VolumeOptions {
+        labels,
+        driver_config,
+        subpath,
+        ..
+    }) = &mount.volume_options
+    {
         validate_subpath(subpath, &mount.source)?;
-        let options = driver_config.as_ref().map_or(0, |driver| driver.options.len());
-        for (count, what) in [(labels.len(), "labels of a volume"), (options, "options of a volume's driver")] {
+        let options = driver_config
+            .as_ref()
+            .map_or(0, |driver| driver.options.len());
+        for (count, what) in [
+            (labels.len(), "labels of a volume"),
+            (options, "options of a volume's driver"),
+        ] {
             if count > VOLUME_LABELS_MAX {
-                return invalid(format!("{count} {what} exceed the limit of {VOLUME_LABELS_MAX}"));
+                return invalid(format!(
+                    "{count} {what} exceed the limit of {VOLUME_LABELS_MAX}"
+                ));
             }
         }
     }
-    mount.tmpfs_options.iter().try_for_each(TmpfsOptions::validate)
+    mount
+        .tmpfs_options
+        .iter()
+        .try_for_each(TmpfsOptions::validate)
 }
 
 #[cfg(test)]
@@ -363,7 +445,8 @@ mod tests {
     use super::*;
 
     fn read(json: &str) -> Result<Vec<Mount>, SpecError> {
-        let mounts: Vec<Mount> = crate::json::read(json).map_err(|error| SpecError::Invalid(error.to_string()))?;
+        let mounts: Vec<Mount> =
+            crate::json::read(json).map_err(|error| SpecError::Invalid(error.to_string()))?;
         validate(&mounts).map(|()| mounts)
     }
 
@@ -390,22 +473,34 @@ mod tests {
     #[test]
     fn mounts_that_make_no_sense_are_refused() {
         for (json, want) in [
-            (r#"[{"Target":"/a"}]"#, "invalid mount: its type must be provided"),
+            (
+                r#"[{"Target":"/a"}]"#,
+                "invalid mount: its type must be provided",
+            ),
             (
                 r#"[{"Type":"bind","Source":"a","Target":"/a"}]"#,
                 "invalid bind mount source, must be an absolute path: a",
             ),
-            (r#"[{"Type":"bind","Target":"/a"}]"#, "invalid bind mount source, must be an absolute path: "),
+            (
+                r#"[{"Type":"bind","Target":"/a"}]"#,
+                "invalid bind mount source, must be an absolute path: ",
+            ),
             (
                 r#"[{"Type":"volume","Source":"/a","Target":"/a"}]"#,
                 "invalid volume mount source, must not be an absolute path: /a",
             ),
-            (r#"[{"Type":"tmpfs","Source":"a","Target":"/a"}]"#, "invalid tmpfs source, source must be empty"),
+            (
+                r#"[{"Type":"tmpfs","Source":"a","Target":"/a"}]"#,
+                "invalid tmpfs source, source must be empty",
+            ),
             (
                 r#"[{"Type":"volume","Source":"x","Target":"/a"}]"#,
                 "create x: volume name is too short, names should be at least two alphanumeric characters",
             ),
-            (r#"[{"Type":"tmpfs","Target":"a"}]"#, "invalid mount target, must be an absolute path: a"),
+            (
+                r#"[{"Type":"tmpfs","Target":"a"}]"#,
+                "invalid mount target, must be an absolute path: a",
+            ),
             (
                 r#"[{"Type":"tmpfs","Target":"/a/.."}]"#,
                 "invalid mount config for type \"tmpfs\": invalid specification: destination can't be '/'",
@@ -418,25 +513,51 @@ mod tests {
                 r#"[{"Type":"bind","Source":"/a","Target":"/a","TmpfsOptions":{}}]"#,
                 "invalid mount config for type \"bind\": field TmpfsOptions must not be specified",
             ),
-            (r#"[{"Type":"tmpfs","Target":"/a","TmpfsOptions":{"Mode":4096}}]"#, "invalid tmpfs mode 10000"),
+            (
+                r#"[{"Type":"tmpfs","Target":"/a","TmpfsOptions":{"Mode":4096}}]"#,
+                "invalid tmpfs mode 10000",
+            ),
             (
                 r#"[{"Type":"tmpfs","Target":"/a","TmpfsOptions":{"SizeBytes":18446744073709551615}}]"#,
                 "invalid tmpfs size 18446744073709551615",
             ),
-            (r#"[{"Type":"tmpfs","Target":"/a\u0000"}]"#, "a mount's path has a NUL byte"),
+            (
+                r#"[{"Type":"tmpfs","Target":"/a\u0000"}]"#,
+                "a mount's path has a NUL byte",
+            ),
         ] {
-            assert_eq!(read(json), Err(SpecError::Invalid(want.to_owned())), "{json}");
+            assert_eq!(
+                read(json),
+                Err(SpecError::Invalid(want.to_owned())),
+                "{json}"
+            );
         }
         for name in ["..", "../up", "a/b", "a b", "-a"] {
             let json = format!(r#"[{{"Type":"volume","Source":"{name}","Target":"/a"}}]"#);
             assert!(
-                read(&json).unwrap_err().to_string().contains("invalid characters for a local volume name"),
+                read(&json)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("invalid characters for a local volume name"),
                 "{name}"
             );
         }
         let many = vec![Mount::default(); MOUNTS_MAX + 1];
-        assert!(validate(&many).unwrap_err().to_string().contains("exceed the limit"));
-        let long = format!(r#"[{{"Type":"tmpfs","Target":"/{}"}}]"#, "a".repeat(PATH_BYTES_MAX));
-        assert!(read(&long).unwrap_err().to_string().contains("exceeds 4095"));
+        assert!(
+            validate(&many)
+                .unwrap_err()
+                .to_string()
+                .contains("exceed the limit")
+        );
+        let long = format!(
+            r#"[{{"Type":"tmpfs","Target":"/{}"}}]"#,
+            "a".repeat(PATH_BYTES_MAX)
+        );
+        assert!(
+            read(&long)
+                .unwrap_err()
+                .to_string()
+                .contains("exceeds 4095")
+        );
     }
 }

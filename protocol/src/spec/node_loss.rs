@@ -48,19 +48,26 @@ impl OnNodeLoss {
     /// Reads the policy from the labels of a service.
     pub fn from_labels(labels: &BTreeMap<String, String>) -> Result<Self, SpecError> {
         let invalid = |label, reason| SpecError::Invalid(format!("label {label}: {reason}"));
-        let timeout =
-            labels.get(TIMEOUT_LABEL).map(|text| text.parse::<Nanos>().map_err(|error| invalid(TIMEOUT_LABEL, error)));
-        let timeout = timeout.transpose()?.map(|timeout| Duration::from_nanos(timeout.0));
+        let timeout = labels.get(TIMEOUT_LABEL).map(|text| {
+            text.parse::<Nanos>()
+                .map_err(|error| invalid(TIMEOUT_LABEL, error))
+        });
+        let timeout = timeout
+            .transpose()?
+            .map(|timeout| Duration::from_nanos(timeout.0));
         match (labels.get(ON_NODE_LOSS).map(String::as_str), timeout) {
             (None | Some(RESCHEDULE), timeout) => Ok(Self::Reschedule(timeout)),
             (Some(PROMOTE), timeout) => Ok(Self::Promote(timeout.unwrap_or(TIMEOUT_WITH_DATA))),
             (Some(WAIT), None) => Ok(Self::Wait),
-            (Some(WAIT), Some(_)) => {
-                Err(invalid(TIMEOUT_LABEL, format!("this label has no effect with {ON_NODE_LOSS}={WAIT}")))
-            }
+            (Some(WAIT), Some(_)) => Err(invalid(
+                TIMEOUT_LABEL,
+                format!("this label has no effect with {ON_NODE_LOSS}={WAIT}"),
+            )),
             (Some(text), _) => Err(invalid(
                 ON_NODE_LOSS,
-                format!("'{text}' is not known: expected {RESCHEDULE} or {WAIT}, or {PROMOTE} with a standby"),
+                format!(
+                    "'{text}' is not known: expected {RESCHEDULE} or {WAIT}, or {PROMOTE} with a standby"
+                ),
             )),
         }
     }
@@ -79,7 +86,11 @@ impl OnNodeLoss {
     pub fn timeout(self, keeps_data: bool) -> Option<Duration> {
         match self {
             Self::Reschedule(Some(timeout)) => Some(timeout),
-            Self::Reschedule(None) => Some(if keeps_data { TIMEOUT_WITH_DATA } else { Duration::ZERO }),
+            Self::Reschedule(None) => Some(if keeps_data {
+                TIMEOUT_WITH_DATA
+            } else {
+                Duration::ZERO
+            }),
             Self::Wait | Self::Promote(_) => None,
             Self::WaitForData => (!keeps_data).then_some(Duration::ZERO),
         }
@@ -94,7 +105,10 @@ pub fn has_policy(labels: &BTreeMap<String, String>) -> bool {
 impl ServiceSpec {
     /// Returns the name or identifier of the node on which the tasks of an update start; see [`NODE`].
     pub fn requested_node(&self) -> Option<&str> {
-        self.labels.get(NODE).map(String::as_str).filter(|node| !node.is_empty())
+        self.labels
+            .get(NODE)
+            .map(String::as_str)
+            .filter(|node| !node.is_empty())
     }
 }
 
@@ -107,14 +121,32 @@ mod tests {
         let secs = Duration::from_secs;
         for (labels, want) in [
             (&[][..], Ok(OnNodeLoss::Reschedule(None))),
-            (&[(TIMEOUT_LABEL, "1m30s")], Ok(OnNodeLoss::Reschedule(Some(secs(90))))),
-            (&[(ON_NODE_LOSS, "reschedule"), (TIMEOUT_LABEL, "0")], Ok(OnNodeLoss::Reschedule(Some(secs(0))))),
+            (
+                &[(TIMEOUT_LABEL, "1m30s")],
+                Ok(OnNodeLoss::Reschedule(Some(secs(90)))),
+            ),
+            (
+                &[(ON_NODE_LOSS, "reschedule"), (TIMEOUT_LABEL, "0")],
+                Ok(OnNodeLoss::Reschedule(Some(secs(0)))),
+            ),
             (&[(ON_NODE_LOSS, "wait")], Ok(OnNodeLoss::Wait)),
-            (&[(ON_NODE_LOSS, "wait"), (TIMEOUT_LABEL, "1m")], Err("this label has no effect")),
-            (&[(ON_NODE_LOSS, "stay")], Err("expected reschedule or wait")),
-            (&[(TIMEOUT_LABEL, "soon")], Err("label shoal.patience: expected a duration such as 10s")),
+            (
+                &[(ON_NODE_LOSS, "wait"), (TIMEOUT_LABEL, "1m")],
+                Err("this label has no effect"),
+            ),
+            (
+                &[(ON_NODE_LOSS, "stay")],
+                Err("expected reschedule or wait"),
+            ),
+            (
+                &[(TIMEOUT_LABEL, "soon")],
+                Err("label shoal.patience: expected a duration such as 10s"),
+            ),
         ] {
-            let labels = labels.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+            let labels = labels
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+                .collect();
             match (OnNodeLoss::from_labels(&labels), want) {
                 (Ok(got), Ok(want)) => assert_eq!(got, want, "{labels:?}"),
                 (Err(error), Err(want)) => assert!(error.to_string().contains(want), "{error}"),
@@ -122,8 +154,14 @@ mod tests {
             }
         }
         let timeout = |policy: OnNodeLoss| (policy.timeout(false), policy.timeout(true));
-        assert_eq!(timeout(OnNodeLoss::Reschedule(None)), (Some(secs(0)), Some(secs(30))));
-        assert_eq!(timeout(OnNodeLoss::Reschedule(Some(secs(5)))), (Some(secs(5)), Some(secs(5))));
+        assert_eq!(
+            timeout(OnNodeLoss::Reschedule(None)),
+            (Some(secs(0)), Some(secs(30)))
+        );
+        assert_eq!(
+            timeout(OnNodeLoss::Reschedule(Some(secs(5)))),
+            (Some(secs(5)), Some(secs(5)))
+        );
         assert_eq!(timeout(OnNodeLoss::Wait), (None, None));
         assert_eq!(timeout(OnNodeLoss::WaitForData), (Some(secs(0)), None));
     }
@@ -134,12 +172,24 @@ mod tests {
             (("other", ""), true, OnNodeLoss::WaitForData),
             (("other", ""), false, OnNodeLoss::Reschedule(None)),
             ((ON_NODE_LOSS, "stay"), true, OnNodeLoss::WaitForData),
-            ((ON_NODE_LOSS, RESCHEDULE), true, OnNodeLoss::Reschedule(None)),
-            ((TIMEOUT_LABEL, "0s"), true, OnNodeLoss::Reschedule(Some(Duration::ZERO))),
+            (
+                (ON_NODE_LOSS, RESCHEDULE),
+                true,
+                OnNodeLoss::Reschedule(None),
+            ),
+            (
+                (TIMEOUT_LABEL, "0s"),
+                true,
+                OnNodeLoss::Reschedule(Some(Duration::ZERO)),
+            ),
             ((ON_NODE_LOSS, WAIT), false, OnNodeLoss::Wait),
         ] {
             let labels = BTreeMap::from([(label.0.to_owned(), label.1.to_owned())]);
-            assert_eq!(OnNodeLoss::effective(&labels, waits_for_data), want, "{label:?}");
+            assert_eq!(
+                OnNodeLoss::effective(&labels, waits_for_data),
+                want,
+                "{label:?}"
+            );
         }
     }
 }

@@ -88,17 +88,23 @@ impl Spread {
 impl Placement {
     /// Returns the labels over which tasks are spread, the outermost first.
     pub fn spread(&self) -> Vec<SpreadKey> {
-        let keys = self.preferences.iter().filter_map(|preference| preference.spread.as_ref()?.key());
+        let keys = self
+            .preferences
+            .iter()
+            .filter_map(|preference| preference.spread.as_ref()?.key());
         keys.take(PREFERENCES_MAX).collect()
     }
 
     pub(super) fn validate(&self) -> Result<(), SpecError> {
         for text in &self.constraints {
-            text.parse::<Constraint>().map_err(|error| SpecError::Invalid(error.to_string()))?;
+            text.parse::<Constraint>()
+                .map_err(|error| SpecError::Invalid(error.to_string()))?;
         }
         let count = self.preferences.len();
         if count > PREFERENCES_MAX {
-            return invalid(format!("{count} placement preferences exceed the limit of {PREFERENCES_MAX}"));
+            return invalid(format!(
+                "{count} placement preferences exceed the limit of {PREFERENCES_MAX}"
+            ));
         }
         Ok(())
     }
@@ -111,17 +117,31 @@ mod tests {
     #[test]
     fn tasks_are_spread_over_labels_and_nothing_else() {
         for (descriptor, want) in [
-            ("node.labels.zone", Some(SpreadKey::NodeLabel("zone".to_owned()))),
-            ("Node.Labels.Zone", Some(SpreadKey::NodeLabel("Zone".to_owned()))),
-            ("node.labels.com.example/rack", Some(SpreadKey::NodeLabel("com.example/rack".to_owned()))),
-            ("engine.labels.rack", Some(SpreadKey::EngineLabel("rack".to_owned()))),
+            (
+                "node.labels.zone",
+                Some(SpreadKey::NodeLabel("zone".to_owned())),
+            ),
+            (
+                "Node.Labels.Zone",
+                Some(SpreadKey::NodeLabel("Zone".to_owned())),
+            ),
+            (
+                "node.labels.com.example/rack",
+                Some(SpreadKey::NodeLabel("com.example/rack".to_owned())),
+            ),
+            (
+                "engine.labels.rack",
+                Some(SpreadKey::EngineLabel("rack".to_owned())),
+            ),
             ("node.labels.", None),
             ("node.hostname", None),
             ("node.id", None),
             ("zone", None),
             ("", None),
         ] {
-            let spread = Spread { spread_descriptor: descriptor.to_owned() };
+            let spread = Spread {
+                spread_descriptor: descriptor.to_owned(),
+            };
             assert_eq!(spread.key(), want, "{descriptor}");
         }
     }

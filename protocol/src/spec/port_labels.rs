@@ -35,7 +35,9 @@ impl FromStr for ProxyVersion {
         match text {
             "v1" => Ok(Self::V1),
             "v2" => Ok(Self::V2),
-            _ => Err(SpecError::Invalid(format!("'{text}' is not a version of the PROXY protocol: expected v1 or v2"))),
+            _ => Err(SpecError::Invalid(format!(
+                "'{text}' is not a version of the PROXY protocol: expected v1 or v2"
+            ))),
         }
     }
 }
@@ -61,8 +63,13 @@ impl Setting {
 
     /// Returns the setting and port of a label: `None` for any other label, and no port if the port is malformed.
     fn from_label(label: &str) -> Option<(Self, Option<PublishedPort>)> {
-        let (setting, port) = Self::ALL.into_iter().find_map(|one| Some((one, label.strip_prefix(one.prefix())?)))?;
-        Some((setting, read_port(port).filter(|port| setting.applies_to(port.transport))))
+        let (setting, port) = Self::ALL
+            .into_iter()
+            .find_map(|one| Some((one, label.strip_prefix(one.prefix())?)))?;
+        Some((
+            setting,
+            read_port(port).filter(|port| setting.applies_to(port.transport)),
+        ))
     }
 
     fn applies_to(self, transport: Transport) -> bool {
@@ -122,7 +129,10 @@ impl PortSettings {
             Setting::Address => self.address.map(|address| address.to_string()),
             Setting::Connections => self.connections.map(|most| most.to_string()),
         };
-        Setting::ALL.into_iter().filter_map(|setting| Some((setting.label(port), value(setting)?))).collect()
+        Setting::ALL
+            .into_iter()
+            .filter_map(|setting| Some((setting.label(port), value(setting)?)))
+            .collect()
     }
 
     /// Returns the port of a label; `None` for malformed labels and for those without a port setting.
@@ -133,10 +143,19 @@ impl PortSettings {
     fn set(&mut self, setting: Setting, value: &str) -> Result<(), SpecError> {
         match setting {
             Setting::Proxy => self.proxy = Some(value.parse()?),
-            Setting::Address => self.address = Some(value.parse().map_err(|_| invalid_value(value, "an IP address"))?),
+            Setting::Address => {
+                self.address = Some(
+                    value
+                        .parse()
+                        .map_err(|_| invalid_value(value, "an IP address"))?,
+                )
+            }
             Setting::Connections => {
-                self.connections =
-                    Some(value.parse().map_err(|_| invalid_value(value, "a number of connections, 1 or more"))?);
+                self.connections = Some(
+                    value
+                        .parse()
+                        .map_err(|_| invalid_value(value, "a number of connections, 1 or more"))?,
+                );
             }
         }
         Ok(())
@@ -151,12 +170,19 @@ fn invalid_value(value: &str, what: &str) -> SpecError {
 pub(super) fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     let mut seen = BTreeSet::new();
     for (label, value) in &spec.labels {
-        let Some((setting, port)) = Setting::from_label(label) else { continue };
+        let Some((setting, port)) = Setting::from_label(label) else {
+            continue;
+        };
         let invalid = |reason: &str| Err(SpecError::Invalid(format!("label {label}: {reason}")));
         let Some(port) = port else {
             return match setting.applies_to(Transport::Udp) {
-                true => invalid("expected a published port, such as shoal.publish.80 or shoal.publish.53/udp"),
-                false => invalid(&format!("expected a published TCP port, such as {}80", setting.prefix())),
+                true => invalid(
+                    "expected a published port, such as shoal.publish.80 or shoal.publish.53/udp",
+                ),
+                false => invalid(&format!(
+                    "expected a published TCP port, such as {}80",
+                    setting.prefix()
+                )),
             };
         };
         if let Err(SpecError::Invalid(reason)) = PortSettings::default().set(setting, value) {
@@ -167,7 +193,9 @@ pub(super) fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
         }
         let mut ports = spec.endpoint_spec.ports.iter();
         if !ports.any(|one| one.published() == port && one.publish_mode == PublishMode::Ingress) {
-            return invalid(&format!("the service names no port {port} that is published on every node"));
+            return invalid(&format!(
+                "the service names no port {port} that is published on every node"
+            ));
         }
     }
     Ok(())
@@ -179,7 +207,10 @@ mod tests {
     use crate::spec::PortConfig;
 
     fn labels(labels: &[(&str, &str)]) -> BTreeMap<String, String> {
-        labels.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+        labels
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect()
     }
 
     #[test]
@@ -187,7 +218,11 @@ mod tests {
         let port = |published_port, protocol: &str, publish_mode| PortConfig {
             published_port,
             publish_mode,
-            protocol: if protocol == "udp" { Transport::Udp } else { Transport::Tcp },
+            protocol: if protocol == "udp" {
+                Transport::Udp
+            } else {
+                Transport::Tcp
+            },
             target_port: 80,
             ..PortConfig::default()
         };
@@ -198,28 +233,75 @@ mod tests {
             port(90, "tcp", PublishMode::Host),
         ];
         for (said, want) in [
-            (&[("shoal.proxy.80", "v1"), ("shoal.connections.80", "100"), ("shoal.publish.80", "::1")][..], None),
-            (&[("shoal.publish.80/tcp", "127.0.0.1"), ("shoal.publish.53/udp", "0.0.0.0"), ("other", "x")], None),
+            (
+                &[
+                    ("shoal.proxy.80", "v1"),
+                    ("shoal.connections.80", "100"),
+                    ("shoal.publish.80", "::1"),
+                ][..],
+                None,
+            ),
+            (
+                &[
+                    ("shoal.publish.80/tcp", "127.0.0.1"),
+                    ("shoal.publish.53/udp", "0.0.0.0"),
+                    ("other", "x"),
+                ],
+                None,
+            ),
             (&[("shoal.proxy.80", "v3")], Some("expected v1 or v2")),
-            (&[("shoal.publish.80", "localhost")], Some("'localhost' is not an IP address")),
-            (&[("shoal.connections.80", "0")], Some("'0' is not a number of connections")),
-            (&[("shoal.connections.80", "many")], Some("'many' is not a number of connections")),
-            (&[("shoal.proxy.80", "v1"), ("shoal.proxy.80/tcp", "v1")], Some("another label")),
-            (&[("shoal.publish.80", "::1"), ("shoal.publish.80/tcp", "::1")], Some("another label")),
+            (
+                &[("shoal.publish.80", "localhost")],
+                Some("'localhost' is not an IP address"),
+            ),
+            (
+                &[("shoal.connections.80", "0")],
+                Some("'0' is not a number of connections"),
+            ),
+            (
+                &[("shoal.connections.80", "many")],
+                Some("'many' is not a number of connections"),
+            ),
+            (
+                &[("shoal.proxy.80", "v1"), ("shoal.proxy.80/tcp", "v1")],
+                Some("another label"),
+            ),
+            (
+                &[("shoal.publish.80", "::1"), ("shoal.publish.80/tcp", "::1")],
+                Some("another label"),
+            ),
             (&[("shoal.proxy.81", "v1")], Some("no port 81/tcp")),
             (&[("shoal.publish.53", "::1")], Some("no port 53/tcp")),
             (&[("shoal.publish.90", "::1")], Some("no port 90/tcp")),
-            (&[("shoal.proxy.53/udp", "v2")], Some("expected a published TCP port, such as shoal.proxy.80")),
-            (&[("shoal.connections.53/udp", "2")], Some("expected a published TCP port, such as shoal.connections.80")),
-            (&[("shoal.publish.80/sctp", "::1")], Some("expected a published port")),
-            (&[("shoal.proxy.0", "v2")], Some("expected a published TCP port")),
-            (&[("shoal.publish.", "::1")], Some("expected a published port")),
+            (
+                &[("shoal.proxy.53/udp", "v2")],
+                Some("expected a published TCP port, such as shoal.proxy.80"),
+            ),
+            (
+                &[("shoal.connections.53/udp", "2")],
+                Some("expected a published TCP port, such as shoal.connections.80"),
+            ),
+            (
+                &[("shoal.publish.80/sctp", "::1")],
+                Some("expected a published port"),
+            ),
+            (
+                &[("shoal.proxy.0", "v2")],
+                Some("expected a published TCP port"),
+            ),
+            (
+                &[("shoal.publish.", "::1")],
+                Some("expected a published port"),
+            ),
         ] {
             spec.labels = labels(said);
             let got = validate(&spec).err().map(|error| error.to_string());
             match want {
                 None => assert_eq!(got, None, "{said:?}"),
-                Some(want) => assert!(got.as_ref().is_some_and(|got| got.contains(want)), "{said:?}: {got:?}"),
+                Some(want) => assert!(
+                    got.as_ref().is_some_and(|got| got.contains(want)),
+                    "{said:?}: {got:?}"
+                ),
             }
         }
     }
@@ -231,15 +313,34 @@ mod tests {
             address: Some([127, 0, 0, 1].into()),
             connections: NonZeroU32::new(7),
         };
-        let bound = PortSettings { address: Some([0; 16].into()), ..PortSettings::default() };
-        let want = BTreeMap::from([(PublishedPort::tcp(80), all), (PublishedPort::udp(53), bound)]);
-        let mut said = BTreeMap::from_iter(want.iter().flat_map(|(port, settings)| settings.labels(*port)));
+        let bound = PortSettings {
+            address: Some([0; 16].into()),
+            ..PortSettings::default()
+        };
+        let want = BTreeMap::from([
+            (PublishedPort::tcp(80), all),
+            (PublishedPort::udp(53), bound),
+        ]);
+        let mut said = BTreeMap::from_iter(
+            want.iter()
+                .flat_map(|(port, settings)| settings.labels(*port)),
+        );
         assert_eq!(PortSettings::from_labels(&said), want);
         assert!(
-            said.keys().all(|label| want.keys().any(|port| PortSettings::port_of(label) == Some(*port))),
+            said.keys().all(|label| want
+                .keys()
+                .any(|port| PortSettings::port_of(label) == Some(*port))),
             "{said:?}"
         );
-        said.extend(labels(&[("shoal.publish.x", "::1"), ("a", "b"), ("shoal.proxy.53/udp", "v1")]));
-        assert_eq!(PortSettings::from_labels(&said), want, "what is malformed says nothing");
+        said.extend(labels(&[
+            ("shoal.publish.x", "::1"),
+            ("a", "b"),
+            ("shoal.proxy.53/udp", "v1"),
+        ]));
+        assert_eq!(
+            PortSettings::from_labels(&said),
+            want,
+            "what is malformed says nothing"
+        );
     }
 }

@@ -109,7 +109,9 @@ impl<'de> Deserialize<'de> for PublishMode {
         match u32::deserialize(deserializer)? {
             0 => Ok(Self::Ingress),
             1 => Ok(Self::Host),
-            other => Err(serde::de::Error::custom(format_args!("{other} is not a publish mode"))),
+            other => Err(serde::de::Error::custom(format_args!(
+                "{other} is not a publish mode"
+            ))),
         }
     }
 }
@@ -120,20 +122,33 @@ impl<'de> Deserialize<'de> for EndpointMode {
     }
 }
 
-fn one_of<'de, D: Deserializer<'de>, T: Copy + Default>(deserializer: D, words: &[(&str, T)]) -> Result<T, D::Error> {
+fn one_of<'de, D: Deserializer<'de>, T: Copy + Default>(
+    deserializer: D,
+    words: &[(&str, T)],
+) -> Result<T, D::Error> {
     let word = String::deserialize(deserializer)?;
-    Ok(words.iter().find(|(known, _)| known.eq_ignore_ascii_case(&word)).map(|(_, meant)| *meant).unwrap_or_default())
+    Ok(words
+        .iter()
+        .find(|(known, _)| known.eq_ignore_ascii_case(&word))
+        .map(|(_, meant)| *meant)
+        .unwrap_or_default())
 }
 
 impl PublishedPort {
     /// Returns the TCP port with this number.
     pub fn tcp(number: u16) -> Self {
-        Self { transport: Transport::Tcp, number }
+        Self {
+            transport: Transport::Tcp,
+            number,
+        }
     }
 
     /// Returns the UDP port with this number.
     pub fn udp(number: u16) -> Self {
-        Self { transport: Transport::Udp, number }
+        Self {
+            transport: Transport::Udp,
+            number,
+        }
     }
 }
 
@@ -146,12 +161,16 @@ impl fmt::Display for PublishedPort {
 impl PortConfig {
     /// Returns the port that clients connect to.
     pub fn published(&self) -> PublishedPort {
-        PublishedPort { transport: self.protocol, number: self.published_port }
+        PublishedPort {
+            transport: self.protocol,
+            number: self.published_port,
+        }
     }
 
     /// Returns the port that a task takes on its own node. `None` if every node publishes the port, and if the node
     /// picks a free one itself.
     pub fn host_port(&self) -> Option<PublishedPort> {
-        (self.publish_mode == PublishMode::Host && self.published_port != 0).then(|| self.published())
+        (self.publish_mode == PublishMode::Host && self.published_port != 0)
+            .then(|| self.published())
     }
 }

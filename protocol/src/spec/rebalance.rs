@@ -13,7 +13,9 @@ pub const OFF: &str = "off";
 
 /// Returns true if the service asks for automatic rebalancing.
 pub fn is_automatic(spec: &ServiceSpec) -> bool {
-    spec.labels.get(REBALANCE).is_some_and(|value| value == AUTO)
+    spec.labels
+        .get(REBALANCE)
+        .is_some_and(|value| value == AUTO)
 }
 
 /// Returns true if a write sets the label to a value that it did not have. Only such a write is refused for it, since

@@ -58,45 +58,87 @@ pub struct Schedule {
 impl Schedule {
     /// Reads the schedule of a service; `None` if it has none.
     pub fn of(spec: &ServiceSpec) -> Result<Option<Self>, SpecError> {
-        if let Some((label, _)) = labels_of(spec).find(|(label, _)| !LABELS.contains(&label.as_str())) {
-            return Err(invalid(label, &format!("this label is not known: expected one of {}", LABELS.join(", "))));
+        if let Some((label, _)) =
+            labels_of(spec).find(|(label, _)| !LABELS.contains(&label.as_str()))
+        {
+            return Err(invalid(
+                label,
+                &format!(
+                    "this label is not known: expected one of {}",
+                    LABELS.join(", ")
+                ),
+            ));
         }
         let Some(expression) = spec.labels.get(SCHEDULE) else {
             let stray = labels_of(spec).next();
-            return stray
-                .map_or(Ok(None), |(label, _)| Err(invalid(label, &format!("it has no effect without {SCHEDULE}"))));
+            return stray.map_or(Ok(None), |(label, _)| {
+                Err(invalid(
+                    label,
+                    &format!("it has no effect without {SCHEDULE}"),
+                ))
+            });
         };
         if !spec.mode.is_job() {
-            return Err(invalid(SCHEDULE, "only a job can have a schedule: use the mode replicated-job or global-job"));
+            return Err(invalid(
+                SCHEDULE,
+                "only a job can have a schedule: use the mode replicated-job or global-job",
+            ));
         }
         let schedule = Self {
             cron: parse_expression(expression)?,
-            zone: spec.labels.get(ZONE).map_or(Ok(TimeZone::UTC), |name| parse_zone(name))?,
+            zone: spec
+                .labels
+                .get(ZONE)
+                .map_or(Ok(TimeZone::UTC), |name| parse_zone(name))?,
             timeout: limit(&spec.labels, TIMEOUT, TIMEOUT_DEFAULT)?,
             deadline: limit(&spec.labels, DEADLINE, DEADLINE_DEFAULT)?,
         };
-        if schedule.deadline.is_some_and(|deadline| deadline < DEADLINE_MIN) {
-            return Err(invalid(DEADLINE, &format!("expected at least {DEADLINE_MIN:?}, or 0s for no deadline")));
+        if schedule
+            .deadline
+            .is_some_and(|deadline| deadline < DEADLINE_MIN)
+        {
+            return Err(invalid(
+                DEADLINE,
+                &format!("expected at least {DEADLINE_MIN:?}, or 0s for no deadline"),
+            ));
         }
         if schedule.next_after(WallTime(0)).is_none() {
-            return Err(invalid(SCHEDULE, &format!("no date matches '{expression}'")));
+            return Err(invalid(
+                SCHEDULE,
+                &format!("no date matches '{expression}'"),
+            ));
         }
         Ok(Some(schedule))
     }
 
     /// Returns the first time that is later than `time`.
     pub fn next_after(&self, time: WallTime) -> Option<WallTime> {
-        wall_time(&self.cron.find_next_occurrence(&self.zoned(time)?, false).ok()?).filter(|next| *next > time)
+        wall_time(
+            &self
+                .cron
+                .find_next_occurrence(&self.zoned(time)?, false)
+                .ok()?,
+        )
+        .filter(|next| *next > time)
     }
 
     /// Returns the last time that is not later than `time`.
     pub fn latest_until(&self, time: WallTime) -> Option<WallTime> {
-        wall_time(&self.cron.find_previous_occurrence(&self.zoned(time)?, true).ok()?).filter(|last| *last <= time)
+        wall_time(
+            &self
+                .cron
+                .find_previous_occurrence(&self.zoned(time)?, true)
+                .ok()?,
+        )
+        .filter(|last| *last <= time)
     }
 
     /// Formats a time in the schedule's zone, such as `2027-03-28 03:00:00 CEST`.
     pub fn format(&self, time: WallTime) -> String {
-        self.zoned(time).map_or_else(|| time.to_string(), |zoned| zoned.strftime("%Y-%m-%d %H:%M:%S %Z").to_string())
+        self.zoned(time).map_or_else(
+            || time.to_string(),
+            |zoned| zoned.strftime("%Y-%m-%d %H:%M:%S %Z").to_string(),
+        )
     }
 
     fn zoned(&self, time: WallTime) -> Option<ZonedDateTime> {
@@ -113,35 +155,66 @@ pub fn is_changed(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> bool {
 
 fn labels_of(spec: &ServiceSpec) -> impl Iterator<Item = (&String, &String)> {
     let is_own = |rest: &str| rest.is_empty() || rest.starts_with('.');
-    spec.labels.iter().filter(move |(label, _)| label.strip_prefix(SCHEDULE).is_some_and(is_own))
+    spec.labels
+        .iter()
+        .filter(move |(label, _)| label.strip_prefix(SCHEDULE).is_some_and(is_own))
 }
 
 fn parse_expression(text: &str) -> Result<Cron, SpecError> {
     if text.len() > EXPRESSION_BYTES_MAX || !text.is_ascii() {
-        return Err(invalid(SCHEDULE, &format!("an expression has at most {EXPRESSION_BYTES_MAX} ASCII characters")));
+        return Err(invalid(
+            SCHEDULE,
+            &format!("an expression has at most {EXPRESSION_BYTES_MAX} ASCII characters"),
+        ));
     }
     // With this rule `30 2,14 * * *` names fixed times, which summer time neither skips nor repeats.
     let parser = CronParser::builder().fixed_time_rule(FixedTimeRule::NoWildcard);
-    parser.seconds(Seconds::Optional).year(Year::Disallowed).build().parse(text).map_err(|error| {
-        let cause = error.to_string();
-        let cause = cause.trim_end_matches('.');
-        invalid(SCHEDULE, &format!("'{text}' is not MINUTE HOUR DAY MONTH WEEKDAY, such as '30 2 * * *' ({cause})"))
-    })
+    parser
+        .seconds(Seconds::Optional)
+        .year(Year::Disallowed)
+        .build()
+        .parse(text)
+        .map_err(|error| {
+            let cause = error.to_string();
+            let cause = cause.trim_end_matches('.');
+            invalid(
+                SCHEDULE,
+                &format!(
+                    "'{text}' is not MINUTE HOUR DAY MONTH WEEKDAY, such as '30 2 * * *' ({cause})"
+                ),
+            )
+        })
 }
 
 fn parse_zone(name: &str) -> Result<TimeZone, SpecError> {
     let zone = TimeZone::get(name).ok().filter(|zone| !zone.is_unknown());
-    zone.ok_or_else(|| invalid(ZONE, &format!("'{name}' is not the name of a time zone, such as Europe/Berlin")))
+    zone.ok_or_else(|| {
+        invalid(
+            ZONE,
+            &format!("'{name}' is not the name of a time zone, such as Europe/Berlin"),
+        )
+    })
 }
 
-fn limit(labels: &BTreeMap<String, String>, label: &str, default: Duration) -> Result<Option<Duration>, SpecError> {
-    let Some(text) = labels.get(label) else { return Ok(Some(default)) };
-    let Nanos(nanos) = text.parse::<Nanos>().map_err(|error| invalid(label, &error))?;
+fn limit(
+    labels: &BTreeMap<String, String>,
+    label: &str,
+    default: Duration,
+) -> Result<Option<Duration>, SpecError> {
+    let Some(text) = labels.get(label) else {
+        return Ok(Some(default));
+    };
+    let Nanos(nanos) = text
+        .parse::<Nanos>()
+        .map_err(|error| invalid(label, &error))?;
     Ok((nanos > 0).then(|| Duration::from_nanos(nanos)))
 }
 
 fn wall_time(zoned: &ZonedDateTime) -> Option<WallTime> {
-    u64::try_from(zoned.timestamp().as_second()).ok()?.checked_mul(SECOND_NANOS).map(WallTime)
+    u64::try_from(zoned.timestamp().as_second())
+        .ok()?
+        .checked_mul(SECOND_NANOS)
+        .map(WallTime)
 }
 
 fn invalid(label: &str, reason: &str) -> SpecError {
@@ -155,26 +228,65 @@ mod tests {
     use super::*;
 
     fn job(labels: &[(&str, &str)]) -> ServiceSpec {
-        let labels = labels.iter().map(|(label, value)| ((*label).to_owned(), (*value).to_owned())).collect();
-        ServiceSpec { labels, ..ServiceSpec::read(r#"{"Mode":{"ReplicatedJob":{}}}"#).unwrap() }
+        let labels = labels
+            .iter()
+            .map(|(label, value)| ((*label).to_owned(), (*value).to_owned()))
+            .collect();
+        ServiceSpec {
+            labels,
+            ..ServiceSpec::read(r#"{"Mode":{"ReplicatedJob":{}}}"#).unwrap()
+        }
     }
 
     #[test]
     fn summer_time_neither_skips_nor_repeats_a_fixed_time() {
         for (expression, from, want) in [
-            ("30 2 * * *", "2027-03-27T12:00:00Z", ["03-28 03:00:00 CEST", "03-29 02:30:00 CEST"]),
-            ("30 2 * * *", "2027-10-30T12:00:00Z", ["10-31 02:30:00 CEST", "11-01 02:30:00 CET"]),
-            ("30 2,14 * * *", "2027-03-27T20:00:00Z", ["03-28 03:00:00 CEST", "03-28 14:30:00 CEST"]),
-            ("30 2,14 * * *", "2027-10-30T20:00:00Z", ["10-31 02:30:00 CEST", "10-31 14:30:00 CET"]),
-            ("@hourly", "2027-10-30T23:30:00Z", ["10-31 02:00:00 CEST", "10-31 02:00:00 CET"]),
+            (
+                "30 2 * * *",
+                "2027-03-27T12:00:00Z",
+                ["03-28 03:00:00 CEST", "03-29 02:30:00 CEST"],
+            ),
+            (
+                "30 2 * * *",
+                "2027-10-30T12:00:00Z",
+                ["10-31 02:30:00 CEST", "11-01 02:30:00 CET"],
+            ),
+            (
+                "30 2,14 * * *",
+                "2027-03-27T20:00:00Z",
+                ["03-28 03:00:00 CEST", "03-28 14:30:00 CEST"],
+            ),
+            (
+                "30 2,14 * * *",
+                "2027-10-30T20:00:00Z",
+                ["10-31 02:30:00 CEST", "10-31 14:30:00 CET"],
+            ),
+            (
+                "@hourly",
+                "2027-10-30T23:30:00Z",
+                ["10-31 02:00:00 CEST", "10-31 02:00:00 CET"],
+            ),
         ] {
-            let schedule = Schedule::of(&job(&[(SCHEDULE, expression), (ZONE, "Europe/Berlin")])).unwrap().unwrap();
+            let schedule = Schedule::of(&job(&[(SCHEDULE, expression), (ZONE, "Europe/Berlin")]))
+                .unwrap()
+                .unwrap();
             let first = schedule.next_after(WallTime::parse(from).unwrap()).unwrap();
             let second = schedule.next_after(first).unwrap();
-            assert_eq!([first, second].map(|time| schedule.format(time)), want.map(|time| format!("2027-{time}")));
+            assert_eq!(
+                [first, second].map(|time| schedule.format(time)),
+                want.map(|time| format!("2027-{time}"))
+            );
             for between in (first.0..second.0).step_by(601_000_000_007) {
-                assert_eq!(schedule.latest_until(WallTime(between)), Some(first), "{expression} at {between}");
-                assert_eq!(schedule.next_after(WallTime(between)), Some(second), "{expression} at {between}");
+                assert_eq!(
+                    schedule.latest_until(WallTime(between)),
+                    Some(first),
+                    "{expression} at {between}"
+                );
+                assert_eq!(
+                    schedule.next_after(WallTime(between)),
+                    Some(second),
+                    "{expression} at {between}"
+                );
             }
         }
     }
@@ -192,11 +304,19 @@ mod tests {
             (DEADLINE, "1s", "at least 10s"),
             ("shoal.schedule.timezone", "UTC", "is not known"),
         ] {
-            let error = Schedule::of(&job(&[(SCHEDULE, "@daily"), (label, value)])).unwrap_err().to_string();
+            let error = Schedule::of(&job(&[(SCHEDULE, "@daily"), (label, value)]))
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(want), "{value}: {error}");
         }
         assert!(Schedule::of(&job(&[(ZONE, "UTC")])).is_err());
-        assert!(Schedule::of(&ServiceSpec { mode: Default::default(), ..job(&[(SCHEDULE, "@daily")]) }).is_err());
+        assert!(
+            Schedule::of(&ServiceSpec {
+                mode: Default::default(),
+                ..job(&[(SCHEDULE, "@daily")])
+            })
+            .is_err()
+        );
     }
 
     proptest! {

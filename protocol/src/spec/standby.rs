@@ -18,7 +18,8 @@ pub const MAX_PAUSE: &str = "shoal.standby.max-pause";
 /// Label for the bytes that a round may send each second, such as `5m`.
 pub const MAX_RATE: &str = "shoal.standby.max-rate";
 
-const INTERVALS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(7 * 86_400);
+const INTERVALS: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(7 * 86_400);
 const PAUSES: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(60);
 const MAX_PAUSE_DEFAULT: Duration = Duration::from_secs(1);
 
@@ -46,19 +47,33 @@ impl StandbyPolicy {
     /// Reads the labels of a service; `None` if they ask for no standby.
     pub fn from_labels(labels: &BTreeMap<String, String>) -> Result<Option<Self>, SpecError> {
         let duration = |label: &str, range: RangeInclusive<Duration>, expected: &str| {
-            let Some(text) = labels.get(label) else { return Ok(None) };
+            let Some(text) = labels.get(label) else {
+                return Ok(None);
+            };
             match text.parse().map(|Nanos(nanos)| Duration::from_nanos(nanos)) {
                 Ok(duration) if range.contains(&duration) => Ok(Some(duration)),
-                Ok(_) | Err(_) => Err(SpecError::Invalid(format!("label {label}: expected a duration {expected}"))),
+                Ok(_) | Err(_) => Err(SpecError::Invalid(format!(
+                    "label {label}: expected a duration {expected}"
+                ))),
             }
         };
-        let Some(interval) = duration(STANDBY, INTERVALS, "from 1s to 168h, such as 1m")? else { return Ok(None) };
-        let max_pause = duration(MAX_PAUSE, PAUSES, "from 1ms to 1m, such as 3s")?.unwrap_or(MAX_PAUSE_DEFAULT);
-        match labels.get(MAX_RATE).map_or(Ok(Bytes(MAX_RATE_DEFAULT)), |text| text.parse()) {
-            Ok(Bytes(max_rate @ MAX_RATE_MIN..)) => Ok(Some(Self { interval, max_pause, max_rate })),
-            Ok(_) | Err(_) => {
-                Err(SpecError::Invalid(format!("label {MAX_RATE}: expected bytes a second from 64k, such as 5m")))
-            }
+        let Some(interval) = duration(STANDBY, INTERVALS, "from 1s to 168h, such as 1m")? else {
+            return Ok(None);
+        };
+        let max_pause =
+            duration(MAX_PAUSE, PAUSES, "from 1ms to 1m, such as 3s")?.unwrap_or(MAX_PAUSE_DEFAULT);
+        match labels
+            .get(MAX_RATE)
+            .map_or(Ok(Bytes(MAX_RATE_DEFAULT)), |text| text.parse())
+        {
+            Ok(Bytes(max_rate @ MAX_RATE_MIN..)) => Ok(Some(Self {
+                interval,
+                max_pause,
+                max_rate,
+            })),
+            Ok(_) | Err(_) => Err(SpecError::Invalid(format!(
+                "label {MAX_RATE}: expected bytes a second from 64k, such as 5m"
+            ))),
         }
     }
 
@@ -81,19 +96,28 @@ impl StandbyPolicy {
 impl ServiceSpec {
     /// Returns the service's standby policy. Invalid labels, which an earlier version accepted, count as absent.
     pub fn standby(&self) -> Option<StandbyPolicy> {
-        StandbyPolicy::from_labels(&self.labels).ok()?.filter(|_| self.check_standby().is_ok())
+        StandbyPolicy::from_labels(&self.labels)
+            .ok()?
+            .filter(|_| self.check_standby().is_ok())
     }
 
     /// Returns the names of the volumes whose standby copies the service mounts.
     pub fn mounted_copies(&self) -> BTreeSet<&str> {
-        self.task_template.container_spec.mounts.iter().filter_map(|mount| mount.copy_of()).collect()
+        self.task_template
+            .container_spec
+            .mounts
+            .iter()
+            .filter_map(|mount| mount.copy_of())
+            .collect()
     }
 
     /// Checks the labels of a standby against the rest of the spec, and the mounts of copies.
     pub fn check_standby(&self) -> Result<(), SpecError> {
         let copies = self.mounted_copies();
         if !copies.is_empty() && self.tasks_at_once().is_none() {
-            return invalid("a global service cannot mount a standby copy, which only one node has");
+            return invalid(
+                "a global service cannot mount a standby copy, which only one node has",
+            );
         }
         if copies.iter().any(|name| name.contains("{{")) {
             return invalid("the name of a standby copy cannot be a template");
@@ -101,11 +125,19 @@ impl ServiceSpec {
         let on_node_loss = OnNodeLoss::from_labels(&self.labels)?;
         if StandbyPolicy::from_labels(&self.labels)?.is_none() {
             return match on_node_loss {
-                OnNodeLoss::Promote(_) => invalid("--on-node-loss promote needs a copy to promote: add --standby 1m"),
+                OnNodeLoss::Promote(_) => {
+                    invalid("--on-node-loss promote needs a copy to promote: add --standby 1m")
+                }
                 OnNodeLoss::Reschedule(_) | OnNodeLoss::Wait | OnNodeLoss::WaitForData => Ok(()),
             };
         }
-        let volumes = self.task_template.container_spec.mounts.iter().filter(|mount| mount.is_local_volume()).count();
+        let volumes = self
+            .task_template
+            .container_spec
+            .mounts
+            .iter()
+            .filter(|mount| mount.is_local_volume())
+            .count();
         let reason = if volumes == 0 {
             "the service has no named volume on a node's disk; bind mounts are not copied"
         } else if volumes != self.common_mounts().count() {
@@ -131,23 +163,53 @@ mod tests {
     fn a_standby_is_refused_where_it_could_not_protect_the_data() {
         for (labels, replicas, source, want) in [
             (json!({STANDBY: "1m"}), 1, "db", ""),
-            (json!({STANDBY: "1m", "shoal.on-node-loss": "promote", "shoal.patience": "5s"}), 0, "db", ""),
-            (json!({STANDBY: "1m", "shoal.volumes": "shared"}), 3, "db", ""),
+            (
+                json!({STANDBY: "1m", "shoal.on-node-loss": "promote", "shoal.patience": "5s"}),
+                0,
+                "db",
+                "",
+            ),
+            (
+                json!({STANDBY: "1m", "shoal.volumes": "shared"}),
+                3,
+                "db",
+                "",
+            ),
             (json!({STANDBY: "yes"}), 1, "db", "from 1s to 168h"),
             (json!({STANDBY: "10ms"}), 1, "db", "from 1s to 168h"),
-            (json!({STANDBY: "1m", MAX_PAUSE: "1h"}), 1, "db", "from 1ms to 1m"),
+            (
+                json!({STANDBY: "1m", MAX_PAUSE: "1h"}),
+                1,
+                "db",
+                "from 1ms to 1m",
+            ),
             (json!({STANDBY: "1m", MAX_RATE: "0"}), 1, "db", "from 64k"),
             (json!({STANDBY: "1m"}), 1, "", "no named volume"),
             (json!({STANDBY: "1m"}), 1, "db-{{.Task.Slot}}", "template"),
             (json!({STANDBY: "1m"}), 2, "db", "separate volumes"),
-            (json!({STANDBY: "1m", "shoal.patience": "5s"}), 1, "db", "without its data"),
-            (json!({"shoal.on-node-loss": "promote"}), 1, "db", "add --standby"),
+            (
+                json!({STANDBY: "1m", "shoal.patience": "5s"}),
+                1,
+                "db",
+                "without its data",
+            ),
+            (
+                json!({"shoal.on-node-loss": "promote"}),
+                1,
+                "db",
+                "add --standby",
+            ),
         ] {
-            let container = json!({"Mounts": [{"Type": "volume", "Source": source, "Target": "/data"}]});
+            let container =
+                json!({"Mounts": [{"Type": "volume", "Source": source, "Target": "/data"}]});
             let mode = json!({"Replicated": {"Replicas": replicas}});
             let json = json!({"Labels": labels, "Mode": mode, "TaskTemplate": {"ContainerSpec": container}});
             let spec = ServiceSpec::read(&json.to_string()).unwrap();
-            let error = spec.check_standby().err().map(|error| error.to_string()).unwrap_or_default();
+            let error = spec
+                .check_standby()
+                .err()
+                .map(|error| error.to_string())
+                .unwrap_or_default();
             assert!(error.contains(want), "{json}: {error}");
             assert_eq!(spec.standby().is_some(), want.is_empty(), "{json}");
         }

@@ -76,19 +76,33 @@ impl TaskContext {
 }
 
 /// Expands the templates of a container and checks the result.
-pub fn expand(container: &ContainerSpec, context: &TaskContext) -> Result<ContainerSpec, SpecError> {
+pub fn expand(
+    container: &ContainerSpec,
+    context: &TaskContext,
+) -> Result<ContainerSpec, SpecError> {
     let mut expanded = container.clone();
-    let mut expander = Expander { data: None, context, texts: 0, bytes: 0 };
+    let mut expander = Expander {
+        data: None,
+        context,
+        texts: 0,
+        bytes: 0,
+    };
     for variable in &mut expanded.env {
-        let Some((name, value)) = variable.split_once('=') else { continue };
-        if let Some(value) = expander.expand(value, || format!("expanding env failed: expanding env {variable:?}"))? {
+        let Some((name, value)) = variable.split_once('=') else {
+            continue;
+        };
+        if let Some(value) = expander.expand(value, || {
+            format!("expanding env failed: expanding env {variable:?}")
+        })? {
             *variable = format!("{name}={value}");
         }
     }
     for mount in &mut expanded.mounts {
         expander.mount(mount)?;
     }
-    if let Some(hostname) = expander.expand(&container.hostname, || "expanding hostname failed".to_owned())? {
+    if let Some(hostname) = expander.expand(&container.hostname, || {
+        "expanding hostname failed".to_owned()
+    })? {
         expanded.hostname = hostname;
     }
     mount::validate(&expanded.mounts)?;
@@ -99,7 +113,12 @@ pub fn expand(container: &ContainerSpec, context: &TaskContext) -> Result<Contai
 /// Returns the names of the volumes that a container mounts and that stay on its node. Names that cannot be expanded
 /// are left out.
 pub fn volume_names(mounts: &[Mount], context: &TaskContext) -> BTreeSet<String> {
-    let mut expander = Expander { data: None, context, texts: 0, bytes: 0 };
+    let mut expander = Expander {
+        data: None,
+        context,
+        texts: 0,
+        bytes: 0,
+    };
     let volumes = mounts.iter().filter(|mount| mount.is_local_volume());
     let mut name = |mount: &Mount| {
         let expanded = expander.expand(&mount.source, String::new).ok()?;
@@ -110,7 +129,11 @@ pub fn volume_names(mounts: &[Mount], context: &TaskContext) -> BTreeSet<String>
 
 /// Checks the templates of a service by expanding them with placeholders.
 pub(super) fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
-    expand(&spec.task_template.container_spec, &TaskContext::placeholder(spec)).map(drop)
+    expand(
+        &spec.task_template.container_spec,
+        &TaskContext::placeholder(spec),
+    )
+    .map(drop)
 }
 
 /// The expansion of one container's templates.
@@ -124,13 +147,19 @@ struct Expander<'a> {
 
 impl Expander<'_> {
     /// Returns the expanded text; `None` if it is no template. `what` returns the start of an error's text.
-    fn expand(&mut self, text: &str, what: impl Fn() -> String) -> Result<Option<String>, SpecError> {
+    fn expand(
+        &mut self,
+        text: &str,
+        what: impl Fn() -> String,
+    ) -> Result<Option<String>, SpecError> {
         if !text.contains("{{") {
             return Ok(None);
         }
         self.texts += 1;
         if self.texts > TEMPLATES_MAX {
-            return invalid(format!("more than {TEMPLATES_MAX} templates in one container are not supported"));
+            return invalid(format!(
+                "more than {TEMPLATES_MAX} templates in one container are not supported"
+            ));
         }
         let data = self.data.get_or_insert_with(|| self.context.data());
         let unknown = |name: &str, _: &str| Err(format!("function {name:?} not defined"));
@@ -139,7 +168,9 @@ impl Expander<'_> {
             .map_err(|error| SpecError::Invalid(format!("{}: {error}", what())))?;
         self.bytes += expanded.len();
         if self.bytes > EXPANDED_BYTES_MAX {
-            return invalid(format!("expanded templates are larger than the limit of {EXPANDED_BYTES_MAX} bytes"));
+            return invalid(format!(
+                "expanded templates are larger than the limit of {EXPANDED_BYTES_MAX} bytes"
+            ));
         }
         Ok(Some(expanded))
     }
@@ -151,10 +182,16 @@ impl Expander<'_> {
                 *path = expanded;
             }
         }
-        let labels = mount.volume_options.iter_mut().flat_map(|options| options.labels.iter_mut());
+        let labels = mount
+            .volume_options
+            .iter_mut()
+            .flat_map(|options| options.labels.iter_mut());
         for (name, value) in labels {
-            let what =
-                || format!("expanding mounts failed: expanding volume labels: expanding map entry {name:?}={value:?}");
+            let what = || {
+                format!(
+                    "expanding mounts failed: expanding volume labels: expanding map entry {name:?}={value:?}"
+                )
+            };
             if let Some(expanded) = self.expand(value, what)? {
                 *value = expanded;
             }
@@ -182,18 +219,30 @@ pub fn expand_payload(content: &[u8], context: PayloadContext<'_>) -> Result<Str
     let read = |name: &str, argument: &str| {
         let files = match name {
             "env" => {
-                let mut variables = context.env.iter().filter_map(|variable| variable.split_once('='));
-                let value = variables.find(|(name, _)| *name == argument).map(|(_, value)| value);
+                let mut variables = context
+                    .env
+                    .iter()
+                    .filter_map(|variable| variable.split_once('='));
+                let value = variables
+                    .find(|(name, _)| *name == argument)
+                    .map(|(_, value)| value);
                 return Ok(value.unwrap_or_default().to_owned());
             }
             "secret" => context.secrets,
             _ => context.configs,
         };
-        let found = files.iter().find(|(target, _)| *target == argument).map(|(_, content)| *content);
+        let found = files
+            .iter()
+            .find(|(target, _)| *target == argument)
+            .map(|(_, content)| *content);
         let found = found.ok_or_else(|| format!("{name} target {argument} not found"))?;
-        std::str::from_utf8(found).map(str::to_owned).map_err(|_| format!("{name} target {argument} is not a text"))
+        std::str::from_utf8(found)
+            .map(str::to_owned)
+            .map_err(|_| format!("{name} target {argument} is not a text"))
     };
-    template.expand(&context.task.data(), &read).map_err(expansion_error)
+    template
+        .expand(&context.task.data(), &read)
+        .map_err(expansion_error)
 }
 
 /// Checks that the data of a secret or config are a valid template.
@@ -202,7 +251,9 @@ pub fn check_payload(content: &[u8]) -> Result<(), SpecError> {
 }
 
 fn parse_payload(content: &[u8]) -> Result<Template, SpecError> {
-    let Ok(text) = std::str::from_utf8(content) else { return invalid("a template must be a text in UTF-8") };
+    let Ok(text) = std::str::from_utf8(content) else {
+        return invalid("a template must be a text in UTF-8");
+    };
     Template::parse_as(Dialect::Payload, text).map_err(expansion_error)
 }
 
@@ -231,20 +282,40 @@ mod tests {
     }
 
     fn hostname(text: &str) -> Result<String, String> {
-        let container = ContainerSpec { hostname: text.to_owned(), ..ContainerSpec::default() };
-        expand(&container, &context()).map(|expanded| expanded.hostname).map_err(|error| error.to_string())
+        let container = ContainerSpec {
+            hostname: text.to_owned(),
+            ..ContainerSpec::default()
+        };
+        expand(&container, &context())
+            .map(|expanded| expanded.hostname)
+            .map_err(|error| error.to_string())
     }
 
     #[test]
     fn fields_are_those_of_swarm() {
         for (text, want) in [
             ("plain }} {", "plain }} {"),
-            ("{{.Node.Hostname}}-{{.Node.ID}}-{{.Service.Name}}", "host-n1-web"),
-            ("{{.Service.ID}}/{{.Task.ID}}/{{.Task.Name}}/{{.Task.Slot}}", "s1/t1/web.1.t1/1"),
-            ("{{.Node.Platform.OS}}/{{.Node.Platform.Architecture}}", "linux/x86_64"),
-            (r#"{{.Service.Labels.zone}}{{index .Service.Labels "zone"}}{{index .Service.Labels "none"}}"#, "aa"),
+            (
+                "{{.Node.Hostname}}-{{.Node.ID}}-{{.Service.Name}}",
+                "host-n1-web",
+            ),
+            (
+                "{{.Service.ID}}/{{.Task.ID}}/{{.Task.Name}}/{{.Task.Slot}}",
+                "s1/t1/web.1.t1/1",
+            ),
+            (
+                "{{.Node.Platform.OS}}/{{.Node.Platform.Architecture}}",
+                "linux/x86_64",
+            ),
+            (
+                r#"{{.Service.Labels.zone}}{{index .Service.Labels "zone"}}{{index .Service.Labels "none"}}"#,
+                "aa",
+            ),
             (r#"{{join "," .Task.ID .Node.ID}}"#, "t1,n1"),
-            (r#"{{if eq .Task.Slot "1"}}first{{else}}other{{end}}"#, "first"),
+            (
+                r#"{{if eq .Task.Slot "1"}}first{{else}}other{{end}}"#,
+                "first",
+            ),
         ] {
             assert_eq!(hostname(text).as_deref(), Ok(want), "{text}");
         }
@@ -253,7 +324,10 @@ mod tests {
     #[test]
     fn mistakes_are_named() {
         for (text, want) in [
-            ("{{", "expanding hostname failed: template: expansion:1: unclosed action"),
+            (
+                "{{",
+                "expanding hostname failed: template: expansion:1: unclosed action",
+            ),
             (
                 "{{.Nope}}",
                 "expanding hostname failed: template: expansion:1:2: executing \"expansion\" at <.Nope>: can't evaluate \
@@ -264,14 +338,27 @@ mod tests {
                 "expanding hostname failed: template: expansion:1:17: executing \"expansion\" at <.Service.Labels.none>: \
                  can't evaluate field none: there is no such field",
             ),
-            ("{{upper .Task.ID}}", "expanding hostname failed: template: expansion:1: function \"upper\" not defined"),
-            ("{{env \"A\"}}", "expanding hostname failed: template: expansion:1: function \"env\" not defined"),
+            (
+                "{{upper .Task.ID}}",
+                "expanding hostname failed: template: expansion:1: function \"upper\" not defined",
+            ),
+            (
+                "{{env \"A\"}}",
+                "expanding hostname failed: template: expansion:1: function \"env\" not defined",
+            ),
         ] {
             assert_eq!(hostname(text), Err(want.to_owned()), "{text}");
         }
-        let container = ContainerSpec { env: vec!["A={{".to_owned()], ..ContainerSpec::default() };
-        let want = r#"expanding env failed: expanding env "A={{": template: expansion:1: unclosed action"#;
-        assert_eq!(expand(&container, &context()).unwrap_err().to_string(), want);
+        let container = ContainerSpec {
+            env: vec!["A={{".to_owned()],
+            ..ContainerSpec::default()
+        };
+        let want =
+            r#"expanding env failed: expanding env "A={{": template: expansion:1: unclosed action"#;
+        assert_eq!(
+            expand(&container, &context()).unwrap_err().to_string(),
+            want
+        );
     }
 
     #[test]
@@ -287,21 +374,51 @@ mod tests {
             ..Mount::default()
         };
         let container = |mounts: &[Mount]| ContainerSpec {
-            env: ["{{.Node.ID}}=a", "B={{.Node.ID}}=x", "{{C"].map(str::to_owned).to_vec(),
+            env: ["{{.Node.ID}}=a", "B={{.Node.ID}}=x", "{{C"]
+                .map(str::to_owned)
+                .to_vec(),
             mounts: mounts.to_vec(),
             ..ContainerSpec::default()
         };
-        let good = expand(&container(&[volume("data-{{.Task.Slot}}", "/{{.Node.ID}}")]), &context()).unwrap();
-        assert_eq!(good.env, ["{{.Node.ID}}=a", "B=n1=x", "{{C"], "values alone are templates");
-        assert_eq!((good.mounts[0].source.as_str(), good.mounts[0].target.as_str()), ("data-1", "/n1"));
-        assert_eq!(good.mounts[0].volume_options.as_ref().unwrap().labels["for"], "web");
+        let good = expand(
+            &container(&[volume("data-{{.Task.Slot}}", "/{{.Node.ID}}")]),
+            &context(),
+        )
+        .unwrap();
+        assert_eq!(
+            good.env,
+            ["{{.Node.ID}}=a", "B=n1=x", "{{C"],
+            "values alone are templates"
+        );
+        assert_eq!(
+            (
+                good.mounts[0].source.as_str(),
+                good.mounts[0].target.as_str()
+            ),
+            ("data-1", "/n1")
+        );
+        assert_eq!(
+            good.mounts[0].volume_options.as_ref().unwrap().labels["for"],
+            "web"
+        );
         // A node's host name may contain anything.
-        let hostile = TaskContext { hostname: "../up".to_owned(), ..context() };
-        for mount in [volume("{{.Node.Hostname}}", "/a"), volume("{{.Task.ID}}", "{{.Node.Hostname}}")] {
+        let hostile = TaskContext {
+            hostname: "../up".to_owned(),
+            ..context()
+        };
+        for mount in [
+            volume("{{.Node.Hostname}}", "/a"),
+            volume("{{.Task.ID}}", "{{.Node.Hostname}}"),
+        ] {
             assert!(expand(&container(&[mount]), &hostile).is_err());
         }
         let twice = [volume("ab", "/{{.Node.ID}}"), volume("cd", "/n1")];
-        assert!(expand(&container(&twice), &context()).unwrap_err().to_string().contains("duplicate mount point: /n1"));
+        assert!(
+            expand(&container(&twice), &context())
+                .unwrap_err()
+                .to_string()
+                .contains("duplicate mount point: /n1")
+        );
     }
 
     #[test]
@@ -310,11 +427,20 @@ mod tests {
             env: vec![format!("A={value}"); count],
             ..ContainerSpec::default()
         };
-        let failed = |container: &ContainerSpec| expand(container, &context()).unwrap_err().to_string();
+        let failed =
+            |container: &ContainerSpec| expand(container, &context()).unwrap_err().to_string();
         assert!(expand(&env(TEMPLATES_MAX, "{{.Task.ID}}"), &context()).is_ok());
-        assert!(failed(&env(TEMPLATES_MAX + 1, "{{.Task.ID}}")).contains("more than 256 templates"));
-        assert!(failed(&env(200, "{{range 400}}xxxxx{{end}}")).contains("larger than the limit of 262144 bytes"));
-        assert!(failed(&env(1, "{{range 400}}{{range 400}}{{end}}{{end}}")).contains("steps are not supported"));
+        assert!(
+            failed(&env(TEMPLATES_MAX + 1, "{{.Task.ID}}")).contains("more than 256 templates")
+        );
+        assert!(
+            failed(&env(200, "{{range 400}}xxxxx{{end}}"))
+                .contains("larger than the limit of 262144 bytes")
+        );
+        assert!(
+            failed(&env(1, "{{range 400}}{{range 400}}{{end}}{{end}}"))
+                .contains("steps are not supported")
+        );
     }
 
     #[test]
@@ -327,27 +453,46 @@ mod tests {
             secrets: &[("key", b"hidden"), ("/bin", &[0xff])],
             configs: &[("/etc/a", b"shown {{")],
         };
-        let expand = |text: &str| expand_payload(text.as_bytes(), context).map_err(|error| error.to_string());
+        let expand = |text: &str| {
+            expand_payload(text.as_bytes(), context).map_err(|error| error.to_string())
+        };
         for (text, want) in [
-            ("{{.Node.Hostname}} {{env \"A\"}}{{env \"none\"}}", "host 1=2"),
-            (r#"p={{secret "key"}} {{config "/etc/a"}}"#, "p=hidden shown {{"),
+            (
+                "{{.Node.Hostname}} {{env \"A\"}}{{env \"none\"}}",
+                "host 1=2",
+            ),
+            (
+                r#"p={{secret "key"}} {{config "/etc/a"}}"#,
+                "p=hidden shown {{",
+            ),
         ] {
             assert_eq!(expand(text).as_deref(), Ok(want));
         }
         for (text, want) in [
-            (r#"{{secret "no"}}"#, "error calling secret: secret target no not found"),
-            (r#"{{config "no"}}"#, "error calling config: config target no not found"),
+            (
+                r#"{{secret "no"}}"#,
+                "error calling secret: secret target no not found",
+            ),
+            (
+                r#"{{config "no"}}"#,
+                "error calling config: config target no not found",
+            ),
             (r#"{{secret "/bin"}}"#, "secret target /bin is not a text"),
             ("{{secret}}", "wrong number of args: want 1 got 0"),
             ("{{json .}}", "function \"json\" not defined"),
         ] {
             let got = expand(text).unwrap_err();
             assert!(
-                got.contains(want) && got.starts_with("failed to expand templated data: template: expansion:"),
+                got.contains(want)
+                    && got.starts_with("failed to expand templated data: template: expansion:"),
                 "{got}"
             );
         }
         assert!(expand_payload(&[0xff], context).is_err());
-        assert_eq!(check_payload(b"{{secret \"later\"}}"), Ok(()), "who may have it is seen when it is read");
+        assert_eq!(
+            check_payload(b"{{secret \"later\"}}"),
+            Ok(()),
+            "who may have it is seen when it is read"
+        );
     }
 }

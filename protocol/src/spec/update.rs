@@ -57,12 +57,23 @@ pub enum UpdateOrder {
 impl UpdateConfig {
     /// Returns Swarm's default policy: one task at a time, stop first, watch each for 5 s, pause on failure.
     pub fn swarm_default() -> Self {
-        Self { parallelism: 1, monitor: MONITOR_NANOS_DEFAULT, ..Self::default() }
+        Self {
+            parallelism: 1,
+            monitor: MONITOR_NANOS_DEFAULT,
+            ..Self::default()
+        }
     }
 
     /// Returns the policy with defaults filled in, as Swarm does.
     pub fn with_defaults(&self) -> Self {
-        Self { monitor: if self.monitor == 0 { MONITOR_NANOS_DEFAULT } else { self.monitor }, ..self.clone() }
+        Self {
+            monitor: if self.monitor == 0 {
+                MONITOR_NANOS_DEFAULT
+            } else {
+                self.monitor
+            },
+            ..self.clone()
+        }
     }
 }
 

@@ -10,8 +10,9 @@ use serde::Deserialize;
 use super::encoding::{read, to_json};
 use super::error::{SpecError, invalid, unsupported};
 use super::{
-    ContainerSpec, EndpointMode, FailureAction, Limits, ModeKind, NodeSpec, OnNodeLoss, PublishMode, Runtime,
-    SPEC_BYTES_MAX, ServiceSpec, TaskTemplate, Transport, UpdateConfig, container, generic, health, mount, templates,
+    ContainerSpec, EndpointMode, FailureAction, Limits, ModeKind, NodeSpec, OnNodeLoss,
+    PublishMode, Runtime, SPEC_BYTES_MAX, ServiceSpec, TaskTemplate, Transport, UpdateConfig,
+    container, generic, health, mount, templates,
 };
 use crate::image::Reference;
 
@@ -64,9 +65,10 @@ impl NodeSpec {
             availability: String,
         }
         let RequiredFields { role, availability } = read(json, SPEC_BYTES_MAX)?;
-        for (field, word, words) in
-            [("Role", role, &["worker", "manager"][..]), ("Availability", availability, &["active", "pause", "drain"])]
-        {
+        for (field, word, words) in [
+            ("Role", role, &["worker", "manager"][..]),
+            ("Availability", availability, &["active", "pause", "drain"]),
+        ] {
             if !words.iter().any(|known| known.eq_ignore_ascii_case(&word)) {
                 return invalid(format!("invalid {field}: {word:?}"));
             }
@@ -109,7 +111,10 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
         return invalid("ContainerSpec: image reference must be provided");
     }
     if Reference::parse(&container.image).is_none() {
-        return invalid(format!("ContainerSpec: \"{}\" is not a valid repository/tag", container.image));
+        return invalid(format!(
+            "ContainerSpec: \"{}\" is not a valid repository/tag",
+            container.image
+        ));
     }
     templates::validate(spec)?;
     if let Some(check) = &container.healthcheck {
@@ -119,7 +124,10 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     let resources = &spec.task_template.resources;
     for (nano_cpus, memory_bytes) in [
         (resources.limits.nano_cpus, resources.limits.memory_bytes),
-        (resources.reservations.nano_cpus, resources.reservations.memory_bytes),
+        (
+            resources.reservations.nano_cpus,
+            resources.reservations.memory_bytes,
+        ),
     ] {
         validate_resources(nano_cpus, memory_bytes)?;
     }
@@ -128,7 +136,9 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     validate_mode(spec)?;
     let networks = spec.networks().len();
     if networks > NETWORKS_MAX {
-        return invalid(format!("{networks} networks exceed the limit of {NETWORKS_MAX}"));
+        return invalid(format!(
+            "{networks} networks exceed the limit of {NETWORKS_MAX}"
+        ));
     }
     if let Some(policy) = &spec.update_config {
         validate_update(policy, "update")?;
@@ -157,7 +167,9 @@ pub fn validate_standalone(spec: &ContainerSpec, limits: &Limits) -> Result<(), 
 fn refuse_unsupported(template: &TaskTemplate) -> Result<(), SpecError> {
     match *template.runtime {
         Runtime::Container => {}
-        Runtime::Plugin | Runtime::Attachment => return unsupported("task runtimes other than 'container' are"),
+        Runtime::Plugin | Runtime::Attachment => {
+            return unsupported("task runtimes other than 'container' are");
+        }
     }
     let parts = [
         (template.plugin_spec, "plugin services are"),
@@ -165,15 +177,24 @@ fn refuse_unsupported(template: &TaskTemplate) -> Result<(), SpecError> {
         (template.resources.swap_bytes, "swap limits are"),
         (template.resources.memory_swappiness, "memory swappiness is"),
     ];
-    parts.into_iter().find(|(part, _)| part.is_set).map_or(Ok(()), |(_, what)| unsupported(what))
+    parts
+        .into_iter()
+        .find(|(part, _)| part.is_set)
+        .map_or(Ok(()), |(_, what)| unsupported(what))
 }
 
 /// Checks that a name is a DNS label. Underscores are allowed, as in SwarmKit, because stacks name their services
 /// `stack_service`.
 pub(crate) fn validate_name(name: &str) -> Result<(), SpecError> {
-    let is_alphanumeric = |char: Option<char>| char.is_some_and(|char| char.is_ascii_alphanumeric());
-    let has_valid_chars = name.chars().all(|char| char.is_ascii_alphanumeric() || char == '-' || char == '_');
-    if !has_valid_chars || !is_alphanumeric(name.chars().next()) || !is_alphanumeric(name.chars().next_back()) {
+    let is_alphanumeric =
+        |char: Option<char>| char.is_some_and(|char| char.is_ascii_alphanumeric());
+    let has_valid_chars = name
+        .chars()
+        .all(|char| char.is_ascii_alphanumeric() || char == '-' || char == '_');
+    if !has_valid_chars
+        || !is_alphanumeric(name.chars().next())
+        || !is_alphanumeric(name.chars().next_back())
+    {
         return invalid("name must be valid as a DNS name component");
     }
     if name.len() > NAME_CHARS_MAX {
@@ -188,7 +209,9 @@ fn validate_resources(nano_cpus: u64, memory_bytes: u64) -> Result<(), SpecError
         return invalid(format!("invalid cpu value {cores}: Must be at least 0.001"));
     }
     if memory_bytes != 0 && memory_bytes < MEMORY_BYTES_MIN {
-        return invalid(format!("invalid memory value {memory_bytes}: Must be at least 4MiB"));
+        return invalid(format!(
+            "invalid memory value {memory_bytes}: Must be at least 4MiB"
+        ));
     }
     Ok(())
 }
@@ -204,23 +227,31 @@ fn validate_mode(spec: &ServiceSpec) -> Result<(), SpecError> {
         return invalid("Jobs may not have a rollback config");
     }
     match spec.mode.kind() {
-        ModeKind::Replicated { replicas } if replicas > REPLICAS_MAX => {
-            invalid(format!("{replicas} replicas exceed the limit of {REPLICAS_MAX}"))
-        }
-        ModeKind::ReplicatedJob { completions, .. } if completions > REPLICAS_MAX => {
-            invalid(format!("{completions} completions exceed the limit of {REPLICAS_MAX}"))
-        }
-        ModeKind::ReplicatedJob { completions: 1.., concurrent: 0 } => {
-            invalid("a job whose tasks may not run never completes: MaxConcurrent must be at least 1")
-        }
-        ModeKind::Replicated { .. } | ModeKind::Global | ModeKind::ReplicatedJob { .. } | ModeKind::GlobalJob => Ok(()),
+        ModeKind::Replicated { replicas } if replicas > REPLICAS_MAX => invalid(format!(
+            "{replicas} replicas exceed the limit of {REPLICAS_MAX}"
+        )),
+        ModeKind::ReplicatedJob { completions, .. } if completions > REPLICAS_MAX => invalid(
+            format!("{completions} completions exceed the limit of {REPLICAS_MAX}"),
+        ),
+        ModeKind::ReplicatedJob {
+            completions: 1..,
+            concurrent: 0,
+        } => invalid(
+            "a job whose tasks may not run never completes: MaxConcurrent must be at least 1",
+        ),
+        ModeKind::Replicated { .. }
+        | ModeKind::Global
+        | ModeKind::ReplicatedJob { .. }
+        | ModeKind::GlobalJob => Ok(()),
     }
 }
 
 /// Checks the policy for updates or rollbacks; `kind` is `update` or `rollback`.
 fn validate_update(policy: &UpdateConfig, kind: &str) -> Result<(), SpecError> {
     if !(0.0..=1.0).contains(&policy.max_failure_ratio) {
-        return invalid(format!("TaskSpec: {kind}-maxfailureratio cannot be less than 0 or bigger than 1"));
+        return invalid(format!(
+            "TaskSpec: {kind}-maxfailureratio cannot be less than 0 or bigger than 1"
+        ));
     }
     Ok(())
 }
@@ -237,7 +268,9 @@ fn validate_endpoint(spec: &ServiceSpec) -> Result<(), SpecError> {
             return invalid("EndpointSpec: target port must be provided");
         }
         if endpoint.mode == EndpointMode::Dnsrr && port.publish_mode == PublishMode::Ingress {
-            return invalid("EndpointSpec: port published with ingress mode can't be used with dnsrr mode");
+            return invalid(
+                "EndpointSpec: port published with ingress mode can't be used with dnsrr mode",
+            );
         }
         if port.published_port != 0 && !published.insert(port.published()) {
             return invalid("EndpointSpec: duplicate published ports provided");

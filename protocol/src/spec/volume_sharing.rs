@@ -53,15 +53,22 @@ impl ServiceSpec {
     /// Returns the volumes that would exist once for each node with a replica, although the user has not asked for
     /// that.
     pub fn split_volumes(&self) -> BTreeSet<&str> {
-        let is_split = label_value(&self.labels).is_none() && self.tasks_at_once().is_some_and(|tasks| tasks > 1);
-        self.common_mounts().filter(|_| is_split).map(|mount| mount.source.as_str()).collect()
+        let is_split = label_value(&self.labels).is_none()
+            && self.tasks_at_once().is_some_and(|tasks| tasks > 1);
+        self.common_mounts()
+            .filter(|_| is_split)
+            .map(|mount| mount.source.as_str())
+            .collect()
     }
 
     /// Returns the number of tasks that may run at once; `None` for one on each node.
     pub fn tasks_at_once(&self) -> Option<u64> {
         match self.mode.kind() {
             ModeKind::Replicated { replicas } => Some(replicas),
-            ModeKind::ReplicatedJob { completions, concurrent } => Some(concurrent.min(completions)),
+            ModeKind::ReplicatedJob {
+                completions,
+                concurrent,
+            } => Some(concurrent.min(completions)),
             ModeKind::Global | ModeKind::GlobalJob => None,
         }
     }
@@ -86,11 +93,13 @@ mod tests {
             (json!({"Global": {}}), Some(SHARED), "data", Err(())),
             (replicas(3), Some("all"), "data", Err(())),
         ] {
-            let container = json!({"Mounts": [{"Type": "volume", "Source": source, "Target": "/data"}]});
+            let container =
+                json!({"Mounts": [{"Type": "volume", "Source": source, "Target": "/data"}]});
             let labels: BTreeMap<_, _> = label.map(|label| (VOLUMES, label)).into_iter().collect();
             let spec = json!({"Labels": labels, "Mode": mode, "TaskTemplate": {"ContainerSpec": container}});
             let read: ServiceSpec = crate::json::read_value(spec.clone()).unwrap();
-            let got = validate(&read).map(|()| (read.shares_volumes(), !read.split_volumes().is_empty()));
+            let got =
+                validate(&read).map(|()| (read.shares_volumes(), !read.split_volumes().is_empty()));
             assert_eq!(got.map_err(drop), want, "{spec}");
         }
     }

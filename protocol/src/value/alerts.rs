@@ -20,6 +20,9 @@ pub struct Alerts {
 impl Alerts {
     /// Returns the size of the alerts in bytes.
     pub fn bytes(&self) -> usize {
-        self.firing.iter().map(|(key, message)| key.len() + message.len()).sum()
+        self.firing
+            .iter()
+            .map(|(key, message)| key.len() + message.len())
+            .sum()
     }
 }

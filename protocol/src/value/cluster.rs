@@ -58,7 +58,11 @@ impl ClusterObject {
     /// Returns the settings that are stored as JSON.
     pub fn shown(&self) -> ClusterSpec {
         // The stored JSON was written by the same type, so reading it does not fail.
-        if self.shown.is_empty() { ClusterSpec::swarm_default() } else { json::read(&self.shown).unwrap_or_default() }
+        if self.shown.is_empty() {
+            ClusterSpec::swarm_default()
+        } else {
+            json::read(&self.shown).unwrap_or_default()
+        }
     }
 
     /// Returns true if a task with data on a lost node waits for it, unless its service has a policy.
@@ -73,11 +77,20 @@ impl ClusterObject {
         if spec.on_node_loss.is_empty() {
             WAIT.clone_into(&mut spec.on_node_loss);
         }
-        Self { shown: crate::spec::encoding::to_json(&spec), ..self }
+        Self {
+            shown: crate::spec::encoding::to_json(&spec),
+            ..self
+        }
     }
 
     /// Returns the record of a new cluster, whose founder created the managers' key.
-    pub fn first(id: ClusterId, founder: NodeId, root_pem: String, sealed: Vec<u8>, now: WallTime) -> Self {
+    pub fn first(
+        id: ClusterId,
+        founder: NodeId,
+        root_pem: String,
+        sealed: Vec<u8>,
+        now: WallTime,
+    ) -> Self {
         Self {
             id,
             index: 1,
@@ -110,8 +123,9 @@ impl ClusterObject {
     /// the node reports it.
     pub fn is_key_known_to(&self, node: NodeId, status: Option<&NodeStatus>) -> bool {
         let is_sealed = self.keys.get(&node).is_some_and(|key| !key.is_empty());
-        let is_current_manager =
-            |granted: RoleGrant| granted.role == Role::Manager && granted.key_generation == self.key_generation;
+        let is_current_manager = |granted: RoleGrant| {
+            granted.role == Role::Manager && granted.key_generation == self.key_generation
+        };
         is_sealed || status.is_some_and(|status| is_current_manager(status.granted))
     }
 

@@ -45,16 +45,27 @@ pub struct TaskMove {
 impl Rebalance {
     /// Returns a rebalancing that begins.
     pub fn new(is_requested: bool) -> Self {
-        Self { is_requested, moved: 0, state: RebalanceState::Pending }
+        Self {
+            is_requested,
+            moved: 0,
+            state: RebalanceState::Pending,
+        }
     }
 
     /// Returns the move that is in progress.
     pub fn moving(&self) -> Option<TaskMove> {
-        if let RebalanceState::Moving(task_move) = self.state { Some(task_move) } else { None }
+        if let RebalanceState::Moving(task_move) = self.state {
+            Some(task_move)
+        } else {
+            None
+        }
     }
 
     /// Returns true until the rebalancing has completed or failed.
     pub fn is_active(&self) -> bool {
-        matches!(self.state, RebalanceState::Pending | RebalanceState::Moving(_))
+        matches!(
+            self.state,
+            RebalanceState::Pending | RebalanceState::Moving(_)
+        )
     }
 }

@@ -65,7 +65,13 @@ pub struct Rewind {
 impl Run {
     /// Returns a run that begins.
     pub fn new(index: u64, time: WallTime) -> Self {
-        Self { index, time, started: None, is_active: true, has_overrun: false }
+        Self {
+            index,
+            time,
+            started: None,
+            is_active: true,
+            has_overrun: false,
+        }
     }
 }
 
@@ -79,7 +85,9 @@ impl Runs {
 impl super::ServiceObject {
     /// Returns the index that the tasks of a job's last run have; 0 for a scheduled job that has not run yet.
     pub fn run_index(&self) -> u64 {
-        self.runs.as_ref().map_or(self.index, |runs| runs.last.map_or(0, |run| run.index))
+        self.runs
+            .as_ref()
+            .map_or(self.index, |runs| runs.last.map_or(0, |run| run.index))
     }
 
     /// Returns true if this record is not older than a task with that index.
@@ -89,12 +97,18 @@ impl super::ServiceObject {
 
     /// Returns true for a scheduled job between two runs.
     pub fn is_idle(&self) -> bool {
-        self.runs.as_ref().is_some_and(|runs| runs.active().is_none())
+        self.runs
+            .as_ref()
+            .is_some_and(|runs| runs.active().is_none())
     }
 
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     pub(super) fn trailing_zero_fields(&self) -> usize {
-        let unset = [self.rebalance.is_none(), self.runs.is_none(), self.update.is_none()];
+        let unset = [
+            self.rebalance.is_none(),
+            self.runs.is_none(),
+            self.update.is_none(),
+        ];
         unset.into_iter().take_while(|is_unset| *is_unset).count()
     }
 }

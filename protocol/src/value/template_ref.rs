@@ -21,12 +21,20 @@ const DIGITS: usize = 32;
 impl TemplateRef {
     /// Returns the hash of a template: 128 bits of SHA-256 over its JSON.
     pub fn hash_of(json: &str) -> u128 {
-        u128::from_le_bytes(Sha256::digest(json)[..16].try_into().expect("SHA-256 has 32 bytes"))
+        u128::from_le_bytes(
+            Sha256::digest(json)[..16]
+                .try_into()
+                .expect("SHA-256 has 32 bytes"),
+        )
     }
 
     /// Returns the JSON of an inline template.
     pub fn json(&self) -> Option<&str> {
-        if let Self::Inline(json) = self { Some(json) } else { None }
+        if let Self::Inline(json) = self {
+            Some(json)
+        } else {
+            None
+        }
     }
 
     /// Returns true if this is the template with that JSON.
@@ -47,7 +55,11 @@ impl Default for TemplateRef {
 impl From<String> for TemplateRef {
     fn from(text: String) -> Self {
         let is_name = text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let hash = if is_name { u128::from_str_radix(&text, 16).ok() } else { None };
+        let hash = if is_name {
+            u128::from_str_radix(&text, 16).ok()
+        } else {
+            None
+        };
         hash.map_or(Self::Inline(text), Self::Hash)
     }
 }
@@ -86,9 +98,18 @@ mod tests {
             (&TemplateRef::Hash(7), format!("{:032x}", 7)),
         ] {
             let bytes = codec::encode(form).unwrap();
-            assert_eq!(bytes, codec::encode(&text).unwrap(), "version 0.1 has a text there");
+            assert_eq!(
+                bytes,
+                codec::encode(&text).unwrap(),
+                "version 0.1 has a text there"
+            );
             assert_eq!(codec::decode::<TemplateRef>(&bytes).as_ref(), Ok(form));
         }
-        assert!(whole.matches(json) && named.matches(json) && !named.matches("{}") && !whole.matches("{}"));
+        assert!(
+            whole.matches(json)
+                && named.matches(json)
+                && !named.matches("{}")
+                && !whole.matches("{}")
+        );
     }
 }

@@ -25,9 +25,23 @@ pub(super) struct Evaluator<'v> {
 }
 
 impl<'v> Evaluator<'v> {
-    pub(super) fn new(template: &'v Template, root: &'v Value, mode: Mode<'v>, absent: MissingField<'v>) -> Self {
+    pub(super) fn new(
+        template: &'v Template,
+        root: &'v Value,
+        mode: Mode<'v>,
+        absent: MissingField<'v>,
+    ) -> Self {
         let limits = template.dialect.limits();
-        Self { template, limits, root, mode, absent, variables: Vec::new(), output: String::new(), steps: 0 }
+        Self {
+            template,
+            limits,
+            root,
+            mode,
+            absent,
+            variables: Vec::new(),
+            output: String::new(),
+            steps: 0,
+        }
     }
 
     /// Executes the template and returns its output.
@@ -49,15 +63,26 @@ impl<'v> Evaluator<'v> {
                         self.output.push_str(&format::action_output(&value));
                     }
                 }
-                Node::Branch { kind, pipeline, body, otherwise } => {
+                Node::Branch {
+                    kind,
+                    pipeline,
+                    body,
+                    otherwise,
+                } => {
                     let outer = self.variables.len();
                     self.branch(*kind, pipeline, body, otherwise, dot)?;
                     self.variables.truncate(outer);
                 }
             }
             if self.output.len() > self.limits.bytes {
-                let text = format!(": an output of more than {} bytes is not supported", self.limits.bytes);
-                return Err(TemplateError { text, is_unknown_field: false });
+                let text = format!(
+                    ": an output of more than {} bytes is not supported",
+                    self.limits.bytes
+                );
+                return Err(TemplateError {
+                    text,
+                    is_unknown_field: false,
+                });
             }
         }
         Ok(())
@@ -86,7 +111,11 @@ impl<'v> Evaluator<'v> {
                 for (key, item) in items {
                     let values = [Cow::Owned(key), item.clone()];
                     let skipped = values.len() - pipeline.variables.len().min(values.len());
-                    for (name, value) in pipeline.variables.iter().zip(values.into_iter().skip(skipped)) {
+                    for (name, value) in pipeline
+                        .variables
+                        .iter()
+                        .zip(values.into_iter().skip(skipped))
+                    {
                         self.bind(name, value, pipeline.assigns);
                     }
                     self.list(body, &item)?;
@@ -99,13 +128,22 @@ impl<'v> Evaluator<'v> {
     }
 
     fn bind(&mut self, name: &'v str, value: Item<'v>, assigns: bool) {
-        match self.variables.iter_mut().rev().find(|(known, _)| assigns && *known == name) {
+        match self
+            .variables
+            .iter_mut()
+            .rev()
+            .find(|(known, _)| assigns && *known == name)
+        {
             Some((_, known)) => *known = value,
             None => self.variables.push((name, value)),
         }
     }
 
-    fn pipeline(&mut self, pipeline: &'v Pipeline, dot: &Item<'v>) -> Result<Item<'v>, TemplateError> {
+    fn pipeline(
+        &mut self,
+        pipeline: &'v Pipeline,
+        dot: &Item<'v>,
+    ) -> Result<Item<'v>, TemplateError> {
         let mut value = None;
         for command in &pipeline.commands {
             value = Some(self.command(command, dot, value)?);
@@ -127,7 +165,10 @@ impl<'v> Evaluator<'v> {
         self.step(&command.first)?;
         let OperandKind::Function(name) = &command.first.kind else {
             if !command.arguments.is_empty() || last.is_some() {
-                let reason = format!("can't give argument to non-function {}", self.text_of(&command.first));
+                let reason = format!(
+                    "can't give argument to non-function {}",
+                    self.text_of(&command.first)
+                );
                 return Err(self.error(&command.first, reason));
             }
             return self.operand(&command.first, dot);
@@ -147,11 +188,15 @@ impl<'v> Evaluator<'v> {
             arguments.push(argument);
         }
         arguments.extend(last);
-        let value = functions::call(name, arguments, self.mode)
-            .map_err(|reason| self.error(&command.first, format!("error calling {name}: {reason}")))?;
+        let value = functions::call(name, arguments, self.mode).map_err(|reason| {
+            self.error(&command.first, format!("error calling {name}: {reason}"))
+        })?;
         match value.as_str() {
             Some(text) if text.len() > self.limits.bytes => {
-                let reason = format!("a text of more than {} bytes is not supported", self.limits.bytes);
+                let reason = format!(
+                    "a text of more than {} bytes is not supported",
+                    self.limits.bytes
+                );
                 Err(self.error(&command.first, reason))
             }
             _ => Ok(value),
@@ -178,19 +223,33 @@ impl<'v> Evaluator<'v> {
         }
     }
 
-    fn path(&self, mut value: Item<'v>, path: &'v [String], operand: &Operand) -> Result<Item<'v>, TemplateError> {
+    fn path(
+        &self,
+        mut value: Item<'v>,
+        path: &'v [String],
+        operand: &Operand,
+    ) -> Result<Item<'v>, TemplateError> {
         let mut parent = "";
         // Go reports the position of the field, not that of the path.
         let mut at = operand.start;
         for name in path {
             let found = match &value {
                 Cow::Borrowed(Value::Object(fields)) => fields.get(name).map(Cow::Borrowed),
-                Cow::Owned(Value::Object(fields)) => fields.get(name).map(|value| Cow::Owned(value.clone())),
+                Cow::Owned(Value::Object(fields)) => {
+                    fields.get(name).map(|value| Cow::Owned(value.clone()))
+                }
                 Cow::Borrowed(Value::Null) | Cow::Owned(Value::Null) => {
-                    return Err(self.error_at(operand, at, format!("nil pointer evaluating {parent}.{name}")));
+                    return Err(self.error_at(
+                        operand,
+                        at,
+                        format!("nil pointer evaluating {parent}.{name}"),
+                    ));
                 }
                 other => {
-                    let reason = format!("can't evaluate field {name} in type {}", functions::type_name(other));
+                    let reason = format!(
+                        "can't evaluate field {name} in type {}",
+                        functions::type_name(other)
+                    );
                     return Err(self.error_at(operand, at, reason));
                 }
             };
@@ -198,7 +257,10 @@ impl<'v> Evaluator<'v> {
                 Some(value) => value,
                 None => {
                     let reason = format!("can't evaluate field {name}: there is no such field");
-                    return Err(TemplateError { is_unknown_field: true, ..self.error_at(operand, at, reason) });
+                    return Err(TemplateError {
+                        is_unknown_field: true,
+                        ..self.error_at(operand, at, reason)
+                    });
                 }
             };
             parent = name;
@@ -212,7 +274,10 @@ impl<'v> Evaluator<'v> {
     fn step(&mut self, operand: &Operand) -> Result<(), TemplateError> {
         self.steps += 1;
         if self.steps > self.limits.steps {
-            return Err(self.error(operand, format!("more than {} steps are not supported", self.limits.steps)));
+            return Err(self.error(
+                operand,
+                format!("more than {} steps are not supported", self.limits.steps),
+            ));
         }
         Ok(())
     }
@@ -225,36 +290,63 @@ impl<'v> Evaluator<'v> {
         self.error_at(operand, operand.start, reason)
     }
 
-    fn error_at(&self, operand: &Operand, at: usize, reason: impl std::fmt::Display) -> TemplateError {
+    fn error_at(
+        &self,
+        operand: &Operand,
+        at: usize,
+        reason: impl std::fmt::Display,
+    ) -> TemplateError {
         let (line, column) = line_of(&self.template.source, at);
         let name = self.template.dialect.name();
-        let text = format!(":{line}:{column}: executing {name:?} at <{}>: {reason}", self.text_of(operand));
-        TemplateError { text, is_unknown_field: false }
+        let text = format!(
+            ":{line}:{column}: executing {name:?} at <{}>: {reason}",
+            self.text_of(operand)
+        );
+        TemplateError {
+            text,
+            is_unknown_field: false,
+        }
     }
 }
 
 /// Returns the items of a range with their keys: the elements of a list or object, or the numbers below a number.
 fn items(value: Item<'_>, count_max: usize) -> Result<Vec<(Value, Item<'_>)>, String> {
     match value {
-        Cow::Borrowed(Value::Array(list)) => {
-            Ok(list.iter().enumerate().map(|(index, item)| (Value::from(index), Cow::Borrowed(item))).collect())
-        }
-        Cow::Borrowed(Value::Object(fields)) => {
-            Ok(fields.iter().map(|(key, item)| (Value::from(key.as_str()), Cow::Borrowed(item))).collect())
-        }
-        Cow::Owned(Value::Array(list)) => {
-            Ok(list.into_iter().enumerate().map(|(index, item)| (Value::from(index), Cow::Owned(item))).collect())
-        }
-        Cow::Owned(Value::Object(fields)) => {
-            Ok(fields.into_iter().map(|(key, item)| (Value::from(key), Cow::Owned(item))).collect())
-        }
+        Cow::Borrowed(Value::Array(list)) => Ok(list
+            .iter()
+            .enumerate()
+            .map(|(index, item)| (Value::from(index), Cow::Borrowed(item)))
+            .collect()),
+        Cow::Borrowed(Value::Object(fields)) => Ok(fields
+            .iter()
+            .map(|(key, item)| (Value::from(key.as_str()), Cow::Borrowed(item)))
+            .collect()),
+        Cow::Owned(Value::Array(list)) => Ok(list
+            .into_iter()
+            .enumerate()
+            .map(|(index, item)| (Value::from(index), Cow::Owned(item)))
+            .collect()),
+        Cow::Owned(Value::Object(fields)) => Ok(fields
+            .into_iter()
+            .map(|(key, item)| (Value::from(key), Cow::Owned(item)))
+            .collect()),
         Cow::Borrowed(Value::Null) | Cow::Owned(Value::Null) => Ok(Vec::new()),
         // An absent value reads as an empty text, whatever its type.
         other if other.as_str() == Some("") => Ok(Vec::new()),
-        other => match other.as_i64().map(|count| usize::try_from(count).unwrap_or(0)) {
-            Some(count) if count > count_max => Err(format!("range over more than {count_max} is not supported")),
-            Some(count) => Ok((0..count).map(|index| (Value::from(index), Cow::Owned(Value::from(index)))).collect()),
-            None => Err(format!("range can't iterate over {}", format::action_output(&other))),
+        other => match other
+            .as_i64()
+            .map(|count| usize::try_from(count).unwrap_or(0))
+        {
+            Some(count) if count > count_max => {
+                Err(format!("range over more than {count_max} is not supported"))
+            }
+            Some(count) => Ok((0..count)
+                .map(|index| (Value::from(index), Cow::Owned(Value::from(index))))
+                .collect()),
+            None => Err(format!(
+                "range can't iterate over {}",
+                format::action_output(&other)
+            )),
         },
     }
 }

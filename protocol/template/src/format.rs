@@ -9,7 +9,11 @@ const WIDTH_MAX: usize = 1024;
 
 /// Formats the value of an action.
 pub(super) fn action_output(value: &Value) -> String {
-    if value.is_null() { "<no value>".to_owned() } else { nested_value(value) }
+    if value.is_null() {
+        "<no value>".to_owned()
+    } else {
+        nested_value(value)
+    }
 }
 
 /// Formats a value that is part of another one.
@@ -18,10 +22,15 @@ fn nested_value(value: &Value) -> String {
         Value::Null => "<nil>".to_owned(),
         Value::String(text) => text.clone(),
         Value::Bool(_) | Value::Number(_) => value.to_string(),
-        Value::Array(list) => format!("[{}]", list.iter().map(nested_value).collect::<Vec<_>>().join(" ")),
+        Value::Array(list) => format!(
+            "[{}]",
+            list.iter().map(nested_value).collect::<Vec<_>>().join(" ")
+        ),
         Value::Object(fields) => {
-            let fields: Vec<String> =
-                fields.iter().map(|(key, value)| format!("{key}:{}", nested_value(value))).collect();
+            let fields: Vec<String> = fields
+                .iter()
+                .map(|(key, value)| format!("{key}:{}", nested_value(value)))
+                .collect();
             format!("map[{}]", fields.join(" "))
         }
     }
@@ -75,8 +84,15 @@ pub(super) fn printf(format: &str, arguments: &[Cow<'_, Value>]) -> Result<Strin
             text.push('%');
             continue;
         }
-        let argument = arguments.next().ok_or_else(|| format!("missing argument for %{verb}"))?;
-        push_padded(&mut text, &format_verb(verb, argument, layout.precision)?, &layout, argument.is_number());
+        let argument = arguments
+            .next()
+            .ok_or_else(|| format!("missing argument for %{verb}"))?;
+        push_padded(
+            &mut text,
+            &format_verb(verb, argument, layout.precision)?,
+            &layout,
+            argument.is_number(),
+        );
     }
     text.push_str(rest);
     match arguments.next() {
@@ -109,8 +125,14 @@ fn parse_layout(mut text: &str) -> Result<(Layout, &str), String> {
 }
 
 fn digits(text: &str) -> Result<(usize, &str), String> {
-    let end = text.find(|char: char| !char.is_ascii_digit()).unwrap_or(text.len());
-    let number = if end == 0 { Some(0) } else { text[..end].parse().ok() };
+    let end = text
+        .find(|char: char| !char.is_ascii_digit())
+        .unwrap_or(text.len());
+    let number = if end == 0 {
+        Some(0)
+    } else {
+        text[..end].parse().ok()
+    };
     match number.filter(|number| *number <= WIDTH_MAX) {
         Some(number) => Ok((number, &text[end..])),
         None => Err(format!("a width of more than {WIDTH_MAX} is not supported")),
@@ -126,8 +148,14 @@ fn format_verb(verb: char, value: &Value, precision: Option<usize>) -> Result<St
     match verb {
         'v' => Ok(nested_value(value)),
         's' => Ok(cut(nested_value(value))),
-        'q' => value.as_str().map(|text| format!("\"{}\"", text.escape_debug())).ok_or_else(wrong),
-        't' => value.as_bool().map(|truth| truth.to_string()).ok_or_else(wrong),
+        'q' => value
+            .as_str()
+            .map(|text| format!("\"{}\"", text.escape_debug()))
+            .ok_or_else(wrong),
+        't' => value
+            .as_bool()
+            .map(|truth| truth.to_string())
+            .ok_or_else(wrong),
         'd' => value
             .as_i64()
             .map(|number| number.to_string())
@@ -135,9 +163,15 @@ fn format_verb(verb: char, value: &Value, precision: Option<usize>) -> Result<St
             .ok_or_else(wrong),
         'x' => match value {
             Value::String(text) => Ok(hex::encode(text)),
-            _ => value.as_u64().map(|number| format!("{number:x}")).ok_or_else(wrong),
+            _ => value
+                .as_u64()
+                .map(|number| format!("{number:x}"))
+                .ok_or_else(wrong),
         },
-        'f' => value.as_f64().map(|number| format!("{number:.0$}", precision.unwrap_or(6))).ok_or_else(wrong),
+        'f' => value
+            .as_f64()
+            .map(|number| format!("{number:.0$}", precision.unwrap_or(6)))
+            .ok_or_else(wrong),
         _ => Err(format!("the verb %{verb} is not supported")),
     }
 }

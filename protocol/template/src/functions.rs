@@ -8,10 +8,14 @@ use serde_json::Value;
 use crate::{Dialect, Mode, format};
 
 /// Functions of every dialect.
-const COMMON_FUNCTIONS: [&str; 15] =
-    ["and", "eq", "ge", "gt", "index", "join", "le", "len", "lt", "ne", "not", "or", "print", "printf", "println"];
+const COMMON_FUNCTIONS: [&str; 15] = [
+    "and", "eq", "ge", "gt", "index", "join", "le", "len", "lt", "ne", "not", "or", "print",
+    "printf", "println",
+];
 /// Additional functions of Docker's client.
-const CLIENT_FUNCTIONS: [&str; 7] = ["json", "lower", "pad", "split", "title", "truncate", "upper"];
+const CLIENT_FUNCTIONS: [&str; 7] = [
+    "json", "lower", "pad", "split", "title", "truncate", "upper",
+];
 /// Additional functions in the data of secrets and configs.
 const PAYLOAD_FUNCTIONS: [&str; 3] = ["config", "env", "secret"];
 /// Functions of Go that are not supported.
@@ -56,7 +60,11 @@ pub(super) fn type_name(value: &Value) -> &'static str {
 }
 
 /// Calls a function that the dialect has.
-pub(super) fn call<'v>(name: &str, arguments: Vec<Cow<'v, Value>>, mode: Mode<'_>) -> Result<Cow<'v, Value>, String> {
+pub(super) fn call<'v>(
+    name: &str,
+    arguments: Vec<Cow<'v, Value>>,
+    mode: Mode<'_>,
+) -> Result<Cow<'v, Value>, String> {
     let count = arguments.len();
     let wanted = match name {
         "not" | "len" | "json" | "lower" | "upper" | "title" | "secret" | "config" | "env" => 1..=1,
@@ -68,21 +76,38 @@ pub(super) fn call<'v>(name: &str, arguments: Vec<Cow<'v, Value>>, mode: Mode<'_
         _ => 0..=usize::MAX,
     };
     if !wanted.contains(&count) {
-        let least = if wanted.end() == wanted.start() { "" } else { "at least " };
-        return Err(format!("wrong number of args: want {least}{} got {count}", wanted.start()));
+        let least = if wanted.end() == wanted.start() {
+            ""
+        } else {
+            "at least "
+        };
+        return Err(format!(
+            "wrong number of args: want {least}{} got {count}",
+            wanted.start()
+        ));
     }
-    let is_of_text = matches!(name, "json" | "lower" | "upper" | "title" | "join" | "split" | "truncate" | "pad");
+    let is_of_text = matches!(
+        name,
+        "json" | "lower" | "upper" | "title" | "join" | "split" | "truncate" | "pad"
+    );
     let mut arguments = arguments.into_iter();
     let Some(first) = arguments.next() else {
         // Only `print` and `println` can be called without arguments.
-        return Ok(Cow::Owned(Value::from(if name == "println" { "\n" } else { "" })));
+        return Ok(Cow::Owned(Value::from(if name == "println" {
+            "\n"
+        } else {
+            ""
+        })));
     };
     let rest: Vec<Cow<'v, Value>> = arguments.collect();
     match mode {
         Mode::Headings if is_of_text => return Ok(first),
         // Swarm's `join` takes the separator first and then the texts.
         Mode::Expansion(_) if name == "join" => {
-            let texts: Vec<&str> = rest.iter().map(|value| text(value)).collect::<Result<_, _>>()?;
+            let texts: Vec<&str> = rest
+                .iter()
+                .map(|value| text(value))
+                .collect::<Result<_, _>>()?;
             return Ok(Cow::Owned(Value::from(texts.join(text(&first)?))));
         }
         Mode::Expansion(read) if PAYLOAD_FUNCTIONS.contains(&name) => {
@@ -99,7 +124,9 @@ pub(super) fn call<'v>(name: &str, arguments: Vec<Cow<'v, Value>>, mode: Mode<'_
 
 /// Calls a function that returns a new value.
 fn compute(name: &str, first: &Value, rest: &[Cow<'_, Value>]) -> Result<Value, String> {
-    let compared = |wanted: fn(Ordering) -> bool| compare(first, &rest[0]).map(|order| Value::from(wanted(order)));
+    let compared = |wanted: fn(Ordering) -> bool| {
+        compare(first, &rest[0]).map(|order| Value::from(wanted(order)))
+    };
     Ok(match name {
         "not" => Value::from(!is_true(first)),
         "eq" => {
@@ -130,12 +157,21 @@ fn compute(name: &str, first: &Value, rest: &[Cow<'_, Value>]) -> Result<Value, 
 }
 
 fn text(value: &Value) -> Result<&str, String> {
-    value.as_str().ok_or_else(|| format!("expected string; found {}", format::action_output(value)))
+    value
+        .as_str()
+        .ok_or_else(|| format!("expected string; found {}", format::action_output(value)))
 }
 
 fn number(value: &Value) -> Result<usize, String> {
-    let number = value.as_u64().and_then(|number| usize::try_from(number).ok());
-    number.ok_or_else(|| format!("expected a number that is not negative; found {}", format::action_output(value)))
+    let number = value
+        .as_u64()
+        .and_then(|number| usize::try_from(number).ok());
+    number.ok_or_else(|| {
+        format!(
+            "expected a number that is not negative; found {}",
+            format::action_output(value)
+        )
+    })
 }
 
 fn length(value: &Value) -> Result<usize, String> {
@@ -148,7 +184,11 @@ fn length(value: &Value) -> Result<usize, String> {
     }
 }
 
-fn index<'v>(mut value: Cow<'v, Value>, keys: &[Cow<'v, Value>], mode: Mode<'_>) -> Result<Cow<'v, Value>, String> {
+fn index<'v>(
+    mut value: Cow<'v, Value>,
+    keys: &[Cow<'v, Value>],
+    mode: Mode<'_>,
+) -> Result<Cow<'v, Value>, String> {
     for key in keys {
         value = match (value, key.as_ref()) {
             // Indexing a heading returns the heading itself.
@@ -157,9 +197,9 @@ fn index<'v>(mut value: Cow<'v, Value>, keys: &[Cow<'v, Value>], mode: Mode<'_>)
             {
                 value
             }
-            (Cow::Borrowed(Value::Object(fields)), Value::String(key)) => {
-                fields.get(key).map_or_else(|| Cow::Owned(Value::from("")), Cow::Borrowed)
-            }
+            (Cow::Borrowed(Value::Object(fields)), Value::String(key)) => fields
+                .get(key)
+                .map_or_else(|| Cow::Owned(Value::from("")), Cow::Borrowed),
             (Cow::Owned(Value::Object(mut fields)), Value::String(key)) => {
                 Cow::Owned(fields.remove(key).unwrap_or_else(|| Value::from("")))
             }
@@ -171,15 +211,26 @@ fn index<'v>(mut value: Cow<'v, Value>, keys: &[Cow<'v, Value>], mode: Mode<'_>)
             // An absent object reads as an empty text, and so do its labels.
             (value, Value::String(_)) if value.as_str() == Some("") => value,
             (value, _) if value.is_null() => return Err("index of untyped nil".to_owned()),
-            (value, key) => return Err(format!("cannot index {} with {}", type_name(&value), type_name(key))),
+            (value, key) => {
+                return Err(format!(
+                    "cannot index {} with {}",
+                    type_name(&value),
+                    type_name(key)
+                ));
+            }
         };
     }
     Ok(value)
 }
 
 fn element(list: &[Value], key: &Value) -> Result<usize, String> {
-    let at = key.as_i64().ok_or_else(|| format!("cannot index slice/array with type {}", type_name(key)))?;
-    usize::try_from(at).ok().filter(|at| *at < list.len()).ok_or_else(|| format!("index out of range: {at}"))
+    let at = key
+        .as_i64()
+        .ok_or_else(|| format!("cannot index slice/array with type {}", type_name(key)))?;
+    usize::try_from(at)
+        .ok()
+        .filter(|at| *at < list.len())
+        .ok_or_else(|| format!("index out of range: {at}"))
 }
 
 fn equals(one: &Value, other: &Value) -> Result<bool, String> {
@@ -188,7 +239,9 @@ fn equals(one: &Value, other: &Value) -> Result<bool, String> {
         (Value::Array(_) | Value::Object(_), _) | (_, Value::Array(_) | Value::Object(_)) => {
             Err("non-comparable type".to_owned())
         }
-        _ if type_name(one) == type_name(other) || one.is_null() || other.is_null() => Ok(one == other),
+        _ if type_name(one) == type_name(other) || one.is_null() || other.is_null() => {
+            Ok(one == other)
+        }
         _ => Err("incompatible types for comparison".to_owned()),
     }
 }
@@ -211,7 +264,11 @@ fn title(text: &str) -> String {
         .flat_map(|char| {
             let begins = char.is_alphanumeric() && !follows;
             follows = char.is_alphanumeric() || char == '_';
-            if begins { char.to_uppercase().collect::<Vec<_>>() } else { vec![char] }
+            if begins {
+                char.to_uppercase().collect::<Vec<_>>()
+            } else {
+                vec![char]
+            }
         })
         .collect()
 }
@@ -225,7 +282,11 @@ fn pad(text: &str, before: usize, after: usize) -> Result<Value, String> {
     if before.max(after) > PAD_MAX {
         return Err(format!("more than {PAD_MAX} spaces are not supported"));
     }
-    Ok(if text.is_empty() { Value::from("") } else { Value::from(" ".repeat(before) + text + &" ".repeat(after)) })
+    Ok(if text.is_empty() {
+        Value::from("")
+    } else {
+        Value::from(" ".repeat(before) + text + &" ".repeat(after))
+    })
 }
 
 fn split(text: &str, separator: &str) -> Value {
@@ -243,6 +304,9 @@ fn join(list: &Value, separator: &str) -> Result<Value, String> {
         }
         Value::Null => Ok(Value::from("")),
         Value::String(text) if text.is_empty() => Ok(Value::from("")),
-        _ => Err(format!("expected a list of strings; found {}", format::action_output(list))),
+        _ => Err(format!(
+            "expected a list of strings; found {}",
+            format::action_output(list)
+        )),
     }
 }

@@ -45,14 +45,22 @@ pub(super) enum TokenKind {
 
 /// Splits a template into tokens.
 pub(super) fn lex(source: &str) -> Result<Vec<Token>, TemplateError> {
-    let mut lexer = Lexer { source, at: 0, tokens: Vec::new() };
+    let mut lexer = Lexer {
+        source,
+        at: 0,
+        tokens: Vec::new(),
+    };
     let mut trims = false;
     while let Some(found) = lexer.rest().find("{{") {
         let open = lexer.at + found;
         let marker = trim_marker(&source[open + 2..]);
         lexer.text(open, trims, marker > 0);
         lexer.at = open + 2 + marker;
-        trims = if lexer.rest().starts_with("/*") { lexer.comment()? } else { lexer.action(open)? };
+        trims = if lexer.rest().starts_with("/*") {
+            lexer.comment()?
+        } else {
+            lexer.action(open)?
+        };
     }
     lexer.text(source.len(), trims, false);
     Ok(lexer.tokens)
@@ -83,7 +91,11 @@ impl<'a> Lexer<'a> {
     }
 
     fn push(&mut self, kind: TokenKind, bytes: usize) {
-        self.tokens.push(Token { kind, start: self.at, end: self.at + bytes });
+        self.tokens.push(Token {
+            kind,
+            start: self.at,
+            end: self.at + bytes,
+        });
         self.at += bytes;
     }
 
@@ -97,14 +109,21 @@ impl<'a> Lexer<'a> {
             text = text.trim_ascii_end();
         }
         if !text.is_empty() {
-            self.tokens.push(Token { kind: TokenKind::Text(text.to_owned()), start: self.at, end });
+            self.tokens.push(Token {
+                kind: TokenKind::Text(text.to_owned()),
+                start: self.at,
+                end,
+            });
         }
         self.at = end;
     }
 
     /// Skips a comment. Returns true if the text after it has to be trimmed.
     fn comment(&mut self) -> Result<bool, TemplateError> {
-        let end = self.rest().find("*/").ok_or_else(|| self.error("unclosed comment"))?;
+        let end = self
+            .rest()
+            .find("*/")
+            .ok_or_else(|| self.error("unclosed comment"))?;
         self.at += end + 2;
         let after = self.rest().trim_ascii_start();
         let has_blank = after.len() < self.rest().len();
@@ -118,7 +137,11 @@ impl<'a> Lexer<'a> {
 
     /// Reads the tokens of an action. Returns true if the text after it has to be trimmed.
     fn action(&mut self, open: usize) -> Result<bool, TemplateError> {
-        self.tokens.push(Token { kind: TokenKind::Open, start: open, end: self.at });
+        self.tokens.push(Token {
+            kind: TokenKind::Open,
+            start: open,
+            end: self.at,
+        });
         loop {
             let trimmed = self.rest().trim_ascii_start();
             let has_blank = trimmed.len() < self.rest().len();
@@ -149,7 +172,9 @@ impl<'a> Lexer<'a> {
             ':' if rest.starts_with(":=") => self.push(TokenKind::Declare, 2),
             '"' => return self.quoted(),
             '`' => {
-                let end = rest[1..].find('`').ok_or_else(|| self.error("unterminated raw quoted string"))?;
+                let end = rest[1..]
+                    .find('`')
+                    .ok_or_else(|| self.error("unterminated raw quoted string"))?;
                 self.push(TokenKind::Literal(Value::from(&rest[1..=end])), end + 2);
             }
             '\'' => return Err(self.error("character constants are not supported")),
@@ -160,7 +185,10 @@ impl<'a> Lexer<'a> {
             '$' => {
                 let name = word(&rest[1..]);
                 let (path, bytes) = self.path(&rest[1 + name.len()..])?;
-                self.push(TokenKind::Variable(name.to_owned(), path), 1 + name.len() + bytes);
+                self.push(
+                    TokenKind::Variable(name.to_owned(), path),
+                    1 + name.len() + bytes,
+                );
             }
             '0'..='9' | '+' | '-' => return self.number(),
             _ if is_word(first) => {
@@ -184,8 +212,13 @@ impl<'a> Lexer<'a> {
         let mut bytes = 0;
         while let Some(after) = text[bytes..].strip_prefix('.') {
             let name = word(after);
-            if name.starts_with(|first: char| first.is_ascii_digit()) || (name.is_empty() && bytes > 0) {
-                return Err(self.error(format!("bad field name in {:?}", &text[..bytes + 1 + name.len()])));
+            if name.starts_with(|first: char| first.is_ascii_digit())
+                || (name.is_empty() && bytes > 0)
+            {
+                return Err(self.error(format!(
+                    "bad field name in {:?}",
+                    &text[..bytes + 1 + name.len()]
+                )));
             }
             if name.is_empty() {
                 break;
@@ -211,7 +244,9 @@ impl<'a> Lexer<'a> {
                     Some('t') => text.push('\t'),
                     Some('r') => text.push('\r'),
                     Some(same @ ('"' | '\\')) => text.push(same),
-                    Some(other) => return Err(self.error(format!("escape \\{other} is not supported"))),
+                    Some(other) => {
+                        return Err(self.error(format!("escape \\{other} is not supported")));
+                    }
                     None => break,
                 },
                 _ => text.push(char),
@@ -222,10 +257,14 @@ impl<'a> Lexer<'a> {
 
     fn number(&mut self) -> Result<(), TemplateError> {
         let rest = self.rest();
-        let is_part = |char: char| char.is_ascii_alphanumeric() || matches!(char, '.' | '_' | '+' | '-');
+        let is_part =
+            |char: char| char.is_ascii_alphanumeric() || matches!(char, '.' | '_' | '+' | '-');
         let text = &rest[..rest.find(|char| !is_part(char)).unwrap_or(rest.len())];
         // A minus sign before the closing delimiter is a trim marker and not part of the number.
-        let text = text.strip_suffix('-').filter(|number| !number.is_empty()).unwrap_or(text);
+        let text = text
+            .strip_suffix('-')
+            .filter(|number| !number.is_empty())
+            .unwrap_or(text);
         let value = match (text.parse::<i64>(), text.parse::<f64>()) {
             (Ok(integer), _) => Value::from(integer),
             (_, Ok(float)) if float.is_finite() => Value::from(float),

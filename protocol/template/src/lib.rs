@@ -63,9 +63,21 @@ impl Dialect {
     /// waits for the result.
     fn limits(self) -> Limits {
         match self {
-            Self::Client => Limits { source: 64 << 10, steps: 1_000_000, bytes: 16 << 20 },
-            Self::Spec => Limits { source: 64 << 10, steps: 500, bytes: 64 << 10 },
-            Self::Payload => Limits { source: PAYLOAD_BYTES_MAX, steps: 100_000, bytes: 1 << 20 },
+            Self::Client => Limits {
+                source: 64 << 10,
+                steps: 1_000_000,
+                bytes: 16 << 20,
+            },
+            Self::Spec => Limits {
+                source: 64 << 10,
+                steps: 500,
+                bytes: 64 << 10,
+            },
+            Self::Payload => Limits {
+                source: PAYLOAD_BYTES_MAX,
+                steps: 100_000,
+                bytes: 1 << 20,
+            },
         }
     }
 }
@@ -80,12 +92,18 @@ pub struct TemplateError {
 
 impl TemplateError {
     fn parse(source: &str, at: usize, reason: impl std::fmt::Display) -> Self {
-        Self { text: format!(":{}: {reason}", line_of(source, at).0), is_unknown_field: false }
+        Self {
+            text: format!(":{}: {reason}", line_of(source, at).0),
+            is_unknown_field: false,
+        }
     }
 
     /// Prepends the template's name to the error text.
     fn named(self, dialect: Dialect) -> Self {
-        Self { text: format!("{}{}", dialect.name(), self.text), ..self }
+        Self {
+            text: format!("{}{}", dialect.name(), self.text),
+            ..self
+        }
     }
 
     /// Returns true if the template names a field that does not exist.
@@ -136,7 +154,11 @@ impl Template {
             return Err(TemplateError::parse(source, 0, reason).named(dialect));
         }
         let nodes = lexer::lex(source).and_then(|tokens| parser::parse(dialect, source, tokens));
-        Ok(Self { dialect, source: source.to_owned(), nodes: nodes.map_err(|error| error.named(dialect))? })
+        Ok(Self {
+            dialect,
+            source: source.to_owned(),
+            nodes: nodes.map_err(|error| error.named(dialect))?,
+        })
     }
 
     /// Returns the output of the template for `data`.
@@ -159,7 +181,10 @@ impl Template {
 fn line_of(source: &str, at: usize) -> (usize, usize) {
     let before = source.as_bytes().get(..at).unwrap_or(source.as_bytes());
     let line = 1 + before.iter().filter(|&&byte| byte == b'\n').count();
-    let start = before.iter().rposition(|&byte| byte == b'\n').map_or(0, |newline| newline + 1);
+    let start = before
+        .iter()
+        .rposition(|&byte| byte == b'\n')
+        .map_or(0, |newline| newline + 1);
     (line, before.len() - start)
 }
 

@@ -10,8 +10,20 @@ use crate::{DEPTH_MAX, Dialect, TemplateError};
 const KEYWORDS_UNSUPPORTED: [&str; 5] = ["block", "break", "continue", "define", "template"];
 
 /// Parses the tokens of a whole template.
-pub(super) fn parse(dialect: Dialect, source: &str, tokens: Vec<Token>) -> Result<Vec<Node>, TemplateError> {
-    let mut parser = Parser { dialect, source, tokens, index: 0, at: 0, depth: 0, variables: Vec::new() };
+pub(super) fn parse(
+    dialect: Dialect,
+    source: &str,
+    tokens: Vec<Token>,
+) -> Result<Vec<Node>, TemplateError> {
+    let mut parser = Parser {
+        dialect,
+        source,
+        tokens,
+        index: 0,
+        at: 0,
+        depth: 0,
+        variables: Vec::new(),
+    };
     let (nodes, stop) = parser.list()?;
     match stop {
         Terminator::End => Err(parser.error("unexpected {{end}}")),
@@ -103,7 +115,10 @@ impl Parser<'_> {
                 return Ok((nodes, Terminator::End));
             } else if word == "else" {
                 self.next();
-                let Some(kind) = self.next_word().and_then(|word| BranchKind::from_keyword(&word)) else {
+                let Some(kind) = self
+                    .next_word()
+                    .and_then(|word| BranchKind::from_keyword(&word))
+                else {
                     self.close("else")?;
                     return Ok((nodes, Terminator::Else));
                 };
@@ -121,7 +136,10 @@ impl Parser<'_> {
     fn close(&mut self, context: &str) -> Result<(), TemplateError> {
         match self.next() {
             Some(token) if token.kind == TokenKind::Close => Ok(()),
-            Some(token) => Err(self.error(format!("unexpected {:?} in {context}", self.text_of(&token)))),
+            Some(token) => Err(self.error(format!(
+                "unexpected {:?} in {context}",
+                self.text_of(&token)
+            ))),
             None => Err(self.error("unclosed action")),
         }
     }
@@ -147,7 +165,9 @@ impl Parser<'_> {
         let (body, stop) = self.list()?;
         let otherwise = match stop {
             Terminator::End => Vec::new(),
-            Terminator::ElseBranch(BranchKind::Range) => return Err(self.error("unexpected \"range\" in else")),
+            Terminator::ElseBranch(BranchKind::Range) => {
+                return Err(self.error("unexpected \"range\" in else"));
+            }
             Terminator::ElseBranch(kind) => vec![self.branch(kind)?],
             Terminator::Else => match self.list()? {
                 (nodes, Terminator::End) => nodes,
@@ -160,7 +180,12 @@ impl Parser<'_> {
         };
         self.variables.truncate(outer);
         self.depth -= 1;
-        Ok(Node::Branch { kind, pipeline, body, otherwise })
+        Ok(Node::Branch {
+            kind,
+            pipeline,
+            body,
+            otherwise,
+        })
     }
 
     fn pipeline(&mut self, context: &str) -> Result<Pipeline, TemplateError> {
@@ -174,7 +199,10 @@ impl Parser<'_> {
                 let text = &self.source[first.start..first.end];
                 return Err(self.error(format!("non executable command in pipeline: {text}")));
             }
-            let mut command = Command { first, arguments: Vec::new() };
+            let mut command = Command {
+                first,
+                arguments: Vec::new(),
+            };
             while let Some(argument) = self.operand()? {
                 command.arguments.push(argument);
             }
@@ -186,16 +214,24 @@ impl Parser<'_> {
         if !assigns {
             self.variables.extend(variables.iter().cloned());
         }
-        Ok(Pipeline { variables, assigns, commands })
+        Ok(Pipeline {
+            variables,
+            assigns,
+            commands,
+        })
     }
 
     /// Parses `$a :=`, `$a, $b :=` or `$a =`; returns no names if there is none of them.
     fn declaration(&mut self, context: &str) -> Result<(Vec<String>, bool), TemplateError> {
         let variable = |ahead| match self.peek(ahead) {
-            Some(TokenKind::Variable(name, path)) if path.is_empty() && !name.is_empty() => Some(name.clone()),
+            Some(TokenKind::Variable(name, path)) if path.is_empty() && !name.is_empty() => {
+                Some(name.clone())
+            }
             _ => None,
         };
-        let Some(first) = variable(0) else { return Ok((Vec::new(), false)) };
+        let Some(first) = variable(0) else {
+            return Ok((Vec::new(), false));
+        };
         let mut names = vec![first];
         if self.peek(1) == Some(&TokenKind::Comma) {
             let Some(second) = variable(2).filter(|_| context == "range") else {
@@ -211,7 +247,10 @@ impl Parser<'_> {
         for _ in 0..names.len() * 2 {
             self.next();
         }
-        if let Some(name) = names.iter().find(|name| assigns && !self.variables.contains(name)) {
+        if let Some(name) = names
+            .iter()
+            .find(|name| assigns && !self.variables.contains(name))
+        {
             return Err(self.error(format!("undefined variable \"${name}\"")));
         }
         Ok((names, assigns))
@@ -219,10 +258,15 @@ impl Parser<'_> {
 
     fn operand(&mut self) -> Result<Option<Operand>, TemplateError> {
         use TokenKind::{Field, LeftParen, Literal, Variable, Word};
-        if !matches!(self.peek(0), Some(Field(_) | Variable(..) | Word(_) | Literal(_) | LeftParen)) {
+        if !matches!(
+            self.peek(0),
+            Some(Field(_) | Variable(..) | Word(_) | Literal(_) | LeftParen)
+        ) {
             return Ok(None);
         }
-        let Some(token) = self.next() else { return Ok(None) };
+        let Some(token) = self.next() else {
+            return Ok(None);
+        };
         let start = token.start;
         let kind = match token.kind {
             TokenKind::Field(path) => OperandKind::Field(path),
@@ -236,11 +280,19 @@ impl Parser<'_> {
             TokenKind::Word(name) if UNSUPPORTED.contains(&name.as_str()) => {
                 return Err(self.error(format!("function {name:?} is not supported")));
             }
-            TokenKind::Word(name) if has_function(self.dialect, &name) => OperandKind::Function(name),
-            TokenKind::Word(name) => return Err(self.error(format!("function {name:?} not defined"))),
+            TokenKind::Word(name) if has_function(self.dialect, &name) => {
+                OperandKind::Function(name)
+            }
+            TokenKind::Word(name) => {
+                return Err(self.error(format!("function {name:?} not defined")));
+            }
             _ => self.nested()?,
         };
-        Ok(Some(Operand { kind, start, end: self.at }))
+        Ok(Some(Operand {
+            kind,
+            start,
+            end: self.at,
+        }))
     }
 
     /// Parses a pipeline in parentheses, after the opening one, and the path that follows.
@@ -252,7 +304,11 @@ impl Parser<'_> {
         }
         self.depth -= 1;
         let mut path = Vec::new();
-        if let Some(Token { kind: TokenKind::Field(names), start, .. }) = self.tokens.get(self.index)
+        if let Some(Token {
+            kind: TokenKind::Field(names),
+            start,
+            ..
+        }) = self.tokens.get(self.index)
             && *start == self.at
         {
             path.clone_from(names);

@@ -10,7 +10,12 @@ pub(super) enum Node {
     /// An action whose value is written, unless it sets variables.
     Output(Pipeline),
     /// `if`, `with` or `range`.
-    Branch { kind: BranchKind, pipeline: Pipeline, body: Vec<Node>, otherwise: Vec<Node> },
+    Branch {
+        kind: BranchKind,
+        pipeline: Pipeline,
+        body: Vec<Node>,
+        otherwise: Vec<Node>,
+    },
 }
 
 /// The kind of a block, which decides how its pipeline's value is used.

@@ -22,9 +22,18 @@ fn settle(sim: &mut Sim, what: &str) {
     let began = sim.now().time;
     let wanted = BTreeMap::from([(ServiceId(7), 6)]);
     assert!(
-        sim.run_until(Duration::from_secs(60), |sim| sim.unsettled(&wanted).is_none()),
+        sim.run_until(Duration::from_secs(60), |sim| sim
+            .unsettled(&wanted)
+            .is_none()),
         "the cluster did not settle"
     );
-    let tasks: Vec<usize> = sim.hosts().iter().map(|host| host.running().count()).collect();
-    println!("{what}; {:?} later the nodes run {tasks:?} tasks", sim.now().time.since(began));
+    let tasks: Vec<usize> = sim
+        .hosts()
+        .iter()
+        .map(|host| host.running().count())
+        .collect();
+    println!(
+        "{what}; {:?} later the nodes run {tasks:?} tasks",
+        sim.now().time.since(began)
+    );
 }

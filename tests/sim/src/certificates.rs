@@ -39,22 +39,40 @@ impl Credentials {
     /// Returns those of a node that joins at `now`.
     pub(super) fn first(now: WallTime) -> Self {
         let expires = after(now, CERTIFICATE_DEFAULT);
-        let renewal = Renewal::new(Validity { expires, lifetime: CERTIFICATE_DEFAULT }, 0, Now::default());
-        Self { root: FIRST_ROOT.to_owned(), expires, renewal, trust: Trust::default() }
+        let renewal = Renewal::new(
+            Validity {
+                expires,
+                lifetime: CERTIFICATE_DEFAULT,
+            },
+            0,
+            Now::default(),
+        );
+        Self {
+            root: FIRST_ROOT.to_owned(),
+            expires,
+            renewal,
+            trust: Trust::default(),
+        }
     }
 
     /// Begins again with what is on disk.
     pub(super) fn restart(&mut self, seed: u64, now: Now) {
-        let valid = Validity { expires: self.expires, lifetime: CERTIFICATE_DEFAULT };
+        let valid = Validity {
+            expires: self.expires,
+            lifetime: CERTIFICATE_DEFAULT,
+        };
         (self.renewal, self.trust) = (Renewal::new(valid, seed, now), Trust::default());
     }
 
     /// Returns the newest root that the machine knows.
     fn newest_root(&self) -> &str {
-        let known =
-            std::iter::once(&self.trust.root_pem).chain(&self.trust.former_roots).filter(|root| !root.is_empty());
+        let known = std::iter::once(&self.trust.root_pem)
+            .chain(&self.trust.former_roots)
+            .filter(|root| !root.is_empty());
         let newest = known.max_by_key(|root| generation(root));
-        newest.filter(|root| generation(root) >= generation(&self.root)).unwrap_or(&self.root)
+        newest
+            .filter(|root| generation(root) >= generation(&self.root))
+            .unwrap_or(&self.root)
     }
 
     fn signer(&self, root: &str) -> Signer {
@@ -73,11 +91,17 @@ pub(super) fn root_name(key_generation: u64, maker: NodeId, at: Time) -> String 
 }
 
 fn after(now: WallTime, lifetime: Duration) -> WallTime {
-    WallTime(now.0.saturating_add(u64::try_from(lifetime.as_nanos()).unwrap_or(u64::MAX)))
+    WallTime(
+        now.0
+            .saturating_add(u64::try_from(lifetime.as_nanos()).unwrap_or(u64::MAX)),
+    )
 }
 
 fn generation(root: &str) -> u64 {
-    root.split(' ').next().and_then(|number| number.parse().ok()).unwrap_or_default()
+    root.split(' ')
+        .next()
+        .and_then(|number| number.parse().ok())
+        .unwrap_or_default()
 }
 
 impl Sim {
@@ -89,8 +113,14 @@ impl Sim {
             let life = self.hosts[index].life;
             self.queue(after, index, MemberEvent::Renewed { life, source });
         }
-        let is_due = |((a, b), at): (&(usize, usize), &Time)| [*a, *b].contains(&index) && *at <= self.now;
-        let due: Vec<_> = self.refused.iter().filter(|refused| is_due(*refused)).map(|(pair, _)| *pair).collect();
+        let is_due =
+            |((a, b), at): (&(usize, usize), &Time)| [*a, *b].contains(&index) && *at <= self.now;
+        let due: Vec<_> = self
+            .refused
+            .iter()
+            .filter(|refused| is_due(*refused))
+            .map(|(pair, _)| *pair)
+            .collect();
         for (a, b) in due {
             self.refused.remove(&(a, b));
             let is_up = |at: usize| self.hosts[at].is_running();
@@ -107,8 +137,11 @@ impl Sim {
         let control = self.hosts[index].control()?;
         let roles = control.roles();
         let cluster = control.store().cluster();
-        let lifetime = cluster.map_or(CERTIFICATE_DEFAULT, |cluster| cluster.settings.certificate());
-        let signs = roles.wanted() == self.hosts[index].granted.role && cluster.is_some_and(|it| self.opens(index, it));
+        let lifetime = cluster.map_or(CERTIFICATE_DEFAULT, |cluster| {
+            cluster.settings.certificate()
+        });
+        let signs = roles.wanted() == self.hosts[index].granted.role
+            && cluster.is_some_and(|it| self.opens(index, it));
         let is_outdated = roles.is_outdated();
         let managers: BTreeSet<NodeId> = control.nodes().managers().collect();
         let renewal = &mut self.hosts[index].credentials.renewal;
@@ -124,7 +157,11 @@ impl Sim {
             return self.hosts[index].credentials.renewal.failed(now.time);
         };
         let host = &mut self.hosts[index];
-        (host.granted, host.credentials.root, host.credentials.expires) = (granted, root, expires);
+        (
+            host.granted,
+            host.credentials.root,
+            host.credentials.expires,
+        ) = (granted, root, expires);
         host.credentials.renewal.renewed(expires, now);
         if granted.role == Role::Manager {
             host.keys.insert(granted.key_generation);
@@ -133,26 +170,46 @@ impl Sim {
         self.queue(
             Duration::ZERO,
             index,
-            MemberEvent::Event { life, event: Box::new(Event::CertificateChanged(granted)) },
+            MemberEvent::Event {
+                life,
+                event: Box::new(Event::CertificateChanged(granted)),
+            },
         );
         for peer in 0..self.hosts.len() {
-            if peer != index && self.hosts[peer].is_running() && self.linked(index, peer) && self.is_connected(peer, id)
+            if peer != index
+                && self.hosts[peer].is_running()
+                && self.linked(index, peer)
+                && self.is_connected(peer, id)
             {
                 let life = self.hosts[peer].life;
-                let shown = Box::new(Event::PeerUp { node: id, granted: self.shown(peer, index) });
-                self.queue(Duration::from_millis(5), peer, MemberEvent::Event { life, event: shown });
+                let shown = Box::new(Event::PeerUp {
+                    node: id,
+                    granted: self.shown(peer, index),
+                });
+                self.queue(
+                    Duration::from_millis(5),
+                    peer,
+                    MemberEvent::Event { life, event: shown },
+                );
             }
         }
     }
 
     /// Returns the certificate that a node gets from a source, if it is of any use.
-    fn issued(&self, index: usize, source: Source, now: WallTime) -> Option<(RoleGrant, String, WallTime)> {
+    fn issued(
+        &self,
+        index: usize,
+        source: Source,
+        now: WallTime,
+    ) -> Option<(RoleGrant, String, WallTime)> {
         let host = &self.hosts[index];
         let by = match source {
             Source::Local => index,
             Source::Manager(manager) => self.hosts.iter().position(|host| host.id == manager)?,
         };
-        if by != index && (self.hosts[by].paused || !self.linked(index, by) || !self.linked(by, index)) {
+        if by != index
+            && (self.hosts[by].paused || !self.linked(index, by) || !self.linked(by, index))
+        {
             return None;
         }
         let control = host.control()?;
@@ -161,27 +218,48 @@ impl Sim {
         let record = store.node(host.id)?;
         let spec = store.node_spec(host.id)?;
         let may = spec.role == Role::Worker || by == index || keys::may_have_key(store, host.id);
-        let granted = RoleGrant { role: spec.role, index: record.index, key_generation: cluster.key_generation };
+        let granted = RoleGrant {
+            role: spec.role,
+            index: record.index,
+            key_generation: cluster.key_generation,
+        };
         let clock = self.hosts[by].clock(self.now()).wall;
         let expires = after(clock, cluster.settings.certificate());
-        let wanted = control.store().cluster().map_or(host.credentials.root.as_str(), |cluster| &cluster.root_pem);
+        let wanted = control
+            .store()
+            .cluster()
+            .map_or(host.credentials.root.as_str(), |cluster| &cluster.root_pem);
         let is_wanted = control.roles().wanted() == granted.role && cluster.root_pem == wanted;
         let is_useful = may_replace(expires, host.credentials.expires, now);
-        (may && self.opens(by, cluster) && is_wanted && is_useful).then(|| (granted, cluster.root_pem.clone(), expires))
+        (may && self.opens(by, cluster) && is_wanted && is_useful)
+            .then(|| (granted, cluster.root_pem.clone(), expires))
     }
 
     /// Returns whether a node can decrypt what is encrypted with the cluster's key generation.
     pub(super) fn opens(&self, index: usize, cluster: &ClusterObject) -> bool {
         let host = &self.hosts[index];
-        host.keys.contains(&cluster.key_generation) || cluster.keys.get(&host.id).is_some_and(|key| !key.is_empty())
+        host.keys.contains(&cluster.key_generation)
+            || cluster
+                .keys
+                .get(&host.id)
+                .is_some_and(|key| !key.is_empty())
     }
 
     /// Returns what the certificate of a node proves to another one. Of a root that is not known, that is no key
     /// generation.
     pub(super) fn shown(&self, to: usize, by: usize) -> RoleGrant {
         let granted = self.hosts[by].granted;
-        let signer = self.hosts[to].credentials.signer(&self.hosts[by].credentials.root);
-        if signer == Signer::Unknown { RoleGrant { key_generation: 0, ..granted } } else { granted }
+        let signer = self.hosts[to]
+            .credentials
+            .signer(&self.hosts[by].credentials.root);
+        if signer == Signer::Unknown {
+            RoleGrant {
+                key_generation: 0,
+                ..granted
+            }
+        } else {
+            granted
+        }
     }
 
     /// Returns whether two nodes admit each other. Otherwise they try again in a second.
@@ -197,7 +275,8 @@ impl Sim {
         let is_admitted = admits(a, b) && admits(b, a);
         if !is_admitted {
             self.counts.strangers += 1;
-            self.refused.insert((a.min(b), a.max(b)), self.now + DIAL_AGAIN_AFTER);
+            self.refused
+                .insert((a.min(b), a.max(b)), self.now + DIAL_AGAIN_AFTER);
             self.notify_if_removed(a, b);
             self.notify_if_removed(b, a);
         }
@@ -208,11 +287,17 @@ impl Sim {
     fn notify_if_removed(&mut self, by: usize, other: usize) {
         let manager = &self.hosts[by];
         let node = &self.hosts[other];
-        let is_removed = manager.control().is_some_and(|control| control.store().is_banned(node.id));
+        let is_removed = manager
+            .control()
+            .is_some_and(|control| control.store().is_banned(node.id));
         if is_removed && manager.granted.role == Role::Manager {
             let life = node.life;
             let event = Box::new(Event::Banned);
-            self.queue(Duration::from_millis(5), other, MemberEvent::Event { life, event });
+            self.queue(
+                Duration::from_millis(5),
+                other,
+                MemberEvent::Event { life, event },
+            );
         }
     }
 
@@ -233,6 +318,8 @@ impl Sim {
     }
 
     fn is_connected(&self, index: usize, node: NodeId) -> bool {
-        self.hosts[index].control().is_some_and(|control| control.nodes().connected().contains_key(&node))
+        self.hosts[index]
+            .control()
+            .is_some_and(|control| control.nodes().connected().contains_key(&node))
     }
 }

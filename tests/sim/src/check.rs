@@ -37,8 +37,13 @@ impl History {
     /// Checks the daemons after an event at one of them: at most one uses a lease, and epochs never decrease.
     pub(super) fn observe(&mut self, hosts: &[Host], at: usize, moment: Now, seed: u64) {
         let now = moment.time;
-        if hosts[at].control().is_some_and(|control| control.unsettled_events() > 0) {
-            self.violation(format!("decisions do not settle at {now:?}; replay: SHOAL_SEED={seed}"));
+        if hosts[at]
+            .control()
+            .is_some_and(|control| control.unsettled_events() > 0)
+        {
+            self.violation(format!(
+                "decisions do not settle at {now:?}; replay: SHOAL_SEED={seed}"
+            ));
         }
         // A daemon begins to use a lease only with an event of its own.
         if LeaseId::all().all(|lease| hosts[at].uses(lease, moment).is_none()) {
@@ -48,26 +53,40 @@ impl History {
         self.holders.insert(at);
         // Leases belong to a lineage, so two lineages may use the same lease at once.
         let mut users: BTreeMap<(u64, LeaseId), Vec<(u64, NodeId)>> = BTreeMap::new();
-        for (control, host) in self.holders.iter().filter_map(|at| Some((hosts[*at].control()?, &hosts[*at]))) {
+        for (control, host) in self
+            .holders
+            .iter()
+            .filter_map(|at| Some((hosts[*at].control()?, &hosts[*at])))
+        {
             for lease in LeaseId::all() {
                 if let Some(epoch) = host.uses(lease, moment) {
-                    users.entry((control.store().lineage_id(), lease)).or_default().push((epoch, host.id));
+                    users
+                        .entry((control.store().lineage_id(), lease))
+                        .or_default()
+                        .push((epoch, host.id));
                 }
             }
         }
         for ((lineage, lease), users) in users {
             if users.len() > 1 {
-                self.violation(format!("two nodes use lease {lease} at {now:?}: {users:?}; replay: SHOAL_SEED={seed}"));
+                self.violation(format!(
+                    "two nodes use lease {lease} at {now:?}: {users:?}; replay: SHOAL_SEED={seed}"
+                ));
             }
             for (epoch, node) in users {
-                let (last, holder) = self.epochs.get(&(lineage, lease)).copied().unwrap_or_default();
+                let (last, holder) = self
+                    .epochs
+                    .get(&(lineage, lease))
+                    .copied()
+                    .unwrap_or_default();
                 if epoch < last || (epoch == last && holder != node && last > 0) {
                     self.violation(format!(
                         "lease {lease} is used under epoch {epoch} by {node} after {last} by {holder}; replay: \
                          SHOAL_SEED={seed}"
                     ));
                 }
-                self.epochs.insert((lineage, lease), (epoch.max(last), node));
+                self.epochs
+                    .insert((lineage, lease), (epoch.max(last), node));
             }
         }
     }
@@ -83,14 +102,24 @@ impl History {
 
     /// Returns the nodes that any node has considered lost.
     pub(super) fn ever_lost(&self) -> impl Iterator<Item = NodeId> {
-        let lost: BTreeSet<NodeId> =
-            self.lost.iter().map(|(node, _)| node).chain(self.lost_until.keys()).copied().collect();
+        let lost: BTreeSet<NodeId> = self
+            .lost
+            .iter()
+            .map(|(node, _)| node)
+            .chain(self.lost_until.keys())
+            .copied()
+            .collect();
         lost.into_iter()
     }
 
     /// Discards the health that a crashed node had assigned to others.
     pub(super) fn forget_judge(&mut self, judge: NodeId, now: Time) {
-        let judged: Vec<NodeId> = self.lost.iter().filter(|(_, by)| *by == judge).map(|(node, _)| *node).collect();
+        let judged: Vec<NodeId> = self
+            .lost
+            .iter()
+            .filter(|(_, by)| *by == judge)
+            .map(|(node, _)| *node)
+            .collect();
         for node in judged {
             self.judged(judge, node, Health::Unknown, now);
         }
@@ -98,13 +127,32 @@ impl History {
 
     /// Checks a container that was just started. No other task may have its address. No other task of its slot may run,
     /// unless the service starts new tasks first or a node was lost.
-    pub(super) fn started(&mut self, hosts: &[Host], at: usize, task: TaskId, now: Time, seed: u64) {
-        let Some((_, slot)) = hosts[at].running_slots().find(|(running, _)| *running == task) else { return };
-        let Some(store) = hosts[at].control().map(Control::store) else { return };
-        for (_, place) in hosts[at].addresses().filter(|(running, _)| *running == task) {
+    pub(super) fn started(
+        &mut self,
+        hosts: &[Host],
+        at: usize,
+        task: TaskId,
+        now: Time,
+        seed: u64,
+    ) {
+        let Some((_, slot)) = hosts[at]
+            .running_slots()
+            .find(|(running, _)| *running == task)
+        else {
+            return;
+        };
+        let Some(store) = hosts[at].control().map(Control::store) else {
+            return;
+        };
+        for (_, place) in hosts[at]
+            .addresses()
+            .filter(|(running, _)| *running == task)
+        {
             let others = hosts.iter().filter(|host| !store.is_banned(host.id));
-            let others = others.flat_map(|host| host.addresses().map(move |found| (host.id, found)));
-            let is_same = |(_, (other, theirs)): &(NodeId, (TaskId, _))| *other != task && *theirs == place;
+            let others =
+                others.flat_map(|host| host.addresses().map(move |found| (host.id, found)));
+            let is_same =
+                |(_, (other, theirs)): &(NodeId, (TaskId, _))| *other != task && *theirs == place;
             for (node, (other, _)) in others.filter(is_same) {
                 let address = place.1;
                 let here = hosts[at].id;
@@ -113,25 +161,44 @@ impl History {
                 ));
             }
         }
-        if store.service_spec(slot.0).is_some_and(|spec| spec.update_policy().order == UpdateOrder::StartFirst) {
+        if store
+            .service_spec(slot.0)
+            .is_some_and(|spec| spec.update_policy().order == UpdateOrder::StartFirst)
+        {
             return;
         }
-        let planned = store.slots_on(hosts[at].id).find(|(_, _, planned)| planned.id == task);
+        let planned = store
+            .slots_on(hosts[at].id)
+            .find(|(_, _, planned)| planned.id == task);
         let planned = planned.map_or(now, |(_, _, task)| super::time_of(task.created));
-        let epoch = store.stamp(&Key::Slot(slot.0, slot.1)).map_or(0, |stamp| stamp.epoch);
+        let epoch = store
+            .stamp(&Key::Slot(slot.0, slot.1))
+            .map_or(0, |stamp| stamp.epoch);
         self.planned.insert(task, (planned, epoch));
         for host in hosts {
-            let Some((other, _)) = host.running_slots().find(|(other, of)| *other != task && *of == slot) else {
+            let Some((other, _)) = host
+                .running_slots()
+                .find(|(other, of)| *other != task && *of == slot)
+            else {
                 continue;
             };
             let (before, under) = self.planned.get(&other).copied().unwrap_or_default();
-            let (early, late) = if before <= planned { (host.id, planned) } else { (hosts[at].id, before) };
+            let (early, late) = if before <= planned {
+                (host.id, planned)
+            } else {
+                (hosts[at].id, before)
+            };
             // A living node that was removed by force counts as lost as well.
-            let is_lost = self.lost.iter().any(|(node, _)| *node == early) || store.is_banned(early);
-            let was_lost = self.lost_until.get(&early).is_some_and(|until| *until >= late);
+            let is_lost =
+                self.lost.iter().any(|(node, _)| *node == early) || store.is_banned(early);
+            let was_lost = self
+                .lost_until
+                .get(&early)
+                .is_some_and(|until| *until >= late);
             // The write of the slot may have been lost together with the last holder.
-            let names_other =
-                store.slot(slot.0, slot.1).is_some_and(|slot| slot.tasks.iter().any(|task| task.id == other));
+            let names_other = store
+                .slot(slot.0, slot.1)
+                .is_some_and(|slot| slot.tasks.iter().any(|task| task.id == other));
             if !is_lost && !was_lost && (names_other || under >= epoch) {
                 self.violation(format!(
                     "{} {} runs twice at {now:?}: {other} on {} since {before:?} and {task} on {} since {planned:?}; replay: \
@@ -163,51 +230,85 @@ impl Sim {
 
     /// Returns the number of completed slots of a job, according to the first running node.
     pub fn completions(&self, job: ServiceId) -> u64 {
-        let Some(control) = self.hosts().iter().find_map(Host::control) else { return 0 };
-        let Some(index) = control.store().service(job).map(|object| object.index) else { return 0 };
+        let Some(control) = self.hosts().iter().find_map(Host::control) else {
+            return 0;
+        };
+        let Some(index) = control.store().service(job).map(|object| object.index) else {
+            return 0;
+        };
         let is_done = |slot: &Slot| slot.tasks.iter().any(|task| is_complete(task, None, index));
-        control.store().slots(job).filter(|(_, slot)| is_done(slot)).count() as u64
+        control
+            .store()
+            .slots(job)
+            .filter(|(_, slot)| is_done(slot))
+            .count() as u64
     }
 
     /// Returns why the cluster is not in its desired state, or `None` if it is. In the desired state every running node
     /// has the same replicated state, every wanted service has exactly its tasks, running and healthy, and no other
     /// container runs.
     pub fn unsettled(&self, wanted: &BTreeMap<ServiceId, u64>) -> Option<String> {
-        let running: Vec<&Host> = self.hosts().iter().filter(|host| host.is_running()).collect();
-        let digests: BTreeSet<u128> =
-            running.iter().filter_map(|host| host.control()).map(|control| control.store().digest()).collect();
+        let running: Vec<&Host> = self
+            .hosts()
+            .iter()
+            .filter(|host| host.is_running())
+            .collect();
+        let digests: BTreeSet<u128> = running
+            .iter()
+            .filter_map(|host| host.control())
+            .map(|control| control.store().digest())
+            .collect();
         if digests.len() != 1 {
             let differ = differing(&running);
-            return Some(format!("{} different states on {} nodes: {differ}", digests.len(), running.len()));
+            return Some(format!(
+                "{} different states on {} nodes: {differ}",
+                digests.len(),
+                running.len()
+            ));
         }
         let control = running.first()?.control()?;
         if let Some(unsettled) = unsettled_keys(control, &running, self.hosts()) {
             return Some(unsettled);
         }
         let mut expected: BTreeMap<TaskId, NodeId> = BTreeMap::new();
-        let services: BTreeSet<ServiceId> = control.store().services().map(|(id, _, _)| id).collect();
+        let services: BTreeSet<ServiceId> =
+            control.store().services().map(|(id, _, _)| id).collect();
         if services != wanted.keys().copied().collect() {
-            return Some(format!("services are {services:?}, wanted are {:?}", wanted.keys()));
+            return Some(format!(
+                "services are {services:?}, wanted are {:?}",
+                wanted.keys()
+            ));
         }
         for (&service, &replicas) in wanted {
-            let is_job = control.store().service_spec(service).is_some_and(|spec| spec.mode.is_job());
+            let is_job = control
+                .store()
+                .service_spec(service)
+                .is_some_and(|spec| spec.mode.is_job());
             if is_job {
                 let done = self.completions(service);
                 if done != replicas {
-                    return Some(format!("job {service} has {done} completions, wanted are {replicas}"));
+                    return Some(format!(
+                        "job {service} has {done} completions, wanted are {replicas}"
+                    ));
                 }
             }
             let mut count = 0;
             for (name, slot) in control.store().slots(service) {
-                let current: Vec<_> = slot.current().filter(|task| task.desired == TaskState::Running).collect();
+                let current: Vec<_> = slot
+                    .current()
+                    .filter(|task| task.desired == TaskState::Running)
+                    .collect();
                 match current[..] {
                     [] => {}
                     [task] => {
                         count += 1;
-                        let Some(node) = task.node else { return Some(format!("{service} {name} has no node")) };
+                        let Some(node) = task.node else {
+                            return Some(format!("{service} {name} has no node"));
+                        };
                         let report = control.store().report(node, task.id);
-                        if !report.is_some_and(|report| report.state == TaskState::Running && report.address.is_some())
-                        {
+                        if !report.is_some_and(|report| {
+                            report.state == TaskState::Running && report.address.is_some()
+                        }) {
                             return Some(format!("{service} {name} is reported as {report:?}"));
                         }
                         expected.insert(task.id, node);
@@ -216,29 +317,61 @@ impl Sim {
                 }
             }
             if count != if is_job { 0 } else { replicas } {
-                return Some(format!("{service} has {count} slots filled, wanted are {replicas}"));
+                return Some(format!(
+                    "{service} has {count} slots filled, wanted are {replicas}"
+                ));
             }
         }
-        let actual: BTreeMap<TaskId, NodeId> =
-            self.hosts().iter().flat_map(|host| host.running().map(|task| (task, host.id))).collect();
-        let extra: Vec<_> = actual.iter().filter(|(task, node)| expected.get(task) != Some(node)).collect();
-        let missing: Vec<_> = expected.iter().filter(|(task, node)| actual.get(task) != Some(node)).collect();
-        (actual != expected).then(|| format!("not wanted but running: {extra:?}; wanted but not running: {missing:?}"))
+        let actual: BTreeMap<TaskId, NodeId> = self
+            .hosts()
+            .iter()
+            .flat_map(|host| host.running().map(|task| (task, host.id)))
+            .collect();
+        let extra: Vec<_> = actual
+            .iter()
+            .filter(|(task, node)| expected.get(task) != Some(node))
+            .collect();
+        let missing: Vec<_> = expected
+            .iter()
+            .filter(|(task, node)| actual.get(task) != Some(node))
+            .collect();
+        (actual != expected).then(|| {
+            format!("not wanted but running: {extra:?}; wanted but not running: {missing:?}")
+        })
     }
 }
 
 /// Returns up to three keys for which nodes have different records, with the nodes that have each version.
 fn differing(running: &[&Host]) -> String {
     let mut held: BTreeMap<Key, BTreeMap<String, Vec<usize>>> = BTreeMap::new();
-    for (at, store) in running.iter().enumerate().filter_map(|(at, host)| Some((at, host.control()?.store()))) {
+    for (at, store) in running
+        .iter()
+        .enumerate()
+        .filter_map(|(at, host)| Some((at, host.control()?.store())))
+    {
         for &key in store.keys() {
-            let stamp = store.stamp(&key).map(|stamp| stamp.to_string()).unwrap_or_default();
-            held.entry(key).or_default().entry(stamp).or_default().push(at);
+            let stamp = store
+                .stamp(&key)
+                .map(|stamp| stamp.to_string())
+                .unwrap_or_default();
+            held.entry(key)
+                .or_default()
+                .entry(stamp)
+                .or_default()
+                .push(at);
         }
     }
-    let differ = |by: &BTreeMap<String, Vec<usize>>| by.len() > 1 || by.values().any(|at| at.len() < running.len());
-    let differing = held.into_iter().filter(|(key, by)| key.is_durable() && differ(by)).take(3);
-    differing.map(|(key, by)| format!("{key:?} {by:?}")).collect::<Vec<_>>().join(", ")
+    let differ = |by: &BTreeMap<String, Vec<usize>>| {
+        by.len() > 1 || by.values().any(|at| at.len() < running.len())
+    };
+    let differing = held
+        .into_iter()
+        .filter(|(key, by)| key.is_durable() && differ(by))
+        .take(3);
+    differing
+        .map(|(key, by)| format!("{key:?} {by:?}"))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Returns why the cluster's keys are not as they should be, or `None` if they are: only managers have the current
@@ -246,16 +379,32 @@ fn differing(running: &[&Host]) -> String {
 fn unsettled_keys(control: &Control, running: &[&Host], all: &[Host]) -> Option<String> {
     let cluster = control.store().cluster()?;
     if keys::is_rotation_due(control.store()) {
-        return Some(format!("key generation {} has to be replaced", cluster.key_generation));
+        return Some(format!(
+            "key generation {} has to be replaced",
+            cluster.key_generation
+        ));
     }
-    if let Some(host) = running.iter().find(|host| host.granted.key_generation != cluster.key_generation) {
+    if let Some(host) = running
+        .iter()
+        .find(|host| host.granted.key_generation != cluster.key_generation)
+    {
         let key_generation = host.granted.key_generation;
         return Some(format!(
             "{} has a certificate of generation {key_generation}, not {}",
             host.id, cluster.key_generation
         ));
     }
-    let is_manager = |id| control.store().node_spec(id).is_some_and(|spec| spec.role == Role::Manager);
-    let stranger = all.iter().find(|host| host.keys.contains(&cluster.key_generation) && !is_manager(host.id))?;
-    Some(format!("{} is not a manager and has the key of generation {}", stranger.id, cluster.key_generation))
+    let is_manager = |id| {
+        control
+            .store()
+            .node_spec(id)
+            .is_some_and(|spec| spec.role == Role::Manager)
+    };
+    let stranger = all
+        .iter()
+        .find(|host| host.keys.contains(&cluster.key_generation) && !is_manager(host.id))?;
+    Some(format!(
+        "{} is not a manager and has the key of generation {}",
+        stranger.id, cluster.key_generation
+    ))
 }

@@ -38,11 +38,17 @@ pub fn run(seed: u64) -> Outcome {
     sim.end_faults();
     let right = sim.now().time;
     let is_whole = sim.run_until(WHOLE_WITHIN, |sim| why_parted(sim).is_none());
-    let mut outcome = Outcome { counts: sim.counts, whole_after: sim.now().time.since(right), ..Outcome::default() };
+    let mut outcome = Outcome {
+        counts: sim.counts,
+        whole_after: sim.now().time.since(right),
+        ..Outcome::default()
+    };
     if let Some(why) = why_parted(&sim).filter(|_| !is_whole) {
         outcome.violations.push(("parted", why));
     }
-    outcome.violations.extend(sim.violations().iter().map(|text| ("lease", text.clone())));
+    outcome
+        .violations
+        .extend(sim.violations().iter().map(|text| ("lease", text.clone())));
     outcome
 }
 
@@ -92,19 +98,33 @@ fn strike(sim: &mut Sim, random: &mut StdRng) {
 
 /// Has all keys of the cluster replaced, if a node can request that.
 fn replace_keys(sim: &mut Sim, at: usize) {
-    let cluster = sim.hosts()[at].control().and_then(|control| control.store().cluster()).cloned();
+    let cluster = sim.hosts()[at]
+        .control()
+        .and_then(|control| control.store().cluster())
+        .cloned();
     if let Some(mut cluster) = cluster {
         cluster.rotate = true;
-        sim.request(at, Write::UpdateCluster { cluster: Box::new(cluster) });
+        sim.request(
+            at,
+            Write::UpdateCluster {
+                cluster: Box::new(cluster),
+            },
+        );
     }
 }
 
 /// Returns why the cluster is not whole; `None` if it is.
 fn why_parted(sim: &Sim) -> Option<String> {
-    let newest =
-        sim.hosts().iter().filter_map(|host| host.control()?.store().cluster()).map(|it| it.key_generation).max()?;
+    let newest = sim
+        .hosts()
+        .iter()
+        .filter_map(|host| host.control()?.store().cluster())
+        .map(|it| it.key_generation)
+        .max()?;
     sim.hosts().iter().enumerate().find_map(|(at, host)| {
-        let Some(control) = host.control() else { return Some(format!("node {at} is down")) };
+        let Some(control) = host.control() else {
+            return Some(format!("node {at} is down"));
+        };
         let missing = sim.len() - 1 - control.nodes().connected().len();
         if missing > 0 {
             return Some(format!("node {at} lacks {missing} links"));
@@ -113,6 +133,7 @@ fn why_parted(sim: &Sim) -> Option<String> {
             return Some(format!("node {at} has no quorum"));
         }
         let has = host.granted.key_generation;
-        (has < newest).then(|| format!("the certificate of node {at} is of generation {has}, not {newest}"))
+        (has < newest)
+            .then(|| format!("the certificate of node {at} is of generation {has}, not {newest}"))
     })
 }

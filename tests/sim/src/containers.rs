@@ -18,17 +18,25 @@ impl Sim {
         let starts = matches!(call, DriverCall::Start(_));
         let stops = matches!(call, DriverCall::Stop { .. });
         let mut reports = match &call {
-            DriverCall::Check { plan, .. } | DriverCall::Prepare(plan) if self.missing.contains(&*plan.spec.image) => {
+            DriverCall::Check { plan, .. } | DriverCall::Prepare(plan)
+                if self.missing.contains(&*plan.spec.image) =>
+            {
                 let error = format!("No such image: {}", plan.spec.image);
                 vec![(Duration::from_millis(20), DriverReport::Rejected { error })]
             }
             DriverCall::Prepare(plan) if !self.admit_to_volumes(index, plan) => {
-                vec![(Duration::from_millis(20), DriverReport::RetryLater { reason: "no data".to_owned() })]
+                vec![(
+                    Duration::from_millis(20),
+                    DriverReport::RetryLater {
+                        reason: "no data".to_owned(),
+                    },
+                )]
             }
             _ => self.hosts[index].drive(task, call, &mut self.random),
         };
         if starts {
-            self.history.started(&self.hosts, index, task, self.now, self.options.seed);
+            self.history
+                .started(&self.hosts, index, task, self.now, self.options.seed);
             if let Some((after, code)) = self.hosts[index].works_for(task, &mut self.random) {
                 let number = self.hosts[index].number(task);
                 self.queue(after, index, MemberEvent::Ends { task, number, code });
@@ -37,7 +45,15 @@ impl Sim {
         let number = self.hosts[index].number(task);
         if stops {
             let grace = Duration::from_millis(self.random.random_range(0..STOP_MAX_MS));
-            self.queue(grace, index, MemberEvent::Ends { task, number, code: 143 });
+            self.queue(
+                grace,
+                index,
+                MemberEvent::Ends {
+                    task,
+                    number,
+                    code: 143,
+                },
+            );
             reports.iter_mut().for_each(|(after, _)| *after += grace);
         }
         for (after, report) in reports {

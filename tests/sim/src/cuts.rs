@@ -27,17 +27,29 @@ pub fn run(seed: u64) -> Vec<(&'static str, String)> {
     let nodes = 3 + (seed % 5) as usize;
     let mut sim = Sim::new(Options::new(seed, nodes));
     let mut random = StdRng::seed_from_u64(seed ^ 0x9);
-    let wanted: BTreeMap<ServiceId, u64> =
-        (1..=4).map(|id| (ServiceId(id), random.random_range(1..=nodes as u64 + 2))).collect();
+    let wanted: BTreeMap<ServiceId, u64> = (1..=4)
+        .map(|id| (ServiceId(id), random.random_range(1..=nodes as u64 + 2)))
+        .collect();
     for (&id, replicas) in &wanted {
         let spec = serde_json::json!({
             "Name": format!("s{}", id.0),
             "TaskTemplate": {"ContainerSpec": {"Image": "fake"}},
             "Mode": {"Replicated": {"Replicas": replicas}},
         });
-        sim.request(0, Write::CreateService { id, spec: spec.to_string(), credentials: None });
+        sim.request(
+            0,
+            Write::CreateService {
+                id,
+                spec: spec.to_string(),
+                credentials: None,
+            },
+        );
     }
-    let settles = |sim: &mut Sim| sim.run_until(Duration::from_secs(90), |sim| sim.unsettled(&wanted).is_none());
+    let settles = |sim: &mut Sim| {
+        sim.run_until(Duration::from_secs(90), |sim| {
+            sim.unsettled(&wanted).is_none()
+        })
+    };
     let mut seen = Vec::new();
     for _ in 0..=3 {
         if !settles(&mut sim) {
@@ -53,7 +65,10 @@ pub fn run(seed: u64) -> Vec<(&'static str, String)> {
         sim.run_for(Duration::from_secs(5));
         let after = running(&sim, |_| true);
         // Surplus tasks have to go, but not those that ran on the majority's side before the cut.
-        let lost = well.iter().filter(|(task, at)| before.contains_key(task) && after.get(task) != Some(at)).count();
+        let lost = well
+            .iter()
+            .filter(|(task, at)| before.contains_key(task) && after.get(task) != Some(at))
+            .count();
         if lost > 0 {
             seen.push(("restarted", format!("{lost} healthy tasks after {cut:?}")));
         }
@@ -71,7 +86,11 @@ fn draw(nodes: usize, random: &mut StdRng) -> Cut {
         1 => random.random_range(900..6_000),
         _ => random.random_range(6_000..60_000),
     };
-    Cut { away, length: Duration::from_millis(length), one_way: random.random_range(0..4) == 0 }
+    Cut {
+        away,
+        length: Duration::from_millis(length),
+        one_way: random.random_range(0..4) == 0,
+    }
 }
 
 fn endure(sim: &mut Sim, cut: &Cut) {
@@ -94,5 +113,7 @@ fn endure(sim: &mut Sim, cut: &Cut) {
 
 fn running(sim: &Sim, on: impl Fn(usize) -> bool) -> BTreeMap<TaskId, usize> {
     let hosts = (0..sim.len()).filter(|at| on(*at));
-    hosts.flat_map(|at| sim.hosts()[at].running().map(move |task| (task, at))).collect()
+    hosts
+        .flat_map(|at| sim.hosts()[at].running().map(move |task| (task, at)))
+        .collect()
 }

@@ -24,7 +24,11 @@ impl Sim {
             if peer != index && self.hosts[peer].is_running() && self.linked(index, peer) {
                 let life = self.hosts[peer].life;
                 let down = Box::new(Event::PeerDown { node });
-                self.queue(Duration::from_millis(2), peer, MemberEvent::Event { life, event: down });
+                self.queue(
+                    Duration::from_millis(2),
+                    peer,
+                    MemberEvent::Event { life, event: down },
+                );
             }
         }
     }
@@ -47,8 +51,13 @@ impl Sim {
             let host = &self.hosts[*at];
             host.is_running() && !host.paused && self.linked(index, *at) && self.linked(*at, index)
         };
-        let answering = (0..self.len()).filter(answers).map(|at| self.hosts[at].id).collect();
-        let control = self.hosts[index].control().expect("a node that runs is recovered");
+        let answering = (0..self.len())
+            .filter(answers)
+            .map(|at| self.hosts[at].id)
+            .collect();
+        let control = self.hosts[index]
+            .control()
+            .expect("a node that runs is recovered");
         let recovered = control.recover(&answering, now, random)?;
         trace::at(self.now.0, index);
         tracing::info!("the cluster is recovered from the state of this node");
@@ -60,7 +69,9 @@ impl Sim {
     pub(super) fn succeed(&mut self, index: usize) {
         let now = self.hosts[index].clock(self.now());
         let random = self.random.random();
-        let succeeded = self.hosts[index].control().map(|control| control.supersede_strays(now, random));
+        let succeeded = self.hosts[index]
+            .control()
+            .map(|control| control.supersede_strays(now, random));
         if let Some(Ok(recovered)) = succeeded {
             trace::at(self.now.0, index);
             tracing::info!("the cluster goes on in a later lineage than a stray one");

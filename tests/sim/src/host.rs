@@ -10,13 +10,17 @@ use shoal_control::core::recovery::Recovered;
 use shoal_control::core::{Action, Boot, Control, Event, LostChanges, Notice, PersistBatch};
 use shoal_control::lease;
 use shoal_control::task::health::HealthStatus;
-use shoal_control::task::{ContainerPlan, DriverCall, DriverReport, FoundContainer, FoundState, Running};
+use shoal_control::task::{
+    ContainerPlan, DriverCall, DriverReport, FoundContainer, FoundState, Running,
+};
 use shoal_protocol::catalog::{HistoryReport, Proposal};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::record::{Record, SlotName};
 use shoal_protocol::token::{Role, RoleGrant};
 use shoal_protocol::value::NodeStatus;
-use shoal_protocol::{ClusterId, Key, Level, NodeId, Now, ObjectId, ServiceId, TaskId, Time, WallTime};
+use shoal_protocol::{
+    ClusterId, Key, Level, NodeId, Now, ObjectId, ServiceId, TaskId, Time, WallTime,
+};
 
 use super::certificates::Credentials;
 use super::{MemberEvent, Options};
@@ -113,7 +117,11 @@ impl Host {
         Self {
             id,
             granted,
-            keys: if role == Role::Manager { BTreeSet::from([1]) } else { BTreeSet::new() },
+            keys: if role == Role::Manager {
+                BTreeSet::from([1])
+            } else {
+                BTreeSet::new()
+            },
             credentials: Credentials::first(now),
             life: 0,
             level: Level::CURRENT,
@@ -141,7 +149,10 @@ impl Host {
     }
 
     pub(super) fn disk_init(&mut self, records: Vec<Record>, leases: lease::Durable) {
-        self.records = records.into_iter().map(|record| (record.key, record)).collect();
+        self.records = records
+            .into_iter()
+            .map(|record| (record.key, record))
+            .collect();
         self.leases = Some(leases);
     }
 
@@ -158,7 +169,13 @@ impl Host {
 
     /// Replaces the disk by a copy.
     pub(super) fn put_back(&mut self, copy: DiskCopy) {
-        let DiskCopy { records, leases, catalog, left_behind, incarnation } = copy;
+        let DiskCopy {
+            records,
+            leases,
+            catalog,
+            left_behind,
+            incarnation,
+        } = copy;
         (self.records, self.leases, self.catalog) = (records, leases, catalog);
         (self.left_behind, self.incarnation) = (left_behind, incarnation);
     }
@@ -218,8 +235,17 @@ impl Host {
 
     /// Returns the lowest level at which a version can open the machine's disk.
     pub fn disk_level(&self) -> Level {
-        let pending = self.catalog.as_ref().and_then(|report| report.pending.as_ref()).map(Proposal::level);
-        self.records.values().map(Record::level).chain(pending).max().unwrap_or(Level::FIRST)
+        let pending = self
+            .catalog
+            .as_ref()
+            .and_then(|report| report.pending.as_ref())
+            .map(Proposal::level);
+        self.records
+            .values()
+            .map(Record::level)
+            .chain(pending)
+            .max()
+            .unwrap_or(Level::FIRST)
     }
 
     pub(super) fn crash(&mut self, all: bool) {
@@ -244,7 +270,10 @@ impl Host {
 
     /// Returns the tasks whose containers run here, whether the daemon is up or not.
     pub fn running(&self) -> impl Iterator<Item = TaskId> + '_ {
-        self.containers.iter().filter(|(_, container)| container.running.is_some()).map(|(&task, _)| task)
+        self.containers
+            .iter()
+            .filter(|(_, container)| container.running.is_some())
+            .map(|(&task, _)| task)
     }
 
     pub(super) fn containers(&self) -> Vec<FoundContainer> {
@@ -259,7 +288,13 @@ impl Host {
                 (None, None) => FoundState::Created,
             };
             let networks = container.networks.clone();
-            FoundContainer { task, service: container.plan.service, slot: container.plan.slot, state, networks }
+            FoundContainer {
+                task,
+                service: container.plan.service,
+                slot: container.plan.slot,
+                state,
+                networks,
+            }
         });
         found.collect()
     }
@@ -283,7 +318,9 @@ impl Host {
 
     /// Returns the epoch under which the daemon uses a lease at this moment, or `None` if it does not use it.
     pub fn uses(&self, lease: LeaseId, now: Now) -> Option<u64> {
-        self.control.as_ref()?.writable_epoch(lease, self.clock(now).time)
+        self.control
+            .as_ref()?
+            .writable_epoch(lease, self.clock(now).time)
     }
 
     pub(super) fn handle(&mut self, event: Event, now: Now) {
@@ -306,13 +343,19 @@ impl Host {
     pub(super) fn wake(&mut self, now: Now) {
         self.wake_at = None;
         let time = self.clock(now).time;
-        if self.control.as_ref().is_some_and(|control| control.poll_timeout() <= time) {
+        if self
+            .control
+            .as_ref()
+            .is_some_and(|control| control.poll_timeout() <= time)
+        {
             self.handle(Event::Tick, now);
         }
     }
 
     pub(super) fn take_notices(&mut self) -> Vec<Notice> {
-        self.control.as_mut().map_or_else(Vec::new, |control| control.take_telemetry().notices)
+        self.control
+            .as_mut()
+            .map_or_else(Vec::new, |control| control.take_telemetry().notices)
     }
 
     pub(super) fn poll_action(&mut self) -> Option<Action> {
@@ -322,7 +365,11 @@ impl Host {
     /// Returns the time of the daemon's next timeout, or `None` if a wake-up for it is queued already.
     pub(super) fn next_wake(&mut self, now: Now) -> Option<Time> {
         // The remaining time is measured by the machine's own clock. If that is slow, the daemon wakes once more.
-        let left = self.control.as_ref()?.poll_timeout().since(self.clock(now).time);
+        let left = self
+            .control
+            .as_ref()?
+            .poll_timeout()
+            .since(self.clock(now).time);
         let wanted = now.time + left.max(Duration::from_millis(1));
         if self.wake_at.is_some_and(|at| at <= wanted) {
             return None;
@@ -338,7 +385,11 @@ impl Host {
         // Like the real disk, keeps a stored record that is newer.
         let place = |record: &Record| (record.stamp, record.author, record.hash());
         for record in batch.records {
-            if self.records.get(&record.key).is_none_or(|stored| place(stored) < place(&record)) {
+            if self
+                .records
+                .get(&record.key)
+                .is_none_or(|stored| place(stored) < place(&record))
+            {
                 self.records.insert(record.key, record);
             }
         }
@@ -369,7 +420,10 @@ impl Host {
 
     /// Returns the time after which a started container ends by itself, and its exit code; `None` if it does not.
     pub(super) fn works_for(&self, task: TaskId, random: &mut StdRng) -> Option<(Duration, i32)> {
-        let container = self.containers.get(&task).filter(|container| container.running.is_some())?;
+        let container = self
+            .containers
+            .get(&task)
+            .filter(|container| container.running.is_some())?;
         match container.plan.spec.image.as_str() {
             JOB_IMAGE => Some((Duration::from_millis(random.random_range(100..3_000)), 0)),
             CRASHING_IMAGE => Some((Duration::from_secs(2), 1)),
@@ -378,26 +432,44 @@ impl Host {
     }
 
     /// Returns the running tasks with their slots.
-    pub(super) fn running_slots(&self) -> impl Iterator<Item = (TaskId, (ServiceId, SlotName))> + '_ {
-        let running = self.containers.iter().filter(|(_, container)| container.running.is_some());
+    pub(super) fn running_slots(
+        &self,
+    ) -> impl Iterator<Item = (TaskId, (ServiceId, SlotName))> + '_ {
+        let running = self
+            .containers
+            .iter()
+            .filter(|(_, container)| container.running.is_some());
         running.map(|(&task, container)| (task, (container.plan.service, container.plan.slot)))
     }
 
     /// Returns the running tasks with each network and the address that they have in it.
     pub(super) fn addresses(&self) -> impl Iterator<Item = (TaskId, (ObjectId, Ipv4Addr))> + '_ {
-        let running = self.containers.iter().filter(|(_, container)| container.running.is_some());
-        running
-            .flat_map(|(&task, container)| container.networks.iter().map(move |(id, address)| (task, (*id, *address))))
+        let running = self
+            .containers
+            .iter()
+            .filter(|(_, container)| container.running.is_some());
+        running.flat_map(|(&task, container)| {
+            container
+                .networks
+                .iter()
+                .map(move |(id, address)| (task, (*id, *address)))
+        })
     }
 
     /// Returns the number of a task's container on this machine, or 0 if it has none.
     pub(super) fn number(&self, task: TaskId) -> usize {
-        self.containers.get(&task).map_or(0, |container| container.number)
+        self.containers
+            .get(&task)
+            .map_or(0, |container| container.number)
     }
 
     /// Ends a container, also while the daemon is down. Returns false if it did not run.
     pub(super) fn end(&mut self, task: TaskId, number: usize, code: i32) -> bool {
-        let Some(container) = self.containers.get_mut(&task).filter(|container| container.number == number) else {
+        let Some(container) = self
+            .containers
+            .get_mut(&task)
+            .filter(|container| container.number == number)
+        else {
             return false;
         };
         let ran = container.running.take().is_some();
@@ -424,11 +496,17 @@ impl Host {
                 self.containers.entry(task).or_insert(Container {
                     running: None,
                     exited: None,
-                    networks: plan.attachments.iter().map(|place| (place.network, place.address)).collect(),
+                    networks: plan
+                        .attachments
+                        .iter()
+                        .map(|place| (place.network, place.address))
+                        .collect(),
                     number,
                     plan,
                 });
-                DriverReport::Prepared { container_id: task.to_string() }
+                DriverReport::Prepared {
+                    container_id: task.to_string(),
+                }
             }
             DriverCall::Start(_) => {
                 let running = Running {
@@ -441,10 +519,15 @@ impl Host {
                 };
                 match self.containers.get_mut(&task) {
                     Some(container) if container.plan.spec.image == BROKEN_IMAGE => {
-                        DriverReport::Failed { error: "no such program".to_owned() }
+                        DriverReport::Failed {
+                            error: "no such program".to_owned(),
+                        }
                     }
                     Some(container) if container.is_checked() => {
-                        let running = Running { health: Some(HealthStatus::Starting), ..running };
+                        let running = Running {
+                            health: Some(HealthStatus::Starting),
+                            ..running
+                        };
                         container.running = Some(running.clone());
                         return [(after, DriverReport::Started(running))]
                             .into_iter()
@@ -455,7 +538,9 @@ impl Host {
                         container.running = Some(running.clone());
                         DriverReport::Started(running)
                     }
-                    None => DriverReport::Failed { error: "no such container".to_owned() },
+                    None => DriverReport::Failed {
+                        error: "no such container".to_owned(),
+                    },
                 }
             }
             // The container itself ends slightly earlier.
@@ -474,12 +559,23 @@ impl Host {
 /// Returns the health reports of a container after its start. Most containers become healthy and stay so, some never
 /// do, and some become unhealthy again.
 fn checks(started: Duration, random: &mut StdRng) -> Vec<(Duration, DriverReport)> {
-    let report = |after, status| (after, DriverReport::Health { status, output: String::new() });
+    let report = |after, status| {
+        (
+            after,
+            DriverReport::Health {
+                status,
+                output: String::new(),
+            },
+        )
+    };
     let first = started + Duration::from_millis(random.random_range(50..3_000));
     let second = first + Duration::from_millis(random.random_range(50..5_000));
     match random.random_range(0..10) {
         0 => vec![report(first, HealthStatus::Unhealthy)],
-        1 => vec![report(first, HealthStatus::Healthy), report(second, HealthStatus::Unhealthy)],
+        1 => vec![
+            report(first, HealthStatus::Healthy),
+            report(second, HealthStatus::Unhealthy),
+        ],
         _ => vec![report(first, HealthStatus::Healthy)],
     }
 }

@@ -90,15 +90,32 @@ enum MemberEvent {
     /// An event reaches the node.
     Event { life: u64, event: Box<Event> },
     /// The node learns of a connection with one life of another host.
-    Met { life: u64, peer: (usize, u64), event: Box<Event> },
+    Met {
+        life: u64,
+        peer: (usize, u64),
+        event: Box<Event>,
+    },
     /// A message arrives over a connection. It is lost if that connection has ended since.
-    Said { life: u64, link: u64, from: usize, event: Box<Event> },
+    Said {
+        life: u64,
+        link: u64,
+        from: usize,
+        event: Box<Event>,
+    },
     /// The node's request for a new certificate is answered, by a manager or by the node itself.
     Renewed { life: u64, source: Source },
     /// A container ends, because its work is done or because it was stopped.
-    Ends { task: TaskId, number: usize, code: i32 },
+    Ends {
+        task: TaskId,
+        number: usize,
+        code: i32,
+    },
     /// A batch of records is written to the node's disk.
-    Disk { life: u64, token: u64, batch: Box<shoal_control::core::PersistBatch> },
+    Disk {
+        life: u64,
+        token: u64,
+        batch: Box<shoal_control::core::PersistBatch>,
+    },
 }
 
 /// An entry of the queue, which is ordered by time and then by the order of insertion.
@@ -205,7 +222,11 @@ impl Sim {
             counts: Counts::default(),
         };
         for index in 0..options.nodes {
-            let role = if index < 3 { Role::Manager } else { Role::Worker };
+            let role = if index < 3 {
+                Role::Manager
+            } else {
+                Role::Worker
+            };
             let id = NodeId(sim.random.random());
             let mut host = Host::new(id, role, sim.now().wall);
             host.level = options.level;
@@ -213,7 +234,11 @@ impl Sim {
             sim.places.insert(id, index);
         }
         trace::name(sim.hosts.iter().map(|host| host.id));
-        let joining = if options.nodes > MESH_LIMIT_DEFAULT { 3 } else { options.nodes };
+        let joining = if options.nodes > MESH_LIMIT_DEFAULT {
+            3
+        } else {
+            options.nodes
+        };
         sim.found(joining);
         for index in 1..joining {
             let write = Write::AdmitNode {
@@ -223,7 +248,9 @@ impl Sim {
             };
             let request = sim.request(0, write);
             assert!(
-                sim.run_until(Duration::from_secs(30), |sim| sim.answers.contains_key(&request)),
+                sim.run_until(Duration::from_secs(30), |sim| sim
+                    .answers
+                    .contains_key(&request)),
                 "node {index} was not admitted; replay: SHOAL_SEED={}",
                 options.seed
             );
@@ -244,15 +271,21 @@ impl Sim {
         let voters = if self.hosts.len() < 3 { 1 } else { 3 };
         self.hosts.iter().filter_map(Host::control).all(|control| {
             let store = control.store();
-            let known = self.hosts.iter().all(|host| store.node_status(host.id).is_some());
-            known && control.leases().voters().members.len() == voters && control.has_quorum(self.now)
+            let known = self
+                .hosts
+                .iter()
+                .all(|host| store.node_status(host.id).is_some());
+            known
+                && control.leases().voters().members.len() == voters
+                && control.has_quorum(self.now)
         })
     }
 
     /// Starts the first host. Its cluster lists the hosts from `listed_from` on.
     fn found(&mut self, listed_from: usize) {
         let workers = self.hosts[listed_from..].iter().map(|host| host.id);
-        let (mut records, leases) = bootstrap::records(self.hosts[0].id, workers, WallTime(WALL_START));
+        let (mut records, leases) =
+            bootstrap::records(self.hosts[0].id, workers, WallTime(WALL_START));
         records.retain(|record| record.level() <= self.options.level);
         self.hosts[0].disk_init(records, leases);
         self.start(0);
@@ -260,7 +293,10 @@ impl Sim {
 
     /// Returns the current simulated time.
     pub fn now(&self) -> Now {
-        Now { time: self.now, wall: WallTime(WALL_START + self.now.0 * 1_000_000) }
+        Now {
+            time: self.now,
+            wall: WallTime(WALL_START + self.now.0 * 1_000_000),
+        }
     }
 
     /// Returns all hosts, including those whose daemon is down.
@@ -280,7 +316,12 @@ impl Sim {
 
     fn queue(&mut self, after: Duration, node: usize, what: MemberEvent) {
         self.order += 1;
-        self.queue.push(Queued { at: self.now + after, order: self.order, node, what });
+        self.queue.push(Queued {
+            at: self.now + after,
+            order: self.order,
+            node,
+            what,
+        });
     }
 
     /// Starts a host's daemon from the state on its disk, and connects it to the running hosts.
@@ -292,7 +333,14 @@ impl Sim {
         self.hosts[index].start(seed, self.options, now);
         let found = self.hosts[index].containers();
         let life = self.hosts[index].life;
-        self.queue(Duration::ZERO, index, MemberEvent::Event { life, event: Box::new(Event::ContainersFound(found)) });
+        self.queue(
+            Duration::ZERO,
+            index,
+            MemberEvent::Event {
+                life,
+                event: Box::new(Event::ContainersFound(found)),
+            },
+        );
         self.wake_now(index);
         self.perform(index);
         for other in 0..self.hosts.len() {
@@ -310,10 +358,21 @@ impl Sim {
     fn connect(&mut self, a: usize, b: usize) {
         self.report_link_path(a, b);
         for (at, peer) in [(a, b), (b, a)] {
-            let up = Event::PeerUp { node: self.hosts[peer].id, granted: self.shown(at, peer) };
+            let up = Event::PeerUp {
+                node: self.hosts[peer].id,
+                granted: self.shown(at, peer),
+            };
             let life = self.hosts[at].life;
             let peer = (peer, self.hosts[peer].life);
-            self.queue(Duration::from_millis(5), at, MemberEvent::Met { life, peer, event: Box::new(up) });
+            self.queue(
+                Duration::from_millis(5),
+                at,
+                MemberEvent::Met {
+                    life,
+                    peer,
+                    event: Box::new(up),
+                },
+            );
         }
     }
 
@@ -347,7 +406,11 @@ impl Sim {
     }
 
     /// Lets simulated time pass until `condition` holds. Returns false if it does not hold within `deadline`.
-    pub fn run_until(&mut self, deadline: Duration, mut condition: impl FnMut(&Self) -> bool) -> bool {
+    pub fn run_until(
+        &mut self,
+        deadline: Duration,
+        mut condition: impl FnMut(&Self) -> bool,
+    ) -> bool {
         let end = self.now + deadline;
         while self.now < end {
             if condition(self) {
@@ -359,12 +422,17 @@ impl Sim {
     }
 
     fn step(&mut self) {
-        let Some(Queued { at, node, what, .. }) = self.queue.pop() else { return };
+        let Some(Queued { at, node, what, .. }) = self.queue.pop() else {
+            return;
+        };
         self.now = self.now.max(at);
         if let MemberEvent::Ends { task, number, code } = what {
             if self.hosts[node].end(task, number, code) {
                 let life = self.hosts[node].life;
-                let report = DriverReport::Exited { code, error: String::new() };
+                let report = DriverReport::Exited {
+                    code,
+                    error: String::new(),
+                };
                 let event = Box::new(Event::Driver { task, report });
                 self.queue(Duration::ZERO, node, MemberEvent::Event { life, event });
             }
@@ -382,7 +450,11 @@ impl Sim {
         match what {
             MemberEvent::Wake if host.is_awaited(now.time) => host.wake(now),
             MemberEvent::Event { life, event } if life == host.life => host.handle(*event, now),
-            MemberEvent::Met { life, peer: (peer, its_life), event } if life == host.life => {
+            MemberEvent::Met {
+                life,
+                peer: (peer, its_life),
+                event,
+            } if life == host.life => {
                 host.met.insert(peer, its_life);
                 host.handle(*event, now);
             }
@@ -391,16 +463,31 @@ impl Sim {
                     && batch.space.is_refused_when_full(!batch.records.is_empty())
                     && self.full.contains(&node) =>
             {
-                host.handle(Event::PersistFailed { token, error: "full".to_owned() }, now);
+                host.handle(
+                    Event::PersistFailed {
+                        token,
+                        error: "full".to_owned(),
+                    },
+                    now,
+                );
             }
             MemberEvent::Disk { life, token, batch } if life == host.life => {
                 host.write_disk(*batch);
                 host.handle(Event::Persisted { token }, now);
             }
             MemberEvent::Renewed { life, source } if life == host.life => self.renew(node, source),
-            MemberEvent::Said { life, link, from, event }
-                if life == host.life
-                    && self.links.get(&(from.min(node), from.max(node))).copied().unwrap_or_default() == link =>
+            MemberEvent::Said {
+                life,
+                link,
+                from,
+                event,
+            } if life == host.life
+                && self
+                    .links
+                    .get(&(from.min(node), from.max(node)))
+                    .copied()
+                    .unwrap_or_default()
+                    == link =>
             {
                 host.handle(*event, now);
             }
@@ -415,31 +502,41 @@ impl Sim {
             }
         }
         self.perform(node);
-        self.history.observe(&self.hosts, node, now, self.options.seed);
+        self.history
+            .observe(&self.hosts, node, now, self.options.seed);
     }
 
     /// Performs the actions that a node's decisions returned.
     fn perform(&mut self, index: usize) {
         for notice in self.hosts[index].take_notices() {
             if let Notice::Health { node, health } = notice {
-                self.history.judged(self.hosts[index].id, node, health, self.now);
+                self.history
+                    .judged(self.hosts[index].id, node, health, self.now);
             }
         }
         while let Some(action) = self.hosts[index].poll_action() {
             let life = self.hosts[index].life;
             match action {
-                Action::Send { to, message, .. } if self.has_met(index, to) => self.send(index, to, message),
-                Action::Broadcast { to, message } => {
-                    to.into_iter().for_each(|to| self.send(index, to, message.clone()))
+                Action::Send { to, message, .. } if self.has_met(index, to) => {
+                    self.send(index, to, message)
                 }
-                Action::Peers { known, far, .. } => self.keep_links(index, known.into_keys().collect(), &far),
+                Action::Broadcast { to, message } => to
+                    .into_iter()
+                    .for_each(|to| self.send(index, to, message.clone())),
+                Action::Peers { known, far, .. } => {
+                    self.keep_links(index, known.into_keys().collect(), &far)
+                }
                 Action::Persist { token, batch } => {
                     let longest = self.slow.get(&index).copied().unwrap_or(5);
                     let after = Duration::from_millis(self.random.random_range(0..longest));
                     // A disk completes its writes in order.
                     let at = (self.now + after).max(self.hosts[index].disk_free_at);
                     self.hosts[index].disk_free_at = at;
-                    self.queue(at.since(self.now), index, MemberEvent::Disk { life, token, batch });
+                    self.queue(
+                        at.since(self.now),
+                        index,
+                        MemberEvent::Disk { life, token, batch },
+                    );
                 }
                 Action::Reply { request, result } => {
                     self.answers.insert(request, result);
@@ -457,7 +554,12 @@ impl Sim {
                     self.part_from_older(index, trust.level);
                     self.trust(index, trust);
                 }
-                Action::Probe { node, request, timeout, .. } => self.probe(index, node, request, timeout),
+                Action::Probe {
+                    node,
+                    request,
+                    timeout,
+                    ..
+                } => self.probe(index, node, request, timeout),
                 Action::MeasurePath { node, .. } => self.measure_path(index, node),
                 Action::Standby(plan) => self.hosts[index].storage.plan = Some((life, plan)),
                 Action::RotateKeys => self.rotate(index),

@@ -50,7 +50,10 @@ impl Sim {
     }
 
     pub(super) fn link(&self, a: usize, b: usize) -> u64 {
-        self.links.get(&(a.min(b), a.max(b))).copied().unwrap_or_default()
+        self.links
+            .get(&(a.min(b), a.max(b)))
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Drops all messages from one host to another from now on.
@@ -81,7 +84,14 @@ impl Sim {
         for (at, peer) in [(a, b), (b, a)] {
             let life = self.hosts[at].life;
             let node = self.hosts[peer].id;
-            self.queue(Duration::ZERO, at, MemberEvent::Event { life, event: Box::new(Event::PeerDown { node }) });
+            self.queue(
+                Duration::ZERO,
+                at,
+                MemberEvent::Event {
+                    life,
+                    event: Box::new(Event::PeerDown { node }),
+                },
+            );
         }
         if self.linked(a, b) && self.linked(b, a) {
             self.meet(a, b);
@@ -98,17 +108,31 @@ impl Sim {
     /// Returns whether one of two hosts keeps a link to the other.
     fn is_kept(&self, a: usize, b: usize) -> bool {
         let keeps = |at: usize, peer: usize| {
-            self.hosts[at].kept.as_ref().is_none_or(|kept| kept.contains(&self.hosts[peer].id))
+            self.hosts[at]
+                .kept
+                .as_ref()
+                .is_none_or(|kept| kept.contains(&self.hosts[peer].id))
         };
         keeps(a, b) || keeps(b, a)
     }
 
     /// Opens and closes the links of a host whose members have changed. Real nodes close a link some seconds later.
-    pub(super) fn keep_links(&mut self, index: usize, known: BTreeSet<NodeId>, far: &BTreeSet<NodeId>) {
+    pub(super) fn keep_links(
+        &mut self,
+        index: usize,
+        known: BTreeSet<NodeId>,
+        far: &BTreeSet<NodeId>,
+    ) {
         let kept: BTreeSet<NodeId> = known.difference(far).copied().collect();
-        let Some(before) = &self.hosts[index].kept else { return };
-        let changed = before.symmetric_difference(&kept).filter_map(|node| self.places.get(node).copied());
-        let changed: Vec<(usize, bool)> = changed.map(|peer| (peer, self.is_kept(index, peer))).collect();
+        let Some(before) = &self.hosts[index].kept else {
+            return;
+        };
+        let changed = before
+            .symmetric_difference(&kept)
+            .filter_map(|node| self.places.get(node).copied());
+        let changed: Vec<(usize, bool)> = changed
+            .map(|peer| (peer, self.is_kept(index, peer)))
+            .collect();
         self.hosts[index].kept = Some(kept);
         for (peer, was_kept) in changed {
             match (was_kept, self.is_kept(index, peer)) {
@@ -125,7 +149,11 @@ impl Sim {
         if !self.is_kept(a, b) {
             return;
         }
-        let wanted = |at: usize| self.hosts[at].control().map_or(Level::FIRST, |control| control.store().level());
+        let wanted = |at: usize| {
+            self.hosts[at]
+                .control()
+                .map_or(Level::FIRST, |control| control.store().level())
+        };
         if self.hosts[a].level.min(self.hosts[b].level) >= wanted(a).max(wanted(b)) {
             if self.admit_each_other(a, b) {
                 self.connect(a, b);
@@ -135,7 +163,14 @@ impl Sim {
         for (at, peer) in [(a, b), (b, a)] {
             let life = self.hosts[at].life;
             let node = self.hosts[peer].id;
-            self.queue(Duration::ZERO, at, MemberEvent::Event { life, event: Box::new(Event::Incompatible { node }) });
+            self.queue(
+                Duration::ZERO,
+                at,
+                MemberEvent::Event {
+                    life,
+                    event: Box::new(Event::Incompatible { node }),
+                },
+            );
         }
     }
 
@@ -151,7 +186,9 @@ impl Sim {
     /// Returns whether a host knows of the daemon that runs on another one now. As in a real daemon, no answer to an
     /// earlier one reaches it.
     pub(super) fn has_met(&self, index: usize, node: NodeId) -> bool {
-        self.places.get(&node).is_some_and(|peer| self.hosts[index].met.get(peer) == Some(&self.hosts[*peer].life))
+        self.places
+            .get(&node)
+            .is_some_and(|peer| self.hosts[index].met.get(peer) == Some(&self.hosts[*peer].life))
     }
 
     pub(super) fn send(&mut self, from: usize, to: NodeId, message: PeerMessage) {
@@ -159,7 +196,9 @@ impl Sim {
             delayed.push((to, message));
             return;
         }
-        let Some(peer) = self.places.get(&to).copied() else { return };
+        let Some(peer) = self.places.get(&to).copied() else {
+            return;
+        };
         if !self.hosts[peer].is_running() || !self.linked(from, peer) {
             return;
         }
@@ -171,18 +210,33 @@ impl Sim {
             self.counts.lost += 1;
             return;
         }
-        let mut delay = self.random.random_range(0..=self.options.delay_max.as_millis() as u64);
+        let mut delay = self
+            .random
+            .random_range(0..=self.options.delay_max.as_millis() as u64);
         if self.options.loss_percent > 0 && self.random.random_range(0..100) < 5 {
             self.counts.delayed += 1;
             delay += self.random.random_range(100..1_000);
         }
         // A connection preserves the order of its messages.
-        let at = (self.now + self.transit(from, peer, Some(&message)) + Duration::from_millis(delay))
-            .max(self.hosts[from].last_arrival(peer));
+        let at =
+            (self.now + self.transit(from, peer, Some(&message)) + Duration::from_millis(delay))
+                .max(self.hosts[from].last_arrival(peer));
         self.hosts[from].set_last_arrival(peer, at);
-        let event = Box::new(Event::Message { from: self.hosts[from].id, message });
+        let event = Box::new(Event::Message {
+            from: self.hosts[from].id,
+            message,
+        });
         let life = self.hosts[peer].life;
         let link = self.link(from, peer);
-        self.queue(at.since(self.now), peer, MemberEvent::Said { life, link, from, event });
+        self.queue(
+            at.since(self.now),
+            peer,
+            MemberEvent::Said {
+                life,
+                link,
+                from,
+                event,
+            },
+        );
     }
 }

@@ -20,7 +20,10 @@ pub fn run(options: Options) -> Vec<(&'static str, String)> {
     let wanted = BTreeMap::from([(ServiceId(1), sim.len() as u64)]);
     sim.request(0, create(1, "web", sim.len() as u64, 0));
     if !sim.run_until(PATIENCE, |sim| sim.unsettled(&wanted).is_none()) {
-        return vec![("unsettled", format!("before the outage: {:?}", sim.unsettled(&wanted)))];
+        return vec![(
+            "unsettled",
+            format!("before the outage: {:?}", sim.unsettled(&wanted)),
+        )];
     }
     // Two managers are spared, so that there is a majority.
     let mut victims: Vec<usize> = (2..sim.len()).collect();
@@ -31,11 +34,19 @@ pub fn run(options: Options) -> Vec<(&'static str, String)> {
     let dead: BTreeSet<NodeId> = victims.iter().map(|at| sim.hosts()[*at].id).collect();
     let all_know = |sim: &Sim| {
         let mut controls = sim.hosts().iter().filter_map(|host| host.control());
-        controls.all(|control| dead.iter().all(|node| control.nodes().health(*node).is_gone()))
+        controls.all(|control| {
+            dead.iter()
+                .all(|node| control.nodes().health(*node).is_gone())
+        })
     };
     let mut violations = Vec::new();
-    if !sim.run_until(PATIENCE, |sim| all_know(sim) && sim.unsettled(&wanted).is_none()) {
-        violations.push(("unsettled", format!("all know: {}, {:?}", all_know(&sim), sim.unsettled(&wanted))));
+    if !sim.run_until(PATIENCE, |sim| {
+        all_know(sim) && sim.unsettled(&wanted).is_none()
+    }) {
+        violations.push((
+            "unsettled",
+            format!("all know: {}, {:?}", all_know(&sim), sim.unsettled(&wanted)),
+        ));
     }
     let wrong = sim.history.ever_lost().filter(|node| !dead.contains(node));
     violations.extend(wrong.map(|node| ("verdict", format!("{node} was called dead"))));

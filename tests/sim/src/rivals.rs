@@ -41,7 +41,16 @@ pub struct Mix {
 impl Mix {
     /// Returns a mix of all faults.
     pub fn all() -> Self {
-        Self { storm: 40, crashes: true, links: true, loss: true, pauses: true, disks: true, roles: true, power: true }
+        Self {
+            storm: 40,
+            crashes: true,
+            links: true,
+            loss: true,
+            pauses: true,
+            disks: true,
+            roles: true,
+            power: true,
+        }
     }
 }
 
@@ -105,7 +114,10 @@ fn log_of(json: &str) -> Vec<String> {
     let start = json.find(r#""log":""#).map_or(0, |at| at + 7);
     let rest = &json[start..];
     let log = &rest[..rest.find('"').unwrap_or(0)];
-    log.split(' ').filter(|tag| !tag.is_empty()).map(str::to_owned).collect()
+    log.split(' ')
+        .filter(|tag| !tag.is_empty())
+        .map(str::to_owned)
+        .collect()
 }
 
 struct Clients {
@@ -117,16 +129,24 @@ impl Clients {
     fn act(&mut self, sim: &mut Sim, random: &mut StdRng, mix: Mix) {
         let managers: Vec<usize> = (0..sim.len())
             .filter(|&at| {
-                sim.hosts()[at].granted.role == Role::Manager && sim.hosts()[at].is_running() && !sim.hosts()[at].paused
+                sim.hosts()[at].granted.role == Role::Manager
+                    && sim.hosts()[at].is_running()
+                    && !sim.hosts()[at].paused
             })
             .collect();
-        let Some(&at) = managers.get(random.random_range(0..managers.len().max(1))) else { return };
+        let Some(&at) = managers.get(random.random_range(0..managers.len().max(1))) else {
+            return;
+        };
         let asked = sim.now().time;
-        let Some(control) = sim.hosts()[at].control() else { return };
+        let Some(control) = sim.hosts()[at].control() else {
+            return;
+        };
         let (what, write) = match random.random_range(0..20) {
             0..=11 => {
                 let list = ServiceId(1 + random.random_range(0..LISTS));
-                let Some(object) = control.store().service(list) else { return };
+                let Some(object) = control.store().service(list) else {
+                    return;
+                };
                 self.tags += 1;
                 let tag = format!("t{}", self.tags);
                 let mut log = log_of(&object.spec);
@@ -145,27 +165,55 @@ impl Clients {
                 let name = random.random_range(0..NAMES);
                 (
                     Operation::Create { id },
-                    Write::CreateService { id, spec: spec(&format!("n{name}"), "", 9000 + name), credentials: None },
+                    Write::CreateService {
+                        id,
+                        spec: spec(&format!("n{name}"), "", 9000 + name),
+                        credentials: None,
+                    },
                 )
             }
             16..=18 => {
-                let ids: Vec<ServiceId> =
-                    control.store().services().map(|(id, ..)| id).filter(|id| id.0 > 1 << 90).collect();
-                let Some(&id) = ids.get(random.random_range(0..ids.len().max(1))) else { return };
+                let ids: Vec<ServiceId> = control
+                    .store()
+                    .services()
+                    .map(|(id, ..)| id)
+                    .filter(|id| id.0 > 1 << 90)
+                    .collect();
+                let Some(&id) = ids.get(random.random_range(0..ids.len().max(1))) else {
+                    return;
+                };
                 (Operation::Remove { id }, Write::RemoveService { id })
             }
             _ if mix.roles => {
                 let node = random.random_range(0..sim.len());
-                let role = if random.random_range(0..3) == 0 { Role::Worker } else { Role::Manager };
+                let role = if random.random_range(0..3) == 0 {
+                    Role::Worker
+                } else {
+                    Role::Manager
+                };
                 if let Some(request) = sim.give_role(at, node, role) {
-                    self.ops.insert(request, Op { what: Operation::Role, asked, answered: None });
+                    self.ops.insert(
+                        request,
+                        Op {
+                            what: Operation::Role,
+                            asked,
+                            answered: None,
+                        },
+                    );
                 }
                 return;
             }
             _ => return,
         };
         let request = sim.request(at, write);
-        self.ops.insert(request, Op { what, asked, answered: None });
+        self.ops.insert(
+            request,
+            Op {
+                what,
+                asked,
+                answered: None,
+            },
+        );
     }
 
     fn listen(&mut self, sim: &Sim) {
@@ -183,14 +231,24 @@ impl Clients {
 pub fn run(options: Options, mix: Mix) -> Outcome {
     let mut sim = Sim::new(options);
     let mut random = StdRng::seed_from_u64(options.seed ^ 0x01a15);
-    let mut clients = Clients { ops: BTreeMap::new(), tags: 0 };
+    let mut clients = Clients {
+        ops: BTreeMap::new(),
+        tags: 0,
+    };
     let mut outcome = Outcome::default();
     for list in 1..=LISTS {
-        let write =
-            Write::CreateService { id: ServiceId(list), spec: spec(&format!("list{list}"), "", 0), credentials: None };
+        let write = Write::CreateService {
+            id: ServiceId(list),
+            spec: spec(&format!("list{list}"), "", 0),
+            credentials: None,
+        };
         let request = sim.request(0, write);
-        if !sim.run_until(Duration::from_secs(30), |sim| sim.answer(request).is_some_and(Result::is_ok)) {
-            outcome.violations.push(("start", "a list was not created".to_owned()));
+        if !sim.run_until(Duration::from_secs(30), |sim| {
+            sim.answer(request).is_some_and(Result::is_ok)
+        }) {
+            outcome
+                .violations
+                .push(("start", "a list was not created".to_owned()));
             return outcome;
         }
     }
@@ -217,9 +275,13 @@ pub fn run(options: Options, mix: Mix) -> Outcome {
     clients.listen(&sim);
     if !settled && let Some(why) = why_unsettled(&sim) {
         let more = state(&sim);
-        outcome.violations.push(("unsettled", format!("{why}; {more}")));
+        outcome
+            .violations
+            .push(("unsettled", format!("{why}; {more}")));
     }
-    outcome.violations.extend(sim.violations().iter().map(|text| ("lease", text.clone())));
+    outcome
+        .violations
+        .extend(sim.violations().iter().map(|text| ("lease", text.clone())));
     check(&sim, &clients, &mut outcome);
     outcome.counts = sim.counts;
     outcome.simulated = Duration::from_millis(sim.now().time.0);
@@ -229,7 +291,9 @@ pub fn run(options: Options, mix: Mix) -> Outcome {
 fn state(sim: &Sim) -> String {
     let of = |at: usize| {
         let host = &sim.hosts()[at];
-        let Some(control) = host.control() else { return format!("{at}: down") };
+        let Some(control) = host.control() else {
+            return format!("{at}: down");
+        };
         let now = sim.now().time;
         format!(
             "{at}: {:?} voters v{} {:?} quorum {} registry {:?} has keys {:?} granted {:?} wants {:?} listed {:?} keys {:?}",
@@ -257,7 +321,10 @@ fn state(sim: &Sim) -> String {
                 cluster
                     .keys
                     .iter()
-                    .map(|(id, key)| (sim.hosts().iter().position(|host| host.id == *id), key.len()))
+                    .map(|(id, key)| (
+                        sim.hosts().iter().position(|host| host.id == *id),
+                        key.len()
+                    ))
                     .collect::<Vec<_>>()
             )),
         )
@@ -267,11 +334,16 @@ fn state(sim: &Sim) -> String {
 
 fn why_unsettled(sim: &Sim) -> Option<String> {
     // Until the next holder has finished them, acknowledged writes may exist only as proposals on the voters.
-    if !sim.hosts().iter().any(|host| host.uses(LeaseId::CATALOG, sim.now()).is_some()) {
+    if !sim
+        .hosts()
+        .iter()
+        .any(|host| host.uses(LeaseId::CATALOG, sim.now()).is_some())
+    {
         return Some("no manager orders writes".to_owned());
     }
     let control = sim.hosts().iter().find_map(|host| host.control())?;
-    let wanted: BTreeMap<ServiceId, u64> = control.store().services().map(|(id, ..)| (id, 1)).collect();
+    let wanted: BTreeMap<ServiceId, u64> =
+        control.store().services().map(|(id, ..)| (id, 1)).collect();
     sim.unsettled(&wanted)
 }
 
@@ -284,7 +356,9 @@ fn strike(sim: &mut Sim, random: &mut StdRng, mix: Mix) {
             // More than half of the crashes hit the node that orders writes.
             let now = sim.now().time;
             let holder = (0..sim.len()).find(|&at| {
-                sim.hosts()[at].control().is_some_and(|control| control.writable_epoch(LeaseId::CATALOG, now).is_some())
+                sim.hosts()[at]
+                    .control()
+                    .is_some_and(|control| control.writable_epoch(LeaseId::CATALOG, now).is_some())
             });
             let at = holder.filter(|_| random.random()).unwrap_or(at);
             if sim.hosts()[at].is_running() {
@@ -292,7 +366,9 @@ fn strike(sim: &mut Sim, random: &mut StdRng, mix: Mix) {
             }
         }
         2..=4 => {
-            let dead: Vec<usize> = (0..sim.len()).filter(|&at| !sim.hosts()[at].is_running()).collect();
+            let dead: Vec<usize> = (0..sim.len())
+                .filter(|&at| !sim.hosts()[at].is_running())
+                .collect();
             if let Some(&at) = dead.first() {
                 sim.start(at);
             }
@@ -318,7 +394,9 @@ fn strike(sim: &mut Sim, random: &mut StdRng, mix: Mix) {
                 }
             }
         }
-        11 if mix.pauses && sim.hosts()[at].is_running() && !sim.hosts()[at].paused => sim.pause(at),
+        11 if mix.pauses && sim.hosts()[at].is_running() && !sim.hosts()[at].paused => {
+            sim.pause(at)
+        }
         12 | 13 => (0..sim.len()).for_each(|at| {
             if sim.hosts()[at].paused {
                 sim.resume(at);

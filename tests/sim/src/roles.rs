@@ -13,18 +13,36 @@ impl Sim {
     /// Makes the next key generation, encrypted for the linked managers, and requests that it is written.
     pub(super) fn rotate(&mut self, index: usize) {
         let host = &self.hosts[index];
-        let Some(store) = host.control().map(|control| control.store()) else { return };
-        let Some(cluster) = store.cluster().filter(|cluster| self.opens(index, cluster)) else { return };
+        let Some(store) = host.control().map(|control| control.store()) else {
+            return;
+        };
+        let Some(cluster) = store.cluster().filter(|cluster| self.opens(index, cluster)) else {
+            return;
+        };
         let linked = |id: NodeId| {
-            let mut others = self.hosts.iter().enumerate().filter(|(_, host)| host.id == id && host.is_running());
+            let mut others = self
+                .hosts
+                .iter()
+                .enumerate()
+                .filter(|(_, host)| host.id == id && host.is_running());
             others.any(|(at, _)| self.linked(index, at))
         };
         let mut next = cluster.next_key_generation();
         next.root_pem = root_name(next.key_generation, host.id, self.now);
-        let owners = keys::next_owners(store, |id| (id == host.id || linked(id)).then(|| SEALED.to_vec()));
-        next.keys = owners.into_iter().map(|(id, sealed)| (id, sealed.unwrap_or_default())).collect();
+        let owners = keys::next_owners(store, |id| {
+            (id == host.id || linked(id)).then(|| SEALED.to_vec())
+        });
+        next.keys = owners
+            .into_iter()
+            .map(|(id, sealed)| (id, sealed.unwrap_or_default()))
+            .collect();
         self.counts.rotations += 1;
-        self.request(index, Write::UpdateCluster { cluster: Box::new(next) });
+        self.request(
+            index,
+            Write::UpdateCluster {
+                cluster: Box::new(next),
+            },
+        );
     }
 
     /// Sends a request to node `at` that gives `node` another role.
@@ -34,7 +52,12 @@ impl Sim {
     }
 
     /// Sends a request to node `at` that changes the record of `node`.
-    pub fn change_node(&mut self, at: usize, node: usize, change: impl FnOnce(&mut NodeSpec)) -> Option<RequestId> {
+    pub fn change_node(
+        &mut self,
+        at: usize,
+        node: usize,
+        change: impl FnOnce(&mut NodeSpec),
+    ) -> Option<RequestId> {
         let id = self.hosts[node].id;
         let store = self.hosts[at].control()?.store();
         let version = store.node(id)?.index;
@@ -52,12 +75,25 @@ impl Sim {
         let version = object.index;
         let spec = spec.to_string();
         let credentials = CredentialsChange::Keep;
-        Some(self.request(at, Write::UpdateService { id, version, spec, rollback: false, credentials }))
+        Some(self.request(
+            at,
+            Write::UpdateService {
+                id,
+                version,
+                spec,
+                rollback: false,
+                credentials,
+            },
+        ))
     }
 
     /// Returns the nodes that consider themselves managers.
     pub fn managers(&self) -> Vec<usize> {
-        let acts = |at: &usize| self.hosts[*at].control().is_some_and(|control| control.role() == Role::Manager);
+        let acts = |at: &usize| {
+            self.hosts[*at]
+                .control()
+                .is_some_and(|control| control.role() == Role::Manager)
+        };
         (0..self.hosts.len()).filter(acts).collect()
     }
 }

@@ -20,5 +20,9 @@ pub fn spec(name: &str, replicas: u64, port: u16) -> Value {
 
 /// Returns the write that creates a service with the spec of [`spec`].
 pub fn create(id: u128, name: &str, replicas: u64, port: u16) -> Write {
-    Write::CreateService { id: ServiceId(id), spec: spec(name, replicas, port).to_string(), credentials: None }
+    Write::CreateService {
+        id: ServiceId(id),
+        spec: spec(name, replicas, port).to_string(),
+        credentials: None,
+    }
 }

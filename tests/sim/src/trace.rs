@@ -26,8 +26,15 @@ static NAMES: Mutex<Vec<String>> = Mutex::new(Vec::new());
 /// # Errors
 /// Fails if the filter is invalid.
 pub fn enable(filter: &str) -> anyhow::Result<()> {
-    let lines = tracing_subscriber::fmt().with_env_filter(EnvFilter::try_new(filter)?).with_timer(SimulatedTimer);
-    lines.with_level(false).with_target(false).with_ansi(false).with_writer(|| NodeNamingWriter).init();
+    let lines = tracing_subscriber::fmt()
+        .with_env_filter(EnvFilter::try_new(filter)?)
+        .with_timer(SimulatedTimer);
+    lines
+        .with_level(false)
+        .with_target(false)
+        .with_ansi(false)
+        .with_writer(|| NodeNamingWriter)
+        .init();
     Ok(())
 }
 

@@ -40,58 +40,104 @@ pub fn run(seed: u64) -> Outcome {
 
 /// Runs one seed like [`run`], with a cluster of a given size.
 pub fn run_with(options: Options) -> Outcome {
-    let mut sim = Sim::new(Options { level: Level::FIRST, ..options });
+    let mut sim = Sim::new(Options {
+        level: Level::FIRST,
+        ..options
+    });
     let mut random = StdRng::seed_from_u64(options.seed ^ 0x17);
     let mut outcome = Outcome::default();
     if let Err(violation) = upgrade(&mut sim, &mut random, &mut outcome) {
         outcome.violations.push(violation);
     }
-    outcome.violations.extend(sim.violations().iter().map(|text| ("safety", text.clone())));
+    outcome
+        .violations
+        .extend(sim.violations().iter().map(|text| ("safety", text.clone())));
     let last = sim.hosts().last().and_then(|host| host.control());
     outcome.links_of_last = last.map_or(0, |control| control.nodes().connected().len());
     outcome
 }
 
-fn upgrade(sim: &mut Sim, random: &mut StdRng, outcome: &mut Outcome) -> Result<(), (&'static str, String)> {
+fn upgrade(
+    sim: &mut Sim,
+    random: &mut StdRng,
+    outcome: &mut Outcome,
+) -> Result<(), (&'static str, String)> {
     let mut wanted = BTreeMap::from([(ServiceId(1), sim.len() as u64 + 1)]);
     write(sim, 0, create(1, "s1", wanted[&ServiceId(1)], 0))?;
     settle(sim, &wanted)?;
     let before = running(sim);
     for step in 0..STEPS + sim.len() as u32 {
         let is_last = step >= STEPS;
-        let at = if is_last { (step - STEPS) as usize } else { random.random_range(0..sim.len()) };
-        let level = if is_last || sim.hosts()[at].level == Level::FIRST { Level::CURRENT } else { Level::FIRST };
+        let at = if is_last {
+            (step - STEPS) as usize
+        } else {
+            random.random_range(0..sim.len())
+        };
+        let level = if is_last || sim.hosts()[at].level == Level::FIRST {
+            Level::CURRENT
+        } else {
+            Level::FIRST
+        };
         if level == sim.hosts()[at].level {
             continue;
         }
         if level < sim.hosts()[at].disk_level() {
-            return Err(("stuck", format!("node {at} cannot go back although the upgrade is not finished")));
+            return Err((
+                "stuck",
+                format!("node {at} cannot go back although the upgrade is not finished"),
+            ));
         }
-        *(if level == Level::CURRENT { &mut outcome.upgraded } else { &mut outcome.back }) += 1;
+        *(if level == Level::CURRENT {
+            &mut outcome.upgraded
+        } else {
+            &mut outcome.back
+        }) += 1;
         sim.crash(at, false);
         sim.hosts[at].level = level;
         sim.start(at);
         sim.run_for(Duration::from_millis(random.random_range(0..8_000)));
         let is_mixed = sim.hosts().iter().any(|host| host.level == Level::FIRST);
         if is_mixed && random.random_range(0..3) == 0 {
-            let finished = write(sim, random.random_range(0..3), Write::RaiseLevel { to: Level::CURRENT });
+            let finished = write(
+                sim,
+                random.random_range(0..3),
+                Write::RaiseLevel { to: Level::CURRENT },
+            );
             if finished.is_ok() {
-                return Err(("finished", "although a node runs the version before".to_owned()));
+                return Err((
+                    "finished",
+                    "although a node runs the version before".to_owned(),
+                ));
             }
         }
         let id = u128::from(step) + 2;
-        write(sim, random.random_range(0..3), create(id, &format!("s{id}"), 1, 0))?;
+        write(
+            sim,
+            random.random_range(0..3),
+            create(id, &format!("s{id}"), 1, 0),
+        )?;
         wanted.insert(ServiceId(id), 1);
     }
     settle(sim, &wanted)?;
-    write(sim, random.random_range(0..3), Write::RaiseLevel { to: Level::CURRENT })?;
+    write(
+        sim,
+        random.random_range(0..3),
+        Write::RaiseLevel { to: Level::CURRENT },
+    )?;
     settle(sim, &wanted)?;
     // A majority has stored the write; the others follow.
-    if !sim.run_until(PATIENCE, |sim| sim.hosts().iter().all(|host| host.disk_level() == Level::CURRENT)) {
+    if !sim.run_until(PATIENCE, |sim| {
+        sim.hosts()
+            .iter()
+            .all(|host| host.disk_level() == Level::CURRENT)
+    }) {
         return Err(("level", "a node has not stored the new level".to_owned()));
     }
     let after = running(sim);
-    let lost = before.iter().filter(|(task, place)| after.get(task) != Some(place)).count();
+    let lost = before
+        .iter()
+        .filter(|(task, place)| after.get(task) != Some(place))
+        .count();
     if lost > 0 {
         return Err(("restarted", format!("{lost} healthy tasks")));
     }
@@ -118,10 +164,9 @@ fn settle(sim: &mut Sim, wanted: &BTreeMap<ServiceId, u64>) -> Result<(), (&'sta
 
 /// Returns the running tasks, each with its node and the number of its container.
 fn running(sim: &Sim) -> BTreeMap<TaskId, (usize, usize)> {
-    let tasks = sim
-        .hosts()
-        .iter()
-        .enumerate()
-        .flat_map(|(at, host)| host.running().map(move |task| (task, (at, host.number(task)))));
+    let tasks = sim.hosts().iter().enumerate().flat_map(|(at, host)| {
+        host.running()
+            .map(move |task| (task, (at, host.number(task))))
+    });
     tasks.collect()
 }

@@ -74,13 +74,22 @@ impl Sim {
 
     /// Returns the time that a message, or a packet without one, spends on the uplinks of two hosts, with its
     /// retransmissions.
-    pub(super) fn transit(&mut self, from: usize, to: usize, message: Option<&PeerMessage>) -> Duration {
+    pub(super) fn transit(
+        &mut self,
+        from: usize,
+        to: usize,
+        message: Option<&PeerMessage>,
+    ) -> Duration {
         let loss_percent = self.uplink(from).loss_percent + self.uplink(to).loss_percent;
-        let outage =
-            self.outages.get(&from).max(self.outages.get(&to)).map_or(Duration::ZERO, |end| end.since(self.now));
+        let outage = self
+            .outages
+            .get(&from)
+            .max(self.outages.get(&to))
+            .map_or(Duration::ZERO, |end| end.since(self.now));
         let round_trip = self.round_trip(from, to);
         let mut waited = Duration::ZERO;
-        while waited < outage || loss_percent > 0 && self.random.random_range(0..100) < loss_percent {
+        while waited < outage || loss_percent > 0 && self.random.random_range(0..100) < loss_percent
+        {
             // TCP doubles its timeout, but a daemon does not wait for that: it dials again.
             waited += (waited + round_trip + RETRANSMISSION_MIN).min(DIAL_TIMEOUT + round_trip * 4);
         }
@@ -98,23 +107,46 @@ impl Sim {
         if sender.up_mbit.is_none() && receiver.down_mbit.is_none() {
             return Duration::ZERO;
         }
-        let bytes = HEADER_BYTES + message.map_or(0, |message| codec::encode(message).expect("a message fits").len());
+        let bytes = HEADER_BYTES
+            + message.map_or(0, |message| {
+                codec::encode(message).expect("a message fits").len()
+            });
         let now = self.now.since(Time(0));
         let retransmission = self.round_trip(from, to) + RETRANSMISSION_MIN;
         let pass = |line: &mut Bottleneck, mbit, queue| {
-            let penalty = if line.backlog(now) > queue { retransmission } else { Duration::ZERO };
+            let penalty = if line.backlog(now) > queue {
+                retransmission
+            } else {
+                Duration::ZERO
+            };
             line.enqueue(bytes, mbit, now) - now + penalty
         };
         let backlog = self.backlogs.entry(from).or_default();
-        let standing = if self.now < backlog.filled_until { sender.queue } else { Duration::ZERO };
+        let standing = if self.now < backlog.filled_until {
+            sender.queue
+        } else {
+            Duration::ZERO
+        };
         let up = standing + pass(&mut backlog.up, sender.up_mbit, sender.queue);
-        up.max(pass(&mut self.backlogs.entry(to).or_default().down, receiver.down_mbit, receiver.queue))
+        up.max(pass(
+            &mut self.backlogs.entry(to).or_default().down,
+            receiver.down_mbit,
+            receiver.queue,
+        ))
     }
 
     pub(super) fn probe(&mut self, from: usize, node: NodeId, request: u64, timeout: Duration) {
         let ended = self.dial(from, node).filter(|(took, _)| *took < timeout);
         let (after, outcome) = ended.unwrap_or((timeout - PROBE_MARGIN, ProbeOutcome::Silent));
-        self.queue_event(after, from, Event::Probed { node, request, outcome });
+        self.queue_event(
+            after,
+            from,
+            Event::Probed {
+                node,
+                request,
+                outcome,
+            },
+        );
     }
 
     pub(super) fn measure_path(&mut self, from: usize, node: NodeId) {
@@ -136,23 +168,52 @@ impl Sim {
     fn dial(&mut self, from: usize, node: NodeId) -> Option<(Duration, ProbeOutcome)> {
         let to = *self.places.get(&node)?;
         let is_running = self.hosts[to].is_running();
-        if !self.linked(from, to) || self.uplink(to).is_behind_nat || is_running && self.hosts[to].paused {
+        if !self.linked(from, to)
+            || self.uplink(to).is_behind_nat
+            || is_running && self.hosts[to].paused
+        {
             return None;
         }
-        let (packets, outcome) = if is_running { (6, ProbeOutcome::Answered) } else { (2, ProbeOutcome::Refused) };
-        Some((HANDSHAKE + self.transit(from, to, None) + self.round_trip(from, to) / 2 * (packets - 1), outcome))
+        let (packets, outcome) = if is_running {
+            (6, ProbeOutcome::Answered)
+        } else {
+            (2, ProbeOutcome::Refused)
+        };
+        Some((
+            HANDSHAKE
+                + self.transit(from, to, None)
+                + self.round_trip(from, to) / 2 * (packets - 1),
+            outcome,
+        ))
     }
 
     fn report_path(&mut self, after: Duration, from: usize, to: usize) {
         for (at, peer) in [(from, to), (to, from)] {
-            let sample =
-                PathSample { round_trip: self.round_trip(from, to), is_outbound: at == from, is_relayed: false };
-            self.queue_event(after, at, Event::PathMeasured { node: self.hosts[peer].id, sample });
+            let sample = PathSample {
+                round_trip: self.round_trip(from, to),
+                is_outbound: at == from,
+                is_relayed: false,
+            };
+            self.queue_event(
+                after,
+                at,
+                Event::PathMeasured {
+                    node: self.hosts[peer].id,
+                    sample,
+                },
+            );
         }
     }
 
     fn queue_event(&mut self, after: Duration, index: usize, event: Event) {
-        self.queue(after, index, MemberEvent::Event { life: self.hosts[index].life, event: Box::new(event) });
+        self.queue(
+            after,
+            index,
+            MemberEvent::Event {
+                life: self.hosts[index].life,
+                event: Box::new(event),
+            },
+        );
     }
 
     fn round_trip(&self, a: usize, b: usize) -> Duration {

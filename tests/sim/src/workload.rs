@@ -50,8 +50,18 @@ struct Users {
 pub fn run(options: Options) -> Report {
     let mut sim = Sim::new(options);
     // The subnet is small, so that addresses have to be reused.
-    let spec = r#"{"Name":"ov","Driver":"overlay","IPAM":{"Config":[{"Subnet":"10.0.9.0/26"}]}}"#.to_owned();
-    sim.request(0, Write::CreateObject { kind: Kind::Network, id: NETWORK, spec, data: Vec::new(), key_generation: 0 });
+    let spec = r#"{"Name":"ov","Driver":"overlay","IPAM":{"Config":[{"Subnet":"10.0.9.0/26"}]}}"#
+        .to_owned();
+    sim.request(
+        0,
+        Write::CreateObject {
+            kind: Kind::Network,
+            id: NETWORK,
+            spec,
+            data: Vec::new(),
+            key_generation: 0,
+        },
+    );
     let mut random = StdRng::seed_from_u64(options.seed ^ 0x5eed);
     let mut users = Users::default();
     let end = sim.now().time + STORM;
@@ -72,27 +82,46 @@ pub fn run(options: Options) -> Report {
     let mut violations = sim.violations().to_vec();
     let wanted = users.wanted(&sim);
     if !settled && let Some(why) = sim.unsettled(&wanted) {
-        violations.push(format!("not settled: {why}; replay: SHOAL_SEED={}", options.seed));
+        violations.push(format!(
+            "not settled: {why}; replay: SHOAL_SEED={}",
+            options.seed
+        ));
     }
-    violations.extend(
-        users
-            .lost(&sim)
-            .map(|service| format!("acknowledged service {service} is gone; replay: SHOAL_SEED={}", options.seed)),
-    );
-    Report { violations, counts: sim.counts, acknowledged: users.created.len() + users.removed.len() }
+    violations.extend(users.lost(&sim).map(|service| {
+        format!(
+            "acknowledged service {service} is gone; replay: SHOAL_SEED={}",
+            options.seed
+        )
+    }));
+    Report {
+        violations,
+        counts: sim.counts,
+        acknowledged: users.created.len() + users.removed.len(),
+    }
 }
 
 /// Returns the spec of a service. Every second one has a health check, every third one a network, and every fifth one
 /// is a job.
 fn spec(service: ServiceId, replicas: u64) -> String {
     let is_job = is_job(service);
-    let check = if service.0.is_multiple_of(2) && !is_job { r#","Healthcheck":{"Test":["CMD","check"]}"# } else { "" };
+    let check = if service.0.is_multiple_of(2) && !is_job {
+        r#","Healthcheck":{"Test":["CMD","check"]}"#
+    } else {
+        ""
+    };
     let (image, mode) = if is_job {
-        (JOB_IMAGE, format!(r#""ReplicatedJob":{{"TotalCompletions":{replicas},"MaxConcurrent":2}}"#))
+        (
+            JOB_IMAGE,
+            format!(r#""ReplicatedJob":{{"TotalCompletions":{replicas},"MaxConcurrent":2}}"#),
+        )
     } else {
         ("fake", format!(r#""Replicated":{{"Replicas":{replicas}}}"#))
     };
-    let networks = if service.0.is_multiple_of(3) { format!(r#"{{"Target":"{NETWORK}"}}"#) } else { String::new() };
+    let networks = if service.0.is_multiple_of(3) {
+        format!(r#"{{"Target":"{NETWORK}"}}"#)
+    } else {
+        String::new()
+    };
     format!(
         r#"{{"Name":"s{}","TaskTemplate":{{"ContainerSpec":{{"Image":"{image}"{check}}},"RestartPolicy":{{"Delay":1000000}},
         "Networks":[{networks}]}},"Mode":{{{mode}}}}}"#,
@@ -117,12 +146,20 @@ impl Users {
     /// Sends a random request to a random manager.
     fn act(&mut self, sim: &mut Sim, random: &mut StdRng) {
         let managers: Vec<usize> = (0..sim.len())
-            .filter(|&at| sim.hosts()[at].granted.role == Role::Manager && sim.hosts()[at].is_running())
+            .filter(|&at| {
+                sim.hosts()[at].granted.role == Role::Manager && sim.hosts()[at].is_running()
+            })
             .collect();
-        let Some(&at) = managers.get(random.random_range(0..managers.len().max(1))) else { return };
+        let Some(&at) = managers.get(random.random_range(0..managers.len().max(1))) else {
+            return;
+        };
         if random.random_range(0..8) == 0 {
             let node = random.random_range(0..sim.len());
-            let role = if random.random_range(0..3) == 0 { Role::Worker } else { Role::Manager };
+            let role = if random.random_range(0..3) == 0 {
+                Role::Worker
+            } else {
+                Role::Manager
+            };
             sim.give_role(at, node, role);
             return;
         }
@@ -130,7 +167,12 @@ impl Users {
             self.move_something(at, sim, random);
             return;
         }
-        let removable = self.created.keys().next().copied().filter(|_| random.random_range(0..4) == 0);
+        let removable = self
+            .created
+            .keys()
+            .next()
+            .copied()
+            .filter(|_| random.random_range(0..4) == 0);
         match removable {
             Some(service) => {
                 self.created.remove(&service);
@@ -142,7 +184,11 @@ impl Users {
                 let replicas = random.random_range(1..4);
                 let request = sim.request(
                     at,
-                    Write::CreateService { id: service, spec: spec(service, replicas), credentials: None },
+                    Write::CreateService {
+                        id: service,
+                        spec: spec(service, replicas),
+                        credentials: None,
+                    },
                 );
                 self.asked.insert(request, (service, replicas));
             }
@@ -158,7 +204,10 @@ impl Users {
             _ => {
                 // An update would start a job again.
                 let mut services = self.created.keys().filter(|service| !is_job(**service));
-                services.next_back().copied().and_then(|service| sim.restart_service(at, service))
+                services
+                    .next_back()
+                    .copied()
+                    .and_then(|service| sim.restart_service(at, service))
             }
         };
     }
@@ -182,12 +231,22 @@ impl Users {
     /// exist.
     fn wanted(&self, sim: &Sim) -> BTreeMap<ServiceId, u64> {
         let mut wanted = self.created.clone();
-        let store = sim.hosts().iter().find_map(|host| host.control()).map(|control| control.store());
+        let store = sim
+            .hosts()
+            .iter()
+            .find_map(|host| host.control())
+            .map(|control| control.store());
         for (service, _, _) in store.into_iter().flat_map(|store| store.services()) {
-            let unsure = self.asked.values().find(|(asked, _)| *asked == service).map(|(_, replicas)| *replicas);
+            let unsure = self
+                .asked
+                .values()
+                .find(|(asked, _)| *asked == service)
+                .map(|(_, replicas)| *replicas);
             let unremoved = self.removals.values().any(|removed| *removed == service);
             if unremoved {
-                let replicas = store.and_then(|store| store.service_spec(service)).map_or(0, |spec| tasks(&spec.mode));
+                let replicas = store
+                    .and_then(|store| store.service_spec(service))
+                    .map_or(0, |spec| tasks(&spec.mode));
                 wanted.insert(service, replicas);
             } else if let Some(replicas) = unsure {
                 wanted.insert(service, replicas);
@@ -210,7 +269,11 @@ impl Users {
 /// Causes one random fault, or ends one.
 fn strike(sim: &mut Sim, random: &mut StdRng) {
     // In a large cluster, chance would hardly ever hit a manager.
-    let among = if sim.len() > 10 && random.random_range(0..3) == 0 { 3 } else { sim.len() };
+    let among = if sim.len() > 10 && random.random_range(0..3) == 0 {
+        3
+    } else {
+        sim.len()
+    };
     let at = random.random_range(0..among);
     match random.random_range(0..8) {
         0 => {
@@ -219,7 +282,9 @@ fn strike(sim: &mut Sim, random: &mut StdRng) {
             }
         }
         1 | 2 => {
-            let dead: Vec<usize> = (0..sim.len()).filter(|&at| !sim.hosts()[at].is_running()).collect();
+            let dead: Vec<usize> = (0..sim.len())
+                .filter(|&at| !sim.hosts()[at].is_running())
+                .collect();
             if let Some(&at) = dead.first() {
                 sim.start(at);
             }
@@ -231,8 +296,9 @@ fn strike(sim: &mut Sim, random: &mut StdRng) {
             let holder = (0..sim.len()).find(|&at| {
                 let control = sim.hosts()[at].control();
                 !sim.hosts()[at].paused
-                    && control
-                        .is_some_and(|control| LeaseId::all().any(|lease| control.writable_epoch(lease, now).is_some()))
+                    && control.is_some_and(|control| {
+                        LeaseId::all().any(|lease| control.writable_epoch(lease, now).is_some())
+                    })
             });
             if let Some(holder) = holder {
                 sim.pause(holder);
@@ -250,9 +316,13 @@ fn strike(sim: &mut Sim, random: &mut StdRng) {
 fn take_back_drains(sim: &mut Sim) {
     for _ in 0..10 {
         sim.run_for(Duration::from_secs(1));
-        let Some(&at) = sim.managers().first() else { continue };
+        let Some(&at) = sim.managers().first() else {
+            continue;
+        };
         for node in 0..sim.len() {
-            let spec = sim.hosts()[at].control().and_then(|control| control.store().node_spec(sim.hosts()[node].id));
+            let spec = sim.hosts()[at]
+                .control()
+                .and_then(|control| control.store().node_spec(sim.hosts()[node].id));
             if spec.is_some_and(|spec| spec.availability != Availability::Active) {
                 sim.change_node(at, node, |spec| spec.availability = Availability::Active);
             }

@@ -19,7 +19,11 @@ const DOCKER_WAIT: Duration = Duration::from_secs(20);
 
 /// Starts an engine for each node, if the nodes have their own.
 pub(super) fn up(lab: &Lab) -> Result<()> {
-    if has_own(lab) { lab.nodes().try_for_each(start) } else { Ok(()) }
+    if has_own(lab) {
+        lab.nodes().try_for_each(start)
+    } else {
+        Ok(())
+    }
 }
 
 /// Stops and removes the engines that belong to the test cluster.
@@ -39,7 +43,11 @@ pub(super) fn start(node: Node<'_>) -> Result<()> {
     }
     // What a power failure left behind has to go first. The engine's data stays.
     remove(&directory(node), true)?;
-    power_on(&directory(node), &network::SHOAL.namespace(node.index), &format!("n{}", node.index))
+    power_on(
+        &directory(node),
+        &network::SHOAL.namespace(node.index),
+        &format!("n{}", node.index),
+    )
 }
 
 /// Restarts a node's own engine, as an upgrade of Docker does. Its containers end.
@@ -50,13 +58,24 @@ pub(super) fn restart(node: Node<'_>) -> Result<()> {
 
 /// Stops a node's own engine and keeps its data.
 pub(super) fn stop(node: Node<'_>) -> Result<()> {
-    ensure!(has_own(node.lab), "node {} has no engine of its own", node.index);
+    ensure!(
+        has_own(node.lab),
+        "node {} has no engine of its own",
+        node.index
+    );
     remove(&directory(node), true)
 }
 
 /// Starts an engine with its data in `directory`, inside a network namespace, as a host called `hostname`.
 pub fn power_on(directory: &str, namespace: &str, hostname: &str) -> Result<()> {
-    script(&["up", directory, "--netns", namespace, "--hostname", hostname])
+    script(&[
+        "up",
+        directory,
+        "--netns",
+        namespace,
+        "--hostname",
+        hostname,
+    ])
 }
 
 /// Takes an engine down. Removes its data too unless `keep` is true.
@@ -79,21 +98,37 @@ pub(super) fn docker_host(node: Node<'_>) -> Option<String> {
 
 /// Returns the processes whose death ends the node's own engine and all its containers. Empty if the node has none.
 pub(super) fn processes(node: Node<'_>) -> BTreeSet<i32> {
-    if has_own(node.lab) { processes_of(&directory(node)) } else { BTreeSet::new() }
+    if has_own(node.lab) {
+        processes_of(&directory(node))
+    } else {
+        BTreeSet::new()
+    }
 }
 
 /// Returns the processes whose death ends an engine and all its containers: the process that holds its namespaces, and
 /// the first process inside them.
 pub fn processes_of(directory: &str) -> BTreeSet<i32> {
     let text = fs::read_to_string(Path::new(directory).join("engine.pid")).unwrap_or_default();
-    let Some(holder) = text.split_whitespace().next().and_then(|pid| pid.parse::<i32>().ok()) else {
+    let Some(holder) = text
+        .split_whitespace()
+        .next()
+        .and_then(|pid| pid.parse::<i32>().ok())
+    else {
         return BTreeSet::new();
     };
-    if !process::arguments(holder).iter().any(|argument| argument == "--kill-child") {
+    if !process::arguments(holder)
+        .iter()
+        .any(|argument| argument == "--kill-child")
+    {
         return BTreeSet::new();
     }
-    let children = fs::read_to_string(format!("/proc/{holder}/task/{holder}/children")).unwrap_or_default();
-    children.split_whitespace().filter_map(|pid| pid.parse().ok()).chain([holder]).collect()
+    let children =
+        fs::read_to_string(format!("/proc/{holder}/task/{holder}/children")).unwrap_or_default();
+    children
+        .split_whitespace()
+        .filter_map(|pid| pid.parse().ok())
+        .chain([holder])
+        .collect()
 }
 
 /// Returns the tasks whose containers run, each with its container's first process, according to the engine.
@@ -118,7 +153,16 @@ pub(super) fn kill_tasks(node: Node<'_>, node_id: &str) -> Result<()> {
     if node.lab.config.driver != Driver::Docker {
         return Ok(());
     }
-    let ids = docker(node, &["ps", "-q", "--no-trunc", "--filter", &format!("label=shoal.node.id={node_id}")])?;
+    let ids = docker(
+        node,
+        &[
+            "ps",
+            "-q",
+            "--no-trunc",
+            "--filter",
+            &format!("label=shoal.node.id={node_id}"),
+        ],
+    )?;
     let ids: Vec<&str> = ids.split_whitespace().collect();
     if !ids.is_empty() {
         docker(node, &[&["kill"], &ids[..]].concat())?;
@@ -130,7 +174,9 @@ fn docker(node: Node<'_>, args: &[&str]) -> Result<String> {
     let host = docker_host(node).context("the node has no engine")?;
     let mut command = Command::new("docker");
     command.args(["-H", &host]).args(args);
-    shoal::run(command, DOCKER_WAIT)?.success().with_context(|| format!("docker {}", args.join(" ")))
+    shoal::run(command, DOCKER_WAIT)?
+        .success()
+        .with_context(|| format!("docker {}", args.join(" ")))
 }
 
 pub(super) fn has_own(lab: &Lab) -> bool {

@@ -28,7 +28,9 @@ impl Hosts {
     pub fn create(dir: &Path, count: usize) -> Result<Self> {
         remove(dir)?;
         fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
-        let hosts = Self { dir: fs::canonicalize(dir)? };
+        let hosts = Self {
+            dir: fs::canonicalize(dir)?,
+        };
         SWARM.up(count)?;
         for index in 1..=count {
             hosts.power_on(index)?;
@@ -39,12 +41,19 @@ impl Hosts {
 
     /// Starts a host's engine.
     pub fn power_on(&self, index: usize) -> Result<()> {
-        engine::power_on(&self.directory(index), &SWARM.namespace(index), &format!("n{index}"))
+        engine::power_on(
+            &self.directory(index),
+            &SWARM.namespace(index),
+            &format!("n{index}"),
+        )
     }
 
     /// Returns the directory of a host's files.
     pub fn directory(&self, index: usize) -> String {
-        self.dir.join(format!("h{index}")).to_string_lossy().into_owned()
+        self.dir
+            .join(format!("h{index}"))
+            .to_string_lossy()
+            .into_owned()
     }
 
     /// Returns the API socket of a host's engine.
@@ -63,10 +72,15 @@ impl Drop for Hosts {
 
 /// Ends the hosts in `dir` and removes everything that belongs to them. Continues after failures and returns the first.
 pub fn remove(dir: &Path) -> Result<()> {
-    let Ok(dir) = fs::canonicalize(dir) else { return Ok(()) };
+    let Ok(dir) = fs::canonicalize(dir) else {
+        return Ok(());
+    };
     let mut results = Vec::new();
     for entry in fs::read_dir(&dir)?.flatten() {
-        let is_host = entry.file_name().to_str().and_then(|name| name.strip_prefix('h')?.parse::<usize>().ok());
+        let is_host = entry
+            .file_name()
+            .to_str()
+            .and_then(|name| name.strip_prefix('h')?.parse::<usize>().ok());
         if is_host.is_some() {
             results.push(engine::remove(&entry.path().to_string_lossy(), false));
         }
@@ -79,8 +93,13 @@ pub fn remove(dir: &Path) -> Result<()> {
 /// Loads the demo image through the Docker API at `socket`.
 pub fn load_image(socket: &Path) -> Result<()> {
     let mut command = Command::new("docker");
-    command.arg("-H").arg(format!("unix://{}", socket.display())).args(["load", "-q", "-i"]);
+    command
+        .arg("-H")
+        .arg(format!("unix://{}", socket.display()))
+        .args(["load", "-q", "-i"]);
     command.arg(repository().join("target/demo/whoami.tar"));
-    shoal::run(command, LOAD_WAIT)?.success().context("load the demo image")?;
+    shoal::run(command, LOAD_WAIT)?
+        .success()
+        .context("load the demo image")?;
     Ok(())
 }

@@ -78,19 +78,36 @@ impl Link {
 
     /// Fails if a value is out of its range.
     pub fn validate(&self) -> Result<()> {
-        ensure!((0.0..=100.0).contains(&self.loss_percent), "loss is 0 to 100 percent, not {}", self.loss_percent);
+        ensure!(
+            (0.0..=100.0).contains(&self.loss_percent),
+            "loss is 0 to 100 percent, not {}",
+            self.loss_percent
+        );
         for mbit in [self.up_mbit, self.down_mbit].into_iter().flatten() {
-            ensure!(mbit >= MBIT_MIN, "a rate is at least {MBIT_MIN} Mbit/s, not {mbit}; leave it out for no limit");
+            ensure!(
+                mbit >= MBIT_MIN,
+                "a rate is at least {MBIT_MIN} Mbit/s, not {mbit}; leave it out for no limit"
+            );
         }
         let longest = self.delay.max(self.jitter).max(self.queue);
-        ensure!(longest <= DELAY_MAX, "delay, jitter and queue are at most {DELAY_MAX:?}, not {longest:?}");
+        ensure!(
+            longest <= DELAY_MAX,
+            "delay, jitter and queue are at most {DELAY_MAX:?}, not {longest:?}"
+        );
         Ok(())
     }
 
     fn blocks(&self, frame: &[u8]) -> bool {
-        let involves = |node| frame.chunks(6).take(2).any(|address| address == SHOAL.mac(node));
+        let involves = |node| {
+            frame
+                .chunks(6)
+                .take(2)
+                .any(|address| address == SHOAL.mac(node))
+        };
         self.outage
-            || self.mtu.is_some_and(|mtu| frame.len().saturating_sub(ETHERNET_HEADER_BYTES) > mtu)
+            || self
+                .mtu
+                .is_some_and(|mtu| frame.len().saturating_sub(ETHERNET_HEADER_BYTES) > mtu)
             || self.block_udp && Payload::of(frame) == Payload::Udp
             || self.block_node.is_some_and(involves)
     }
@@ -108,13 +125,17 @@ pub(super) enum Payload {
 impl Payload {
     /// Sources: RFC 791 for IPv4, RFC 8200 for IPv6, RFC 4861 for neighbour solicitations and advertisements.
     pub(super) fn of(frame: &[u8]) -> Self {
-        let Some((header, packet)) = frame.split_first_chunk::<ETHERNET_HEADER_BYTES>() else { return Self::Other };
+        let Some((header, packet)) = frame.split_first_chunk::<ETHERNET_HEADER_BYTES>() else {
+            return Self::Other;
+        };
         let byte = |offset: usize| packet.get(offset).copied().map(i32::from);
         match i32::from(u16::from_be_bytes([header[12], header[13]])) {
             libc::ETH_P_ARP => Self::AddressResolution,
             libc::ETH_P_IP if byte(9) == Some(libc::IPPROTO_UDP) => Self::Udp,
             libc::ETH_P_IPV6 => match byte(6).zip(byte(40)) {
-                Some((libc::IPPROTO_UDP, _) | (libc::IPPROTO_FRAGMENT, libc::IPPROTO_UDP)) => Self::Udp,
+                Some((libc::IPPROTO_UDP, _) | (libc::IPPROTO_FRAGMENT, libc::IPPROTO_UDP)) => {
+                    Self::Udp
+                }
                 Some((libc::IPPROTO_ICMPV6, 135 | 136)) => Self::AddressResolution,
                 _ => Self::Other,
             },
@@ -142,7 +163,12 @@ pub(super) struct DelayLine {
 impl DelayLine {
     pub(super) fn new(direction: Direction, seed: u64) -> Self {
         let random = StdRng::seed_from_u64(seed);
-        Self { direction, bottleneck: Bottleneck::default(), frames: VecDeque::new(), random }
+        Self {
+            direction,
+            bottleneck: Bottleneck::default(),
+            frames: VecDeque::new(),
+            random,
+        }
     }
 
     /// Sends a frame over `link`, which may lose it.
@@ -156,8 +182,13 @@ impl DelayLine {
             Direction::Down => link.down_mbit,
         };
         let sent = self.bottleneck.enqueue(frame.len(), mbit, now);
-        let jitter = if link.jitter.is_zero() { Duration::ZERO } else { link.jitter.mul_f64(self.random.random()) };
-        self.frames.push_back((sent + link.delay + jitter, frame.to_vec()));
+        let jitter = if link.jitter.is_zero() {
+            Duration::ZERO
+        } else {
+            link.jitter.mul_f64(self.random.random())
+        };
+        self.frames
+            .push_back((sent + link.delay + jitter, frame.to_vec()));
     }
 
     /// Returns the next frame if it has arrived.
@@ -178,10 +209,19 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     /// Sends frames of 10,000 bits, one in each `interval`. Returns the time that each took which arrived.
-    fn transit_times(link: Link, direction: Direction, frames: u32, interval: Duration) -> Vec<Duration> {
+    fn transit_times(
+        link: Link,
+        direction: Direction,
+        frames: u32,
+        interval: Duration,
+    ) -> Vec<Duration> {
         let mut line = DelayLine::new(direction, 1);
         for number in 0..frames {
-            line.push(&[&number.to_be_bytes()[..], &[0; 1246]].concat(), &link, interval * number);
+            line.push(
+                &[&number.to_be_bytes()[..], &[0; 1246]].concat(),
+                &link,
+                interval * number,
+            );
         }
         std::iter::from_fn(|| {
             let at = line.next_arrival()?;
@@ -193,18 +233,37 @@ mod tests {
 
     #[test]
     fn a_burst_leaves_at_the_rate_of_its_direction_and_overflows_the_queue() {
-        let link = Link { delay: MS * 5, up_mbit: Some(1.0), queue: MS * 25, ..Link::default() };
-        assert_eq!(transit_times(link, Direction::Up, 9, Duration::ZERO), [MS * 15, MS * 25, MS * 35]);
+        let link = Link {
+            delay: MS * 5,
+            up_mbit: Some(1.0),
+            queue: MS * 25,
+            ..Link::default()
+        };
+        assert_eq!(
+            transit_times(link, Direction::Up, 9, Duration::ZERO),
+            [MS * 15, MS * 25, MS * 35]
+        );
         assert_eq!(transit_times(link, Direction::Up, 9, MS * 10), [MS * 15; 9]);
-        assert_eq!(transit_times(link, Direction::Down, 9, Duration::ZERO), [MS * 5; 9]);
+        assert_eq!(
+            transit_times(link, Direction::Down, 9, Duration::ZERO),
+            [MS * 5; 9]
+        );
     }
 
     #[test]
     fn loss_and_jitter_keep_to_their_settings() {
-        let link = Link { delay: MS * 5, jitter: MS * 4, loss_percent: 3.0, ..Link::default() };
+        let link = Link {
+            delay: MS * 5,
+            jitter: MS * 4,
+            loss_percent: 3.0,
+            ..Link::default()
+        };
         let times = transit_times(link, Direction::Up, 10_000, MS * 10);
         assert!((9_650..9_750).contains(&times.len()), "{}", times.len());
-        assert_eq!([times.iter().min(), times.iter().max()].map(|time| time.unwrap().as_millis()), [5, 8]);
+        assert_eq!(
+            [times.iter().min(), times.iter().max()].map(|time| time.unwrap().as_millis()),
+            [5, 8]
+        );
     }
 
     #[test]
@@ -214,12 +273,29 @@ mod tests {
             ("TCP", 0x0800, &[(9, 6)], Payload::Other),
             ("UDP", 0x0800, &[(9, 17)], Payload::Udp),
             ("UDP in IPv6", 0x86dd, &[(6, 17)], Payload::Udp),
-            ("a fragment of that", 0x86dd, &[(6, 44), (40, 17)], Payload::Udp),
-            ("a neighbour solicitation", 0x86dd, &[(6, 58), (40, 135)], Payload::AddressResolution),
-            ("an echo request", 0x86dd, &[(6, 58), (40, 128)], Payload::Other),
+            (
+                "a fragment of that",
+                0x86dd,
+                &[(6, 44), (40, 17)],
+                Payload::Udp,
+            ),
+            (
+                "a neighbour solicitation",
+                0x86dd,
+                &[(6, 58), (40, 135)],
+                Payload::AddressResolution,
+            ),
+            (
+                "an echo request",
+                0x86dd,
+                &[(6, 58), (40, 128)],
+                Payload::Other,
+            ),
         ] {
             let mut frame = [&[0; 12][..], &ether_type.to_be_bytes(), &[0; 48]].concat();
-            fields.iter().for_each(|(offset, value)| frame[ETHERNET_HEADER_BYTES + offset] = *value);
+            fields
+                .iter()
+                .for_each(|(offset, value)| frame[ETHERNET_HEADER_BYTES + offset] = *value);
             assert_eq!(Payload::of(&frame), want, "{name}");
             assert_eq!(Payload::of(&frame[..13]), Payload::Other, "{name}");
         }
@@ -228,8 +304,16 @@ mod tests {
     #[test]
     fn values_out_of_range_are_refused() {
         assert!(Link::wan(300, 3.0, 50.0).validate().is_ok());
-        for (ms, loss, mbit) in [(1, 101.0, 1.0), (1, f64::NAN, 1.0), (1, 0.0, 0.0), (u64::MAX, 0.0, 1.0)] {
-            assert!(Link::wan(ms, loss, mbit).validate().is_err(), "{ms} {loss} {mbit}");
+        for (ms, loss, mbit) in [
+            (1, 101.0, 1.0),
+            (1, f64::NAN, 1.0),
+            (1, 0.0, 0.0),
+            (u64::MAX, 0.0, 1.0),
+        ] {
+            assert!(
+                Link::wan(ms, loss, mbit).validate().is_err(),
+                "{ms} {loss} {mbit}"
+            );
         }
     }
 }

@@ -42,7 +42,11 @@ impl Node<'_> {
 
     /// Returns the address of the node's own interface. Behind NAT it differs from [`Node::address`].
     pub fn local_address(self) -> IpAddr {
-        if self.is_behind_nat() { private_address(self.index).into() } else { self.address() }
+        if self.is_behind_nat() {
+            private_address(self.index).into()
+        } else {
+            self.address()
+        }
     }
 
     /// Changes how the node's router translates new connections.
@@ -52,9 +56,14 @@ impl Node<'_> {
             fs::write("/proc/sys/net/ipv4/ip_forward", "1")?;
             let mut command = Command::new("nft");
             command.args(["-f", "-"]);
-            shoal::run_with(command, rules, NFT_WAIT)?.success().context("load the router's rules")?;
+            shoal::run_with(command, rules, NFT_WAIT)?
+                .success()
+                .context("load the router's rules")?;
             // Otherwise a connection that began at an earlier address would be translated anew, and reset by its peer.
-            Ok(fs::write("/proc/sys/net/netfilter/nf_conntrack_tcp_loose", "0")?)
+            Ok(fs::write(
+                "/proc/sys/net/netfilter/nf_conntrack_tcp_loose",
+                "0",
+            )?)
         })
     }
 
@@ -63,7 +72,11 @@ impl Node<'_> {
     pub fn change_address(self) -> Result<IpAddr> {
         let old = self.address();
         let first = SHOAL.address(self.index);
-        let new = if old == first { SHOAL.address(NODES_MAX + self.index) } else { first };
+        let new = if old == first {
+            SHOAL.address(NODES_MAX + self.index)
+        } else {
+            first
+        };
         let gateway = SHOAL.address(CLIENTS);
         let commands = format!(
             "addr del {old}/24 dev eth0
@@ -77,7 +90,8 @@ impl Node<'_> {
 
     /// Returns the public address that [`Node::change_address`] has set last.
     pub(super) fn changed_address(self) -> Option<IpAddr> {
-        self.is_behind_nat().then(|| fs::read_to_string(self.address_file()).ok()?.parse().ok())?
+        self.is_behind_nat()
+            .then(|| fs::read_to_string(self.address_file()).ok()?.parse().ok())?
     }
 
     /// Puts a router between the node and the switch.
@@ -98,12 +112,19 @@ impl Node<'_> {
              route add default via {gateway}"
         );
         ip_batch(&host, &commands)?;
-        ip_batch(&SHOAL.switch(), &format!("route replace blackhole {address}"))?;
+        ip_batch(
+            &SHOAL.switch(),
+            &format!("route replace blackhole {address}"),
+        )?;
         self.set_nat(nat)
     }
 
     fn router(self) -> Result<String> {
-        ensure!(self.is_behind_nat(), "node {0} is not behind NAT: create the cluster with --nat {0}", self.index);
+        ensure!(
+            self.is_behind_nat(),
+            "node {0} is not behind NAT: create the cluster with --nat {0}",
+            self.index
+        );
         Ok(SHOAL.router(self.index))
     }
 

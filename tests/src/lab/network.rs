@@ -15,10 +15,16 @@ use crate::http::namespace_path;
 use crate::shoal;
 
 /// The network of shoal's nodes.
-pub const SHOAL: Network = Network { prefix: "shoal", subnet: 78 };
+pub const SHOAL: Network = Network {
+    prefix: "shoal",
+    subnet: 78,
+};
 
 /// The network of the hosts of a Docker Swarm, to compare with.
-pub const SWARM: Network = Network { prefix: "swarm", subnet: 77 };
+pub const SWARM: Network = Network {
+    prefix: "swarm",
+    subnet: 77,
+};
 
 /// Host number of the switch itself, from which clients send their requests.
 pub(super) const CLIENTS: usize = 254;
@@ -92,17 +98,37 @@ impl Network {
             self.ip_at_switch(&["link", "set", side.bridge(), "up"])?;
         }
         // A bridge without an address of its own takes that of a port, and changes it when the port leaves.
-        self.ip_at_switch(&["link", "set", Side::First.bridge(), "address", &self.mac_text(CLIENTS)])?;
+        self.ip_at_switch(&[
+            "link",
+            "set",
+            Side::First.bridge(),
+            "address",
+            &self.mac_text(CLIENTS),
+        ])?;
         let address = format!("{}/24", self.address(CLIENTS));
         self.ip_at_switch(&["addr", "add", &address, "dev", Side::First.bridge()])?;
         let address = format!("{}/64", self.address_v6(CLIENTS));
-        self.ip_at_switch(&["addr", "add", &address, "dev", Side::First.bridge(), "nodad"])?;
+        self.ip_at_switch(&[
+            "addr",
+            "add",
+            &address,
+            "dev",
+            Side::First.bridge(),
+            "nodad",
+        ])?;
         (1..=hosts).try_for_each(|index| self.lay_cable(index, self.namespace(index)))
     }
 
     /// Returns the hardware address that the switch sees of a host. In hexadecimal it shows the digits of the subnet.
     pub(super) fn mac(self, index: usize) -> [u8; 6] {
-        [2, self.subnet / 10 * 16 + self.subnet % 10, 0, 0, 0, u8::try_from(index).unwrap_or(u8::MAX)]
+        [
+            2,
+            self.subnet / 10 * 16 + self.subnet % 10,
+            0,
+            0,
+            0,
+            u8::try_from(index).unwrap_or(u8::MAX),
+        ]
     }
 
     fn mac_text(self, index: usize) -> String {
@@ -112,7 +138,13 @@ impl Network {
     /// Tells each host the hardware addresses of all others. All namespaces share the kernel's table of learned ones,
     /// which has room for 1,024.
     pub fn introduce(self, hosts: usize) -> Result<()> {
-        let entry = |other| format!("neigh replace {} lladdr {} dev eth0\n", self.address(other), self.mac_text(other));
+        let entry = |other| {
+            format!(
+                "neigh replace {} lladdr {} dev eth0\n",
+                self.address(other),
+                self.mac_text(other)
+            )
+        };
         let entries: String = (1..=hosts).map(entry).collect();
         (1..=hosts).try_for_each(|index| ip_batch(&self.namespace(index), &entries))
     }
@@ -125,7 +157,8 @@ impl Network {
         let gateway = self.address(CLIENTS).to_string();
         ip(&["netns", "add", &name])?;
         self.ip_at_switch(&[
-            "link", "add", &port, "type", "veth", "peer", "name", "eth0", "address", &mac, "netns", &name,
+            "link", "add", &port, "type", "veth", "peer", "name", "eth0", "address", &mac, "netns",
+            &name,
         ])?;
         self.plug(index, Side::First)?;
         ip(&["-n", &name, "link", "set", "lo", "up"])?;
@@ -156,7 +189,15 @@ impl Network {
         let bridge = format!("join{index}");
         let switch = Side::First.bridge();
         if !self.has_device(&bridge) {
-            self.ip_at_switch(&["link", "add", &bridge, "type", "bridge", "mcast_snooping", "0"])?;
+            self.ip_at_switch(&[
+                "link",
+                "add",
+                &bridge,
+                "type",
+                "bridge",
+                "mcast_snooping",
+                "0",
+            ])?;
         }
         // With ARP the new bridge would answer for the clients' address.
         let commands = format!(
@@ -172,8 +213,18 @@ impl Network {
     pub fn plug(self, index: usize, side: Side) -> Result<()> {
         let port = port(index);
         let [_, outer] = taps(index);
-        let plug = if self.has_device(&outer) { &outer } else { &port };
-        ip_batch(&self.switch(), &format!("link set {plug} master {}\nlink set {port} up", side.bridge()))
+        let plug = if self.has_device(&outer) {
+            &outer
+        } else {
+            &port
+        };
+        ip_batch(
+            &self.switch(),
+            &format!(
+                "link set {plug} master {}\nlink set {port} up",
+                side.bridge()
+            ),
+        )
     }
 
     /// Unplugs a host's cable.
@@ -183,11 +234,17 @@ impl Network {
 
     /// Removes every namespace whose name [`Network::up`] could have given, also those of an earlier run.
     pub fn down(self) -> Result<()> {
-        let Ok(entries) = std::fs::read_dir("/run/netns") else { return Ok(()) };
+        let Ok(entries) = std::fs::read_dir("/run/netns") else {
+            return Ok(());
+        };
         for entry in entries.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            let rest = name.strip_prefix(self.prefix).and_then(|rest| rest.strip_prefix('-'));
-            if rest.is_some_and(|rest| rest == "sw" || rest.trim_start_matches('r').parse::<u8>().is_ok()) {
+            let rest = name
+                .strip_prefix(self.prefix)
+                .and_then(|rest| rest.strip_prefix('-'));
+            if rest.is_some_and(|rest| {
+                rest == "sw" || rest.trim_start_matches('r').parse::<u8>().is_ok()
+            }) {
                 ip(&["netns", "del", &name])?;
             }
         }
@@ -222,12 +279,18 @@ pub(crate) fn ip_batch(namespace: &str, commands: &str) -> Result<()> {
     let mut command = Command::new("ip");
     command.args(["-n", namespace, "-batch", "-"]);
     let output = shoal::run_with(command, format!("{commands}\n"), IP_WAIT)?;
-    output.success().map(drop).map_err(|error| error.context(format!("ip in {namespace}: {commands}")))
+    output
+        .success()
+        .map(drop)
+        .map_err(|error| error.context(format!("ip in {namespace}: {commands}")))
 }
 
 fn ip(args: &[&str]) -> Result<()> {
     let mut command = Command::new("ip");
     command.args(args);
     let output = shoal::run(command, IP_WAIT)?;
-    output.success().map(|_| ()).map_err(|error| error.context(format!("ip {}", args.join(" "))))
+    output
+        .success()
+        .map(|_| ())
+        .map_err(|error| error.context(format!("ip {}", args.join(" "))))
 }

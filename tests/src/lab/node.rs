@@ -35,7 +35,8 @@ pub struct Node<'a> {
 impl Node<'_> {
     /// Returns the node's address in the test cluster's network. Behind NAT that is its public address.
     pub fn address(self) -> IpAddr {
-        self.changed_address().unwrap_or_else(|| address(self.lab.config.layout, self.index))
+        self.changed_address()
+            .unwrap_or_else(|| address(self.lab.config.layout, self.index))
     }
 
     /// Returns true if the node joins as a manager.
@@ -66,42 +67,60 @@ impl Node<'_> {
     /// Returns the path of the node's own network namespace, or `None` on loopback.
     pub fn namespace(self) -> Option<PathBuf> {
         match self.lab.config.layout {
-            Layout::Namespaces | Layout::NamespacesV6 => Some(namespace_path(&network::SHOAL.namespace(self.index))),
+            Layout::Namespaces | Layout::NamespacesV6 => {
+                Some(namespace_path(&network::SHOAL.namespace(self.index)))
+            }
             Layout::Loopback => None,
         }
     }
 
     /// Returns a client of the node's daemon.
     pub fn shoal(self) -> Shoal {
-        Shoal { binary: self.programs().join("shoal"), socket: self.socket() }
+        Shoal {
+            binary: self.programs().join("shoal"),
+            socket: self.socket(),
+        }
     }
 
     /// Installs the programs of another version on this node. The daemon has them once it is restarted.
     pub fn install(self, programs: &Path) -> Result<()> {
-        Ok(fs::write(self.dir().join("programs"), programs.to_string_lossy().as_bytes())?)
+        Ok(fs::write(
+            self.dir().join("programs"),
+            programs.to_string_lossy().as_bytes(),
+        )?)
     }
 
     /// Returns the directory of the node's programs: those of the test cluster, unless others were installed.
     fn programs(self) -> PathBuf {
-        fs::read_to_string(self.dir().join("programs")).map_or_else(|_| self.lab.config.bin_dir.clone(), PathBuf::from)
+        fs::read_to_string(self.dir().join("programs"))
+            .map_or_else(|_| self.lab.config.bin_dir.clone(), PathBuf::from)
     }
 
     /// Returns the node's identifier in the cluster. Fails until the daemon has written it.
     pub fn id(self) -> Result<String> {
         let path = self.data_dir().join("node-id");
-        Ok(fs::read_to_string(&path).with_context(|| path.display().to_string())?.trim().to_owned())
+        Ok(fs::read_to_string(&path)
+            .with_context(|| path.display().to_string())?
+            .trim()
+            .to_owned())
     }
 
     /// Returns the daemon's process ID, or `None` if it does not run.
     pub fn daemon(self) -> Option<i32> {
-        let pid = fs::read_to_string(self.dir().join("pid")).ok()?.trim().parse().ok()?;
+        let pid = fs::read_to_string(self.dir().join("pid"))
+            .ok()?
+            .trim()
+            .parse()
+            .ok()?;
         process::is_of_data_dir(pid, &self.data_dir()).then_some(pid)
     }
 
     /// Returns the tasks whose containers run on this node, each with its processes, as the kernel or the engine shows
     /// them.
     pub fn tasks(self) -> BTreeMap<String, BTreeSet<i32>> {
-        let Ok(id) = self.id() else { return BTreeMap::new() };
+        let Ok(id) = self.id() else {
+            return BTreeMap::new();
+        };
         match self.lab.config.driver {
             Driver::Embedded => process::of_tasks(&id),
             Driver::Docker => engine::tasks(self, &id).unwrap_or_default(),
@@ -111,10 +130,19 @@ impl Node<'_> {
     /// Returns the value of a series of the daemon's metrics, given with its labels; 0 if nothing was counted yet.
     pub fn metric(self, series: &str) -> Result<u64> {
         let answer = crate::http::unix(&self.socket(), "GET", "/metrics", "", METRICS_WAIT)?;
-        ensure!(answer.status == 200, "node {} shows no metrics: status {}", self.index, answer.status);
+        ensure!(
+            answer.status == 200,
+            "node {} shows no metrics: status {}",
+            self.index,
+            answer.status
+        );
         let text = String::from_utf8(answer.body).context("metrics are not text")?;
-        let value = text.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
-        value.map_or(Ok(0), str::parse).with_context(|| format!("{series} is not a count"))
+        let value = text
+            .lines()
+            .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+        value
+            .map_or(Ok(0), str::parse)
+            .with_context(|| format!("{series} is not a count"))
     }
 
     /// Restarts the node's own engine, as an upgrade of Docker does. Its containers end.
@@ -147,13 +175,22 @@ impl Node<'_> {
             bail!("node {} runs already", self.index);
         }
         engine::start(self)?;
-        let log = File::options().create(true).append(true).open(self.log_path())?;
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.log_path())?;
         let mut command = self.command_on(port)?;
         command.args(flags);
         // In its own process group the daemon does not get the terminal's interrupt. That is for the process that runs
         // the test cluster, which cleans up.
-        command.process_group(0).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let mut child = command.spawn().with_context(|| format!("run {command:?}"))?;
+        command
+            .process_group(0)
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log);
+        let mut child = command
+            .spawn()
+            .with_context(|| format!("run {command:?}"))?;
         fs::write(self.dir().join("pid"), child.id().to_string())?;
         let pid = i32::try_from(child.id())?;
         std::thread::spawn(move || child.wait());
@@ -192,7 +229,11 @@ impl Node<'_> {
         wait_until(&what, limit, || {
             if self.daemon().is_none() {
                 // The log is removed with the cluster, often before anyone reads this.
-                bail!("its daemon does not run; {} ends with:\n{}", self.log_path().display(), self.log_tail(10));
+                bail!(
+                    "its daemon does not run; {} ends with:\n{}",
+                    self.log_path().display(),
+                    self.log_tail(10)
+                );
             }
             // Any answer will do: a daemon without a cluster refuses the request.
             let output = self.shoal().run_within(&["node", "ls"], limit)?;
@@ -204,7 +245,8 @@ impl Node<'_> {
 
     /// Returns the last lines of the daemon's log.
     pub(super) fn log_tail(self, count: usize) -> String {
-        let log = fs::read_to_string(self.log_path()).unwrap_or_else(|error| format!("failed to read it: {error}"));
+        let log = fs::read_to_string(self.log_path())
+            .unwrap_or_else(|error| format!("failed to read it: {error}"));
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(count)..].join("\n")
     }
@@ -212,20 +254,29 @@ impl Node<'_> {
     /// Returns a command that runs one of shoal's binaries inside the node's network namespace.
     fn entered(self, binary: &str) -> Result<Command> {
         let binary = self.programs().join(binary);
-        let Some(namespace) = self.namespace() else { return Ok(Command::new(binary)) };
+        let Some(namespace) = self.namespace() else {
+            return Ok(Command::new(binary));
+        };
         if network::SHOAL.path(self.index).is_none() {
             bail!("there is no namespace {}", namespace.display());
         }
         // Unlike `ip netns exec`, `nsenter` leaves the mounts alone, among them the cgroups.
         let mut command = Command::new("nsenter");
-        command.arg(format!("--net={}", namespace.display())).arg("--").arg(binary);
+        command
+            .arg(format!("--net={}", namespace.display()))
+            .arg("--")
+            .arg(binary);
         Ok(command)
     }
 
     fn arguments(self, port: u16) -> Result<Vec<String>> {
         let config = &self.lab.config;
         // Behind NAT a daemon is told nothing about its addresses, as by a user who sets no flags.
-        let address = if self.is_behind_nat() { Ipv4Addr::UNSPECIFIED.into() } else { self.address() };
+        let address = if self.is_behind_nat() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            self.address()
+        };
         let text = |path: PathBuf| path.to_string_lossy().into_owned();
         let mut arguments: Vec<String> = [
             // The test's daemons do not read the configuration of this machine's daemon.
@@ -235,7 +286,10 @@ impl Node<'_> {
             ("--listen-addr", SocketAddr::new(address, port).to_string()),
             ("--hostname", format!("n{}", self.index)),
             ("--driver", config.driver.name().to_owned()),
-            ("--log-level", std::env::var("SHOAL_LAB_LOG").unwrap_or_else(|_| "info".to_owned())),
+            (
+                "--log-level",
+                std::env::var("SHOAL_LAB_LOG").unwrap_or_else(|_| "info".to_owned()),
+            ),
         ]
         .into_iter()
         .flat_map(|(flag, value)| [flag.to_owned(), value])
@@ -246,13 +300,26 @@ impl Node<'_> {
         if let Some(host) = engine::docker_host(self) {
             arguments.extend(["--docker-host".to_owned(), host]);
         }
-        arguments.extend(config.mesh_limit.map(|nodes| format!("--mesh-limit={nodes}")));
+        arguments.extend(
+            config
+                .mesh_limit
+                .map(|nodes| format!("--mesh-limit={nodes}")),
+        );
         if !config.bare && self.index == 1 {
             arguments.push("--init".to_owned());
         } else if !config.bare {
-            let role = if self.is_manager() { "manager" } else { "worker" };
+            let role = if self.is_manager() {
+                "manager"
+            } else {
+                "worker"
+            };
             let seed = SocketAddr::new(self.lab.node(1).address(), PORT).to_string();
-            arguments.extend(["--join".to_owned(), seed, "--token-file".to_owned(), text(self.lab.token_file(role))]);
+            arguments.extend([
+                "--join".to_owned(),
+                seed,
+                "--token-file".to_owned(),
+                text(self.lab.token_file(role)),
+            ]);
         }
         Ok(arguments)
     }
@@ -280,7 +347,9 @@ impl Node<'_> {
     }
 
     fn signal_daemon(self, signal: Signal) -> Result<Vec<OwnedFd>> {
-        let pid = self.daemon().with_context(|| format!("node {} does not run", self.index))?;
+        let pid = self
+            .daemon()
+            .with_context(|| format!("node {} does not run", self.index))?;
         let daemon = process::hold([pid]);
         process::signal(&daemon, signal);
         Ok(daemon)
@@ -319,7 +388,10 @@ impl Node<'_> {
     }
 
     fn wait_gone(self, what: &str, gone: impl Fn() -> bool) -> Result<()> {
-        wait_until(&format!("node {}: {what}", self.index), DEATH_WAIT, || Ok(gone())).map(|_| ())
+        wait_until(&format!("node {}: {what}", self.index), DEATH_WAIT, || {
+            Ok(gone())
+        })
+        .map(|_| ())
     }
 
     /// Replaces this process with a command inside the node's network namespace. Returns only if that failed.
@@ -327,7 +399,8 @@ impl Node<'_> {
         if let Err(error) = crate::http::enter(self.namespace().as_deref()) {
             return error;
         }
-        anyhow::Error::new(Command::new(program).args(arguments).exec()).context(format!("run {program}"))
+        anyhow::Error::new(Command::new(program).args(arguments).exec())
+            .context(format!("run {program}"))
     }
 
     /// Removes what dead processes leave behind: cgroups and the router, and on loopback also the bridge and the
@@ -346,7 +419,10 @@ impl Node<'_> {
             };
             quietly("ip", &["link", "del", &format!("shl-{short}")]);
             for family in ["inet", "ip"] {
-                quietly("nft", &["delete", "table", family, &format!("shoal-{short}")]);
+                quietly(
+                    "nft",
+                    &["delete", "table", family, &format!("shoal-{short}")],
+                );
             }
         }
         Ok(())
@@ -356,10 +432,16 @@ impl Node<'_> {
 /// Removes what a node has in `/run`: the secrets of its tasks, and its router, a network namespace that a mount keeps
 /// alive.
 fn remove_from_memory(id: &str) -> Result<()> {
-    let entries = ["/run/shoal", "/dev/shm"].into_iter().filter_map(|place| fs::read_dir(place).ok()).flatten();
-    for entry in
-        entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(&format!("shoal-{id}-")))
-    {
+    let entries = ["/run/shoal", "/dev/shm"]
+        .into_iter()
+        .filter_map(|place| fs::read_dir(place).ok())
+        .flatten();
+    for entry in entries.flatten().filter(|entry| {
+        entry
+            .file_name()
+            .to_string_lossy()
+            .starts_with(&format!("shoal-{id}-"))
+    }) {
         process::remove_directory(&entry.path())?;
     }
     let place = Path::new("/run/shoal").join(format!("router-{}", id.get(..8).unwrap_or(id)));

@@ -14,15 +14,21 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 /// Returns the processes that run `shoald` with `data_dir` among their arguments: the daemon, its helpers and
 /// supervisors.
 pub fn of_data_dir(data_dir: &Path) -> BTreeSet<i32> {
-    all().into_iter().filter(|pid| is_of_data_dir(*pid, data_dir)).collect()
+    all()
+        .into_iter()
+        .filter(|pid| is_of_data_dir(*pid, data_dir))
+        .collect()
 }
 
 /// Returns true if process `pid` runs `shoald` with `data_dir` among its arguments.
 pub fn is_of_data_dir(pid: i32, data_dir: &Path) -> bool {
     let wanted = data_dir.to_string_lossy();
     let arguments = arguments(pid);
-    let program = arguments.first().map(|first| Path::new(first).file_name().unwrap_or_default().to_owned());
-    program.is_some_and(|name| name == "shoald") && arguments.iter().any(|argument| argument.contains(&*wanted))
+    let program = arguments
+        .first()
+        .map(|first| Path::new(first).file_name().unwrap_or_default().to_owned());
+    program.is_some_and(|name| name == "shoald")
+        && arguments.iter().any(|argument| argument.contains(&*wanted))
 }
 
 /// Returns a process's start time in clock ticks since the machine's boot, or `None` if it is gone. Source: proc(5),
@@ -30,13 +36,22 @@ pub fn is_of_data_dir(pid: i32, data_dir: &Path) -> bool {
 pub fn started(pid: i32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The program's name, in parentheses, may contain any character. The third field follows it.
-    stat.rsplit_once(") ")?.1.split(' ').nth(22 - 3)?.parse().ok()
+    stat.rsplit_once(") ")?
+        .1
+        .split(' ')
+        .nth(22 - 3)?
+        .parse()
+        .ok()
 }
 
 /// Returns a process's arguments. Empty if the process is gone or a zombie.
 pub fn arguments(pid: i32) -> Vec<String> {
     let bytes = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    bytes.split(|byte| *byte == 0).filter(|part| !part.is_empty()).map(|p| String::from_utf8_lossy(p).into()).collect()
+    bytes
+        .split(|byte| *byte == 0)
+        .filter(|part| !part.is_empty())
+        .map(|p| String::from_utf8_lossy(p).into())
+        .collect()
 }
 
 /// Returns a process that has `variable`, given as `NAME=VALUE`, in its environment. This finds containers of any
@@ -44,7 +59,9 @@ pub fn arguments(pid: i32) -> Vec<String> {
 pub fn told(variable: &str) -> Option<i32> {
     let has = |pid: &i32| {
         let variables = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        variables.split(|byte| *byte == 0).any(|told| told == variable.as_bytes())
+        variables
+            .split(|byte| *byte == 0)
+            .any(|told| told == variable.as_bytes())
     };
     all().into_iter().find(has)
 }
@@ -55,15 +72,22 @@ pub fn network(pid: i32) -> PathBuf {
 }
 
 fn all() -> Vec<i32> {
-    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
-    entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+    let Ok(entries) = fs::read_dir("/proc") else {
+        return Vec::new();
+    };
+    entries
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .collect()
 }
 
 /// Returns the processes in the cgroups of a node's tasks, by task: `shoal/<node id>/<task id>` in any hierarchy.
 pub fn of_tasks(node_id: &str) -> BTreeMap<String, BTreeSet<i32>> {
     let mut tasks: BTreeMap<String, BTreeSet<i32>> = BTreeMap::new();
     for directory in cgroups_of(node_id) {
-        let Ok(entries) = fs::read_dir(&directory) else { continue };
+        let Ok(entries) = fs::read_dir(&directory) else {
+            continue;
+        };
         for entry in entries.flatten().filter(|entry| entry.path().is_dir()) {
             let task = entry.file_name().to_string_lossy().into_owned();
             if tasks.contains_key(&task) {
@@ -87,7 +111,10 @@ fn cgroups_of(node_id: &str) -> Vec<PathBuf> {
         let kind = fields.next()?;
         kind.starts_with("cgroup").then(|| PathBuf::from(point))
     });
-    roots.map(|root| root.join("shoal").join(node_id)).filter(|path| path.is_dir()).collect()
+    roots
+        .map(|root| root.join("shoal").join(node_id))
+        .filter(|path| path.is_dir())
+        .collect()
 }
 
 fn processes_below(directory: &Path) -> BTreeSet<i32> {
@@ -103,7 +130,12 @@ fn processes_below(directory: &Path) -> BTreeSet<i32> {
 
 /// Thaws the paused containers of a node. With cgroup v1, a frozen process does not end even after SIGKILL.
 pub fn thaw(node_id: &str) {
-    for container in cgroups_of(node_id).iter().flat_map(fs::read_dir).flatten().flatten() {
+    for container in cgroups_of(node_id)
+        .iter()
+        .flat_map(fs::read_dir)
+        .flatten()
+        .flatten()
+    {
         // Only the freezer's hierarchy has this file.
         let _ = fs::write(container.path().join("freezer.state"), "THAWED");
     }
@@ -120,12 +152,16 @@ pub fn remove_cgroups(node_id: &str) {
         // A cgroup that is still busy stays, which is no reason to fail.
         let _ = fs::remove_dir(directory);
     }
-    cgroups_of(node_id).iter().for_each(|directory| remove(directory));
+    cgroups_of(node_id)
+        .iter()
+        .for_each(|directory| remove(directory));
 }
 
 /// Opens file descriptors for processes, so that a signal cannot reach a new process with a reused ID.
 pub fn hold(pids: impl IntoIterator<Item = i32>) -> Vec<OwnedFd> {
-    pids.into_iter().filter_map(|pid| pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()).collect()
+    pids.into_iter()
+        .filter_map(|pid| pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok())
+        .collect()
 }
 
 /// Sends a signal to processes from [`hold`]. Skips those that have ended.
@@ -141,7 +177,14 @@ pub fn signal(processes: &[OwnedFd], signal: Signal) {
 pub fn have_ended(processes: &[OwnedFd]) -> bool {
     processes.iter().all(|process| {
         let mut waiting = [PollFd::new(process, PollFlags::IN)];
-        poll(&mut waiting, Some(&Timespec { tv_sec: 0, tv_nsec: 0 })).is_ok_and(|ready| ready > 0)
+        poll(
+            &mut waiting,
+            Some(&Timespec {
+                tv_sec: 0,
+                tv_nsec: 0,
+            }),
+        )
+        .is_ok_and(|ready| ready > 0)
     })
 }
 
@@ -149,7 +192,11 @@ pub fn have_ended(processes: &[OwnedFd]) -> bool {
 /// the standard library can remove.
 pub fn remove_directory(directory: &Path) -> Result<()> {
     unmount_below(directory)?;
-    let status = Command::new("rm").args(["-rf", "--"]).arg(directory).status().context("run rm")?;
+    let status = Command::new("rm")
+        .args(["-rf", "--"])
+        .arg(directory)
+        .status()
+        .context("run rm")?;
     ensure!(status.success(), "failed to remove {}", directory.display());
     Ok(())
 }
@@ -158,12 +205,18 @@ pub fn remove_directory(directory: &Path) -> Result<()> {
 fn unmount_below(directory: &Path) -> Result<()> {
     // A test has mounts of its own, and so has its thread.
     let mounts = fs::read_to_string("/proc/thread-self/mounts").context("read mounts")?;
-    let points = mounts.lines().filter_map(|line| line.split(' ').nth(1)).map(PathBuf::from);
-    let mut below: Vec<PathBuf> = points.filter(|point| point.starts_with(directory)).collect();
+    let points = mounts
+        .lines()
+        .filter_map(|line| line.split(' ').nth(1))
+        .map(PathBuf::from);
+    let mut below: Vec<PathBuf> = points
+        .filter(|point| point.starts_with(directory))
+        .collect();
     // Later mounts may lie on top of earlier ones, so they go first.
     below.reverse();
     for point in below {
-        unmount(&point, UnmountFlags::DETACH).with_context(|| format!("unmount {}", point.display()))?;
+        unmount(&point, UnmountFlags::DETACH)
+            .with_context(|| format!("unmount {}", point.display()))?;
     }
     Ok(())
 }

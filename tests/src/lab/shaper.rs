@@ -49,22 +49,36 @@ impl Node<'_> {
         link.validate()?;
         if !self.has_shaper() {
             let shaper = Shaper::insert(self)?;
-            std::thread::spawn(|| shaper.run().inspect_err(|error| eprintln!("a shaper failed: {error:#}")));
+            std::thread::spawn(|| {
+                shaper
+                    .run()
+                    .inspect_err(|error| eprintln!("a shaper failed: {error:#}"))
+            });
         }
         self.ask_shaper(&Request::Set(link)).map(drop)
     }
 
     /// Returns the node's link.
     pub fn link(self) -> Result<Link> {
-        if self.has_shaper() { self.ask_shaper(&Request::Get) } else { Ok(Link::default()) }
+        if self.has_shaper() {
+            self.ask_shaper(&Request::Get)
+        } else {
+            Ok(Link::default())
+        }
     }
 
     /// Causes an outage of the node's link, and returns when it is over.
     pub fn interrupt(self, duration: Duration) -> Result<()> {
         let link = self.link()?;
-        self.set_link(Link { outage: true, ..link })?;
+        self.set_link(Link {
+            outage: true,
+            ..link
+        })?;
         std::thread::sleep(duration);
-        self.set_link(Link { outage: false, ..link })
+        self.set_link(Link {
+            outage: false,
+            ..link
+        })
     }
 
     /// Returns true if a shaper carries the node's frames.
@@ -73,13 +87,18 @@ impl Node<'_> {
     }
 
     pub(super) fn stop_shaper(self) -> Result<()> {
-        if self.has_shaper() { self.ask_shaper(&Request::Stop).map(drop) } else { Ok(()) }
+        if self.has_shaper() {
+            self.ask_shaper(&Request::Stop).map(drop)
+        } else {
+            Ok(())
+        }
     }
 
     fn ask_shaper(self, request: &Request) -> Result<Link> {
         let stream = UnixStream::connect(self.shaper_socket())?;
         send(&stream, request)?;
-        receive(&stream).with_context(|| format!("the shaper of node {} does not answer", self.index))
+        receive(&stream)
+            .with_context(|| format!("the shaper of node {} does not answer", self.index))
     }
 
     fn shaper_socket(self) -> PathBuf {
@@ -103,14 +122,24 @@ impl Shaper {
         node.lab.need_cables()?;
         let [inner, outer] = network::taps(node.index);
         let switch = node.lab.client_namespace();
-        let devices = http::in_namespace(switch.as_deref(), || Ok([create_tap(&inner)?, create_tap(&outer)?]))?;
+        let devices = http::in_namespace(switch.as_deref(), || {
+            Ok([create_tap(&inner)?, create_tap(&outer)?])
+        })?;
         SHOAL.divert(node.index)?;
         // A shaper that was killed has left its socket.
         let _ = fs::remove_file(node.shaper_socket());
         let control = UnixListener::bind(node.shaper_socket())?;
         let seed = u64::from(SystemTime::UNIX_EPOCH.elapsed()?.subsec_nanos());
-        let lines = [DelayLine::new(Direction::Up, seed), DelayLine::new(Direction::Down, seed + 1)];
-        Ok(Self { link: Link::default(), devices, lines, control })
+        let lines = [
+            DelayLine::new(Direction::Up, seed),
+            DelayLine::new(Direction::Down, seed + 1),
+        ];
+        Ok(Self {
+            link: Link::default(),
+            devices,
+            lines,
+            control,
+        })
     }
 
     /// Carries frames until the test cluster is taken down.
@@ -140,8 +169,13 @@ impl Shaper {
     /// Waits until there is work. Returns whether each device and the control socket are readable.
     fn wait(&self, now: Duration) -> Result<[bool; 3]> {
         let next = self.lines.iter().filter_map(DelayLine::next_arrival).min();
-        let timeout = next.map(|at| Timespec::try_from(at.saturating_sub(now))).transpose()?;
-        let [inner, outer] = self.devices.each_ref().map(|device| PollFd::new(device, PollFlags::IN));
+        let timeout = next
+            .map(|at| Timespec::try_from(at.saturating_sub(now)))
+            .transpose()?;
+        let [inner, outer] = self
+            .devices
+            .each_ref()
+            .map(|device| PollFd::new(device, PollFlags::IN));
         let mut sources = [inner, outer, PollFd::new(&self.control, PollFlags::IN)];
         retry_on_intr(|| poll(&mut sources, timeout.as_ref()))?;
         Ok(sources.map(|source| !source.revents().is_empty()))
@@ -188,20 +222,31 @@ fn send(mut stream: &UnixStream, message: &impl Serialize) -> Result<()> {
 
 fn receive<T: serde::de::DeserializeOwned>(stream: &UnixStream) -> Result<T> {
     stream.set_read_timeout(Some(CONTROL_WAIT))?;
-    Ok(serde_json::from_str(&io::read_to_string(stream.take(BYTES_MAX as u64))?)?)
+    Ok(serde_json::from_str(&io::read_to_string(
+        stream.take(BYTES_MAX as u64),
+    )?)?)
 }
 
 /// Creates a TAP device in this thread's network namespace. It exists until the file is closed.
 fn create_tap(name: &str) -> Result<File> {
-    let device = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun");
+    let device = File::options()
+        .read(true)
+        .write(true)
+        .custom_flags(libc::O_NONBLOCK)
+        .open("/dev/net/tun");
     let device = device.context("open /dev/net/tun")?;
     // SAFETY: the structure consists of integers and a raw pointer.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-    request.ifr_name.iter_mut().zip(name.bytes()).for_each(|(to, from)| *to = from as libc::c_char);
+    request
+        .ifr_name
+        .iter_mut()
+        .zip(name.bytes())
+        .for_each(|(to, from)| *to = from as libc::c_char);
     request.ifr_ifru.ifru_flags = (libc::IFF_TAP | libc::IFF_NO_PI) as libc::c_short;
     // SAFETY: the file is open, and this request takes an `ifreq`.
     if unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETIFF, &raw mut request) } < 0 {
-        return Err(io::Error::last_os_error()).with_context(|| format!("create the TAP device {name}"));
+        return Err(io::Error::last_os_error())
+            .with_context(|| format!("create the TAP device {name}"));
     }
     Ok(device)
 }

@@ -11,8 +11,8 @@ use shoal_protocol::object::Object;
 use shoal_protocol::record::{SlotName, Stamp};
 use shoal_protocol::tls::TlsRecord;
 use shoal_protocol::value::{
-    Claim, ClusterObject, NodeObject, NodeStatus, Progress, RequestLog, SCHEMA, ServiceObject, Slot, TaskReport,
-    TemplateRef, Value,
+    Claim, ClusterObject, NodeObject, NodeStatus, Progress, RequestLog, SCHEMA, ServiceObject,
+    Slot, TaskReport, TemplateRef, Value,
 };
 use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, Record, ServiceId, TaskId, codec};
 
@@ -28,20 +28,76 @@ pub fn all() -> Result<Vec<String>> {
     let node = NodeId(1);
     let service = ServiceId(2);
     let object = ObjectId(3);
-    record(&mut lines, |_| Key::Cluster, |value: ClusterObject| Value::Cluster(value))?;
-    record(&mut lines, |_| Key::Voters, |value: VoterSet| Value::Voters(value))?;
-    record(&mut lines, |claim: &Claim| Key::Claim(claim.lease), |value: Claim| Value::Claim(value))?;
-    record(&mut lines, |_| Key::Node(node), |value: NodeObject| Value::Node(value))?;
-    record(&mut lines, |_| Key::Service(service), |value: ServiceObject| Value::Service(value))?;
-    record(&mut lines, |_| Key::Progress(service), |value: Progress| Value::Progress(value))?;
-    record(&mut lines, |_| Key::Slot(service, SlotName::Replica(7)), |value: Slot| Value::Slot(value))?;
-    record(&mut lines, |_| Key::NodeStatus(node), |value: NodeStatus| Value::NodeStatus(value))?;
-    record(&mut lines, |_| Key::TaskStatus(node, TaskId(4)), |value: TaskReport| Value::TaskReport(value))?;
-    record(&mut lines, |_| Key::Object(Kind::Secret, object), |value: Object| Value::Object(value))?;
-    record(&mut lines, |_| Key::Requests(node), |value: RequestLog| Value::Requests(value))?;
-    record(&mut lines, |_| Key::Lineage, |value: Lineage| Value::Lineage(value))?;
-    record(&mut lines, |_| Key::Shares(object), |value: Shares| Value::Shares(value))?;
-    record(&mut lines, |_| Key::Demand(node), |value: Demand| Value::Demand(value))?;
+    record(
+        &mut lines,
+        |_| Key::Cluster,
+        |value: ClusterObject| Value::Cluster(value),
+    )?;
+    record(
+        &mut lines,
+        |_| Key::Voters,
+        |value: VoterSet| Value::Voters(value),
+    )?;
+    record(
+        &mut lines,
+        |claim: &Claim| Key::Claim(claim.lease),
+        |value: Claim| Value::Claim(value),
+    )?;
+    record(
+        &mut lines,
+        |_| Key::Node(node),
+        |value: NodeObject| Value::Node(value),
+    )?;
+    record(
+        &mut lines,
+        |_| Key::Service(service),
+        |value: ServiceObject| Value::Service(value),
+    )?;
+    record(
+        &mut lines,
+        |_| Key::Progress(service),
+        |value: Progress| Value::Progress(value),
+    )?;
+    record(
+        &mut lines,
+        |_| Key::Slot(service, SlotName::Replica(7)),
+        |value: Slot| Value::Slot(value),
+    )?;
+    record(
+        &mut lines,
+        |_| Key::NodeStatus(node),
+        |value: NodeStatus| Value::NodeStatus(value),
+    )?;
+    record(
+        &mut lines,
+        |_| Key::TaskStatus(node, TaskId(4)),
+        |value: TaskReport| Value::TaskReport(value),
+    )?;
+    record(
+        &mut lines,
+        |_| Key::Object(Kind::Secret, object),
+        |value: Object| Value::Object(value),
+    )?;
+    record(
+        &mut lines,
+        |_| Key::Requests(node),
+        |value: RequestLog| Value::Requests(value),
+    )?;
+    record(
+        &mut lines,
+        |_| Key::Lineage,
+        |value: Lineage| Value::Lineage(value),
+    )?;
+    record(
+        &mut lines,
+        |_| Key::Shares(object),
+        |value: Shares| Value::Shares(value),
+    )?;
+    record(
+        &mut lines,
+        |_| Key::Demand(node),
+        |value: Demand| Value::Demand(value),
+    )?;
     record(&mut lines, |_| Key::volume("db"), Value::Volume)?;
     record(&mut lines, |_| Key::LEVEL, Value::Level)?;
     record(&mut lines, |_| Key::ALERTS, Value::Alerts)?;
@@ -58,12 +114,30 @@ fn record<T: Serialize + DeserializeOwned + Clone>(
     value: impl Fn(T) -> Value,
 ) -> Result<()> {
     let found = samples(|body: &T| value(body.clone()).check(&key(body)).is_ok());
-    ensure!(!found.is_empty(), "no sample of {} is valid", std::any::type_name::<T>());
+    ensure!(
+        !found.is_empty(),
+        "no sample of {} is valid",
+        std::any::type_name::<T>()
+    );
     for body in found {
         let key = key(&body);
-        let stamp = Stamp { lineage: 5, epoch: 300, seq: 6 };
-        let record = Record { key, stamp, author: NodeId(8), schema: SCHEMA, body: Some(value(body).encode()?) };
-        lines.push(format!("record {:032x} {}", record.hash(), hex::encode(codec::encode(&record)?)));
+        let stamp = Stamp {
+            lineage: 5,
+            epoch: 300,
+            seq: 6,
+        };
+        let record = Record {
+            key,
+            stamp,
+            author: NodeId(8),
+            schema: SCHEMA,
+            body: Some(value(body).encode()?),
+        };
+        lines.push(format!(
+            "record {:032x} {}",
+            record.hash(),
+            hex::encode(codec::encode(&record)?)
+        ));
     }
     Ok(())
 }
@@ -77,15 +151,27 @@ pub fn check(line: &str) -> Result<()> {
         // Each released version has one of these levels.
         let levels = (Level::FIRST.0..=Level::CURRENT.0).map(Level);
         let mut encoded = levels.filter_map(|level| message.encode(level).ok());
-        ensure!(encoded.any(|again| again == frame), "{message:?} is encoded in another way");
+        ensure!(
+            encoded.any(|again| again == frame),
+            "{message:?} is encoded in another way"
+        );
         return Ok(());
     }
     let (hash, rest) = rest.split_once(' ').context("record has no frame")?;
     let frame = hex::decode(rest)?;
     let record: Record = codec::decode(&frame)?;
-    ensure!(format!("{:032x}", record.hash()) == hash, "{record:?} has another hash");
+    ensure!(
+        format!("{:032x}", record.hash()) == hash,
+        "{record:?} has another hash"
+    );
     let value = Value::from_record(&record)?.context("record has no value")?;
-    ensure!(Some(value.encode()?) == record.body, "{value:?} is encoded in another way");
-    ensure!(codec::encode(&record)? == frame, "{record:?} is encoded in another way");
+    ensure!(
+        Some(value.encode()?) == record.body,
+        "{value:?} is encoded in another way"
+    );
+    ensure!(
+        codec::encode(&record)? == frame,
+        "{record:?} is encoded in another way"
+    );
     Ok(())
 }

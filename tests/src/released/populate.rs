@@ -65,14 +65,23 @@ const SERVICES: [&str; 8] = [
 pub fn fill(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
     let run = |line: &str| {
-        let words: Vec<&str> = line.split_whitespace().map(|word| if word == "IMAGE" { IMAGE } else { word }).collect();
-        let input = if line.contains("--template-driver") { "{{.Service.Name}}" } else { "content" };
+        let words: Vec<&str> = line
+            .split_whitespace()
+            .map(|word| if word == "IMAGE" { IMAGE } else { word })
+            .collect();
+        let input = if line.contains("--template-driver") {
+            "{{.Service.Name}}"
+        } else {
+            "content"
+        };
         let output = crate::shoal::run_with(shoal.command(&words), input.to_owned(), RUN_WAIT)?;
         output.success().with_context(|| format!("shoal {line}"))
     };
     lab.load_image()?;
     OBJECTS.iter().try_for_each(|line| run(line).map(|_| ()))?;
-    SERVICES.iter().try_for_each(|line| run(&format!("service create --detach {line}")).map(|_| ()))?;
+    SERVICES
+        .iter()
+        .try_for_each(|line| run(&format!("service create --detach {line}")).map(|_| ()))?;
     settle(lab)?;
     // So that there are former specs, and an update that has ended.
     run("service update --env-add V=2 http")?;
@@ -86,8 +95,20 @@ pub fn fill_since_0_3(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
     for arguments in [
         &["--name=site", "--http=site.lan:80,tls=internal", IMAGE][..],
-        &["--name=copied", "--mount=source=copied,target=/data", "--standby=10s", IMAGE],
-        &["--name=nightly", "--mode=replicated-job", "--schedule=30 2 * * *", IMAGE, "work", "20"],
+        &[
+            "--name=copied",
+            "--mount=source=copied,target=/data",
+            "--standby=10s",
+            IMAGE,
+        ],
+        &[
+            "--name=nightly",
+            "--mode=replicated-job",
+            "--schedule=30 2 * * *",
+            IMAGE,
+            "work",
+            "20",
+        ],
     ] {
         shoal.ok(&[&["service", "create", "--detach"], arguments].concat())?;
     }
@@ -105,13 +126,22 @@ pub fn settle(lab: &Lab) -> Result<()> {
         let replicas = text(service, "Replicas");
         let (running, wanted) = replicas.split_once('/').unwrap_or_default();
         let wanted = wanted.split(' ').next().unwrap_or_default();
-        text(service, "Name") == "lost" || replicas.contains("completed") || (running == wanted && !wanted.is_empty())
+        text(service, "Name") == "lost"
+            || replicas.contains("completed")
+            || (running == wanted && !wanted.is_empty())
     };
     wait_until("all services run", RUN_WAIT, || {
         let services = lab.node(1).shoal().json(&["service", "ls"])?;
-        let waiting: Vec<&str> =
-            services.iter().filter(|service| !is_well(service)).map(|row| text(row, "Name")).collect();
-        ensure!(waiting.is_empty(), "services without all replicas: {}", waiting.join(", "));
+        let waiting: Vec<&str> = services
+            .iter()
+            .filter(|service| !is_well(service))
+            .map(|row| text(row, "Name"))
+            .collect();
+        ensure!(
+            waiting.is_empty(),
+            "services without all replicas: {}",
+            waiting.join(", ")
+        );
         Ok(!services.is_empty())
     })
     .map(|_| ())

@@ -5,7 +5,8 @@ use std::fmt;
 
 use serde::de::value::U32Deserializer;
 use serde::de::{
-    self, DeserializeOwned, DeserializeSeed, EnumAccess, IntoDeserializer, SeqAccess, VariantAccess, Visitor,
+    self, DeserializeOwned, DeserializeSeed, EnumAccess, IntoDeserializer, SeqAccess,
+    VariantAccess, Visitor,
 };
 
 /// Number of values that are made up to find all variants.
@@ -20,8 +21,14 @@ pub fn samples<T: DeserializeOwned>(is_valid: impl Fn(&T) -> bool) -> Vec<T> {
     let mut seen = BTreeSet::new();
     let mut values = Vec::new();
     for seed in 0..ATTEMPTS {
-        let mut sampler = Sampler { state: seed, variants: BTreeSet::new(), depth: 0 };
-        let Ok(value) = T::deserialize(&mut sampler) else { continue };
+        let mut sampler = Sampler {
+            state: seed,
+            variants: BTreeSet::new(),
+            depth: 0,
+        };
+        let Ok(value) = T::deserialize(&mut sampler) else {
+            continue;
+        };
         let is_new = values.is_empty() || !sampler.variants.is_subset(&seen);
         if is_new && is_valid(&value) {
             seen.append(&mut sampler.variants);
@@ -127,18 +134,30 @@ impl<'de> de::Deserializer<'de> for &mut Sampler {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
-        if self.below(2) == 1 { visitor.visit_some(self) } else { visitor.visit_none() }
+        if self.below(2) == 1 {
+            visitor.visit_some(self)
+        } else {
+            visitor.visit_none()
+        }
     }
 
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
         visitor.visit_unit()
     }
 
-    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Refused> {
         visitor.visit_unit()
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Refused> {
         visitor.visit_newtype_struct(self)
     }
 
@@ -147,7 +166,11 @@ impl<'de> de::Deserializer<'de> for &mut Sampler {
         self.parts(left, visitor)
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Refused> {
+    fn deserialize_tuple<V: Visitor<'de>>(
+        self,
+        length: usize,
+        visitor: V,
+    ) -> Result<V::Value, Refused> {
         self.parts(length, visitor)
     }
 
@@ -162,7 +185,10 @@ impl<'de> de::Deserializer<'de> for &mut Sampler {
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
         let left = self.length();
-        visitor.visit_map(Parts { sampler: self, left })
+        visitor.visit_map(Parts {
+            sampler: self,
+            left,
+        })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -182,7 +208,10 @@ impl<'de> de::Deserializer<'de> for &mut Sampler {
     ) -> Result<V::Value, Refused> {
         let number = self.below(variants.len() as u64) as u32;
         self.variants.insert((name, number));
-        visitor.visit_enum(Variant { sampler: self, number })
+        visitor.visit_enum(Variant {
+            sampler: self,
+            number,
+        })
     }
 
     /// Formats that are not human-readable know what comes next, so nobody asks.
@@ -204,9 +233,16 @@ impl<'de> de::Deserializer<'de> for &mut Sampler {
 }
 
 impl Sampler {
-    fn parts<'de, V: Visitor<'de>>(&mut self, left: usize, visitor: V) -> Result<V::Value, Refused> {
+    fn parts<'de, V: Visitor<'de>>(
+        &mut self,
+        left: usize,
+        visitor: V,
+    ) -> Result<V::Value, Refused> {
         self.depth += 1;
-        let value = visitor.visit_seq(Parts { sampler: self, left });
+        let value = visitor.visit_seq(Parts {
+            sampler: self,
+            left,
+        });
         self.depth -= 1;
         value
     }
@@ -221,7 +257,10 @@ struct Parts<'a> {
 impl<'de> SeqAccess<'de> for Parts<'_> {
     type Error = Refused;
 
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Refused> {
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, Refused> {
         if self.left == 0 {
             return Ok(None);
         }
@@ -237,7 +276,10 @@ impl<'de> SeqAccess<'de> for Parts<'_> {
 impl<'de> de::MapAccess<'de> for Parts<'_> {
     type Error = Refused;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Refused> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, Refused> {
         self.next_element_seed(seed)
     }
 
@@ -273,11 +315,19 @@ impl<'de> VariantAccess<'de> for Variant<'_> {
         seed.deserialize(self.sampler)
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Refused> {
+    fn tuple_variant<V: Visitor<'de>>(
+        self,
+        length: usize,
+        visitor: V,
+    ) -> Result<V::Value, Refused> {
         self.sampler.parts(length, visitor)
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, fields: &'static [&'static str], visitor: V) -> Result<V::Value, Refused> {
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Refused> {
         self.sampler.parts(fields.len(), visitor)
     }
 }
@@ -310,12 +360,28 @@ mod tests {
         let all: Vec<&Kind> = values.iter().flatten().collect();
         assert!(all.contains(&&Kind::Plain));
         assert!(all.iter().any(|kind| matches!(kind, Kind::Number(_))));
-        assert!(all.iter().any(|kind| matches!(kind, Kind::Named { more: Some(Inner::One), .. })));
-        assert!(all.iter().any(|kind| matches!(kind, Kind::Named { more: Some(Inner::Two(_)), .. })));
+        assert!(all.iter().any(|kind| matches!(
+            kind,
+            Kind::Named {
+                more: Some(Inner::One),
+                ..
+            }
+        )));
+        assert!(all.iter().any(|kind| matches!(
+            kind,
+            Kind::Named {
+                more: Some(Inner::Two(_)),
+                ..
+            }
+        )));
     }
 
     #[test]
     fn refused_values_are_left_out() {
-        assert!(samples::<Kind>(|kind| *kind != Kind::Plain).iter().all(|kind| *kind != Kind::Plain));
+        assert!(
+            samples::<Kind>(|kind| *kind != Kind::Plain)
+                .iter()
+                .all(|kind| *kind != Kind::Plain)
+        );
     }
 }

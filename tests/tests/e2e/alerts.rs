@@ -34,34 +34,61 @@ impl Webhook {
         let shoal = lab.node(1).shoal();
         for name in ["webhook", "heartbeat"] {
             let file = lab.node(1).dir().join(name);
-            fs::write(&file, format!("http://{}/{name}-token\n", listener.local_addr()?))?;
+            fs::write(
+                &file,
+                format!("http://{}/{name}-token\n", listener.local_addr()?),
+            )?;
             shoal.ok(&["secret", "create", name, &file.to_string_lossy()])?;
         }
         let webhook = Self(Arc::default());
         let heard = webhook.0.clone();
         // A sender may be killed in the middle of a request.
-        std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| drop(answer(stream, &heard))));
-        shoal.ok(&["swarm", "update", "--alert-webhook=webhook", "--alert-heartbeat=heartbeat", "--alert-delay=5s"])?;
+        std::thread::spawn(move || {
+            listener
+                .incoming()
+                .flatten()
+                .for_each(|stream| drop(answer(stream, &heard)))
+        });
+        shoal.ok(&[
+            "swarm",
+            "update",
+            "--alert-webhook=webhook",
+            "--alert-heartbeat=heartbeat",
+            "--alert-delay=5s",
+        ])?;
         webhook.wait_for_heartbeat()?;
         Ok(webhook)
     }
 
     fn count(&self, word: &str, cause: &str) -> usize {
-        self.0.lock().lines.iter().filter(|line| line.starts_with(word) && line.contains(cause)).count()
+        self.0
+            .lock()
+            .lines
+            .iter()
+            .filter(|line| line.starts_with(word) && line.contains(cause))
+            .count()
     }
 
     fn wait_for(&self, word: &str, cause: &str) -> Result<()> {
-        wait_until(&format!("the webhook hears {word}: {cause}"), WAIT, || Ok(self.count(word, cause) > 0)).map(drop)
+        wait_until(&format!("the webhook hears {word}: {cause}"), WAIT, || {
+            Ok(self.count(word, cause) > 0)
+        })
+        .map(drop)
     }
 
     fn wait_for_heartbeat(&self) -> Result<()> {
         let before = self.0.lock().heartbeats;
-        wait_until("a heartbeat arrives", WAIT, || Ok(self.0.lock().heartbeats > before)).map(drop)
+        wait_until("a heartbeat arrives", WAIT, || {
+            Ok(self.0.lock().heartbeats > before)
+        })
+        .map(drop)
     }
 
     /// Waits until all is well, and checks that each cause was reported once and resolved once.
     fn check_once(&self, causes: &[&str]) -> Result<()> {
-        causes.iter().try_for_each(|cause| self.wait_for("RESOLVED", cause))?;
+        causes
+            .iter()
+            .try_for_each(|cause| self.wait_for("RESOLVED", cause))?;
         self.wait_for_heartbeat()?;
         for cause in causes {
             let counts = ["PROBLEM", "RESOLVED"].map(|word| self.count(word, cause));
@@ -74,11 +101,23 @@ impl Webhook {
 fn answer(mut stream: TcpStream, heard: &Mutex<Heard>) -> Result<()> {
     stream.set_read_timeout(Some(START_WAIT))?;
     let mut reader = BufReader::new(stream.try_clone()?);
-    let head: Vec<String> = reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
-    let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")).unwrap_or("0");
+    let head: Vec<String> = reader
+        .by_ref()
+        .lines()
+        .map_while(Result::ok)
+        .take_while(|line| !line.is_empty())
+        .collect();
+    let length = head
+        .iter()
+        .find_map(|line| line.strip_prefix("content-length: "))
+        .unwrap_or("0");
     let body = std::io::read_to_string(reader.take(length.parse()?))?;
     let mut heard = heard.lock();
-    if head.first().context("no request")?.starts_with("GET /heartbeat-token ") {
+    if head
+        .first()
+        .context("no request")?
+        .starts_with("GET /heartbeat-token ")
+    {
         heard.heartbeats += 1;
     } else if let Some(unanswered) = &mut heard.unanswered {
         unanswered.push(stream);
@@ -92,15 +131,32 @@ fn answer(mut stream: TcpStream, heard: &Mutex<Heard>) -> Result<()> {
 
 fn catalog_holder(lab: &Lab) -> Result<Node<'_>> {
     let find = || {
-        let status = lab.running().next().context("no node runs")?.shoal().status()?;
-        let lease = status["Leases"].as_array().into_iter().flatten().find(|lease| lease["Lease"] == "catalog");
-        Ok(lab.running().find(|node| node.id().ok().as_deref() == lease.map(|lease| text(lease, "Holder"))))
+        let status = lab
+            .running()
+            .next()
+            .context("no node runs")?
+            .shoal()
+            .status()?;
+        let lease = status["Leases"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(|lease| lease["Lease"] == "catalog");
+        Ok(lab
+            .running()
+            .find(|node| node.id().ok().as_deref() == lease.map(|lease| text(lease, "Holder"))))
     };
     Ok(wait_for("the catalog lease is held", WAIT, find)?.0)
 }
 
 fn fail_a_run(shoal: &Shoal, image: &str) -> Result<()> {
-    let create = ["service", "create", "--name=job", "--mode=replicated-job", "--schedule=0 0 29 2 *"];
+    let create = [
+        "service",
+        "create",
+        "--name=job",
+        "--mode=replicated-job",
+        "--schedule=0 0 29 2 *",
+    ];
     shoal.ok(&[&create[..], &[image, "sh", "-c", "exit 1"]].concat())?;
     ensure!(shoal.run(&["service", "run", "job"])?.code == 1);
     Ok(())
@@ -124,14 +180,32 @@ fn once_each(lab: &Lab) -> Result<()> {
     let webhook = Webhook::serve(lab)?;
     let shoal = lab.node(1).shoal();
     fail_a_run(&shoal, &image)?;
-    let flapper = ["--name=flapper", "--constraint=node.hostname==n5", "--restart-delay=1s", "--stop-grace-period=1s"];
-    shoal.ok(&[&["service", "create", "-d"], &flapper[..], &[&image, "sh", "-c", "sleep 2; exit 7"]].concat())?;
+    let flapper = [
+        "--name=flapper",
+        "--constraint=node.hostname==n5",
+        "--restart-delay=1s",
+        "--stop-grace-period=1s",
+    ];
+    shoal.ok(&[
+        &["service", "create", "-d"],
+        &flapper[..],
+        &[&image, "sh", "-c", "sleep 2; exit 7"],
+    ]
+    .concat())?;
     lab.node(4).crash()?;
-    CAUSES.iter().try_for_each(|cause| webhook.wait_for("PROBLEM", cause))?;
-    ensure!(webhook.count("PROBLEM", "non-zero exit (7)") == 1, "the cause is missing");
+    CAUSES
+        .iter()
+        .try_for_each(|cause| webhook.wait_for("PROBLEM", cause))?;
+    ensure!(
+        webhook.count("PROBLEM", "non-zero exit (7)") == 1,
+        "the cause is missing"
+    );
     let heartbeats = webhook.0.lock().heartbeats;
-    let metrics =
-        || anyhow::Ok(String::from_utf8(http::unix(&lab.node(1).socket(), "GET", "/metrics", "", WAIT)?.body)?);
+    let metrics = || {
+        anyhow::Ok(String::from_utf8(
+            http::unix(&lab.node(1).socket(), "GET", "/metrics", "", WAIT)?.body,
+        )?)
+    };
     for missing in [0, 1] {
         let series = format!(r#"shoal_service_missing_tasks{{service="flapper"}} {missing}"#);
         wait_until(&series, WAIT, || Ok(metrics()?.contains(&series)))?;
@@ -142,8 +216,16 @@ fn once_each(lab: &Lab) -> Result<()> {
     // Once the next holder has reported this, it has seen the other problems for as long.
     let lost_holder = format!("node n{} is", holder.index);
     webhook.wait_for("PROBLEM", &lost_holder)?;
-    ensure!(webhook.0.lock().heartbeats == heartbeats, "a heartbeat was sent during a problem");
-    ensure!(CAUSES.iter().all(|cause| webhook.count("RESOLVED", cause) == 0), "an all-clear came early");
+    ensure!(
+        webhook.0.lock().heartbeats == heartbeats,
+        "a heartbeat was sent during a problem"
+    );
+    ensure!(
+        CAUSES
+            .iter()
+            .all(|cause| webhook.count("RESOLVED", cause) == 0),
+        "an all-clear came early"
+    );
 
     let shoal = catalog_holder(lab)?.shoal();
     mend_the_job(&shoal)?;
@@ -163,16 +245,34 @@ fn a_webhook_that_hangs_delays_nothing_and_is_told_later() -> Result<()> {
 fn hanging(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
     let webhook = Webhook::serve(lab)?;
-    ensure!(shoal.run(&["secret", "rm", "webhook"])?.stderr.contains("in use by the cluster's setting"));
-    ensure!(shoal.run(&["swarm", "update", "--alert-webhook=missing"])?.stderr.contains("takes the name of a secret"));
+    ensure!(
+        shoal
+            .run(&["secret", "rm", "webhook"])?
+            .stderr
+            .contains("in use by the cluster's setting")
+    );
+    ensure!(
+        shoal
+            .run(&["swarm", "update", "--alert-webhook=missing"])?
+            .stderr
+            .contains("takes the name of a secret")
+    );
     webhook.0.lock().unanswered = Some(Vec::new());
     fail_a_run(&shoal, &load_busybox(lab)?)?;
-    let (call, _) = wait_for("a call hangs", WAIT, || Ok(webhook.0.lock().unanswered.as_mut().and_then(Vec::pop)))?;
+    let (call, _) = wait_for("a call hangs", WAIT, || {
+        Ok(webhook.0.lock().unanswered.as_mut().and_then(Vec::pop))
+    })?;
     serve(lab, 1)?;
     call.set_nonblocking(true)?;
-    ensure!(call.peek(&mut [0]).is_err(), "the deployment has waited for the end of the call");
+    ensure!(
+        call.peek(&mut [0]).is_err(),
+        "the deployment has waited for the end of the call"
+    );
     wait_until("status names the webhook", WAIT, || {
-        Ok(shoal.run(&["status"])?.stdout.contains("--alert-webhook: no answer"))
+        Ok(shoal
+            .run(&["status"])?
+            .stdout
+            .contains("--alert-webhook: no answer"))
     })?;
     webhook.0.lock().unanswered = None;
     webhook.wait_for("PROBLEM", "the run of job")?;
@@ -197,8 +297,12 @@ fn beyond_the_holder(lab: &Lab) -> Result<()> {
     webhook.wait_for("PROBLEM", "on n4: ")?;
     fs::remove_dir(damaged)?;
     webhook.check_once(&["on n4: "])?;
-    [1, 2].into_iter().try_for_each(|index| lab.node(index).crash().map(drop))?;
+    [1, 2]
+        .into_iter()
+        .try_for_each(|index| lab.node(index).crash().map(drop))?;
     webhook.wait_for("PROBLEM", "on n3: no quorum")?;
-    [1, 2].into_iter().try_for_each(|index| lab.node(index).start())?;
+    [1, 2]
+        .into_iter()
+        .try_for_each(|index| lab.node(index).start())?;
     webhook.check_once(&["on n3: no quorum"])
 }

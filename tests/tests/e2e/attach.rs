@@ -43,8 +43,13 @@ fn interact(driver: Driver) -> Result<()> {
         let image = TestImage::build()?;
         let archive = lab.node(2).dir().join("busybox.tar");
         fs::write(&archive, &image.archive)?;
-        lab.node(2).shoal().ok(&["image", "load", "-i", &archive.to_string_lossy()])?;
-        let user = User { lab: &lab, image: image.reference };
+        lab.node(2)
+            .shoal()
+            .ok(&["image", "load", "-i", &archive.to_string_lossy()])?;
+        let user = User {
+            lab: &lab,
+            image: image.reference,
+        };
         user.pipes()?;
         user.types()?;
         user.comes_back()?;
@@ -55,20 +60,35 @@ fn interact(driver: Driver) -> Result<()> {
 
 impl User<'_> {
     fn run(&self, flags: &[&str], script: &str) -> Command {
-        let on_n2 = ["run", "--no-resolve-image", "--constraint", "node.hostname==n2"];
-        self.lab.node(1).shoal().command(&[&on_n2[..], flags, &[&self.image, "sh", "-c", script]].concat())
+        let on_n2 = [
+            "run",
+            "--no-resolve-image",
+            "--constraint",
+            "node.hostname==n2",
+        ];
+        self.lab
+            .node(1)
+            .shoal()
+            .command(&[&on_n2[..], flags, &[&self.image, "sh", "-c", script]].concat())
     }
 
     fn docker(&self, args: &[&str]) -> Command {
         let mut command = Command::new("docker");
-        command.arg("-H").arg(format!("unix://{}", self.lab.node(2).socket().display())).args(args);
+        command
+            .arg("-H")
+            .arg(format!("unix://{}", self.lab.node(2).socket().display()))
+            .args(args);
         command
     }
 
     fn container(&self, name: &str) -> Result<String> {
         let mut found = String::new();
         wait_until("the task runs", WAIT, || {
-            found = shoal::run(self.docker(&["ps", "-q", "--filter", &format!("name={name}")]), WAIT)?.success()?;
+            found = shoal::run(
+                self.docker(&["ps", "-q", "--filter", &format!("name={name}")]),
+                WAIT,
+            )?
+            .success()?;
             Ok(!found.is_empty())
         })?;
         Ok(found.trim().to_owned())
@@ -78,60 +98,127 @@ impl User<'_> {
         println!("input from a file");
         let input = self.lab.node(1).dir().join("input");
         fs::write(&input, vec![7; PIPED_BYTES])?;
-        let piped = |script| self.run(&["--rm", "-i"], script).stdin(File::open(&input)?).output();
+        let piped = |script| {
+            self.run(&["--rm", "-i"], script)
+                .stdin(File::open(&input)?)
+                .output()
+        };
         let counted = piped("echo first; busybox wc -c; exit 4")?;
         let want = format!("first\n{PIPED_BYTES}\n");
-        ensure!((counted.status.code(), &*counted.stdout) == (Some(4), want.as_bytes()), "{counted:?}");
+        ensure!(
+            (counted.status.code(), &*counted.stdout) == (Some(4), want.as_bytes()),
+            "{counted:?}"
+        );
         let copied = piped("busybox tr '\\007' '\\377'")?;
-        ensure!(copied.status.success() && copied.stdout == vec![255; PIPED_BYTES], "{}", copied.stdout.len());
+        ensure!(
+            copied.status.success() && copied.stdout == vec![255; PIPED_BYTES],
+            "{}",
+            copied.stdout.len()
+        );
         let deaf = piped("echo no input needed")?;
-        ensure!(deaf.status.success() && deaf.stdout == b"no input needed\n", "{deaf:?}");
+        ensure!(
+            deaf.status.success() && deaf.stdout == b"no input needed\n",
+            "{deaf:?}"
+        );
         let refused = shoal::run(self.run(&["-it"], "true"), WAIT)?;
-        ensure!(refused.code == 1 && refused.stderr.contains("not a TTY"), "{refused:?}");
+        ensure!(
+            refused.code == 1 && refused.stderr.contains("not a TTY"),
+            "{refused:?}"
+        );
         Ok(())
     }
 
     fn types(&self) -> Result<()> {
         println!("a terminal");
-        let mut shell = Terminal::run(&self.run(&["--rm", "-it", "-u", "7"], "echo ready; exec sh"), 100, 30)?;
-        shell.wait("output from before the user came", WAIT, |text| text.contains("ready"))?;
+        let mut shell = Terminal::run(
+            &self.run(&["--rm", "-it", "-u", "7"], "echo ready; exec sh"),
+            100,
+            30,
+        )?;
+        shell.wait("output from before the user came", WAIT, |text| {
+            text.contains("ready")
+        })?;
         let mut ask = |line: &str, answer: &str| {
             shell.press(line)?;
             shell.wait(answer, WAIT, |text| text.contains(answer))
         };
         ask("echo $((6 * 7)) $TERM > $(busybox tty)\r", "42 xterm")?;
-        ask("until [ \"$(busybox stty size)\" = '30 100' ]; do :; done; echo $((1 + 1)) sides\r", "2 sides")?;
+        ask(
+            "until [ \"$(busybox stty size)\" = '30 100' ]; do :; done; echo $((1 + 1)) sides\r",
+            "2 sides",
+        )?;
         ask("sh -c 'echo $((2 + 1)) waits; exec sleep 999'\r", "3 waits")?;
         ask("\u{3}", "^C")?;
         shell.press("exit 5\r")?;
-        ensure!(shell.wait_end(WAIT)?.code() == Some(5) && shell.is_as_found()?, "{}", shell.text());
+        ensure!(
+            shell.wait_end(WAIT)?.code() == Some(5) && shell.is_as_found()?,
+            "{}",
+            shell.text()
+        );
         let mut brief = Terminal::run(&self.run(&["--rm", "-it"], "echo at once"), 100, 30)?;
-        ensure!(brief.wait_end(WAIT)?.success() && brief.text().contains("at once"), "{}", brief.text());
-        ensure!(self.lab.node(1).shoal().ok(&["service", "ls", "-q"])?.is_empty());
+        ensure!(
+            brief.wait_end(WAIT)?.success() && brief.text().contains("at once"),
+            "{}",
+            brief.text()
+        );
+        ensure!(
+            self.lab
+                .node(1)
+                .shoal()
+                .ok(&["service", "ls", "-q"])?
+                .is_empty()
+        );
         Ok(())
     }
 
     fn comes_back(&self) -> Result<()> {
         println!("a user who leaves and comes back, also after a restart of the daemon");
-        let mut first = Terminal::run(&self.run(&["-it", "--name", "box"], "echo ready; A=6 exec sh"), 100, 30)?;
+        let mut first = Terminal::run(
+            &self.run(&["-it", "--name", "box"], "echo ready; A=6 exec sh"),
+            100,
+            30,
+        )?;
         first.wait("the shell runs", WAIT, |text| text.contains("ready"))?;
         first.press(DETACH)?;
-        ensure!(first.wait_end(WAIT)?.success() && first.text().contains("shoal attach"), "{}", first.text());
+        ensure!(
+            first.wait_end(WAIT)?.success() && first.text().contains("shoal attach"),
+            "{}",
+            first.text()
+        );
         let container = self.container("box")?;
         let again = |command: Command, line: &str, answer: &str| {
             let mut terminal = Terminal::run(&command, 100, 30)?;
-            wait_until("the terminal is taken over", WAIT, || Ok(!terminal.is_as_found()?))?;
+            wait_until("the terminal is taken over", WAIT, || {
+                Ok(!terminal.is_as_found()?)
+            })?;
             terminal.press(line)?;
-            terminal.wait(answer, WAIT, |text| text.contains(answer)).map(|()| terminal)
+            terminal
+                .wait(answer, WAIT, |text| text.contains(answer))
+                .map(|()| terminal)
         };
-        let mut second = again(self.lab.node(1).shoal().command(&["attach", "box"]), "echo $((A * 7))\r", "42")?;
+        let mut second = again(
+            self.lab.node(1).shoal().command(&["attach", "box"]),
+            "echo $((A * 7))\r",
+            "42",
+        )?;
         self.lab.node(2).stop()?;
         self.lab.node(2).start()?;
-        ensure!(second.wait_end(WAIT)?.code() == Some(1) && second.is_as_found()?, "{}", second.text());
+        ensure!(
+            second.wait_end(WAIT)?.code() == Some(1) && second.is_as_found()?,
+            "{}",
+            second.text()
+        );
         ensure!(self.container("box")? == container);
-        let mut third = again(self.docker(&["attach", &container]), "echo $((A * 8))\r", "48")?;
+        let mut third = again(
+            self.docker(&["attach", &container]),
+            "echo $((A * 8))\r",
+            "48",
+        )?;
         let logged = shoal::run(self.docker(&["logs", &container]), WAIT)?.success()?;
-        ensure!(logged.starts_with("ready\r\n") && logged.contains("\n42\r\n"), "{logged:?}");
+        ensure!(
+            logged.starts_with("ready\r\n") && logged.contains("\n42\r\n"),
+            "{logged:?}"
+        );
         third.press("exit 9\r")?;
         ensure!(third.wait_end(WAIT)?.code() == Some(9), "{}", third.text());
         Ok(())
@@ -145,7 +232,11 @@ impl User<'_> {
         let (input, mut typed) = std::io::pipe()?;
         std::io::Write::write_all(&mut typed, b"now\n")?;
         let output = client.stdin(input).output()?;
-        ensure!((output.stdout.len(), &*output.stderr) == (PIPED_BYTES, b"now\n"), "{}", output.stdout.len());
+        ensure!(
+            (output.stdout.len(), &*output.stderr) == (PIPED_BYTES, b"now\n"),
+            "{}",
+            output.stdout.len()
+        );
         Ok(())
     }
 }

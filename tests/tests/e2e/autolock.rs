@@ -26,7 +26,12 @@ const FILE_BYTES_MAX: u64 = 64 << 20;
 #[ignore = "needs root"]
 fn a_locked_managers_disk_opens_nothing_without_the_key() -> Result<()> {
     let cluster = formed(4)?;
-    check(&cluster, locked(&cluster).and_then(|()| promoted(&cluster)).and_then(|()| made_locked(&cluster)))
+    check(
+        &cluster,
+        locked(&cluster)
+            .and_then(|()| promoted(&cluster))
+            .and_then(|()| made_locked(&cluster)),
+    )
 }
 
 fn locked(lab: &Lab) -> Result<()> {
@@ -38,23 +43,55 @@ fn locked(lab: &Lab) -> Result<()> {
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
     wait_well(lab, 4, &[])?;
     ensure!(
-        secrets.iter().all(|secret| shows(&lab.node(1).data_dir(), secret)),
+        secrets
+            .iter()
+            .all(|secret| shows(&lab.node(1).data_dir(), secret)),
         "the keys are not where they should be"
     );
 
     // Docker's client turns autolock on, and every manager can show the key.
     let said = docker(lab.node(1), &["swarm", "update", "--autolock=true"], "")?.success()?;
-    let key = lab.node(3).shoal().ok(&["swarm", "unlock-key", "-q"])?.trim().to_owned();
-    ensure!(key.starts_with("SWMKEY-1-") && said.contains(&key) && said.starts_with("Swarm updated.\n"), "{said}");
-    ensure!(lab.node(2).shoal().ok(&["unlock-key"])?.contains(&format!("\n\n    {key}\n\n")), "another key");
+    let key = lab
+        .node(3)
+        .shoal()
+        .ok(&["swarm", "unlock-key", "-q"])?
+        .trim()
+        .to_owned();
+    ensure!(
+        key.starts_with("SWMKEY-1-") && said.contains(&key) && said.starts_with("Swarm updated.\n"),
+        "{said}"
+    );
+    ensure!(
+        lab.node(2)
+            .shoal()
+            .ok(&["unlock-key"])?
+            .contains(&format!("\n\n    {key}\n\n")),
+        "another key"
+    );
     let output = lab.node(4).shoal().run(&["unlock-key"])?;
-    ensure!(output.code == 1 && output.stderr.contains("Worker nodes"), "a worker shows the key: {output:?}");
-    wait_until("the keys of node 1 are not on its disk in the clear", WAIT, || {
-        Ok(!secrets.iter().any(|secret| shows(&lab.node(1).data_dir(), secret)))
-    })?;
-    ensure!(!lab.nodes().any(|node| shows(&node.data_dir(), key.as_bytes())), "the unlock key itself is on a disk");
+    ensure!(
+        output.code == 1 && output.stderr.contains("Worker nodes"),
+        "a worker shows the key: {output:?}"
+    );
+    wait_until(
+        "the keys of node 1 are not on its disk in the clear",
+        WAIT,
+        || {
+            Ok(!secrets
+                .iter()
+                .any(|secret| shows(&lab.node(1).data_dir(), secret)))
+        },
+    )?;
+    ensure!(
+        !lab.nodes()
+            .any(|node| shows(&node.data_dir(), key.as_bytes())),
+        "the unlock key itself is on a disk"
+    );
     let raw = codec::encode(&UnlockKey::from_text(&key)?)?;
-    ensure!(!lab.nodes().any(|node| shows(&node.data_dir(), &raw[1..])), "the unlock key itself is on a disk");
+    ensure!(
+        !lab.nodes().any(|node| shows(&node.data_dir(), &raw[1..])),
+        "the unlock key itself is on a disk"
+    );
 
     // The daemon starts locked. Its tasks keep running, and the other nodes run replacements.
     let tasks = lab.node(1).tasks();
@@ -62,25 +99,41 @@ fn locked(lab: &Lab) -> Result<()> {
     stolen(lab.node(1), &key)?;
     lab.node(1).start_and_wait(START_WAIT)?;
     is_locked(lab.node(1))?;
-    wait_until("node 2 sees that node 1 is down", WAIT, || Ok(state(lab, 2, "n1")? == "Down"))?;
+    wait_until("node 2 sees that node 1 is down", WAIT, || {
+        Ok(state(lab, 2, "n1")? == "Down")
+    })?;
     wait_until("its tasks run elsewhere", WAIT, || {
         let rows = lab.node(2).shoal().json(&["service", "ls"])?;
-        Ok(rows.first().is_some_and(|row| text(row, "Replicas") == "4/4"))
+        Ok(rows
+            .first()
+            .is_some_and(|row| text(row, "Replicas") == "4/4"))
     })?;
-    ensure!(!tasks.is_empty() && lab.node(1).tasks() == tasks, "tasks of a locked node were touched");
+    ensure!(
+        !tasks.is_empty() && lab.node(1).tasks() == tasks,
+        "tasks of a locked node were touched"
+    );
 
     // Wrong keys are refused, and the right one unlocks the node.
     let wrong = UnlockKey::generate()?.to_text();
-    for (key, words) in [("nonsense", "invalid key string"), (&*wrong, "invalid key provided")] {
+    for (key, words) in [
+        ("nonsense", "invalid key string"),
+        (&*wrong, "invalid key provided"),
+    ] {
         let output = unlock(lab.node(1), key)?;
-        ensure!(output.code == 1 && output.stderr.contains(words), "{output:?}");
+        ensure!(
+            output.code == 1 && output.stderr.contains(words),
+            "{output:?}"
+        );
     }
     is_locked(lab.node(1))?;
     unlock(lab.node(1), &key)?.success()?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
     wait_well(lab, 4, &[])?;
     let output = unlock(lab.node(1), &key)?;
-    ensure!(output.code == 1 && output.stderr.contains("swarm is not locked"), "{output:?}");
+    ensure!(
+        output.code == 1 && output.stderr.contains("swarm is not locked"),
+        "{output:?}"
+    );
     rotated(lab, &key)
 }
 
@@ -88,12 +141,22 @@ fn locked(lab: &Lab) -> Result<()> {
 /// that.
 fn rotated(lab: &Lab, old: &str) -> Result<()> {
     lab.node(2).kill_daemon()?;
-    wait_until("node 2 is down", WAIT, || Ok(state(lab, 3, "n2")? == "Down"))?;
-    let key = docker(lab.node(3), &["swarm", "unlock-key", "--rotate", "-q"], "")?.success()?.trim().to_owned();
+    wait_until(
+        "node 2 is down",
+        WAIT,
+        || Ok(state(lab, 3, "n2")? == "Down"),
+    )?;
+    let key = docker(lab.node(3), &["swarm", "unlock-key", "--rotate", "-q"], "")?
+        .success()?
+        .trim()
+        .to_owned();
     ensure!(key.starts_with("SWMKEY-1-") && key != old, "{key}");
     lab.node(2).start_and_wait(START_WAIT)?;
     let output = unlock(lab.node(2), &key)?;
-    ensure!(output.code == 1, "a key that it has not heard of opens it: {output:?}");
+    ensure!(
+        output.code == 1,
+        "a key that it has not heard of opens it: {output:?}"
+    );
     unlock(lab.node(2), old)?.success()?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
     for index in [1, 2, 3] {
@@ -105,7 +168,10 @@ fn rotated(lab: &Lab, old: &str) -> Result<()> {
     // The new key is needed at the next start.
     lab.node(2).kill_daemon()?;
     lab.node(2).start_and_wait(START_WAIT)?;
-    ensure!(unlock(lab.node(2), old)?.code == 1, "the former key opens it");
+    ensure!(
+        unlock(lab.node(2), old)?.code == 1,
+        "the former key opens it"
+    );
     unlock(lab.node(2), &key)?.success()?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
     wait_well(lab, 4, &[])
@@ -116,22 +182,40 @@ fn promoted(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
     let [third, fourth] = [lab.node(3).id()?, lab.node(4).id()?];
     shoal.ok(&["node", "promote", &fourth])?;
-    wait_until("the new manager's keys are locked", WAIT, || is_sealed(lab.node(4)))?;
+    wait_until("the new manager's keys are locked", WAIT, || {
+        is_sealed(lab.node(4))
+    })?;
     shoal.ok(&["node", "demote", &third])?;
-    wait_until("the demoted one's are not", WAIT, || Ok(!is_sealed(lab.node(3))?))?;
+    wait_until("the demoted one's are not", WAIT, || {
+        Ok(!is_sealed(lab.node(3))?)
+    })?;
     lab.node(3).kill_daemon()?;
     lab.node(3).start_and_wait(START_WAIT)?;
     wait_until("it is back by itself", WAIT, || lab.all_ready())?;
 
     // The demotion also replaces the cluster's keys. An update is refused if it is based on the version before that.
-    wait_until("autolock is off", WAIT, || shoal.ok(&["swarm", "update", "--autolock=false"]).map(|_| true))?;
+    wait_until("autolock is off", WAIT, || {
+        shoal
+            .ok(&["swarm", "update", "--autolock=false"])
+            .map(|_| true)
+    })?;
     for index in [1, 2, 4] {
-        wait_until(&format!("node {index} is not locked any more"), WAIT, || Ok(!is_sealed(lab.node(index))?))?;
+        wait_until(
+            &format!("node {index} is not locked any more"),
+            WAIT,
+            || Ok(!is_sealed(lab.node(index))?),
+        )?;
     }
     let output = shoal.run(&["unlock-key"])?;
-    ensure!(output.code == 1 && output.stderr.contains("no unlock key is set"), "{output:?}");
+    ensure!(
+        output.code == 1 && output.stderr.contains("no unlock key is set"),
+        "{output:?}"
+    );
     let output = docker(lab.node(1), &["swarm", "unlock-key", "--rotate"], "")?;
-    ensure!(output.code == 1 && output.stderr.contains("autolock is not turned on"), "{output:?}");
+    ensure!(
+        output.code == 1 && output.stderr.contains("autolock is not turned on"),
+        "{output:?}"
+    );
     lab.node(2).kill_daemon()?;
     lab.node(2).start_and_wait(START_WAIT)?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready()).map(|_| ())
@@ -142,10 +226,28 @@ fn promoted(lab: &Lab) -> Result<()> {
 fn made_locked(lab: &Lab) -> Result<()> {
     let node = lab.node(3);
     node.shoal().ok(&["leave", "--force"])?;
-    let flags = ["--autolock", "--availability", "drain", "--task-history-limit", "2", "--cert-expiry", "2h"];
-    let pools = ["--default-addr-pool", "10.20.0.0/16", "--default-addr-pool-mask-length", "26"];
+    let flags = [
+        "--autolock",
+        "--availability",
+        "drain",
+        "--task-history-limit",
+        "2",
+        "--cert-expiry",
+        "2h",
+    ];
+    let pools = [
+        "--default-addr-pool",
+        "10.20.0.0/16",
+        "--default-addr-pool-mask-length",
+        "26",
+    ];
     let advertise = node.address().to_string();
-    let init = [&["swarm", "init", "--advertise-addr", &advertise][..], &flags, &pools].concat();
+    let init = [
+        &["swarm", "init", "--advertise-addr", &advertise][..],
+        &flags,
+        &pools,
+    ]
+    .concat();
     let said = docker(node, &init, "")?.success()?;
     let key = node.shoal().ok(&["unlock-key", "-q"])?.trim().to_owned();
     ensure!(said.contains(&key) && is_sealed(node)?, "{said}");
@@ -159,25 +261,58 @@ fn made_locked(lab: &Lab) -> Result<()> {
     ] {
         ensure!(spec.contains(part), "{part} is not in {spec}");
     }
-    ensure!(text(&node.shoal().json(&["node", "ls"])?[0], "Availability") == "Drain", "the node takes tasks");
+    ensure!(
+        text(&node.shoal().json(&["node", "ls"])?[0], "Availability") == "Drain",
+        "the node takes tasks"
+    );
     // Docker's client sends back the whole spec with one change.
     docker(node, &["swarm", "update", "--task-history-limit", "3"], "")?.success()?;
-    docker(node, &["swarm", "update", "--dispatcher-heartbeat", "6s"], "")?.success()?;
+    docker(
+        node,
+        &["swarm", "update", "--dispatcher-heartbeat", "6s"],
+        "",
+    )?
+    .success()?;
 
     node.kill_daemon()?;
     node.start_and_wait(START_WAIT)?;
     is_locked(node)?;
     let output = docker(node, &["swarm", "leave"], "")?;
-    ensure!(output.code == 1 && output.stderr.contains("encrypted and locked"), "{output:?}");
+    ensure!(
+        output.code == 1 && output.stderr.contains("encrypted and locked"),
+        "{output:?}"
+    );
     docker(node, &["swarm", "leave", "--force"], "")?.success()?;
     let output = unlock(node, &key)?;
-    ensure!(output.code == 1 && output.stderr.contains("not part of a swarm"), "{output:?}");
+    ensure!(
+        output.code == 1 && output.stderr.contains("not part of a swarm"),
+        "{output:?}"
+    );
 
     let token = lab.node(1).shoal().ok(&["join-token", "-q", "worker"])?;
     let seed = lab.node(1).address().to_string();
-    docker(node, &["swarm", "join", "--token", token.trim(), "--availability", "pause", &seed], "")?.success()?;
-    let rows = lab.node(1).shoal().json(&["node", "ls", "--filter", &format!("id={}", node.id()?)])?;
-    ensure!(rows.len() == 1 && text(&rows[0], "Availability") == "Pause", "{rows:?}");
+    docker(
+        node,
+        &[
+            "swarm",
+            "join",
+            "--token",
+            token.trim(),
+            "--availability",
+            "pause",
+            &seed,
+        ],
+        "",
+    )?
+    .success()?;
+    let rows =
+        lab.node(1)
+            .shoal()
+            .json(&["node", "ls", "--filter", &format!("id={}", node.id()?)])?;
+    ensure!(
+        rows.len() == 1 && text(&rows[0], "Availability") == "Pause",
+        "{rows:?}"
+    );
     Ok(())
 }
 
@@ -185,12 +320,17 @@ fn made_locked(lab: &Lab) -> Result<()> {
 fn keys_of(lab: &Lab, node: Node<'_>) -> Result<Vec<Vec<u8>>> {
     node.kill_daemon()?;
     let (store, loaded) = disk::open(&node.data_dir())?;
-    tokio::runtime::Builder::new_current_thread().build()?.block_on(store.close());
+    tokio::runtime::Builder::new_current_thread()
+        .build()?
+        .block_on(store.close());
     node.start_and_wait(START_WAIT)?;
     let identity = loaded.identity.context("no key")?;
     let membership = loaded.cluster.context("no membership")?;
     let (key, membership) = KeysAtRest::open(&identity, &membership, None)?;
-    ensure!(lab.node(1).id()? == key.node_id().to_string(), "another node's");
+    ensure!(
+        lab.node(1).id()? == key.node_id().to_string(),
+        "another node's"
+    );
     let manager_key = codec::encode(membership.manager_key.as_ref().context("not a manager")?)?;
     // The seed is the first half of the private key. The first byte of the encoded managers' key is the codec's
     // version.
@@ -199,16 +339,23 @@ fn keys_of(lab: &Lab, node: Node<'_>) -> Result<Vec<Vec<u8>>> {
 
 /// Returns true if a file in `directory` contains `secret`. Does not look into mounted file systems.
 fn shows(directory: &Path, secret: &[u8]) -> bool {
-    let Ok(device) = fs::metadata(directory).map(|metadata| metadata.dev()) else { return false };
+    let Ok(device) = fs::metadata(directory).map(|metadata| metadata.dev()) else {
+        return false;
+    };
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.into_iter().any(|entry| match fs::symlink_metadata(entry.path()) {
-        // A mount belongs to a container, and may show the whole machine.
-        Ok(metadata) if metadata.is_dir() => metadata.dev() == device && shows(&entry.path(), secret),
-        Ok(metadata) if metadata.is_file() && metadata.len() <= FILE_BYTES_MAX => {
-            fs::read(entry.path()).is_ok_and(|bytes| bytes.windows(secret.len()).any(|window| window == secret))
-        }
-        Ok(_) | Err(_) => false,
-    })
+    entries
+        .into_iter()
+        .any(|entry| match fs::symlink_metadata(entry.path()) {
+            // A mount belongs to a container, and may show the whole machine.
+            Ok(metadata) if metadata.is_dir() => {
+                metadata.dev() == device && shows(&entry.path(), secret)
+            }
+            Ok(metadata) if metadata.is_file() && metadata.len() <= FILE_BYTES_MAX => {
+                fs::read(entry.path())
+                    .is_ok_and(|bytes| bytes.windows(secret.len()).any(|window| window == secret))
+            }
+            Ok(_) | Err(_) => false,
+        })
 }
 
 /// Returns a node's keys as they are on its disk. Reads a copy, because its daemon may run.
@@ -217,16 +364,27 @@ fn at_rest(node: Node<'_>) -> Result<(Vec<u8>, Vec<u8>)> {
     // A copy of a file that is being written may be inconsistent.
     for _ in 0..50 {
         let copy = tempfile::tempdir()?;
-        fs::copy(node.data_dir().join("store.redb"), copy.path().join("store.redb"))?;
+        fs::copy(
+            node.data_dir().join("store.redb"),
+            copy.path().join("store.redb"),
+        )?;
         match disk::open(copy.path()) {
             Ok((store, loaded)) => {
-                tokio::runtime::Builder::new_current_thread().build()?.block_on(store.close());
-                return Ok((loaded.identity.context("no key")?, loaded.cluster.context("no membership")?));
+                tokio::runtime::Builder::new_current_thread()
+                    .build()?
+                    .block_on(store.close());
+                return Ok((
+                    loaded.identity.context("no key")?,
+                    loaded.cluster.context("no membership")?,
+                ));
             }
             Err(error) => last = Some(error),
         }
     }
-    bail!("node {} has no store that can be read: {last:?}", node.index)
+    bail!(
+        "node {} has no store that can be read: {last:?}",
+        node.index
+    )
 }
 
 fn is_sealed(node: Node<'_>) -> Result<bool> {
@@ -235,30 +393,64 @@ fn is_sealed(node: Node<'_>) -> Result<bool> {
 
 fn opens(node: Node<'_>, key: &str) -> Result<bool> {
     let (identity, membership) = at_rest(node)?;
-    Ok(is_sealed(node)? && KeysAtRest::open(&identity, &membership, Some(&UnlockKey::from_text(key)?)).is_ok())
+    Ok(is_sealed(node)?
+        && KeysAtRest::open(&identity, &membership, Some(&UnlockKey::from_text(key)?)).is_ok())
 }
 
 /// Starts a daemon on a copy of a node's stolen store. It has to be locked there, too.
 fn stolen(node: Node<'_>, key: &str) -> Result<()> {
     let (identity, membership) = at_rest(node)?;
     let other = UnlockKey::generate()?;
-    ensure!(KeysAtRest::open(&identity, &membership, None).is_err(), "it opens without a key");
-    ensure!(KeysAtRest::open(&identity, &membership, Some(&other)).is_err(), "it opens with another key");
+    ensure!(
+        KeysAtRest::open(&identity, &membership, None).is_err(),
+        "it opens without a key"
+    );
+    ensure!(
+        KeysAtRest::open(&identity, &membership, Some(&other)).is_err(),
+        "it opens with another key"
+    );
     ensure!(opens(node, key)?, "it does not open with its key");
 
     let elsewhere = tempfile::tempdir()?;
-    fs::copy(node.data_dir().join("store.redb"), elsewhere.path().join("store.redb"))?;
+    fs::copy(
+        node.data_dir().join("store.redb"),
+        elsewhere.path().join("store.redb"),
+    )?;
     let socket = elsewhere.path().join("shoal.sock");
     let mut command = Command::new(shoal_tests::lab::bin_dir()?.join("shoald"));
-    command.args(["--config", "/dev/null", "--driver", "fake", "--listen-addr", "127.0.0.1:0"]);
-    command.arg("--data-dir").arg(elsewhere.path()).arg("--host").arg(format!("unix://{}", socket.display()));
+    command.args([
+        "--config",
+        "/dev/null",
+        "--driver",
+        "fake",
+        "--listen-addr",
+        "127.0.0.1:0",
+    ]);
+    command
+        .arg("--data-dir")
+        .arg(elsewhere.path())
+        .arg("--host")
+        .arg(format!("unix://{}", socket.display()));
     let mut daemon = command.stderr(std::process::Stdio::null()).spawn()?;
-    let answer = wait_until("the thief's daemon answers", START_WAIT, || Ok(socket.exists())).and_then(|_| {
-        let info = run(docker_at(&socket, &["info", "--format", "{{.Swarm.LocalNodeState}}"]), "")?.success()?;
+    let answer = wait_until("the thief's daemon answers", START_WAIT, || {
+        Ok(socket.exists())
+    })
+    .and_then(|_| {
+        let info = run(
+            docker_at(&socket, &["info", "--format", "{{.Swarm.LocalNodeState}}"]),
+            "",
+        )?
+        .success()?;
         let nodes = run(docker_at(&socket, &["node", "ls"]), "")?;
-        ensure!(info.trim() == "locked" && nodes.stderr.contains(LOCKED), "{info} {nodes:?}");
+        ensure!(
+            info.trim() == "locked" && nodes.stderr.contains(LOCKED),
+            "{info} {nodes:?}"
+        );
         let wrong = docker_at(&socket, &["swarm", "unlock"]);
-        ensure!(run(wrong, &format!("{}\n", &*other.to_text()))?.code == 1, "another key opens it");
+        ensure!(
+            run(wrong, &format!("{}\n", &*other.to_text()))?.code == 1,
+            "another key opens it"
+        );
         Ok(())
     });
     daemon.kill()?;
@@ -271,22 +463,34 @@ fn is_locked(node: Node<'_>) -> Result<()> {
     let docker = docker(node, &["node", "ls"], "")?;
     let shoal = node.shoal().run(&["service", "ls"])?;
     ensure!(state.trim() == "locked", "{state}");
-    ensure!(docker.code == 1 && docker.stderr.contains(LOCKED), "{docker:?}");
-    ensure!(shoal.code == 1 && shoal.stderr.contains(LOCKED), "{shoal:?}");
+    ensure!(
+        docker.code == 1 && docker.stderr.contains(LOCKED),
+        "{docker:?}"
+    );
+    ensure!(
+        shoal.code == 1 && shoal.stderr.contains(LOCKED),
+        "{shoal:?}"
+    );
     Ok(())
 }
 
 fn unlock(node: Node<'_>, key: &str) -> Result<Output> {
     let shoal = node.shoal();
     let mut command = Command::new(&shoal.binary);
-    command.arg("-H").arg(format!("unix://{}", shoal.socket.display())).args(["swarm", "unlock"]);
+    command
+        .arg("-H")
+        .arg(format!("unix://{}", shoal.socket.display()))
+        .args(["swarm", "unlock"]);
     run(command, &format!("{key}\n"))
 }
 
 /// Returns a node's status according to another node.
 fn state(lab: &Lab, at: usize, hostname: &str) -> Result<String> {
     let rows = lab.node(at).shoal().json(&["node", "ls"])?;
-    let row = rows.iter().find(|row| text(row, "Hostname") == hostname).context("no such node")?;
+    let row = rows
+        .iter()
+        .find(|row| text(row, "Hostname") == hostname)
+        .context("no such node")?;
     Ok(text(row, "Status").to_owned())
 }
 
@@ -297,7 +501,10 @@ fn docker(node: Node<'_>, args: &[&str], input: &str) -> Result<Output> {
 
 fn docker_at(socket: &Path, args: &[&str]) -> Command {
     let mut command = Command::new("docker");
-    command.arg("-H").arg(format!("unix://{}", socket.display())).args(args);
+    command
+        .arg("-H")
+        .arg(format!("unix://{}", socket.display()))
+        .args(args);
     command
 }
 

@@ -33,14 +33,23 @@ fn through_s3(lab: &Lab) -> Result<()> {
     const CHECKSUM: &str = "SELECT count(*), md5(string_agg(item, '' ORDER BY id)) FROM orders";
     let address = server_address();
     let drill = Drill::new(lab, &format!("s3:http://{address}/backups"))?;
-    let _server =
-        drill.serve(&["-m", "moto.server", "-H", &address.ip().to_string(), "-p", &SERVER_PORT.to_string()])?;
+    let _server = drill.serve(&[
+        "-m",
+        "moto.server",
+        "-H",
+        &address.ip().to_string(),
+        "-p",
+        &SERVER_PORT.to_string(),
+    ])?;
     let old = lab.node(1);
     old.start_and_wait(START_WAIT)?;
     old.shoal().ok(&["init"])?;
     join(lab.node(2), old)?;
     start_application(old)?;
-    query(old, "CREATE TABLE orders AS SELECT id, md5(random()::text) AS item FROM generate_series(1, 10000) id")?;
+    query(
+        old,
+        "CREATE TABLE orders AS SELECT id, md5(random()::text) AS item FROM generate_series(1, 10000) id",
+    )?;
     let rows = query(old, CHECKSUM)?;
     let tasks = || old.shoal().ok(&["service", "ps", "-q", "db"]);
     let before = tasks()?;
@@ -55,13 +64,30 @@ fn through_s3(lab: &Lab) -> Result<()> {
     new.start_and_wait(START_WAIT)?;
     drill.run(new, &commands("Restore onto empty machines", 0)?)?;
     load_images(new)?;
-    drill.run(new, &commands("Restore onto empty machines", 1)?.replace("LOST", "n1 n2").replace("NEW", "n3"))?;
-    ensure!(query(new, CHECKSUM)? == rows && rows.starts_with("10000|"), "the rows differ from {rows}");
-    println!("the application answers {:.1} s after the loss", lost.elapsed().as_secs_f64());
-    ensure!(new.shoal().ok(&["exec", "app", "cat", "/run/secrets/key"])?.contains("RESTIC_PASSWORD"));
+    drill.run(
+        new,
+        &commands("Restore onto empty machines", 1)?
+            .replace("LOST", "n1 n2")
+            .replace("NEW", "n3"),
+    )?;
+    ensure!(
+        query(new, CHECKSUM)? == rows && rows.starts_with("10000|"),
+        "the rows differ from {rows}"
+    );
+    println!(
+        "the application answers {:.1} s after the loss",
+        lost.elapsed().as_secs_f64()
+    );
+    ensure!(
+        new.shoal()
+            .ok(&["exec", "app", "cat", "/run/secrets/key"])?
+            .contains("RESTIC_PASSWORD")
+    );
     join(lab.node(4), new)?;
     load_images(lab.node(4))?;
-    wait_until("the new cluster is well", WAIT * 3, || new.shoal().ok(&["status", "--services"]).map(|_| true))?;
+    wait_until("the new cluster is well", WAIT * 3, || {
+        new.shoal().ok(&["status", "--services"]).map(|_| true)
+    })?;
     drill.run(new, "shoal service run backup_db").map(drop)
 }
 
@@ -77,15 +103,26 @@ fn through_sftp(lab: &Lab) -> Result<()> {
     let address = server_address();
     let drill = Drill::new(lab, &format!("sftp://backup@{address}//repository"))?;
     let script = repository().join("tests/stacks/backup/sftp_server.py");
-    let _server = drill.serve(&[&script.to_string_lossy(), &address.ip().to_string(), &SERVER_PORT.to_string()])?;
+    let _server = drill.serve(&[
+        &script.to_string_lossy(),
+        &address.ip().to_string(),
+        &SERVER_PORT.to_string(),
+    ])?;
     let node = lab.node(1);
     start_application(node)?;
     query(node, "SELECT 1")?;
     // This machine's user has no key for the server, so its restic uses the server's directory.
-    let set_up = commands("Set up nightly backups", 0)?.replace("\nrestic ", "\nrestic -r repository ");
+    let set_up =
+        commands("Set up nightly backups", 0)?.replace("\nrestic ", "\nrestic -r repository ");
     let set_up = set_up.replace("shoal stack deploy", &commands("Use SFTP", 0)?);
-    let output = drill.run(node, &format!("{set_up}restic -r repository ls latest --tag db"))?;
-    ensure!(output.contains("/cluster.backup") && output.contains("PG_VERSION"), "{output}");
+    let output = drill.run(
+        node,
+        &format!("{set_up}restic -r repository ls latest --tag db"),
+    )?;
+    ensure!(
+        output.contains("/cluster.backup") && output.contains("PG_VERSION"),
+        "{output}"
+    );
     Ok(())
 }
 
@@ -112,7 +149,10 @@ impl<'a> Drill<'a> {
         fs::create_dir(&dir)?;
         for name in ["compose.yml", "sftp.yml", "backup.sh"] {
             let content = fs::read_to_string(repository().join("docs/backup").join(name))?;
-            fs::write(dir.join(name), content.replace("build: image", "image: shoal/restic"))?;
+            fs::write(
+                dir.join(name),
+                content.replace("build: image", "image: shoal/restic"),
+            )?;
         }
         let keys = "AWS_ACCESS_KEY_ID=test AWS_SECRET_ACCESS_KEY=test";
         fs::write(
@@ -125,10 +165,20 @@ impl<'a> Drill<'a> {
     /// Starts a Python program at the switch, and waits until it listens.
     fn serve(&self, args: &[&str]) -> Result<Server> {
         let mut command = Command::new(repository().join("target/backup-venv/bin/python"));
-        command.args(args).current_dir(&self.dir).stdout(Stdio::null()).stderr(Stdio::null());
+        command
+            .args(args)
+            .current_dir(&self.dir)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         http::in_namespace(self.lab.client_namespace().as_deref(), || {
-            let server = Server(command.spawn().context("failed to start the server; run scripts/test backups")?);
-            wait_until("the server listens", WAIT, || Ok(TcpStream::connect(server_address()).is_ok()))?;
+            let server = Server(
+                command
+                    .spawn()
+                    .context("failed to start the server; run scripts/test backups")?,
+            );
+            wait_until("the server listens", WAIT, || {
+                Ok(TcpStream::connect(server_address()).is_ok())
+            })?;
             Ok(server)
         })
     }
@@ -136,13 +186,33 @@ impl<'a> Drill<'a> {
     /// Runs commands in a shell on a node, and returns their output.
     fn run(&self, node: Node<'_>, commands: &str) -> Result<String> {
         let mut command = Command::new("sh");
-        command.args(["-exc", commands]).current_dir(&self.dir).env_clear().env("HOME", node.dir());
-        command.env("PATH", format!("{}:/usr/local/bin:/usr/bin:/bin", self.lab.config.bin_dir.display()));
+        command
+            .args(["-exc", commands])
+            .current_dir(&self.dir)
+            .env_clear()
+            .env("HOME", node.dir());
+        command.env(
+            "PATH",
+            format!(
+                "{}:/usr/local/bin:/usr/bin:/bin",
+                self.lab.config.bin_dir.display()
+            ),
+        );
         command.env("SHOAL_HOST", format!("unix://{}", node.socket().display()));
-        let output = http::in_namespace(node.namespace().as_deref(), || shoal::run(command, COMMANDS_WAIT))?;
-        let log =
-            |job| node.shoal().run(&["service", "logs", job]).map(|log| log.stdout + &log.stderr).unwrap_or_default();
-        output.success().with_context(|| ["backup_db", "backup_cluster", "backup_prune"].map(log).concat())
+        let output = http::in_namespace(node.namespace().as_deref(), || {
+            shoal::run(command, COMMANDS_WAIT)
+        })?;
+        let log = |job| {
+            node.shoal()
+                .run(&["service", "logs", job])
+                .map(|log| log.stdout + &log.stderr)
+                .unwrap_or_default()
+        };
+        output.success().with_context(|| {
+            ["backup_db", "backup_cluster", "backup_prune"]
+                .map(log)
+                .concat()
+        })
     }
 }
 
@@ -153,15 +223,30 @@ fn server_address() -> SocketAddr {
 /// Returns a block of commands, counted from 0, below a heading of the page.
 fn commands(heading: &str, number: usize) -> Result<String> {
     let page = fs::read_to_string(repository().join("docs/backups.md"))?;
-    let section = page.split("\n## ").find(|section| section.starts_with(heading));
-    let block = section.and_then(|section| section.split("```sh\n").nth(number + 1)?.split("```").next());
-    block.map(str::to_owned).with_context(|| format!("no block {number} below {heading}"))
+    let section = page
+        .split("\n## ")
+        .find(|section| section.starts_with(heading));
+    let block = section.and_then(|section| {
+        section
+            .split("```sh\n")
+            .nth(number + 1)?
+            .split("```")
+            .next()
+    });
+    block
+        .map(str::to_owned)
+        .with_context(|| format!("no block {number} below {heading}"))
 }
 
 fn join(node: Node<'_>, manager: Node<'_>) -> Result<()> {
     node.start_and_wait(START_WAIT)?;
     let token = manager.shoal().ok(&["join-token", "-q", "worker"])?;
-    node.shoal().ok(&["join", "--token", token.trim(), &format!("{}:{PORT}", manager.address())])?;
+    node.shoal().ok(&[
+        "join",
+        "--token",
+        token.trim(),
+        &format!("{}:{PORT}", manager.address()),
+    ])?;
     wait_until("the node is ready", WAIT, || node.lab.all_ready()).map(drop)
 }
 
@@ -169,7 +254,9 @@ fn join(node: Node<'_>, manager: Node<'_>) -> Result<()> {
 fn load_images(node: Node<'_>) -> Result<()> {
     for packages in [PACKAGES, RESTIC] {
         let archive = debian_image(packages[0], &packages[1..])?;
-        node.shoal().run_within(&["image", "load", "-i", &archive], PACKAGES_WAIT)?.success()?;
+        node.shoal()
+            .run_within(&["image", "load", "-i", &archive], PACKAGES_WAIT)?
+            .success()?;
     }
     Ok(())
 }
@@ -179,8 +266,25 @@ fn start_application(manager: Node<'_>) -> Result<()> {
     manager.lab.running().try_for_each(load_images)?;
     let shoal = manager.shoal();
     shoal.ok(&["network", "create", "-d", "overlay", "app"])?;
-    shoal.ok(&["config", "create", "db", &repository().join("tests/stacks/database/db.sh").to_string_lossy()])?;
-    shoal.ok(&["secret", "create", "key", &manager.lab.config.dir.join("backup/restic.env").to_string_lossy()])?;
+    shoal.ok(&[
+        "config",
+        "create",
+        "db",
+        &repository()
+            .join("tests/stacks/database/db.sh")
+            .to_string_lossy(),
+    ])?;
+    shoal.ok(&[
+        "secret",
+        "create",
+        "key",
+        &manager
+            .lab
+            .config
+            .dir
+            .join("backup/restic.env")
+            .to_string_lossy(),
+    ])?;
     let db = [
         "--name=db",
         "--config=source=db,target=/db",
@@ -189,7 +293,14 @@ fn start_application(manager: Node<'_>) -> Result<()> {
         "sh",
         "/db",
     ];
-    let app = ["--name=app", "--secret=key", "--env=PGCONNECT_TIMEOUT=2", IMAGE, "sleep", "3600"];
+    let app = [
+        "--name=app",
+        "--secret=key",
+        "--env=PGCONNECT_TIMEOUT=2",
+        IMAGE,
+        "sleep",
+        "3600",
+    ];
     for service in [db, app] {
         shoal.ok(&[&CREATE[..], &["--network=app", "--env", PATHS], &service].concat())?;
     }
@@ -197,7 +308,13 @@ fn start_application(manager: Node<'_>) -> Result<()> {
 }
 
 fn query(manager: Node<'_>, sql: &str) -> Result<String> {
-    let psql =
-        || manager.shoal().ok(&["exec", "app", "psql", "-h", "db", "-U", "app", "postgres", "-Atc", sql]).map(Some);
+    let psql = || {
+        manager
+            .shoal()
+            .ok(&[
+                "exec", "app", "psql", "-h", "db", "-U", "app", "postgres", "-Atc", sql,
+            ])
+            .map(Some)
+    };
     Ok(wait_for("the database answers", WAIT, psql)?.0)
 }

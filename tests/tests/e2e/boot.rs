@@ -25,25 +25,50 @@ fn late_address(lab: &Lab) -> Result<()> {
     node.kill_daemon()?;
     let address = format!("{}/24", node.address());
     let change = |verb, address: &str, device| {
-        ensure!(inside(node, &["ip", "address", verb, address, "dev", device])?, "{address} was not changed");
+        ensure!(
+            inside(node, &["ip", "address", verb, address, "dev", device])?,
+            "{address} was not changed"
+        );
         Ok(())
     };
     change("del", &address, "eth0")?;
     node.start_with(&[format!("--metrics-addr={METRICS}:9323")])?;
     says_what_is_missing(
         node,
-        &format!("failed to listen on {}:2377: Cannot assign requested address", node.address()),
+        &format!(
+            "failed to listen on {}:2377: Cannot assign requested address",
+            node.address()
+        ),
     )?;
     change("add", &address, "eth0")?;
     change("add", &format!("{METRICS}/32"), "lo")?;
     wait_well(lab, 2, &[])?;
-    ensure!(node.tasks() == tasks, "waiting changed which containers run");
+    ensure!(
+        node.tasks() == tasks,
+        "waiting changed which containers run"
+    );
     wait_until("metrics are served", WAIT, || {
-        inside(node, &["busybox", "wget", "-q", "-O", "/dev/null", &format!("http://{METRICS}:9323/metrics")])
+        inside(
+            node,
+            &[
+                "busybox",
+                "wget",
+                "-q",
+                "-O",
+                "/dev/null",
+                &format!("http://{METRICS}:9323/metrics"),
+            ],
+        )
     })?;
     let log = std::fs::read_to_string(node.log_path())?;
-    let complaints = log.lines().filter(|line| line.contains("trying again")).count();
-    ensure!(complaints == 2, "{complaints} lines about two addresses: {log}");
+    let complaints = log
+        .lines()
+        .filter(|line| line.contains("trying again"))
+        .count();
+    ensure!(
+        complaints == 2,
+        "{complaints} lines about two addresses: {log}"
+    );
     Ok(())
 }
 
@@ -55,10 +80,23 @@ fn a_subnet_that_the_machine_gets_later_is_named_in_a_warning() -> Result<()> {
 }
 
 fn late_subnet(node: Node<'_>) -> Result<()> {
-    ensure!(inside(node, &["ip", "address", "add", "10.99.0.1/24", "dev", "eth0"])?, "the address was not added");
+    ensure!(
+        inside(
+            node,
+            &["ip", "address", "add", "10.99.0.1/24", "dev", "eth0"]
+        )?,
+        "the address was not added"
+    );
     wait_until("the warning names the subnet", WAIT, || {
-        let said =
-            node.shoal().run(&["network", "create", "--driver", "overlay", "--subnet", "10.99.0.0/16", "late"])?;
+        let said = node.shoal().run(&[
+            "network",
+            "create",
+            "--driver",
+            "overlay",
+            "--subnet",
+            "10.99.0.0/16",
+            "late",
+        ])?;
         node.shoal().ok(&["network", "rm", "late"])?;
         Ok(said.stderr.contains("10.99.0.0/24"))
     })?;
@@ -68,7 +106,11 @@ fn late_subnet(node: Node<'_>) -> Result<()> {
 /// Runs a command in the node's network. Returns true if it succeeded.
 fn inside(node: Node<'_>, command: &[&str]) -> Result<bool> {
     let namespace = node.namespace().context("the node has no namespace")?;
-    Ok(Command::new("nsenter").arg(format!("--net={}", namespace.display())).args(command).status()?.success())
+    Ok(Command::new("nsenter")
+        .arg(format!("--net={}", namespace.display()))
+        .args(command)
+        .status()?
+        .success())
 }
 
 #[test]
@@ -85,7 +127,9 @@ fn late_engine(node: Node<'_>) -> Result<()> {
     let mut daemon = node.command()?.stdin(Stdio::null()).spawn()?;
     let waited = says_what_is_missing(node, "does not answer; start it").and_then(|()| {
         node.restart_engine()?;
-        wait_until("the cluster is well", WAIT, || Ok(node.shoal().run(&["status"])?.code == 0))
+        wait_until("the cluster is well", WAIT, || {
+            Ok(node.shoal().run(&["status"])?.code == 0)
+        })
     });
     daemon.kill()?;
     daemon.wait()?;
@@ -96,9 +140,15 @@ fn late_engine(node: Node<'_>) -> Result<()> {
 fn says_what_is_missing(node: Node<'_>, reason: &str) -> Result<()> {
     let answer = || node.shoal().run(&["status"]);
     wait_until("the node says that it waits", WAIT, || {
-        Ok(answer()?.stderr.contains("this node does not take part in its cluster yet"))
+        Ok(answer()?
+            .stderr
+            .contains("this node does not take part in its cluster yet"))
     })?;
     let answer = answer()?;
-    ensure!(answer.code == 1 && answer.stderr.contains(reason), "{}", answer.stderr);
+    ensure!(
+        answer.code == 1 && answer.stderr.contains(reason),
+        "{}",
+        answer.stderr
+    );
     Ok(())
 }

@@ -10,8 +10,7 @@ use shoal_tests::wait::wait_until;
 
 use crate::{START_WAIT, WAIT, check, cluster};
 
-const DOCKERFILE: &str =
-    "FROM scratch\nCOPY busybox /busybox\nCOPY code /code\nCMD [\"/busybox\", \"sleep\", \"900\"]\n";
+const DOCKERFILE: &str = "FROM scratch\nCOPY busybox /busybox\nCOPY code /code\nCMD [\"/busybox\", \"sleep\", \"900\"]\n";
 const COMPOSE_FILE: &str = "
 services:
   web:
@@ -43,7 +42,12 @@ fn ship(lab: &Lab) -> Result<()> {
     let ready = || Ok(shoal.ok(&["node", "ls"])?.matches("Ready").count() == 2);
     wait_until("two nodes are ready", WAIT, ready)?;
     let runs = |node: usize, code: &str| {
-        let read = || Ok(shoal.run(&["exec", &format!("web.n{node}"), "/busybox", "cat", "/code"])?.stdout == code);
+        let read = || {
+            Ok(shoal
+                .run(&["exec", &format!("web.n{node}"), "/busybox", "cat", "/code"])?
+                .stdout
+                == code)
+        };
         wait_until(&format!("n{node} runs the code '{code}'"), WAIT, read)
     };
     let laptop = tempfile::tempdir()?;
@@ -53,21 +57,39 @@ fn ship(lab: &Lab) -> Result<()> {
     fs::write(app.join("Dockerfile"), DOCKERFILE)?;
     fs::write(app.join("code"), "one")?;
 
-    fs::write(app.join("compose.yml"), format!("{COMPOSE_FILE}    platform: linux/s390x\n"))?;
+    fs::write(
+        app.join("compose.yml"),
+        format!("{COMPOSE_FILE}    platform: linux/s390x\n"),
+    )?;
     let refused = deploy(lab, &app, &["--build"])?;
-    ensure!(refused.code == 1 && refused.stderr.contains("it is for linux/s390x, but the nodes are"), "{refused:?}");
-    ensure!(shoal.ok(&["image", "ls", "-q"])?.is_empty() && shoal.ok(&["service", "ls", "-q"])?.is_empty());
+    ensure!(
+        refused.code == 1
+            && refused
+                .stderr
+                .contains("it is for linux/s390x, but the nodes are"),
+        "{refused:?}"
+    );
+    ensure!(
+        shoal.ok(&["image", "ls", "-q"])?.is_empty()
+            && shoal.ok(&["service", "ls", "-q"])?.is_empty()
+    );
 
     fs::write(app.join("compose.yml"), COMPOSE_FILE)?;
     let first = deploy(lab, &app, &[])?.success()?;
     ensure!(first.contains("(2 of 2 layers)"), "{first}");
     runs(2, "one")?;
     let unchanged = deploy(lab, &app, &["--build"])?.success()?;
-    ensure!(!unchanged.contains("Sending") && !unchanged.contains("Updating"), "{unchanged}");
+    ensure!(
+        !unchanged.contains("Sending") && !unchanged.contains("Updating"),
+        "{unchanged}"
+    );
 
     fs::write(app.join("code"), "two")?;
     let second = deploy(lab, &app, &["--build"])?.success()?;
-    ensure!(second.contains("(1 of 2 layers)") && !second.contains("(2 of 2 layers)"), "{second}");
+    ensure!(
+        second.contains("(1 of 2 layers)") && !second.contains("(2 of 2 layers)"),
+        "{second}"
+    );
     runs(2, "two")?;
     lab.node(3).start()?;
     runs(3, "two")?;
@@ -79,12 +101,18 @@ fn ship(lab: &Lab) -> Result<()> {
     let worker = lab.node(2).shoal();
     let images = || worker.ok(&["image", "ls", "-q"]);
     wait_until("n2 has no image", WAIT, || {
-        Ok(worker.ok(&["image", "prune", "-af"]).and_then(|_| images())?.is_empty())
+        Ok(worker
+            .ok(&["image", "prune", "-af"])
+            .and_then(|_| images())?
+            .is_empty())
     })?;
     shoal.ok(&["node", "update", "--availability", "pause", "n2"])?;
     fs::write(app.join("code"), "three")?;
     let third = deploy(lab, &app, &["--build"])?.success()?;
-    ensure!(third.contains("(1 of 2 layers)") && !images()?.is_empty(), "{third}");
+    ensure!(
+        third.contains("(1 of 2 layers)") && !images()?.is_empty(),
+        "{third}"
+    );
     Ok(())
 }
 
@@ -92,8 +120,15 @@ fn ship(lab: &Lab) -> Result<()> {
 fn deploy(lab: &Lab, app: &Path, flags: &[&str]) -> Result<Output> {
     let settings = app.with_file_name("storage.conf");
     let [store, state] = ["store", "run"].map(|name| app.with_file_name(name));
-    fs::write(&settings, format!("[storage]\ndriver = 'vfs'\ngraphroot = {store:?}\nrunroot = {state:?}\n"))?;
+    fs::write(
+        &settings,
+        format!("[storage]\ndriver = 'vfs'\ngraphroot = {store:?}\nrunroot = {state:?}\n"),
+    )?;
     let mut command = lab.node(1).shoal().command(&["stack", "deploy"]);
-    command.args(flags).current_dir(app).env("SHOAL_BUILDER", "buildah").env("CONTAINERS_STORAGE_CONF", settings);
+    command
+        .args(flags)
+        .current_dir(app)
+        .env("SHOAL_BUILDER", "buildah")
+        .env("CONTAINERS_STORAGE_CONF", settings);
     run(command, PACKAGES_WAIT)
 }

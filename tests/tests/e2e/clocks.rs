@@ -63,8 +63,18 @@ const CASES: [Case; 5] = [
         started: &[1, 2, 3, 4],
         rotated: 1,
     },
-    Case { name: "a manager jumps 30 years ahead", wrong: &[(1, 30 * YEAR)], started: &[], rotated: 1 },
-    Case { name: "a manager starts 30 years behind", wrong: &[(2, -30 * YEAR)], started: &[2], rotated: 3 },
+    Case {
+        name: "a manager jumps 30 years ahead",
+        wrong: &[(1, 30 * YEAR)],
+        started: &[],
+        rotated: 1,
+    },
+    Case {
+        name: "a manager starts 30 years behind",
+        wrong: &[(2, -30 * YEAR)],
+        started: &[2],
+        rotated: 3,
+    },
     Case {
         name: "a worker starts a year behind, a manager an hour ahead",
         wrong: &[(4, -YEAR), (3, HOUR)],
@@ -94,7 +104,13 @@ fn locked_out(lab: &Lab) -> Result<()> {
     }
     restart(lab, &[1, 2, 3, 4])?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
-    for Case { name, wrong, started, rotated } in CASES {
+    for Case {
+        name,
+        wrong,
+        started,
+        rotated,
+    } in CASES
+    {
         let old = lab.node(rotated).shoal().ok(&["ca"])?;
         for (index, seconds) in wrong {
             set_clock(lab.node(*index), *seconds)?;
@@ -102,9 +118,14 @@ fn locked_out(lab: &Lab) -> Result<()> {
         restart(lab, started)?;
         let manager = lab.node(rotated).shoal();
         wait_until("a manager replaces the keys", WAIT, || {
-            Ok(manager.run_within(&["ca", "--rotate", "--detach"], START_WAIT)?.code == 0)
+            Ok(manager
+                .run_within(&["ca", "--rotate", "--detach"], START_WAIT)?
+                .code
+                == 0)
         })?;
-        wait_until("there are new keys", WAIT, || Ok(manager.ok(&["ca"])? != old))?;
+        wait_until("there are new keys", WAIT, || {
+            Ok(manager.ok(&["ca"])? != old)
+        })?;
 
         for node in lab.nodes() {
             set_clock(node, 0)?;
@@ -112,18 +133,34 @@ fn locked_out(lab: &Lab) -> Result<()> {
         // Links outlive much. Only new ones show who admits whom.
         let right = Instant::now();
         restart(lab, &[1, 2, 3, 4])?;
-        wait_until(&format!("{name}: all nodes are ready"), WHOLE_WAIT, || lab.all_ready())?;
-        println!("{name}: whole {:.1} s after the clocks were right", right.elapsed().as_secs_f64());
+        wait_until(&format!("{name}: all nodes are ready"), WHOLE_WAIT, || {
+            lab.all_ready()
+        })?;
+        println!(
+            "{name}: whole {:.1} s after the clocks were right",
+            right.elapsed().as_secs_f64()
+        );
         let label = format!("case={rotated}");
-        lab.node(rotated).shoal().ok(&["service", "update", "--detach", "--label-add", &label, "http"])?;
+        lab.node(rotated).shoal().ok(&[
+            "service",
+            "update",
+            "--detach",
+            "--label-add",
+            &label,
+            "http",
+        ])?;
     }
     wait_well(lab, 4, &[])
 }
 
 fn restart(lab: &Lab, nodes: &[usize]) -> Result<()> {
     nodes.iter().try_for_each(|index| lab.node(*index).stop())?;
-    nodes.iter().try_for_each(|index| lab.node(*index).start())?;
-    nodes.iter().try_for_each(|index| lab.node(*index).wait_answers(START_WAIT))
+    nodes
+        .iter()
+        .try_for_each(|index| lab.node(*index).start())?;
+    nodes
+        .iter()
+        .try_for_each(|index| lab.node(*index).wait_answers(START_WAIT))
 }
 
 fn build_library(dir: &Path) -> Result<PathBuf> {
@@ -131,7 +168,10 @@ fn build_library(dir: &Path) -> Result<PathBuf> {
     let library = dir.join("clock.so");
     fs::write(&source, LIBRARY)?;
     let mut compiler = Command::new("cc");
-    compiler.args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source);
+    compiler
+        .args(["-shared", "-fPIC", "-o"])
+        .arg(&library)
+        .arg(&source);
     shoal::run(compiler, WAIT)?.success()?;
     Ok(library)
 }

@@ -56,7 +56,10 @@ const PROGRAMS: [Program; 3] = [
         },
         count: |member| {
             let silences = member.request(9093, "GET", "/api/v2/silences", "")?;
-            ensure!(silences[0]["comment"] == "kept", "it has lost its silence: {silences}");
+            ensure!(
+                silences[0]["comment"] == "kept",
+                "it has lost its silence: {silences}"
+            );
             let peers = member.request(9093, "GET", "/api/v2/status", "")?;
             Ok(peers["cluster"]["peers"].as_array().map_or(0, Vec::len))
         },
@@ -67,7 +70,12 @@ const PROGRAMS: [Program; 3] = [
         seed: Some("--new"),
         write: |member| {
             // Keys and values are in Base64, which any four letters are.
-            let answer = member.request(2379, "POST", "/v3/kv/put", r#"{"key": "word", "value": "kept"}"#)?;
+            let answer = member.request(
+                2379,
+                "POST",
+                "/v3/kv/put",
+                r#"{"key": "word", "value": "kept"}"#,
+            )?;
             ensure!(answer["header"].is_object(), "{answer}");
             Ok(())
         },
@@ -82,12 +90,20 @@ const PROGRAMS: [Program; 3] = [
         name: "galera",
         arguments: &["--wsrep-cluster-address=gcomm://seed,galera"],
         seed: Some("--wsrep-cluster-address=gcomm://"),
-        write: |member| member.sql("CREATE DATABASE app; CREATE TABLE app.kept AS SELECT 'kept' AS word").map(drop),
+        write: |member| {
+            member
+                .sql("CREATE DATABASE app; CREATE TABLE app.kept AS SELECT 'kept' AS word")
+                .map(drop)
+        },
         count: |member| {
             let kept = member.sql("SELECT word FROM app.kept")?;
             ensure!(kept.trim() == "kept", "it has {kept:?}");
             let size = member.sql("SHOW STATUS LIKE 'wsrep_cluster_size'")?;
-            Ok(size.split_whitespace().last().context("it has no size")?.parse()?)
+            Ok(size
+                .split_whitespace()
+                .last()
+                .context("it has no size")?
+                .parse()?)
         },
     },
 ];
@@ -101,15 +117,23 @@ struct Member {
 impl Member {
     fn request(&self, port: u16, method: &str, path: &str, body: &str) -> Result<Value> {
         let own = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port);
-        let answer =
-            http::in_namespace(Some(&self.namespace), || http::request(own, method, path, body, QUESTION_WAIT))?;
+        let answer = http::in_namespace(Some(&self.namespace), || {
+            http::request(own, method, path, body, QUESTION_WAIT)
+        })?;
         Ok(serde_json::from_slice(&answer.body)?)
     }
 
     /// Runs statements by the client of the container, as the one user that a new database has.
     fn sql(&self, statements: &str) -> Result<String> {
-        let root = self.namespace.with_file_name("../root").display().to_string();
-        output(&self.namespace, &["chroot", &root, "mariadb", "-Ne", statements])
+        let root = self
+            .namespace
+            .with_file_name("../root")
+            .display()
+            .to_string();
+        output(
+            &self.namespace,
+            &["chroot", &root, "mariadb", "-Ne", statements],
+        )
     }
 }
 
@@ -129,10 +153,20 @@ fn programs_form_clusters_that_outlive_nodes_and_updates_on_the_docker_driver() 
 fn form_clusters(driver: Driver) -> Result<()> {
     let cluster = cluster(3, driver, |_| {})?;
     cluster.form()?;
-    cluster.node(1).shoal().ok(&["network", "create", "-d", "overlay", "inside"])?;
+    cluster
+        .node(1)
+        .shoal()
+        .ok(&["network", "create", "-d", "overlay", "inside"])?;
     let wanted = std::env::var("SHOAL_PROGRAMS").ok();
-    let mut chosen = PROGRAMS.iter().filter(|program| wanted.as_ref().is_none_or(|names| names.contains(program.name)));
-    check(&cluster, chosen.try_for_each(|program| outlive(&cluster, program).context(program.name)))
+    let mut chosen = PROGRAMS.iter().filter(|program| {
+        wanted
+            .as_ref()
+            .is_none_or(|names| names.contains(program.name))
+    });
+    check(
+        &cluster,
+        chosen.try_for_each(|program| outlive(&cluster, program).context(program.name)),
+    )
 }
 
 fn outlive(lab: &Lab, program: &Program) -> Result<()> {
@@ -141,17 +175,38 @@ fn outlive(lab: &Lab, program: &Program) -> Result<()> {
     let image = format!("shoal/{name}:latest");
     let archive = debian_image(name, &[])?;
     for node in lab.nodes() {
-        node.shoal().run_within(&["image", "load", "-i", &archive], PACKAGES_WAIT)?.success()?;
+        node.shoal()
+            .run_within(&["image", "load", "-i", &archive], PACKAGES_WAIT)?
+            .success()?;
     }
     let start = Instant::now();
     let create = |service: &str, replicas: usize, arguments: &[&str]| {
-        let flags = ["--detach", "--no-resolve-image", "--network", "inside", "--name", service, "--replicas"];
-        shoal.ok(&[&CREATE[..], &flags, &[&replicas.to_string(), &image], arguments].concat())
+        let flags = [
+            "--detach",
+            "--no-resolve-image",
+            "--network",
+            "inside",
+            "--name",
+            service,
+            "--replicas",
+        ];
+        shoal.ok(&[
+            &CREATE[..],
+            &flags,
+            &[&replicas.to_string(), &image],
+            arguments,
+        ]
+        .concat())
     };
     if let Some(seed) = program.seed {
         create("seed", 1, &[seed])?;
-        let written =
-            || members(lab, "seed")?.first().context("it does not run").and_then(program.write).map(|()| true);
+        let written = || {
+            members(lab, "seed")?
+                .first()
+                .context("it does not run")
+                .and_then(program.write)
+                .map(|()| true)
+        };
         wait_until("the first member keeps something", WHOLE_WAIT, written)?;
     }
     create(name, MEMBERS, program.arguments)?;
@@ -159,14 +214,25 @@ fn outlive(lab: &Lab, program: &Program) -> Result<()> {
         wait_whole(lab, program, MEMBERS + 1)?;
         shoal.ok(&["service", "rm", "seed"])?;
     } else {
-        let written = || members(lab, name)?.first().context("it does not run").and_then(program.write).map(|()| true);
+        let written = || {
+            members(lab, name)?
+                .first()
+                .context("it does not run")
+                .and_then(program.write)
+                .map(|()| true)
+        };
         wait_until("a member keeps something", WHOLE_WAIT, written)?;
     }
     wait_whole(lab, program, MEMBERS)?;
     println!("{name}: formed after {:.1?}", start.elapsed());
 
     let start = Instant::now();
-    shoal.run_within(&["service", "update", "--force", "--quiet", name], WHOLE_WAIT)?.success()?;
+    shoal
+        .run_within(
+            &["service", "update", "--force", "--quiet", name],
+            WHOLE_WAIT,
+        )?
+        .success()?;
     wait_whole(lab, program, MEMBERS)?;
     println!("{name}: updated after {:.1?}", start.elapsed());
 
@@ -177,27 +243,46 @@ fn outlive(lab: &Lab, program: &Program) -> Result<()> {
     lost.start_and_wait(crate::START_WAIT)?;
     wait_until("all nodes are ready", crate::WAIT, || lab.all_ready())?;
     shoal.ok(&["service", "rm", name])?;
-    wait_until("its containers are gone", WHOLE_WAIT, || Ok(lab.nodes().all(|node| node.tasks().is_empty()))).map(drop)
+    wait_until("its containers are gone", WHOLE_WAIT, || {
+        Ok(lab.nodes().all(|node| node.tasks().is_empty()))
+    })
+    .map(drop)
 }
 
 /// Waits until all members know each other, and no others.
 fn wait_whole(lab: &Lab, program: &Program, count: usize) -> Result<()> {
-    wait_until(&format!("{count} members know each other"), WHOLE_WAIT, || {
-        let members = members(lab, program.name)?;
-        let counts = members.iter().map(program.count).collect::<Result<Vec<_>>>()?;
-        ensure!(counts == [count; MEMBERS], "they know {counts:?}");
-        Ok(true)
-    })
+    wait_until(
+        &format!("{count} members know each other"),
+        WHOLE_WAIT,
+        || {
+            let members = members(lab, program.name)?;
+            let counts = members
+                .iter()
+                .map(program.count)
+                .collect::<Result<Vec<_>>>()?;
+            ensure!(counts == [count; MEMBERS], "they know {counts:?}");
+            Ok(true)
+        },
+    )
     .map(drop)
 }
 
 /// Returns the tasks of a service that are meant to run.
 fn members(lab: &Lab, service: &str) -> Result<Vec<Member>> {
-    let list = ["service", "ps", "--no-trunc", "--filter", "desired-state=running", service];
+    let list = [
+        "service",
+        "ps",
+        "--no-trunc",
+        "--filter",
+        "desired-state=running",
+        service,
+    ];
     let rows = lab.node(1).shoal().json(&list)?;
     let member = |row: &Value| {
         let task = text(row, "ID");
-        Ok(Member { namespace: namespace(task)?.with_context(|| format!("{task} does not run"))? })
+        Ok(Member {
+            namespace: namespace(task)?.with_context(|| format!("{task} does not run"))?,
+        })
     };
     rows.iter().map(member).collect()
 }

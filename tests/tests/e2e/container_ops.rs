@@ -38,9 +38,21 @@ fn by_hand(driver: Driver) -> Result<()> {
         let image = TestImage::build()?;
         let archive = lab.node(2).dir().join("busybox.tar");
         fs::write(&archive, &image.archive)?;
-        lab.node(2).shoal().ok(&["image", "load", "-i", &archive.to_string_lossy()])?;
-        let flags = ["--name=box", "--constraint=node.hostname==n2", "--mount=target=/data", "--restart-delay=0s"];
-        manager.ok(&[&["service", "create"][..], &flags, &[&image.reference, "sleep", "1000"]].concat())?;
+        lab.node(2)
+            .shoal()
+            .ok(&["image", "load", "-i", &archive.to_string_lossy()])?;
+        let flags = [
+            "--name=box",
+            "--constraint=node.hostname==n2",
+            "--mount=target=/data",
+            "--restart-delay=0s",
+        ];
+        manager.ok(&[
+            &["service", "create"][..],
+            &flags,
+            &[&image.reference, "sleep", "1000"],
+        ]
+        .concat())?;
         copy(&lab, "docker", &running(&lab)?, &|args| docker(&lab, args))?;
         copy(&lab, "shoal", "box.1", &|args| manager.command(args))?;
         end(&lab)?;
@@ -52,7 +64,10 @@ fn by_hand(driver: Driver) -> Result<()> {
 
 fn docker(lab: &Lab, args: &[&str]) -> Command {
     let mut command = Command::new("docker");
-    command.arg("-H").arg(format!("unix://{}", lab.node(2).socket().display())).args(args);
+    command
+        .arg("-H")
+        .arg(format!("unix://{}", lab.node(2).socket().display()))
+        .args(args);
     command
 }
 
@@ -64,7 +79,10 @@ fn run_docker(lab: &Lab, args: &[&str]) -> Result<Output> {
 fn running(lab: &Lab) -> Result<String> {
     let mut container = String::new();
     wait_until("the task runs", WAIT, || {
-        container = run_docker(lab, &["ps", "-q", "--filter", "name=box"])?.success()?.trim().to_owned();
+        container = run_docker(lab, &["ps", "-q", "--filter", "name=box"])?
+            .success()?
+            .trim()
+            .to_owned();
         Ok(!container.is_empty())
     })?;
     Ok(container)
@@ -80,7 +98,12 @@ fn make_site(directory: &Path, large: &[u8]) -> Result<()> {
     Ok(symlink("./a.txt", site.join("link"))?)
 }
 
-fn copy(lab: &Lab, client: &str, container: &str, command: &dyn Fn(&[&str]) -> Command) -> Result<()> {
+fn copy(
+    lab: &Lab,
+    client: &str,
+    container: &str,
+    command: &dyn Fn(&[&str]) -> Command,
+) -> Result<()> {
     let local = lab.node(1).dir().join(client);
     let large: Vec<u8> = (0..LARGE_BYTES).map(|place| (place % 251) as u8).collect();
     make_site(&local, &large)?;
@@ -91,20 +114,47 @@ fn copy(lab: &Lab, client: &str, container: &str, command: &dyn Fn(&[&str]) -> C
         shoal::run(command, WAIT)
     };
     println!("{client}: in and out again");
-    let there = ["site @", "site @/", "site/. @/empty", "site/a.txt @/b.txt", "-L site/link @/c.txt"];
-    let back = ["@ whole", "@/. content", "@/site whole/empty", "@/b.txt b.txt", "-L @/link d.txt", "@/link kept"];
+    let there = [
+        "site @",
+        "site @/",
+        "site/. @/empty",
+        "site/a.txt @/b.txt",
+        "-L site/link @/c.txt",
+    ];
+    let back = [
+        "@ whole",
+        "@/. content",
+        "@/site whole/empty",
+        "@/b.txt b.txt",
+        "-L @/link d.txt",
+        "@/link kept",
+    ];
     for line in there.into_iter().chain(back) {
-        cp(line)?.success().with_context(|| format!("{client} cp {line}"))?;
+        cp(line)?
+            .success()
+            .with_context(|| format!("{client} cp {line}"))?;
     }
-    let texts = ["whole/a.txt", "whole/site/a.txt", "whole/empty/a.txt", "whole/empty/site/a.txt", "content/a.txt"];
+    let texts = [
+        "whole/a.txt",
+        "whole/site/a.txt",
+        "whole/empty/a.txt",
+        "whole/empty/site/a.txt",
+        "content/a.txt",
+    ];
     for name in texts.into_iter().chain(["whole/c.txt", "b.txt", "d.txt"]) {
         let text = fs::read(local.join(name)).context(name)?;
         let status = local.join(name).symlink_metadata()?;
-        ensure!(text == b"text\n" && status.permissions().mode() == 0o100_751, "{name}: {status:?}");
+        ensure!(
+            text == b"text\n" && status.permissions().mode() == 0o100_751,
+            "{name}: {status:?}"
+        );
     }
     ensure!(fs::read(local.join("whole").join("é ".repeat(60)))? == large);
     ensure!(fs::read_link(local.join("kept"))? == Path::new("./a.txt"));
-    let seen = lab.node(1).shoal().ok(&["exec", "box", "cat", &format!("/data/{client}/b.txt")])?;
+    let seen = lab
+        .node(1)
+        .shoal()
+        .ok(&["exec", "box", "cat", &format!("/data/{client}/b.txt")])?;
     ensure!(seen == "text\n", "{seen}");
 
     println!("{client}: refusals");
@@ -117,7 +167,10 @@ fn copy(lab: &Lab, client: &str, container: &str, command: &dyn Fn(&[&str]) -> C
         ("@/site b.txt", "cannot copy"),
     ] {
         let refused = cp(line)?;
-        ensure!(refused.code == 1 && refused.stderr.contains(want), "{client} cp {line}: {refused:?}");
+        ensure!(
+            refused.code == 1 && refused.stderr.contains(want),
+            "{client} cp {line}: {refused:?}"
+        );
     }
     Ok(())
 }
@@ -129,29 +182,55 @@ fn copy_beside_a_config(lab: &Lab, image: &str) -> Result<()> {
     let file = lab.node(1).dir().join("config");
     fs::write(&file, "a=1\n")?;
     manager.ok(&["config", "create", "conf", &file.to_string_lossy()])?;
-    let flags = ["--name=configured", "--constraint=node.hostname==n2", "--config=conf", "--patience=1m"];
-    let quick = ["--update-monitor=1ms", "--stop-grace-period=0s", image, "sleep", "1000"];
+    let flags = [
+        "--name=configured",
+        "--constraint=node.hostname==n2",
+        "--config=conf",
+        "--patience=1m",
+    ];
+    let quick = [
+        "--update-monitor=1ms",
+        "--stop-grace-period=0s",
+        image,
+        "sleep",
+        "1000",
+    ];
     manager.ok(&[&["service", "create"][..], &flags, &quick].concat())?;
     worker.kill_daemon()?;
     worker.start_and_wait(START_WAIT)?;
     wait_until("the config is copied", WAIT, || {
-        Ok(manager.run(&["cp", "configured.1:/conf", "-"])?.stdout.contains("a=1\n"))
+        Ok(manager
+            .run(&["cp", "configured.1:/conf", "-"])?
+            .stdout
+            .contains("a=1\n"))
     })?;
     manager.ok(&["service", "rm", "configured"])?;
     let id = worker.id()?;
-    wait_until("no file is left in memory", WAIT, || Ok(secrets::directories(&id).is_empty())).map(drop)
+    wait_until("no file is left in memory", WAIT, || {
+        Ok(secrets::directories(&id).is_empty())
+    })
+    .map(drop)
 }
 
 fn end(lab: &Lab) -> Result<()> {
     let ok = |args: &[&str]| run_docker(lab, args)?.success();
     let refused = |args: &[&str], want: &str| {
         let output = run_docker(lab, args)?;
-        ensure!(output.code == 1 && output.stderr.to_lowercase().contains(want), "{args:?}: {output:?}");
+        ensure!(
+            output.code == 1 && output.stderr.to_lowercase().contains(want),
+            "{args:?}: {output:?}"
+        );
         Ok(())
     };
     println!("kill, and the files of a container that has ended");
     let first = running(lab)?;
-    ok(&["exec", &first, "sh", "-c", "echo last words >/tmp/core; busybox rm /bin/ls"])?;
+    ok(&[
+        "exec",
+        &first,
+        "sh",
+        "-c",
+        "echo last words >/tmp/core; busybox rm /bin/ls",
+    ])?;
     ok(&["kill", "--signal", "CONT", &first])?;
     refused(&["kill", "--signal", "BYE", &first], "invalid signal")?;
     refused(&["rm", &first], "running")?;
@@ -159,7 +238,10 @@ fn end(lab: &Lab) -> Result<()> {
     ensure!(ok(&["wait", &first])? == "137\n");
     refused(&["kill", &first], "is not running")?;
     for (path, want) in [("/tmp/core", "last words"), ("/data/shoal/a.txt", "text\n")] {
-        ensure!(ok(&["cp", &format!("{first}:{path}"), "-"])?.contains(want), "{path}");
+        ensure!(
+            ok(&["cp", &format!("{first}:{path}"), "-"])?.contains(want),
+            "{path}"
+        );
     }
     refused(&["cp", &format!("{first}:/bin/ls"), "-"], "/bin/ls")?;
     ok(&["rm", &first])?;
@@ -179,9 +261,15 @@ fn tag(lab: &Lab, image: &str) -> Result<()> {
     let worker = lab.node(2).shoal();
     worker.ok(&["tag", image, "reg.example:5000/web"])?;
     run_docker(lab, &["tag", "reg.example:5000/web", "web:2"])?.success()?;
-    let id = |image: &str| run_docker(lab, &["image", "inspect", "--format", "{{.Id}}", image])?.success();
+    let id = |image: &str| {
+        run_docker(lab, &["image", "inspect", "--format", "{{.Id}}", image])?.success()
+    };
     ensure!(id("web:2")? == id(image)? && id("reg.example:5000/web:latest")? == id(image)?);
-    let listed = lab.node(1).shoal().ok(&["images", "--filter=reference=web", "--format={{.Tag}} {{.Node}}"])?;
+    let listed = lab.node(1).shoal().ok(&[
+        "images",
+        "--filter=reference=web",
+        "--format={{.Tag}} {{.Node}}",
+    ])?;
     ensure!(listed == "2 n2\n", "{listed}");
     for wrong in [["tag", image, "web:a b"], ["tag", "nosuch", "web"]] {
         ensure!(worker.run(&wrong)?.code == 1, "{wrong:?}");

@@ -22,9 +22,14 @@ impl Share {
     fn of(lab: &Lab) -> Result<Self> {
         let group = Group::create("cpu", "starved")?;
         // They get what they may have, whatever else runs on this machine.
-        let (weight, most) = if group.is_unified { ("cpu.weight", 10_000) } else { ("cpu.shares", 100_000) };
+        let (weight, most) = if group.is_unified {
+            ("cpu.weight", 10_000)
+        } else {
+            ("cpu.shares", 100_000)
+        };
         group.set(weight, most)?;
-        lab.nodes().try_for_each(|node| group.add(node.daemon().context("a daemon does not run")?))?;
+        lab.nodes()
+            .try_for_each(|node| group.add(node.daemon().context("a daemon does not run")?))?;
         Ok(Self(group))
     }
 
@@ -45,8 +50,13 @@ impl Share {
 #[ignore = "needs root"]
 fn starved_daemons_are_linked_once_they_have_a_core() -> Result<()> {
     let text = std::env::var("SHOAL_STARVED").unwrap_or_else(|_| "10,20,1".to_owned());
-    let numbers = text.split(',').map(str::parse).collect::<Result<Vec<usize>, _>>()?;
-    let &[nodes, tasks, rounds] = numbers.as_slice() else { anyhow::bail!("SHOAL_STARVED={text}: not three numbers") };
+    let numbers = text
+        .split(',')
+        .map(str::parse)
+        .collect::<Result<Vec<usize>, _>>()?;
+    let &[nodes, tasks, rounds] = numbers.as_slice() else {
+        anyhow::bail!("SHOAL_STARVED={text}: not three numbers")
+    };
     let cluster = formed(nodes)?;
     check(&cluster, starve(&cluster, tasks, rounds))
 }
@@ -61,7 +71,10 @@ fn starve(lab: &Lab, tasks: usize, rounds: usize) -> Result<()> {
         thread::sleep(HUNGRY); // this is the fault, not a wait for its effect
         share.limit(100)?;
         let took = wait_until("all nodes are linked", LINKED_WAIT, || lab.all_ready())?;
-        println!("round {round}: {nodes} nodes linked after {took:.1?}", nodes = lab.config.nodes);
+        println!(
+            "round {round}: {nodes} nodes linked after {took:.1?}",
+            nodes = lab.config.nodes
+        );
     }
     ensure!(running() == before, "containers were touched");
     Ok(())

@@ -62,18 +62,30 @@ fn take_turns(lab: &Lab) -> Result<()> {
     let file = dir.join("stack.yml").to_string_lossy().into_owned();
     let docker = || {
         let mut deploy = Command::new("docker");
-        deploy.arg("-H").arg(format!("unix://{}", lab.node(1).socket().display()));
-        deploy.args(["stack", "deploy", "-c", "stack.yml", "st"]).current_dir(&dir);
+        deploy
+            .arg("-H")
+            .arg(format!("unix://{}", lab.node(1).socket().display()));
+        deploy
+            .args(["stack", "deploy", "-c", "stack.yml", "st"])
+            .current_dir(&dir);
         shoal_tests::shoal::run(deploy, WAIT)?.success()
     };
     let tasks = || -> Result<BTreeSet<String>> {
-        Ok(shoal.json(&["stack", "ps", "st"])?.iter().map(|task| text(task, "ID").to_owned()).collect())
+        Ok(shoal
+            .json(&["stack", "ps", "st"])?
+            .iter()
+            .map(|task| text(task, "ID").to_owned())
+            .collect())
     };
     docker()?;
     // The fourth service wants a worker, which is not there.
     wait_until("three services run", WAIT, || {
         let counts = shoal.ok(&["stack", "services", "st", "--format", "{{.Replicas}}"])?;
-        Ok(counts.lines().filter(|line| matches!(*line, "1/1" | "2/2")).count() == 3)
+        Ok(counts
+            .lines()
+            .filter(|line| matches!(*line, "1/1" | "2/2"))
+            .count()
+            == 3)
     })?;
     let before = tasks()?;
     for turn in ["docker", "shoal", "docker again"] {
@@ -97,14 +109,28 @@ fn life_cycle(lab: &Lab) -> Result<()> {
     fs::write(&path, FILE)?;
     fs::write(dir.path().join("conf"), "conf")?;
     fs::write(dir.path().join(".env"), "TAG=7\n")?;
-    let deploy = |flags: &[&str]| shoal.ok(&[&["stack", "deploy", "-c", &file][..], flags, &["st"]].concat());
+    let deploy = |flags: &[&str]| {
+        shoal.ok(&[&["stack", "deploy", "-c", &file][..], flags, &["st"]].concat())
+    };
     let tasks = || -> Result<BTreeSet<String>> {
-        Ok(shoal.json(&["stack", "ps", "st"])?.iter().map(|task| text(task, "ID").to_owned()).collect())
+        Ok(shoal
+            .json(&["stack", "ps", "st"])?
+            .iter()
+            .map(|task| text(task, "ID").to_owned())
+            .collect())
     };
 
     let planned = deploy(&["--dry-run"])?;
-    ensure!(planned.contains("create service st_web from shoal/whoami:latest"), "{planned}");
-    ensure!(shoal.ok(&["stack", "ls", "--format", "{{.Name}}"])?.is_empty(), "a dry run creates nothing");
+    ensure!(
+        planned.contains("create service st_web from shoal/whoami:latest"),
+        "{planned}"
+    );
+    ensure!(
+        shoal
+            .ok(&["stack", "ls", "--format", "{{.Name}}"])?
+            .is_empty(),
+        "a dry run creates nothing"
+    );
     let output = deploy(&[])?;
     let lines: Vec<&str> = output.lines().collect();
     let want = [
@@ -115,10 +141,18 @@ fn life_cycle(lab: &Lab) -> Result<()> {
         "service st_web",
         "service st_late",
     ];
-    ensure!(lines == want.map(|what| format!("Creating {what}")), "{output}");
+    ensure!(
+        lines == want.map(|what| format!("Creating {what}")),
+        "{output}"
+    );
     ensure!(lab.get(1, PUBLISHED, "/", LIMIT)?.status == 200);
-    let spec =
-        shoal.ok(&["service", "inspect", "--format", "{{json .Spec.TaskTemplate.ContainerSpec.Env}}", "st_web"])?;
+    let spec = shoal.ok(&[
+        "service",
+        "inspect",
+        "--format",
+        "{{json .Spec.TaskTemplate.ContainerSpec.Env}}",
+        "st_web",
+    ])?;
     ensure!(spec.contains("FROM_FILE=7"), "{spec}");
 
     // The same file changes nothing, and another one what it says.
@@ -127,21 +161,43 @@ fn life_cycle(lab: &Lab) -> Result<()> {
     deploy(&["--detach=false", "--quiet"])?;
     ensure!(tasks()? == before, "tasks were replaced without a change");
     let lines = FILE.lines().filter(|line| !line.starts_with("  late:"));
-    fs::write(&path, lines.collect::<Vec<_>>().join("\n").replace("replicas: 2", "replicas: 3"))?;
+    fs::write(
+        &path,
+        lines
+            .collect::<Vec<_>>()
+            .join("\n")
+            .replace("replicas: 2", "replicas: 3"),
+    )?;
     let planned = deploy(&["--dry-run", "--prune"])?;
     ensure!(
-        planned == "update service st_web: Mode.Replicated.Replicas: 2 -> 3\nremove service st_late\n",
+        planned
+            == "update service st_web: Mode.Replicated.Replicas: 2 -> 3\nremove service st_late\n",
         "{planned}"
     );
     deploy(&["--prune"])?;
-    let services = shoal.ok(&["stack", "services", "st", "--format", "{{.Name}} {{.Replicas}}"])?;
-    ensure!(services.contains("st_web 3/3") && !services.contains("st_late"), "{services}");
-    ensure!(before.intersection(&tasks()?).count() >= 2, "tasks were replaced by a change of their number");
+    let services = shoal.ok(&[
+        "stack",
+        "services",
+        "st",
+        "--format",
+        "{{.Name}} {{.Replicas}}",
+    ])?;
+    ensure!(
+        services.contains("st_web 3/3") && !services.contains("st_late"),
+        "{services}"
+    );
+    ensure!(
+        before.intersection(&tasks()?).count() >= 2,
+        "tasks were replaced by a change of their number"
+    );
     ensure!(shoal.ok(&["stack", "ls", "--format", "{{.Name}} {{.Services}}"])? == "st 2\n");
 
     fs::write(dir.path().join("conf"), "other")?;
     let planned = deploy(&["--dry-run"])?;
-    ensure!(planned == "create config st_conf.v2\nupdate service st_web: file /conf changes\n", "{planned}");
+    ensure!(
+        planned == "create config st_conf.v2\nupdate service st_web: file /conf changes\n",
+        "{planned}"
+    );
 
     // Programs that end are waited for until they have, and a failure is named.
     let once = |command: &str| {
@@ -149,12 +205,31 @@ fn life_cycle(lab: &Lab) -> Result<()> {
             "{{image: 'shoal/whoami:latest', command: {command}, deploy: {{restart_policy: {{condition: none}}, update_config: {{monitor: 1s}}}}}}"
         )
     };
-    fs::write(&path, format!("services: {{good: {}, bad: {}}}", once("[work, '0']"), once("[check]")))?;
+    fs::write(
+        &path,
+        format!(
+            "services: {{good: {}, bad: {}}}",
+            once("[work, '0']"),
+            once("[check]")
+        ),
+    )?;
     let ended = shoal.run(&["stack", "deploy", "-c", &file, "st"])?;
-    let expected = ["st_good: verify: Service st_good converged", "st_bad: a task has failed"];
-    ensure!(ended.code == 1 && expected.iter().all(|line| ended.stderr.contains(line)), "{ended:?}");
+    let expected = [
+        "st_good: verify: Service st_good converged",
+        "st_bad: a task has failed",
+    ];
+    ensure!(
+        ended.code == 1 && expected.iter().all(|line| ended.stderr.contains(line)),
+        "{ended:?}"
+    );
 
     shoal.ok(&["stack", "rm", "--detach=false", "st"])?;
-    ensure!(shoal.ok(&["stack", "rm", "st"])?.is_empty(), "nothing is left");
-    wait_until("its tasks are gone", WAIT, || Ok(shoal.run(&["stack", "ps", "st"])?.code == 1)).map(drop)
+    ensure!(
+        shoal.ok(&["stack", "rm", "st"])?.is_empty(),
+        "nothing is left"
+    );
+    wait_until("its tasks are gone", WAIT, || {
+        Ok(shoal.run(&["stack", "ps", "st"])?.code == 1)
+    })
+    .map(drop)
 }

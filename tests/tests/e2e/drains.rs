@@ -22,7 +22,9 @@ fn a_node_gives_its_tasks_up_before_its_daemon_ends() -> Result<()> {
 fn drained(lab: &Lab) -> Result<()> {
     serve(lab, 6)?;
     // A worker cannot change its own record, while a manager can. Node 1 holds leases, most likely all of them.
-    lab.node(1).shoal().ok(&["node", "demote", &lab.node(3).id()?])?;
+    lab.node(1)
+        .shoal()
+        .ok(&["node", "demote", &lab.node(3).id()?])?;
     for index in [3, 1] {
         let node = lab.node(index);
         restart(lab, node, &["--drain-on-exit".to_owned()])?;
@@ -33,8 +35,15 @@ fn drained(lab: &Lab) -> Result<()> {
         let load = Load::start(lab, &others, PUBLISHED, 200);
         node.stop()?;
         load.stop_without_loss(500)?;
-        ensure!(node.tasks().is_empty(), "tasks run on a node that was drained: {:?}", node.tasks());
-        ensure!(availability(watcher, node)? == "drain" && is_marked(watcher, node)?, "node {index} is not drained");
+        ensure!(
+            node.tasks().is_empty(),
+            "tasks run on a node that was drained: {:?}",
+            node.tasks()
+        );
+        ensure!(
+            availability(watcher, node)? == "drain" && is_marked(watcher, node)?,
+            "node {index} is not drained"
+        );
         wait_well(lab, 6, &[index])?;
 
         // The node takes tasks again, whatever flags its daemon has.
@@ -48,11 +57,16 @@ fn drained(lab: &Lab) -> Result<()> {
     let node = lab.node(3);
     let watcher = lab.node(2);
     restart(lab, node, &["--drain-on-exit".to_owned()])?;
-    watcher.shoal().ok(&["node", "update", "--availability", "drain", &node.id()?])?;
+    watcher
+        .shoal()
+        .ok(&["node", "update", "--availability", "drain", &node.id()?])?;
     node.stop()?;
     node.start_and_wait(START_WAIT)?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
-    ensure!(availability(watcher, node)? == "drain" && !is_marked(watcher, node)?, "an operator's drain was undone");
+    ensure!(
+        availability(watcher, node)? == "drain" && !is_marked(watcher, node)?,
+        "an operator's drain was undone"
+    );
     Ok(())
 }
 
@@ -68,8 +82,13 @@ const RATE: u32 = 500;
 
 fn moved(lab: &Lab) -> Result<()> {
     serve(lab, 1)?;
-    lab.node(1).shoal().ok(&["service", "update", "--update-order", "start-first", "http"])?;
-    let node = lab.nodes().find(|node| !node.tasks().is_empty()).context("no node runs the task")?;
+    lab.node(1)
+        .shoal()
+        .ok(&["service", "update", "--update-order", "start-first", "http"])?;
+    let node = lab
+        .nodes()
+        .find(|node| !node.tasks().is_empty())
+        .context("no node runs the task")?;
     let id = node.id()?;
     let shoal = lab.node(1).shoal();
     let load = Load::start(lab, &[1, 2, 3], PUBLISHED, RATE);
@@ -83,7 +102,9 @@ fn moved(lab: &Lab) -> Result<()> {
     wait_well(lab, 6, &[])?;
     let load = Load::start(lab, &[1, 2, 3], PUBLISHED, RATE);
     shoal.ok(&["service", "scale", "http=2"])?;
-    wait_until("two tasks are left", WAIT, || Ok(lab.nodes().map(|node| node.tasks().len()).sum::<usize>() == 2))?;
+    wait_until("two tasks are left", WAIT, || {
+        Ok(lab.nodes().map(|node| node.tasks().len()).sum::<usize>() == 2)
+    })?;
     wait_well(lab, 2, &[])?;
     load.stop_without_loss(500)?;
     Ok(())
@@ -100,10 +121,20 @@ fn a_node_that_is_alone_ends_at_once() -> Result<()> {
 fn alone(lab: &Lab) -> Result<()> {
     serve(lab, 2)?;
     let node = lab.node(1);
-    restart(lab, node, &["--drain-on-exit".to_owned(), "--drain-timeout=600".to_owned()])?;
+    restart(
+        lab,
+        node,
+        &[
+            "--drain-on-exit".to_owned(),
+            "--drain-timeout=600".to_owned(),
+        ],
+    )?;
     node.stop()?;
     ensure!(node.tasks().len() == 2, "{:?}", node.tasks());
-    ensure!(std::fs::read_to_string(node.log_path())?.contains("no other node takes tasks"), "it did not say why");
+    ensure!(
+        std::fs::read_to_string(node.log_path())?.contains("no other node takes tasks"),
+        "it did not say why"
+    );
     node.start_and_wait(START_WAIT)?;
     wait_well(lab, 2, &[])
 }
@@ -117,17 +148,44 @@ fn a_second_signal_waits_for_nothing() -> Result<()> {
 
 fn impatient(lab: &Lab) -> Result<()> {
     // The containers ignore the signal, so they run until the grace period ends.
-    let stops = ["--stop-signal", "SIGWINCH", "--stop-grace-period", "600s", "--update-order", "start-first"];
-    let create = [&CREATE[..], &["--name", "http", "--replicas", "2"], &stops[..], &[IMAGE]].concat();
+    let stops = [
+        "--stop-signal",
+        "SIGWINCH",
+        "--stop-grace-period",
+        "600s",
+        "--update-order",
+        "start-first",
+    ];
+    let create = [
+        &CREATE[..],
+        &["--name", "http", "--replicas", "2"],
+        &stops[..],
+        &[IMAGE],
+    ]
+    .concat();
     lab.node(1).shoal().ok(&create)?;
     let node = lab.node(2);
     ensure!(!node.tasks().is_empty(), "nothing runs on the node");
-    restart(lab, node, &["--drain-on-exit".to_owned(), "--drain-timeout=600".to_owned()])?;
+    restart(
+        lab,
+        node,
+        &[
+            "--drain-on-exit".to_owned(),
+            "--drain-timeout=600".to_owned(),
+        ],
+    )?;
     let pid = node.daemon().context("the daemon does not run")?;
     process::signal(&process::hold([pid]), Signal::TERM);
-    wait_until("the node is drained", WAIT, || Ok(availability(lab.node(1), node)? == "drain"))?;
-    wait_until("its tasks run elsewhere", WAIT, || Ok(lab.node(1).tasks().len() == 2))?;
-    ensure!(node.daemon() == Some(pid) && !node.tasks().is_empty(), "the daemon did not wait");
+    wait_until("the node is drained", WAIT, || {
+        Ok(availability(lab.node(1), node)? == "drain")
+    })?;
+    wait_until("its tasks run elsewhere", WAIT, || {
+        Ok(lab.node(1).tasks().len() == 2)
+    })?;
+    ensure!(
+        node.daemon() == Some(pid) && !node.tasks().is_empty(),
+        "the daemon did not wait"
+    );
     node.stop()
 }
 
@@ -142,19 +200,28 @@ fn restart(lab: &Lab, node: Node<'_>, flags: &[String]) -> Result<()> {
 /// Makes sure that a node runs some task.
 fn rebalance(lab: &Lab, node: Node<'_>) -> Result<()> {
     if node.tasks().is_empty() {
-        lab.node(2).shoal().ok(&["service", "update", "--detach", "--force", "http"])?;
-        wait_until("something runs on the node", WAIT, || Ok(!node.tasks().is_empty()))?;
+        lab.node(2)
+            .shoal()
+            .ok(&["service", "update", "--detach", "--force", "http"])?;
+        wait_until("something runs on the node", WAIT, || {
+            Ok(!node.tasks().is_empty())
+        })?;
     }
     wait_until("the service has converged", WAIT, || {
         let services = lab.node(2).shoal().json(&["service", "ls"])?;
         let nodes: usize = lab.running().map(|node| node.tasks().len()).sum();
-        Ok(services.iter().all(|service| text(service, "Replicas") == "6/6") && nodes == 6)
+        Ok(services
+            .iter()
+            .all(|service| text(service, "Replicas") == "6/6")
+            && nodes == 6)
     })?;
     wait_well(lab, 6, &[])
 }
 
 fn inspect(watcher: Node<'_>, node: Node<'_>, template: &str) -> Result<String> {
-    let said = watcher.shoal().ok(&["node", "inspect", "--format", template, &node.id()?])?;
+    let said = watcher
+        .shoal()
+        .ok(&["node", "inspect", "--format", template, &node.id()?])?;
     Ok(said.trim().to_owned())
 }
 

@@ -25,8 +25,15 @@ fn tasks_outlive_their_daemon() -> Result<()> {
 type Containers = BTreeMap<String, BTreeSet<(i32, Option<u64>)>>;
 
 fn containers_of(node: Node<'_>) -> Containers {
-    let processes = |pids: BTreeSet<i32>| pids.into_iter().map(|pid| (pid, process::started(pid))).collect();
-    node.tasks().into_iter().map(|(task, pids)| (task, processes(pids))).collect()
+    let processes = |pids: BTreeSet<i32>| {
+        pids.into_iter()
+            .map(|pid| (pid, process::started(pid)))
+            .collect()
+    };
+    node.tasks()
+        .into_iter()
+        .map(|(task, pids)| (task, processes(pids)))
+        .collect()
 }
 
 fn tasks_outlive(lab: &Lab) -> Result<()> {
@@ -36,7 +43,14 @@ fn tasks_outlive(lab: &Lab) -> Result<()> {
     for announced in [true, false] {
         if !announced {
             // A crashed daemon counts as a lost node, whose tasks may otherwise move before it is back.
-            lab.node(1).shoal().ok(&["service", "update", "--detach", "--patience", "2m", "http"])?;
+            lab.node(1).shoal().ok(&[
+                "service",
+                "update",
+                "--detach",
+                "--patience",
+                "2m",
+                "http",
+            ])?;
         }
         for node in lab.nodes() {
             if announced {
@@ -44,11 +58,19 @@ fn tasks_outlive(lab: &Lab) -> Result<()> {
             } else {
                 node.kill_daemon()?
             }
-            ensure!(!node.tasks().is_empty(), "the tasks of node {} died with its daemon", node.index);
+            ensure!(
+                !node.tasks().is_empty(),
+                "the tasks of node {} died with its daemon",
+                node.index
+            );
             node.start_and_wait(START_WAIT)?;
             wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
             wait_well(lab, 6, &[])?;
-            ensure!(all(lab) == before, "restarting the daemon of node {} changed containers", node.index);
+            ensure!(
+                all(lab) == before,
+                "restarting the daemon of node {} changed containers",
+                node.index
+            );
         }
     }
     Ok(())
@@ -86,7 +108,16 @@ fn writes_survive(lab: &Lab) -> Result<()> {
                 let mut written = Vec::new();
                 for number in 0.. {
                     let name = format!("object-{round}-{number}");
-                    let args = ["service", "create", "--detach", "--name", &name, "--replicas", "0", IMAGE];
+                    let args = [
+                        "service",
+                        "create",
+                        "--detach",
+                        "--name",
+                        &name,
+                        "--replicas",
+                        "0",
+                        IMAGE,
+                    ];
                     match lab.node(1 + number % 3).shoal().run_within(&args, WAIT) {
                         Ok(output) if output.code == 0 => written.push(name),
                         _ => break,
@@ -96,7 +127,11 @@ fn writes_survive(lab: &Lab) -> Result<()> {
             });
             std::thread::sleep(stop.saturating_duration_since(Instant::now()));
             lab.nodes().try_for_each(|node| node.kill_daemon())?;
-            acknowledged.extend(writer.join().map_err(|_| anyhow::anyhow!("the writer panicked"))?);
+            acknowledged.extend(
+                writer
+                    .join()
+                    .map_err(|_| anyhow::anyhow!("the writer panicked"))?,
+            );
             Ok(())
         })?;
         // Never node 1: it is started with --init, so it would create a new cluster.
@@ -109,32 +144,57 @@ fn writes_survive(lab: &Lab) -> Result<()> {
         // A lost voter keeps its place until the voter timeout has passed. Removing the node replaces it at once.
         let root = lab.node(1).shoal().ok(&["ca"])?;
         lab.node(1).shoal().ok(&["node", "rm", "--force", &lost])?;
-        wait_until("the lost node's keys are replaced", WAIT, || Ok(lab.node(1).shoal().ok(&["ca"])? != root))?;
+        wait_until("the lost node's keys are replaced", WAIT, || {
+            Ok(lab.node(1).shoal().ok(&["ca"])? != root)
+        })?;
         lab.record_tokens(lab.node(1))?;
         wait_until("three voters are in place again", WAIT, || {
             let status = lab.node(1).shoal().status()?;
             let voters = status["Voters"].as_array().cloned().unwrap_or_default();
             let warnings = status["Warnings"].as_array().cloned().unwrap_or_default();
-            let are_in_place = !warnings.iter().any(|warning| warning.to_string().contains("not in place yet"));
-            Ok(are_in_place && voters.len() == 3 && !voters.iter().any(|voter| voter == lost.as_str()))
+            let are_in_place = !warnings
+                .iter()
+                .any(|warning| warning.to_string().contains("not in place yet"));
+            Ok(are_in_place
+                && voters.len() == 3
+                && !voters.iter().any(|voter| voter == lost.as_str()))
         })?;
         wait_well(lab, 3, &[])?;
         let now: Containers = lab.nodes().flat_map(containers_of).collect();
-        let restarted: Vec<&String> =
-            kept.iter().filter(|(task, is)| now.get(*task) != Some(is)).map(|(task, _)| task).collect();
-        ensure!(restarted.is_empty(), "round {round}: not adopted as they were: {restarted:?}");
+        let restarted: Vec<&String> = kept
+            .iter()
+            .filter(|(task, is)| now.get(*task) != Some(is))
+            .map(|(task, _)| task)
+            .collect();
+        ensure!(
+            restarted.is_empty(),
+            "round {round}: not adopted as they were: {restarted:?}"
+        );
         adopted += kept.len();
         for node in lab.nodes() {
             wait_until("every acknowledged object is there", WAIT, || {
                 let rows = node.shoal().json(&["service", "ls"])?;
-                let names: BTreeSet<String> = rows.iter().map(|row| text(row, "Name").to_owned()).collect();
+                let names: BTreeSet<String> = rows
+                    .iter()
+                    .map(|row| text(row, "Name").to_owned())
+                    .collect();
                 let lost: Vec<&String> = acknowledged.difference(&names).collect();
-                if lost.is_empty() { Ok(true) } else { bail!("lost {lost:?}") }
+                if lost.is_empty() {
+                    Ok(true)
+                } else {
+                    bail!("lost {lost:?}")
+                }
             })?;
         }
     }
-    println!("{rounds} rounds, {} acknowledged objects, none lost, {adopted} tasks adopted", acknowledged.len());
-    ensure!(!acknowledged.is_empty() && adopted > 0, "nothing was written or ran, so nothing was tested");
+    println!(
+        "{rounds} rounds, {} acknowledged objects, none lost, {adopted} tasks adopted",
+        acknowledged.len()
+    );
+    ensure!(
+        !acknowledged.is_empty() && adopted > 0,
+        "nothing was written or ran, so nothing was tested"
+    );
     Ok(())
 }
 

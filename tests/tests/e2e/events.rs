@@ -23,25 +23,38 @@ impl Events {
         let shoal = node.shoal();
         let path = node.dir().join("events.jsonl");
         let mut command = Command::new(&shoal.binary);
-        command.arg("-H").arg(format!("unix://{}", shoal.socket.display())).args(["events", "--format", "json"]);
+        command
+            .arg("-H")
+            .arg(format!("unix://{}", shoal.socket.display()))
+            .args(["events", "--format", "json"]);
         // Without `--since` the stream starts when the connection is there, and the test does not know that moment.
         command.args(["--since", "10m"]);
         let output = std::fs::File::create(&path)?;
-        Ok(Self { child: command.stdin(Stdio::null()).stdout(output).spawn()?, path })
+        Ok(Self {
+            child: command.stdin(Stdio::null()).stdout(output).spawn()?,
+            path,
+        })
     }
 
     /// Waits until all expected events have been printed.
     fn wait(&self, wanted: &[Wanted]) -> Result<()> {
         for (kind, action, name, attributes) in wanted {
-            let what = format!("{kind} {action} {name} {attributes:?} is told in {}", self.path.display());
+            let what = format!(
+                "{kind} {action} {name} {attributes:?} is told in {}",
+                self.path.display()
+            );
             wait_until(&what, WAIT, || {
                 let text = std::fs::read_to_string(&self.path)?;
-                let events = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+                let events = text
+                    .lines()
+                    .filter_map(|line| serde_json::from_str::<Value>(line).ok());
                 Ok(events.into_iter().any(|event| {
                     let told = &event["Actor"]["Attributes"];
                     event["Type"] == *kind
                         && event["Action"] == *action
-                        && told["name"].as_str().is_some_and(|told| told.starts_with(name))
+                        && told["name"]
+                            .as_str()
+                            .is_some_and(|told| told.starts_with(name))
                         && attributes.iter().all(|(key, value)| told[key] == *value)
                 }))
             })?;
@@ -68,8 +81,13 @@ fn events(lab: &Lab) -> Result<()> {
     let first = lab.node(1);
     let third = lab.node(3);
     let hostname = |index: usize| -> Result<String> {
-        let inspected =
-            lab.node(index).shoal().ok(&["node", "inspect", "self", "--format", "{{.Description.Hostname}}"])?;
+        let inspected = lab.node(index).shoal().ok(&[
+            "node",
+            "inspect",
+            "self",
+            "--format",
+            "{{.Description.Hostname}}",
+        ])?;
         Ok(inspected.trim().to_owned())
     };
     let second = hostname(2)?;
@@ -88,35 +106,107 @@ fn events(lab: &Lab) -> Result<()> {
     ])?;
     events.wait(&[
         ("service", "create", "web", &[]),
-        ("container", "create", "web.1.", &[("image", IMAGE), ("com.docker.swarm.service.name", "web")]),
+        (
+            "container",
+            "create",
+            "web.1.",
+            &[("image", IMAGE), ("com.docker.swarm.service.name", "web")],
+        ),
         ("container", "start", "web.1.", &[]),
     ])?;
     first.shoal().ok(&["service", "scale", "web=2"])?;
-    events.wait(&[("service", "update", "web", &[("replicas.new", "2"), ("replicas.old", "1")])])?;
-    first.shoal().ok(&["service", "update", "--env-add", "A=1", "web"])?;
+    events.wait(&[(
+        "service",
+        "update",
+        "web",
+        &[("replicas.new", "2"), ("replicas.old", "1")],
+    )])?;
+    first
+        .shoal()
+        .ok(&["service", "update", "--env-add", "A=1", "web"])?;
     events.wait(&[
-        ("service", "update", "web", &[("updatestate.new", "updating")]),
-        ("service", "update", "web", &[("updatestate.new", "completed"), ("updatestate.old", "updating")]),
+        (
+            "service",
+            "update",
+            "web",
+            &[("updatestate.new", "updating")],
+        ),
+        (
+            "service",
+            "update",
+            "web",
+            &[
+                ("updatestate.new", "completed"),
+                ("updatestate.old", "updating"),
+            ],
+        ),
         ("container", "die", "web.", &[]),
     ])?;
-    first.shoal().ok(&["node", "update", "--availability", "drain", &second])?;
-    events.wait(&[("node", "update", &second, &[("availability.new", "drain"), ("availability.old", "active")])])?;
+    first
+        .shoal()
+        .ok(&["node", "update", "--availability", "drain", &second])?;
+    events.wait(&[(
+        "node",
+        "update",
+        &second,
+        &[
+            ("availability.new", "drain"),
+            ("availability.old", "active"),
+        ],
+    )])?;
     first.shoal().ok(&["service", "rm", "web"])?;
     events.wait(&[("service", "remove", "web", &[])])?;
-    first.shoal().ok(&["network", "create", "--driver", "overlay", "back"])?;
+    first
+        .shoal()
+        .ok(&["network", "create", "--driver", "overlay", "back"])?;
     first.shoal().ok(&["network", "rm", "back"])?;
-    events.wait(&[("network", "create", "back", &[]), ("network", "remove", "back", &[])])?;
+    events.wait(&[
+        ("network", "create", "back", &[]),
+        ("network", "remove", "back", &[]),
+    ])?;
     lab.node(2).crash()?;
-    events.wait(&[("node", "update", &second, &[("state.new", "down"), ("state.old", "ready")])])?;
+    events.wait(&[(
+        "node",
+        "update",
+        &second,
+        &[("state.new", "down"), ("state.old", "ready")],
+    )])?;
 
     // Another node reports the same events of the cluster, but none of containers on node 3.
-    let past = first.shoal().json(&["events", "--since", "10m", "--until", "0s", "--filter", "service=web"])?;
-    let actions: Vec<&str> = past.iter().filter_map(|event| event["Action"].as_str()).collect();
-    ensure!(actions.first() == Some(&"create") && actions.last() == Some(&"remove"), "{actions:?}");
-    let created = past.first().context("it was created")?["timeNano"].as_u64().context("at a time")?;
-    ensure!(past.iter().all(|event| event["timeNano"].as_u64() >= Some(created)), "{past:?}");
-    let containers =
-        first.shoal().json(&["events", "--since", "10m", "--until", "0s", "--filter", "type=container"])?;
+    let past = first.shoal().json(&[
+        "events",
+        "--since",
+        "10m",
+        "--until",
+        "0s",
+        "--filter",
+        "service=web",
+    ])?;
+    let actions: Vec<&str> = past
+        .iter()
+        .filter_map(|event| event["Action"].as_str())
+        .collect();
+    ensure!(
+        actions.first() == Some(&"create") && actions.last() == Some(&"remove"),
+        "{actions:?}"
+    );
+    let created = past.first().context("it was created")?["timeNano"]
+        .as_u64()
+        .context("at a time")?;
+    ensure!(
+        past.iter()
+            .all(|event| event["timeNano"].as_u64() >= Some(created)),
+        "{past:?}"
+    );
+    let containers = first.shoal().json(&[
+        "events",
+        "--since",
+        "10m",
+        "--until",
+        "0s",
+        "--filter",
+        "type=container",
+    ])?;
     ensure!(containers.is_empty(), "{containers:?}");
     Ok(())
 }

@@ -46,9 +46,24 @@ fn idle(lab: &Lab, node: usize, name: &str) -> Result<()> {
     let image = TestImage::build()?;
     let archive = lab.node(node).dir().join("busybox.tar");
     fs::write(&archive, &image.archive)?;
-    lab.node(node).shoal().ok(&["image", "load", "-i", archive.to_str().context("a path that is not UTF-8")?])?;
+    lab.node(node).shoal().ok(&[
+        "image",
+        "load",
+        "-i",
+        archive.to_str().context("a path that is not UTF-8")?,
+    ])?;
     let constraint = format!("node.hostname==n{node}");
-    let create = ["service", "create", "--name", name, "--constraint", &constraint, &image.reference, "sleep", "1000"];
+    let create = [
+        "service",
+        "create",
+        "--name",
+        name,
+        "--constraint",
+        &constraint,
+        &image.reference,
+        "sleep",
+        "1000",
+    ];
     lab.node(1).shoal().ok(&create).map(drop)
 }
 
@@ -56,11 +71,18 @@ fn by_dockers_client(lab: &Lab) -> Result<()> {
     idle(lab, 1, "box")?;
     let docker = |args: &[&str]| {
         let mut command = Command::new("docker");
-        command.arg("-H").arg(format!("unix://{}", lab.node(1).shoal().socket.display())).args(args);
+        command
+            .arg("-H")
+            .arg(format!("unix://{}", lab.node(1).shoal().socket.display()))
+            .args(args);
         command
     };
-    let container = String::from_utf8(docker(&["ps", "-q"]).output()?.stdout)?.trim().to_owned();
-    work(lab, &|flags, program| docker(&[&["exec"], flags, &[&container], program].concat()))
+    let container = String::from_utf8(docker(&["ps", "-q"]).output()?.stdout)?
+        .trim()
+        .to_owned();
+    work(lab, &|flags, program| {
+        docker(&[&["exec"], flags, &[&container], program].concat())
+    })
 }
 
 fn from_afar(driver: Driver) -> Result<()> {
@@ -71,8 +93,9 @@ fn from_afar(driver: Driver) -> Result<()> {
         idle(&cluster, 1, "near")?;
         let manager = cluster.node(1).shoal();
         let worker = cluster.node(2).shoal();
-        let exec =
-            |flags: &[&str], program: &[&str]| manager.command(&[&["exec"], flags, &["far.1"], program].concat());
+        let exec = |flags: &[&str], program: &[&str]| {
+            manager.command(&[&["exec"], flags, &["far.1"], program].concat())
+        };
         work(&cluster, &exec)?;
         leave(&exec)?;
         measure(&cluster)?;
@@ -80,7 +103,10 @@ fn from_afar(driver: Driver) -> Result<()> {
         println!("a worker reaches its own tasks alone");
         ensure!(worker.ok(&["exec", "far", "echo", "own"])? == "own\n");
         let refused = worker.run(&["exec", "near", "echo", "other"])?;
-        ensure!(refused.code == 1 && refused.stderr.contains("this node is a worker"), "{refused:?}");
+        ensure!(
+            refused.code == 1 && refused.stderr.contains("this node is a worker"),
+            "{refused:?}"
+        );
         Ok(())
     };
     check(&cluster, work())
@@ -88,16 +114,23 @@ fn from_afar(driver: Driver) -> Result<()> {
 
 fn work(lab: &Lab, exec: Exec<'_>) -> Result<()> {
     println!("output, errors and exit status");
-    let output = exec(&["-e", "A=1", "-w", "/tmp"], &["sh", "-c", "echo $A; pwd >&2; exit 7"]).output()?;
+    let output = exec(
+        &["-e", "A=1", "-w", "/tmp"],
+        &["sh", "-c", "echo $A; pwd >&2; exit 7"],
+    )
+    .output()?;
     ensure!(
-        (output.status.code(), &output.stdout[..], &output.stderr[..]) == (Some(7), b"1\n", b"/tmp\n"),
+        (output.status.code(), &output.stdout[..], &output.stderr[..])
+            == (Some(7), b"1\n", b"/tmp\n"),
         "{output:?}"
     );
 
     println!("a shell in a terminal");
     let mut terminal = shell(exec)?;
     terminal.press("busybox stty size\n")?;
-    terminal.wait("it has the size of the user's terminal", WAIT, |text| text.contains("30 100"))?;
+    terminal.wait("it has the size of the user's terminal", WAIT, |text| {
+        text.contains("30 100")
+    })?;
     terminal.resize(60, 20)?;
     wait_until("it is resized with it", WAIT, || {
         terminal.press("busybox stty size\n")?;
@@ -110,15 +143,30 @@ fn work(lab: &Lab, exec: Exec<'_>) -> Result<()> {
     println!("much that is piped through");
     let input = lab.node(1).dir().join("input");
     let output = lab.node(1).dir().join("output");
-    fs::write(&input, (0..PIPED_BYTES).map(|place| (place % 251) as u8).collect::<Vec<_>>())?;
+    fs::write(
+        &input,
+        (0..PIPED_BYTES)
+            .map(|place| (place % 251) as u8)
+            .collect::<Vec<_>>(),
+    )?;
     let piped = |line: &str| -> Result<Option<i32>> {
         let mut command = exec(&["-i"], &["sh", "-c", line]);
-        command.stdin(File::open(&input)?).stdout(File::create(&output)?).stderr(Stdio::inherit());
+        command
+            .stdin(File::open(&input)?)
+            .stdout(File::create(&output)?)
+            .stderr(Stdio::inherit());
         Ok(command.status()?.code())
     };
     ensure!(piped("cat; exit 3")? == Some(3));
-    ensure!(fs::read(&input)? == fs::read(&output)?, "{} bytes came back", fs::metadata(&output)?.len());
-    ensure!(piped("echo enough; exit 4")? == Some(4), "what is not read is no error");
+    ensure!(
+        fs::read(&input)? == fs::read(&output)?,
+        "{} bytes came back",
+        fs::metadata(&output)?.len()
+    );
+    ensure!(
+        piped("echo enough; exit 4")? == Some(4),
+        "what is not read is no error"
+    );
     ensure!(fs::read(&output)? == b"enough\n");
 
     println!("a client that goes away");
@@ -136,10 +184,19 @@ fn measure(lab: &Lab) -> Result<()> {
     println!("what tasks use");
     for node in [1, 2] {
         let tasks = lab.node(node).shoal().json(&["stats", "--no-stream"])?;
-        let shown: Vec<_> = tasks.iter().map(|task| (text(task, "Name"), text(task, "Node"))).collect();
+        let shown: Vec<_> = tasks
+            .iter()
+            .map(|task| (text(task, "Name"), text(task, "Node")))
+            .collect();
         ensure!(shown == [("far.1", "n2"), ("near.1", "n1")], "{tasks:?}");
-        let is_known = |field| !text(&tasks[0], field).contains("--") && !text(&tasks[0], field).is_empty();
-        ensure!(["CPUPerc", "MemUsage", "NetIO", "PIDs"].into_iter().all(is_known), "{tasks:?}");
+        let is_known =
+            |field| !text(&tasks[0], field).contains("--") && !text(&tasks[0], field).is_empty();
+        ensure!(
+            ["CPUPerc", "MemUsage", "NetIO", "PIDs"]
+                .into_iter()
+                .all(is_known),
+            "{tasks:?}"
+        );
     }
     wait_until("monitors are told", WAIT, || {
         let metrics = http::unix(&lab.node(2).socket(), "GET", "/metrics", "", WAIT)?;

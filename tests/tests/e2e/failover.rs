@@ -39,9 +39,15 @@ fn tasks_move(lab: &Lab) -> Result<()> {
             lab.node(victim).crash()?
         };
         wait_well(lab, 10, &[victim])?;
-        println!("node {victim}, cable {cable}: well again after {:.2} s", onset.start.elapsed().as_secs_f64());
+        println!(
+            "node {victim}, cable {cable}: well again after {:.2} s",
+            onset.start.elapsed().as_secs_f64()
+        );
         let tally = Tally::of(&load.stop()?, &onset);
-        println!("{} requests, {} open at the fault, {} of those failed", tally.all, tally.open, tally.failed_open);
+        println!(
+            "{} requests, {} open at the fault, {} of those failed",
+            tally.all, tally.open, tally.failed_open
+        );
         ensure!(tally.faults().is_empty(), "{}", tally.faults().join("; "));
         if cable {
             lab.heal(&[victim])?;
@@ -64,8 +70,17 @@ fn connections_to_a_node_that_fell_silent_break() -> Result<()> {
 /// A client's task is on a node that is cut off. The client has to learn of it once the link to that node is closed.
 /// Its own connection leads to a healthy node, so it would notice nothing otherwise.
 fn connections_break(lab: &Lab) -> Result<()> {
-    let place = ["--name", "http", "--constraint", "node.hostname==n3", "-p", &format!("{PUBLISHED}:80")];
-    lab.node(1).shoal().ok(&[&CREATE[..], &place, &[IMAGE]].concat())?;
+    let place = [
+        "--name",
+        "http",
+        "--constraint",
+        "node.hostname==n3",
+        "-p",
+        &format!("{PUBLISHED}:80"),
+    ];
+    lab.node(1)
+        .shoal()
+        .ok(&[&CREATE[..], &place, &[IMAGE]].concat())?;
     let mut stream = http::in_namespace(lab.client_namespace().as_deref(), || {
         TcpStream::connect((lab.node(1).address(), PUBLISHED)).context("connect")
     })?;
@@ -76,7 +91,10 @@ fn connections_break(lab: &Lab) -> Result<()> {
     lab.cut(&[3])?;
     let ended = stream.read(&mut [0; 4096]).map_err(|error| error.kind());
     println!("{ended:?} after {:.2} s", cut.elapsed().as_secs_f64());
-    ensure!(matches!(ended, Ok(0) | Err(ErrorKind::ConnectionReset)), "the connection stays: {ended:?}");
+    ensure!(
+        matches!(ended, Ok(0) | Err(ErrorKind::ConnectionReset)),
+        "the connection stays: {ended:?}"
+    );
     Ok(())
 }
 
@@ -92,13 +110,33 @@ fn reached_from_the_same_port(lab: &Lab) -> Result<()> {
     const PORT: u16 = 33_333;
     let shoal = lab.node(1).shoal();
     shoal.ok(&["network", "create", "-d", "overlay", "app"])?;
-    for (name, place) in [("web", "node.hostname==n3"), ("client", "node.hostname==n1")] {
-        let args = ["--name", name, "--network", "app", "--constraint", place, "--on-node-loss", "wait", IMAGE];
+    for (name, place) in [
+        ("web", "node.hostname==n3"),
+        ("client", "node.hostname==n1"),
+    ] {
+        let args = [
+            "--name",
+            name,
+            "--network",
+            "app",
+            "--constraint",
+            place,
+            "--on-node-loss",
+            "wait",
+            IMAGE,
+        ];
         // Connections to a replica that waits for its node are kept. Those to a task of a global service are reset.
         shoal.ok(&[&CREATE[..], &["--mode", "global"], &args].concat())?;
     }
-    let client = wait_found(lab, "client", 1)?.into_values().next().context("no client")?;
-    let web = *client.resolve("web")?.context("no web")?.first().context("no virtual address")?;
+    let client = wait_found(lab, "client", 1)?
+        .into_values()
+        .next()
+        .context("no client")?;
+    let web = *client
+        .resolve("web")?
+        .context("no web")?
+        .first()
+        .context("no virtual address")?;
     let open = || {
         http::in_namespace(Some(&client.namespace), || {
             let socket = socket(AddressFamily::INET, SocketType::STREAM, None)?;
@@ -111,11 +149,18 @@ fn reached_from_the_same_port(lab: &Lab) -> Result<()> {
     stream.set_read_timeout(Some(BREAK_WAIT))?;
     lab.cut(&[3])?;
     let ended = stream.read(&mut [0; 1]).map_err(|error| error.kind());
-    ensure!(ended == Err(ErrorKind::ConnectionReset), "the connection does not break: {ended:?}");
+    ensure!(
+        ended == Err(ErrorKind::ConnectionReset),
+        "the connection does not break: {ended:?}"
+    );
     drop(stream);
     lab.heal(&[3])?;
-    wait_until("the service answers again", WAIT, || Ok(client.get(web).is_ok()))?;
-    open().map(drop).context("from the port of the connection that broke")
+    wait_until("the service answers again", WAIT, || {
+        Ok(client.get(web).is_ok())
+    })?;
+    open()
+        .map(drop)
+        .context("from the port of the connection that broke")
 }
 
 #[test]
@@ -130,26 +175,61 @@ fn without_quorum(lab: &Lab) -> Result<()> {
     let before = lab.node(1).tasks();
     let measured = |node: Node<'_>| -> Result<usize> {
         let status = node.shoal().status()?;
-        let nodes = status["Nodes"].as_array().context("status lists no nodes")?;
-        Ok(nodes.iter().filter(|node| node["Link"]["RoundTripMs"].is_f64()).count())
+        let nodes = status["Nodes"]
+            .as_array()
+            .context("status lists no nodes")?;
+        Ok(nodes
+            .iter()
+            .filter(|node| node["Link"]["RoundTripMs"].is_f64())
+            .count())
     };
     wait_until("each node has measured both of its links", WAIT, || {
-        lab.nodes().try_fold(true, |all, node| Ok(all && measured(node)? == 2))
+        lab.nodes()
+            .try_fold(true, |all, node| Ok(all && measured(node)? == 2))
     })?;
     lab.node(2).crash()?;
     lab.node(3).crash()?;
-    wait_until("status says that there is no quorum and no link", WAIT, || {
-        let output = lab.node(1).shoal().run(&["status", "--format", "json"])?;
-        ensure!(output.code != 0 || !output.stdout.is_empty(), "status printed nothing");
-        let has_quorum = lab.node(1).shoal().status()?.get("Quorum") != Some(&Value::Bool(false));
-        Ok(output.code == 1 && !has_quorum && measured(lab.node(1))? == 0)
-    })?;
-    let args = ["service", "create", "--detach", "--name", "refused", "--replicas", "0", IMAGE];
-    let output = lab.node(1).shoal().run_within(&args, Duration::from_secs(30))?;
-    ensure!(output.code == 1 && output.stderr.contains("quorum"), "a write without quorum: {output:?}");
-    ensure!(lab.node(1).shoal().ok(&["service", "ls"])?.contains("http"), "reads do not work without quorum");
+    wait_until(
+        "status says that there is no quorum and no link",
+        WAIT,
+        || {
+            let output = lab.node(1).shoal().run(&["status", "--format", "json"])?;
+            ensure!(
+                output.code != 0 || !output.stdout.is_empty(),
+                "status printed nothing"
+            );
+            let has_quorum =
+                lab.node(1).shoal().status()?.get("Quorum") != Some(&Value::Bool(false));
+            Ok(output.code == 1 && !has_quorum && measured(lab.node(1))? == 0)
+        },
+    )?;
+    let args = [
+        "service",
+        "create",
+        "--detach",
+        "--name",
+        "refused",
+        "--replicas",
+        "0",
+        IMAGE,
+    ];
+    let output = lab
+        .node(1)
+        .shoal()
+        .run_within(&args, Duration::from_secs(30))?;
+    ensure!(
+        output.code == 1 && output.stderr.contains("quorum"),
+        "a write without quorum: {output:?}"
+    );
+    ensure!(
+        lab.node(1).shoal().ok(&["service", "ls"])?.contains("http"),
+        "reads do not work without quorum"
+    );
     let kept = lab.node(1).tasks();
-    ensure!(before.keys().all(|task| kept.contains_key(task)), "running tasks did not stay");
+    ensure!(
+        before.keys().all(|task| kept.contains_key(task)),
+        "running tasks did not stay"
+    );
     lab.node(2).start_and_wait(START_WAIT)?;
     lab.node(3).start_and_wait(START_WAIT)?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;

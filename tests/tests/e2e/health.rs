@@ -37,11 +37,16 @@ fn tasks_get_requests_when_they_are_well_and_while_they_are() -> Result<()> {
 fn health(lab: &Lab) -> Result<()> {
     create(lab)?;
     wait_until("a task that runs but is not well is starting", WAIT, || {
-        Ok(tasks(lab)?.iter().any(|task| text(task, "CurrentState").starts_with("Starting")))
+        Ok(tasks(lab)?
+            .iter()
+            .any(|task| text(task, "CurrentState").starts_with("Starting")))
     })?;
     // The ingress makes the request wait for a healthy task, but only for a limited time.
     if let Err(error) = evidence::whoami(lab, 1, PUBLISHED) {
-        ensure!(!format!("{error:#}").contains("status"), "a task answered that was not well: {error:#}");
+        ensure!(
+            !format!("{error:#}").contains("status"),
+            "a task answered that was not well: {error:#}"
+        );
     }
     wait_well(lab, REPLICAS, &[])?;
 
@@ -53,7 +58,8 @@ fn health(lab: &Lab) -> Result<()> {
     let requests = load.stop_without_loss(RATE as usize)?;
     let late = requests.iter().filter(|request| request.begun > replaced);
     ensure!(
-        late.filter_map(|request| request.result.as_ref().ok()).all(|seen| seen.task != ill),
+        late.filter_map(|request| request.result.as_ref().ok())
+            .all(|seen| seen.task != ill),
         "{ill} still answers"
     );
 
@@ -63,7 +69,10 @@ fn health(lab: &Lab) -> Result<()> {
     lab.node(2).start_and_wait(START_WAIT)?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
     wait_well(lab, REPLICAS, &[])?;
-    ensure!(running(lab)? == before, "a restart of the daemon replaced tasks: {before:?}");
+    ensure!(
+        running(lab)? == before,
+        "a restart of the daemon replaced tasks: {before:?}"
+    );
     let load = Load::start(lab, &[1, 2, 3], PUBLISHED, RATE);
     for task in &before {
         // Every task falls ill in turn, so that the adopted one is among them.
@@ -78,13 +87,27 @@ fn health(lab: &Lab) -> Result<()> {
     println!("an update whose tasks are never well");
     let before = running(lab)?;
     let checks = ["--health-retries", "1", "--health-start-period", "1s"];
-    let change = ["--update-order", "start-first", "--env-add", "WARM_UP_MS=600000", "http"];
-    lab.node(1).shoal().ok(&[&["service", "update", "--detach"][..], &checks, &change].concat())?;
+    let change = [
+        "--update-order",
+        "start-first",
+        "--env-add",
+        "WARM_UP_MS=600000",
+        "http",
+    ];
+    lab.node(1)
+        .shoal()
+        .ok(&[&["service", "update", "--detach"][..], &checks, &change].concat())?;
     wait_until("the update is paused", WAIT, || {
-        Ok(lab.node(1).shoal().json(&["service", "inspect", "http"])?[0]["UpdateStatus"]["State"] == "paused")
+        Ok(
+            lab.node(1).shoal().json(&["service", "inspect", "http"])?[0]["UpdateStatus"]["State"]
+                == "paused",
+        )
     })?;
     let left = running(lab)?;
-    ensure!(left == before, "an update that failed cost tasks that were well: {left:?} of {before:?}");
+    ensure!(
+        left == before,
+        "an update that failed cost tasks that were well: {left:?} of {before:?}"
+    );
     Ok(())
 }
 
@@ -128,9 +151,19 @@ fn self_calling_checks(lab: &Lab) -> Result<()> {
     // Each task serves its slot number, and logs what its check is answered.
     let server = "echo $SHOAL_TASK_SLOT >/tmp/index.html; exec busybox httpd -f -h /tmp";
     for (name, flags, host, verdict) in [
-        ("named", "--replicas 2", "named.example.test", "[ $answer = 1 ]"),
+        (
+            "named",
+            "--replicas 2",
+            "named.example.test",
+            "[ $answer = 1 ]",
+        ),
         ("direct", "--endpoint-mode dnsrr", "direct", "true"),
-        ("hidden", "--hostname Other.Test", "$SHOAL_SERVICE_NAME", "true"),
+        (
+            "hidden",
+            "--hostname Other.Test",
+            "$SHOAL_SERVICE_NAME",
+            "true",
+        ),
         ("failing", "", "$SHOAL_SERVICE_NAME", "false"),
     ] {
         let check = format!(
@@ -143,18 +176,45 @@ fn self_calling_checks(lab: &Lab) -> Result<()> {
         let rest = ["--health-cmd", &check, &image.reference, "sh", "-c", server];
         shoal.ok(&flags.split_whitespace().chain(rest).collect::<Vec<_>>())?;
     }
-    let call = |host: &str| shoal.ok(&["exec", "direct.1", "wget", "-qO-", &format!("http://{host}/")]);
+    let call = |host: &str| {
+        shoal.ok(&[
+            "exec",
+            "direct.1",
+            "wget",
+            "-qO-",
+            &format!("http://{host}/"),
+        ])
+    };
     for host in ["tasks.direct", "hidden", "other.test", "NAMED.example.test"] {
-        wait_until(&format!("{host} is healthy"), WAIT, || Ok(call(host)?.trim() == "1"))?;
+        wait_until(&format!("{host} is healthy"), WAIT, || {
+            Ok(call(host)?.trim() == "1")
+        })?;
     }
-    let logged = |service, line| anyhow::Ok(shoal.ok(&["service", "logs", "--raw", service])?.matches(line).count());
+    let logged = |service, line| {
+        anyhow::Ok(
+            shoal
+                .ok(&["service", "logs", "--raw", service])?
+                .matches(line)
+                .count(),
+        )
+    };
     let before = logged("named", "2 got 2")?;
-    wait_until("a task checks itself beside a healthy one", WAIT, || Ok(logged("named", "2 got 2")? > before + 1))?;
-    wait_until("an unhealthy task reaches itself", WAIT, || Ok(logged("failing", "1 got 1")? > 0))?;
+    wait_until("a task checks itself beside a healthy one", WAIT, || {
+        Ok(logged("named", "2 got 2")? > before + 1)
+    })?;
+    wait_until("an unhealthy task reaches itself", WAIT, || {
+        Ok(logged("failing", "1 got 1")? > 0)
+    })?;
     for _ in 0..8 {
-        ensure!(call("named")?.trim() == "1", "an unhealthy replica answered another service");
+        ensure!(
+            call("named")?.trim() == "1",
+            "an unhealthy replica answered another service"
+        );
     }
-    ensure!(call("failing").is_err(), "a service without a healthy task answered another one");
+    ensure!(
+        call("failing").is_err(),
+        "a service without a healthy task answered another one"
+    );
     Ok(())
 }
 
@@ -165,21 +225,40 @@ fn update(lab: &Lab, rate: u32) -> Result<()> {
         let before = running(lab)?;
         let load = Load::start(lab, &[1, 2, 3], PUBLISHED, rate);
         let variable = format!("ORDER={order}");
-        let args =
-            ["service", "update", "--update-monitor", "100ms", "--update-order", order, "--env-add", &variable, "http"];
+        let args = [
+            "service",
+            "update",
+            "--update-monitor",
+            "100ms",
+            "--update-order",
+            order,
+            "--env-add",
+            &variable,
+            "http",
+        ];
         let began = Instant::now();
         lab.node(1).shoal().ok(&args)?;
-        ensure!(began.elapsed() > WARM_UP * REPLICAS as u32, "the update did not wait for its tasks to be well");
+        ensure!(
+            began.elapsed() > WARM_UP * REPLICAS as u32,
+            "the update did not wait for its tasks to be well"
+        );
         wait_well(lab, REPLICAS, &[])?;
         load.stop_without_loss(rate as usize)?;
-        ensure!(running(lab)?.is_disjoint(&before), "the update left tasks as they were");
+        ensure!(
+            running(lab)?.is_disjoint(&before),
+            "the update left tasks as they were"
+        );
     }
     Ok(())
 }
 
 fn create(lab: &Lab) -> Result<()> {
     // Docker Engine supports `StartInterval` only since version 25.
-    let start_interval = if lab.config.driver == Driver::Embedded { 100_000_000 } else { 0 };
+    let start_interval = if lab.config.driver == Driver::Embedded {
+        100_000_000
+    } else {
+        0
+    };
     // The spec is written as JSON because the client's flag needs a shell, which the image does not have.
     let spec = json!({"Name": "http", "TaskTemplate": {"ContainerSpec": {"Image": IMAGE,
         "Env": [format!("WARM_UP_MS={}", WARM_UP.as_millis())], "Healthcheck": {"Test": ["CMD", "/whoami", "check"],
@@ -187,24 +266,44 @@ fn create(lab: &Lab) -> Result<()> {
         "StartInterval": start_interval}}, "RestartPolicy": {"Delay": 100_000_000}},
         "Mode": {"Replicated": {"Replicas": REPLICAS}},
         "EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": PUBLISHED}]}});
-    let answer = http::unix(&lab.node(1).socket(), "POST", "/services/create", &spec.to_string(), WAIT)?;
-    ensure!(answer.status == 201, "{}: {}", answer.status, String::from_utf8_lossy(&answer.body));
+    let answer = http::unix(
+        &lab.node(1).socket(),
+        "POST",
+        "/services/create",
+        &spec.to_string(),
+        WAIT,
+    )?;
+    ensure!(
+        answer.status == 201,
+        "{}: {}",
+        answer.status,
+        String::from_utf8_lossy(&answer.body)
+    );
     Ok(())
 }
 
 fn tasks(lab: &Lab) -> Result<Vec<Value>> {
-    lab.node(1).shoal().json(&["service", "ps", "--no-trunc", "http"])
+    lab.node(1)
+        .shoal()
+        .json(&["service", "ps", "--no-trunc", "http"])
 }
 
 fn running(lab: &Lab) -> Result<BTreeSet<String>> {
     let is_running = |task: &&Value| text(task, "CurrentState").starts_with("Running");
-    Ok(tasks(lab)?.iter().filter(is_running).map(|task| text(task, "ID").to_owned()).collect())
+    Ok(tasks(lab)?
+        .iter()
+        .filter(is_running)
+        .map(|task| text(task, "ID").to_owned())
+        .collect())
 }
 
 /// Makes the health check of some task fail from now on, and returns that task.
 fn fall_ill(lab: &Lab) -> Result<String> {
     let answer = lab.get(1, PUBLISHED, "/fall-ill", evidence::REQUEST_WAIT)?;
-    answer.fields().remove("Task").context("an answer without a task")
+    answer
+        .fields()
+        .remove("Task")
+        .context("an answer without a task")
 }
 
 /// Makes the health check of a certain task fail from now on, if it still runs.
@@ -213,10 +312,14 @@ fn fall_ill_of(lab: &Lab, wanted: &str) -> Result<()> {
     for node in lab.nodes().filter(|node| node.tasks().contains_key(wanted)) {
         let answer = http::unix(&node.socket(), "GET", &id, "", WAIT)?;
         let task: Value = serde_json::from_slice(&answer.body)?;
-        let pid = task["Status"]["ContainerStatus"]["PID"].as_i64().context("the task has no process")?;
+        let pid = task["Status"]["ContainerStatus"]["PID"]
+            .as_i64()
+            .context("the task has no process")?;
         let namespace = std::path::PathBuf::from(format!("/proc/{pid}/ns/net"));
         let address = std::net::SocketAddr::from(([127, 0, 0, 1], 80));
-        http::in_namespace(Some(&namespace), || http::get(address, "/fall-ill", evidence::REQUEST_WAIT).map(drop))?;
+        http::in_namespace(Some(&namespace), || {
+            http::get(address, "/fall-ill", evidence::REQUEST_WAIT).map(drop)
+        })?;
     }
     Ok(())
 }
@@ -225,12 +328,18 @@ fn fall_ill_of(lab: &Lab, wanted: &str) -> Result<()> {
 fn wait_failed(lab: &Lab, id: &str) -> Result<Instant> {
     wait_until("the task that is not well has failed", WAIT, || {
         let tasks = tasks(lab)?;
-        let task = tasks.iter().find(|task| text(task, "ID") == id).context("the task is not listed")?;
+        let task = tasks
+            .iter()
+            .find(|task| text(task, "ID") == id)
+            .context("the task is not listed")?;
         if !text(task, "CurrentState").starts_with("Failed") {
             return Ok(false);
         }
         let error = text(task, "Error");
-        ensure!(error.contains("unhealthy container: HTTP/1.1 503 Service Unavailable"), "failed with {error:?}");
+        ensure!(
+            error.contains("unhealthy container: HTTP/1.1 503 Service Unavailable"),
+            "failed with {error:?}"
+        );
         Ok(true)
     })?;
     Ok(Instant::now())

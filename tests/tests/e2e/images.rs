@@ -33,17 +33,39 @@ fn many_releases(lab: &Lab) -> Result<()> {
     let node = lab.node(1);
     let ports = format!("{PUBLISHED}:80");
     // The containers of past tasks keep their images, too.
-    node.shoal().ok(&["swarm", "update", "--task-history-limit", "1"])?;
+    node.shoal()
+        .ok(&["swarm", "update", "--task-history-limit", "1"])?;
     for release in 1..=RELEASES {
         registry.push_release(&release.to_string(), release, RELEASE_BYTES)?;
         let image = registry.image(&release.to_string());
         if release == 1 {
-            let create = ["service", "create", "--with-registry-auth", "--update-monitor", "1s", "--name", "http"];
-            registry.shoal(node, MARKER, &[&create[..], &["-p", &ports, &image]].concat())?.success()?;
+            let create = [
+                "service",
+                "create",
+                "--with-registry-auth",
+                "--update-monitor",
+                "1s",
+                "--name",
+                "http",
+            ];
+            registry
+                .shoal(
+                    node,
+                    MARKER,
+                    &[&create[..], &["-p", &ports, &image]].concat(),
+                )?
+                .success()?;
             runs(lab, release)?;
             continue;
         }
-        let update = ["service", "update", "--with-registry-auth", "--image", &image, "http"];
+        let update = [
+            "service",
+            "update",
+            "--with-registry-auth",
+            "--image",
+            &image,
+            "http",
+        ];
         registry.shoal(node, MARKER, &update)?.success()?;
         runs(lab, release)?;
         wait_until("older releases are gone", WAIT, || has_two_releases(node))?;
@@ -59,7 +81,11 @@ fn many_releases(lab: &Lab) -> Result<()> {
         let images = node.shoal().json(&["image", "ls"])?;
         let name = |image| format!("{}:{}", text(image, "Repository"), text(image, "Tag"));
         let names: Vec<String> = images.iter().map(name).collect();
-        if names == [IMAGE] { Ok(true) } else { bail!("{names:?}") }
+        if names == [IMAGE] {
+            Ok(true)
+        } else {
+            bail!("{names:?}")
+        }
     })
     .map(drop)
 }
@@ -76,7 +102,13 @@ fn old_releases_leave_a_small_disk_in_time() -> Result<()> {
     let lab = cluster(1, Driver::Embedded, |_| {})?;
     let options = CString::new(format!("size={}", 43 * bytes))?;
     // Taking the test cluster down unmounts it.
-    mount("tmpfs", lab.node(1).data_dir(), "tmpfs", MountFlags::empty(), options.as_c_str())?;
+    mount(
+        "tmpfs",
+        lab.node(1).data_dir(),
+        "tmpfs",
+        MountFlags::empty(),
+        options.as_c_str(),
+    )?;
     lab.form()?;
     check(&lab, fill_with_releases(&lab, count, bytes))
 }
@@ -96,9 +128,23 @@ fn fill_with_releases(lab: &Lab, count: u8, bytes: usize) -> Result<()> {
     ];
     for release in 1..=count {
         let image = registry.image(&release.to_string());
-        registry.push_release(&release.to_string(), release, if release == count { 10 * bytes } else { bytes })?;
-        let words: &[&str] = if release == 1 { &create } else { &["service", "update", "http", "--image"] };
-        let words = [&words[..2], &["--with-registry-auth"], &words[2..], &[&image]].concat();
+        registry.push_release(
+            &release.to_string(),
+            release,
+            if release == count { 10 * bytes } else { bytes },
+        )?;
+        let words: &[&str] = if release == 1 {
+            &create
+        } else {
+            &["service", "update", "http", "--image"]
+        };
+        let words = [
+            &words[..2],
+            &["--with-registry-auth"],
+            &words[2..],
+            &[&image],
+        ]
+        .concat();
         registry.shoal(node, MARKER, &words)?.success()?;
         runs(lab, release)?;
         let space = statvfs(node.data_dir())?;
@@ -113,7 +159,10 @@ fn fill_with_releases(lab: &Lab, count: u8, bytes: usize) -> Result<()> {
             registry.restore()?;
         }
     }
-    println!("{count} releases; at least {} MB were free after each", least / 1_000_000);
+    println!(
+        "{count} releases; at least {} MB were free after each",
+        least / 1_000_000
+    );
     Ok(())
 }
 
@@ -122,7 +171,11 @@ fn runs(lab: &Lab, release: u8) -> Result<()> {
     wait_well(lab, 1, &[])?;
     wait_until("the release runs", WAIT, || {
         let running = versions(lab)?;
-        if running.values().eq([&release.to_string()]) { Ok(true) } else { bail!("{running:?} and not {release}") }
+        if running.values().eq([&release.to_string()]) {
+            Ok(true)
+        } else {
+            bail!("{running:?} and not {release}")
+        }
     })
     .map(drop)
 }
@@ -132,8 +185,18 @@ fn runs(lab: &Lab, release: u8) -> Result<()> {
 fn has_two_releases(node: Node<'_>) -> Result<bool> {
     let images = node.shoal().json(&["image", "ls"])?.len();
     let layers = fs::read_dir(node.data_dir().join("layers"))?;
-    let own = layers.filter(|entry| entry.as_ref().is_ok_and(|entry| entry.path().join("release").exists())).count();
-    if (images, own) == (3, 2) { Ok(true) } else { bail!("{images} images, {own} layers of releases") }
+    let own = layers
+        .filter(|entry| {
+            entry
+                .as_ref()
+                .is_ok_and(|entry| entry.path().join("release").exists())
+        })
+        .count();
+    if (images, own) == (3, 2) {
+        Ok(true)
+    } else {
+        bail!("{images} images, {own} layers of releases")
+    }
 }
 
 /// Logs in at a registry with a password, pulls an image, removes it and logs out. No password is given in any other
@@ -159,25 +222,51 @@ fn by_hand(lab: &Lab) -> Result<()> {
     };
     let pull = ["image", "pull", &image];
     let refused = run(&pull, "")?;
-    ensure!(refused.code == 1 && refused.stderr.contains("no basic auth credentials"), "{refused:?}");
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("no basic auth credentials"),
+        "{refused:?}"
+    );
     let login = ["login", "--username", USER, "--password-stdin", &address];
     let refused = run(&login, "another password\n")?;
-    ensure!(refused.code == 1 && refused.stderr.contains("refused the login"), "{refused:?}");
-    ensure!(!home.path().join("config.json").exists(), "a login that was refused is stored");
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("refused the login"),
+        "{refused:?}"
+    );
+    ensure!(
+        !home.path().join("config.json").exists(),
+        "a login that was refused is stored"
+    );
     ensure!(run(&login, &format!("{MARKER}\n"))?.success()? == "Login Succeeded\n");
 
     for status in ["Downloaded newer image", "Image is up to date"] {
         let pulled = run(&pull, "")?;
-        ensure!(pulled.code == 0 && pulled.stdout == format!("{image}\n"), "{pulled:?}");
-        ensure!(pulled.stderr.contains(&format!("Status: {status} for {image}\n")), "{pulled:?}");
+        ensure!(
+            pulled.code == 0 && pulled.stdout == format!("{image}\n"),
+            "{pulled:?}"
+        );
+        ensure!(
+            pulled
+                .stderr
+                .contains(&format!("Status: {status} for {image}\n")),
+            "{pulled:?}"
+        );
     }
     let shoal = lab.node(1).shoal();
-    ensure!(shoal.ok(&["image", "prune", "--force"])? == "Total reclaimed space: 0B\n", "it has a tag");
+    ensure!(
+        shoal.ok(&["image", "prune", "--force"])? == "Total reclaimed space: 0B\n",
+        "it has a tag"
+    );
     let pruned = shoal.ok(&["image", "prune", "--force", "--all"])?;
-    ensure!(pruned.contains(&format!("untagged: {image}\ndeleted: sha256:")), "{pruned}");
+    ensure!(
+        pruned.contains(&format!("untagged: {image}\ndeleted: sha256:")),
+        "{pruned}"
+    );
     ensure!(shoal.json(&["image", "ls"])?.is_empty());
 
-    ensure!(run(&["logout", &address], "")?.success()? == format!("Removing login credentials for {address}\n"));
+    ensure!(
+        run(&["logout", &address], "")?.success()?
+            == format!("Removing login credentials for {address}\n")
+    );
     ensure!(run(&pull, "")?.code == 1, "the login is still known");
     Ok(())
 }

@@ -33,9 +33,16 @@ fn sayings() -> [(&'static str, Vec<u8>); 4] {
         ("an empty body of a known version", frame(&[1])),
         (
             "a frame of noise",
-            frame(&(0..8192u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect::<Vec<_>>()),
+            frame(
+                &(0..8192u32)
+                    .map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8)
+                    .collect::<Vec<_>>(),
+            ),
         ),
-        ("an oversized frame", [&u32::MAX.to_be_bytes()[..], &[0xff; 1 << 20]].concat()),
+        (
+            "an oversized frame",
+            [&u32::MAX.to_be_bytes()[..], &[0xff; 1 << 20]].concat(),
+        ),
     ]
 }
 
@@ -44,9 +51,13 @@ fn sayings() -> [(&'static str, Vec<u8>); 4] {
 pub(crate) fn intrude(namespace: Option<PathBuf>, address: SocketAddr) -> Result<usize> {
     http::in_namespace(namespace.as_deref(), || {
         // A runtime with other threads would leave the namespace, which only this thread has entered.
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         let sayings = sayings();
-        let visits = PROTOCOLS.iter().flat_map(|protocol| sayings.iter().map(move |saying| (protocol, saying)));
+        let visits = PROTOCOLS
+            .iter()
+            .flat_map(|protocol| sayings.iter().map(move |saying| (protocol, saying)));
         let visits = visits.map(|(protocol, (name, bytes))| async move {
             let context = || format!("{name} on {protocol}");
             let said = tokio::time::timeout(DEADLINE, send_raw(address, protocol, bytes)).await;
@@ -64,7 +75,11 @@ pub(crate) fn intrude(namespace: Option<PathBuf>, address: SocketAddr) -> Result
 async fn send_raw(address: SocketAddr, protocol: &'static str, bytes: &[u8]) -> Result<Vec<u8>> {
     let mut swarm = libp2p::SwarmBuilder::with_new_identity()
         .with_tokio()
-        .with_tcp(tcp::Config::default(), noise::Config::new, yamux::Config::default)?
+        .with_tcp(
+            tcp::Config::default(),
+            noise::Config::new,
+            yamux::Config::default,
+        )?
         .with_behaviour(|_| libp2p_stream::Behaviour::new())?
         .with_swarm_config(|config| config.with_idle_connection_timeout(DEADLINE * 2))
         .build();
@@ -74,7 +89,10 @@ async fn send_raw(address: SocketAddr, protocol: &'static str, bytes: &[u8]) -> 
     let mut control = swarm.behaviour().new_control();
     let talk = async {
         // Opening a stream fails if the node does not know the protocol or has closed the connection already.
-        let Ok(mut stream) = control.open_stream(peer, StreamProtocol::new(protocol)).await else {
+        let Ok(mut stream) = control
+            .open_stream(peer, StreamProtocol::new(protocol))
+            .await
+        else {
             return Vec::new();
         };
         let mut answer = Vec::new();
@@ -94,12 +112,17 @@ async fn connected(swarm: &mut Swarm<libp2p_stream::Behaviour>) -> Result<PeerId
     loop {
         match swarm.select_next_some().await {
             SwarmEvent::ConnectionEstablished { peer_id, .. } => return Ok(peer_id),
-            SwarmEvent::OutgoingConnectionError { error, .. } => bail!("the handshake failed: {error}"),
+            SwarmEvent::OutgoingConnectionError { error, .. } => {
+                bail!("the handshake failed: {error}")
+            }
             _ => {}
         }
     }
 }
 
 async fn closed(swarm: &mut Swarm<libp2p_stream::Behaviour>) {
-    while !matches!(swarm.select_next_some().await, SwarmEvent::ConnectionClosed { .. }) {}
+    while !matches!(
+        swarm.select_next_some().await,
+        SwarmEvent::ConnectionClosed { .. }
+    ) {}
 }

@@ -25,7 +25,9 @@ const GROWTH_KIB_MAX: u64 = 5 * 1024;
 
 /// Returns flags of `service create` that put the marker into a spec [`REPEATS`] times.
 pub(crate) fn marked() -> Vec<String> {
-    (0..REPEATS).flat_map(|number| ["--label".to_owned(), format!("mark-{number}={MARKER}")]).collect()
+    (0..REPEATS)
+        .flat_map(|number| ["--label".to_owned(), format!("mark-{number}={MARKER}")])
+        .collect()
 }
 
 /// Starts to capture the traffic between the nodes.
@@ -38,12 +40,23 @@ pub(crate) fn listen(lab: &Lab) -> Result<Capture> {
 pub(crate) fn check_wire(lab: &Lab, capture: Capture, members: &[usize]) -> Result<()> {
     for index in members {
         let answer = lab.get(*index, PUBLISHED, &format!("/bytes?n=1&{PLAIN}"), WAIT)?;
-        ensure!(answer.status == 200, "node {index} answers with status {}", answer.status);
+        ensure!(
+            answer.status == 200,
+            "node {index} answers with status {}",
+            answer.status
+        );
     }
     let heard = capture.stop()?;
     println!("{heard:?}");
-    ensure!(heard.frames > 0 && heard.hits[1] > 0, "what was sent in the clear was not heard: {heard:?}");
-    ensure!(heard.hits[0] == 0, "the marker of the spec was on the wire {} times", heard.hits[0]);
+    ensure!(
+        heard.frames > 0 && heard.hits[1] > 0,
+        "what was sent in the clear was not heard: {heard:?}"
+    );
+    ensure!(
+        heard.hits[0] == 0,
+        "the marker of the spec was on the wire {} times",
+        heard.hits[0]
+    );
     Ok(())
 }
 
@@ -59,19 +72,41 @@ pub(crate) struct Before {
 impl Before {
     /// Waits until all nodes that answer have the same replicated state, and records the values of one node.
     pub(crate) fn of(node: Node<'_>) -> Result<Self> {
-        wait_until("all agree", WAIT, || Ok(node.shoal().status()?["Agree"] == true))?;
-        Ok(Self { index: node.index, pid: node.daemon(), digest: digest(node)?, rss_kib: rss_kib(node)? })
+        wait_until("all agree", WAIT, || {
+            Ok(node.shoal().status()?["Agree"] == true)
+        })?;
+        Ok(Self {
+            index: node.index,
+            pid: node.daemon(),
+            digest: digest(node)?,
+            rss_kib: rss_kib(node)?,
+        })
     }
 
     /// Checks that the process and the replicated state are the same, and that the memory has hardly grown.
     pub(crate) fn check(&self, lab: &Lab) -> Result<()> {
         let node = lab.node(self.index);
-        ensure!(node.daemon() == self.pid, "the daemon of node {} is another one", self.index);
+        ensure!(
+            node.daemon() == self.pid,
+            "the daemon of node {} is another one",
+            self.index
+        );
         let now = digest(node)?;
-        ensure!(now == self.digest, "the state of node {} changed", self.index);
+        ensure!(
+            now == self.digest,
+            "the state of node {} changed",
+            self.index
+        );
         let grown = rss_kib(node)?.saturating_sub(self.rss_kib);
-        println!("node {}: memory grew by {grown} KiB from {} KiB", self.index, self.rss_kib);
-        ensure!(grown < GROWTH_KIB_MAX, "the memory of node {} grew by {grown} KiB", self.index);
+        println!(
+            "node {}: memory grew by {grown} KiB from {} KiB",
+            self.index, self.rss_kib
+        );
+        ensure!(
+            grown < GROWTH_KIB_MAX,
+            "the memory of node {} grew by {grown} KiB",
+            self.index
+        );
         Ok(())
     }
 }
@@ -79,14 +114,23 @@ impl Before {
 fn digest(node: Node<'_>) -> Result<String> {
     let status = node.shoal().status()?;
     let id = node.id()?;
-    let nodes = status.get("Nodes").and_then(Value::as_array).context("status has no Nodes")?;
-    let node = nodes.iter().find(|node| text(node, "ID") == id).context("status does not list the node itself")?;
+    let nodes = status
+        .get("Nodes")
+        .and_then(Value::as_array)
+        .context("status has no Nodes")?;
+    let node = nodes
+        .iter()
+        .find(|node| text(node, "ID") == id)
+        .context("status does not list the node itself")?;
     Ok(text(node, "Digest").to_owned())
 }
 
 fn rss_kib(node: Node<'_>) -> Result<u64> {
     let pid = node.daemon().context("the daemon died")?;
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))
+        .context("no VmRSS")?;
     Ok(line.trim().trim_end_matches("kB").trim().parse()?)
 }

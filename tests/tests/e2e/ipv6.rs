@@ -41,9 +41,19 @@ fn run(driver: Driver) -> Result<()> {
 
 fn talk(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
-    shoal.ok(&["network", "create", "-d", "overlay", "--ipv6", "--subnet", SUBNET, "skynet"])?;
+    shoal.ok(&[
+        "network", "create", "-d", "overlay", "--ipv6", "--subnet", SUBNET, "skynet",
+    ])?;
     for (name, replicas) in [("http", "3"), ("shop", "1")] {
-        let service = ["--name", name, "--network", "skynet", "--replicas", replicas, IMAGE];
+        let service = [
+            "--name",
+            name,
+            "--network",
+            "skynet",
+            "--replicas",
+            replicas,
+            IMAGE,
+        ];
         shoal.ok(&[&CREATE[..], &service].concat())?;
     }
     let http = wait_found(lab, "http", 3)?;
@@ -51,7 +61,9 @@ fn talk(lab: &Lab) -> Result<()> {
     // From each node. Tasks of the service itself must reach themselves, too.
     let all_reach_all = || {
         let mut places = http.values().chain(shop.values());
-        places.try_for_each(|place| reaches_all(place, &http).with_context(|| format!("from node {}", place.node)))
+        places.try_for_each(|place| {
+            reaches_all(place, &http).with_context(|| format!("from node {}", place.node))
+        })
     };
     all_reach_all()?;
     for node in lab.nodes() {
@@ -62,9 +74,13 @@ fn talk(lab: &Lab) -> Result<()> {
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
     wait_found(lab, "http", 3)?;
     all_reach_all().context("after the daemons were started again")?;
-    wait_until("all tasks are reached from everywhere", WAIT, || Ok(shoal.ok(&["network", "check"]).is_ok()))?;
+    wait_until("all tasks are reached from everywhere", WAIT, || {
+        Ok(shoal.ok(&["network", "check"]).is_ok())
+    })?;
     let shop = shop.values().next().context("no shop")?;
-    let own = *resolve(shop, "shop")?.first().context("no virtual address")?;
+    let own = *resolve(shop, "shop")?
+        .first()
+        .context("no virtual address")?;
     get(shop, own).context("the only task of a service asks for its own name")?;
     ensure!(shop.resolve("http")?.is_some(), "IPv4 is gone");
     loses_a_node(lab, shop, &http)
@@ -75,11 +91,16 @@ fn talk(lab: &Lab) -> Result<()> {
 fn hears_routers(node: Node<'_>) -> Result<()> {
     let read = |name: &str| {
         let path = format!("/proc/sys/net/ipv6/conf/{name}");
-        http::in_namespace(node.namespace().as_deref(), || Ok(fs::read_to_string(path)?.trim().to_owned()))
+        http::in_namespace(node.namespace().as_deref(), || {
+            Ok(fs::read_to_string(path)?.trim().to_owned())
+        })
     };
     let forwards = read("all/forwarding")?;
     let hears = read("eth0/accept_ra")?;
-    ensure!(forwards == "0" || hears == "2", "forwarding is {forwards}, accept_ra is {hears}");
+    ensure!(
+        forwards == "0" || hears == "2",
+        "forwarding is {forwards}, accept_ra is {hears}"
+    );
     Ok(())
 }
 
@@ -99,14 +120,26 @@ pub(crate) fn get(place: &Place, address: Ipv6Addr) -> Result<String> {
 fn reaches_all(place: &Place, http: &BTreeMap<String, Place>) -> Result<()> {
     let all: BTreeSet<String> = http.keys().cloned().collect();
     let addresses = resolve(place, "tasks.http")?;
-    let answered: BTreeSet<String> = addresses.iter().map(|address| get(place, *address)).collect::<Result<_>>()?;
-    ensure!(addresses.len() == all.len() && answered == all, "{answered:?} answered at {addresses:?}");
+    let answered: BTreeSet<String> = addresses
+        .iter()
+        .map(|address| get(place, *address))
+        .collect::<Result<_>>()?;
+    ensure!(
+        addresses.len() == all.len() && answered == all,
+        "{answered:?} answered at {addresses:?}"
+    );
     let first = *addresses.first().context("no address")?;
     let name = http::in_namespace(Some(&place.namespace), || dns::name_of(first, WAIT))?;
     let task = get(place, first)?;
-    ensure!(name.as_ref().is_some_and(|name| name.contains(&task)), "the name of {first} is {name:?}, not of {task}");
+    ensure!(
+        name.as_ref().is_some_and(|name| name.contains(&task)),
+        "the name of {first} is {name:?}, not of {task}"
+    );
     let shared = resolve(place, "http")?;
-    ensure!(shared.len() == 1 && shared.is_disjoint(&addresses), "the virtual addresses are {shared:?}");
+    ensure!(
+        shared.len() == 1 && shared.is_disjoint(&addresses),
+        "the virtual addresses are {shared:?}"
+    );
     let mut left = all;
     wait_until("each task answers at the virtual address", WAIT, || {
         for address in &shared {
@@ -119,9 +152,14 @@ fn reaches_all(place: &Place, http: &BTreeMap<String, Place>) -> Result<()> {
 
 /// After the death of a node, the names no longer lead to its tasks but to their replacements.
 fn loses_a_node(lab: &Lab, shop: &Place, http: &BTreeMap<String, Place>) -> Result<()> {
-    let lost = http.values().find(|place| place.node != shop.node).context("all run on one node")?;
+    let lost = http
+        .values()
+        .find(|place| place.node != shop.node)
+        .context("all run on one node")?;
     let before = resolve(shop, "tasks.http")?;
     lab.node(lost.node).crash()?;
-    wait_until("a lost task leaves", WAIT, || Ok(!before.is_subset(&resolve(shop, "tasks.http")?)))?;
+    wait_until("a lost task leaves", WAIT, || {
+        Ok(!before.is_subset(&resolve(shop, "tasks.http")?))
+    })?;
     reaches_all(shop, &wait_found(lab, "http", 3)?)
 }

@@ -43,7 +43,8 @@ fn fifty_killed_daemons_leave_nothing_over_on_the_docker_driver() -> Result<()> 
 }
 
 fn on(driver: Driver) -> Result<()> {
-    let seed = std::env::var("SHOAL_SEED").map_or_else(|_| Ok(rand::rng().random()), |seed| seed.parse())?;
+    let seed = std::env::var("SHOAL_SEED")
+        .map_or_else(|_| Ok(rand::rng().random()), |seed| seed.parse())?;
     println!("repeat with SHOAL_SEED={seed}");
     let cluster = cluster(3, driver, |_| {})?;
     cluster.form()?;
@@ -53,7 +54,9 @@ fn on(driver: Driver) -> Result<()> {
 
 fn churn(lab: &Lab, random: &mut StdRng) -> Result<()> {
     for network in NETWORKS {
-        lab.node(1).shoal().ok(&["network", "create", "-d", "overlay", network])?;
+        lab.node(1)
+            .shoal()
+            .ok(&["network", "create", "-d", "overlay", network])?;
     }
     for number in 1..=KILLS {
         let victim = lab.node(random.random_range(1..=lab.config.nodes));
@@ -62,20 +65,30 @@ fn churn(lab: &Lab, random: &mut StdRng) -> Result<()> {
         let moment = Duration::from_millis(random.random_range(0..KILL_MS_MAX));
         thread::scope(|scope| {
             // The result does not matter: the victim may have been the node that orders writes.
-            scope.spawn(|| other.shoal().run(&change.iter().map(String::as_str).collect::<Vec<_>>()));
+            scope.spawn(|| {
+                other
+                    .shoal()
+                    .run(&change.iter().map(String::as_str).collect::<Vec<_>>())
+            });
             // The sleep is the randomly drawn moment, not a wait for a condition.
             thread::sleep(moment);
             victim.kill_daemon()?;
             victim.start_and_wait(START_WAIT)
         })?;
-        let what =
-            format!("after kill {number}, of node {}, {moment:?} into {change:?}, nothing is left over", victim.index);
+        let what = format!(
+            "after kill {number}, of node {}, {moment:?} into {change:?}, nothing is left over",
+            victim.index
+        );
         wait_until(&what, WAIT, || {
             ensure!(lab.all_ready()?, "not all nodes are ready");
             for node in lab.nodes() {
                 let needed = needed(node).with_context(|| format!("node {}", node.index))?;
                 let found = found(node)?;
-                ensure!(found == needed, "node {} has {found:?}, and needs {needed:?}", node.index);
+                ensure!(
+                    found == needed,
+                    "node {} has {found:?}, and needs {needed:?}",
+                    node.index
+                );
             }
             Ok(true)
         })?;
@@ -94,12 +107,19 @@ fn change(node: Node<'_>, random: &mut StdRng) -> Result<Vec<String>> {
     let replicas = random.random_range(0..=4);
     let first = random.random_range(0..NETWORKS.len());
     let networks = [NETWORKS[first], NETWORKS[(first + 1) % NETWORKS.len()]];
-    let is_there = node.shoal().json(&["service", "ls"])?.iter().any(|service| text(service, "Name") == name);
+    let is_there = node
+        .shoal()
+        .json(&["service", "ls"])?
+        .iter()
+        .any(|service| text(service, "Name") == name);
     let words = match (is_there, random.random_bool(0.3)) {
         (true, true) => format!("service rm {name}"),
         (true, false) => format!("service scale -d {name}={replicas}"),
         (false, true) => {
-            format!("service create -d --name {name} --replicas {replicas} --network {} {IMAGE}", networks[0])
+            format!(
+                "service create -d --name {name} --replicas {replicas} --network {} {IMAGE}",
+                networks[0]
+            )
         }
         (false, false) => format!(
             "service create -d --name {name} --replicas {replicas} --network {} --network {} {IMAGE}",
@@ -134,25 +154,42 @@ fn needed(node: Node<'_>) -> Result<Parts> {
     let mut networks = BTreeSet::new();
     for task in list(&tasks) {
         let is_running = task["Status"]["State"] == "running";
-        ensure!(is_running == (task["DesiredState"] == "running"), "task {} is on its way", text(task, "ID"));
+        ensure!(
+            is_running == (task["DesiredState"] == "running"),
+            "task {} is on its way",
+            text(task, "ID")
+        );
         if is_running && task["NodeID"] == *id {
             running.insert(text(task, "ID").to_owned());
             for place in list(&task["NetworksAttachments"]) {
                 networks.insert(text(&place["Network"], "ID").to_owned());
-                parts.tasks.insert(without_prefix(place["Addresses"][0].as_str().context("no address")?));
+                parts.tasks.insert(without_prefix(
+                    place["Addresses"][0].as_str().context("no address")?,
+                ));
             }
         }
     }
     let containers: BTreeSet<String> = node.tasks().into_keys().collect();
-    ensure!(running == containers, "{containers:?} run, and {running:?} shall");
+    ensure!(
+        running == containers,
+        "{containers:?} run, and {running:?} shall"
+    );
     for network in &networks {
-        let gateway = text(&get(node, &format!("/networks/{network}"))?["IPAM"]["Config"][0], "Gateway").to_owned();
+        let gateway = text(
+            &get(node, &format!("/networks/{network}"))?["IPAM"]["Config"][0],
+            "Gateway",
+        )
+        .to_owned();
         parts.routes.insert(block(&gateway));
         parts.own.insert(gateway);
     }
-    let virtual_addresses = list(&services).flat_map(|service| list(&service["Endpoint"]["VirtualIPs"]));
-    let of_networks = virtual_addresses.filter(|address| networks.contains(text(address, "NetworkID")));
-    parts.own.extend(of_networks.map(|address| without_prefix(text(address, "Addr"))));
+    let virtual_addresses =
+        list(&services).flat_map(|service| list(&service["Endpoint"]["VirtualIPs"]));
+    let of_networks =
+        virtual_addresses.filter(|address| networks.contains(text(address, "NetworkID")));
+    parts
+        .own
+        .extend(of_networks.map(|address| without_prefix(text(address, "Addr"))));
     (parts.links, parts.ports) = match node.lab.config.driver {
         Driver::Embedded => (parts.tasks.len(), 0),
         Driver::Docker => (parts.tasks.len() + networks.len(), networks.len()),
@@ -166,21 +203,49 @@ fn found(node: Node<'_>) -> Result<Parts> {
     if !router.exists() {
         return Ok(Parts::default());
     }
-    let own = output(&router, &["ip", "-4", "-o", "addr", "show", "dev", "lo", "scope", "global"])?;
+    let own = output(
+        &router,
+        &[
+            "ip", "-4", "-o", "addr", "show", "dev", "lo", "scope", "global",
+        ],
+    )?;
     let routes = output(&router, &["ip", "route"])?;
     let rules = output(&router, &["nft", "list", "map", "ip", "shoal", "own"])?;
-    let elements = rules.split_once("elements = {").map_or("", |(_, elements)| elements);
+    let elements = rules
+        .split_once("elements = {")
+        .map_or("", |(_, elements)| elements);
     let links = output(&router, &["ip", "-br", "link"])?;
-    let destination =
-        |route: &str| block(route.trim_start_matches("unreachable ").split(['/', ' ']).next().unwrap_or(""));
+    let destination = |route: &str| {
+        block(
+            route
+                .trim_start_matches("unreachable ")
+                .split(['/', ' '])
+                .next()
+                .unwrap_or(""),
+        )
+    };
     Ok(Parts {
         // An element is `10.0.1.2 . 10.0.1.2 : 10.0.1.1`: a task that reaches itself, and the client address that it
         // sees then.
-        tasks: elements.split(',').filter_map(|way| Some(way.trim().split_once(" . ")?.0.to_owned())).collect(),
-        own: own.lines().filter_map(|line| line.split_whitespace().nth(3)).map(without_prefix).collect(),
+        tasks: elements
+            .split(',')
+            .filter_map(|way| Some(way.trim().split_once(" . ")?.0.to_owned()))
+            .collect(),
+        own: own
+            .lines()
+            .filter_map(|line| line.split_whitespace().nth(3))
+            .map(without_prefix)
+            .collect(),
         routes: routes.lines().map(destination).collect(),
-        links: links.lines().filter(|link| !link.starts_with("machine@")).count().saturating_sub(2),
-        ports: links_of_machine(node)?.iter().filter(|name| name.starts_with("shu")).count(),
+        links: links
+            .lines()
+            .filter(|link| !link.starts_with("machine@"))
+            .count()
+            .saturating_sub(2),
+        ports: links_of_machine(node)?
+            .iter()
+            .filter(|name| name.starts_with("shu"))
+            .count(),
     })
 }
 
@@ -188,8 +253,14 @@ fn found(node: Node<'_>) -> Result<Parts> {
 fn has_nothing(node: Node<'_>, router: &Path) -> Result<()> {
     ensure!(!router.exists(), "the router is left");
     let links = links_of_machine(node)?;
-    ensure!(links.iter().all(|name| !name.starts_with("sh")), "interfaces are left: {links:?}");
-    let tables = output(&node.namespace().context("no namespace")?, &["nft", "list", "tables"])?;
+    ensure!(
+        links.iter().all(|name| !name.starts_with("sh")),
+        "interfaces are left: {links:?}"
+    );
+    let tables = output(
+        &node.namespace().context("no namespace")?,
+        &["nft", "list", "tables"],
+    )?;
     ensure!(!tables.contains("shoal"), "packet rules are left: {tables}");
     Ok(())
 }
@@ -200,19 +271,32 @@ pub(crate) fn router(node: Node<'_>) -> Result<PathBuf> {
 }
 
 fn links_of_machine(node: Node<'_>) -> Result<Vec<String>> {
-    let links = output(&node.namespace().context("no namespace")?, &["ip", "-br", "link"])?;
-    Ok(links.lines().filter_map(|line| line.split(['@', ' ']).next()).map(str::to_owned).collect())
+    let links = output(
+        &node.namespace().context("no namespace")?,
+        &["ip", "-br", "link"],
+    )?;
+    Ok(links
+        .lines()
+        .filter_map(|line| line.split(['@', ' ']).next())
+        .map(str::to_owned)
+        .collect())
 }
 
 /// Runs a command in a network namespace and returns its output.
 pub(crate) fn output(namespace: &Path, words: &[&str]) -> Result<String> {
     let mut command = Command::new("nsenter");
-    command.arg(format!("--net={}", namespace.display())).args(words);
-    run(command, LIMIT)?.success().with_context(|| words.join(" "))
+    command
+        .arg(format!("--net={}", namespace.display()))
+        .args(words);
+    run(command, LIMIT)?
+        .success()
+        .with_context(|| words.join(" "))
 }
 
 fn get(node: Node<'_>, path: &str) -> Result<Value> {
-    Ok(serde_json::from_slice(&http::unix(&node.socket(), "GET", path, "", LIMIT)?.body)?)
+    Ok(serde_json::from_slice(
+        &http::unix(&node.socket(), "GET", path, "", LIMIT)?.body,
+    )?)
 }
 
 fn list(value: &Value) -> impl Iterator<Item = &Value> {
@@ -224,5 +308,8 @@ fn without_prefix(address: &str) -> String {
 }
 
 fn block(address: &str) -> String {
-    address.rsplit_once('.').map_or(address, |(block, _)| block).to_owned()
+    address
+        .rsplit_once('.')
+        .map_or(address, |(block, _)| block)
+        .to_owned()
 }

@@ -97,9 +97,12 @@ const CREATE: [&str; 4] = ["service", "create", "--update-monitor", "1s"];
 
 /// Returns data for a volume, large enough that copying it takes a while: 32 MiB, or `SHOAL_BALLAST_MIB`.
 fn ballast() -> Result<Vec<u8>> {
-    let mebibytes: usize = std::env::var("SHOAL_BALLAST_MIB").map_or(Ok(32), |number| number.parse())?;
+    let mebibytes: usize =
+        std::env::var("SHOAL_BALLAST_MIB").map_or(Ok(32), |number| number.parse())?;
     // The bytes differ, since equal ones could be compressed or stored as a hole.
-    Ok((0..mebibytes << 20).map(|place| (place >> 9) as u8 | 1).collect())
+    Ok((0..mebibytes << 20)
+        .map(|place| (place >> 9) as u8 | 1)
+        .collect())
 }
 
 /// A test cluster in a temporary directory. Both are removed when this is dropped.
@@ -116,12 +119,18 @@ impl std::ops::Deref for Cluster {
 }
 
 fn cluster(nodes: usize, driver: Driver, change: impl FnOnce(&mut LabConfig)) -> Result<Cluster> {
-    ensure!(rustix::process::geteuid().is_root(), "these tests make network namespaces: run them as root");
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "these tests make network namespaces: run them as root"
+    );
     stand_apart()?;
     let dir = tempfile::Builder::new().prefix("shoal-e2e").tempdir()?;
     let mut config = LabConfig::new(dir.path().join("lab"), nodes, driver)?;
     change(&mut config);
-    Ok(Cluster { lab: Guard(Lab::create(config)?), _dir: dir })
+    Ok(Cluster {
+        lab: Guard(Lab::create(config)?),
+        _dir: dir,
+    })
 }
 
 fn formed(nodes: usize) -> Result<Cluster> {
@@ -136,7 +145,9 @@ fn load_busybox(lab: &Lab) -> Result<String> {
     let image = shoal_containers::conformance::TestImage::build()?;
     let archive = lab.node(1).dir().join("busybox.tar");
     std::fs::write(&archive, &image.archive)?;
-    lab.node(1).shoal().ok(&["image", "load", "--all", "-i", &archive.to_string_lossy()])?;
+    lab.node(1)
+        .shoal()
+        .ok(&["image", "load", "--all", "-i", &archive.to_string_lossy()])?;
     Ok(image.reference)
 }
 
@@ -146,7 +157,11 @@ fn check(lab: &Lab, result: Result<()>) -> Result<()> {
         // Ahead of the logs too, as they are long.
         eprintln!("failed: {error:#}");
         lab.print_logs();
-        if let Some(Ok(status)) = lab.running().next().map(|node| node.shoal().run(&["status"])) {
+        if let Some(Ok(status)) = lab
+            .running()
+            .next()
+            .map(|node| node.shoal().run(&["status"]))
+        {
             eprintln!("--- shoal status\n{}", status.stdout);
         }
     }
@@ -165,14 +180,21 @@ fn wait_well(lab: &Lab, replicas: usize, excused: &[usize]) -> Result<()> {
     let excused = excused.iter().copied().collect();
     wait_until(&format!("{replicas} replicas run and answer"), WAIT, || {
         let faults = evidence::faults_of(lab, PUBLISHED, replicas, &excused);
-        if faults.is_empty() { Ok(true) } else { bail!(faults.join("; ")) }
+        if faults.is_empty() {
+            Ok(true)
+        } else {
+            bail!(faults.join("; "))
+        }
     })
     .map(|_| ())
 }
 
 fn walk_on(driver: Driver) -> Result<()> {
     let cluster = cluster(3, driver, |config| config.bare = true)?;
-    check(&cluster, walk::walk(&cluster, &repository().join("target/demo/whoami.tar"), true))
+    check(
+        &cluster,
+        walk::walk(&cluster, &repository().join("target/demo/whoami.tar"), true),
+    )
 }
 
 #[test]

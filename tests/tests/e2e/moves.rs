@@ -31,7 +31,14 @@ fn moved(lab: &Lab) -> Result<()> {
     let mount = format!("type=bind,source={},target=/shared", shared.display());
     // The container ignores the signal, so each task runs until the grace period ends.
     let stops = ["--stop-signal", "SIGWINCH", "--stop-grace-period", "2s"];
-    let place = ["--constraint", "node.labels.disk==shared", "--mount", &mount, "--env", "LOCK_FILE=/shared/db"];
+    let place = [
+        "--constraint",
+        "node.labels.disk==shared",
+        "--mount",
+        &mount,
+        "--env",
+        "LOCK_FILE=/shared/db",
+    ];
     shoal.ok(&[&CREATE[..], &["--name", "db"], &stops, &place[..], &[IMAGE]].concat())?;
 
     let check = |what: &str, change: &dyn Fn(Node<'_>) -> Result<()>| -> Result<()> {
@@ -41,7 +48,11 @@ fn moved(lab: &Lab) -> Result<()> {
             Ok(running(lab).is_ok_and(|(task, _)| task != before)
                 && lab.nodes().map(|node| node.tasks().len()).sum::<usize>() == 1)
         })?;
-        ensure!(!overlaps.exists(), "{what}: two tasks ran at a time: {}", read(&overlaps));
+        ensure!(
+            !overlaps.exists(),
+            "{what}: two tasks ran at a time: {}",
+            read(&overlaps)
+        );
         Ok(())
     };
     check("a drain", &|node| {
@@ -56,36 +67,72 @@ fn moved(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
     for (what, args) in [
-        ("an update", &["service", "update", "--env-add", "A=b", "db"][..]),
+        (
+            "an update",
+            &["service", "update", "--env-add", "A=b", "db"][..],
+        ),
         ("a rollback", &["service", "rollback", "db"]),
     ] {
         check(what, &|_| shoal.ok(args).map(drop))?;
     }
     check("scaling down and up", &|_| {
         shoal.ok(&["service", "scale", "--detach", "db=0"])?;
-        shoal.ok(&["service", "scale", "--detach", "db=1"]).map(drop)
+        shoal
+            .ok(&["service", "scale", "--detach", "db=1"])
+            .map(drop)
     })?;
     for node in lab.nodes() {
         shoal.ok(&["node", "update", "--label-add", "disk=shared", &node.id()?])?;
     }
     check("a changed constraint", &|_| {
-        shoal.ok(&["service", "update", "--constraint-add", "node.role==worker", "db"]).map(drop)
+        shoal
+            .ok(&[
+                "service",
+                "update",
+                "--constraint-add",
+                "node.role==worker",
+                "db",
+            ])
+            .map(drop)
     })?;
-    check("its node leaving the cluster", &|node| node.shoal().ok(&["leave"]).map(drop))?;
+    check("its node leaving the cluster", &|node| {
+        node.shoal().ok(&["leave"]).map(drop)
+    })?;
 
     // With `start-first` two tasks do overlap. This proves that the test would notice it.
-    shoal.ok(&["service", "update", "--update-order", "start-first", "--force", "db"])?;
+    shoal.ok(&[
+        "service",
+        "update",
+        "--update-order",
+        "start-first",
+        "--force",
+        "db",
+    ])?;
     ensure!(overlaps.exists(), "the check above shows nothing");
     Ok(())
 }
 
 /// Returns the only task that should run, and its node. Fails if it does not run yet.
 fn running(lab: &Lab) -> Result<(String, Node<'_>)> {
-    let rows = lab.node(1).shoal().json(&["service", "ps", "--no-trunc", "--filter", "desired-state=running", "db"])?;
-    let [row] = &rows[..] else { anyhow::bail!("{rows:?}") };
+    let rows = lab.node(1).shoal().json(&[
+        "service",
+        "ps",
+        "--no-trunc",
+        "--filter",
+        "desired-state=running",
+        "db",
+    ])?;
+    let [row] = &rows[..] else {
+        anyhow::bail!("{rows:?}")
+    };
     ensure!(text(row, "CurrentState").starts_with("Running"), "{row}");
-    let node = lab.nodes().find(|node| format!("n{}", node.index) == text(row, "Node"));
-    Ok((text(row, "ID").to_owned(), node.context("its node is unknown")?))
+    let node = lab
+        .nodes()
+        .find(|node| format!("n{}", node.index) == text(row, "Node"));
+    Ok((
+        text(row, "ID").to_owned(),
+        node.context("its node is unknown")?,
+    ))
 }
 
 fn read(path: &Path) -> String {

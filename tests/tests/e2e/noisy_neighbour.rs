@@ -38,7 +38,8 @@ again 'fork() { fork | fork & }; fork; sleep 1'
 wait"#;
 
 /// Runs its argument without the image's variables, which would take most of the memory in hundreds of processes.
-const WITHOUT_VARIABLES: &str = r#"exec env -i PATH="$PATH" NODES="$NODES" PORT="$PORT" sh -c "$0""#;
+const WITHOUT_VARIABLES: &str =
+    r#"exec env -i PATH="$PATH" NODES="$NODES" PORT="$PORT" sh -c "$0""#;
 
 /// Makes an image with busybox, whose environment has this many variables.
 const IMAGE: &str = "
@@ -51,7 +52,9 @@ images.pack(sys.argv[2], ['greedy'], variables=[f'VARIABLE_{number}=x' for numbe
 fn a_greedy_neighbour_takes_nothing_that_others_need() -> Result<()> {
     let seconds = std::env::var("SHOAL_SECONDS").map_or(Ok(60), |text| text.parse())?;
     let cluster = cluster(3, Driver::Embedded, |_| {})?;
-    cluster.nodes().try_for_each(|node| give_disk(&node.dir().join("disk"), &node.data_dir()))?;
+    cluster
+        .nodes()
+        .try_for_each(|node| give_disk(&node.dir().join("disk"), &node.data_dir()))?;
     cluster.form()?;
     cluster.load_image()?;
     check(&cluster, endure(&cluster, Duration::from_secs(seconds)))
@@ -61,12 +64,16 @@ fn a_greedy_neighbour_takes_nothing_that_others_need() -> Result<()> {
 fn give_disk(file: &Path, target: &Path) -> Result<()> {
     let file = file.to_string_lossy();
     let target = target.to_string_lossy();
-    for words in
-        [&["truncate", "-s", DISK, &file][..], &["mkfs.ext4", "-q", &file], &["mount", "-o", "loop", &file, &target]]
-    {
+    for words in [
+        &["truncate", "-s", DISK, &file][..],
+        &["mkfs.ext4", "-q", &file],
+        &["mount", "-o", "loop", &file, &target],
+    ] {
         let mut command = Command::new(words[0]);
         command.args(&words[1..]);
-        shoal::run(command, WAIT)?.success().with_context(|| words.join(" "))?;
+        shoal::run(command, WAIT)?
+            .success()
+            .with_context(|| words.join(" "))?;
     }
     Ok(())
 }
@@ -74,16 +81,31 @@ fn give_disk(file: &Path, target: &Path) -> Result<()> {
 fn endure(lab: &Lab, time: Duration) -> Result<()> {
     let archive = lab.node(1).dir().join("greedy.tar");
     let mut command = Command::new("python3");
-    command.args(["-c", IMAGE]).arg(repository().join("tests/compat")).arg(&archive);
+    command
+        .args(["-c", IMAGE])
+        .arg(repository().join("tests/compat"))
+        .arg(&archive);
     shoal::run(command, WAIT)?.success()?;
     for node in lab.nodes() {
-        node.shoal().run_within(&["image", "load", "-i", &archive.to_string_lossy()], PACKAGES_WAIT)?.success()?;
+        node.shoal()
+            .run_within(
+                &["image", "load", "-i", &archive.to_string_lossy()],
+                PACKAGES_WAIT,
+            )?
+            .success()?;
     }
     serve(lab, 6)?;
     let daemons: Vec<_> = lab.nodes().map(|node| node.daemon()).collect();
     let memory = lab.nodes().map(|node| {
         let group = Group::create("memory", &format!("daemon-{}", node.index))?;
-        group.set(if group.is_unified { "memory.max" } else { "memory.limit_in_bytes" }, MEMORY_BYTES)?;
+        group.set(
+            if group.is_unified {
+                "memory.max"
+            } else {
+                "memory.limit_in_bytes"
+            },
+            MEMORY_BYTES,
+        )?;
         group.add(node.daemon().context("a daemon does not run")?)?;
         Ok(group)
     });
@@ -91,32 +113,65 @@ fn endure(lab: &Lab, time: Duration) -> Result<()> {
 
     let shoal = lab.node(1).shoal();
     let addresses: Vec<String> = lab.nodes().map(|node| node.address().to_string()).collect();
-    let variables = [format!("NODES={}", addresses.join(" ")), format!("PORT={PUBLISHED}")];
+    let variables = [
+        format!("NODES={}", addresses.join(" ")),
+        format!("PORT={PUBLISHED}"),
+    ];
     // With control groups v1, the kernel takes minutes to end thousands of processes that are at their memory limit.
-    let greedy = ["--detach", "--name", "greedy", "--mode=global", "--limit-memory=512M", "--limit-pids=1000"];
-    let run = ["-e", &variables[0], "-e", &variables[1], "greedy", "sh", "-c", WITHOUT_VARIABLES, GREEDY];
+    let greedy = [
+        "--detach",
+        "--name",
+        "greedy",
+        "--mode=global",
+        "--limit-memory=512M",
+        "--limit-pids=1000",
+    ];
+    let run = [
+        "-e",
+        &variables[0],
+        "-e",
+        &variables[1],
+        "greedy",
+        "sh",
+        "-c",
+        WITHOUT_VARIABLES,
+        GREEDY,
+    ];
     let everywhere: Vec<usize> = lab.nodes().map(|node| node.index).collect();
     let load = Load::start(lab, &everywhere, PUBLISHED, PER_SECOND);
     shoal.ok(&[&CREATE[..], &greedy, &run].concat())?;
     let is_full = |node: Node<'_>| anyhow::Ok(rustix::fs::statvfs(node.data_dir())?.f_bavail == 0);
     wait_until("the disks are full", GREEDY_WAIT, || {
-        lab.nodes().try_fold(true, |all, node| Ok(all && is_full(node)?))
+        lab.nodes()
+            .try_fold(true, |all, node| Ok(all && is_full(node)?))
     })?;
     thread::sleep(time); // this is the fault, not a wait for its effect
     let requests = load.stop_without_loss(1)?;
-    let slowest = requests.iter().map(|request| request.ended - request.begun).max().unwrap_or_default();
+    let slowest = requests
+        .iter()
+        .map(|request| request.ended - request.begun)
+        .max()
+        .unwrap_or_default();
     println!("the slowest request took {slowest:.2?}");
 
     let took = wait_until("the greedy service is removed", WAIT, || {
         if shoal.ok(&["service", "ls"])?.contains("greedy") {
             shoal.ok(&["service", "rm", "greedy"])?;
         }
-        let left: BTreeSet<String> = lab.nodes().flat_map(|node| node.tasks().into_keys()).collect();
+        let left: BTreeSet<String> = lab
+            .nodes()
+            .flat_map(|node| node.tasks().into_keys())
+            .collect();
         Ok(left.len() == 6)
     })?;
     println!("it was removed within {took:.2?}");
-    ensure!(lab.nodes().map(|node| node.daemon()).eq(daemons), "a daemon was restarted");
-    wait_until("the cluster is well", WAIT, || Ok(shoal.run(&["status"])?.code == 0))?;
+    ensure!(
+        lab.nodes().map(|node| node.daemon()).eq(daemons),
+        "a daemon was restarted"
+    );
+    wait_until("the cluster is well", WAIT, || {
+        Ok(shoal.run(&["status"])?.code == 0)
+    })?;
     shoal.ok(&["service", "scale", "http=9"])?;
     wait_well(lab, 9, &[])
 }

@@ -51,39 +51,89 @@ fn talk(lab: &Lab) -> Result<()> {
     for network in ["skynet", "apart"] {
         shoal.ok(&["network", "create", "-d", "overlay", network])?;
     }
-    for (name, network, replicas) in [("http", "skynet", "3"), ("shop", "skynet", "1"), ("db", "apart", "1")] {
-        let args = ["--name", name, "--network", network, "--replicas", replicas, "--patience", "1m"];
-        shoal.ok(&[&CREATE[..], &args, &["-e", &format!("UDP_PORT={UDP_PORT}"), IMAGE]].concat())?;
+    for (name, network, replicas) in [
+        ("http", "skynet", "3"),
+        ("shop", "skynet", "1"),
+        ("db", "apart", "1"),
+    ] {
+        let args = [
+            "--name",
+            name,
+            "--network",
+            network,
+            "--replicas",
+            replicas,
+            "--patience",
+            "1m",
+        ];
+        shoal.ok(&[
+            &CREATE[..],
+            &args,
+            &["-e", &format!("UDP_PORT={UDP_PORT}"), IMAGE],
+        ]
+        .concat())?;
     }
     let http = wait_found(lab, "http", 3)?;
     for (task, place) in &http {
-        place.finds(&http).with_context(|| format!("task {task} on node {}", place.node))?;
+        place
+            .finds(&http)
+            .with_context(|| format!("task {task} on node {}", place.node))?;
     }
     let shop = wait_found(lab, "shop", 1)?;
     let db = wait_found(lab, "db", 1)?;
     let shop = shop.values().next().context("no shop")?;
     let db = db.values().next().context("no db")?;
-    ensure!(shop.resolve("db")?.is_none(), "a name was found in another network");
-    ensure!(shop.get(db.address).is_err(), "a task of another network answered");
+    ensure!(
+        shop.resolve("db")?.is_none(),
+        "a name was found in another network"
+    );
+    ensure!(
+        shop.get(db.address).is_err(),
+        "a task of another network answered"
+    );
     // Each node with a container in a network reaches each task in it, and the answers find their way back.
-    wait_until("all tasks are reached from everywhere", WAIT, || shoal.ok(&["network", "check"]).map(|_| true))?;
-    let own = *db.resolve("db")?.context("no virtual address")?.first().context("no virtual address")?;
-    db.get(own).context("the only task of a service asks for its own name")?;
+    wait_until("all tasks are reached from everywhere", WAIT, || {
+        shoal.ok(&["network", "check"]).map(|_| true)
+    })?;
+    let own = *db
+        .resolve("db")?
+        .context("no virtual address")?
+        .first()
+        .context("no virtual address")?;
+    db.get(own)
+        .context("the only task of a service asks for its own name")?;
     for node in lab.nodes() {
         let metrics = http::unix(&node.socket(), "GET", "/metrics", "", WAIT)?;
         let metrics = String::from_utf8_lossy(&metrics.body).into_owned();
         for direction in ["sent", "received"] {
             let name = format!("shoal_overlay_packets_total{{direction=\"{direction}\"}} ");
-            let count = metrics.lines().find_map(|line| line.strip_prefix(&*name)?.parse::<u64>().ok());
-            ensure!(count.is_some_and(|count| count > 0), "node {} has {direction} {count:?} packets", node.index);
+            let count = metrics
+                .lines()
+                .find_map(|line| line.strip_prefix(&*name)?.parse::<u64>().ok());
+            ensure!(
+                count.is_some_and(|count| count > 0),
+                "node {} has {direction} {count:?} packets",
+                node.index
+            );
         }
     }
-    wait_until("all tasks are connected with their routers directly", WAIT, || {
-        http.values().map(|place| is_direct(lab, place)).collect::<Result<Vec<_>>>().map(|are| !are.contains(&false))
-    })?;
+    wait_until(
+        "all tasks are connected with their routers directly",
+        WAIT,
+        || {
+            http.values()
+                .map(|place| is_direct(lab, place))
+                .collect::<Result<Vec<_>>>()
+                .map(|are| !are.contains(&false))
+        },
+    )?;
     mends_networks(lab, &http)?;
     outlives_daemons(lab, &http)?;
-    let http = if lab.config.driver == Driver::Docker { outlives_an_engine(lab, &http)? } else { http };
+    let http = if lab.config.driver == Driver::Docker {
+        outlives_an_engine(lab, &http)?
+    } else {
+        http
+    };
     // The engine that was restarted may have run the shop.
     let shop = wait_found(lab, "shop", 1)?;
     loses_a_node(lab, &http, shop.values().next().context("no shop")?)?;
@@ -100,13 +150,16 @@ pub(crate) struct Place {
 impl Place {
     /// Returns the addresses of a name, or `None` if the name is unknown.
     pub(crate) fn resolve(&self, name: &str) -> Result<Option<BTreeSet<Ipv4Addr>>> {
-        let addresses = http::in_namespace(Some(&self.namespace), || dns::resolve(name, QUESTION_MAX))?;
+        let addresses =
+            http::in_namespace(Some(&self.namespace), || dns::resolve(name, QUESTION_MAX))?;
         Ok((!addresses.is_empty()).then_some(addresses))
     }
 
     /// Opens a UDP socket that is connected to an address.
     fn socket(&self, address: Ipv4Addr) -> Result<UdpSocket> {
-        let socket = http::in_namespace(Some(&self.namespace), || Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
+        let socket = http::in_namespace(Some(&self.namespace), || {
+            Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?)
+        })?;
         socket.connect((address, UDP_PORT))?;
         socket.set_read_timeout(Some(Duration::from_millis(200)))?;
         Ok(socket)
@@ -123,11 +176,22 @@ impl Place {
     /// one.
     pub(crate) fn finds(&self, tasks: &BTreeMap<String, Place>) -> Result<()> {
         let addresses = tasks.values().map(|place| place.address).collect();
-        ensure!(self.resolve("tasks.http")? == Some(addresses), "tasks.http is {:?}", self.resolve("tasks.http")?);
+        ensure!(
+            self.resolve("tasks.http")? == Some(addresses),
+            "tasks.http is {:?}",
+            self.resolve("tasks.http")?
+        );
         for (task, place) in tasks {
-            ensure!(self.get(place.address)? == *task, "another task has {}", place.address);
+            ensure!(
+                self.get(place.address)? == *task,
+                "another task has {}",
+                place.address
+            );
         }
-        let shared = self.resolve("http")?.filter(|shared| shared.len() == 1).context("no virtual address")?;
+        let shared = self
+            .resolve("http")?
+            .filter(|shared| shared.len() == 1)
+            .context("no virtual address")?;
         let shared = shared.into_iter().next().context("no virtual address")?;
         ensure!(
             self.resolve("http.skynet")? == Some(BTreeSet::from([shared])),
@@ -143,28 +207,36 @@ impl Place {
 }
 
 /// Waits until all tasks of a service run and find each other by name.
-pub(crate) fn wait_found(lab: &Lab, service: &str, replicas: usize) -> Result<BTreeMap<String, Place>> {
+pub(crate) fn wait_found(
+    lab: &Lab,
+    service: &str,
+    replicas: usize,
+) -> Result<BTreeMap<String, Place>> {
     let mut found = BTreeMap::new();
-    wait_until(&format!("{replicas} tasks of {service} are found"), WAIT, || {
-        found = lab
-            .running()
-            .map(|node| places(node, service))
-            .collect::<Result<Vec<_>>>()?
-            .into_iter()
-            .flatten()
-            .collect();
-        if found.len() != replicas {
-            bail!("{} run", found.len());
-        }
-        let known = found.values().map(|place| place.address).collect();
-        let name = format!("tasks.{service}");
-        Ok(found
-            .values()
-            .map(|place| place.resolve(&name))
-            .collect::<Result<Vec<_>>>()?
-            .iter()
-            .all(|answer| answer.as_ref() == Some(&known)))
-    })?;
+    wait_until(
+        &format!("{replicas} tasks of {service} are found"),
+        WAIT,
+        || {
+            found = lab
+                .running()
+                .map(|node| places(node, service))
+                .collect::<Result<Vec<_>>>()?
+                .into_iter()
+                .flatten()
+                .collect();
+            if found.len() != replicas {
+                bail!("{} run", found.len());
+            }
+            let known = found.values().map(|place| place.address).collect();
+            let name = format!("tasks.{service}");
+            Ok(found
+                .values()
+                .map(|place| place.resolve(&name))
+                .collect::<Result<Vec<_>>>()?
+                .iter()
+                .all(|answer| answer.as_ref() == Some(&known)))
+        },
+    )?;
     Ok(found)
 }
 
@@ -172,11 +244,26 @@ fn places(node: Node<'_>, service: &str) -> Result<Vec<(String, Place)>> {
     let mut places = Vec::new();
     for task in node.tasks().into_keys() {
         let task_object = object(node, &format!("/tasks/{task}"))?;
-        let owner = object(node, &format!("/services/{}", text(&task_object, "ServiceID")))?;
-        let address = task_object["NetworksAttachments"][0]["Addresses"][0].as_str().unwrap_or_default();
-        let (Some((address, _)), Some(namespace)) = (address.split_once('/'), namespace(&task)?) else { continue };
+        let owner = object(
+            node,
+            &format!("/services/{}", text(&task_object, "ServiceID")),
+        )?;
+        let address = task_object["NetworksAttachments"][0]["Addresses"][0]
+            .as_str()
+            .unwrap_or_default();
+        let (Some((address, _)), Some(namespace)) = (address.split_once('/'), namespace(&task)?)
+        else {
+            continue;
+        };
         if owner["Spec"]["Name"] == service && task_object["DesiredState"] == "running" {
-            places.push((task, Place { node: node.index, namespace, address: address.parse()? }));
+            places.push((
+                task,
+                Place {
+                    node: node.index,
+                    namespace,
+                    address: address.parse()?,
+                },
+            ));
         }
     }
     Ok(places)
@@ -193,7 +280,10 @@ pub(crate) fn namespace_with(wanted: &str) -> Result<Option<PathBuf>> {
     for entry in fs::read_dir("/proc")? {
         let process = entry?.path();
         let variables = fs::read(process.join("environ")).unwrap_or_default();
-        if variables.split(|byte| *byte == 0).any(|variable| variable == wanted.as_bytes()) {
+        if variables
+            .split(|byte| *byte == 0)
+            .any(|variable| variable == wanted.as_bytes())
+        {
             return Ok(Some(process.join("ns/net")));
         }
     }
@@ -201,12 +291,17 @@ pub(crate) fn namespace_with(wanted: &str) -> Result<Option<PathBuf>> {
 }
 
 pub(crate) fn object(node: Node<'_>, path: &str) -> Result<Value> {
-    Ok(serde_json::from_slice(&http::unix(&node.socket(), "GET", path, "", LIMIT)?.body)?)
+    Ok(serde_json::from_slice(
+        &http::unix(&node.socket(), "GET", path, "", LIMIT)?.body,
+    )?)
 }
 
 /// Returns true if packets of a task go to its node's router without passing a bridge.
 fn is_direct(lab: &Lab, place: &Place) -> Result<bool> {
-    let route = output(&router(lab.node(place.node))?, &["ip", "route", "get", &place.address.to_string()])?;
+    let route = output(
+        &router(lab.node(place.node))?,
+        &["ip", "route", "get", &place.address.to_string()],
+    )?;
     Ok(route.contains(" dev c"))
 }
 
@@ -214,13 +309,24 @@ fn is_direct(lab: &Lab, place: &Place) -> Result<bool> {
 fn mends_networks(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
     let victim = http.values().next().context("no task")?;
     let node = lab.node(victim.node);
-    let shared = *victim.resolve("http")?.context("no virtual address")?.first().context("no virtual address")?;
+    let shared = *victim
+        .resolve("http")?
+        .context("no virtual address")?
+        .first()
+        .context("no virtual address")?;
     // The router's interfaces begin with `t` to other nodes, with `c` to containers and with `n` to an engine's
     // bridges.
     let links = "for link in $(ip -br link | grep -o '^[tcn][0-9a-z]*'); do ip link delete $link || exit 1; done";
-    output(&router(node)?, &["sh", "-c", &format!("nft flush ruleset && {links}")])?;
+    output(
+        &router(node)?,
+        &["sh", "-c", &format!("nft flush ruleset && {links}")],
+    )?;
     // The engine's own rules stay, as it does not set them again.
-    let family = if lab.config.driver == Driver::Docker { "bridge" } else { "inet" };
+    let family = if lab.config.driver == Driver::Docker {
+        "bridge"
+    } else {
+        "inet"
+    };
     let machine = node.namespace().context("no namespace")?;
     let table = format!("shoal-{}", &node.id()?[..8]);
     output(&machine, &["nft", "delete", "table", family, &table])?;
@@ -235,8 +341,12 @@ fn mends_networks(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
             });
         }
         let took = wait_until("all tasks reach each other again", WAIT, || {
-            let pairs = http.values().flat_map(|place| http.values().map(move |other| (place, other)));
-            pairs.map(|(place, other)| place.get(other.address)).collect::<Result<Vec<_>>>()?;
+            let pairs = http
+                .values()
+                .flat_map(|place| http.values().map(move |other| (place, other)));
+            pairs
+                .map(|(place, other)| place.get(other.address))
+                .collect::<Result<Vec<_>>>()?;
             Ok(true)
         });
         is_over.store(true, Ordering::Relaxed);
@@ -245,7 +355,10 @@ fn mends_networks(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
     wait_until("the machine's own rules are back", WAIT, || {
         output(&machine, &["nft", "list", "table", family, &table]).map(|_| true)
     })?;
-    println!("the networks of node {} were mended after {took:?}", node.index);
+    println!(
+        "the networks of node {} were mended after {took:?}",
+        node.index
+    );
     http.values().try_for_each(|place| place.finds(http))
 }
 
@@ -258,7 +371,10 @@ fn outlives_daemons(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
     let again = wait_found(lab, "http", 3)?;
     let places = |tasks: &BTreeMap<String, Place>| {
-        tasks.iter().map(|(task, place)| (task.clone(), place.address)).collect::<Vec<_>>()
+        tasks
+            .iter()
+            .map(|(task, place)| (task.clone(), place.address))
+            .collect::<Vec<_>>()
     };
     ensure!(places(&again) == places(http), "tasks or addresses changed");
     again.values().try_for_each(|place| place.finds(&again))
@@ -266,10 +382,20 @@ fn outlives_daemons(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<()> {
 
 /// While a node's engine restarts, requests go to the other nodes: those that fail begin within one second. Then the
 /// node's tasks are back. Returns all tasks.
-fn outlives_an_engine(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<BTreeMap<String, Place>> {
+fn outlives_an_engine(
+    lab: &Lab,
+    http: &BTreeMap<String, Place>,
+) -> Result<BTreeMap<String, Place>> {
     let victim = http.values().next().context("no task")?.node;
-    let client = http.values().find(|place| place.node != victim).context("all run on one node")?;
-    let shared = *client.resolve("http")?.context("no virtual address")?.first().context("no virtual address")?;
+    let client = http
+        .values()
+        .find(|place| place.node != victim)
+        .context("all run on one node")?;
+    let shared = *client
+        .resolve("http")?
+        .context("no virtual address")?
+        .first()
+        .context("no virtual address")?;
     let is_over = AtomicBool::new(false);
     let stopped = Instant::now();
     let (failed, found) = thread::scope(|scope| {
@@ -284,22 +410,40 @@ fn outlives_an_engine(lab: &Lab, http: &BTreeMap<String, Place>) -> Result<BTree
             }
             failed
         });
-        let found = lab.node(victim).restart_engine().and_then(|()| wait_found(lab, "http", 3));
+        let found = lab
+            .node(victim)
+            .restart_engine()
+            .and_then(|()| wait_found(lab, "http", 3));
         is_over.store(true, Ordering::Relaxed);
         (asking.join(), found)
     });
     let failed = failed.map_err(|_| anyhow!("the client panicked"))?;
-    println!("requests failed after {failed:?}; all tasks were back after {:?}", stopped.elapsed());
-    let failing = failed.last().zip(failed.first()).map_or(Duration::ZERO, |(last, first)| *last - *first);
-    ensure!(failing < Duration::from_secs(1), "requests failed for {failing:?} while an engine restarted");
+    println!(
+        "requests failed after {failed:?}; all tasks were back after {:?}",
+        stopped.elapsed()
+    );
+    let failing = failed
+        .last()
+        .zip(failed.first())
+        .map_or(Duration::ZERO, |(last, first)| *last - *first);
+    ensure!(
+        failing < Duration::from_secs(1),
+        "requests failed for {failing:?} while an engine restarted"
+    );
     found
 }
 
 /// After the death of a node, names no longer lead to its tasks and new connections do not wait for them. Datagrams of
 /// a client that went there reach another task, although the client's port stays the same.
 fn loses_a_node(lab: &Lab, http: &BTreeMap<String, Place>, shop: &Place) -> Result<()> {
-    lab.node(1).shoal().ok(&["service", "update", "--detach", "--patience", "0s", "http"])?;
-    let shared = *shop.resolve("http")?.context("no virtual address")?.first().context("no virtual address")?;
+    lab.node(1)
+        .shoal()
+        .ok(&["service", "update", "--detach", "--patience", "0s", "http"])?;
+    let shared = *shop
+        .resolve("http")?
+        .context("no virtual address")?
+        .first()
+        .context("no virtual address")?;
     let mut led_away = None;
     wait_until("datagrams go to another node", WAIT, || {
         let socket = shop.socket(shared)?;
@@ -310,7 +454,11 @@ fn loses_a_node(lab: &Lab, http: &BTreeMap<String, Place>, shop: &Place) -> Resu
     })?;
     let (victim, socket) = led_away.context("all run on one node")?;
     let died = lab.node(victim).crash()?.end;
-    let lost: BTreeSet<&String> = http.iter().filter(|(_, place)| place.node == victim).map(|(task, _)| task).collect();
+    let lost: BTreeSet<&String> = http
+        .iter()
+        .filter(|(_, place)| place.node == victim)
+        .map(|(task, _)| task)
+        .collect();
     let mut longest = Duration::ZERO;
     let mut answered = None;
     while died.elapsed() < Duration::from_secs(6) {
@@ -325,10 +473,18 @@ fn loses_a_node(lab: &Lab, http: &BTreeMap<String, Place>, shop: &Place) -> Resu
             answered = Some(died.elapsed());
         }
     }
-    println!("longest request from a second after a node had died: {longest:?}; datagrams answered after {answered:?}");
-    ensure!(answered.is_some(), "datagrams of one port were led to a lost task for ever");
+    println!(
+        "longest request from a second after a node had died: {longest:?}; datagrams answered after {answered:?}"
+    );
+    ensure!(
+        answered.is_some(),
+        "datagrams of one port were led to a lost task for ever"
+    );
     let left = wait_found(lab, "http", 3)?;
-    ensure!(left.keys().all(|task| !lost.contains(task)), "a lost task is found");
+    ensure!(
+        left.keys().all(|task| !lost.contains(task)),
+        "a lost task is found"
+    );
     Ok(())
 }
 
@@ -338,14 +494,20 @@ fn round_trip(socket: &UdpSocket) -> Option<String> {
     let mut answer = [0; 4096];
     let count = socket.recv(&mut answer).ok()?;
     let text = String::from_utf8_lossy(&answer[..count]);
-    text.lines().find_map(|line| line.strip_prefix("Task: ")).map(str::to_owned)
+    text.lines()
+        .find_map(|line| line.strip_prefix("Task: "))
+        .map(str::to_owned)
 }
 
 /// A node that leaves the cluster removes its router.
 fn leaves_nothing(lab: &Lab) -> Result<()> {
     let node = lab.running().last().context("no node runs")?;
     let router = router(node)?;
-    ensure!(router.exists(), "there was no router at {}", router.display());
+    ensure!(
+        router.exists(),
+        "there was no router at {}",
+        router.display()
+    );
     node.shoal().ok(&["swarm", "leave", "--force"])?;
     ensure!(!router.exists(), "{} is left", router.display());
     Ok(())

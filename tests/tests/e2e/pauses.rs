@@ -37,11 +37,19 @@ fn worker_answers(lab: &Lab) -> Result<()> {
     serve(lab, 4)?;
     (1..=3).try_for_each(|index| lab.node(index).pause())?;
     reads_work(worker)?;
-    wait_until("the worker notices", WAIT, || Ok(worker.shoal().status()?["Quorum"] == false))?;
+    wait_until("the worker notices", WAIT, || {
+        Ok(worker.shoal().status()?["Quorum"] == false)
+    })?;
     reads_work(worker)?;
-    let output = worker.shoal().run(&["service", "scale", "--detach", "http=5"])?;
+    let output = worker
+        .shoal()
+        .run(&["service", "scale", "--detach", "http=5"])?;
     ensure!(output.code == 1, "a worker accepted a write");
-    ensure!(output.stderr.contains("10.78.0."), "a worker refused a write without naming a manager: {}", output.stderr);
+    ensure!(
+        output.stderr.contains("10.78.0."),
+        "a worker refused a write without naming a manager: {}",
+        output.stderr
+    );
     (1..=3).try_for_each(|index| lab.node(index).resume())?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
     wait_well(lab, 4, &[])
@@ -53,14 +61,23 @@ fn reads_work(worker: Node<'_>) -> Result<()> {
         let answer = http::unix(&worker.socket(), "GET", path, "", WAIT)?;
         println!("GET {path}: {:?}", start.elapsed());
         let rows: Vec<Value> = serde_json::from_slice(&answer.body)?;
-        ensure!(answer.status == 200 && rows.len() == wanted, "{path}: {} {rows:?}", answer.status);
+        ensure!(
+            answer.status == 200 && rows.len() == wanted,
+            "{path}: {} {rows:?}",
+            answer.status
+        );
     }
-    for (args, wanted) in
-        [(&["service", "ls"][..], "http"), (&["service", "ps", "http"], "http.4"), (&["node", "ls"], "n3")]
-    {
+    for (args, wanted) in [
+        (&["service", "ls"][..], "http"),
+        (&["service", "ps", "http"], "http.4"),
+        (&["node", "ls"], "n3"),
+    ] {
         let output = worker.shoal().run_within(args, WAIT)?;
         println!("{args:?}: {:?}", output.took);
-        ensure!(output.code == 0 && output.stdout.contains(wanted), "{args:?}: {output:?}");
+        ensure!(
+            output.code == 0 && output.stdout.contains(wanted),
+            "{args:?}: {output:?}"
+        );
     }
     Ok(())
 }
@@ -74,7 +91,13 @@ fn a_worker_keeps_its_link_to_a_manager_that_stands_still() -> Result<()> {
 }
 
 fn keeps_link(lab: &Lab) -> Result<()> {
-    let closed = || anyhow::Ok(std::fs::read_to_string(lab.node(2).log_path())?.matches(" disconnected ").count());
+    let closed = || {
+        anyhow::Ok(
+            std::fs::read_to_string(lab.node(2).log_path())?
+                .matches(" disconnected ")
+                .count(),
+        )
+    };
     let before = closed()?;
     lab.node(1).pause()?;
     std::thread::sleep(PAUSE * 2); // this is the fault, not a wait for its effect
@@ -82,7 +105,10 @@ fn keeps_link(lab: &Lab) -> Result<()> {
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
     ensure!(closed()? == before, "the worker closed its link");
     lab.cut(&[1])?;
-    wait_until("a cut cable closes the link", CUT_WAIT, || Ok(closed()? > before)).map(drop)
+    wait_until("a cut cable closes the link", CUT_WAIT, || {
+        Ok(closed()? > before)
+    })
+    .map(drop)
 }
 
 #[test]
@@ -100,12 +126,16 @@ fn late_holder(lab: &Lab) -> Result<()> {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let watch = scope.spawn(|| watch_epochs(lab, &stop));
-        let result = (0..4).zip([10, 4, 10, 4]).try_for_each(|(round, replicas)| {
-            pause_while_scaling(lab, &lease, replicas, Duration::from_millis(30 * round))
-                .with_context(|| format!("round {round}, to {replicas} replicas"))
-        });
+        let result = (0..4)
+            .zip([10, 4, 10, 4])
+            .try_for_each(|(round, replicas)| {
+                pause_while_scaling(lab, &lease, replicas, Duration::from_millis(30 * round))
+                    .with_context(|| format!("round {round}, to {replicas} replicas"))
+            });
         stop.store(true, Ordering::Relaxed);
-        let looks = watch.join().map_err(|_| anyhow::anyhow!("the watch panicked"))?;
+        let looks = watch
+            .join()
+            .map_err(|_| anyhow::anyhow!("the watch panicked"))?;
         result?;
         println!("{} looks at the leases", looks?);
         Ok(())
@@ -114,17 +144,29 @@ fn late_holder(lab: &Lab) -> Result<()> {
 
 /// Suspends the holder of the service's shard `after` the request to scale was sent, and resumes it later.
 fn pause_while_scaling(lab: &Lab, lease: &str, replicas: usize, after: Duration) -> Result<()> {
-    let (holder, epoch) = wait_for("the shard has a holder", WAIT, || holder_of(lab, lab.node(5), lease))?.0;
-    let asked = lab.nodes().find(|node| node.is_manager() && node.index != holder.index).context("no other manager")?;
+    let (holder, epoch) = wait_for("the shard has a holder", WAIT, || {
+        holder_of(lab, lab.node(5), lease)
+    })?
+    .0;
+    let asked = lab
+        .nodes()
+        .find(|node| node.is_manager() && node.index != holder.index)
+        .context("no other manager")?;
     let wanted = format!("http={replicas}");
     let start = std::thread::scope(|scope| -> Result<Instant> {
-        let scale = scope.spawn(|| asked.shoal().run_within(&["service", "scale", "--detach", &wanted], WAIT));
+        let scale = scope.spawn(|| {
+            asked
+                .shoal()
+                .run_within(&["service", "scale", "--detach", &wanted], WAIT)
+        });
         // Each round uses another moment: before the request arrives, while it is carried out, or while tasks are
         // placed.
         std::thread::sleep(after);
         holder.pause()?;
         let start = Instant::now();
-        let output = scale.join().map_err(|_| anyhow::anyhow!("scaling panicked"))??;
+        let output = scale
+            .join()
+            .map_err(|_| anyhow::anyhow!("scaling panicked"))??;
         ensure!(output.code == 0, "{output:?}");
         Ok(start)
     })?;
@@ -133,7 +175,11 @@ fn pause_while_scaling(lab: &Lab, lease: &str, replicas: usize, after: Duration)
         Ok(now.filter(|(node, _)| node.index != holder.index))
     })?
     .0;
-    ensure!(later > epoch, "node {} holds {lease} under epoch {later}, before it was {epoch}", successor.index);
+    ensure!(
+        later > epoch,
+        "node {} holds {lease} under epoch {later}, before it was {epoch}",
+        successor.index
+    );
     println!(
         "{lease}: node {} under {epoch}, node {} under {later} after {:.2} s",
         holder.index,
@@ -154,13 +200,22 @@ fn pause_while_scaling(lab: &Lab, lease: &str, replicas: usize, after: Duration)
     holder.resume()?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
     wait_well(lab, replicas, &[])?;
-    wait_until("all agree", WAIT, || Ok(lab.node(5).shoal().run(&["status"])?.code == 0))?;
+    wait_until("all agree", WAIT, || {
+        Ok(lab.node(5).shoal().run(&["status"])?.code == 0)
+    })?;
     for node in lab.nodes() {
         let now = slots(node)?;
-        ensure!(now == before, "node {}: {before:?} became {now:?}", node.index);
+        ensure!(
+            now == before,
+            "node {}: {before:?} became {now:?}",
+            node.index
+        );
     }
     let (_, last) = holder_of(lab, asked, lease)?.context("the shard has no holder")?;
-    ensure!(last >= later, "the epoch of {lease} fell from {later} to {last}");
+    ensure!(
+        last >= later,
+        "the epoch of {lease} fell from {later} to {last}"
+    );
     Ok(())
 }
 
@@ -168,15 +223,23 @@ fn pause_while_scaling(lab: &Lab, lease: &str, replicas: usize, after: Duration)
 fn lease_of(lab: &Lab, service: &str) -> Result<String> {
     let rows = lab.node(1).shoal().ok(&["service", "inspect", service])?;
     let rows: Vec<Value> = serde_json::from_str(&rows)?;
-    let id = rows.first().map(|row| text(row, "ID")).context("inspect printed nothing")?;
+    let id = rows
+        .first()
+        .map(|row| text(row, "ID"))
+        .context("inspect printed nothing")?;
     Ok(LeaseId::of_service(id.parse()?).to_string())
 }
 
 /// Returns the holder of a lease and the epoch, according to node `asked`.
 fn holder_of<'a>(lab: &'a Lab, asked: Node<'_>, lease: &str) -> Result<Option<(Node<'a>, u64)>> {
     let status = asked.shoal().status()?;
-    let leases = status["Leases"].as_array().context("status has no Leases")?;
-    let row = leases.iter().find(|row| text(row, "Lease") == lease).with_context(|| format!("no lease {lease}"))?;
+    let leases = status["Leases"]
+        .as_array()
+        .context("status has no Leases")?;
+    let row = leases
+        .iter()
+        .find(|row| text(row, "Lease") == lease)
+        .with_context(|| format!("no lease {lease}"))?;
     for node in lab.nodes() {
         if node.id()? == text(row, "Holder") {
             return Ok(Some((node, row["Epoch"].as_u64().context("no epoch")?)));
@@ -193,12 +256,18 @@ fn slots(node: Node<'_>) -> Result<Slots> {
     let answer = http::unix(&node.socket(), "GET", "/tasks", "", WAIT)?;
     let tasks: Vec<Value> = serde_json::from_slice(&answer.body)?;
     let mut slots = Slots::new();
-    for task in tasks.iter().filter(|task| text(task, "DesiredState") == "running") {
+    for task in tasks
+        .iter()
+        .filter(|task| text(task, "DesiredState") == "running")
+    {
         if task["Status"]["State"] != "running" {
             bail!("task {} is {}", text(task, "ID"), task["Status"]["State"]);
         }
         let slot = task["Slot"].as_u64().context("a task without a slot")?;
-        slots.entry(slot).or_default().insert((text(task, "ID").to_owned(), text(task, "NodeID").to_owned()));
+        slots
+            .entry(slot)
+            .or_default()
+            .insert((text(task, "ID").to_owned(), text(task, "NodeID").to_owned()));
     }
     Ok(slots)
 }
@@ -215,16 +284,26 @@ fn watch_epochs(lab: &Lab, stop: &AtomicBool) -> Result<usize> {
     while !stop.load(Ordering::Relaxed) {
         for node in lab.nodes() {
             // A suspended daemon does not answer.
-            let Ok(answer) = http::unix(&node.socket(), "GET", "/shoal/status", "", LOOK_EVERY) else { continue };
+            let Ok(answer) = http::unix(&node.socket(), "GET", "/shoal/status", "", LOOK_EVERY)
+            else {
+                continue;
+            };
             let status: Value = serde_json::from_slice(&answer.body)?;
             looks += 1;
-            for row in status["Leases"].as_array().context("status has no Leases")? {
+            for row in status["Leases"]
+                .as_array()
+                .context("status has no Leases")?
+            {
                 let lease = text(row, "Lease");
                 let epoch = row["Epoch"].as_u64().context("no epoch")?;
                 // A lease without a known holder has no epoch.
                 let known = !text(row, "Holder").is_empty();
                 let before = highest.entry((node.index, lease.to_owned())).or_default();
-                ensure!(!known || epoch >= *before, "node {}: {lease} fell from {before} to {epoch}", node.index);
+                ensure!(
+                    !known || epoch >= *before,
+                    "node {}: {lease} fell from {before} to {epoch}",
+                    node.index
+                );
                 *before = epoch.max(*before);
             }
         }

@@ -15,7 +15,10 @@ use crate::{CREATE, START_WAIT, WAIT, check, formed};
 #[ignore = "needs root"]
 fn replicas_are_spread_over_zones_and_get_their_own_resources() -> Result<()> {
     let cluster = formed(3)?;
-    check(&cluster, spread(&cluster).and_then(|()| resources(&cluster)))
+    check(
+        &cluster,
+        spread(&cluster).and_then(|()| resources(&cluster)),
+    )
 }
 
 fn spread(lab: &Lab) -> Result<()> {
@@ -24,18 +27,37 @@ fn spread(lab: &Lab) -> Result<()> {
         shoal.ok(&["node", "update", "--label-add", zone, node])?;
     }
     let preference = ["--placement-pref", "spread=node.labels.zone"];
-    let create = [&CREATE[..], &["--name", "even", "--replicas", "4"], &preference, &[IMAGE]].concat();
+    let create = [
+        &CREATE[..],
+        &["--name", "even", "--replicas", "4"],
+        &preference,
+        &[IMAGE],
+    ]
+    .concat();
     shoal.ok(&create)?;
     let zones = |lab: &Lab| -> Result<(usize, usize)> {
         let nodes = nodes_of(lab, "even")?;
-        let count = |names: &[&str]| names.iter().filter_map(|name| nodes.get(*name)).sum::<usize>();
+        let count = |names: &[&str]| {
+            names
+                .iter()
+                .filter_map(|name| nodes.get(*name))
+                .sum::<usize>()
+        };
         Ok((count(&["n1", "n2"]), count(&["n3"])))
     };
     ensure!(zones(lab)? == (2, 2), "{:?}", nodes_of(lab, "even")?);
-    let pretty = lab.node(2).shoal().ok(&["service", "inspect", "--pretty", "even"])?;
-    ensure!(pretty.contains(" Preferences:   [spread=node.labels.zone]\n"), "{pretty}");
+    let pretty = lab
+        .node(2)
+        .shoal()
+        .ok(&["service", "inspect", "--pretty", "even"])?;
+    ensure!(
+        pretty.contains(" Preferences:   [spread=node.labels.zone]\n"),
+        "{pretty}"
+    );
     shoal.ok(&["service", "scale", "even=2"])?;
-    wait_until("one replica is left in each zone", WAIT, || Ok(zones(lab)? == (1, 1)))?;
+    wait_until("one replica is left in each zone", WAIT, || {
+        Ok(zones(lab)? == (1, 1))
+    })?;
     shoal.ok(&["service", "rm", "even"])?;
     Ok(())
 }
@@ -44,33 +66,78 @@ fn resources(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
     let offering = lab.node(3);
     offering.stop()?;
-    offering.start_with(&["--generic-resource", "gpu=UUID1", "--generic-resource", "gpu=UUID2"].map(str::to_owned))?;
+    offering.start_with(
+        &[
+            "--generic-resource",
+            "gpu=UUID1",
+            "--generic-resource",
+            "gpu=UUID2",
+        ]
+        .map(str::to_owned),
+    )?;
     offering.wait_answers(START_WAIT)?;
     wait_until("node 3 tells what it offers", WAIT, || {
-        Ok(shoal.ok(&["node", "inspect", "--pretty", "n3"])?.contains("gpu=UUID1, gpu=UUID2"))
+        Ok(shoal
+            .ok(&["node", "inspect", "--pretty", "n3"])?
+            .contains("gpu=UUID1, gpu=UUID2"))
     })?;
-    let create =
-        ["service", "create", "--detach", "--name", "gpus", "--replicas", "3", "--generic-resource", "gpu=1", IMAGE];
+    let create = [
+        "service",
+        "create",
+        "--detach",
+        "--name",
+        "gpus",
+        "--replicas",
+        "3",
+        "--generic-resource",
+        "gpu=1",
+        IMAGE,
+    ];
     shoal.ok(&create)?;
-    wait_until("two of three run, on the node that offers them", WAIT, || {
-        Ok(nodes_of(lab, "gpus")? == BTreeMap::from([("n3".to_owned(), 2)]))
-    })?;
+    wait_until(
+        "two of three run, on the node that offers them",
+        WAIT,
+        || Ok(nodes_of(lab, "gpus")? == BTreeMap::from([("n3".to_owned(), 2)])),
+    )?;
     let tasks = shoal.json(&["service", "ps", "--no-trunc", "gpus"])?;
-    let waits = |task: &Value| text(task, "Error").contains("no suitable node (insufficient resources on 3 nodes)");
-    ensure!(tasks.iter().filter(|task| waits(task)).count() == 1, "{tasks:?}");
+    let waits = |task: &Value| {
+        text(task, "Error").contains("no suitable node (insufficient resources on 3 nodes)")
+    };
+    ensure!(
+        tasks.iter().filter(|task| waits(task)).count() == 1,
+        "{tasks:?}"
+    );
     let given = variables(lab)?;
-    ensure!(given == BTreeSet::from(["UUID1".to_owned(), "UUID2".to_owned()]), "{given:?}");
+    ensure!(
+        given == BTreeSet::from(["UUID1".to_owned(), "UUID2".to_owned()]),
+        "{given:?}"
+    );
 
     shoal.ok(&["service", "scale", "gpus=1"])?;
-    shoal.ok(&["service", "update", "--detach", "--generic-resource-add", "gpu=2", "gpus"])?;
-    wait_until("one task has both", WAIT, || Ok(variables(lab)? == BTreeSet::from(["UUID1,UUID2".to_owned()])))?;
+    shoal.ok(&[
+        "service",
+        "update",
+        "--detach",
+        "--generic-resource-add",
+        "gpu=2",
+        "gpus",
+    ])?;
+    wait_until("one task has both", WAIT, || {
+        Ok(variables(lab)? == BTreeSet::from(["UUID1,UUID2".to_owned()]))
+    })?;
     Ok(())
 }
 
 /// Returns the number of running tasks of a service on each node.
 fn nodes_of(lab: &Lab, service: &str) -> Result<BTreeMap<String, usize>> {
     let mut nodes = BTreeMap::new();
-    for task in lab.node(2).shoal().json(&["service", "ps", "--filter", "desired-state=running", service])? {
+    for task in lab.node(2).shoal().json(&[
+        "service",
+        "ps",
+        "--filter",
+        "desired-state=running",
+        service,
+    ])? {
         if text(&task, "CurrentState").starts_with("Running") {
             *nodes.entry(text(&task, "Node").to_owned()).or_default() += 1;
         }
@@ -84,8 +151,12 @@ fn variables(lab: &Lab) -> Result<BTreeSet<String>> {
     for pid in lab.node(3).tasks().into_values().flatten() {
         // A process that has ended meanwhile has no environment.
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        let texts = environment.split(|byte| *byte == 0).map(|text| String::from_utf8_lossy(text).into_owned());
-        given.extend(texts.filter_map(|text| text.strip_prefix("DOCKER_RESOURCE_GPU=").map(str::to_owned)));
+        let texts = environment
+            .split(|byte| *byte == 0)
+            .map(|text| String::from_utf8_lossy(text).into_owned());
+        given.extend(
+            texts.filter_map(|text| text.strip_prefix("DOCKER_RESOURCE_GPU=").map(str::to_owned)),
+        );
     }
     Ok(given)
 }

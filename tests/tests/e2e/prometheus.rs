@@ -77,7 +77,13 @@ const FOUND: [(&str, bool, &[&str]); 3] = [
     (
         "tasks",
         true,
-        &["back in watched", "back in watched", "front in watched", "front in watched", "front in watched"],
+        &[
+            "back in watched",
+            "back in watched",
+            "front in watched",
+            "front in watched",
+            "front in watched",
+        ],
     ),
 ];
 
@@ -99,12 +105,35 @@ fn serve(lab: &Lab, image: &str) -> Result<()> {
     let shoal = lab.node(1).shoal();
     let settings = lab.config.dir.join("prometheus.yml");
     fs::write(&settings, SETTINGS)?;
-    shoal.ok(&["config", "create", "settings", settings.to_str().context("the path is not UTF-8")?])?;
+    shoal.ok(&[
+        "config",
+        "create",
+        "settings",
+        settings.to_str().context("the path is not UTF-8")?,
+    ])?;
     shoal.ok(&["network", "create", "-d", "overlay", "watched"])?;
     let ports = format!("{PUBLISHED}:80");
     for arguments in [
-        &["--name", "front", "--network", "watched", "--mode", "global", "-p", &ports, IMAGE][..],
-        &["--name", "back", "--network", "watched", "--replicas", "2", IMAGE],
+        &[
+            "--name",
+            "front",
+            "--network",
+            "watched",
+            "--mode",
+            "global",
+            "-p",
+            &ports,
+            IMAGE,
+        ][..],
+        &[
+            "--name",
+            "back",
+            "--network",
+            "watched",
+            "--replicas",
+            "2",
+            IMAGE,
+        ],
         &["--name", "alone", "-p", "8081:80", IMAGE],
         &[
             "--name=prometheus",
@@ -128,15 +157,23 @@ fn serve(lab: &Lab, image: &str) -> Result<()> {
 fn targets(lab: &Lab, job: &str, is_well: bool) -> Result<Vec<String>> {
     let answer = lab.get(3, PORT, "/api/v1/targets?state=active", LIMIT)?;
     let answer: Value = serde_json::from_slice(&answer.body)?;
-    let targets = answer["data"]["activeTargets"].as_array().context("no targets")?.iter();
-    let targets = targets.filter(|target| target["scrapePool"] == job && (!is_well || target["health"] == "up"));
+    let targets = answer["data"]["activeTargets"]
+        .as_array()
+        .context("no targets")?
+        .iter();
+    let targets = targets
+        .filter(|target| target["scrapePool"] == job && (!is_well || target["health"] == "up"));
     let label = |target: &Value, name: &str| {
         let label = &target["discoveredLabels"][format!("__meta_dockerswarm_{name}")];
         label.as_str().unwrap_or_default().to_owned()
     };
     let name = |target| match job {
         "nodes" => label(target, "node_hostname"),
-        _ => format!("{} in {}", label(target, "service_name"), label(target, "network_name")),
+        _ => format!(
+            "{} in {}",
+            label(target, "service_name"),
+            label(target, "network_name")
+        ),
     };
     let mut names: Vec<String> = targets.map(name).collect();
     names.sort();

@@ -20,23 +20,50 @@ fn tasks_learn_who_their_clients_are() -> Result<()> {
 
 fn learn(lab: &Lab) -> Result<()> {
     let publish = |version: &str| format!("published={PUBLISHED},target=80,proxy={version}");
-    let place = ["--name", "http", "--constraint", "node.hostname==n2", "--env", "PROXY_PROTOCOL=1"];
-    lab.node(1).shoal().ok(&[&CREATE[..], &["-p", &publish("v1")], &place, &[IMAGE]].concat())?;
+    let place = [
+        "--name",
+        "http",
+        "--constraint",
+        "node.hostname==n2",
+        "--env",
+        "PROXY_PROTOCOL=1",
+    ];
+    lab.node(1)
+        .shoal()
+        .ok(&[&CREATE[..], &["-p", &publish("v1")], &place, &[IMAGE]].concat())?;
     all_ways(lab, "v1")?;
 
     // The task does not accept connections without a header.
-    lab.node(1).shoal().ok(&["service", "update", "--label-rm", &format!("shoal.proxy.{PUBLISHED}"), "http"])?;
+    lab.node(1).shoal().ok(&[
+        "service",
+        "update",
+        "--label-rm",
+        &format!("shoal.proxy.{PUBLISHED}"),
+        "http",
+    ])?;
     for through in [1, 2] {
         let address = SocketAddr::new(lab.node(through).address(), PUBLISHED);
-        wait_until("no header comes any more", WAIT, || Ok(send_request(lab, address).is_err()))?;
+        wait_until("no header comes any more", WAIT, || {
+            Ok(send_request(lab, address).is_err())
+        })?;
     }
-    lab.node(2).shoal().ok(&["service", "update", "--publish-add", &publish("v2"), "http"])?;
+    lab.node(2)
+        .shoal()
+        .ok(&["service", "update", "--publish-add", &publish("v2"), "http"])?;
     all_ways(lab, "v2")?;
 
     // Docker's client has no flag for it, so it sets the label.
     let label = format!("shoal.proxy.{PUBLISHED}/tcp=v1");
-    lab.node(1).shoal().ok(&["service", "update", "--label-rm", &format!("shoal.proxy.{PUBLISHED}"), "http"])?;
-    lab.node(1).shoal().ok(&["service", "update", "--label-add", &label, "http"])?;
+    lab.node(1).shoal().ok(&[
+        "service",
+        "update",
+        "--label-rm",
+        &format!("shoal.proxy.{PUBLISHED}"),
+        "http",
+    ])?;
+    lab.node(1)
+        .shoal()
+        .ok(&["service", "update", "--label-add", &label, "http"])?;
     all_ways(lab, "v1")
 }
 
@@ -44,17 +71,31 @@ fn learn(lab: &Lab) -> Result<()> {
 /// them.
 fn all_ways(lab: &Lab, version: &str) -> Result<()> {
     for through in [1, 2] {
-        let addresses = [IpAddr::V4(network::SHOAL.address(through)), IpAddr::V6(network::SHOAL.address_v6(through))];
+        let addresses = [
+            IpAddr::V4(network::SHOAL.address(through)),
+            IpAddr::V6(network::SHOAL.address_v6(through)),
+        ];
         for address in addresses.map(|address| SocketAddr::new(address, PUBLISHED)) {
-            wait_until(&format!("a client of {address} is told of in version {version}"), WAIT, || {
-                let (client, answer) = send_request(lab, address)?;
-                let fields = answer.fields();
-                let field = |name: &str| fields.get(name).map(String::as_str).unwrap_or_default();
-                ensure!(field("Node") == "n2", "not the task on n2 answered: {fields:?}");
-                let told = (field("Client"), field("Server"), field("Proxy"));
-                ensure!(told == (&client.to_string(), &address.to_string(), version), "{client}: {fields:?}");
-                Ok(true)
-            })?;
+            wait_until(
+                &format!("a client of {address} is told of in version {version}"),
+                WAIT,
+                || {
+                    let (client, answer) = send_request(lab, address)?;
+                    let fields = answer.fields();
+                    let field =
+                        |name: &str| fields.get(name).map(String::as_str).unwrap_or_default();
+                    ensure!(
+                        field("Node") == "n2",
+                        "not the task on n2 answered: {fields:?}"
+                    );
+                    let told = (field("Client"), field("Server"), field("Proxy"));
+                    ensure!(
+                        told == (&client.to_string(), &address.to_string(), version),
+                        "{client}: {fields:?}"
+                    );
+                    Ok(true)
+                },
+            )?;
         }
     }
     Ok(())
@@ -69,7 +110,16 @@ fn send_request(lab: &Lab, address: SocketAddr) -> Result<(SocketAddr, Answer)> 
         let client = stream.local_addr()?;
         let mut text = Vec::new();
         stream.read_to_end(&mut text)?;
-        let at = text.windows(4).position(|bytes| bytes == b"\r\n\r\n").context("no answer")?;
-        Ok((client, Answer { status: 200, body: text.split_off(at + 4) }))
+        let at = text
+            .windows(4)
+            .position(|bytes| bytes == b"\r\n\r\n")
+            .context("no answer")?;
+        Ok((
+            client,
+            Answer {
+                status: 200,
+                body: text.split_off(at + 4),
+            },
+        ))
     })
 }

@@ -31,18 +31,25 @@ fn coming_back(lab: &Lab) -> Result<()> {
     let expired = lab.node(3);
     let removed = lab.node(4);
     let capture = listen(lab)?;
-    lab.nodes().try_for_each(|node| node.start_and_wait(START_WAIT).map(|_| ()))?;
+    lab.nodes()
+        .try_for_each(|node| node.start_and_wait(START_WAIT).map(|_| ()))?;
     let token = two_managers(lab)?;
     for node in [expired, removed] {
-        node.shoal().ok(&["join", "--token", token.trim(), &seed(lab)])?;
+        node.shoal()
+            .ok(&["join", "--token", token.trim(), &seed(lab)])?;
     }
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
     let archive = repository().join("target/demo/whoami.tar");
-    lab.node(1).shoal().ok(&["image", "load", "-i", &archive.to_string_lossy(), "--all"])?;
+    lab.node(1)
+        .shoal()
+        .ok(&["image", "load", "-i", &archive.to_string_lossy(), "--all"])?;
     lab.node(1).shoal().ok(&["service", "scale", "http=8"])?;
     wait_well(lab, 8, &[])?;
     let id = removed.id()?;
-    ensure!(!removed.tasks().is_empty(), "nothing runs on the node that is to be removed");
+    ensure!(
+        !removed.tasks().is_empty(),
+        "nothing runs on the node that is to be removed"
+    );
 
     for node in [expired, removed, lab.node(2)] {
         node.kill_daemon()?;
@@ -51,16 +58,23 @@ fn coming_back(lab: &Lab) -> Result<()> {
     lab.node(2).start_and_wait(START_WAIT)?;
     lab.node(1).shoal().ok(&["node", "rm", "--force", &id])?;
     wait_until("both managers are ready", WAIT, || lab.all_ready())?;
-    wait_until("the others run everything", WAIT, || Ok(lab.node(1).tasks().len() + lab.node(2).tasks().len() == 8))?;
+    wait_until("the others run everything", WAIT, || {
+        Ok(lab.node(1).tasks().len() + lab.node(2).tasks().len() == 8)
+    })?;
     wait_well(lab, 8, &[3, 4])?; // what their tasks report is a part of the state
     let before = [1, 2].map(|index| Before::of(lab.node(index)));
     let before = before.into_iter().collect::<Result<Vec<_>>>()?;
 
     removed.start()?;
     says(removed, &["this node was removed from the cluster"])?;
-    wait_until("the removed node has stopped its tasks", WAIT, || Ok(process::of_tasks(&id).is_empty()))?;
+    wait_until("the removed node has stopped its tasks", WAIT, || {
+        Ok(process::of_tasks(&id).is_empty())
+    })?;
     let output = removed.shoal().run(&["node", "ls"])?;
-    ensure!(output.code == 1 && output.stderr.contains("join"), "the removed node answers: {output:?}");
+    ensure!(
+        output.code == 1 && output.stderr.contains("join"),
+        "the removed node answers: {output:?}"
+    );
     for before in before {
         before.check(lab)?;
     }
@@ -70,7 +84,9 @@ fn coming_back(lab: &Lab) -> Result<()> {
     expired.start()?;
     says(expired, &["this node's certificate has expired"])?;
     says(expired, &["renewed this node's certificate"])?;
-    removed.shoal().ok(&["join", "--token", token.trim(), &seed(lab)])?;
+    removed
+        .shoal()
+        .ok(&["join", "--token", token.trim(), &seed(lab)])?;
     wait_until("all nodes are ready", WAIT, || lab.all_ready()).map(|_| ())
 }
 
@@ -79,7 +95,9 @@ fn says(node: Node<'_>, texts: &[&str]) -> Result<()> {
     let what = format!("node {} says '{}'", node.index, texts.join("' and '"));
     wait_until(&what, WAIT, || {
         let log = fs::read_to_string(node.log_path())?;
-        let line = log.lines().find(|line| texts.iter().all(|text| line.contains(text)));
+        let line = log
+            .lines()
+            .find(|line| texts.iter().all(|text| line.contains(text)));
         line.inspect(|line| println!("node {}: {line}", node.index));
         Ok(line.is_some())
     })?;
@@ -98,9 +116,20 @@ fn let_expire(manager: Node<'_>, worker: Node<'_>) -> Result<()> {
     let membership = Membership::from_bytes(loaded.cluster.as_deref().context("no membership")?)?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
     let then = WallTime(u64::try_from((now - LONG_AGO).as_nanos())?);
-    let certificate = secrets.issue(&root, &key.public_key(), membership.granted, (then, CERTIFICATE_DEFAULT))?;
-    let membership = Membership { certificate, ..membership };
-    let batch = Batch { cluster: Some(membership.to_bytes()?.to_vec()), ..Batch::default() };
+    let certificate = secrets.issue(
+        &root,
+        &key.public_key(),
+        membership.granted,
+        (then, CERTIFICATE_DEFAULT),
+    )?;
+    let membership = Membership {
+        certificate,
+        ..membership
+    };
+    let batch = Batch {
+        cluster: Some(membership.to_bytes()?.to_vec()),
+        ..Batch::default()
+    };
     runtime.block_on(async {
         let written = store.write(batch).await;
         store.close().await;
@@ -112,8 +141,17 @@ fn let_expire(manager: Node<'_>, worker: Node<'_>) -> Result<()> {
 /// Decrypts the cluster's secrets and its root with a manager's key.
 fn secrets(loaded: &Loaded) -> Result<(ClusterSecrets, Root)> {
     let membership = Membership::from_bytes(loaded.cluster.as_deref().context("no membership")?)?;
-    let record = loaded.records.iter().find(|record| record.key == Key::Cluster).context("no cluster record")?;
-    let Some(Value::Cluster(cluster)) = Value::from_record(record)? else { bail!("the cluster record is no cluster") };
+    let record = loaded
+        .records
+        .iter()
+        .find(|record| record.key == Key::Cluster)
+        .context("no cluster record")?;
+    let Some(Value::Cluster(cluster)) = Value::from_record(record)? else {
+        bail!("the cluster record is no cluster")
+    };
     let key = membership.manager_key.as_ref().context("not a manager")?;
-    Ok((ClusterSecrets::open(&cluster.sealed, key, cluster.id)?, membership.root()?))
+    Ok((
+        ClusterSecrets::open(&cluster.sealed, key, cluster.id)?,
+        membership.root()?,
+    ))
 }

@@ -16,18 +16,30 @@ fn spread(lab: &Lab) -> Result<()> {
     const NOTE: &str = "Note: all replicas of http run on n1";
     let shoal = lab.node(1).shoal();
     let set_others = |to| {
-        ["n2", "n3"]
-            .into_iter()
-            .try_for_each(|node| shoal.ok(&["node", "update", "--availability", to, node]).map(drop))
+        ["n2", "n3"].into_iter().try_for_each(|node| {
+            shoal
+                .ok(&["node", "update", "--availability", to, node])
+                .map(drop)
+        })
     };
-    let counts = || lab.nodes().map(|node| node.tasks().len()).collect::<Vec<_>>();
+    let counts = || {
+        lab.nodes()
+            .map(|node| node.tasks().len())
+            .collect::<Vec<_>>()
+    };
     set_others("drain")?;
     serve(lab, 6)?;
-    ensure!(!shoal.run(&["status"])?.stdout.contains(NOTE), "no other node is free");
+    ensure!(
+        !shoal.run(&["status"])?.stdout.contains(NOTE),
+        "no other node is free"
+    );
     set_others("active")?;
     ensure!(shoal.run(&["status"])?.stdout.contains(NOTE));
     let planned = shoal.ok(&["service", "rebalance", "--dry-run"])?;
-    ensure!(planned.matches("would move from n1").count() == 4 && counts() == [6, 0, 0], "{planned}");
+    ensure!(
+        planned.matches("would move from n1").count() == 4 && counts() == [6, 0, 0],
+        "{planned}"
+    );
 
     let moved = std::thread::scope(|scope| {
         let command = scope.spawn(|| shoal.ok(&["service", "rebalance", "http"]));
@@ -37,9 +49,15 @@ fn spread(lab: &Lab) -> Result<()> {
             requests += 1;
         }
         println!("{requests} requests were answered meanwhile");
-        command.join().map_err(|_| anyhow!("the command panicked"))?
+        command
+            .join()
+            .map_err(|_| anyhow!("the command panicked"))?
     })?;
-    ensure!(moved == "http: 4 tasks moved\n" && counts() == [2, 2, 2], "{moved}: {:?}", counts());
+    ensure!(
+        moved == "http: 4 tasks moved\n" && counts() == [2, 2, 2],
+        "{moved}: {:?}",
+        counts()
+    );
     ensure!(shoal.ok(&["service", "rebalance", "http"])? == "http: nothing to move\n");
     ensure!(!shoal.run(&["status"])?.stdout.contains(NOTE));
     Ok(())

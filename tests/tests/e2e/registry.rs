@@ -38,15 +38,36 @@ fn private_image(lab: &Lab) -> Result<()> {
 
     let image = registry.image("1");
     let ports = format!("{PUBLISHED}:80");
-    let create = ["service", "create", "--with-registry-auth", "--name", "http", "--replicas", "2", "-p", &ports];
+    let create = [
+        "service",
+        "create",
+        "--with-registry-auth",
+        "--name",
+        "http",
+        "--replicas",
+        "2",
+        "-p",
+        &ports,
+    ];
     let place = ["--constraint", "node.hostname!=n3", &image];
     let created = registry.shoal(lab.node(2), MARKER, &[&create[..], &place[..]].concat())?;
-    ensure!(created.code == 0 && !created.stderr.contains("could not be accessed"), "{created:?}");
+    ensure!(
+        created.code == 0 && !created.stderr.contains("could not be accessed"),
+        "{created:?}"
+    );
     wait_well(lab, 2, &[])?;
-    ensure!(pinned(lab)? == format!("{image}@{first}"), "{}", pinned(lab)?);
+    ensure!(
+        pinned(lab)? == format!("{image}@{first}"),
+        "{}",
+        pinned(lab)?
+    );
     let shown = lab.node(3).shoal().json(&["service", "ls"])?;
     ensure!(text(&shown[0], "Image") == image, "{shown:?}");
-    ensure!(versions(lab)? == BTreeMap::from([(1, "1".to_owned()), (2, "1".to_owned())]), "{:?}", versions(lab)?);
+    ensure!(
+        versions(lab)? == BTreeMap::from([(1, "1".to_owned()), (2, "1".to_owned())]),
+        "{:?}",
+        versions(lab)?
+    );
     nowhere(lab)?;
     stack(lab, &registry, &format!("{image}@{first}"))?;
 
@@ -56,7 +77,9 @@ fn private_image(lab: &Lab) -> Result<()> {
     let shoal = lab.node(3).shoal();
     shoal.ok(&["ca", "--rotate"])?;
     wait_until("the keys were replaced", WAIT, || {
-        Ok(shoal.status()?["problems"].as_array().is_none_or(Vec::is_empty))
+        Ok(shoal.status()?["problems"]
+            .as_array()
+            .is_none_or(Vec::is_empty))
     })?;
     shoal.ok(&[
         "service",
@@ -68,17 +91,40 @@ fn private_image(lab: &Lab) -> Result<()> {
         "http",
     ])?;
     wait_well(lab, 2, &[])?;
-    ensure!(versions(lab)? == BTreeMap::from([(3, "1".to_owned())]), "{:?}", versions(lab)?);
+    ensure!(
+        versions(lab)? == BTreeMap::from([(3, "1".to_owned())]),
+        "{:?}",
+        versions(lab)?
+    );
 
     // An update with the same tag gets the tag's new image. A rollback returns to the old one.
-    let update = ["service", "update", "--with-registry-auth", "--image", &image, "http"];
+    let update = [
+        "service",
+        "update",
+        "--with-registry-auth",
+        "--image",
+        &image,
+        "http",
+    ];
     registry.shoal(lab.node(1), MARKER, &update)?.success()?;
     wait_well(lab, 2, &[])?;
-    ensure!(pinned(lab)? == format!("{image}@{second}"), "{}", pinned(lab)?);
-    ensure!(versions(lab)? == BTreeMap::from([(3, "2".to_owned())]), "{:?}", versions(lab)?);
+    ensure!(
+        pinned(lab)? == format!("{image}@{second}"),
+        "{}",
+        pinned(lab)?
+    );
+    ensure!(
+        versions(lab)? == BTreeMap::from([(3, "2".to_owned())]),
+        "{:?}",
+        versions(lab)?
+    );
     shoal.ok(&["service", "rollback", "http"])?;
     wait_well(lab, 2, &[])?;
-    ensure!(versions(lab)? == BTreeMap::from([(3, "1".to_owned())]), "{:?}", versions(lab)?);
+    ensure!(
+        versions(lab)? == BTreeMap::from([(3, "1".to_owned())]),
+        "{:?}",
+        versions(lab)?
+    );
     nowhere(lab)?;
     check_wire(lab, capture, &[1, 2, 3])
 }
@@ -91,16 +137,36 @@ fn stack(lab: &Lab, registry: &Registry, pinned: &str) -> Result<()> {
     let deploy = deploy.each_ref().map(String::as_str);
     let service = format!("image: '{}', deploy: {{replicas: 0}}", registry.image("1"));
 
-    fs::write(&file, format!("services: {{a: {{{service}, secrets: [s]}}}}\nsecrets: {{s: {{external: true}}}}"))?;
+    fs::write(
+        &file,
+        format!("services: {{a: {{{service}, secrets: [s]}}}}\nsecrets: {{s: {{external: true}}}}"),
+    )?;
     let refused = node.shoal().run(&deploy)?;
-    ensure!(refused.stderr.contains("secret not found: s") && refused.stdout.is_empty(), "{refused:?}");
+    ensure!(
+        refused.stderr.contains("secret not found: s") && refused.stdout.is_empty(),
+        "{refused:?}"
+    );
 
     fs::write(&file, format!("services: {{a: {{{service}}}}}"))?;
-    registry.shoal(node, MARKER, &[&deploy[..], &["--with-registry-auth"]].concat())?.success()?;
+    registry
+        .shoal(
+            node,
+            MARKER,
+            &[&deploy[..], &["--with-registry-auth"]].concat(),
+        )?
+        .success()?;
     let again = node.shoal().run(&deploy)?;
-    let image =
-        node.shoal().ok(&["service", "inspect", "-f", "{{.Spec.TaskTemplate.ContainerSpec.Image}}", "shop_a"])?;
-    ensure!(image.trim() == pinned && again.stderr.contains("keeps its digest"), "{image} {again:?}");
+    let image = node.shoal().ok(&[
+        "service",
+        "inspect",
+        "-f",
+        "{{.Spec.TaskTemplate.ContainerSpec.Image}}",
+        "shop_a",
+    ])?;
+    ensure!(
+        image.trim() == pinned && again.stderr.contains("keeps its digest"),
+        "{image} {again:?}"
+    );
     node.shoal().ok(&["stack", "rm", "shop"]).map(drop)
 }
 
@@ -108,14 +174,48 @@ fn stack(lab: &Lab, registry: &Registry, pinned: &str) -> Result<()> {
 fn refusals(lab: &Lab, registry: &Registry) -> Result<()> {
     let image = registry.image("1");
     for (name, password, flags, warned, want) in [
-        ("anonymous", MARKER, &[][..], true, "no basic auth credentials"),
-        ("wrong", "another password", &["--with-registry-auth"], true, "unauthorized: authentication required"),
-        ("unresolved", "another password", &["--with-registry-auth", "--no-resolve-image"], false, "unauthorized"),
+        (
+            "anonymous",
+            MARKER,
+            &[][..],
+            true,
+            "no basic auth credentials",
+        ),
+        (
+            "wrong",
+            "another password",
+            &["--with-registry-auth"],
+            true,
+            "unauthorized: authentication required",
+        ),
+        (
+            "unresolved",
+            "another password",
+            &["--with-registry-auth", "--no-resolve-image"],
+            false,
+            "unauthorized",
+        ),
     ] {
-        let create = ["service", "create", "--detach", "--restart-condition", "none", "--name", name];
-        let created = registry.shoal(lab.node(3), password, &[&create[..], flags, &[&image]].concat())?;
-        let warning = format!("image {image} could not be accessed on a registry to record\nits digest.");
-        ensure!(created.code == 0 && created.stderr.contains(&warning) == warned, "{created:?}");
+        let create = [
+            "service",
+            "create",
+            "--detach",
+            "--restart-condition",
+            "none",
+            "--name",
+            name,
+        ];
+        let created = registry.shoal(
+            lab.node(3),
+            password,
+            &[&create[..], flags, &[&image]].concat(),
+        )?;
+        let warning =
+            format!("image {image} could not be accessed on a registry to record\nits digest.");
+        ensure!(
+            created.code == 0 && created.stderr.contains(&warning) == warned,
+            "{created:?}"
+        );
         let shoal = lab.node(2).shoal();
         let says_why = || {
             let tasks = shoal.json(&["service", "ps", "--no-trunc", name])?;
@@ -126,25 +226,44 @@ fn refusals(lab: &Lab, registry: &Registry) -> Result<()> {
                     && error.contains(&format!("No such image: {image}"))
                     && error.contains(want)
             };
-            if tasks.iter().any(is_right) { Ok(true) } else { bail!("{tasks:?}") }
+            if tasks.iter().any(is_right) {
+                Ok(true)
+            } else {
+                bail!("{tasks:?}")
+            }
         };
-        wait_until(&format!("{name}: the task says what is wrong"), WAIT, says_why)?;
+        wait_until(
+            &format!("{name}: the task says what is wrong"),
+            WAIT,
+            says_why,
+        )?;
         shoal.ok(&["service", "rm", name])?;
     }
     let missing = registry.image("nosuch");
-    let create = ["service", "create", "--detach", "--with-registry-auth", "--name", "missing", &missing];
+    let create = [
+        "service",
+        "create",
+        "--detach",
+        "--with-registry-auth",
+        "--name",
+        "missing",
+        &missing,
+    ];
     registry.shoal(lab.node(1), MARKER, &create)?.success()?;
     let shoal = lab.node(1).shoal();
     wait_until("the missing image is told", WAIT, || {
         let tasks = shoal.json(&["service", "ps", "--no-trunc", "missing"])?;
-        Ok(tasks.iter().any(|task| text(task, "Error").contains("manifest unknown")))
+        Ok(tasks
+            .iter()
+            .any(|task| text(task, "Error").contains("manifest unknown")))
     })?;
     shoal.ok(&["service", "rm", "missing"]).map(drop)
 }
 
 /// Returns the image in the service's spec.
 fn pinned(lab: &Lab) -> Result<String> {
-    let shown: Value = serde_json::from_str(&lab.node(1).shoal().ok(&["service", "inspect", "http"])?)?;
+    let shown: Value =
+        serde_json::from_str(&lab.node(1).shoal().ok(&["service", "inspect", "http"])?)?;
     let image = shown[0]["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"].as_str();
     Ok(image.context("the service has no image")?.to_owned())
 }
@@ -155,9 +274,16 @@ pub fn versions(lab: &Lab) -> Result<BTreeMap<usize, String>> {
     for node in lab.nodes() {
         for pid in node.tasks().into_values().flatten() {
             // A supervisor does not have the variable, and a process that has ended has no environment.
-            let environment = fs::read_to_string(format!("/proc/{pid}/environ")).unwrap_or_default();
-            let mut values = environment.split('\0').filter_map(|pair| pair.strip_prefix(VERSION)?.strip_prefix('='));
-            versions.extend(values.next().map(|version| (node.index, version.to_owned())));
+            let environment =
+                fs::read_to_string(format!("/proc/{pid}/environ")).unwrap_or_default();
+            let mut values = environment
+                .split('\0')
+                .filter_map(|pair| pair.strip_prefix(VERSION)?.strip_prefix('='));
+            versions.extend(
+                values
+                    .next()
+                    .map(|version| (node.index, version.to_owned())),
+            );
         }
     }
     Ok(versions)
@@ -167,10 +293,21 @@ pub fn versions(lab: &Lab) -> Result<BTreeMap<usize, String>> {
 fn nowhere(lab: &Lab) -> Result<()> {
     let encoded = STANDARD.encode(format!("{USER}:{MARKER}"));
     for node in lab.nodes() {
-        for path in ["/services", "/services/http", "/tasks", "/info", "/swarm", "/shoal/status"] {
+        for path in [
+            "/services",
+            "/services/http",
+            "/tasks",
+            "/info",
+            "/swarm",
+            "/shoal/status",
+        ] {
             let shown = http::unix(&node.socket(), "GET", path, "", COMMAND_WAIT)?;
             let shown = String::from_utf8_lossy(&shown.body);
-            ensure!(!shown.contains(MARKER) && !shown.contains(&encoded), "{path} of node {} shows it", node.index);
+            ensure!(
+                !shown.contains(MARKER) && !shown.contains(&encoded),
+                "{path} of node {} shows it",
+                node.index
+            );
         }
         nowhere_on_disk(node)?;
     }

@@ -13,7 +13,10 @@ const WAIT: Duration = Duration::from_secs(60);
 
 /// Forms a cluster of managers, kills all daemons, and starts all but the first one again, on new ports.
 fn find_each_other_again(nodes: usize, layout: Layout, port: impl Fn(usize) -> u16) -> Result<()> {
-    ensure!(rustix::process::geteuid().is_root(), "these tests make network namespaces: run them as root");
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "these tests make network namespaces: run them as root"
+    );
     stand_apart()?;
     let dir = tempfile::Builder::new().prefix("shoal-rejoin").tempdir()?;
     let mut config = LabConfig::new(dir.path().join("lab"), nodes, Driver::Embedded)?;
@@ -29,10 +32,24 @@ fn find_each_other_again(nodes: usize, layout: Layout, port: impl Fn(usize) -> u
 
 fn found_again(lab: &Lab, port: impl Fn(usize) -> u16) -> Result<()> {
     lab.form()?;
-    let voters =
-        |lab: &Lab| -> Result<usize> { Ok(lab.node(2).shoal().status()?["Voters"].as_array().map_or(0, Vec::len)) };
-    wait_until("all managers vote", WAIT, || Ok(voters(lab)? == lab.config.nodes))?;
-    lab.node(1).shoal().ok(&["service", "create", "--detach", "--name", "before", "--replicas", "0", IMAGE])?;
+    let voters = |lab: &Lab| -> Result<usize> {
+        Ok(lab.node(2).shoal().status()?["Voters"]
+            .as_array()
+            .map_or(0, Vec::len))
+    };
+    wait_until("all managers vote", WAIT, || {
+        Ok(voters(lab)? == lab.config.nodes)
+    })?;
+    lab.node(1).shoal().ok(&[
+        "service",
+        "create",
+        "--detach",
+        "--name",
+        "before",
+        "--replicas",
+        "0",
+        IMAGE,
+    ])?;
     let everywhere = |name: &str| {
         let name = name.to_owned();
         move || {
@@ -50,17 +67,29 @@ fn found_again(lab: &Lab, port: impl Fn(usize) -> u16) -> Result<()> {
     // A new voter has to merge the state of the old voters before it counts. Until then the cluster needs its seed
     // node.
     wait_until("every voter has caught up", WAIT, || {
-        Ok(lab.nodes().all(|node| node.shoal().run(&["status"]).is_ok_and(|output| output.code == 0)))
+        Ok(lab.nodes().all(|node| {
+            node.shoal()
+                .run(&["status"])
+                .is_ok_and(|output| output.code == 0)
+        }))
     })?;
     let mut name = "x".to_owned();
     lab.nodes().try_for_each(|node| node.kill_daemon())?;
-    lab.nodes().skip(1).try_for_each(|node| node.start_on(port(node.index)))?;
-    lab.nodes().skip(1).try_for_each(|node| node.wait_answers(START_WAIT))?;
+    lab.nodes()
+        .skip(1)
+        .try_for_each(|node| node.start_on(port(node.index)))?;
+    lab.nodes()
+        .skip(1)
+        .try_for_each(|node| node.wait_answers(START_WAIT))?;
     let took = wait_until("all but the seed see each other", WAIT, || lab.all_ready())?;
     println!("found each other after {:.2} s", took.as_secs_f64());
 
     wait_until("there is a quorum", WAIT, || {
-        Ok(lab.running().all(|node| node.shoal().status().is_ok_and(|status| status["Quorum"] == true)))
+        Ok(lab.running().all(|node| {
+            node.shoal()
+                .status()
+                .is_ok_and(|status| status["Quorum"] == true)
+        }))
     })?;
     wait_until("a write is accepted", WAIT, || {
         // Each attempt uses a new name, because a refused write may still take effect.
@@ -75,14 +104,25 @@ fn found_again(lab: &Lab, port: impl Fn(usize) -> u16) -> Result<()> {
 
 /// Returns true if node 2 accepted a new service.
 fn create(lab: &Lab, name: &str) -> Result<bool> {
-    let args = ["service", "create", "--detach", "--name", name, "--replicas", "0", IMAGE];
+    let args = [
+        "service",
+        "create",
+        "--detach",
+        "--name",
+        name,
+        "--replicas",
+        "0",
+        IMAGE,
+    ];
     Ok(lab.node(2).shoal().run_within(&args, START_WAIT)?.code == 0)
 }
 
 #[test]
 #[ignore = "needs root"]
 fn half_of_them_on_other_ports() -> Result<()> {
-    find_each_other_again(5, Layout::Namespaces, |index| if index % 2 == 0 { PORT } else { 3000 })
+    find_each_other_again(5, Layout::Namespaces, |index| {
+        if index % 2 == 0 { PORT } else { 3000 }
+    })
 }
 
 /// No remembered address is valid any more, and neither is the seed's. The nodes can only find each other on the local
@@ -90,11 +130,15 @@ fn half_of_them_on_other_ports() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn all_of_them_on_other_ports() -> Result<()> {
-    find_each_other_again(5, Layout::Namespaces, |index| u16::try_from(3000 + index).unwrap_or(PORT))
+    find_each_other_again(5, Layout::Namespaces, |index| {
+        u16::try_from(3000 + index).unwrap_or(PORT)
+    })
 }
 
 #[test]
 #[ignore = "needs root"]
 fn all_of_them_on_other_ports_of_one_machine() -> Result<()> {
-    find_each_other_again(3, Layout::Loopback, |index| u16::try_from(3000 + index).unwrap_or(PORT))
+    find_each_other_again(3, Layout::Loopback, |index| {
+        u16::try_from(3000 + index).unwrap_or(PORT)
+    })
 }

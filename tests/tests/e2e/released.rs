@@ -10,8 +10,10 @@ use shoal_tests::wait::wait_until;
 use super::{WAIT, check, cluster};
 
 /// Lines of earlier surfaces that this version does not have, with the reason. They begin with these words.
-const CORRECTED: [(&str, &str); 1] =
-    [("shoal network create x exits with 1", "since 0.2, a network without a driver is one of the node")];
+const CORRECTED: [(&str, &str); 1] = [(
+    "shoal network create x exits with 1",
+    "since 0.2, a network without a driver is one of the node",
+)];
 
 fn open(release: &Release) -> Result<()> {
     let cluster = cluster(2, Driver::Embedded, |config| config.managers = 1)?;
@@ -24,25 +26,38 @@ fn open(release: &Release) -> Result<()> {
         wait_until("both nodes are ready", WAIT, || cluster.all_ready())?;
         cluster.load_image()?;
         let wanted = release.lines("stored.txt")?;
-        let is_since_0_3 = wanted.iter().any(|line| line.starts_with("/services site "));
+        let is_since_0_3 = wanted
+            .iter()
+            .any(|line| line.starts_with("/services site "));
         if !is_since_0_3 {
             populate::settle(&cluster)?;
         }
         let found = surface::stored(&cluster)?;
         let lost: Vec<&String> = wanted.difference(&found).collect();
-        ensure!(lost.is_empty(), "stored and not there, or changed: {lost:#?}");
+        ensure!(
+            lost.is_empty(),
+            "stored and not there, or changed: {lost:#?}"
+        );
         if is_since_0_3 {
             deploy_again(&cluster)?;
         }
-        let kept = fs::read_to_string(manager.data_dir().join(populate::KEPT)).context("the volume's file")?;
+        let kept = fs::read_to_string(manager.data_dir().join(populate::KEPT))
+            .context("the volume's file")?;
         ensure!(kept == populate::KEPT_TEXT, "the volume has {kept:?}");
         let offered = release.lines("surface.txt")?;
-        ensure!(offered.len() > 1000, "only {} lines in surface.txt", offered.len());
+        ensure!(
+            offered.len() > 1000,
+            "only {} lines in surface.txt",
+            offered.len()
+        );
         wait_until("everything is offered as before", WAIT, || {
             let now = surface::of(&cluster)?;
             let mut gone = surface::missing(&offered, &now);
             gone.retain(|line| !CORRECTED.iter().any(|(start, _)| line.starts_with(start)));
-            ensure!(gone.is_empty(), "gone, although programs may use it (see docs/upgrades.md): {gone:#?}");
+            ensure!(
+                gone.is_empty(),
+                "gone, although programs may use it (see docs/upgrades.md): {gone:#?}"
+            );
             Ok(true)
         })?;
         Ok(())
@@ -52,8 +67,12 @@ fn open(release: &Release) -> Result<()> {
 
 /// Since 0.3, services are pinned to the ID of their image. A record holds no images, and today's build has another ID.
 fn deploy_again(lab: &Lab) -> Result<()> {
-    for service in ["agent", "copied", "data", "full", "http", "nightly", "site", "udp"] {
-        lab.node(1).shoal().ok(&["service", "update", "--detach", "--image", IMAGE, service])?;
+    for service in [
+        "agent", "copied", "data", "full", "http", "nightly", "site", "udp",
+    ] {
+        lab.node(1)
+            .shoal()
+            .ok(&["service", "update", "--detach", "--image", IMAGE, service])?;
     }
     populate::settle(lab)
 }

@@ -18,28 +18,57 @@ fn replaced(lab: &Lab) -> Result<()> {
     serve(lab, 4)?;
     let first = lab.node(1).id()?;
     let fourth = lab.node(4).id()?;
-    ensure!(!lab.node(4).is_manager(), "node 4 is a manager already, so the test proves nothing");
+    ensure!(
+        !lab.node(4).is_manager(),
+        "node 4 is a manager already, so the test proves nothing"
+    );
     let ends = || -> Result<usize> {
-        let logs = lab.nodes().map(|node| std::fs::read_to_string(node.log_path()));
-        Ok(logs.collect::<Result<Vec<_>, _>>()?.iter().map(|log| log.matches("disconnected").count()).sum())
+        let logs = lab
+            .nodes()
+            .map(|node| std::fs::read_to_string(node.log_path()));
+        Ok(logs
+            .collect::<Result<Vec<_>, _>>()?
+            .iter()
+            .map(|log| log.matches("disconnected").count())
+            .sum())
     };
     let before = ends()?;
 
     // A worker's own API does not accept writes. After another node has promoted it, it does.
-    ensure!(lab.node(4).shoal().run(&["node", "promote", "self"])?.code == 1, "a worker promoted itself");
+    ensure!(
+        lab.node(4).shoal().run(&["node", "promote", "self"])?.code == 1,
+        "a worker promoted itself"
+    );
     let said = lab.node(2).shoal().ok(&["node", "promote", &fourth])?;
-    ensure!(said == format!("Node {fourth} promoted to a manager in the swarm.\n"), "{said}");
+    ensure!(
+        said == format!("Node {fourth} promoted to a manager in the swarm.\n"),
+        "{said}"
+    );
     wait_until("the promoted node takes writes", WAIT, || {
-        Ok(lab.node(4).shoal().run(&["service", "scale", "--detach", "http=5"])?.code == 0)
+        Ok(lab
+            .node(4)
+            .shoal()
+            .run(&["service", "scale", "--detach", "http=5"])?
+            .code
+            == 0)
     })?;
     lab.node(4).shoal().ok(&["join-token", "manager"])?;
     let said = lab.node(4).shoal().ok(&["node", "demote", &first])?;
-    ensure!(said == format!("Manager {first} demoted in the swarm.\n"), "{said}");
+    ensure!(
+        said == format!("Manager {first} demoted in the swarm.\n"),
+        "{said}"
+    );
     wait_until("the demoted node takes no writes", WAIT, || {
-        let refusal = lab.node(1).shoal().run(&["service", "scale", "--detach", "http=5"])?;
+        let refusal = lab
+            .node(1)
+            .shoal()
+            .run(&["service", "scale", "--detach", "http=5"])?;
         Ok(refusal.code == 1 && refusal.stderr.contains("This node is not a swarm manager"))
     })?;
-    ensure!(lab.node(1).shoal().run(&["join-token", "worker"])?.code == 1, "a worker shows tokens");
+    ensure!(
+        lab.node(1).shoal().run(&["join-token", "worker"])?.code == 1,
+        "a worker shows tokens"
+    );
     wait_well(lab, 5, &[])?;
     ensure!(ends()? == before, "links were dropped by changes of roles");
 
@@ -47,17 +76,29 @@ fn replaced(lab: &Lab) -> Result<()> {
     let votes = |lab: &Lab| -> Result<Vec<String>> {
         let status = lab.node(4).shoal().status()?;
         let voters = status["Voters"].as_array().cloned().unwrap_or_default();
-        Ok(voters.iter().filter_map(|voter| voter.as_str().map(str::to_owned)).collect())
+        Ok(voters
+            .iter()
+            .filter_map(|voter| voter.as_str().map(str::to_owned))
+            .collect())
     };
-    wait_until("the promoted node votes and the demoted one does not", WAIT, || {
-        let voters = votes(lab)?;
-        Ok(voters.len() == 3 && voters.contains(&fourth) && !voters.contains(&first))
-    })?;
+    wait_until(
+        "the promoted node votes and the demoted one does not",
+        WAIT,
+        || {
+            let voters = votes(lab)?;
+            Ok(voters.len() == 3 && voters.contains(&fourth) && !voters.contains(&first))
+        },
+    )?;
     wait_until("the cluster is well", WAIT, || lab.all_ready())?;
     lab.node(1).crash()?;
     lab.node(2).crash()?;
     wait_until("writes go on", WAIT, || {
-        Ok(lab.node(4).shoal().run(&["service", "scale", "--detach", "http=4"])?.code == 0)
+        Ok(lab
+            .node(4)
+            .shoal()
+            .run(&["service", "scale", "--detach", "http=4"])?
+            .code
+            == 0)
     })?;
     wait_well(lab, 4, &[1, 2])?;
 
@@ -66,17 +107,28 @@ fn replaced(lab: &Lab) -> Result<()> {
     }
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
     let rows = lab.node(1).shoal().json(&["node", "ls"])?;
-    let managers = rows.iter().filter(|row| !text(row, "ManagerStatus").is_empty()).count();
+    let managers = rows
+        .iter()
+        .filter(|row| !text(row, "ManagerStatus").is_empty())
+        .count();
     ensure!(managers == 3, "{rows:?}");
-    let output = lab.node(1).shoal().run(&["service", "scale", "--detach", "http=3"])?;
+    let output = lab
+        .node(1)
+        .shoal()
+        .run(&["service", "scale", "--detach", "http=3"])?;
     ensure!(
         output.code == 1 && output.stderr.contains("This node is not a swarm manager"),
         "a demoted node is a manager again: {output:?}"
     );
     for index in [2, 3] {
-        lab.node(3).shoal().ok(&["node", "update", "--role", "worker", &lab.node(index).id()?])?;
+        lab.node(3)
+            .shoal()
+            .ok(&["node", "update", "--role", "worker", &lab.node(index).id()?])?;
     }
     let output = lab.node(4).shoal().run(&["node", "demote", "self"])?;
-    ensure!(output.code == 1 && output.stderr.contains("last manager"), "{output:?}");
+    ensure!(
+        output.code == 1 && output.stderr.contains("last manager"),
+        "{output:?}"
+    );
     Ok(())
 }

@@ -46,30 +46,55 @@ volumes: {{files: }}
 
     let refused = deploy("30 25 * * *", 3)?;
     ensure!(
-        refused.code == 1 && refused.stderr.contains("is not MINUTE HOUR") && refused.stdout.is_empty(),
+        refused.code == 1
+            && refused.stderr.contains("is not MINUTE HOUR")
+            && refused.stdout.is_empty(),
         "{refused:?}"
     );
     let deployed = deploy("30 2 29 2 *", 3)?;
-    ensure!(deployed.code == 0 && deployed.stderr.contains("-02-29 02:30:00 JST"), "{deployed:?}");
-    ensure!(deploy("30 2 29 2 *", 3)?.success()?.contains("nothing to change"));
+    ensure!(
+        deployed.code == 0 && deployed.stderr.contains("-02-29 02:30:00 JST"),
+        "{deployed:?}"
+    );
+    ensure!(
+        deploy("30 2 29 2 *", 3)?
+            .success()?
+            .contains("nothing to change")
+    );
     ensure!(last_run()? == "Never" && shoal.json(&["service", "ps", "app_job"])?.is_empty());
 
     let failed = shoal.run(&["service", "run", "app_job"])?;
-    ensure!(failed.code == 1 && failed.stderr.contains("non-zero exit (3)"), "{failed:?}");
+    ensure!(
+        failed.code == 1 && failed.stderr.contains("non-zero exit (3)"),
+        "{failed:?}"
+    );
     ensure!(last_run()?.starts_with("Failed "));
     let status = shoal.run(&["status"])?;
     ensure!(status.code == 1, "{status:?}");
-    let task = status.stdout.split("'shoal service logs ").nth(1).and_then(|rest| rest.split('\'').next());
+    let task = status
+        .stdout
+        .split("'shoal service logs ")
+        .nth(1)
+        .and_then(|rest| rest.split('\'').next());
     let task = task.context("status does not name the log")?;
-    let metrics = String::from_utf8(http::unix(&lab.node(1).socket(), "GET", "/metrics", "", WAIT)?.body)?;
-    for series in [r#"shoal_job_failing{service="app_job"} 1"#, r#"shoal_service_missing_tasks{service="app_job"} 0"#] {
+    let metrics =
+        String::from_utf8(http::unix(&lab.node(1).socket(), "GET", "/metrics", "", WAIT)?.body)?;
+    for series in [
+        r#"shoal_job_failing{service="app_job"} 1"#,
+        r#"shoal_service_missing_tasks{service="app_job"} 0"#,
+    ] {
         ensure!(metrics.contains(series), "no {series}");
     }
 
     shoal.ok(&["swarm", "update", "--task-history-limit", "1"])?;
     deploy("*/3 * * * * *", 0)?.success()?;
-    wait_until("a scheduled run succeeds", WAIT, || Ok(last_run()?.starts_with("Complete ")))?;
+    wait_until("a scheduled run succeeds", WAIT, || {
+        Ok(last_run()?.starts_with("Complete "))
+    })?;
     shoal.ok(&["status", "--services"])?;
-    ensure!(shoal.ok(&["service", "logs", task])?.contains("for 20"), "the failed run's log is gone");
+    ensure!(
+        shoal.ok(&["service", "logs", task])?.contains("for 20"),
+        "the failed run's log is gone"
+    );
     Ok(())
 }

@@ -39,17 +39,35 @@ fn work(lab: &Lab) -> Result<()> {
 
     ensure!(shoal.ok(&["exec", "web", "cat", "/run/secrets/key"])? == "sesame");
     let script = "ping -c 1 tasks.web >/dev/null && echo $COLOUR $SIZE $(cat /run/secrets/key)";
-    let output = shoal.ok(&["run", "--rm", "-e", "SIZE=large", "--service", "web", "sh", "-c", script])?;
+    let output = shoal.ok(&[
+        "run",
+        "--rm",
+        "-e",
+        "SIZE=large",
+        "--service",
+        "web",
+        "sh",
+        "-c",
+        script,
+    ])?;
     ensure!(output == "blue large sesame\n", "{output}");
 
     let logs = || shoal.ok(&["logs", "--timestamps", "web"]);
-    wait_until("the replicas have written 30 lines", WAIT, || Ok(logs()?.lines().count() >= 30))?;
+    wait_until("the replicas have written 30 lines", WAIT, || {
+        Ok(logs()?.lines().count() >= 30)
+    })?;
     let logs = logs()?;
-    ensure!(logs.lines().is_sorted_by_key(|line| line.split(' ').next()), "{logs}");
+    ensure!(
+        logs.lines().is_sorted_by_key(|line| line.split(' ').next()),
+        "{logs}"
+    );
     ensure!(shoal.ok(&["logs", "--raw", "--tail", "1", "web.2"])? == "tick\n");
 
     deploy("blog")?;
     let refused = shoal.run(&["exec", "web", "true"])?;
-    ensure!(refused.code == 1 && refused.stderr.contains("use blog_web or shop_web"), "{refused:?}");
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("use blog_web or shop_web"),
+        "{refused:?}"
+    );
     Ok(())
 }

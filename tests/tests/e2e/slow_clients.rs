@@ -26,7 +26,13 @@ pub(crate) fn hang_up(lab: &Lab, node: usize, clients: usize) -> Result<()> {
             connection.write_all(format!("GET /bytes?n={bytes} HTTP/1.0\r\n\r\n").as_bytes())?;
             if client % 50 == 49 {
                 // A patient client sets the pace, so that the others are not simply turned away.
-                ensure!(http::get(address, "/", WAIT).context("a patient client")?.status == 200, "after {client}");
+                ensure!(
+                    http::get(address, "/", WAIT)
+                        .context("a patient client")?
+                        .status
+                        == 200,
+                    "after {client}"
+                );
             }
         }
         Ok(())
@@ -43,16 +49,30 @@ fn a_hundred_thousand_impatient_clients_leave_nothing_behind() -> Result<()> {
 fn impatient(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
     let ports = format!("{PUBLISHED}:80");
-    shoal.ok(&[&CREATE[..], &ON_N2, &["--name", "http", "-p", &ports, IMAGE]].concat())?;
+    shoal.ok(&[
+        &CREATE[..],
+        &ON_N2,
+        &["--name", "http", "-p", &ports, IMAGE],
+    ]
+    .concat())?;
     let measure = || lab.nodes().map(Footprint::of).collect::<Result<Vec<_>>>();
     let before = measure()?;
     hang_up(lab, 1, 100_000)?;
     // The allocator keeps some of what the busiest moment needed.
-    let slack = Footprint { memory_kb: 12_000, descriptors: 4, threads: 8, mounts: 0, disk_kb: 1_000 };
+    let slack = Footprint {
+        memory_kb: 12_000,
+        descriptors: 4,
+        threads: 8,
+        mounts: 0,
+        disk_kb: 1_000,
+    };
     wait_until("all is given back", WAIT, || {
         let after = measure()?;
         ensure!(
-            after.iter().zip(&before).all(|(after, before)| after.is_within(*before, slack)),
+            after
+                .iter()
+                .zip(&before)
+                .all(|(after, before)| after.is_within(*before, slack)),
             "{before:?} {after:?}"
         );
         Ok(true)
@@ -71,13 +91,42 @@ fn no_watcher_holds_a_task_up() -> Result<()> {
 fn watchers(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
     let image = load_busybox(lab)?;
-    let script = "i=0; while :; do i=$((i+1)); seq 50000; echo $i >/next; mv /next /round; sleep 0.05; done";
-    shoal
-        .ok(&[&CREATE[..], &ON_N2, &["--name", "loud", "--stop-signal", "KILL", &image, "sh", "-c", script]].concat())?;
-    let round = || anyhow::Ok(shoal.ok(&["exec", "loud", "cat", "/round"])?.trim().parse::<u64>()?);
+    let script =
+        "i=0; while :; do i=$((i+1)); seq 50000; echo $i >/next; mv /next /round; sleep 0.05; done";
+    shoal.ok(&[
+        &CREATE[..],
+        &ON_N2,
+        &[
+            "--name",
+            "loud",
+            "--stop-signal",
+            "KILL",
+            &image,
+            "sh",
+            "-c",
+            script,
+        ],
+    ]
+    .concat())?;
+    let round = || {
+        anyhow::Ok(
+            shoal
+                .ok(&["exec", "loud", "cat", "/round"])?
+                .trim()
+                .parse::<u64>()?,
+        )
+    };
     for is_killed in [true, false] {
-        let mut client = shoal.command(&["attach", "loud"]).stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
-        client.stdout.as_mut().context("no output")?.read_exact(&mut [0; 100])?;
+        let mut client = shoal
+            .command(&["attach", "loud"])
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        client
+            .stdout
+            .as_mut()
+            .context("no output")?
+            .read_exact(&mut [0; 100])?;
         if is_killed {
             client.kill()?;
         }
@@ -103,11 +152,22 @@ fn late_reader(lab: &Lab) -> Result<()> {
     let image = load_busybox(lab)?;
     let script = format!("yes {} | head -c {BYTES}", "x".repeat(200));
     let line = [&["run", "--rm"][..], &ON_N2, &[&image, "sh", "-c", &script]].concat();
-    let mut client = lab.node(1).shoal().command(&line).stdout(Stdio::piped()).spawn()?;
+    let mut client = lab
+        .node(1)
+        .shoal()
+        .command(&line)
+        .stdout(Stdio::piped())
+        .spawn()?;
     // This is the reader's fault, not a wait for a condition. Watchers are dropped sooner.
     std::thread::sleep(Duration::from_secs(15));
-    let read = std::io::copy(client.stdout.as_mut().context("no output")?, &mut std::io::sink())?;
+    let read = std::io::copy(
+        client.stdout.as_mut().context("no output")?,
+        &mut std::io::sink(),
+    )?;
     let status = client.wait()?;
-    ensure!(status.success() && read == BYTES, "{read} of {BYTES} bytes, {status}");
+    ensure!(
+        status.success() && read == BYTES,
+        "{read} of {BYTES} bytes, {status}"
+    );
     Ok(())
 }

@@ -37,16 +37,30 @@ fn a_stack_of_five_services_works_on_the_docker_driver() -> Result<()> {
 fn on(driver: Driver) -> Result<()> {
     let cluster = cluster(3, driver, |_| {})?;
     cluster.form()?;
-    cluster.load_packages("databases", &["postgresql-15", "postgresql-client-15", "redis-server", "redis-tools"])?;
+    cluster.load_packages(
+        "databases",
+        &[
+            "postgresql-15",
+            "postgresql-client-15",
+            "redis-server",
+            "redis-tools",
+        ],
+    )?;
     check(&cluster, jobs_are_done(&cluster))
 }
 
 fn jobs_are_done(lab: &Lab) -> Result<()> {
     let mut deploy = Command::new("docker");
-    deploy.arg("-H").arg(format!("unix://{}", lab.node(1).socket().display()));
-    deploy.args(["stack", "deploy", "-c", "jobs.yml", "jobs"]).current_dir(repository().join("tests/stacks/jobs"));
+    deploy
+        .arg("-H")
+        .arg(format!("unix://{}", lab.node(1).socket().display()));
+    deploy
+        .args(["stack", "deploy", "-c", "jobs.yml", "jobs"])
+        .current_dir(repository().join("tests/stacks/jobs"));
     shoal::run(deploy, COMMAND_WAIT)?.success()?;
-    wait_until("the database answers through web and API", WAIT, || Ok(done(lab, 1)?.is_empty()))?;
+    wait_until("the database answers through web and API", WAIT, || {
+        Ok(done(lab, 1)?.is_empty())
+    })?;
     let mut posted = BTreeSet::new();
     for node in lab.nodes() {
         let job = format!("job of n{}", node.index);
@@ -68,5 +82,9 @@ fn done(lab: &Lab, index: usize) -> Result<BTreeSet<String>> {
     let answer = lab.get(index, PUBLISHED, JOBS, LIMIT)?;
     let text = String::from_utf8(answer.body)?;
     ensure!(answer.status == 200, "{text}");
-    Ok(text.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect())
+    Ok(text
+        .lines()
+        .filter(|line| !line.is_empty())
+        .map(str::to_owned)
+        .collect())
 }

@@ -33,7 +33,12 @@ fn wait_for_text(lab: &Lab, line: &str, text: &str) -> Result<i32> {
     let mut code = 0;
     wait_until(&format!("'{line}' prints '{text}'"), WAIT, || {
         let output = lab.node(1).shoal().run(&Vec::from_iter(line.split(' ')))?;
-        ensure!(output.stdout.contains(text) || output.stderr.contains(text), "{}{}", output.stdout, output.stderr);
+        ensure!(
+            output.stdout.contains(text) || output.stderr.contains(text),
+            "{}{}",
+            output.stdout,
+            output.stderr
+        );
         code = output.code;
         Ok(true)
     })?;
@@ -41,19 +46,33 @@ fn wait_for_text(lab: &Lab, line: &str, text: &str) -> Result<i32> {
 }
 
 fn files_of(lab: &Lab, volume: &str) -> Result<PathBuf> {
-    Ok(shoal(lab, &format!("volume inspect -f {{{{.Mountpoint}}}} {volume}"))?.trim().into())
+    Ok(shoal(
+        lab,
+        &format!("volume inspect -f {{{{.Mountpoint}}}} {volume}"),
+    )?
+    .trim()
+    .into())
 }
 
 fn create(lab: &Lab, image: &str, flags: &str, script: &str) -> Result<()> {
     let line = format!("service create -d --stop-signal SIGKILL {flags} {image} sh -c");
-    lab.node(1).shoal().ok(&Vec::from_iter(line.split(' ').chain([script]))).map(drop)
+    lab.node(1)
+        .shoal()
+        .ok(&Vec::from_iter(line.split(' ').chain([script])))
+        .map(drop)
 }
 
 /// Starts [`WRITER`] as the service `db`, on n2 if there is one, and waits for its first copy. Returns the image.
 fn start_writer(lab: &Lab) -> Result<String> {
     let image = load_busybox(lab)?;
-    let place = if lab.config.nodes > 1 { " --label shoal.node=n2 --constraint node.hostname!=n1" } else { "" };
-    let flags = format!("--name db --standby 1s --mount source=db,target=/data --mount source=log,target=/log{place}");
+    let place = if lab.config.nodes > 1 {
+        " --label shoal.node=n2 --constraint node.hostname!=n1"
+    } else {
+        ""
+    };
+    let flags = format!(
+        "--name db --standby 1s --mount source=db,target=/data --mount source=log,target=/log{place}"
+    );
     create(lab, &image, &format!("--update-monitor 1s {flags}"), WRITER)?;
     wait_for_copies(lab, 2, WAIT).map(|_| image)
 }
@@ -61,7 +80,9 @@ fn start_writer(lab: &Lab) -> Result<String> {
 /// Waits until a file grows, and returns its length.
 fn wait_for_growth(file: &std::path::Path) -> Result<u64> {
     let before = fs::metadata(file).map_or(0, |status| status.len());
-    wait_until(&format!("{} grows", file.display()), WAIT, || Ok(fs::metadata(file)?.len() > before + 2))?;
+    wait_until(&format!("{} grows", file.display()), WAIT, || {
+        Ok(fs::metadata(file)?.len() > before + 2)
+    })?;
     Ok(fs::metadata(file)?.len())
 }
 
@@ -90,40 +111,74 @@ fn life(lab: &Lab) -> Result<()> {
     let ballast = noise(4 << 20);
     fs::write(files_of(lab, "db")?.join("ballast"), &ballast)?;
     read_copy(lab, &image)?;
-    ensure!(wait_for_text(lab, "volume promote -y db", "'shoal volume move' loses no writes")? == 1);
-    println!("{}{}", shoal(lab, "volume ls")?, lab.node(1).shoal().run(&["status"])?.stdout);
+    ensure!(
+        wait_for_text(
+            lab,
+            "volume promote -y db",
+            "'shoal volume move' loses no writes"
+        )? == 1
+    );
+    println!(
+        "{}{}",
+        shoal(lab, "volume ls")?,
+        lab.node(1).shoal().run(&["status"])?.stdout
+    );
 
     let old = files_of(lab, "db")?.join("rows");
-    shoal(lab, "service update -d --on-node-loss promote --patience 1s db")?;
+    shoal(
+        lab,
+        "service update -d --on-node-loss promote --patience 1s db",
+    )?;
     wait_for_copies(lab, 2, WAIT)?;
     lab.cut(&[2])?;
-    wait_for_text(lab, "service ps --format {{.Node}}:{{.CurrentState}} db", "n3:Running")?;
+    wait_for_text(
+        lab,
+        "service ps --format {{.Node}}:{{.CurrentState}} db",
+        "n3:Running",
+    )?;
     let written = wait_for_growth(&old)?;
     lab.heal(&[])?;
-    ensure!(wait_for_copies(lab, 2, WAIT)?.iter().all(|copy| copy.node == "n2" && copy.generation > 1));
+    ensure!(
+        wait_for_copies(lab, 2, WAIT)?
+            .iter()
+            .all(|copy| copy.node == "n2" && copy.generation > 1)
+    );
     shoal(lab, "service rm reader")?;
     shoal(lab, "volume prune -f")?;
     ensure!(fs::metadata(files_of(lab, "db.aside-1")?.join("rows"))?.len() >= written);
 
     let written = wait_for_growth(&files_of(lab, "db")?.join("rows"))?;
     let moved = lab.node(1).shoal().run(&["volume", "move", "db", "n2"])?;
-    ensure!(moved.code == 0 && moved.stderr.contains("kB in") && !moved.stderr.contains("MB"), "{moved:?}");
-    wait_until("n3 is the standby", WAIT, || Ok(copies(lab)?.iter().all(|copy| copy.node == "n3")))?;
+    ensure!(
+        moved.code == 0 && moved.stderr.contains("kB in") && !moved.stderr.contains("MB"),
+        "{moved:?}"
+    );
+    wait_until("n3 is the standby", WAIT, || {
+        Ok(copies(lab)?.iter().all(|copy| copy.node == "n3"))
+    })?;
     ensure!(wait_for_growth(&files_of(lab, "db")?.join("rows"))? > written);
 
     // An empty volume of the same name neither stands in for the data nor replaces their copy.
     shoal(lab, "service scale db=0")?;
-    wait_until("the volume is removed", WAIT, || shoal(lab, "volume rm db").map(|_| true))?;
+    wait_until("the volume is removed", WAIT, || {
+        shoal(lab, "volume rm db").map(|_| true)
+    })?;
     shoal(lab, "volume create --node n2 db")?;
     shoal(lab, "service scale -d db=1")?;
-    wait_for_text(lab, "service ps --no-trunc db", "no longer has the data of volume db")?;
+    wait_for_text(
+        lab,
+        "service ps --no-trunc db",
+        "no longer has the data of volume db",
+    )?;
     ensure!(wait_for_text(lab, "status", "WARNING: node n2 no longer has")? == 1);
     println!("{}", shoal(lab, "volume promote -y db")?);
     ensure!(fs::read(files_of(lab, "--node n3 db")?.join("ballast"))? == ballast);
 
     wait_for_copies(lab, 2, WAIT)?;
     shoal(lab, "service update -d --standby 0 --on-node-loss wait db")?;
-    wait_until("the copies are removed", WAIT, || Ok(!shoal(lab, "volume ls -q")?.contains('@')))?;
+    wait_until("the copies are removed", WAIT, || {
+        Ok(!shoal(lab, "volume ls -q")?.contains('@'))
+    })?;
     ensure!(wait_for_text(lab, "status", "no copy on a second node: db, log")? == 0);
     Ok(())
 }
@@ -132,15 +187,26 @@ fn life(lab: &Lab) -> Result<()> {
 fn read_copy(lab: &Lab, image: &str) -> Result<()> {
     let mounts = "--mount source=db@standby,target=/data,readonly --mount source=log@standby,target=/log,readonly";
     wait_for_copies(lab, 2, WAIT)?;
-    create(lab, image, &format!("--name reader --mode replicated-job {mounts}"), "sleep 1000")?;
+    create(
+        lab,
+        image,
+        &format!("--name reader --mode replicated-job {mounts}"),
+        "sleep 1000",
+    )?;
     let read = "exec reader busybox stat -c %s /data/rows /log/rows";
     wait_until("the reader runs", WAIT, || shoal(lab, read).map(|_| true))?;
     let before = shoal(lab, read)?;
     let sizes: Vec<u64> = before.lines().map(str::parse).collect::<Result<_, _>>()?;
-    ensure!(sizes[1] > 0 && matches!(sizes[0].checked_sub(sizes[1]), Some(0 | 1)), "not of one moment: {sizes:?}");
+    ensure!(
+        sizes[1] > 0 && matches!(sizes[0].checked_sub(sizes[1]), Some(0 | 1)),
+        "not of one moment: {sizes:?}"
+    );
     ensure!(wait_for_text(lab, "exec reader busybox touch /data/new", "Read-only")? != 0);
     (0..2).try_for_each(|_| wait_for_copies(lab, 2, WAIT).map(drop))?;
-    ensure!(shoal(lab, read)? == before, "the copy changed under its reader");
+    ensure!(
+        shoal(lab, read)? == before,
+        "the copy changed under its reader"
+    );
     Ok(())
 }
 
@@ -175,24 +241,39 @@ fn lose_daemon_while_frozen(lab: &Lab) -> Result<()> {
     let task = node.tasks().into_keys().next().context("no task runs")?;
     let group = format!("shoal/{}/{task}", node.id()?);
     // Reading this much takes long enough to catch the daemon at it.
-    File::options().write(true).open(&rows)?.set_len(256 << 20)?;
+    File::options()
+        .write(true)
+        .open(&rows)?
+        .set_len(256 << 20)?;
     for is_killed in [false, true] {
-        wait_until("the daemon is suspended while the task is frozen", WAIT, || {
-            node.resume()?;
-            Ok(cgroup::is_frozen(&group) && node.pause().is_ok() && cgroup::is_frozen(&group))
-        })?;
+        wait_until(
+            "the daemon is suspended while the task is frozen",
+            WAIT,
+            || {
+                node.resume()?;
+                Ok(cgroup::is_frozen(&group) && node.pause().is_ok() && cgroup::is_frozen(&group))
+            },
+        )?;
         if is_killed {
             node.kill_daemon()?;
         }
-        let took = wait_until("the task is thawed", WAIT, || Ok(!cgroup::is_frozen(&group)))?;
+        let took = wait_until("the task is thawed", WAIT, || {
+            Ok(!cgroup::is_frozen(&group))
+        })?;
         println!("daemon killed: {is_killed}; thawed after {took:?}");
         wait_for_growth(&rows)?;
     }
     node.start_and_wait(START_WAIT)?;
     wait_for_copies(lab, 2, WAIT)?;
-    shoal(lab, "service update -d --label-add shoal.standby.max-pause=5ms db")?;
+    shoal(
+        lab,
+        "service update -d --label-add shoal.standby.max-pause=5ms db",
+    )?;
     wait_for_text(lab, "status", "took more than the pause of 5ms")?;
-    ensure!(copies(lab)?[0].age_seconds.is_some(), "the former copy is gone");
+    ensure!(
+        copies(lab)?[0].age_seconds.is_some(),
+        "the former copy is gone"
+    );
     ensure!(node.tasks().contains_key(&task), "the task was replaced");
     Ok(())
 }
@@ -204,22 +285,45 @@ fn a_full_disk_on_the_standby_harms_no_task_there() -> Result<()> {
     let volumes = cluster.node(3).data_dir().join("volumes");
     fs::create_dir(&volumes)?;
     // 4 MiB more than the reserve. Taking the cluster down unmounts it.
-    rustix::mount::mount("tmpfs", &volumes, "tmpfs", rustix::mount::MountFlags::empty(), c"size=260m")?;
+    rustix::mount::mount(
+        "tmpfs",
+        &volumes,
+        "tmpfs",
+        rustix::mount::MountFlags::empty(),
+        c"size=260m",
+    )?;
     cluster.form()?;
     let run = |lab: &Lab| {
         let image = start_writer(lab)?;
-        let flags = "--name neighbour --constraint node.hostname==n3 --mount source=own,target=/own";
-        create(lab, &image, flags, "while echo >>/own/rows; do busybox usleep 20000; done")?;
+        let flags =
+            "--name neighbour --constraint node.hostname==n3 --mount source=own,target=/own";
+        create(
+            lab,
+            &image,
+            flags,
+            "while echo >>/own/rows; do busybox usleep 20000; done",
+        )?;
         wait_for_growth(&volumes.join("own/_data/rows"))?;
         let tasks = Vec::from_iter(lab.node(3).tasks().into_keys());
         let large = files_of(lab, "db")?.join("large");
         fs::write(&large, vec![1; 300 << 20])?;
         wait_for_text(lab, "status", "no room in")?;
-        shoal(lab, "exec neighbour busybox dd if=/dev/zero of=/own/large bs=1M count=200")?;
+        shoal(
+            lab,
+            "exec neighbour busybox dd if=/dev/zero of=/own/large bs=1M count=200",
+        )?;
         wait_for_growth(&volumes.join("own/_data/rows"))?;
-        ensure!(lab.node(3).tasks().into_keys().eq(tasks), "the neighbour was replaced");
-        ensure!(copies(lab)?[0].age_seconds.is_some(), "the former copy is gone");
-        [large, volumes.join("own/_data/large")].iter().try_for_each(fs::remove_file)?;
+        ensure!(
+            lab.node(3).tasks().into_keys().eq(tasks),
+            "the neighbour was replaced"
+        );
+        ensure!(
+            copies(lab)?[0].age_seconds.is_some(),
+            "the former copy is gone"
+        );
+        [large, volumes.join("own/_data/large")]
+            .iter()
+            .try_for_each(fs::remove_file)?;
         wait_for_copies(lab, 2, WAIT).map(drop)
     };
     check(&cluster, run(&cluster))

@@ -53,11 +53,25 @@ enum Operation {
 use Operation::*;
 
 /// The obstacles on another node. A command or a user that does not exist there does not exist here either.
-const ELSEWHERE: [Obstacle; 6] = [ImageMissing, RegistryDown, WrongPassword, PortTaken, DiskFull, MountMissing];
+const ELSEWHERE: [Obstacle; 6] = [
+    ImageMissing,
+    RegistryDown,
+    WrongPassword,
+    PortTaken,
+    DiskFull,
+    MountMissing,
+];
 
 /// The obstacles that a changed service brings with it.
-const HERE: [Obstacle; 7] =
-    [ImageMissing, RegistryDown, WrongPassword, PortTaken, MountMissing, NoSuchCommand, NoSuchUser];
+const HERE: [Obstacle; 7] = [
+    ImageMissing,
+    RegistryDown,
+    WrongPassword,
+    PortTaken,
+    MountMissing,
+    NoSuchCommand,
+    NoSuchUser,
+];
 
 const TRIALS: [(Operation, &[Obstacle]); 7] = [
     (Update, &HERE),
@@ -107,11 +121,21 @@ fn meet_all(driver: Driver) -> Result<()> {
     if driver == Driver::Docker {
         small.stop_engine()?;
     }
-    let disk = if driver == Driver::Docker { small.dir().join("engine") } else { small.data_dir() };
+    let disk = if driver == Driver::Docker {
+        small.dir().join("engine")
+    } else {
+        small.data_dir()
+    };
     let options = CString::new(format!("size={DISK_BYTES}"))?;
     // Taking the test cluster down unmounts it.
-    rustix::mount::mount("tmpfs", &disk, "tmpfs", rustix::mount::MountFlags::empty(), options.as_c_str())
-        .with_context(|| format!("mount {}", disk.display()))?;
+    rustix::mount::mount(
+        "tmpfs",
+        &disk,
+        "tmpfs",
+        rustix::mount::MountFlags::empty(),
+        options.as_c_str(),
+    )
+    .with_context(|| format!("mount {}", disk.display()))?;
     cluster.form()?;
     check(&cluster, trials(&cluster, disk))
 }
@@ -121,12 +145,20 @@ fn trials(lab: &Lab, disk: PathBuf) -> Result<()> {
     registry.push("1", 1)?;
     registry.push("2", 2)?;
     let second = registry.image("2");
-    let mut site = Site { lab, disk, registry, second, mount: lab.config.dir.join("files") };
+    let mut site = Site {
+        lab,
+        disk,
+        registry,
+        second,
+        mount: lab.config.dir.join("files"),
+    };
     let mut rows = Vec::new();
     let mut failures = Vec::new();
     // An engine only looks for the user when it starts the container.
     let is_told_late = |obstacle| obstacle == NoSuchUser && lab.config.driver == Driver::Docker;
-    let all = TRIALS.iter().flat_map(|(operation, obstacles)| obstacles.iter().map(|obstacle| (*operation, *obstacle)));
+    let all = TRIALS.iter().flat_map(|(operation, obstacles)| {
+        obstacles.iter().map(|obstacle| (*operation, *obstacle))
+    });
     for (operation, obstacle) in all.filter(|(_, obstacle)| !is_told_late(*obstacle)) {
         let name = format!("{operation:?}, {obstacle:?}");
         if !is_chosen(&name) {
@@ -140,9 +172,15 @@ fn trials(lab: &Lab, disk: PathBuf) -> Result<()> {
             }
         }
         rows.push(name);
-        site.tidy().with_context(|| format!("after {}", rows.last().map_or("", |row| row)))?;
+        site.tidy()
+            .with_context(|| format!("after {}", rows.last().map_or("", |row| row)))?;
     }
-    ensure!(failures.is_empty(), "{} of {} failed: {failures:?}", failures.len(), rows.len());
+    ensure!(
+        failures.is_empty(),
+        "{} of {} failed: {failures:?}",
+        failures.len(),
+        rows.len()
+    );
     Ok(())
 }
 
@@ -175,7 +213,11 @@ impl Site<'_> {
     /// Returns what the user reads, once the next task has failed to start. Fails if the running one was touched.
     fn meet(&mut self, operation: Operation, obstacle: Obstacle) -> Result<String> {
         let private = self.registry.image("1");
-        let image = if obstacle.needs_registry() && operation != Update { &private } else { IMAGE };
+        let image = if obstacle.needs_registry() && operation != Update {
+            &private
+        } else {
+            IMAGE
+        };
         self.create(operation, obstacle, image)?;
         let before = self.home().tasks();
         ensure!(
@@ -184,12 +226,21 @@ impl Site<'_> {
         );
 
         let held = self.arrange(operation, obstacle)?;
-        let output = self.registry.shoal(self.home(), MARKER, &self.command(operation, obstacle))?;
+        let output =
+            self.registry
+                .shoal(self.home(), MARKER, &self.command(operation, obstacle))?;
         let told = || -> Result<Option<String>> {
             let shoal = self.home().shoal();
             let mut all = format!("{}\n{}\n", output.stderr, output.stdout);
             all += &shoal.run(&["status"])?.stdout;
-            all += &shoal.ok(&["service", "ps", "--no-trunc", "--format", "{{.Error}}", "web"])?;
+            all += &shoal.ok(&[
+                "service",
+                "ps",
+                "--no-trunc",
+                "--format",
+                "{{.Error}}",
+                "web",
+            ])?;
             Ok(all
                 .lines()
                 .find(|line| line.to_lowercase().contains(obstacle.words()))
@@ -200,9 +251,17 @@ impl Site<'_> {
         let mut after = self.home().tasks();
         // A further replica may end up beside the first one.
         after.retain(|task, _| operation != Scale || before.contains_key(task));
-        ensure!(after == before, "the running task was replaced: {:?}", self.story());
+        ensure!(
+            after == before,
+            "the running task was replaced: {:?}",
+            self.story()
+        );
         drop(held);
-        Ok(format!("exit {}; {}", output.code, told()?.unwrap_or_default()))
+        Ok(format!(
+            "exit {}; {}",
+            output.code,
+            told()?.unwrap_or_default()
+        ))
     }
 
     /// Creates the service on the first node, as the operation finds it.
@@ -211,7 +270,12 @@ impl Site<'_> {
         fs::create_dir_all(&self.mount)?;
         for node in self.lab.nodes() {
             let archive = shoal_tests::lab::repository().join("target/demo/whoami.tar");
-            node.shoal().run_within(&["image", "load", "-i", &archive.to_string_lossy()], PACKAGES_WAIT)?.success()?;
+            node.shoal()
+                .run_within(
+                    &["image", "load", "-i", &archive.to_string_lossy()],
+                    PACKAGES_WAIT,
+                )?
+                .success()?;
         }
         shoal.ok(&["node", "update", "--availability", "pause", "n2"])?;
         let port = format!("mode=host,published={PORT},target=80");
@@ -219,7 +283,11 @@ impl Site<'_> {
         let mut flags = vec!["-q", "--name", "web", "--with-registry-auth"];
         if matches!(
             (operation, obstacle),
-            (Rollback, _) | (Drain | ServiceMove | VolumeMove | ChangedConstraint | Scale, PortTaken)
+            (Rollback, _)
+                | (
+                    Drain | ServiceMove | VolumeMove | ChangedConstraint | Scale,
+                    PortTaken
+                )
         ) {
             flags.extend(["--publish", &port]);
         }
@@ -232,7 +300,13 @@ impl Site<'_> {
         if !obstacle.needs_registry() || operation == Update {
             flags.push("--no-resolve-image");
         }
-        self.registry.shoal(self.home(), MARKER, &[&CREATE[..], &flags, &[image]].concat())?.success()?;
+        self.registry
+            .shoal(
+                self.home(),
+                MARKER,
+                &[&CREATE[..], &flags, &[image]].concat(),
+            )?
+            .success()?;
         if operation == Rollback {
             let change: &[&str] = match obstacle {
                 PortTaken => &["--publish-rm", "mode=host,published=8081,target=80"],
@@ -240,12 +314,18 @@ impl Site<'_> {
             };
             shoal.ok(&[&["service", "update", "-q"], change, &["web"]].concat())?;
         }
-        shoal.ok(&["node", "update", "--availability", "active", "n2"]).map(drop)
+        shoal
+            .ok(&["node", "update", "--availability", "active", "n2"])
+            .map(drop)
     }
 
     /// Puts the obstacle in the way. A port stays taken until the returned listener is dropped.
     fn arrange(&mut self, operation: Operation, obstacle: Obstacle) -> Result<Option<TcpListener>> {
-        let place = if matches!(operation, Update | Rollback) { self.home() } else { self.away() };
+        let place = if matches!(operation, Update | Rollback) {
+            self.home()
+        } else {
+            self.away()
+        };
         match obstacle {
             ImageMissing if operation != Update => {
                 self.away().shoal().ok(&["image", "rm", IMAGE])?;
@@ -274,7 +354,14 @@ impl Site<'_> {
             Drain => vec!["node", "update", "--availability", "drain", "n1"],
             ServiceMove => vec!["service", "move", "-q", "web", "n2"],
             VolumeMove => vec!["volume", "move", "-q", "data", "n2"],
-            ChangedConstraint => vec!["service", "update", "-q", "--constraint-add", "node.hostname==n2", "web"],
+            ChangedConstraint => vec![
+                "service",
+                "update",
+                "-q",
+                "--constraint-add",
+                "node.hostname==n2",
+                "web",
+            ],
             Scale => vec!["service", "scale", "-d", "web=2"],
             Rollback => vec!["service", "rollback", "-q", "web"],
             Update => {
@@ -287,16 +374,36 @@ impl Site<'_> {
                     NoSuchUser => &["--user", "nobody-of-this-name"],
                     DiskFull => &[],
                 };
-                [&["service", "update", "-q", "--with-registry-auth"], change, &["web"]].concat()
+                [
+                    &["service", "update", "-q", "--with-registry-auth"],
+                    change,
+                    &["web"],
+                ]
+                .concat()
             }
         }
     }
 
     fn story(&self) -> BTreeMap<&str, String> {
-        let said = |args: &[&str]| self.home().shoal().run(args).map(|output| output.stdout).unwrap_or_default();
+        let said = |args: &[&str]| {
+            self.home()
+                .shoal()
+                .run(args)
+                .map(|output| output.stdout)
+                .unwrap_or_default()
+        };
         BTreeMap::from([
             ("tasks", said(&["service", "ps", "--no-trunc", "web"])),
-            ("update", said(&["service", "inspect", "--format", "{{json .UpdateStatus}}", "web"])),
+            (
+                "update",
+                said(&[
+                    "service",
+                    "inspect",
+                    "--format",
+                    "{{json .UpdateStatus}}",
+                    "web",
+                ]),
+            ),
         ])
     }
 
@@ -308,7 +415,9 @@ impl Site<'_> {
         for node in ["n1", "n2"] {
             shoal.ok(&["node", "update", "--availability", "active", node])?;
         }
-        wait_until("nothing runs", WAIT, || Ok(self.lab.nodes().all(|node| node.tasks().is_empty())))?;
+        wait_until("nothing runs", WAIT, || {
+            Ok(self.lab.nodes().all(|node| node.tasks().is_empty()))
+        })?;
         for name in ["n1", "n2"] {
             wait_until("the volume is gone", WAIT, || {
                 let output = shoal.run(&["volume", "rm", "--node", name, "data"])?;
@@ -321,7 +430,8 @@ impl Site<'_> {
         }
         for node in self.lab.nodes() {
             // Not every service had it.
-            node.shoal().run(&["image", "rm", &self.registry.image("1")])?;
+            node.shoal()
+                .run(&["image", "rm", &self.registry.image("1")])?;
         }
         self.registry.restore()
     }

@@ -9,21 +9,41 @@ use shoal_tests::wait::wait_until;
 use crate::{CREATE, WAIT, check, formed};
 
 /// A planned operation, what keeps the next task from starting, the command, its exit status, and what the user reads.
-type Case = (&'static str, &'static str, &'static [&'static str], i32, &'static str);
+type Case = (
+    &'static str,
+    &'static str,
+    &'static [&'static str],
+    i32,
+    &'static str,
+);
 
 /// `HOME` is the node that runs the task, `AWAY` another one, which lacks the image.
 const CASES: [Case; 9] = [
     (
         "update",
         "a typo in the tag",
-        &["service", "update", "-q", "--image", "shoal/whoami:typo", "web"],
+        &[
+            "service",
+            "update",
+            "-q",
+            "--image",
+            "shoal/whoami:typo",
+            "web",
+        ],
         1,
         "No such image",
     ),
     (
         "update",
         "a missing mount",
-        &["service", "update", "-q", "--mount-add", "type=bind,source=/no/such,target=/x", "web"],
+        &[
+            "service",
+            "update",
+            "-q",
+            "--mount-add",
+            "type=bind,source=/no/such,target=/x",
+            "web",
+        ],
         1,
         "bind source path does not exist: /no/such",
     ),
@@ -37,13 +57,38 @@ const CASES: [Case; 9] = [
     (
         "changed constraint",
         "the image is missing there",
-        &["service", "update", "-q", "--constraint-add", "node.hostname==AWAY", "web"],
+        &[
+            "service",
+            "update",
+            "-q",
+            "--constraint-add",
+            "node.hostname==AWAY",
+            "web",
+        ],
         1,
         "No such image",
     ),
-    ("service move", "the image is missing there", &["service", "move", "-q", "web", "AWAY"], 1, "No such image"),
-    ("volume move", "the image is missing there", &["volume", "move", "-q", "files", "AWAY"], 1, "No such image"),
-    ("rollback", "a directory is gone", &["service", "rollback", "-q", "web"], 1, "bind source path does not exist"),
+    (
+        "service move",
+        "the image is missing there",
+        &["service", "move", "-q", "web", "AWAY"],
+        1,
+        "No such image",
+    ),
+    (
+        "volume move",
+        "the image is missing there",
+        &["volume", "move", "-q", "files", "AWAY"],
+        1,
+        "No such image",
+    ),
+    (
+        "rollback",
+        "a directory is gone",
+        &["service", "rollback", "-q", "web"],
+        1,
+        "bind source path does not exist",
+    ),
     (
         "drain",
         "the image is missing elsewhere",
@@ -75,7 +120,13 @@ fn go_on(lab: &Lab) -> Result<()> {
             "volume move" => &["--mount", "type=volume,source=files,target=/files"],
             _ => &[],
         };
-        shoal.ok(&[&CREATE[..], &["-q", "--name", "web", "--no-resolve-image"], mount, &[IMAGE]].concat())?;
+        shoal.ok(&[
+            &CREATE[..],
+            &["-q", "--name", "web", "--no-resolve-image"],
+            mount,
+            &[IMAGE],
+        ]
+        .concat())?;
         if operation == "rollback" {
             let directory = lab.config.dir.join("former");
             fs::create_dir(&directory)?;
@@ -84,30 +135,55 @@ fn go_on(lab: &Lab) -> Result<()> {
             shoal.ok(&["service", "update", "-q", "--mount-rm", "/former", "web"])?;
             fs::remove_dir(directory)?;
         }
-        let home = lab.nodes().find(|node| !node.tasks().is_empty()).context("no node runs the task")?;
+        let home = lab
+            .nodes()
+            .find(|node| !node.tasks().is_empty())
+            .context("no node runs the task")?;
         let away = lab.node(3 - home.index);
         away.shoal().ok(&["image", "rm", IMAGE])?;
         let before = home.tasks();
 
         let here = format!("n{}", home.index);
         let there = format!("n{}", away.index);
-        let command: Vec<String> =
-            command.iter().map(|word| word.replace("HOME", &here).replace("AWAY", &there)).collect();
+        let command: Vec<String> = command
+            .iter()
+            .map(|word| word.replace("HOME", &here).replace("AWAY", &there))
+            .collect();
         let command: Vec<&str> = command.iter().map(String::as_str).collect();
-        let output = shoal.run_within(&command, WAIT).with_context(|| what.clone())?;
-        ensure!(home.tasks() == before, "{what}: the task was replaced: {:?}; {output:?}", home.tasks());
+        let output = shoal
+            .run_within(&command, WAIT)
+            .with_context(|| what.clone())?;
+        ensure!(
+            home.tasks() == before,
+            "{what}: the task was replaced: {:?}; {output:?}",
+            home.tasks()
+        );
         ensure!(output.code == code, "{what}: {output:?}");
         let told = || -> Result<String> {
-            let status = shoal.ok(&["service", "inspect", "--format", "{{json .UpdateStatus}}", "web"])?;
+            let status = shoal.ok(&[
+                "service",
+                "inspect",
+                "--format",
+                "{{json .UpdateStatus}}",
+                "web",
+            ])?;
             Ok(format!("{}{status}", output.stderr))
         };
-        wait_until(&format!("{what}: the user is told"), WAIT, || Ok(told()?.contains(words)))
-            .with_context(|| told().unwrap_or_default())?;
-        ensure!(home.tasks() == before, "{what}: the task was replaced: {:?}", home.tasks());
+        wait_until(&format!("{what}: the user is told"), WAIT, || {
+            Ok(told()?.contains(words))
+        })
+        .with_context(|| told().unwrap_or_default())?;
+        ensure!(
+            home.tasks() == before,
+            "{what}: the task was replaced: {:?}",
+            home.tasks()
+        );
 
         shoal.ok(&["node", "update", "--availability", "active", &here])?;
         shoal.ok(&["service", "rm", "web"])?;
-        wait_until("nothing runs", WAIT, || Ok(lab.nodes().all(|node| node.tasks().is_empty())))?;
+        wait_until("nothing runs", WAIT, || {
+            Ok(lab.nodes().all(|node| node.tasks().is_empty()))
+        })?;
         lab.load_image()?;
     }
     Ok(())

@@ -25,16 +25,62 @@ fn a_link_drops_what_it_is_told_to_and_delays_the_rest() -> Result<()> {
         let two = Host::new(lab.node(2))?;
         let perfect = Link::default();
         for (link, bytes, passes) in [
-            (Link { mtu: Some(1280), ..perfect }, 1232, true),
-            (Link { mtu: Some(1280), ..perfect }, 1253, false),
-            (Link { block_udp: true, ..perfect }, 1, false),
-            (Link { block_node: Some(1), ..perfect }, 2, false),
-            (Link { outage: true, ..perfect }, 3, false),
-            (Link { block_node: Some(3), ..perfect }, 1400, true),
+            (
+                Link {
+                    mtu: Some(1280),
+                    ..perfect
+                },
+                1232,
+                true,
+            ),
+            (
+                Link {
+                    mtu: Some(1280),
+                    ..perfect
+                },
+                1253,
+                false,
+            ),
+            (
+                Link {
+                    block_udp: true,
+                    ..perfect
+                },
+                1,
+                false,
+            ),
+            (
+                Link {
+                    block_node: Some(1),
+                    ..perfect
+                },
+                2,
+                false,
+            ),
+            (
+                Link {
+                    outage: true,
+                    ..perfect
+                },
+                3,
+                false,
+            ),
+            (
+                Link {
+                    block_node: Some(3),
+                    ..perfect
+                },
+                1400,
+                true,
+            ),
         ] {
             two.node.set_link(link)?;
             for (from, to) in [(&one, &two), (&two, &one)] {
-                let result = if passes { from.reaches(to, bytes).map(drop) } else { from.misses(to, bytes) };
+                let result = if passes {
+                    from.reaches(to, bytes).map(drop)
+                } else {
+                    from.misses(to, bytes)
+                };
                 result.with_context(|| format!("{layout:?}, {link:?}"))?;
             }
         }
@@ -44,9 +90,17 @@ fn a_link_drops_what_it_is_told_to_and_delays_the_rest() -> Result<()> {
             lab.heal(&[])?;
             one.reaches(&two, bytes)?;
         }
-        two.node.set_link(Link { block_udp: true, ..Link::wan(100, 0.0, 10.0) })?;
-        let (client, server) = one.node.namespace().zip(two.node.namespace()).context("no namespaces")?;
-        let latencies = Requests::start(&Route::new(&client, &server, two.node.address())?)?.stop()?;
+        two.node.set_link(Link {
+            block_udp: true,
+            ..Link::wan(100, 0.0, 10.0)
+        })?;
+        let (client, server) = one
+            .node
+            .namespace()
+            .zip(two.node.namespace())
+            .context("no namespaces")?;
+        let latencies =
+            Requests::start(&Route::new(&client, &server, two.node.address())?)?.stop()?;
         ensure!(latencies[0] >= Duration::from_millis(100), "{latencies:?}");
     }
     Ok(())
@@ -55,19 +109,27 @@ fn a_link_drops_what_it_is_told_to_and_delays_the_rest() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn routers_let_in_what_their_kind_allows_and_change_their_address() -> Result<()> {
-    let lab = cluster(3, Driver::Embedded, |config| config.nat = [(2, Nat::Masquerade), (3, Nat::OneToOne)].into())?;
+    let lab = cluster(3, Driver::Embedded, |config| {
+        config.nat = [(2, Nat::Masquerade), (3, Nat::OneToOne)].into()
+    })?;
     let public = Host::new(lab.node(1))?;
     let home = Host::new(lab.node(2))?;
     let cloud = Host::new(lab.node(3))?;
     public.misses(&home, 1)?;
     let first = home.reaches(&public, 2)?;
-    ensure!(first == home.address() && first.ip() != home.node.local_address(), "seen as {first}");
+    ensure!(
+        first == home.address() && first.ip() != home.node.local_address(),
+        "seen as {first}"
+    );
     public.reaches(&home, 3)?;
     public.reaches(&cloud, 4)?;
     cloud.misses(&home, 5)?;
 
     let changed = home.node.change_address()?;
-    ensure!(public.send(first, &home, 6)?.is_none(), "the old address still works");
+    ensure!(
+        public.send(first, &home, 6)?.is_none(),
+        "the old address still works"
+    );
     ensure!(changed != first.ip() && home.reaches(&public, 7)?.ip() == changed);
     home.node.set_nat(Nat::OneToOne)?;
     cloud.reaches(&home, 8).map(drop)
@@ -93,11 +155,17 @@ impl<'a> Host<'a> {
 
     /// Returns the address at which `to` sees this host.
     fn reaches(&self, to: &Self, bytes: usize) -> Result<SocketAddr> {
-        Ok(wait_for(&format!("{bytes} bytes arrive"), WAIT, || self.send(to.address(), to, bytes))?.0)
+        Ok(wait_for(&format!("{bytes} bytes arrive"), WAIT, || {
+            self.send(to.address(), to, bytes)
+        })?
+        .0)
     }
 
     fn misses(&self, to: &Self, bytes: usize) -> Result<()> {
-        ensure!(self.send(to.address(), to, bytes)?.is_none(), "{bytes} bytes have arrived");
+        ensure!(
+            self.send(to.address(), to, bytes)?.is_none(),
+            "{bytes} bytes have arrived"
+        );
         Ok(())
     }
 

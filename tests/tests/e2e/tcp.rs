@@ -6,7 +6,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
+    KeyPair,
+};
 use shoal_tests::lab::{Driver, IMAGE, Lab};
 use shoal_tests::shoal::{Output, run};
 use shoal_tests::wait::wait_until;
@@ -43,7 +46,10 @@ impl Certificates<'_> {
         let mut params = CertificateParams::new([])?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         change(&mut params);
-        fs::write(self.path(&format!("{name}.pem")), params.signed_by(&key, authority)?.pem())?;
+        fs::write(
+            self.path(&format!("{name}.pem")),
+            params.signed_by(&key, authority)?.pem(),
+        )?;
         fs::write(self.path(&format!("{name}-key.pem")), key.serialize_pem())?;
         Ok(())
     }
@@ -82,7 +88,9 @@ fn over_tcp(lab: &Lab) -> Result<()> {
     };
     certificates.issue("server", &ours, server)?;
     certificates.issue("client", &ours, |_| {})?;
-    certificates.issue("expired", &ours, |params| params.not_after = rcgen::date_time_ymd(2020, 1, 1))?;
+    certificates.issue("expired", &ours, |params| {
+        params.not_after = rcgen::date_time_ymd(2020, 1, 1)
+    })?;
     certificates.issue("stranger", &theirs, |_| {})?;
 
     // The daemon refuses to start with an unprotected port.
@@ -94,7 +102,10 @@ fn over_tcp(lab: &Lab) -> Result<()> {
         },
         CLIENT_WAIT,
     )?;
-    ensure!(refused.code == 1 && refused.stderr.contains("would be root on this machine"), "{refused:?}");
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("would be root on this machine"),
+        "{refused:?}"
+    );
 
     let host = format!("tcp://{address}");
     let mut flags = certificates.flags("server", "ours");
@@ -105,28 +116,57 @@ fn over_tcp(lab: &Lab) -> Result<()> {
 
     let shoal = lab.node(1).shoal().binary.to_string_lossy().into_owned();
     // Without a port, Docker's client uses 2375, also with TLS.
-    let client = Client { lab, host: &format!("{host}:2376"), home: directory.path() };
+    let client = Client {
+        lab,
+        host: &format!("{host}:2376"),
+        home: directory.path(),
+    };
     let with = |name: &str, authority: &str| certificates.flags(name, authority);
     dockers_commands(lab, &client, &with("client", "ours"))?;
-    let default_port = Client { host: &host, ..client };
-    let listed =
-        default_port.run(&shoal, &with("client", "ours"), &["service", "ls", "--format", "{{.Name}}"])?.success()?;
+    let default_port = Client {
+        host: &host,
+        ..client
+    };
+    let listed = default_port
+        .run(
+            &shoal,
+            &with("client", "ours"),
+            &["service", "ls", "--format", "{{.Name}}"],
+        )?
+        .success()?;
     ensure!(listed == "http\n", "{listed}");
 
     for (flags, want) in [
         (with("expired", "ours"), "has expired"),
-        (with("stranger", "ours"), "does not know who signed this client's certificate"),
-        (with("client", "theirs"), "is signed by an unknown authority"),
         (
-            ["--tlsverify".to_owned(), "--tlscacert".to_owned(), certificates.path("ours.pem")].to_vec(),
+            with("stranger", "ours"),
+            "does not know who signed this client's certificate",
+        ),
+        (
+            with("client", "theirs"),
+            "is signed by an unknown authority",
+        ),
+        (
+            [
+                "--tlsverify".to_owned(),
+                "--tlscacert".to_owned(),
+                certificates.path("ours.pem"),
+            ]
+            .to_vec(),
             "requires a client certificate",
         ),
         (Vec::new(), "Client sent an HTTP request to an HTTPS server"),
     ] {
         let refused = client.run(&shoal, &flags, &["service", "ls"])?;
-        ensure!(refused.code == 1 && refused.stderr.contains(want), "{flags:?}: {refused:?}");
+        ensure!(
+            refused.code == 1 && refused.stderr.contains(want),
+            "{flags:?}: {refused:?}"
+        );
         let refused = client.run("docker", &flags, &["service", "ls"])?;
-        ensure!(refused.code == 1 && !refused.stdout.contains("http"), "{flags:?}: {refused:?}");
+        ensure!(
+            refused.code == 1 && !refused.stdout.contains("http"),
+            "{flags:?}: {refused:?}"
+        );
     }
     Ok(())
 }
@@ -134,17 +174,49 @@ fn over_tcp(lab: &Lab) -> Result<()> {
 /// Runs Docker's client with flags and with a context. Also follows logs, which needs a connection that stays open.
 fn dockers_commands(lab: &Lab, client: &Client<'_>, flags: &[String]) -> Result<()> {
     let docker = |args: &[&str]| client.run("docker", flags, args)?.success();
-    docker(&["service", "create", "--detach", "--name", "http", "--replicas", "2", IMAGE])?;
-    wait_until("two replicas run", WAIT, || Ok(lab.node(1).tasks().len() == 2))?;
-    let [_, ca, _, cert, _, key, ..] = flags else { anyhow::bail!("other flags: {flags:?}") };
+    docker(&[
+        "service",
+        "create",
+        "--detach",
+        "--name",
+        "http",
+        "--replicas",
+        "2",
+        IMAGE,
+    ])?;
+    wait_until("two replicas run", WAIT, || {
+        Ok(lab.node(1).tasks().len() == 2)
+    })?;
+    let [_, ca, _, cert, _, key, ..] = flags else {
+        anyhow::bail!("other flags: {flags:?}")
+    };
     let endpoint = format!("host={},ca={ca},cert={cert},key={key}", client.host);
-    client.plain(&["context", "create", "lab", "--docker", &endpoint])?.success()?;
-    let nodes = client.plain(&["--context", "lab", "node", "ls", "--format", "{{.Hostname}}"])?.success()?;
+    client
+        .plain(&["context", "create", "lab", "--docker", &endpoint])?
+        .success()?;
+    let nodes = client
+        .plain(&[
+            "--context",
+            "lab",
+            "node",
+            "ls",
+            "--format",
+            "{{.Hostname}}",
+        ])?
+        .success()?;
     ensure!(nodes == "n1\n", "{nodes}");
 
     let mut follow = client.command("docker");
     follow
-        .args(["--context", "lab", "service", "logs", "--follow", "--raw", "http"])
+        .args([
+            "--context",
+            "lab",
+            "service",
+            "logs",
+            "--follow",
+            "--raw",
+            "http",
+        ])
         .stdout(std::process::Stdio::piped());
     let mut follow = follow.spawn()?;
     let mut first = String::new();
@@ -169,8 +241,13 @@ impl Client<'_> {
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new("nsenter");
         let namespace = self.lab.client_namespace().unwrap_or_default();
-        command.arg(format!("--net={}", namespace.display())).args(["--", program]);
-        command.env("HOME", self.home).env_remove("DOCKER_HOST").env_remove("DOCKER_CONTEXT");
+        command
+            .arg(format!("--net={}", namespace.display()))
+            .args(["--", program]);
+        command
+            .env("HOME", self.home)
+            .env_remove("DOCKER_HOST")
+            .env_remove("DOCKER_CONTEXT");
         command
     }
 

@@ -28,7 +28,9 @@ fn datagrams_are_answered_through_every_node_while_a_task_dies() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn published_ports_are_answered_over_ipv6() -> Result<()> {
-    let cluster = cluster(3, Driver::Embedded, |config| config.layout = Layout::NamespacesV6)?;
+    let cluster = cluster(3, Driver::Embedded, |config| {
+        config.layout = Layout::NamespacesV6
+    })?;
     cluster.form()?;
     cluster.load_image()?;
     check(&cluster, datagrams(&cluster))
@@ -39,27 +41,56 @@ fn datagrams(lab: &Lab) -> Result<()> {
     let variable = format!("UDP_PORT={PORT}");
     let tcp = format!("{PUBLISHED}:80");
     let udp = format!("{PORT}:{PORT}/udp");
-    let args = ["service", "create", "--name", "http", "--replicas", &replicas, "-e", &variable];
-    lab.node(1).shoal().ok(&[&args[..], &["-p", &tcp, "-p", &udp, IMAGE]].concat())?;
+    let args = [
+        "service",
+        "create",
+        "--name",
+        "http",
+        "--replicas",
+        &replicas,
+        "-e",
+        &variable,
+    ];
+    lab.node(1)
+        .shoal()
+        .ok(&[&args[..], &["-p", &tcp, "-p", &udp, IMAGE]].concat())?;
     wait_well(lab, REPLICAS, &[])?;
-    let clients: Vec<Client> = lab.nodes().map(|node| Client::new(lab, node.address())).collect::<Result<_>>()?;
+    let clients: Vec<Client> = lab
+        .nodes()
+        .map(|node| Client::new(lab, node.address()))
+        .collect::<Result<_>>()?;
     let mut tasks = Vec::new();
     for client in &clients {
-        wait_until("a datagram is answered", WAIT, || Ok(client.round_trip(b"hello")?.is_some()))?;
+        wait_until("a datagram is answered", WAIT, || {
+            Ok(client.round_trip(b"hello")?.is_some())
+        })?;
         tasks.push(client.patiently(b"again")?);
     }
     // The clients of this task, the first one and perhaps others, must reach another task afterwards.
     let victim = &tasks[0];
-    let pids = lab.nodes().find_map(|node| node.tasks().remove(victim)).context("the task runs nowhere")?;
+    let pids = lab
+        .nodes()
+        .find_map(|node| node.tasks().remove(victim))
+        .context("the task runs nowhere")?;
     let killed = Instant::now();
     process::signal(&process::hold(pids), Signal::KILL);
     for (client, before) in clients.iter().zip(&tasks) {
         let after = client.patiently(b"still there?")?;
-        println!("{before} before, {after} after {:.2} s", killed.elapsed().as_secs_f64());
+        println!(
+            "{before} before, {after} after {:.2} s",
+            killed.elapsed().as_secs_f64()
+        );
         ensure!(after != *victim, "a task that was killed answered");
-        ensure!(before == victim || after == *before, "a flow moved although its task lives");
+        ensure!(
+            before == victim || after == *before,
+            "a flow moved although its task lives"
+        );
     }
-    ensure!(killed.elapsed() < Duration::from_secs(5), "answers took {:?}", killed.elapsed());
+    ensure!(
+        killed.elapsed() < Duration::from_secs(5),
+        "answers took {:?}",
+        killed.elapsed()
+    );
     wait_well(lab, REPLICAS, &[])
 }
 
@@ -75,7 +106,9 @@ impl Client {
                 std::net::Ipv4Addr::UNSPECIFIED.into()
             };
             let socket = UdpSocket::bind((any, 0)).context("bind")?;
-            socket.connect(SocketAddr::new(node, PORT)).context("connect")?;
+            socket
+                .connect(SocketAddr::new(node, PORT))
+                .context("connect")?;
             Ok(socket)
         })?;
         socket.set_read_timeout(Some(RESEND))?;
@@ -88,9 +121,14 @@ impl Client {
             return Ok(None);
         }
         let mut answer = [0; 4096];
-        let Ok(count) = self.0.recv(&mut answer) else { return Ok(None) };
+        let Ok(count) = self.0.recv(&mut answer) else {
+            return Ok(None);
+        };
         let text = String::from_utf8_lossy(&answer[..count]);
-        let task = text.lines().find_map(|line| line.strip_prefix("Task: ")).context("an answer without a task")?;
+        let task = text
+            .lines()
+            .find_map(|line| line.strip_prefix("Task: "))
+            .context("an answer without a task")?;
         Ok(Some(task.to_owned()))
     }
 

@@ -25,7 +25,8 @@ fn strangers_are_refused_and_leave_no_trace() -> Result<()> {
 
 fn strangers(lab: &Lab) -> Result<()> {
     let capture = listen(lab)?;
-    lab.nodes().try_for_each(|node| node.start_and_wait(START_WAIT).map(|_| ()))?;
+    lab.nodes()
+        .try_for_each(|node| node.start_and_wait(START_WAIT).map(|_| ()))?;
     lab.node(3).shoal().ok(&["init"])?;
     let token = two_managers(lab)?;
     let before = [1, 2].map(|index| Before::of(lab.node(index)));
@@ -44,8 +45,18 @@ fn strangers(lab: &Lab) -> Result<()> {
     wait_well(lab, 2, &[3, 4])?;
     check_wire(lab, capture, &[1, 2])?;
     // A node with the right token can still join.
-    lab.node(4).shoal().ok(&["join", "--token", token.trim(), &seed(lab)])?;
-    let ready = || Ok(lab.node(1).shoal().ok(&["node", "ls"])?.matches("Ready").count() == 3);
+    lab.node(4)
+        .shoal()
+        .ok(&["join", "--token", token.trim(), &seed(lab)])?;
+    let ready = || {
+        Ok(lab
+            .node(1)
+            .shoal()
+            .ok(&["node", "ls"])?
+            .matches("Ready")
+            .count()
+            == 3)
+    };
     wait_until("the one with the right token is a member", WAIT, ready).map(|_| ())
 }
 
@@ -55,17 +66,37 @@ pub(crate) fn two_managers(lab: &Lab) -> Result<String> {
     let first = lab.node(1);
     first.shoal().ok(&["init"])?;
     let manager = first.shoal().ok(&["join-token", "-q", "manager"])?;
-    lab.node(2).shoal().ok(&["join", "--token", manager.trim(), &seed(lab)])?;
+    lab.node(2)
+        .shoal()
+        .ok(&["join", "--token", manager.trim(), &seed(lab)])?;
     let archive = repository().join("target/demo/whoami.tar");
-    first.shoal().ok(&["image", "load", "-i", &archive.to_string_lossy(), "--all"])?;
+    first
+        .shoal()
+        .ok(&["image", "load", "-i", &archive.to_string_lossy(), "--all"])?;
     let ports = format!("{PUBLISHED}:80");
     let marked = marked();
-    let mut args = vec!["service", "create", "--name", "http", "--replicas", "2", "-p", &ports];
+    let mut args = vec![
+        "service",
+        "create",
+        "--name",
+        "http",
+        "--replicas",
+        "2",
+        "-p",
+        &ports,
+    ];
     args.extend(marked.iter().map(String::as_str));
     args.push(IMAGE);
     first.shoal().ok(&args)?;
-    let has_marker = |node: Node<'_>| Ok(node.shoal().ok(&["service", "inspect", "http"])?.contains(MARKER));
-    wait_until("the marker has crossed the wire", WAIT, || has_marker(lab.node(2)))?;
+    let has_marker = |node: Node<'_>| {
+        Ok(node
+            .shoal()
+            .ok(&["service", "inspect", "http"])?
+            .contains(MARKER))
+    };
+    wait_until("the marker has crossed the wire", WAIT, || {
+        has_marker(lab.node(2))
+    })?;
     first.shoal().ok(&["join-token", "-q", "worker"])
 }
 
@@ -78,12 +109,22 @@ fn garbage(lab: &Lab, address: SocketAddr) -> Result<()> {
         ("nothing", Vec::new()),
         ("HTTP", b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".to_vec()),
         ("zeroes", vec![0; 1 << 20]),
-        ("noise", (0..1u32 << 20).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect()),
-        ("a huge frame", [&b"\x13/multistream/1.0.0\n"[..], &[0xff; 1 << 16]].concat()),
+        (
+            "noise",
+            (0..1u32 << 20)
+                .map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8)
+                .collect(),
+        ),
+        (
+            "a huge frame",
+            [&b"\x13/multistream/1.0.0\n"[..], &[0xff; 1 << 16]].concat(),
+        ),
     ] {
         for _ in 0..REPEATS {
-            http::in_namespace(lab.client_namespace().as_deref(), || hung_up(address, &bytes))
-                .with_context(|| name.to_owned())?;
+            http::in_namespace(lab.client_namespace().as_deref(), || {
+                hung_up(address, &bytes)
+            })
+            .with_context(|| name.to_owned())?;
         }
     }
     Ok(())
@@ -114,12 +155,26 @@ fn tokens(lab: &Lab, token: &str) -> Result<()> {
     let mut wrong = token.to_owned();
     let last = wrong.pop().context("empty token")?;
     wrong.push(if last == 'a' { 'b' } else { 'a' });
-    for (name, token) in [("a wrong secret", wrong.as_str()), ("another cluster's", foreign.trim()), ("no token", "no")]
-    {
+    for (name, token) in [
+        ("a wrong secret", wrong.as_str()),
+        ("another cluster's", foreign.trim()),
+        ("no token", "no"),
+    ] {
         for _ in 0..3 {
-            let output = lab.node(4).shoal().run(&["join", "--token", token, &seed(lab)])?;
-            ensure!(output.code == 1 || output.code == 2, "a join with {name} exited with {}", output.code);
-            ensure!(output.stderr.contains("token"), "a join with {name} said: {}", output.stderr);
+            let output = lab
+                .node(4)
+                .shoal()
+                .run(&["join", "--token", token, &seed(lab)])?;
+            ensure!(
+                output.code == 1 || output.code == 2,
+                "a join with {name} exited with {}",
+                output.code
+            );
+            ensure!(
+                output.stderr.contains("token"),
+                "a join with {name} said: {}",
+                output.stderr
+            );
             println!("{name}: {}", output.stderr.trim());
         }
     }

@@ -58,7 +58,8 @@ impl Written {
         wait_until("all nodes know all writes", WAIT, || {
             lab.running().try_fold(true, |well, node| {
                 let services = node.shoal().json(&["service", "ls"])?;
-                let has = |name: &String| services.iter().any(|service| text(service, "Name") == name);
+                let has =
+                    |name: &String| services.iter().any(|service| text(service, "Name") == name);
                 Ok(well && self.0.iter().all(has))
             })
         })
@@ -71,7 +72,9 @@ fn containers(lab: &Lab) -> BTreeMap<String, Option<(u64, i32)>> {
     let tasks = lab.nodes().flat_map(|node| node.tasks());
     // Health checks and `exec` come and go; the oldest process stays. Ids wrap, so it need not have the lowest.
     let with_start = |pid| Some((process::started(pid)?, pid));
-    tasks.map(|(task, pids)| (task, pids.into_iter().filter_map(with_start).min())).collect()
+    tasks
+        .map(|(task, pids)| (task, pids.into_iter().filter_map(with_start).min()))
+        .collect()
 }
 
 /// Starts a web server behind a published port, and a database on n4 whose client on n5 finds it by name.
@@ -79,19 +82,59 @@ fn serve(lab: &Lab, out: &Path) -> Result<()> {
     let shoal = lab.node(1).shoal();
     shoal.ok(&["network", "create", "--driver", "overlay", "app"])?;
     let ports = format!("{PUBLISHED}:80");
-    shoal.ok(&[&CREATE[..], &["--name", "http", "--replicas", "5", "--publish", &ports, IMAGE]].concat())?;
+    shoal.ok(&[
+        &CREATE[..],
+        &[
+            "--name",
+            "http",
+            "--replicas",
+            "5",
+            "--publish",
+            &ports,
+            IMAGE,
+        ],
+    ]
+    .concat())?;
     let scripts = repository().join("tests/stacks/database");
     for name in ["db", "client"] {
-        shoal.ok(&["config", "create", name, &scripts.join(format!("{name}.sh")).to_string_lossy()])?;
+        shoal.ok(&[
+            "config",
+            "create",
+            name,
+            &scripts.join(format!("{name}.sh")).to_string_lossy(),
+        ])?;
     }
-    let db = ["--name", "db", "--network", "app", "--mount", "type=volume,source=db,target=/data"];
-    let program = ["--config", "source=db,target=/db", "--env", PATHS, "--constraint", "node.hostname==n4"];
+    let db = [
+        "--name",
+        "db",
+        "--network",
+        "app",
+        "--mount",
+        "type=volume,source=db,target=/data",
+    ];
+    let program = [
+        "--config",
+        "source=db,target=/db",
+        "--env",
+        PATHS,
+        "--constraint",
+        "node.hostname==n4",
+    ];
     shoal.ok(&[&CREATE[..], &db, &program, &[database::IMAGE, "sh", "/db"]].concat())?;
     let client = database::client_flags(out);
     let client: Vec<&str> = client.iter().map(String::as_str).collect();
-    let here = ["--constraint", "node.hostname==n5", database::IMAGE, "sh", "/client"];
+    let here = [
+        "--constraint",
+        "node.hostname==n5",
+        database::IMAGE,
+        "sh",
+        "/client",
+    ];
     shoal.ok(&[&CREATE[..], &client, &here].concat())?;
-    wait_until("rows are acknowledged", WAIT, || Ok(database::acknowledged(out)?.len() > 10)).map(drop)
+    wait_until("rows are acknowledged", WAIT, || {
+        Ok(database::acknowledged(out)?.len() > 10)
+    })
+    .map(drop)
 }
 
 /// Restarts a node with other programs, and waits until it is part of the cluster again. Returns when that began and
@@ -101,29 +144,48 @@ fn replace(lab: &Lab, node: usize, programs: &Path) -> Result<(Instant, Instant)
     lab.node(node).stop()?;
     lab.node(node).install(programs)?;
     lab.node(node).start_and_wait(START_WAIT)?;
-    wait_until("all nodes are ready on all nodes", WAIT, || lab.all_ready()).with_context(|| format!("n{node}"))?;
+    wait_until("all nodes are ready on all nodes", WAIT, || lab.all_ready())
+        .with_context(|| format!("n{node}"))?;
     Ok((begin, Instant::now()))
 }
 
 /// Fails unless each failed request went to a node while that was restarted. Prints how long its port was away at most.
-fn check_requests(lab: &Lab, requests: &[Request], restarts: &[(usize, (Instant, Instant))]) -> Result<()> {
+fn check_requests(
+    lab: &Lab,
+    requests: &[Request],
+    restarts: &[(usize, (Instant, Instant))],
+) -> Result<()> {
     let mut longest = Duration::ZERO;
     for request in requests {
-        let Err(error) = &request.result else { continue };
+        let Err(error) = &request.result else {
+            continue;
+        };
         let was_restarted = |(node, (begin, end)): &&(usize, (Instant, Instant))| {
-            lab.node(*node).address() == request.to.ip() && request.ended >= *begin && request.begun <= *end
+            lab.node(*node).address() == request.to.ip()
+                && request.ended >= *begin
+                && request.begun <= *end
         };
         let restart = restarts.iter().find(was_restarted);
         let (_, (begin, _)) = restart.with_context(|| {
-            let last = restarts.iter().rfind(|(_, (begin, _))| *begin <= request.ended);
-            let last =
-                last.map(|(node, (begin, _))| format!(", {:.2?} after n{node} was stopped", request.ended - *begin));
+            let last = restarts
+                .iter()
+                .rfind(|(_, (begin, _))| *begin <= request.ended);
+            let last = last.map(|(node, (begin, _))| {
+                format!(", {:.2?} after n{node} was stopped", request.ended - *begin)
+            });
             let took = request.ended - request.begun;
-            format!("a request to {} failed in {took:.2?}{}: {error}", request.to, last.unwrap_or_default())
+            format!(
+                "a request to {} failed in {took:.2?}{}: {error}",
+                request.to,
+                last.unwrap_or_default()
+            )
         })?;
         longest = longest.max(request.ended - *begin);
     }
-    let failed = requests.iter().filter(|request| request.result.is_err()).count();
+    let failed = requests
+        .iter()
+        .filter(|request| request.result.is_err())
+        .count();
     println!(
         "{failed} of {} requests failed, {longest:.1?} after the stop of their node at the latest",
         requests.len()
@@ -144,7 +206,8 @@ fn a_cluster_of_two_versions_ago_is_upgraded_in_the_same_way() -> Result<()> {
 }
 
 fn upgrade_from(release: &str) -> Result<()> {
-    let seed = std::env::var("SHOAL_SEED").map_or_else(|_| Ok(rand::rng().random()), |seed| seed.parse())?;
+    let seed = std::env::var("SHOAL_SEED")
+        .map_or_else(|_| Ok(rand::rng().random()), |seed| seed.parse())?;
     println!("repeat with SHOAL_SEED={seed}");
     let mut random = StdRng::seed_from_u64(seed);
     let old = released_programs(release)?;
@@ -168,17 +231,33 @@ fn upgrade_from(release: &str) -> Result<()> {
                 for node in order {
                     restarts.push((node, replace(&cluster, node, programs)?));
                     let through = *[1, 2, 3].choose(&mut random).context("no manager")?;
-                    written.write(&cluster, through).with_context(|| stage.to_owned())?;
+                    written
+                        .write(&cluster, through)
+                        .with_context(|| stage.to_owned())?;
                 }
                 Ok(())
             })?;
             ensure!(!seen.ran_twice, "{stage}: two servers used one directory");
-            println!("{stage}: {:.1?} without a row at most", seen.longest_silence);
+            println!(
+                "{stage}: {:.1?} without a row at most",
+                seen.longest_silence
+            );
             let now = containers(&cluster);
-            ensure!(now == before, "{stage}: containers were restarted: {before:?}, now {now:?}");
+            ensure!(
+                now == before,
+                "{stage}: containers were restarted: {before:?}, now {now:?}"
+            );
             // The next version adopts containers of this one.
             let name = format!("made-{}", restarts.len());
-            let more = ["--name", &name, "--network", "app", "--mode", "global", IMAGE];
+            let more = [
+                "--name",
+                &name,
+                "--network",
+                "app",
+                "--mode",
+                "global",
+                IMAGE,
+            ];
             cluster.node(3).shoal().ok(&[&CREATE[..], &more].concat())?;
             before = containers(&cluster);
         }
@@ -205,11 +284,19 @@ fn upgrade_from(release: &str) -> Result<()> {
 /// that nor a write that changes nothing replaces a task, as the caller checks.
 fn keeps_its_rule(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
-    let is_named = || anyhow::Ok(shoal.status()?["Notes"].to_string().contains("away for 30 s: client, db;"));
+    let is_named = || {
+        anyhow::Ok(
+            shoal.status()?["Notes"]
+                .to_string()
+                .contains("away for 30 s: client, db;"),
+        )
+    };
     ensure!(is_named()?, "{}", shoal.status()?);
     shoal.ok(&["swarm", "update", "--on-node-loss", "wait"])?;
     wait_until("no service is at risk", WAIT, || Ok(!is_named()?))?;
-    shoal.ok(&["service", "update", "--image", database::IMAGE, "db"]).map(drop)
+    shoal
+        .ok(&["service", "update", "--image", database::IMAGE, "db"])
+        .map(drop)
 }
 
 /// After the upgrade was finished, the older daemon does not start, and says why.
@@ -219,7 +306,11 @@ fn stays_out(lab: &Lab, old: &Path) -> Result<()> {
     node.install(old)?;
     let output = shoal_tests::shoal::run(node.command()?, START_WAIT)?;
     let said = format!("{}{}", output.stdout, output.stderr);
-    ensure!(output.code > 0 && said.contains("start a newer version"), "exit status {}: {said}", output.code);
+    ensure!(
+        output.code > 0 && said.contains("start a newer version"),
+        "exit status {}: {said}",
+        output.code
+    );
     node.install(&bin_dir()?)?;
     node.start_and_wait(START_WAIT)?;
     wait_until("all nodes are ready on all nodes", WAIT, || lab.all_ready()).map(drop)
@@ -245,7 +336,9 @@ fn a_cluster_of_the_first_version_is_upgraded_at_once() -> Result<()> {
             node.install(&new)?;
             node.start()?;
         }
-        wait_until("all nodes are ready on all nodes", WAIT, || cluster.all_ready())?;
+        wait_until("all nodes are ready on all nodes", WAIT, || {
+            cluster.all_ready()
+        })?;
         written.write(&cluster, 2)?;
         println!("a write {:.1?} after the start", begin.elapsed());
         super::wait_well(&cluster, 3, &[])?;

@@ -18,10 +18,22 @@ type Module = Vec<String>;
 /// Returns the source folder of each workspace member that is part of the product.
 fn packages(root: &Path) -> Vec<String> {
     let manifest = fs::read_to_string(root.join("Cargo.toml")).unwrap();
-    let (members, _) = manifest.split_once("members = [").unwrap().1.split_once(']').unwrap();
-    let product = members.split('"').skip(1).step_by(2).filter(|member| !Path::new(member).starts_with("tests"));
+    let (members, _) = manifest
+        .split_once("members = [")
+        .unwrap()
+        .1
+        .split_once(']')
+        .unwrap();
+    let product = members
+        .split('"')
+        .skip(1)
+        .step_by(2)
+        .filter(|member| !Path::new(member).starts_with("tests"));
     let folders: Vec<String> = product.map(|member| format!("{member}/src")).collect();
-    assert!(folders.iter().any(|folder| folder == "node/src"), "failed to read the members of the workspace");
+    assert!(
+        folders.iter().any(|folder| folder == "node/src"),
+        "failed to read the members of the workspace"
+    );
     folders
 }
 
@@ -33,9 +45,13 @@ fn production(text: &str) -> String {
         let start = line.trim_start();
         let indent = line.len() - line.trim_start().len();
         match skipped {
-            Some(at) if at == indent && (line.ends_with(';') || start.starts_with('}')) => skipped = None,
+            Some(at) if at == indent && (line.ends_with(';') || start.starts_with('}')) => {
+                skipped = None
+            }
             Some(_) => {}
-            None if start.starts_with("#[cfg(test)]") || start.starts_with("#[cfg(any(test") => skipped = Some(indent),
+            None if start.starts_with("#[cfg(test)]") || start.starts_with("#[cfg(any(test") => {
+                skipped = Some(indent)
+            }
             None => lines.push(line.split("//").next().unwrap_or_default()),
         }
     }
@@ -85,7 +101,14 @@ fn paths(text: &str) -> Vec<Vec<String>> {
             None => found.push(path),
         }
     }
-    found.iter().map(|path| path.split("::").map(|part| part.trim().to_owned()).collect()).collect()
+    found
+        .iter()
+        .map(|path| {
+            path.split("::")
+                .map(|part| part.trim().to_owned())
+                .collect()
+        })
+        .collect()
 }
 
 /// Adds the paths of a group, whose text begins after its opening brace.
@@ -114,8 +137,16 @@ fn add(prefix: &str, item: &str, found: &mut Vec<String>) {
 }
 
 /// Returns the module to which a path in `module` leads.
-fn target<'a>(modules: &'a BTreeMap<Module, String>, module: &Module, path: &[String]) -> Option<&'a Module> {
-    let mut names = if path[0] == "crate" { Module::new() } else { module.clone() };
+fn target<'a>(
+    modules: &'a BTreeMap<Module, String>,
+    module: &Module,
+    path: &[String],
+) -> Option<&'a Module> {
+    let mut names = if path[0] == "crate" {
+        Module::new()
+    } else {
+        module.clone()
+    };
     for part in path {
         match part.as_str() {
             "crate" | "self" => {}
@@ -131,7 +162,11 @@ fn target<'a>(modules: &'a BTreeMap<Module, String>, module: &Module, path: &[St
 
 /// Returns true for a module and itself, its parent or the root.
 fn is_family(one: &Module, other: &Module) -> bool {
-    let (short, long) = if one.len() < other.len() { (one, other) } else { (other, one) };
+    let (short, long) = if one.len() < other.len() {
+        (one, other)
+    } else {
+        (other, one)
+    };
     one == other || short.is_empty() || long.len() == short.len() + 1 && long.starts_with(short)
 }
 
@@ -142,8 +177,13 @@ fn arrows(modules: &BTreeMap<Module, String>) -> Arrows<'_> {
     let mut arrows = Arrows::new();
     for (module, text) in modules {
         let paths = paths(text);
-        let used = paths.iter().filter_map(|path| target(modules, module, path));
-        arrows.insert(module, used.filter(|other| !is_family(module, other)).collect());
+        let used = paths
+            .iter()
+            .filter_map(|path| target(modules, module, path));
+        arrows.insert(
+            module,
+            used.filter(|other| !is_family(module, other)).collect(),
+        );
     }
     arrows
 }
@@ -153,14 +193,22 @@ fn reached<'a>(arrows: &Arrows<'a>, from: &'a Module) -> BTreeSet<&'a Module> {
     let mut seen = BTreeSet::new();
     let mut left = vec![from];
     while let Some(module) = left.pop() {
-        left.extend(arrows[module].iter().copied().filter(|next| seen.insert(*next)));
+        left.extend(
+            arrows[module]
+                .iter()
+                .copied()
+                .filter(|next| seen.insert(*next)),
+        );
     }
     seen
 }
 
 /// Returns the groups of modules of which each reaches each other one.
 fn circles(arrows: &Arrows<'_>) -> BTreeSet<String> {
-    let all: Arrows<'_> = arrows.keys().map(|module| (*module, reached(arrows, module))).collect();
+    let all: Arrows<'_> = arrows
+        .keys()
+        .map(|module| (*module, reached(arrows, module)))
+        .collect();
     let mut circles = BTreeSet::new();
     for (module, reached) in &all {
         let members = reached.iter().filter(|other| all[**other].contains(module));
@@ -178,10 +226,15 @@ fn no_module_uses_one_that_uses_it() {
     let found = packages(root).into_iter().flat_map(|package| {
         let modules = modules(&root.join(&package));
         assert!(!modules.is_empty(), "{package} has no modules");
-        circles(&arrows(&modules)).into_iter().map(move |circle| format!("{package}: {circle}"))
+        circles(&arrows(&modules))
+            .into_iter()
+            .map(move |circle| format!("{package}: {circle}"))
     });
     let found: BTreeSet<String> = found.collect();
-    assert!(found.is_empty(), "modules import each other in a circle: {found:#?}");
+    assert!(
+        found.is_empty(),
+        "modules import each other in a circle: {found:#?}"
+    );
 }
 
 #[test]
@@ -190,12 +243,17 @@ fn a_circle_is_found() {
         ("a", "use super::b::{self, B};\n"),
         ("b", "use crate::{c::C, d};\n"),
         ("c", "fn f() { crate::a::go() }\n"),
-        ("d", "//! See [`crate::a`].\n#[cfg(test)]\nmod tests {\n    use crate::a::A;\n}\n"),
+        (
+            "d",
+            "//! See [`crate::a`].\n#[cfg(test)]\nmod tests {\n    use crate::a::A;\n}\n",
+        ),
         ("a::inner", "use super::Outer;\n"),
     ];
     let name = |name: &str| name.split("::").map(str::to_owned).collect::<Module>();
-    let mut modules: BTreeMap<Module, String> =
-        texts.iter().map(|(module, text)| (name(module), production(text))).collect();
+    let mut modules: BTreeMap<Module, String> = texts
+        .iter()
+        .map(|(module, text)| (name(module), production(text)))
+        .collect();
     modules.insert(Module::new(), "mod a;".to_owned());
     assert_eq!(circles(&arrows(&modules)), ["a b c".to_owned()].into());
 }

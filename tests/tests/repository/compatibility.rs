@@ -25,7 +25,10 @@ struct Row {
 }
 
 fn root() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_path_buf()
+    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .unwrap()
+        .to_path_buf()
 }
 
 fn read(path: &str) -> String {
@@ -33,7 +36,11 @@ fn read(path: &str) -> String {
 }
 
 fn quoted(text: &str) -> Vec<String> {
-    text.split('`').skip(1).step_by(2).map(str::to_owned).collect()
+    text.split('`')
+        .skip(1)
+        .step_by(2)
+        .map(str::to_owned)
+        .collect()
 }
 
 fn rows(document: &str) -> Vec<Row> {
@@ -43,20 +50,36 @@ fn rows(document: &str) -> Vec<Row> {
     let mut commands = Vec::new();
     for line in document.lines() {
         if let Some(title) = line.strip_prefix("## ") {
-            groups = title.split(", ").filter_map(|part| part.strip_prefix("docker ")).map(str::to_owned).collect();
+            groups = title
+                .split(", ")
+                .filter_map(|part| part.strip_prefix("docker "))
+                .map(str::to_owned)
+                .collect();
         }
-        let Some(line) = line.strip_prefix('|').filter(|_| !groups.is_empty()) else { continue };
+        let Some(line) = line.strip_prefix('|').filter(|_| !groups.is_empty()) else {
+            continue;
+        };
         let columns: Vec<&str> = line.split('|').map(str::trim).collect();
-        let [first, about, says, ..] = columns[..] else { continue };
+        let [first, about, says, ..] = columns[..] else {
+            continue;
+        };
         if first == "command" || first.starts_with("--") {
             continue;
         }
         if !first.is_empty() {
             commands = quoted(first);
         }
-        let flags = flag.find_iter(about).map(|found| found.as_str().to_owned()).collect();
+        let flags = flag
+            .find_iter(about)
+            .map(|found| found.as_str().to_owned())
+            .collect();
         let verdict = says.split([':', ' ']).next().unwrap_or_default().to_owned();
-        rows.push(Row { groups: groups.clone(), commands: commands.clone(), flags, verdict });
+        rows.push(Row {
+            groups: groups.clone(),
+            commands: commands.clone(),
+            flags,
+            verdict,
+        });
     }
     rows
 }
@@ -64,7 +87,9 @@ fn rows(document: &str) -> Vec<Row> {
 /// Returns true if the document says that shoal lacks a command, or one of its flags.
 fn is_lacking(rows: &[Row], group: &str, command: &str, flag: Option<&str>) -> bool {
     let has = |list: &[String], wanted: &str| list.iter().any(|item| item == wanted);
-    let own = rows.iter().filter(|row| has(&row.groups, group) && has(&row.commands, command));
+    let own = rows
+        .iter()
+        .filter(|row| has(&row.groups, group) && has(&row.commands, command));
     own.filter(|row| row.verdict == "no").any(|row| {
         // What a command lacks as a whole, its flags lack as well.
         row.flags.is_empty() || flag.is_some_and(|flag| row.flags.contains(flag))
@@ -73,11 +98,15 @@ fn is_lacking(rows: &[Row], group: &str, command: &str, flag: Option<&str>) -> b
 
 /// Returns the help text of one of shoal's commands, if the command exists.
 fn help(group: &str, command: &str) -> Option<String> {
-    fs::read_to_string(root().join(format!("cli/tests/snapshots/help/shoal-{group}-{command}.txt"))).ok()
+    fs::read_to_string(root().join(format!(
+        "cli/tests/snapshots/help/shoal-{group}-{command}.txt"
+    )))
+    .ok()
 }
 
 fn has_flag(help: &str, flag: &str) -> bool {
-    help.lines().any(|line| line.split([' ', ',', '[']).any(|word| word == flag))
+    help.lines()
+        .any(|line| line.split([' ', ',', '[']).any(|word| word == flag))
 }
 
 #[test]
@@ -85,38 +114,70 @@ fn the_page_names_every_command_and_flag_of_docker_that_is_missing() {
     let rows = rows(&read("docs/compatibility.md"));
     let mut findings = Vec::new();
     let mut known = BTreeSet::new();
-    for line in read("tests/compat/commands.txt").lines().filter(|line| !line.starts_with('#')) {
+    for line in read("tests/compat/commands.txt")
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+    {
         let mut words = line.split(' ');
         let group = words.next().unwrap();
         let command = words.next().unwrap();
         let help = help(group, command);
         let mut check = |what: String, is_lacking: bool, is_there: bool| {
             if is_lacking == is_there {
-                findings.push(format!("{what}: {}", if is_there { "is there" } else { "is missing" }));
+                findings.push(format!(
+                    "{what}: {}",
+                    if is_there { "is there" } else { "is missing" }
+                ));
             }
         };
-        check(format!("{group} {command}"), is_lacking(&rows, group, command, None), help.is_some());
+        check(
+            format!("{group} {command}"),
+            is_lacking(&rows, group, command, None),
+            help.is_some(),
+        );
         for flag in words {
             let is_there = help.as_ref().is_some_and(|help| has_flag(help, flag));
-            check(format!("{group} {command} {flag}"), is_lacking(&rows, group, command, Some(flag)), is_there);
+            check(
+                format!("{group} {command} {flag}"),
+                is_lacking(&rows, group, command, Some(flag)),
+                is_there,
+            );
             known.insert((group.to_owned(), flag.to_owned()));
         }
     }
-    assert!(known.len() > 100, "only {} flags were looked at", known.len());
+    assert!(
+        known.len() > 100,
+        "only {} flags were looked at",
+        known.len()
+    );
     for row in &rows {
-        let is_known = |flag: &String| row.groups.iter().any(|group| known.contains(&(group.clone(), flag.clone())));
-        findings.extend(row.flags.iter().filter(|flag| !is_known(flag)).map(|flag| format!("Docker has no {flag}")));
+        let is_known = |flag: &String| {
+            row.groups
+                .iter()
+                .any(|group| known.contains(&(group.clone(), flag.clone())))
+        };
+        findings.extend(
+            row.flags
+                .iter()
+                .filter(|flag| !is_known(flag))
+                .map(|flag| format!("Docker has no {flag}")),
+        );
         if !matches!(row.verdict.as_str(), "yes" | "partly" | "no") {
             findings.push(format!("neither yes, partly nor no: {row:?}"));
         }
     }
-    assert!(findings.is_empty(), "docs/compatibility.md:\n{}", findings.join("\n"));
+    assert!(
+        findings.is_empty(),
+        "docs/compatibility.md:\n{}",
+        findings.join("\n")
+    );
 }
 
 /// Checks that a page explains each difference in `tests/compat/differences.txt`.
 #[test]
 fn differences_that_are_listed_are_explained() {
-    let pages = read("docs/compatibility.md") + &read("docs/containers.md") + &read("docs/contributing.md");
+    let pages =
+        read("docs/compatibility.md") + &read("docs/containers.md") + &read("docs/contributing.md");
     let document = pages.split_whitespace().collect::<Vec<_>>().join(" ");
     let list = read("tests/compat/differences.txt");
     let mut findings = Vec::new();
@@ -132,6 +193,10 @@ fn differences_that_are_listed_are_explained() {
             }
         }
     }
-    assert!(findings.is_empty(), "tests/compat/differences.txt:\n{}", findings.join("\n"));
+    assert!(
+        findings.is_empty(),
+        "tests/compat/differences.txt:\n{}",
+        findings.join("\n")
+    );
     assert_eq!(entries, quotes, "every entry says where it is explained");
 }

@@ -67,7 +67,11 @@ fn rows() -> Rows {
             let full = format!("{object}.{name}");
             let is_in = |list: &[&str]| list.contains(&name) || list.contains(&&*full);
             let is_refused = zeros.is_opaque(parent, name) || is_in(&REFUSED);
-            let place = if is_refused { 2 } else { usize::from(is_in(&KEPT)) };
+            let place = if is_refused {
+                2
+            } else {
+                usize::from(is_in(&KEPT))
+            };
             rows.entry(object.to_owned()).or_default()[place].insert(name);
         }
     }
@@ -76,11 +80,23 @@ fn rows() -> Rows {
 
 /// Returns the table. Fields that work are not in it.
 fn table() -> String {
-    let mut text = "| object | kept and shown, without effect | refused by name |\n| --- | --- | --- |\n".to_owned();
-    let list = |names: &BTreeSet<&str>| names.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ");
+    let mut text =
+        "| object | kept and shown, without effect | refused by name |\n| --- | --- | --- |\n"
+            .to_owned();
+    let list = |names: &BTreeSet<&str>| {
+        names
+            .iter()
+            .map(|name| format!("`{name}`"))
+            .collect::<Vec<_>>()
+            .join(", ")
+    };
     for (object, [_, kept, refused]) in rows() {
         if !kept.is_empty() || !refused.is_empty() {
-            text.push_str(&format!("| {object} | {} | {} |\n", list(&kept), list(&refused)));
+            text.push_str(&format!(
+                "| {object} | {} | {} |\n",
+                list(&kept),
+                list(&refused)
+            ));
         }
     }
     text
@@ -90,13 +106,20 @@ fn table() -> String {
 fn the_table_of_fields_is_that_of_the_types() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/api.md");
     let page = fs::read_to_string(&path).unwrap();
-    let (before, rest) = page.split_once(BEGIN).expect("the page says where the table begins");
-    let (shown, after) = rest.split_once(END).expect("the page says where the table ends");
+    let (before, rest) = page
+        .split_once(BEGIN)
+        .expect("the page says where the table begins");
+    let (shown, after) = rest
+        .split_once(END)
+        .expect("the page says where the table ends");
     if env::var("SHOAL_SNAPSHOTS").is_ok_and(|word| word == "write") {
         fs::write(&path, format!("{before}{BEGIN}{}{END}{after}", table())).unwrap();
         return;
     }
-    assert!(shown == table(), "run SHOAL_SNAPSHOTS=write cargo test --test repository fields");
+    assert!(
+        shown == table(),
+        "run SHOAL_SNAPSHOTS=write cargo test --test repository fields"
+    );
 }
 
 #[test]
@@ -104,9 +127,16 @@ fn kept_and_refused_names_are_fields() {
     let rows = rows();
     for (place, list) in [(1, &KEPT[..]), (2, &REFUSED)] {
         for full in list {
-            let (object, name) = full.split_once('.').map_or((None, *full), |(object, name)| (Some(object), name));
-            let mut named = rows.iter().filter(|(other, _)| object.is_none_or(|object| object == *other));
-            assert!(named.any(|(_, names)| names[place].contains(name)), "{full}");
+            let (object, name) = full
+                .split_once('.')
+                .map_or((None, *full), |(object, name)| (Some(object), name));
+            let mut named = rows
+                .iter()
+                .filter(|(other, _)| object.is_none_or(|object| object == *other));
+            assert!(
+                named.any(|(_, names)| names[place].contains(name)),
+                "{full}"
+            );
         }
     }
 }

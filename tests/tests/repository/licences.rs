@@ -28,9 +28,18 @@ const ALLOWED: [&str; 14] = [
 
 /// Packages with another licence, and the reason why they may be used.
 const EXCEPTIONS: [(&str, &str); 3] = [
-    ("attohttpc", "not built: resolved for a feature of libp2p that is not enabled"),
-    ("pathrs", "MPL-2.0: linked unmodified, its files stay under their licence"),
-    ("rust-criu", "MIT, in its LICENSE file instead of its manifest"),
+    (
+        "attohttpc",
+        "not built: resolved for a feature of libp2p that is not enabled",
+    ),
+    (
+        "pathrs",
+        "MPL-2.0: linked unmodified, its files stay under their licence",
+    ),
+    (
+        "rust-criu",
+        "MIT, in its LICENSE file instead of its manifest",
+    ),
 ];
 
 /// Upper bound on the packages that are built in more than one version, through our dependencies. Only lower it.
@@ -43,7 +52,11 @@ fn metadata() -> Value {
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
         .unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
@@ -52,13 +65,22 @@ fn text<'a>(value: &'a Value, field: &str) -> &'a str {
 }
 
 fn list<'a>(value: &'a Value, field: &str) -> &'a [Value] {
-    value[field].as_array().map(Vec::as_slice).unwrap_or_default()
+    value[field]
+        .as_array()
+        .map(Vec::as_slice)
+        .unwrap_or_default()
 }
 
 /// Returns the packages that are resolved for our targets. The lock file lists more.
 fn resolved(metadata: &Value) -> Vec<&Value> {
-    let nodes: BTreeSet<&str> = list(&metadata["resolve"], "nodes").iter().map(|node| text(node, "id")).collect();
-    list(metadata, "packages").iter().filter(|package| nodes.contains(text(package, "id"))).collect()
+    let nodes: BTreeSet<&str> = list(&metadata["resolve"], "nodes")
+        .iter()
+        .map(|node| text(node, "id"))
+        .collect();
+    list(metadata, "packages")
+        .iter()
+        .filter(|package| nodes.contains(text(package, "id")))
+        .collect()
 }
 
 /// Returns true if allowed licences alone satisfy an SPDX expression of `OR`, `AND` and parentheses.
@@ -83,7 +105,10 @@ fn is_allowed(expression: &str) -> bool {
             }
         }
     }
-    match expression.strip_prefix('(').and_then(|inner| inner.strip_suffix(')')) {
+    match expression
+        .strip_prefix('(')
+        .and_then(|inner| inner.strip_suffix(')'))
+    {
         Some(inner) => is_allowed(inner),
         None => ALLOWED.contains(&expression),
     }
@@ -95,9 +120,18 @@ fn every_licence_is_allowed() {
     let refused: Vec<String> = resolved(&metadata)
         .iter()
         .filter(|package| !is_allowed(text(package, "license")))
-        .filter(|package| !EXCEPTIONS.iter().any(|(name, _)| *name == text(package, "name")))
+        .filter(|package| {
+            !EXCEPTIONS
+                .iter()
+                .any(|(name, _)| *name == text(package, "name"))
+        })
         .map(|package| {
-            format!("{} {}: '{}'", text(package, "name"), text(package, "version"), text(package, "license"))
+            format!(
+                "{} {}: '{}'",
+                text(package, "name"),
+                text(package, "version"),
+                text(package, "license")
+            )
         })
         .collect();
     assert!(refused.is_empty(), "\n{}", refused.join("\n"));
@@ -111,12 +145,32 @@ const INSIDE: &str = "../node/licences.txt";
 fn inside() -> String {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
-        .args(["tree", "--locked", "--prefix", "none", "--edges", "normal,no-proc-macro", "--format", "{p}|{l}"])
-        .args(["--package", "shoal-node", "--package", "shoal-cli", "--target", "x86_64-unknown-linux-gnu"])
+        .args([
+            "tree",
+            "--locked",
+            "--prefix",
+            "none",
+            "--edges",
+            "normal,no-proc-macro",
+            "--format",
+            "{p}|{l}",
+        ])
+        .args([
+            "--package",
+            "shoal-node",
+            "--package",
+            "shoal-cli",
+            "--target",
+            "x86_64-unknown-linux-gnu",
+        ])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
         .unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let text = String::from_utf8(output.stdout).unwrap();
     let lines: BTreeSet<String> = text
         .lines()
@@ -150,15 +204,31 @@ fn the_daemon_says_what_is_inside() {
 
 #[test]
 fn the_bill_of_materials_has_every_package_that_is_inside() {
-    let output = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/sbom")).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/sbom"))
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let bill: Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!(bill["metadata"]["component"]["version"], env!("CARGO_PKG_VERSION"));
+    assert_eq!(
+        bill["metadata"]["component"]["version"],
+        env!("CARGO_PKG_VERSION")
+    );
     let components = list(&bill, "components");
     let inside = inside();
     assert_eq!(components.len(), inside.lines().count());
     for (component, line) in components.iter().zip(inside.lines()) {
-        assert!(line.starts_with(&format!("{} {} ", text(component, "name"), text(component, "version"))), "{line}");
+        assert!(
+            line.starts_with(&format!(
+                "{} {} ",
+                text(component, "name"),
+                text(component, "version")
+            )),
+            "{line}"
+        );
         assert_eq!(text(&component["hashes"][0], "content").len(), 64, "{line}");
     }
 }
@@ -166,14 +236,26 @@ fn the_bill_of_materials_has_every_package_that_is_inside() {
 #[test]
 fn our_packages_share_one_version_of_each_dependency() {
     let metadata = metadata();
-    let ours: BTreeSet<&str> = list(&metadata, "workspace_members").iter().filter_map(Value::as_str).collect();
+    let ours: BTreeSet<&str> = list(&metadata, "workspace_members")
+        .iter()
+        .filter_map(Value::as_str)
+        .collect();
     let mut versions: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for node in list(&metadata["resolve"], "nodes").iter().filter(|node| ours.contains(text(node, "id"))) {
+    for node in list(&metadata["resolve"], "nodes")
+        .iter()
+        .filter(|node| ours.contains(text(node, "id")))
+    {
         for dependency in list(node, "deps") {
-            versions.entry(text(dependency, "name")).or_default().insert(text(dependency, "pkg"));
+            versions
+                .entry(text(dependency, "name"))
+                .or_default()
+                .insert(text(dependency, "pkg"));
         }
     }
-    let several: Vec<_> = versions.iter().filter(|(_, packages)| packages.len() > 1).collect();
+    let several: Vec<_> = versions
+        .iter()
+        .filter(|(_, packages)| packages.len() > 1)
+        .collect();
     assert!(several.is_empty(), "{several:?}");
 }
 
@@ -182,12 +264,26 @@ fn duplicates_do_not_grow() {
     let metadata = metadata();
     let mut versions: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for package in resolved(&metadata) {
-        versions.entry(text(package, "name")).or_default().insert(text(package, "version"));
+        versions
+            .entry(text(package, "name"))
+            .or_default()
+            .insert(text(package, "version"));
     }
-    let several: Vec<String> =
-        versions.iter().filter(|(_, v)| v.len() > 1).map(|(name, v)| format!("{name}: {v:?}")).collect();
-    println!("{} packages are built in more than one version:\n{}", several.len(), several.join("\n"));
-    assert!(several.len() <= DUPLICATES_MAX, "{} duplicates, at most {DUPLICATES_MAX}", several.len());
+    let several: Vec<String> = versions
+        .iter()
+        .filter(|(_, v)| v.len() > 1)
+        .map(|(name, v)| format!("{name}: {v:?}"))
+        .collect();
+    println!(
+        "{} packages are built in more than one version:\n{}",
+        several.len(),
+        several.join("\n")
+    );
+    assert!(
+        several.len() <= DUPLICATES_MAX,
+        "{} duplicates, at most {DUPLICATES_MAX}",
+        several.len()
+    );
 }
 
 #[test]

@@ -22,8 +22,15 @@ const RELEASED: [(&str, &[&str]); 5] = [
     ("984fa14", &[]),
 ];
 
-const FILES: [&str; 7] =
-    ["n1.tar.gz", "n2.tar.gz", "stored.txt", "surface.txt", "formats.txt", "handshakes.txt", "backup"];
+const FILES: [&str; 7] = [
+    "n1.tar.gz",
+    "n2.tar.gz",
+    "stored.txt",
+    "surface.txt",
+    "formats.txt",
+    "handshakes.txt",
+    "backup",
+];
 
 fn releases() -> Result<Vec<Release>> {
     let releases = Release::all()?;
@@ -31,7 +38,10 @@ fn releases() -> Result<Vec<Release>> {
         let release = releases.iter().find(|release| release.commit() == commit);
         let release = release.with_context(|| format!("tests/released/{commit} is gone"))?;
         for file in FILES.iter().filter(|file| !lacks.contains(file)) {
-            ensure!(release.dir.join(file).is_file(), "tests/released/{commit} has no {file}");
+            ensure!(
+                release.dir.join(file).is_file(),
+                "tests/released/{commit} has no {file}"
+            );
         }
     }
     Ok(releases)
@@ -45,15 +55,22 @@ fn names(records: &[Record]) -> Result<BTreeSet<String>> {
         let spec = match &value {
             Some(Value::Service(service)) => Some(("/services", service.spec.as_str())),
             Some(Value::Object(object)) => match record.key {
-                Key::Object(shoal_protocol::Kind::Secret, _) => Some(("/secrets", object.head.spec.as_str())),
-                Key::Object(shoal_protocol::Kind::Config, _) => Some(("/configs", object.head.spec.as_str())),
+                Key::Object(shoal_protocol::Kind::Secret, _) => {
+                    Some(("/secrets", object.head.spec.as_str()))
+                }
+                Key::Object(shoal_protocol::Kind::Config, _) => {
+                    Some(("/configs", object.head.spec.as_str()))
+                }
                 _ => None,
             },
             _ => None,
         };
         if let Some((path, spec)) = spec {
             let spec: serde_json::Value = serde_json::from_str(spec)?;
-            names.insert(format!("{path} {}", spec["Name"].as_str().context("spec has no name")?));
+            names.insert(format!(
+                "{path} {}",
+                spec["Name"].as_str().context("spec has no name")?
+            ));
         }
     }
     Ok(names)
@@ -79,15 +96,26 @@ fn data_directories_and_backups_of_released_versions_open_whole() -> Result<()> 
         for index in [1, 2] {
             let dir = tempfile::tempdir()?;
             release.unpack(index, dir.path())?;
-            let (_disk, loaded) = disk::open(dir.path()).with_context(|| format!("{commit}, node {index}"))?;
-            let found = names(&loaded.records).with_context(|| format!("{commit}, node {index}"))?;
-            ensure!(found == wanted, "{commit}, node {index}: {found:?} instead of {wanted:?}");
-            ensure!(loaded.identity.is_some() && loaded.cluster.is_some(), "{commit}, node {index} has no membership");
+            let (_disk, loaded) =
+                disk::open(dir.path()).with_context(|| format!("{commit}, node {index}"))?;
+            let found =
+                names(&loaded.records).with_context(|| format!("{commit}, node {index}"))?;
+            ensure!(
+                found == wanted,
+                "{commit}, node {index}: {found:?} instead of {wanted:?}"
+            );
+            ensure!(
+                loaded.identity.is_some() && loaded.cluster.is_some(),
+                "{commit}, node {index} has no membership"
+            );
         }
         let backup = release.dir.join("backup");
         if backup.exists() {
             let backup = Backup::open(&fs::read(backup)?, PASSPHRASE.as_bytes())?;
-            ensure!(names(&backup.records)? == wanted, "the backup of {commit} lacks objects");
+            ensure!(
+                names(&backup.records)? == wanted,
+                "the backup of {commit} lacks objects"
+            );
         }
     }
     Ok(())
@@ -97,10 +125,19 @@ fn data_directories_and_backups_of_released_versions_open_whole() -> Result<()> 
 fn messages_and_records_of_released_versions_are_read_and_written_as_before() -> Result<()> {
     for release in releases()? {
         let path = release.dir.join("formats.txt");
-        let text = if path.exists() { fs::read_to_string(&path)? } else { continue };
-        ensure!(text.lines().count() > 30, "{} has too few lines", path.display());
+        let text = if path.exists() {
+            fs::read_to_string(&path)?
+        } else {
+            continue;
+        };
+        ensure!(
+            text.lines().count() > 30,
+            "{} has too few lines",
+            path.display()
+        );
         for line in text.lines() {
-            formats::check(line).with_context(|| format!("{}: {line}\n{}", path.display(), ADVICE))?;
+            formats::check(line)
+                .with_context(|| format!("{}: {line}\n{}", path.display(), ADVICE))?;
         }
     }
     Ok(())
@@ -112,9 +149,15 @@ const ADVICE: &str = "nodes of that version share clusters with this one, and it
 /// So that the checks above cannot pass without looking.
 #[test]
 fn a_changed_byte_is_noticed() -> Result<()> {
-    let release = releases()?.into_iter().find(|release| release.commit() == "147022e").context("no 147022e")?;
+    let release = releases()?
+        .into_iter()
+        .find(|release| release.commit() == "147022e")
+        .context("no 147022e")?;
     let text = fs::read_to_string(release.dir.join("formats.txt"))?;
-    let record = text.lines().rfind(|line| line.starts_with("record ")).context("no record")?;
+    let record = text
+        .lines()
+        .rfind(|line| line.starts_with("record "))
+        .context("no record")?;
     formats::check(record)?;
     let (start, last) = record.split_at(record.len() - 2);
     let changed = format!("{start}{:02x}", u8::from_str_radix(last, 16)? ^ 1);

@@ -34,19 +34,33 @@ pub fn call(name: &str) -> io::Result<String> {
     let address = resolve(name)?;
     let mut stream = TcpStream::connect_timeout(&(address, 80).into(), LIMIT)?;
     stream.set_read_timeout(Some(LIMIT))?;
-    write!(stream, "GET / HTTP/1.1\r\nHost: {name}\r\nConnection: close\r\n\r\n")?;
+    write!(
+        stream,
+        "GET / HTTP/1.1\r\nHost: {name}\r\nConnection: close\r\n\r\n"
+    )?;
     let mut answer = String::new();
     stream.take(ANSWER_BYTES_MAX).read_to_string(&mut answer)?;
-    let (_, body) = answer.split_once("\r\n\r\n").ok_or(io::ErrorKind::InvalidData)?;
+    let (_, body) = answer
+        .split_once("\r\n\r\n")
+        .ok_or(io::ErrorKind::InvalidData)?;
     Ok(format!("Address: {address}\n{body}"))
 }
 
 fn resolve(name: &str) -> io::Result<Ipv4Addr> {
     let settings = fs::read_to_string("/etc/resolv.conf")?;
-    let server = settings.lines().find_map(|line| line.strip_prefix("nameserver ")).ok_or(io::ErrorKind::NotFound)?;
+    let server = settings
+        .lines()
+        .find_map(|line| line.strip_prefix("nameserver "))
+        .ok_or(io::ErrorKind::NotFound)?;
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.set_read_timeout(Some(LIMIT))?;
-    socket.connect((server.trim().parse::<Ipv4Addr>().map_err(io::Error::other)?, 53))?;
+    socket.connect((
+        server
+            .trim()
+            .parse::<Ipv4Addr>()
+            .map_err(io::Error::other)?,
+        53,
+    ))?;
     socket.send(&question(name)?)?;
     let mut answer = [0; 512];
     let count = socket.recv(&mut answer)?;

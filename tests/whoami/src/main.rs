@@ -64,7 +64,11 @@ fn main() -> ExitCode {
         return match check(port) {
             Ok(status) => {
                 println!("{status}");
-                if status.contains(" 200 ") { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+                if status.contains(" 200 ") {
+                    ExitCode::SUCCESS
+                } else {
+                    ExitCode::FAILURE
+                }
             }
             Err(error) => {
                 println!("port {port} does not answer: {error}");
@@ -72,13 +76,18 @@ fn main() -> ExitCode {
             }
         };
     }
-    match (env::args().nth(1).as_deref(), env::args().nth(2).as_deref().unwrap_or("")) {
+    match (
+        env::args().nth(1).as_deref(),
+        env::args().nth(2).as_deref().unwrap_or(""),
+    ) {
         (Some("work"), milliseconds) => return work(milliseconds),
         (Some("ask"), name) => return client::print(name),
         _ => {}
     }
     match variable("WARM_UP_MS", 0) {
-        Ok(milliseconds) => WARM.get_or_init(|| Instant::now() + Duration::from_millis(milliseconds)),
+        Ok(milliseconds) => {
+            WARM.get_or_init(|| Instant::now() + Duration::from_millis(milliseconds))
+        }
         Err(error) => {
             eprintln!("whoami: WARM_UP_MS is not a number: {error}");
             return ExitCode::from(2);
@@ -97,7 +106,10 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let _lock = match env::var_os("LOCK_FILE").map(|path| lock(Path::new(&path))).transpose() {
+    let _lock = match env::var_os("LOCK_FILE")
+        .map(|path| lock(Path::new(&path)))
+        .transpose()
+    {
         Ok(lock) => lock,
         Err(error) => {
             eprintln!("whoami: failed to lock LOCK_FILE: {error}");
@@ -113,7 +125,10 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     }
     println!("whoami: listening on port {port}");
-    if let Err(error) = variable("LOG_EVERY_MS", 0).map_err(io::Error::other).and_then(count_aloud) {
+    if let Err(error) = variable("LOG_EVERY_MS", 0)
+        .map_err(io::Error::other)
+        .and_then(count_aloud)
+    {
         eprintln!("whoami: failed to write lines each LOG_EVERY_MS: {error}");
         return ExitCode::from(2);
     }
@@ -128,7 +143,10 @@ fn lock(path: &Path) -> io::Result<File> {
     match file.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
-            let mut overlaps = File::options().create(true).append(true).open(path.with_extension("overlaps"))?;
+            let mut overlaps = File::options()
+                .create(true)
+                .append(true)
+                .open(path.with_extension("overlaps"))?;
             overlaps.write_all(env::var("SHOAL_TASK_ID").unwrap_or_default().as_bytes())?;
             overlaps.write_all(b"\n")?;
         }
@@ -172,33 +190,37 @@ fn count_aloud(milliseconds: u64) -> io::Result<()> {
     if milliseconds == 0 {
         return Ok(());
     }
-    thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
-        for number in 1_u64.. {
-            if number.is_multiple_of(10) {
-                eprintln!("line {number}");
-            } else {
-                println!("line {number}");
+    thread::Builder::new()
+        .stack_size(STACK_BYTES)
+        .spawn(move || {
+            for number in 1_u64.. {
+                if number.is_multiple_of(10) {
+                    eprintln!("line {number}");
+                } else {
+                    println!("line {number}");
+                }
+                thread::sleep(Duration::from_millis(milliseconds));
             }
-            thread::sleep(Duration::from_millis(milliseconds));
-        }
-    })?;
+        })?;
     Ok(())
 }
 
 /// Starts a thread that answers each datagram on `port` with this task's identity and the datagram.
 fn serve_datagrams(port: &str, identity: Arc<String>) -> io::Result<()> {
     let port: u16 = port.parse().map_err(io::Error::other)?;
-    let socket =
-        UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)).or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)))?;
-    thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
-        let mut buffer = [0; DATAGRAM_BYTES_MAX];
-        // An error belongs to an earlier client that has gone away, so it is ignored.
-        loop {
-            if let Ok((count, from)) = socket.recv_from(&mut buffer) {
-                let _ = socket.send_to(&[identity.as_bytes(), &buffer[..count]].concat(), from);
+    let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port))
+        .or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)))?;
+    thread::Builder::new()
+        .stack_size(STACK_BYTES)
+        .spawn(move || {
+            let mut buffer = [0; DATAGRAM_BYTES_MAX];
+            // An error belongs to an earlier client that has gone away, so it is ignored.
+            loop {
+                if let Ok((count, from)) = socket.recv_from(&mut buffer) {
+                    let _ = socket.send_to(&[identity.as_bytes(), &buffer[..count]].concat(), from);
+                }
             }
-        }
-    })?;
+        })?;
     Ok(())
 }
 
@@ -230,11 +252,13 @@ fn serve(listener: &TcpListener, identity: &Arc<String>) {
             continue;
         }
         let identity = Arc::clone(identity);
-        let spawned = thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
-            // An error means that the client has gone away.
-            let _ = converse(stream, &identity);
-            CONNECTIONS.fetch_sub(1, Ordering::SeqCst);
-        });
+        let spawned = thread::Builder::new()
+            .stack_size(STACK_BYTES)
+            .spawn(move || {
+                // An error means that the client has gone away.
+                let _ = converse(stream, &identity);
+                CONNECTIONS.fetch_sub(1, Ordering::SeqCst);
+            });
         if spawned.is_err() {
             CONNECTIONS.fetch_sub(1, Ordering::SeqCst);
         }
@@ -255,7 +279,8 @@ fn converse(mut stream: TcpStream, identity: &str) -> io::Result<()> {
             Received::End => return Ok(()),
         };
         IN_FLIGHT.fetch_add(1, Ordering::SeqCst);
-        let keep = request.keep_alive && number < REQUESTS_PER_CONNECTION_MAX && !signals::is_stopping();
+        let keep =
+            request.keep_alive && number < REQUESTS_PER_CONNECTION_MAX && !signals::is_stopping();
         let answered = answer(&mut stream, &request, &client, identity, keep);
         IN_FLIGHT.fetch_sub(1, Ordering::SeqCst);
         answered?;
@@ -270,10 +295,17 @@ fn converse(mut stream: TcpStream, identity: &str) -> io::Result<()> {
 /// PROXY header that they come from.
 fn client(stream: &mut TcpStream) -> io::Result<String> {
     if !IS_PROXIED.load(Ordering::SeqCst) {
-        return Ok(format!("Client: {}\nServer: {}\nProxy: none\n", stream.peer_addr()?, stream.local_addr()?));
+        return Ok(format!(
+            "Client: {}\nServer: {}\nProxy: none\n",
+            stream.peer_addr()?,
+            stream.local_addr()?
+        ));
     }
     let told = proxy::read(stream)?;
-    Ok(format!("Client: {}\nServer: {}\nProxy: v{}\n", told.client, told.server, told.version))
+    Ok(format!(
+        "Client: {}\nServer: {}\nProxy: v{}\n",
+        told.client, told.server, told.version
+    ))
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -311,7 +343,8 @@ fn read_request(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> io::Result<Rece
         Err(status) => return Ok(Received::Refused(status)),
     };
     // Part of the body may be in the buffer already, and after it the next request.
-    let in_buffer = (buffer.len() - head_end).min(usize::try_from(request.body_bytes).unwrap_or(usize::MAX));
+    let in_buffer =
+        (buffer.len() - head_end).min(usize::try_from(request.body_bytes).unwrap_or(usize::MAX));
     let mut rest = request.body_bytes - in_buffer as u64;
     buffer.drain(..head_end + in_buffer);
     let mut sink = [0; 4096];
@@ -331,7 +364,8 @@ fn parse(head: &[u8]) -> Result<Request, &'static str> {
     let head = std::str::from_utf8(head).map_err(|_| BAD)?;
     let mut lines = head.split("\r\n");
     let mut words = lines.next().unwrap_or_default().split(' ');
-    let (Some(method), Some(target), Some(version), None) = (words.next(), words.next(), words.next(), words.next())
+    let (Some(method), Some(target), Some(version), None) =
+        (words.next(), words.next(), words.next(), words.next())
     else {
         return Err(BAD);
     };
@@ -367,7 +401,13 @@ fn parse(head: &[u8]) -> Result<Request, &'static str> {
     Ok(request)
 }
 
-fn answer(stream: &mut TcpStream, request: &Request, client: &str, identity: &str, keep: bool) -> io::Result<()> {
+fn answer(
+    stream: &mut TcpStream,
+    request: &Request,
+    client: &str,
+    identity: &str,
+    keep: bool,
+) -> io::Result<()> {
     let with_body = match request.method.as_str() {
         "GET" => true,
         "HEAD" => false,
@@ -379,8 +419,16 @@ fn answer(stream: &mut TcpStream, request: &Request, client: &str, identity: &st
     }
     match request.path.as_str() {
         "/" => respond(stream, "200 OK", keep, identity, with_body),
-        "/client" => respond(stream, "200 OK", keep, &format!("{client}{identity}"), with_body),
-        "/health" if WELL.load(Ordering::SeqCst) => respond(stream, "200 OK", keep, "ok\n", with_body),
+        "/client" => respond(
+            stream,
+            "200 OK",
+            keep,
+            &format!("{client}{identity}"),
+            with_body,
+        ),
+        "/health" if WELL.load(Ordering::SeqCst) => {
+            respond(stream, "200 OK", keep, "ok\n", with_body)
+        }
         "/health" => respond(stream, UNAVAILABLE, keep, "told to be unwell\n", with_body),
         // Only `/health` changes. Other requests are still answered, so that tests can see whether an unhealthy task
         // gets any.
@@ -390,7 +438,13 @@ fn answer(stream: &mut TcpStream, request: &Request, client: &str, identity: &st
         }
         "/ask" => match client::call(request.query.strip_prefix("name=").unwrap_or_default()) {
             Ok(answer) => respond(stream, "200 OK", keep, &answer, with_body),
-            Err(error) => respond(stream, "502 Bad Gateway", keep, &format!("{error}\n"), with_body),
+            Err(error) => respond(
+                stream,
+                "502 Bad Gateway",
+                keep,
+                &format!("{error}\n"),
+                with_body,
+            ),
         },
         "/slow" => match number(&request.query, "ms", SLOW_MS_MAX) {
             Ok(milliseconds) => {
@@ -423,7 +477,13 @@ fn head(status: &str, length: u64, keep: bool) -> String {
     )
 }
 
-fn respond(stream: &mut TcpStream, status: &str, keep: bool, body: &str, with_body: bool) -> io::Result<()> {
+fn respond(
+    stream: &mut TcpStream,
+    status: &str,
+    keep: bool,
+    body: &str,
+    with_body: bool,
+) -> io::Result<()> {
     let mut text = head(status, body.len() as u64, keep);
     if with_body {
         text.push_str(body);
@@ -431,7 +491,12 @@ fn respond(stream: &mut TcpStream, status: &str, keep: bool, body: &str, with_bo
     stream.write_all(text.as_bytes())
 }
 
-fn respond_bytes(stream: &mut TcpStream, count: u64, keep: bool, with_body: bool) -> io::Result<()> {
+fn respond_bytes(
+    stream: &mut TcpStream,
+    count: u64,
+    keep: bool,
+    with_body: bool,
+) -> io::Result<()> {
     stream.write_all(head("200 OK", count, keep).as_bytes())?;
     let block = [b'x'; 16 * 1024];
     let mut rest = if with_body { count } else { 0 };
@@ -449,18 +514,34 @@ mod tests {
 
     #[test]
     fn requests_are_read_or_refused() {
-        let good =
-            parse(b"GET /slow?ms=5 HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: 3\r\n\r\n").unwrap();
+        let good = parse(
+            b"GET /slow?ms=5 HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: 3\r\n\r\n",
+        )
+        .unwrap();
         assert_eq!(
-            (good.path.as_str(), good.query.as_str(), good.keep_alive, good.body_bytes),
+            (
+                good.path.as_str(),
+                good.query.as_str(),
+                good.keep_alive,
+                good.body_bytes
+            ),
             ("/slow", "ms=5", false, 3)
         );
         for (head, want) in [
             ("GET /\r\n\r\n", "400 Bad Request"),
             ("GET / HTTP/2\r\n\r\n", "505 HTTP Version Not Supported"),
-            ("GET / HTTP/1.1\r\nContent-Length: -1\r\n\r\n", "400 Bad Request"),
-            ("GET / HTTP/1.1\r\nContent-Length: 99999999\r\n\r\n", "413 Content Too Large"),
-            ("GET / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n", "411 Length Required"),
+            (
+                "GET / HTTP/1.1\r\nContent-Length: -1\r\n\r\n",
+                "400 Bad Request",
+            ),
+            (
+                "GET / HTTP/1.1\r\nContent-Length: 99999999\r\n\r\n",
+                "413 Content Too Large",
+            ),
+            (
+                "GET / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n",
+                "411 Length Required",
+            ),
         ] {
             assert_eq!(parse(head.as_bytes()), Err(want), "{head:?}");
         }
@@ -468,7 +549,13 @@ mod tests {
 
     #[test]
     fn numbers_have_bounds() {
-        for (query, want) in [("ms=5", Some(5)), ("a=1&ms=0", Some(0)), ("ms=11", None), ("ms=-1", None), ("", None)] {
+        for (query, want) in [
+            ("ms=5", Some(5)),
+            ("a=1&ms=0", Some(0)),
+            ("ms=11", None),
+            ("ms=-1", None),
+            ("", None),
+        ] {
             assert_eq!(number(query, "ms", 10).ok(), want, "{query}");
         }
     }
@@ -484,22 +571,41 @@ mod tests {
         stream.write_all(requests.as_bytes()).unwrap();
         let mut answers = String::new();
         stream.read_to_string(&mut answers).unwrap();
-        let statuses: Vec<&str> = answers.split("HTTP/1.1 ").skip(1).map(|answer| &answer[..3]).collect();
+        let statuses: Vec<&str> = answers
+            .split("HTTP/1.1 ")
+            .skip(1)
+            .map(|answer| &answer[..3])
+            .collect();
         assert_eq!(statuses, ["200", "405", "200", "404"]);
-        assert_eq!(answers.matches('x').count(), 20_000 + answers.matches("text/plain").count());
+        assert_eq!(
+            answers.matches('x').count(),
+            20_000 + answers.matches("text/plain").count()
+        );
         assert!(answers.contains("Hostname: me\n"));
     }
 
     #[test]
     fn datagrams_are_echoed_behind_the_name() {
-        let free = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        serve_datagrams(&free.port().to_string(), Arc::new("Hostname: me\n".to_owned())).unwrap();
+        let free = UdpSocket::bind("127.0.0.1:0")
+            .unwrap()
+            .local_addr()
+            .unwrap();
+        serve_datagrams(
+            &free.port().to_string(),
+            Arc::new("Hostname: me\n".to_owned()),
+        )
+        .unwrap();
         let client = UdpSocket::bind("127.0.0.1:0").unwrap();
-        client.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        client
+            .set_read_timeout(Some(Duration::from_secs(20)))
+            .unwrap();
         client.send_to(b"hello", free).unwrap();
         let mut answer = [0; 64];
         let (count, from) = client.recv_from(&mut answer).unwrap();
-        assert_eq!((&answer[..count], from), (&b"Hostname: me\nhello"[..], free));
+        assert_eq!(
+            (&answer[..count], from),
+            (&b"Hostname: me\nhello"[..], free)
+        );
         assert!(serve_datagrams("x", Arc::default()).is_err());
     }
 

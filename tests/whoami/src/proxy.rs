@@ -26,7 +26,11 @@ pub struct ProxyHeader {
 pub fn read(stream: &mut impl Read) -> io::Result<ProxyHeader> {
     let mut start = [0; SIGNATURE.len()];
     stream.read_exact(&mut start)?;
-    if start == SIGNATURE { read_binary(stream) } else { read_line(stream, start.to_vec()) }
+    if start == SIGNATURE {
+        read_binary(stream)
+    } else {
+        read_line(stream, start.to_vec())
+    }
 }
 
 fn read_line(stream: &mut impl Read, mut line: Vec<u8>) -> io::Result<ProxyHeader> {
@@ -50,7 +54,11 @@ fn read_line(stream: &mut impl Read, mut line: Vec<u8>) -> io::Result<ProxyHeade
         }
         Ok(SocketAddr::new(ip, port.parse().map_err(io::Error::other)?))
     };
-    Ok(ProxyHeader { version: 1, client: address(from, from_port)?, server: address(to, to_port)? })
+    Ok(ProxyHeader {
+        version: 1,
+        client: address(from, from_port)?,
+        server: address(to, to_port)?,
+    })
 }
 
 fn read_binary(stream: &mut impl Read) -> io::Result<ProxyHeader> {
@@ -65,17 +73,29 @@ fn read_binary(stream: &mut impl Read) -> io::Result<ProxyHeader> {
     let (client, server) = match family {
         0x11 => {
             let [from, to]: [[u8; 4]; 2] = addresses(&rest).ok_or_else(|| invalid("too short"))?;
-            (IpAddr::from(Ipv4Addr::from(from)), IpAddr::from(Ipv4Addr::from(to)))
+            (
+                IpAddr::from(Ipv4Addr::from(from)),
+                IpAddr::from(Ipv4Addr::from(to)),
+            )
         }
         0x21 => {
             let [from, to]: [[u8; 16]; 2] = addresses(&rest).ok_or_else(|| invalid("too short"))?;
-            (IpAddr::from(Ipv6Addr::from(from)), IpAddr::from(Ipv6Addr::from(to)))
+            (
+                IpAddr::from(Ipv6Addr::from(from)),
+                IpAddr::from(Ipv6Addr::from(to)),
+            )
         }
         _ => return Err(invalid("not TCP over IPv4 or IPv6")),
     };
-    let ports = rest.get(if family == 0x11 { 8..12 } else { 32..36 }).ok_or_else(|| invalid("too short"))?;
+    let ports = rest
+        .get(if family == 0x11 { 8..12 } else { 32..36 })
+        .ok_or_else(|| invalid("too short"))?;
     let port = |at: usize| u16::from_be_bytes([ports[at], ports[at + 1]]);
-    Ok(ProxyHeader { version: 2, client: SocketAddr::new(client, port(0)), server: SocketAddr::new(server, port(2)) })
+    Ok(ProxyHeader {
+        version: 2,
+        client: SocketAddr::new(client, port(0)),
+        server: SocketAddr::new(server, port(2)),
+    })
 }
 
 fn addresses<const BYTES: usize>(bytes: &[u8]) -> Option<[[u8; BYTES]; 2]> {
@@ -93,21 +113,37 @@ mod tests {
     #[test]
     fn both_versions_are_read_to_their_end() {
         let mut v4 = SIGNATURE.to_vec();
-        v4.extend([0x21, 0x11, 0, 12, 192, 168, 0, 1, 192, 168, 0, 11, 0xdc, 0x04, 0x01, 0xbb]);
+        v4.extend([
+            0x21, 0x11, 0, 12, 192, 168, 0, 1, 192, 168, 0, 11, 0xdc, 0x04, 0x01, 0xbb,
+        ]);
         let mut v6 = SIGNATURE.to_vec();
         v6.extend([0x21, 0x21, 0, 36]);
         v6.extend([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1].repeat(2));
         v6.extend([0, 7, 0, 80]);
         for (header, version, client, server) in [
-            (b"PROXY TCP4 192.168.0.1 192.168.0.11 56324 443\r\n".to_vec(), 1, "192.168.0.1:56324", "192.168.0.11:443"),
-            (b"PROXY TCP6 fd00::1 ::1 1 2\r\n".to_vec(), 1, "[fd00::1]:1", "[::1]:2"),
+            (
+                b"PROXY TCP4 192.168.0.1 192.168.0.11 56324 443\r\n".to_vec(),
+                1,
+                "192.168.0.1:56324",
+                "192.168.0.11:443",
+            ),
+            (
+                b"PROXY TCP6 fd00::1 ::1 1 2\r\n".to_vec(),
+                1,
+                "[fd00::1]:1",
+                "[::1]:2",
+            ),
             (v4, 2, "192.168.0.1:56324", "192.168.0.11:443"),
             (v6, 2, "[::1]:7", "[::1]:80"),
         ] {
             let bytes = [&header[..], b"GET /"].concat();
             let mut rest = &bytes[..];
             let told = read(&mut rest).unwrap();
-            let want = ProxyHeader { version, client: client.parse().unwrap(), server: server.parse().unwrap() };
+            let want = ProxyHeader {
+                version,
+                client: client.parse().unwrap(),
+                server: server.parse().unwrap(),
+            };
             assert_eq!((told, rest), (want, &b"GET /"[..]));
         }
     }

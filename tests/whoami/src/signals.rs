@@ -41,16 +41,18 @@ pub fn is_stopping() -> bool {
 pub fn watch(is_idle: impl Fn() -> bool + Send + 'static) -> io::Result<()> {
     let (mut reader, writer) = UnixStream::pair()?;
     WAKE.store(writer.as_raw_fd(), Ordering::SeqCst);
-    thread::Builder::new().stack_size(crate::STACK_BYTES).spawn(move || {
-        let _writer = writer;
-        let _ = reader.read_exact(&mut [0]);
-        STOPPING.store(true, Ordering::SeqCst);
-        let deadline = Instant::now() + DRAIN_MAX;
-        while !is_idle() && Instant::now() < deadline {
-            thread::sleep(Duration::from_millis(2));
-        }
-        process::exit(0);
-    })?;
+    thread::Builder::new()
+        .stack_size(crate::STACK_BYTES)
+        .spawn(move || {
+            let _writer = writer;
+            let _ = reader.read_exact(&mut [0]);
+            STOPPING.store(true, Ordering::SeqCst);
+            let deadline = Instant::now() + DRAIN_MAX;
+            while !is_idle() && Instant::now() < deadline {
+                thread::sleep(Duration::from_millis(2));
+            }
+            process::exit(0);
+        })?;
     for number in [SIGTERM, SIGINT] {
         // SAFETY: the handler only makes an async-signal-safe call, and both numbers are signals that can be handled.
         unsafe { signal(number, on_signal) };

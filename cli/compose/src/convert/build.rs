@@ -10,14 +10,22 @@ use crate::stack::Build;
 use crate::tree::{VARIABLE_VALUE, entries, items, strings, text, texts};
 
 pub(super) fn convert(context: &Context<'_>, service: &Json) -> Result<Option<Build>, Fault> {
-    let Some(section) = service.get("build") else { return Ok(None) };
+    let Some(section) = service.get("build") else {
+        return Ok(None);
+    };
     let optional = |key: &str| section[key].as_str().map(str::to_owned);
     let list = |key: &str| texts(&section[key]).map(str::to_owned).collect();
     let absolute = |path: &Json| match text(path) {
         remote if paths::is_remote(remote) => remote.to_owned(),
         path => paths::join(&context.project.directory, path),
     };
-    let ssh = |(id, path): (&str, &Json)| if path == "" { id.to_owned() } else { format!("{id}={}", absolute(path)) };
+    let ssh = |(id, path): (&str, &Json)| {
+        if path == "" {
+            id.to_owned()
+        } else {
+            format!("{id}={}", absolute(path))
+        }
+    };
     let is_unsupported = |key: &&str| !key.starts_with("x-") && find(BUILD, key).is_none();
     let mut build = Build {
         context: absolute(&section["context"]),
@@ -30,7 +38,9 @@ pub(super) fn convert(context: &Context<'_>, service: &Json) -> Result<Option<Bu
             .collect(),
         target: optional("target"),
         network: optional("network"),
-        platforms: service["platform"].as_str().map_or_else(|| list("platforms"), |platform| vec![platform.to_owned()]),
+        platforms: service["platform"]
+            .as_str()
+            .map_or_else(|| list("platforms"), |platform| vec![platform.to_owned()]),
         cache_from: list("cache_from"),
         extra_hosts: list("extra_hosts"),
         ssh: entries(&section["ssh"]).map(ssh).collect(),
@@ -39,20 +49,28 @@ pub(super) fn convert(context: &Context<'_>, service: &Json) -> Result<Option<Bu
         pull: section["pull"] == true,
         has_image: !service["image"].is_null(),
         is_forced: service["pull_policy"] == "build",
-        unsupported: entries(section).map(|(key, _)| key).filter(is_unsupported).map(str::to_owned).collect(),
+        unsupported: entries(section)
+            .map(|(key, _)| key)
+            .filter(is_unsupported)
+            .map(str::to_owned)
+            .collect(),
         ..Build::default()
     };
     for (index, reference) in items(&section["secrets"]).enumerate() {
         let key = text(&reference["source"]);
         let id = reference["target"].as_str().unwrap_or(key);
-        let secret = context.definition("secrets", key).map_err(|fault| fault.at(index).within("secrets"))?;
+        let secret = context
+            .definition("secrets", key)
+            .map_err(|fault| fault.at(index).within("secrets"))?;
         match (secret["file"].as_str(), secret["environment"].as_str()) {
             (Some(path), _) => build.secrets.push(format!("id={id},src={path}")),
             (None, Some(variable)) => {
                 let value = text(&secret[VARIABLE_VALUE]);
                 context.reader.budget.charge(value.len())?;
                 build.secrets.push(format!("id={id},env={variable}"));
-                build.secret_variables.insert(variable.to_owned(), value.to_owned());
+                build
+                    .secret_variables
+                    .insert(variable.to_owned(), value.to_owned());
             }
             (None, None) => build.unsupported.push(format!("secrets.{key}")),
         }

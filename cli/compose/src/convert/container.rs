@@ -23,12 +23,20 @@ pub(super) fn convert(
 ) -> Result<Json, Fault> {
     let (add, drop) = capabilities(&service["cap_add"], &service["cap_drop"]);
     let environment: BTreeSet<String> = entries(&service["environment"])
-        .map(|(name, value)| variable(name, value).map_err(|fault| fault.within(name).within("environment")))
+        .map(|(name, value)| {
+            variable(name, value).map_err(|fault| fault.within(name).within("environment"))
+        })
         .collect::<Result<_, _>>()?;
     // In a spec an empty list means the image's entrypoint, and one empty word means none.
-    let entrypoint = if service["entrypoint"] == json!([]) { &json!([""]) } else { &service["entrypoint"] };
+    let entrypoint = if service["entrypoint"] == json!([]) {
+        &json!([""])
+    } else {
+        &service["entrypoint"]
+    };
     let hosts = texts(&service["extra_hosts"]);
-    let hosts = hosts.filter_map(|host| host.split_once(':')).map(|(name, address)| format!("{address} {name}"));
+    let hosts = hosts
+        .filter_map(|host| host.split_once(':'))
+        .map(|(name, address)| format!("{address} {name}"));
     let ulimits = entries(&service["ulimits"]).map(|(name, limit)| {
         let part = |part: &str| limit.get(part).unwrap_or(limit).clone();
         json!({"Name": name, "Soft": part("soft"), "Hard": part("hard")})
@@ -71,18 +79,31 @@ pub(super) fn convert(
 
 /// Returns a variable as `NAME=VALUE`. Nodes expand Swarm's templates in values, so the application's are escaped.
 fn variable(name: &str, value: &Json) -> Result<String, Fault> {
-    let Some(value) = value.as_str() else { return Ok(name.to_owned()) };
+    let Some(value) = value.as_str() else {
+        return Ok(name.to_owned());
+    };
     let variable = format!("{name}={value}");
-    let Some((_, actions)) = value.split_once("{{") else { return Ok(variable) };
+    let Some((_, actions)) = value.split_once("{{") else {
+        return Ok(variable);
+    };
     let mut words = actions.split(|char: char| !char.is_alphanumeric() && char != '.');
-    let uses_task = words.any(|word| [".Service.", ".Node.", ".Task."].iter().any(|root| word.starts_with(root)));
+    let uses_task = words.any(|word| {
+        [".Service.", ".Node.", ".Task."]
+            .iter()
+            .any(|root| word.starts_with(root))
+    });
     let is_escaped = actions.trim_start().starts_with(['"', '`']);
-    let trial = ContainerSpec { env: vec![variable.clone()], ..ContainerSpec::default() };
+    let trial = ContainerSpec {
+        env: vec![variable.clone()],
+        ..ContainerSpec::default()
+    };
     match templates::expand(&trial, &TaskContext::default()) {
         Ok(_) if uses_task || is_escaped => Ok(variable),
         // The labels of the service are missing in the trial, so the check of the whole spec decides.
         Err(_) if actions.contains(".Service.Labels") => Ok(variable),
-        Err(error) if uses_task => Err(Fault::new(format!("{error}; to escape a plain {{{{, write {ESCAPED_BRACES}"))),
+        Err(error) if uses_task => Err(Fault::new(format!(
+            "{error}; to escape a plain {{{{, write {ESCAPED_BRACES}"
+        ))),
         Ok(_) | Err(_) => Ok(format!("{name}={}", value.replace("{{", ESCAPED_BRACES))),
     }
 }
@@ -113,9 +134,14 @@ fn privileges(context: &Context<'_>, key: &str, service: &Json) -> Json {
 fn device(device: &Json) -> Result<Json, Fault> {
     let source = text(&device["source"]);
     if !source.starts_with('/') {
-        return Err(Fault::new(format!("'{source}' is not a path; name the device's file in /dev")).within("devices"));
+        return Err(Fault::new(format!(
+            "'{source}' is not a path; name the device's file in /dev"
+        ))
+        .within("devices"));
     }
-    Ok(json!({"PathOnHost": source, "PathInContainer": device["target"], "CgroupPermissions": device["permissions"]}))
+    Ok(
+        json!({"PathOnHost": source, "PathInContainer": device["target"], "CgroupPermissions": device["permissions"]}),
+    )
 }
 
 /// Normalizes capabilities. What is added is not dropped. Source: docker/cli, `opts.EffectiveCapAddCapDrop`.
@@ -123,10 +149,18 @@ fn capabilities(add: &Json, drop: &Json) -> (BTreeSet<String>, BTreeSet<String>)
     let read = |list: &Json| -> BTreeSet<String> {
         let names = texts(list).map(|name| {
             let name = name.trim().to_uppercase();
-            if name == "ALL" || name.starts_with("CAP_") { name } else { format!("CAP_{name}") }
+            if name == "ALL" || name.starts_with("CAP_") {
+                name
+            } else {
+                format!("CAP_{name}")
+            }
         });
         let names: BTreeSet<String> = names.collect();
-        if names.contains("ALL") { BTreeSet::from(["ALL".to_owned()]) } else { names }
+        if names.contains("ALL") {
+            BTreeSet::from(["ALL".to_owned()])
+        } else {
+            names
+        }
     };
     let add = read(add);
     let drop = read(drop);
@@ -135,16 +169,21 @@ fn capabilities(add: &Json, drop: &Json) -> (BTreeSet<String>, BTreeSet<String>)
 }
 
 fn healthcheck(check: Option<&Json>) -> Result<Json, Fault> {
-    let Some(check) = check else { return Ok(Json::Null) };
+    let Some(check) = check else {
+        return Ok(Json::Null);
+    };
     if check["disable"] == true {
         return Ok(json!({"Test": ["NONE"]}));
     }
     let kind = check["test"][0].as_str().unwrap_or("CMD");
     if !["NONE", "CMD", "CMD-SHELL"].contains(&kind) {
-        let reason = format!("a list begins with CMD or CMD-SHELL, not '{kind}'; a text needs neither");
+        let reason =
+            format!("a list begins with CMD or CMD-SHELL, not '{kind}'; a text needs neither");
         return Err(Fault::new(reason).within("test").within("healthcheck"));
     }
-    Ok(json!({"Test": check["test"], "Timeout": nanos(&check["timeout"]), "Interval": nanos(&check["interval"]),
+    Ok(
+        json!({"Test": check["test"], "Timeout": nanos(&check["timeout"]), "Interval": nanos(&check["interval"]),
         "StartPeriod": nanos(&check["start_period"]), "StartInterval": nanos(&check["start_interval"]),
-        "Retries": check["retries"]}))
+        "Retries": check["retries"]}),
+    )
 }

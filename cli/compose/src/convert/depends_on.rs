@@ -15,9 +15,14 @@ const COMPLETED: &str = "service_completed_successfully";
 /// Returns the keys of all services, each after those that it depends on or links to, and otherwise by name.
 pub(super) fn sorted(tree: &Json) -> Result<Vec<&str>, Fault> {
     // `docker stack` allows services to link to each other.
-    let sorted = topological_sort(&tree["services"], true).or_else(|_| topological_sort(&tree["services"], false));
+    let sorted = topological_sort(&tree["services"], true)
+        .or_else(|_| topological_sort(&tree["services"], false));
     sorted.map_err(|cycle| {
-        Fault::new(format!("these depend on each other in a circle: {}", cycle.join(", "))).within("services")
+        Fault::new(format!(
+            "these depend on each other in a circle: {}",
+            cycle.join(", ")
+        ))
+        .within("services")
     })
 }
 
@@ -33,14 +38,20 @@ pub(super) fn conditions(context: &Context<'_>, key: &str, service: &Json) -> Ve
                 Some(_) => "whose profile is not active; add --profile, or 'required: false'",
                 None => "which is no service of this stack; remove it from depends_on",
             };
-            context.reader.warn(format!("{key} depends on {other}, {problem}"));
+            context
+                .reader
+                .warn(format!("{key} depends on {other}, {problem}"));
         } else if !settings.is_null() {
             let condition = match text(&settings["condition"]) {
                 "service_healthy" => Condition::Healthy,
                 COMPLETED => Condition::Completed,
                 _ => Condition::Started,
             };
-            conditions.push(Dependency { service: context.name("services", other), condition, is_required });
+            conditions.push(Dependency {
+                service: context.name("services", other),
+                condition,
+                is_required,
+            });
         }
     }
     conditions
@@ -50,7 +61,10 @@ pub(super) fn conditions(context: &Context<'_>, key: &str, service: &Json) -> Ve
 pub(super) fn one_shots(project: &Project) -> BTreeSet<&str> {
     let services = entries(&project.tree["services"]).chain(entries(&project.inactive));
     let dependencies = services.flat_map(|(_, service)| entries(&service["depends_on"]));
-    dependencies.filter(|(_, settings)| settings["condition"] == COMPLETED).map(|(key, _)| key).collect()
+    dependencies
+        .filter(|(_, settings)| settings["condition"] == COMPLETED)
+        .map(|(key, _)| key)
+        .collect()
 }
 
 fn dependencies(service: &Json) -> impl Iterator<Item = &str> {
@@ -62,14 +76,21 @@ fn topological_sort(services: &Json, follows_links: bool) -> Result<Vec<&str>, V
     let mut waiting: BTreeMap<&str, usize> = BTreeMap::new();
     let mut dependents: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (key, service) in entries(services) {
-        let links = texts(&service["links"]).filter(|_| follows_links).filter_map(|link| link.split(':').next());
-        for other in dependencies(service).chain(links).filter(|other| services.get(other).is_some()) {
+        let links = texts(&service["links"])
+            .filter(|_| follows_links)
+            .filter_map(|link| link.split(':').next());
+        for other in dependencies(service)
+            .chain(links)
+            .filter(|other| services.get(other).is_some())
+        {
             *waiting.entry(key).or_default() += 1;
             dependents.entry(other).or_default().push(key);
         }
     }
-    let mut ready: BTreeSet<&str> =
-        entries(services).map(|(key, _)| key).filter(|key| !waiting.contains_key(key)).collect();
+    let mut ready: BTreeSet<&str> = entries(services)
+        .map(|(key, _)| key)
+        .filter(|key| !waiting.contains_key(key))
+        .collect();
     let mut sorted = Vec::new();
     while let Some(key) = ready.pop_first() {
         sorted.push(key);
@@ -80,5 +101,9 @@ fn topological_sort(services: &Json, follows_links: bool) -> Result<Vec<&str>, V
             }
         }
     }
-    if waiting.is_empty() { Ok(sorted) } else { Err(waiting.into_keys().collect()) }
+    if waiting.is_empty() {
+        Ok(sorted)
+    } else {
+        Err(waiting.into_keys().collect())
+    }
 }

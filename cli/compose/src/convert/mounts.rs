@@ -15,19 +15,32 @@ use crate::tree::{INHERITS_NAME, SHORT_SYNTAX, WRITTEN_SOURCE, items, strings, t
 /// The keys with the options of one type of mount each.
 const OPTIONS: [&str; 5] = ["bind", "cluster", "image", "tmpfs", "volume"];
 
-pub(super) fn convert(context: &Context<'_>, service: &Json, legacy: &mut Legacy) -> Result<Vec<Json>, Fault> {
+pub(super) fn convert(
+    context: &Context<'_>,
+    service: &Json,
+    legacy: &mut Legacy,
+) -> Result<Vec<Json>, Fault> {
     let mut mounts = Vec::new();
     for (index, entry) in items(&service["volumes"]).enumerate() {
         mounts.push(mount(context, entry).map_err(|fault| fault.at(index).within("volumes"))?);
         let key = text(&entry["source"]);
         let scoped = format!("{}_{key}", context.project.name);
-        if context.tree["volumes"][key][INHERITS_NAME] == true && context.name("volumes", key) != scoped {
-            legacy.volumes.insert(text(&entry["target"]).to_owned(), scoped);
+        if context.tree["volumes"][key][INHERITS_NAME] == true
+            && context.name("volumes", key) != scoped
+        {
+            legacy
+                .volumes
+                .insert(text(&entry["target"]).to_owned(), scoped);
         }
     }
-    let mut targets: BTreeSet<String> = mounts.iter().map(|mount| clean_path(text(&mount["Target"]))).collect();
-    let shm =
-        service["shm_size"].as_str().filter(|size| *size != "0").map(|size| format!("/dev/shm:size={size},mode=1777"));
+    let mut targets: BTreeSet<String> = mounts
+        .iter()
+        .map(|mount| clean_path(text(&mount["Target"])))
+        .collect();
+    let shm = service["shm_size"]
+        .as_str()
+        .filter(|size| *size != "0")
+        .map(|size| format!("/dev/shm:size={size},mode=1777"));
     let entries = texts(&service["tmpfs"]).map(|entry| ("tmpfs", entry));
     for (key, entry) in entries.chain(shm.as_deref().map(|entry| ("shm_size", entry))) {
         let (target, options) = entry.split_once(':').unwrap_or((entry, ""));
@@ -48,20 +61,32 @@ pub(super) fn binds(service: &Json) -> Vec<Bind> {
         target: text(&mount["target"]).to_owned(),
         is_relative: mount[WRITTEN_SOURCE] != mount["source"],
         create_host_path: mount[SHORT_SYNTAX] == true
-            || mount.get("bind").is_some_and(|bind| bind["create_host_path"] != false),
+            || mount
+                .get("bind")
+                .is_some_and(|bind| bind["create_host_path"] != false),
         read_only: mount["read_only"] == true,
     };
-    items(&service["volumes"]).filter(|mount| mount["type"] == "bind").map(bind).collect()
+    items(&service["volumes"])
+        .filter(|mount| mount["type"] == "bind")
+        .map(bind)
+        .collect()
 }
 
 fn mount(context: &Context<'_>, mount: &Json) -> Result<Json, Fault> {
     let kind = mount["type"].as_str().unwrap_or("volume");
     let source = text(&mount["source"]);
     if !["bind", "volume", "tmpfs"].contains(&kind) {
-        return Err(Fault::new(format!("mounts of type {kind} are not supported: use volume, bind or tmpfs")));
+        return Err(Fault::new(format!(
+            "mounts of type {kind} are not supported: use volume, bind or tmpfs"
+        )));
     }
-    if let Some(other) = OPTIONS.iter().find(|other| **other != kind && !mount[**other].is_null()) {
-        return Err(Fault::new(format!("{other} options are incompatible with type {kind}; remove them")));
+    if let Some(other) = OPTIONS
+        .iter()
+        .find(|other| **other != kind && !mount[**other].is_null())
+    {
+        return Err(Fault::new(format!(
+            "{other} options are incompatible with type {kind}; remove them"
+        )));
     }
     let mut converted = json!({"Type": kind, "Source": source, "Target": mount["target"],
         "ReadOnly": mount["read_only"], "Consistency": mount["consistency"]});
@@ -73,7 +98,8 @@ fn mount(context: &Context<'_>, mount: &Json) -> Result<Json, Fault> {
             converted["VolumeOptions"] = volume_options(context, volume, options);
         }
         "tmpfs" if !options.is_null() => {
-            converted["TmpfsOptions"] = json!({"SizeBytes": options["size"], "Mode": options["mode"]});
+            converted["TmpfsOptions"] =
+                json!({"SizeBytes": options["size"], "Mode": options["mode"]});
         }
         "bind" if !options.is_null() => {
             converted["BindOptions"] = json!({"Propagation": options["propagation"],
@@ -94,7 +120,8 @@ fn volume_options(context: &Context<'_>, volume: &Json, options: &Json) -> Json 
     if volume["external"] != true {
         converted["Labels"] = json!(context.labels(&volume["labels"]));
         if !volume["driver"].is_null() || !volume["driver_opts"].is_null() {
-            converted["DriverConfig"] = json!({"Name": volume["driver"], "Options": strings(&volume["driver_opts"])});
+            converted["DriverConfig"] =
+                json!({"Name": volume["driver"], "Options": strings(&volume["driver_opts"])});
         }
     }
     converted
@@ -105,15 +132,25 @@ fn tmpfs(target: &str, options: &str) -> Result<Json, Fault> {
     let mut mount = json!({"Type": "tmpfs", "Target": target});
     let mut others = Vec::new();
     for option in options.split(',') {
-        let invalid = |example: &str| Fault::new(format!("'{option}' is not supported; write it like {example}"));
+        let invalid = |example: &str| {
+            Fault::new(format!(
+                "'{option}' is not supported; write it like {example}"
+            ))
+        };
         match option.splitn(2, '=').collect::<Vec<_>>()[..] {
             ["" | "defaults" | "rw" | "noexec" | "nosuid" | "nodev"] => {}
             ["ro"] => mount["ReadOnly"] = true.into(),
             ["size", size] if !size.ends_with('%') => {
-                mount["TmpfsOptions"]["SizeBytes"] = size.parse::<Bytes>().map_err(|_| invalid("size=64m"))?.0.into();
+                mount["TmpfsOptions"]["SizeBytes"] = size
+                    .parse::<Bytes>()
+                    .map_err(|_| invalid("size=64m"))?
+                    .0
+                    .into();
             }
             ["mode", mode] => {
-                mount["TmpfsOptions"]["Mode"] = u32::from_str_radix(mode, 8).map_err(|_| invalid("mode=1777"))?.into();
+                mount["TmpfsOptions"]["Mode"] = u32::from_str_radix(mode, 8)
+                    .map_err(|_| invalid("mode=1777"))?
+                    .into();
             }
             ref other => others.push(json!(other)),
         }

@@ -17,9 +17,21 @@ use crate::tree::{entries, items, strings, text, texts};
 const DEFAULT: &str = "default";
 /// Options of a bridge that restrict it, each with its default and with what restricts an overlay network instead.
 const BRIDGE_RESTRICTIONS: [(&str, &str, &str); 3] = [
-    ("com.docker.network.bridge.host_binding_ipv4", "0.0.0.0", "write the address before each published port"),
-    ("com.docker.network.bridge.enable_icc", "true", "give each service a network of its own"),
-    ("com.docker.network.bridge.enable_ip_masquerade", "true", "use 'internal: true'"),
+    (
+        "com.docker.network.bridge.host_binding_ipv4",
+        "0.0.0.0",
+        "write the address before each published port",
+    ),
+    (
+        "com.docker.network.bridge.enable_icc",
+        "true",
+        "give each service a network of its own",
+    ),
+    (
+        "com.docker.network.bridge.enable_ip_masquerade",
+        "true",
+        "use 'internal: true'",
+    ),
 ];
 
 /// Returns the networks to create, and the names of the external ones. Those that no service uses are left out.
@@ -37,8 +49,9 @@ pub(super) fn convert(context: &Context<'_>) -> Result<(Vec<NetworkRequest>, Vec
         }
         match keys.insert(name.clone(), key) {
             None => requests.push(request(context, key, network).map_err(in_network)?),
-            Some(other) if !network["name"].is_null() && network["name"] == context.tree["networks"][other]["name"] => {
-            }
+            Some(other)
+                if !network["name"].is_null()
+                    && network["name"] == context.tree["networks"][other]["name"] => {}
             Some(other) => return Err(in_network(same_name(other, &name))),
         }
     }
@@ -47,12 +60,16 @@ pub(super) fn convert(context: &Context<'_>) -> Result<(Vec<NetworkRequest>, Vec
 
 /// Returns the keys of the networks that these services are attached to.
 pub(super) fn used_by(services: &Json) -> BTreeSet<&str> {
-    entries(services).flat_map(|(_, service)| attached(service)).collect()
+    entries(services)
+        .flat_map(|(_, service)| attached(service))
+        .collect()
 }
 
 /// Returns `host` or `none` if `network_mode` takes a service out of the stack's networks.
 pub(super) fn node_network(service: &Json) -> Option<&str> {
-    service["network_mode"].as_str().filter(|mode| ["host", "none"].contains(mode) && service["networks"].is_null())
+    service["network_mode"]
+        .as_str()
+        .filter(|mode| ["host", "none"].contains(mode) && service["networks"].is_null())
 }
 
 /// Returns the names that `links` give a service, by the keys of the service and the network.
@@ -82,8 +99,9 @@ pub(super) fn link_aliases<'a>(
                 }
                 let owner = *owners.entry((network, alias)).or_insert(target);
                 if owner != target {
-                    let reason =
-                        format!("the name {alias} already leads to {owner} in this network; choose another one");
+                    let reason = format!(
+                        "the name {alias} already leads to {owner} in this network; choose another one"
+                    );
                     return Err(Fault::new(reason).within("links").in_service(key));
                 }
                 aliases.entry((target, network)).or_default().insert(alias);
@@ -108,7 +126,9 @@ pub(super) fn attachments(
     let mut attachments = Vec::new();
     for network in attached(service) {
         if network != DEFAULT {
-            context.definition("networks", network).map_err(|fault| fault.within("networks"))?;
+            context
+                .definition("networks", network)
+                .map_err(|fault| fault.within("networks"))?;
         }
         let settings = &service["networks"][network];
         let target = context.name("networks", network);
@@ -117,15 +137,30 @@ pub(super) fn attachments(
             aliases.push(key);
             // A name that resolves already is not added, since any change of the aliases replaces the tasks.
             let name = context.name("services", key);
-            let mut resolving: BTreeSet<&str> =
-                aliases.iter().copied().chain([&name, text(&service["hostname"])]).collect();
-            let links = context.link_aliases.get(&(key, network)).into_iter().flatten().map(|alias| ("links", *alias));
-            let container_name = service["container_name"].as_str().map(|name| ("container_name", name));
-            for (source, alias) in container_name.into_iter().chain(links).filter(|(_, alias)| resolving.insert(alias))
+            let mut resolving: BTreeSet<&str> = aliases
+                .iter()
+                .copied()
+                .chain([&name, text(&service["hostname"])])
+                .collect();
+            let links = context
+                .link_aliases
+                .get(&(key, network))
+                .into_iter()
+                .flatten()
+                .map(|alias| ("links", *alias));
+            let container_name = service["container_name"]
+                .as_str()
+                .map(|name| ("container_name", name));
+            for (source, alias) in container_name
+                .into_iter()
+                .chain(links)
+                .filter(|(_, alias)| resolving.insert(alias))
             {
                 context.reader.budget.charge(alias.len())?;
                 aliases.push(alias);
-                legacy.ignored.push((source, Effect::Alias(alias.to_owned())));
+                legacy
+                    .ignored
+                    .push((source, Effect::Alias(alias.to_owned())));
             }
         }
         attachments
@@ -137,7 +172,9 @@ pub(super) fn attachments(
 
 fn attached(service: &Json) -> impl Iterator<Item = &str> {
     let has_default = service["networks"].is_null() && node_network(service).is_none();
-    entries(&service["networks"]).map(|(key, _)| key).chain(has_default.then_some(DEFAULT))
+    entries(&service["networks"])
+        .map(|(key, _)| key)
+        .chain(has_default.then_some(DEFAULT))
 }
 
 fn check_network_mode(context: &Context<'_>, key: &str, service: &Json) -> Result<(), Fault> {
@@ -146,7 +183,10 @@ fn check_network_mode(context: &Context<'_>, key: &str, service: &Json) -> Resul
         "" | "bridge" | DEFAULT => Ok(()),
         // Compose refuses the two keys together, so the file was written for Swarm.
         _ if !service["networks"].is_null() => {
-            context.warn(key, "ignoring network_mode, as the service has networks; remove one of the two");
+            context.warn(
+                key,
+                "ignoring network_mode, as the service has networks; remove one of the two",
+            );
             Ok(())
         }
         mode if mode.contains(':') => Err(Fault::new(
@@ -169,9 +209,17 @@ fn request(context: &Context<'_>, key: &str, network: &Json) -> Result<NetworkRe
         );
         return Err(Fault::new(reason).within("driver"));
     }
-    for (option, default, remedy) in BRIDGE_RESTRICTIONS.into_iter().filter(|_| driver != "overlay") {
-        if network["driver_opts"].get(option).is_some_and(|value| value != default && value != "1") {
-            return Err(Fault::new(format!("{option} is not supported; {remedy}")).within("driver_opts"));
+    for (option, default, remedy) in BRIDGE_RESTRICTIONS
+        .into_iter()
+        .filter(|_| driver != "overlay")
+    {
+        if network["driver_opts"]
+            .get(option)
+            .is_some_and(|value| value != default && value != "1")
+        {
+            return Err(
+                Fault::new(format!("{option} is not supported; {remedy}")).within("driver_opts")
+            );
         }
     }
     // Docker Engine ignores IPv6 subnets in a network without IPv6.

@@ -18,8 +18,15 @@ pub(super) fn convert(
     labels: &mut BTreeMap<String, String>,
 ) -> Result<Vec<Json>, Fault> {
     if let Some(network) = networks::node_network(service) {
-        if items(&service["ports"]).any(|port| port["published"] != port["target"] || address(port).is_some()) {
-            context.warn(key, &format!("ports have no effect with network_mode: {network}; remove one of the two"));
+        if items(&service["ports"])
+            .any(|port| port["published"] != port["target"] || address(port).is_some())
+        {
+            context.warn(
+                key,
+                &format!(
+                    "ports have no effect with network_mode: {network}; remove one of the two"
+                ),
+            );
         }
         return Ok(Vec::new());
     }
@@ -27,19 +34,31 @@ pub(super) fn convert(
     let mut by_number: BTreeMap<PublishedPort, Vec<&Json>> = BTreeMap::new();
     for port in items(&service["ports"]) {
         let published = published(port);
-        if let Some(address) = address(port).filter(|_| published.is_none() || port["mode"] == "host") {
-            let remedy = "name a published port and leave out 'mode: host', or leave out the address";
-            return Err(Fault::new(format!("the port for {address} would be open on all addresses; {remedy}")));
+        if let Some(address) =
+            address(port).filter(|_| published.is_none() || port["mode"] == "host")
+        {
+            let remedy =
+                "name a published port and leave out 'mode: host', or leave out the address";
+            return Err(Fault::new(format!(
+                "the port for {address} would be open on all addresses; {remedy}"
+            )));
         }
         match published {
             Some(published) => by_number.entry(published).or_default().push(port),
             None => ports.push(port),
         }
     }
-    let address_labels = labels.keys().filter(|name| name.starts_with("shoal.publish."));
-    let labelled: BTreeSet<PublishedPort> = address_labels.filter_map(|name| PortSettings::port_of(name)).collect();
+    let address_labels = labels
+        .keys()
+        .filter(|name| name.starts_with("shoal.publish."));
+    let labelled: BTreeSet<PublishedPort> = address_labels
+        .filter_map(|name| PortSettings::port_of(name))
+        .collect();
     for (published, entries) in by_number {
-        if entries.iter().any(|port| port["target"] != entries[0]["target"]) {
+        if entries
+            .iter()
+            .any(|port| port["target"] != entries[0]["target"])
+        {
             return Err(Fault::new(format!(
                 "port {published} is published for two targets; give each a port of its own"
             )));
@@ -47,11 +66,22 @@ pub(super) fn convert(
         ports.push(entries[0]);
         if !labelled.contains(&published) {
             let address = common_address(context, key, published, &entries)?;
-            labels.extend(PortSettings { address, ..PortSettings::default() }.labels(published));
+            labels.extend(
+                PortSettings {
+                    address,
+                    ..PortSettings::default()
+                }
+                .labels(published),
+            );
         }
     }
     ports.sort_by_key(|port| {
-        (port["published"].as_u64(), port["target"].as_u64(), text(&port["protocol"]), text(&port["mode"]))
+        (
+            port["published"].as_u64(),
+            port["target"].as_u64(),
+            text(&port["protocol"]),
+            text(&port["mode"]),
+        )
     });
     let config = |port: &Json| {
         json!({"Protocol": port["protocol"], "TargetPort": port["target"], "PublishedPort": port["published"],
@@ -77,14 +107,20 @@ fn common_address(
             );
             Ok(Some(v4))
         }
-        _ => Err(Fault::new(format!("port {port} can be published on one address or on all; keep one of its entries"))),
+        _ => Err(Fault::new(format!(
+            "port {port} can be published on one address or on all; keep one of its entries"
+        ))),
     }
 }
 
 fn published(port: &Json) -> Option<PublishedPort> {
     let number = u16::try_from(port["published"].as_u64()?).ok()?;
     let is_udp = text(&port["protocol"]).eq_ignore_ascii_case("udp");
-    Some(if is_udp { PublishedPort::udp(number) } else { PublishedPort::tcp(number) })
+    Some(if is_udp {
+        PublishedPort::udp(number)
+    } else {
+        PublishedPort::tcp(number)
+    })
 }
 
 fn address(port: &Json) -> Option<IpAddr> {

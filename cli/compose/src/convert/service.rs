@@ -20,8 +20,12 @@ pub(super) fn convert(context: &Context<'_>, key: &str) -> Result<StackService, 
     let service = &context.tree["services"][key];
     unsupported::check(context, key, service, SERVICE)?;
     let mut legacy = context.project.legacy.get(key).cloned().unwrap_or_default();
-    let ignored = IGNORED_KEYS.into_iter().filter(|(key, _)| service.get(key).is_some());
-    legacy.ignored.extend(ignored.map(|(key, pointer)| (key, Effect::Setting(pointer))));
+    let ignored = IGNORED_KEYS
+        .into_iter()
+        .filter(|(key, _)| service.get(key).is_some());
+    legacy
+        .ignored
+        .extend(ignored.map(|(key, pointer)| (key, Effect::Setting(pointer))));
     let spec = spec(context, key, service, &mut legacy)?.to_string();
     context.reader.budget.charge(spec.len())?;
     Ok(StackService {
@@ -36,15 +40,24 @@ pub(super) fn convert(context: &Context<'_>, key: &str) -> Result<StackService, 
     })
 }
 
-fn spec(context: &Context<'_>, key: &str, service: &Json, legacy: &mut Legacy) -> Result<Json, Fault> {
+fn spec(
+    context: &Context<'_>,
+    key: &str,
+    service: &Json,
+    legacy: &mut Legacy,
+) -> Result<Json, Fault> {
     let name = context.name("services", key);
     if name.len() > NAME_CHARS_MAX {
         let remedy = "shorten the name of the stack or of the service";
-        return Err(Fault::new(format!("{name}: name must be {NAME_CHARS_MAX} characters or fewer; {remedy}")));
+        return Err(Fault::new(format!(
+            "{name}: name must be {NAME_CHARS_MAX} characters or fewer; {remedy}"
+        )));
     }
     let image = match service["image"].as_str() {
         Some(image) => image.to_owned(),
-        None if service["build"].is_null() => return Err(Fault::new("no image specified; add image or build")),
+        None if service["build"].is_null() => {
+            return Err(Fault::new("no image specified; add image or build"));
+        }
         None => format!("{}-{key}", context.project.name).to_lowercase(),
     };
     let deploy = &service["deploy"];
@@ -59,10 +72,13 @@ fn spec(context: &Context<'_>, key: &str, service: &Json, legacy: &mut Legacy) -
     let mut labels = context.labels(&deploy["labels"]);
     labels.insert(IMAGE_LABEL.to_owned(), image);
     super::routes::convert(context, key, service, &mut labels);
-    let ports = ports::convert(context, key, service, &mut labels).map_err(|fault| fault.within("ports"))?;
+    let ports = ports::convert(context, key, service, &mut labels)
+        .map_err(|fault| fault.within("ports"))?;
     let mut update = deploy["update_config"].clone();
     // An update takes the exit of a new task for a failure, which is wrong for a service that is meant to complete.
-    if context.one_shots.contains(key) && !text(&deploy["mode"]).ends_with("-job") && update["failure_action"].is_null()
+    if context.one_shots.contains(key)
+        && !text(&deploy["mode"]).ends_with("-job")
+        && update["failure_action"].is_null()
     {
         update["failure_action"] = json!("continue");
     }
@@ -81,18 +97,26 @@ fn spec(context: &Context<'_>, key: &str, service: &Json, legacy: &mut Legacy) -
 /// Returns `cpu_quota` in billionths of a core.
 fn cpu_quota(service: &Json) -> Option<u64> {
     let period = service["cpu_period"].as_u64().unwrap_or(CPU_PERIOD_MICROS);
-    service["cpu_quota"].as_u64()?.saturating_mul(1_000_000_000).checked_div(period)
+    service["cpu_quota"]
+        .as_u64()?
+        .saturating_mul(1_000_000_000)
+        .checked_div(period)
 }
 
 fn cpus(text: &Json) -> Result<Json, Fault> {
-    let Some(text) = text.as_str() else { return Ok(Json::Null) };
-    let cpus =
-        text.parse::<NanoCpus>().map_err(|_| Fault::new(format!("'{text}' is not a number of CPUs")).within("cpus"))?;
+    let Some(text) = text.as_str() else {
+        return Ok(Json::Null);
+    };
+    let cpus = text
+        .parse::<NanoCpus>()
+        .map_err(|_| Fault::new(format!("'{text}' is not a number of CPUs")).within("cpus"))?;
     Ok(json!(cpus.0))
 }
 
 fn bytes(text: &Json) -> Json {
-    text.as_str().and_then(|text| text.parse::<u64>().ok()).map_or(Json::Null, Json::from)
+    text.as_str()
+        .and_then(|text| text.parse::<u64>().ok())
+        .map_or(Json::Null, Json::from)
 }
 
 fn resources(service: &Json) -> Result<Json, Fault> {
@@ -100,16 +124,28 @@ fn resources(service: &Json) -> Result<Json, Fault> {
     let limits = &resources["limits"];
     let reservations = &resources["reservations"];
     // Files for `docker compose` have the limits of a container beside its other settings.
-    let either = |one: &Json, other: &Json| if one.is_null() { other.clone() } else { one.clone() };
-    let limited = ["cpus", "cpu_quota", "mem_limit", "pids_limit"].iter().any(|key| !service[key].is_null());
+    let either = |one: &Json, other: &Json| {
+        if one.is_null() {
+            other.clone()
+        } else {
+            one.clone()
+        }
+    };
+    let limited = ["cpus", "cpu_quota", "mem_limit", "pids_limit"]
+        .iter()
+        .any(|key| !service[key].is_null());
     let reserved = !service["mem_reservation"].is_null();
     let mut converted = json!({});
     if limited || !limits.is_null() {
         let memory = either(&limits["memory"], &service["mem_limit"]);
-        let cpus = either(&cpus(&either(&limits["cpus"], &service["cpus"]))?, &json!(cpu_quota(service)));
+        let cpus = either(
+            &cpus(&either(&limits["cpus"], &service["cpus"]))?,
+            &json!(cpu_quota(service)),
+        );
         // A negative number means no limit.
         let pids = either(&limits["pids"], &service["pids_limit"]).as_u64();
-        converted["Limits"] = json!({"NanoCPUs": cpus, "MemoryBytes": bytes(&memory), "Pids": pids});
+        converted["Limits"] =
+            json!({"NanoCPUs": cpus, "MemoryBytes": bytes(&memory), "Pids": pids});
     }
     if reserved || !reservations.is_null() {
         let generic = items(&reservations["generic_resources"]);
@@ -126,22 +162,32 @@ fn resources(service: &Json) -> Result<Json, Fault> {
 
 fn placement(placement: &Json) -> Json {
     let preferences = items(&placement["preferences"]);
-    let preferences: Vec<Json> =
-        preferences.map(|preference| json!({"Spread": {"SpreadDescriptor": preference["spread"]}})).collect();
+    let preferences: Vec<Json> = preferences
+        .map(|preference| json!({"Spread": {"SpreadDescriptor": preference["spread"]}}))
+        .collect();
     json!({"Constraints": placement["constraints"], "Preferences": preferences,
         "MaxReplicas": placement["max_replicas_per_node"]})
 }
 
 /// Returns the policy of `deploy`, or else the one that `restart` stands for.
-fn restart_policy(context: &Context<'_>, key: &str, service: &Json, legacy: &mut Legacy) -> Result<Json, Fault> {
+fn restart_policy(
+    context: &Context<'_>,
+    key: &str,
+    service: &Json,
+    legacy: &mut Legacy,
+) -> Result<Json, Fault> {
     if let Some(policy) = service["deploy"].get("restart_policy") {
-        let condition = policy["condition"].as_str().map(|condition| match condition {
-            "no" => "none",
-            "always" | "unless-stopped" => "any",
-            other => other,
-        });
-        return Ok(json!({"Condition": condition, "Delay": nanos(&policy["delay"]),
-            "MaxAttempts": policy["max_attempts"], "Window": nanos(&policy["window"])}));
+        let condition = policy["condition"]
+            .as_str()
+            .map(|condition| match condition {
+                "no" => "none",
+                "always" | "unless-stopped" => "any",
+                other => other,
+            });
+        return Ok(
+            json!({"Condition": condition, "Delay": nanos(&policy["delay"]),
+            "MaxAttempts": policy["max_attempts"], "Window": nanos(&policy["window"])}),
+        );
     }
     let restart = service["restart"].as_str().unwrap_or_default();
     let (word, attempts) = restart.split_once(':').unwrap_or((restart, ""));
@@ -157,7 +203,9 @@ fn restart_policy(context: &Context<'_>, key: &str, service: &Json, legacy: &mut
     match word {
         "" | "no" if context.one_shots.contains(key) => Ok(json!({"Condition": "none"})),
         "no" => {
-            legacy.ignored.push(("restart: no", Effect::Setting("/RestartPolicy")));
+            legacy
+                .ignored
+                .push(("restart: no", Effect::Setting("/RestartPolicy")));
             Ok(json!({"Condition": "none"}))
         }
         "" if context.is_for_swarm || !may_be_one_off(service) => Ok(Json::Null),
@@ -166,12 +214,14 @@ fn restart_policy(context: &Context<'_>, key: &str, service: &Json, legacy: &mut
             legacy.has_implied_restart = true;
             Ok(json!({"Condition": "on-failure"}))
         }
-        "always" | "unless-stopped" if !attempts.is_null() => {
-            Err(fault(format!("only on-failure takes a number of attempts, not {word}")))
-        }
+        "always" | "unless-stopped" if !attempts.is_null() => Err(fault(format!(
+            "only on-failure takes a number of attempts, not {word}"
+        ))),
         "always" | "unless-stopped" => Ok(json!({"Condition": "any"})),
         "on-failure" => Ok(json!({"Condition": "on-failure", "MaxAttempts": attempts})),
-        other => Err(fault(format!("unknown policy '{other}', expected no, always, on-failure or unless-stopped"))),
+        other => Err(fault(format!(
+            "unknown policy '{other}', expected no, always, on-failure or unless-stopped"
+        ))),
     }
 }
 
@@ -179,7 +229,8 @@ fn restart_policy(context: &Context<'_>, key: &str, service: &Json, legacy: &mut
 /// after status 0, which is how it exits when something outside of the cluster stops it.
 fn may_be_one_off(service: &Json) -> bool {
     let has = |key: &&str| !service[key].is_null();
-    ["command", "entrypoint"].iter().any(has) && !["deploy", "expose", "healthcheck", "ports"].iter().any(has)
+    ["command", "entrypoint"].iter().any(has)
+        && !["deploy", "expose", "healthcheck", "ports"].iter().any(has)
 }
 
 fn update_config(config: &Json) -> Json {
@@ -193,7 +244,11 @@ fn update_config(config: &Json) -> Json {
 
 fn mode(service: &Json) -> Result<Json, Fault> {
     let deploy = &service["deploy"];
-    let replicas = if deploy["replicas"].is_null() { &service["scale"] } else { &deploy["replicas"] };
+    let replicas = if deploy["replicas"].is_null() {
+        &service["scale"]
+    } else {
+        &deploy["replicas"]
+    };
     let mode = deploy["mode"].as_str().unwrap_or("replicated");
     let fault = |reason: &str| Err(Fault::new(reason).within("deploy"));
     match mode {
@@ -202,7 +257,9 @@ fn mode(service: &Json) -> Result<Json, Fault> {
         }
         "global" => Ok(json!({"Global": {}})),
         "global-job" => Ok(json!({"GlobalJob": {}})),
-        "replicated-job" => Ok(json!({"ReplicatedJob": {"MaxConcurrent": replicas, "TotalCompletions": replicas}})),
+        "replicated-job" => {
+            Ok(json!({"ReplicatedJob": {"MaxConcurrent": replicas, "TotalCompletions": replicas}}))
+        }
         "replicated" => Ok(json!({"Replicated": {"Replicas": replicas}})),
         other => fault(&format!("unknown mode: {other}")),
     }

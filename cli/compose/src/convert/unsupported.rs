@@ -10,9 +10,16 @@ use crate::schema::{Field, Support, find};
 use crate::tree::{entries, items};
 
 /// Checks an object and all below it. Warnings begin with `owner`.
-pub(super) fn check(context: &Context<'_>, owner: &str, object: &Json, fields: &[Field]) -> Result<(), Fault> {
+pub(super) fn check(
+    context: &Context<'_>,
+    owner: &str,
+    object: &Json,
+    fields: &[Field],
+) -> Result<(), Fault> {
     for (key, value) in entries(object) {
-        let Some(field) = find(fields, key) else { continue };
+        let Some(field) = find(fields, key) else {
+            continue;
+        };
         match field.support {
             Support::Supported => {}
             // Tasks have namespaces of their own anyway.
@@ -24,12 +31,11 @@ pub(super) fn check(context: &Context<'_>, owner: &str, object: &Json, fields: &
         }
         let check = |nested| check(context, owner, nested, field.kind.fields());
         let result = match value {
-            Json::Array(_) => {
-                items(value).enumerate().try_for_each(|(index, item)| check(item).map_err(|fault| fault.at(index)))
-            }
-            _ if field.kind.is_keyed() => {
-                entries(value).try_for_each(|(name, item)| check(item).map_err(|fault| fault.within(name)))
-            }
+            Json::Array(_) => items(value)
+                .enumerate()
+                .try_for_each(|(index, item)| check(item).map_err(|fault| fault.at(index))),
+            _ if field.kind.is_keyed() => entries(value)
+                .try_for_each(|(name, item)| check(item).map_err(|fault| fault.within(name))),
             _ => check(value),
         };
         result.map_err(|fault| fault.within(key))?;

@@ -6,22 +6,55 @@ use super::{Case, web};
 
 #[test]
 fn keys_of_compose_reach_the_spec_without_a_warning() {
-    let tmpfs = |target, options| json!([{"Type": "tmpfs", "Target": target, "TmpfsOptions": options}]);
+    let tmpfs =
+        |target, options| json!([{"Type": "tmpfs", "Target": target, "TmpfsOptions": options}]);
     for (keys, pointer, want) in [
-        ("network_mode: host\nports: ['80:80']", "/Networks", json!([{"Target": "host"}])),
-        ("network_mode: none", "/Networks", json!([{"Target": "none"}])),
-        ("container_name: front\nexpose: [80]", "/Networks/0/Aliases", json!(["web", "front"])),
+        (
+            "network_mode: host\nports: ['80:80']",
+            "/Networks",
+            json!([{"Target": "host"}]),
+        ),
+        (
+            "network_mode: none",
+            "/Networks",
+            json!([{"Target": "none"}]),
+        ),
+        (
+            "container_name: front\nexpose: [80]",
+            "/Networks/0/Aliases",
+            json!(["web", "front"]),
+        ),
         ("container_name: web", "/Networks/0/Aliases", json!(["web"])),
-        ("security_opt: ['no-new-privileges:true']", "/ContainerSpec/Privileges/NoNewPrivileges", json!(true)),
-        ("security_opt: [seccomp=unconfined]", "/ContainerSpec/Privileges/Seccomp/Mode", json!("unconfined")),
-        ("security_opt: ['apparmor:unconfined']", "/ContainerSpec/Privileges/AppArmor/Mode", json!("disabled")),
+        (
+            "security_opt: ['no-new-privileges:true']",
+            "/ContainerSpec/Privileges/NoNewPrivileges",
+            json!(true),
+        ),
+        (
+            "security_opt: [seccomp=unconfined]",
+            "/ContainerSpec/Privileges/Seccomp/Mode",
+            json!("unconfined"),
+        ),
+        (
+            "security_opt: ['apparmor:unconfined']",
+            "/ContainerSpec/Privileges/AppArmor/Mode",
+            json!("disabled"),
+        ),
         (
             "tmpfs: /t:rw,noexec,size=1k,mode=700",
             "/ContainerSpec/Mounts",
             tmpfs("/t", json!({"SizeBytes": 1024, "Mode": 0o700})),
         ),
-        ("shm_size: 1kb", "/ContainerSpec/Mounts", tmpfs("/dev/shm", json!({"SizeBytes": 1024, "Mode": 0o1777}))),
-        ("shm_size: 1g\nvolumes: ['/a:/dev/shm', '/b:/dev/shm/']", "/ContainerSpec/Mounts/0/Source", json!("/b")),
+        (
+            "shm_size: 1kb",
+            "/ContainerSpec/Mounts",
+            tmpfs("/dev/shm", json!({"SizeBytes": 1024, "Mode": 0o1777})),
+        ),
+        (
+            "shm_size: 1g\nvolumes: ['/a:/dev/shm', '/b:/dev/shm/']",
+            "/ContainerSpec/Mounts/0/Source",
+            json!("/b"),
+        ),
         ("privileged: true", "/ContainerSpec/Privileged", json!(true)),
         (
             "devices: ['/dev/a:r']",
@@ -31,24 +64,53 @@ fn keys_of_compose_reach_the_spec_without_a_warning() {
         (
             "tmpfs: /t:exec,uid=7,size=5%",
             "/ContainerSpec/Mounts",
-            tmpfs("/t", json!({"Options": [["exec"], ["uid", "7"], ["size", "5%"]]})),
+            tmpfs(
+                "/t",
+                json!({"Options": [["exec"], ["uid", "7"], ["size", "5%"]]}),
+            ),
         ),
         ("entrypoint: []", "/ContainerSpec/Command", json!([""])),
-        ("extra_hosts: {a: [1.1.1.1, '::1']}", "/ContainerSpec/Hosts", json!(["1.1.1.1 a", "::1 a"])),
+        (
+            "extra_hosts: {a: [1.1.1.1, '::1']}",
+            "/ContainerSpec/Hosts",
+            json!(["1.1.1.1 a", "::1 a"]),
+        ),
         (
             "environment: ['A={{.Title}}', 'B={{.Task.Slot}}']",
             "/ContainerSpec/Env",
             json!(["A={{\"{{\"}}.Title}}", "B={{.Task.Slot}}"]),
         ),
-        ("stop_grace_period: 1d1s", "/ContainerSpec/StopGracePeriod", json!(86_401_000_000_000u64)),
-        ("mem_limit: -1\npids_limit: -1\ncpu_quota: 50000", "/Resources/Limits", json!({"NanoCPUs": 500_000_000})),
-        ("deploy: {restart_policy: {condition: unless-stopped}}", "/RestartPolicy/Condition", json!("any")),
+        (
+            "stop_grace_period: 1d1s",
+            "/ContainerSpec/StopGracePeriod",
+            json!(86_401_000_000_000u64),
+        ),
+        (
+            "mem_limit: -1\npids_limit: -1\ncpu_quota: 50000",
+            "/Resources/Limits",
+            json!({"NanoCPUs": 500_000_000}),
+        ),
+        (
+            "deploy: {restart_policy: {condition: unless-stopped}}",
+            "/RestartPolicy/Condition",
+            json!("any"),
+        ),
         ("restart: no", "/RestartPolicy/Condition", json!("none")),
-        ("command: a", "/RestartPolicy/Condition", json!("on-failure")),
+        (
+            "command: a",
+            "/RestartPolicy/Condition",
+            json!("on-failure"),
+        ),
         ("command: a\nports: [80]", "/RestartPolicy", Json::Null),
     ] {
         let case = Case::of(&[&web(keys)]);
-        assert_eq!(case.spec()["TaskTemplate"].pointer(pointer).unwrap_or(&Json::Null), &want, "{keys}");
+        assert_eq!(
+            case.spec()["TaskTemplate"]
+                .pointer(pointer)
+                .unwrap_or(&Json::Null),
+            &want,
+            "{keys}"
+        );
         case.assert_warning("");
     }
 }
@@ -60,7 +122,8 @@ fn a_port_is_published_once() {
         ("'[::1]:80:80', '127.0.0.1:80:80'", "'127.0.0.1:80:80'"),
         ("{target: 80, published: 8000-8001}", "'8000:80', '8001:80'"),
     ] {
-        let [got, want] = [ports, want].map(|ports| Case::of(&[&web(&format!("ports: [{ports}]"))]).spec());
+        let [got, want] =
+            [ports, want].map(|ports| Case::of(&[&web(&format!("ports: [{ports}]"))]).spec());
         assert_eq!(got, want);
     }
 }
@@ -71,7 +134,11 @@ fn bridges_dots_and_links_work_in_a_cluster() {
         + "  z.db: {image: a, networks: [a.b, default]}\nnetworks: {a.b: {driver: bridge}}";
     let (stack, _) = Case::of(&[&text]).stack().unwrap();
     assert_eq!(
-        [&stack.networks[0].name, &stack.networks[0].driver, &stack.services[0].spec.name],
+        [
+            &stack.networks[0].name,
+            &stack.networks[0].driver,
+            &stack.services[0].spec.name
+        ],
         ["st_a-b", "overlay", "st_z-db"]
     );
     let want = json!([{"Target": "st_a-b", "Aliases": ["z.db", "sql"]}, {"Target": "st_default", "Aliases": ["z.db"]}]);
@@ -81,14 +148,42 @@ fn bridges_dots_and_links_work_in_a_cluster() {
 #[test]
 fn what_a_cluster_cannot_do_is_refused() {
     for (keys, rest, want) in [
-        ("network_mode: service:vpn", "", "network_mode: a task cannot share"),
+        (
+            "network_mode: service:vpn",
+            "",
+            "network_mode: a task cannot share",
+        ),
         ("ports: ['80:80', '80:81']", "", "published for two targets"),
-        ("ports: ['10.0.0.1:80:80', '10.0.0.2:80:80']", "", "on one address or on all"),
-        ("environment: ['A={{.Task.Slott}}']", "", "to escape a plain {{"),
-        ("links: ['a:web']", "  a: {image: a}", "the name web already leads to web"),
-        ("", "  a.b: {image: a}\n  a-b: {image: a}", "is also named st_a-b"),
-        ("", "networks: {default: {driver: macvlan}}", "cannot have the driver macvlan"),
-        ("", "networks: {default: {ipam: {config: [{subnet: x}]}}}", "a.yml:4: networks.default: invalid subnet"),
+        (
+            "ports: ['10.0.0.1:80:80', '10.0.0.2:80:80']",
+            "",
+            "on one address or on all",
+        ),
+        (
+            "environment: ['A={{.Task.Slott}}']",
+            "",
+            "to escape a plain {{",
+        ),
+        (
+            "links: ['a:web']",
+            "  a: {image: a}",
+            "the name web already leads to web",
+        ),
+        (
+            "",
+            "  a.b: {image: a}\n  a-b: {image: a}",
+            "is also named st_a-b",
+        ),
+        (
+            "",
+            "networks: {default: {driver: macvlan}}",
+            "cannot have the driver macvlan",
+        ),
+        (
+            "",
+            "networks: {default: {ipam: {config: [{subnet: x}]}}}",
+            "a.yml:4: networks.default: invalid subnet",
+        ),
         (
             "",
             "networks: {default: {driver_opts: {com.docker.network.bridge.host_binding_ipv4: 127.0.0.1}}}",
@@ -104,26 +199,58 @@ fn what_a_cluster_cannot_do_is_refused() {
 fn builds_and_binds_are_relative_to_their_file() {
     let text = "services: {Web: {build: {args: [SET, NO], secrets: [s], sbom: true}, \
         volumes: ['./a:/a', {type: bind, source: /b, target: /b}]}}\nsecrets: {s: {file: key}}";
-    let (stack, _) = Case::of(&["include: [sub/c.yml]"]).with("/srv/app/sub/c.yml", text).stack().unwrap();
+    let (stack, _) = Case::of(&["include: [sub/c.yml]"])
+        .with("/srv/app/sub/c.yml", text)
+        .stack()
+        .unwrap();
     let service = &stack.services[0];
     let build = service.build.as_ref().unwrap();
     assert_eq!(service.spec.task_template.container_spec.image, "st-web");
     let want = json!(["/srv/app/sub", {"SET": "1"}, ["id=s,src=/srv/app/sub/key"], ["sbom"]]);
-    assert_eq!(json!([build.context, build.args, build.secrets, build.unsupported]), want);
-    assert!(stack.secrets.is_empty(), "a secret of a build stays on the client");
-    let binds = service.binds.iter().map(|bind| (&*bind.source, &*bind.written, bind.create_host_path));
+    assert_eq!(
+        json!([build.context, build.args, build.secrets, build.unsupported]),
+        want
+    );
+    assert!(
+        stack.secrets.is_empty(),
+        "a secret of a build stays on the client"
+    );
+    let binds = service
+        .binds
+        .iter()
+        .map(|bind| (&*bind.source, &*bind.written, bind.create_host_path));
     assert!(binds.eq([("/srv/app/sub/a", "./a", true), ("/b", "/b", false)]));
 }
 
 #[test]
 fn values_that_docker_stack_reads_differently_are_named() {
-    let service = |text: &str| Case::of(&[text]).with("/srv/app/e", "A=\"pike\"").stack().unwrap().0.services.remove(0);
+    let service = |text: &str| {
+        Case::of(&[text])
+            .with("/srv/app/e", "A=\"pike\"")
+            .stack()
+            .unwrap()
+            .0
+            .services
+            .remove(0)
+    };
     for (keys, deployed, want) in [
-        ("env_file: e", "environment: {A: '\"pike\"'}", "the variable A gets another value, as quotes"),
+        (
+            "env_file: e",
+            "environment: {A: '\"pike\"'}",
+            "the variable A gets another value, as quotes",
+        ),
         ("env_file: e", "environment: {A: edited}", ""),
-        ("environment: [SET=]", "environment: [SET]", "an empty value stays empty"),
+        (
+            "environment: [SET=]",
+            "environment: [SET]",
+            "an empty value stays empty",
+        ),
         ("labels: ['a=${NO:-$$}']", "labels: [a=$$$$]", "the label a"),
-        ("command: 'a #b'", "command: a", "command gets another value"),
+        (
+            "command: 'a #b'",
+            "command: a",
+            "command gets another value",
+        ),
         ("entrypoint: []", "", "entrypoint gets another value"),
         ("network_mode: host", "", "network_mode takes effect now"),
         ("container_name: x", "", "container_name takes effect now"),
@@ -131,9 +258,13 @@ fn values_that_docker_stack_reads_differently_are_named() {
         ("restart: no", "", "restart: no takes effect now"),
     ] {
         let new = service(&web(keys));
-        let changes = new.reinterpreted(&service(&(web(deployed) + "version: '3'")).spec).concat();
+        let changes = new
+            .reinterpreted(&service(&(web(deployed) + "version: '3'")).spec)
+            .concat();
         assert!(
-            changes.contains(want) && changes.is_empty() == want.is_empty() && !changes.contains("pike"),
+            changes.contains(want)
+                && changes.is_empty() == want.is_empty()
+                && !changes.contains("pike"),
             "{keys}: {changes}"
         );
         assert!(new.reinterpreted(&new.spec).is_empty(), "{keys}");
@@ -146,12 +277,25 @@ fn values_that_docker_stack_reads_differently_are_named() {
 
 #[test]
 fn values_that_docker_stack_merges_differently_are_named() {
-    let service = |texts: &[&str]| Case::of(texts).with("/srv/app/e", "B=2").stack().unwrap().0.services.remove(0);
+    let service = |texts: &[&str]| {
+        Case::of(texts)
+            .with("/srv/app/e", "B=2")
+            .stack()
+            .unwrap()
+            .0
+            .services
+            .remove(0)
+    };
     let base = web("environment: [A=1, B=1]\nvolumes: ['v:/v']") + "volumes: {v: {name: other}}";
     let over = web("environment: [A=]\nenv_file: e") + "volumes: {v: }";
-    let running = service(&[&(web("environment: [A=1, B=2]\nvolumes: ['v:/v']") + "volumes: {v: }")]).spec;
+    let running =
+        service(&[&(web("environment: [A=1, B=2]\nvolumes: ['v:/v']") + "volumes: {v: }")]).spec;
     let changes = service(&[&base, &over]).reinterpreted(&running).concat();
-    for want in ["A gets another value, as an empty", "B gets another value, as environment wins", "'name: st_v'"] {
+    for want in [
+        "A gets another value, as an empty",
+        "B gets another value, as environment wins",
+        "'name: st_v'",
+    ] {
         assert!(changes.contains(want), "{changes}");
     }
 }

@@ -4,8 +4,22 @@ use proptest::prelude::*;
 
 use super::*;
 
-const VALUES: [&str; 14] =
-    ["", "5", "-1", "x", "~", "true", "1.5", "[]", "{}", "[x]", "[5, {x: y}]", "{x: y}", "{x: [1]}", "!reset []"];
+const VALUES: [&str; 14] = [
+    "",
+    "5",
+    "-1",
+    "x",
+    "~",
+    "true",
+    "1.5",
+    "[]",
+    "{}",
+    "[x]",
+    "[5, {x: y}]",
+    "{x: y}",
+    "{x: [1]}",
+    "!reset []",
+];
 
 /// Replaces the values of some lines, or what follows the last colon in them.
 fn change(text: &str, places: &[(usize, usize, bool)]) -> String {
@@ -13,7 +27,11 @@ fn change(text: &str, places: &[(usize, usize, bool)]) -> String {
     for (line, value, is_last) in places {
         let index = line % lines.len();
         let line = &mut lines[index];
-        let colon = if *is_last { line.rfind(": ") } else { line.find(": ") };
+        let colon = if *is_last {
+            line.rfind(": ")
+        } else {
+            line.find(": ")
+        };
         let end = colon.map_or(line.trim_end_matches(':').len(), |colon| colon);
         line.truncate(end);
         line.push_str(&format!(": {}", VALUES[*value]));

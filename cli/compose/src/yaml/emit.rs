@@ -26,8 +26,8 @@ impl FromIterator<Ordered> for Ordered {
 
 /// Words that YAML 1.1 takes for true or false. They are quoted for readers of that version.
 const OLD_BOOLS: [&str; 22] = [
-    "y", "Y", "yes", "Yes", "YES", "on", "On", "ON", "n", "N", "no", "No", "NO", "off", "Off", "OFF", "true", "True",
-    "TRUE", "false", "False", "FALSE",
+    "y", "Y", "yes", "Yes", "YES", "on", "On", "ON", "n", "N", "no", "No", "NO", "off", "Off",
+    "OFF", "true", "True", "TRUE", "false", "False", "FALSE",
 ];
 
 /// Returns a document.
@@ -78,7 +78,9 @@ fn block(text: &mut String, value: &Ordered, indent: usize, is_inline: bool) {
         Ordered::Bool(value) => text.push_str(if *value { "true\n" } else { "false\n" }),
         Ordered::Integer(number) => _ = writeln!(text, "{number}"),
         Ordered::Float(number) => _ = writeln!(text, "{}", go_float(*number)),
-        Ordered::Text(value) if value.contains('\n') && may_be_literal(value) => literal(text, value, indent),
+        Ordered::Text(value) if value.contains('\n') && may_be_literal(value) => {
+            literal(text, value, indent)
+        }
         Ordered::Text(value) => _ = writeln!(text, "{}", quoted(value, false)),
     }
 }
@@ -119,23 +121,37 @@ fn literal(text: &mut String, value: &str, indent: usize) {
 
 /// Returns a text of one line, with quotes if it would mean something else without.
 fn quoted(value: &str, is_key: bool) -> String {
-    let has_other_meaning = !matches!(scalar::plain(value.to_owned()), Value::Text(_)) || is_date(value);
+    let has_other_meaning =
+        !matches!(scalar::plain(value.to_owned()), Value::Text(_)) || is_date(value);
     if has_other_meaning || OLD_BOOLS.contains(&value) || is_sexagesimal(value) {
         return double_quoted(value);
     }
-    let has_special = !value.chars().all(is_printable) || (is_key && value.contains('\n')) || value.contains(" \n");
+    let has_special = !value.chars().all(is_printable)
+        || (is_key && value.contains('\n'))
+        || value.contains(" \n");
     if has_special || value.contains(is_break) {
         return double_quoted(value);
     }
-    if needs_quotes(value) { format!("'{}'", value.replace('\'', "''")) } else { value.to_owned() }
+    if needs_quotes(value) {
+        format!("'{}'", value.replace('\'', "''"))
+    } else {
+        value.to_owned()
+    }
 }
 
 fn needs_quotes(value: &str) -> bool {
     let first_is_mark = value.starts_with(|first: char| "#,[]{}&*!|>'\"%@`".contains(first));
-    let first_is_alone = ["?", ":", "-"].iter().any(|mark| value == *mark || value.starts_with(&format!("{mark} ")));
+    let first_is_alone = ["?", ":", "-"]
+        .iter()
+        .any(|mark| value == *mark || value.starts_with(&format!("{mark} ")));
     let is_separator = value.starts_with("---") || value.starts_with("...");
     let has_mark = value.ends_with(':') || value.contains(": ") || value.contains(" #");
-    first_is_mark || first_is_alone || is_separator || has_mark || value.starts_with(' ') || value.ends_with(' ')
+    first_is_mark
+        || first_is_alone
+        || is_separator
+        || has_mark
+        || value.starts_with(' ')
+        || value.ends_with(' ')
 }
 
 fn double_quoted(value: &str) -> String {
@@ -177,7 +193,9 @@ fn is_sexagesimal(value: &str) -> bool {
     let mut parts = value.split(':');
     let is_first = parts.next().is_some_and(|first| {
         first.starts_with(|char: char| char.is_ascii_digit())
-            && first.chars().all(|char| char.is_ascii_digit() || char == '_')
+            && first
+                .chars()
+                .all(|char| char.is_ascii_digit() || char == '_')
     });
     let rest: Vec<&str> = parts.collect();
     let is_part = |part: &str| match part.as_bytes() {
@@ -190,18 +208,28 @@ fn is_sexagesimal(value: &str) -> bool {
             let (whole, fraction) = last.split_once('.').unwrap_or((last, ""));
             others.iter().all(|part| is_part(part))
                 && is_part(whole)
-                && fraction.chars().all(|char| char.is_ascii_digit() || char == '_')
+                && fraction
+                    .chars()
+                    .all(|char| char.is_ascii_digit() || char == '_')
         })
 }
 
 /// Returns true for dates such as `2026-01-31`, which are a type of their own in YAML 1.1.
 fn is_date(value: &str) -> bool {
     let (date, time) = value.split_once(['T', 't', ' ']).unwrap_or((value, ""));
-    if !time.chars().all(|char| char.is_ascii_digit() || ":.Z+-".contains(char)) {
+    if !time
+        .chars()
+        .all(|char| char.is_ascii_digit() || ":.Z+-".contains(char))
+    {
         return false;
     }
     let parts: Vec<&str> = date.split('-').collect();
-    let is_number = |part: &&str, digits| digits && part.parse::<u8>().is_ok_and(|number| (1..=31).contains(&number));
+    let is_number = |part: &&str, digits| {
+        digits
+            && part
+                .parse::<u8>()
+                .is_ok_and(|number| (1..=31).contains(&number))
+    };
     match &parts[..] {
         [year, month, day] => {
             let is_year = year.len() == 4 && year.bytes().all(|byte| byte.is_ascii_digit());
@@ -226,21 +254,46 @@ pub(crate) fn compare_keys(one: &str, other: &str) -> Ordering {
     let follows_digit = index > 0 && one[index - 1].is_numeric();
     match (left.is_alphabetic(), right.is_alphabetic()) {
         (true, true) => return left.cmp(&right),
-        (true, false) => return if follows_digit { Ordering::Less } else { Ordering::Greater },
-        (false, true) => return if follows_digit { Ordering::Greater } else { Ordering::Less },
+        (true, false) => {
+            return if follows_digit {
+                Ordering::Less
+            } else {
+                Ordering::Greater
+            };
+        }
+        (false, true) => {
+            return if follows_digit {
+                Ordering::Greater
+            } else {
+                Ordering::Less
+            };
+        }
         (false, false) => {}
     }
-    let digits =
-        |chars: &[char]| -> String { chars[index..].iter().take_while(|char| char.is_ascii_digit()).collect() };
+    let digits = |chars: &[char]| -> String {
+        chars[index..]
+            .iter()
+            .take_while(|char| char.is_ascii_digit())
+            .collect()
+    };
     let mut first = digits(&one);
     let mut second = digits(&other);
-    let before = one[..index].iter().rev().take_while(|char| char.is_ascii_digit());
+    let before = one[..index]
+        .iter()
+        .rev()
+        .take_while(|char| char.is_ascii_digit());
     if (left == '0' || right == '0') && before.into_iter().any(|char| *char != '0') {
         // The numbers have begun before the index where they differ.
         first.insert(0, '1');
         second.insert(0, '1');
     }
-    let number = |digits: &str| digits.parse::<u128>().unwrap_or(if digits.is_empty() { 0 } else { u128::MAX });
+    let number = |digits: &str| {
+        digits
+            .parse::<u128>()
+            .unwrap_or(if digits.is_empty() { 0 } else { u128::MAX })
+    };
     let by_number = number(&first).cmp(&number(&second));
-    by_number.then(first.len().cmp(&second.len())).then(left.cmp(&right))
+    by_number
+        .then(first.len().cmp(&second.len()))
+        .then(left.cmp(&right))
 }

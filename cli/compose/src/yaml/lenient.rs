@@ -11,7 +11,10 @@ const FLOW_INDICATORS: [char; 5] = [',', '[', ']', '{', '}'];
 
 /// Returns the strict form of a text; `None` if it is the same or too large.
 pub(super) fn to_strict(text: &str) -> Option<String> {
-    let mut scanner = Scanner { rest: text, ..Scanner::default() };
+    let mut scanner = Scanner {
+        rest: text,
+        ..Scanner::default()
+    };
     while let Some(first) = scanner.peek() {
         scanner.token(first);
     }
@@ -67,9 +70,9 @@ impl Scanner<'_> {
                 self.copy_char();
                 match first {
                     '"' | '\'' => self.quoted_scalar(first),
-                    '&' | '*' | '!' => {
-                        self.copy_until(|char| BLANKS.contains(&char) || FLOW_INDICATORS.contains(&char))
-                    }
+                    '&' | '*' | '!' => self.copy_until(|char| {
+                        BLANKS.contains(&char) || FLOW_INDICATORS.contains(&char)
+                    }),
                     _ => self.plain_scalar(),
                 }
             }
@@ -139,7 +142,10 @@ impl Scanner<'_> {
     }
 
     fn peek(&self) -> Option<char> {
-        self.rest.chars().next().filter(|_| self.output.len() <= OUTPUT_BYTES_MAX)
+        self.rest
+            .chars()
+            .next()
+            .filter(|_| self.output.len() <= OUTPUT_BYTES_MAX)
     }
 
     fn copy_until(&mut self, is_end: impl Fn(char) -> bool) {

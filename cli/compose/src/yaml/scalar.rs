@@ -9,15 +9,17 @@ pub(super) fn resolve(text: String, is_plain: bool, tag: Option<&Tag>) -> Result
     match tag {
         None if is_plain => Ok(plain(text)),
         None => Ok(Value::Text(text)),
-        Some(tag) if tag.is_yaml_core_schema() => match (tag.suffix.as_str(), plain(text.clone())) {
-            ("str" | "timestamp", _) => Ok(Value::Text(text)),
-            ("int", value @ Value::Integer(_)) | ("bool", value @ Value::Bool(_)) | ("null", value @ Value::Null) => {
-                Ok(value)
+        Some(tag) if tag.is_yaml_core_schema() => {
+            match (tag.suffix.as_str(), plain(text.clone())) {
+                ("str" | "timestamp", _) => Ok(Value::Text(text)),
+                ("int", value @ Value::Integer(_))
+                | ("bool", value @ Value::Bool(_))
+                | ("null", value @ Value::Null) => Ok(value),
+                ("float", value @ Value::Float(_)) => Ok(value),
+                ("float", Value::Integer(number)) => Ok(Value::Float(number as f64)),
+                (kind, _) => Err(format!("'{text}' is not of the type {kind}")),
             }
-            ("float", value @ Value::Float(_)) => Ok(value),
-            ("float", Value::Integer(number)) => Ok(Value::Float(number as f64)),
-            (kind, _) => Err(format!("'{text}' is not of the type {kind}")),
-        },
+        }
         Some(tag) => Err(format!("the tag {tag} is not supported")),
     }
 }
@@ -61,13 +63,17 @@ pub(crate) fn parse_integer(text: &str) -> Option<i128> {
         return None;
     }
     let number = sign * i128::from_str_radix(digits, base).ok()?;
-    (i128::from(i64::MIN)..=i128::from(u64::MAX)).contains(&number).then_some(number)
+    (i128::from(i64::MIN)..=i128::from(u64::MAX))
+        .contains(&number)
+        .then_some(number)
 }
 
 /// Returns true for digits with an optional fraction and exponent; Rust also reads words such as `inf`.
 fn is_decimal(text: &str) -> bool {
     text.contains(|char: char| char.is_ascii_digit())
-        && text.chars().all(|char| char.is_ascii_digit() || "+-.eE".contains(char))
+        && text
+            .chars()
+            .all(|char| char.is_ascii_digit() || "+-.eE".contains(char))
 }
 
 /// Returns a scalar as the text that Docker's client takes it for; `None` for lists and mappings.
@@ -85,7 +91,9 @@ pub(crate) fn as_text(value: &Value) -> Option<String> {
 /// Formats a number as Go does with `%v`: with an exponent of at least two digits from a million on and below 0.0001.
 pub(crate) fn go_float(number: f64) -> String {
     let text = format!("{number:e}");
-    let Some((digits, exponent)) = text.split_once('e') else { return text };
+    let Some((digits, exponent)) = text.split_once('e') else {
+        return text;
+    };
     let exponent: i32 = exponent.parse().unwrap_or_default();
     if (-4..6).contains(&exponent) {
         return number.to_string();

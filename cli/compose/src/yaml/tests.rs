@@ -1,12 +1,20 @@
 use super::*;
 
 fn read(text: &str) -> Result<Node, Fault> {
-    let empty = Node { line: 1, value: Value::Null, role: Role::Plain };
-    Ok(parse(text, &Budget::default())?.pop().map_or(empty, |document| document.root))
+    let empty = Node {
+        line: 1,
+        value: Value::Null,
+        role: Role::Plain,
+    };
+    Ok(parse(text, &Budget::default())?
+        .pop()
+        .map_or(empty, |document| document.root))
 }
 
 fn value(text: &str) -> Value {
-    read(text).unwrap_or_else(|fault| panic!("{text}: {fault:?}")).value
+    read(text)
+        .unwrap_or_else(|fault| panic!("{text}: {fault:?}"))
+        .value
 }
 
 fn plain(text: &str) -> serde_json::Value {
@@ -28,11 +36,32 @@ fn scalars_have_the_types_of_dockers_client() {
     ] {
         assert_eq!(value(text), want, "{text}");
     }
-    for text in ["yes", "12:30", "1.2.3", "10m", "2026-01-31", "- x", "+", "1e", "inf", "'5'", "!!str 5"] {
+    for text in [
+        "yes",
+        "12:30",
+        "1.2.3",
+        "10m",
+        "2026-01-31",
+        "- x",
+        "+",
+        "1e",
+        "inf",
+        "'5'",
+        "!!str 5",
+    ] {
         let text = text.trim_start_matches("- ");
-        assert!(matches!(value(text), Value::Text(_)), "{text}: {:?}", value(text));
+        assert!(
+            matches!(value(text), Value::Text(_)),
+            "{text}: {:?}",
+            value(text)
+        );
     }
-    for (number, want) in [(1.1, "1.1"), (123_456_789.0, "1.23456789e+08"), (1e-5, "1e-05"), (999_999.0, "999999")] {
+    for (number, want) in [
+        (1.1, "1.1"),
+        (123_456_789.0, "1.23456789e+08"),
+        (1e-5, "1e-05"),
+        (999_999.0, "999999"),
+    ] {
         assert_eq!(go_float(number), want);
     }
 }
@@ -50,8 +79,14 @@ fn the_liberties_of_go_yaml_are_accepted() {
         ("{!!merge <<: {a: 1}}", json!({"a": 1})),
     ] {
         // Brackets and quotes within other scalars must stay as they are.
-        let tree = plain(&format!("a:\n- b: |\n    [\"x\"#\n\n   \n    '\n  c: x\n   \"y [\n  d: {text}\n"));
-        assert_eq!(tree["a"][0], json!({"b": "[\"x\"#\n\n\n'\n", "c": "x \"y [", "d": want}), "{text}");
+        let tree = plain(&format!(
+            "a:\n- b: |\n    [\"x\"#\n\n   \n    '\n  c: x\n   \"y [\n  d: {text}\n"
+        ));
+        assert_eq!(
+            tree["a"][0],
+            json!({"b": "[\"x\"#\n\n\n'\n", "c": "x \"y [", "d": want}),
+            "{text}"
+        );
     }
 }
 
@@ -68,8 +103,14 @@ fn anchors_and_merge_keys_are_resolved() {
 fn reset_and_override_tags_are_collected() {
     let text = "a: {b: !reset null, c: !override [1, !override 2]}\nd: !reset {e: 1}\nf: !override {g: 2}\n";
     let document = parse(text, &Budget::default()).unwrap().remove(0);
-    assert_eq!(document.resets, json!({"a": {"b": true, "c": true}, "d": true, "f": true}));
-    assert_eq!(document.root.value.to_json(), json!({"a": {"c": [1, 2]}, "f": {"g": 2}}));
+    assert_eq!(
+        document.resets,
+        json!({"a": {"b": true, "c": true}, "d": true, "f": true})
+    );
+    assert_eq!(
+        document.root.value.to_json(),
+        json!({"a": {"c": [1, 2]}, "f": {"g": 2}})
+    );
 }
 
 #[test]
@@ -79,7 +120,11 @@ fn malformed_yaml_is_refused_with_its_line() {
     for (text, line, want) in [
         ("a: 1\nb: [", 2, "the YAML is malformed"),
         ("a: 1\nb: 2\na: 3", 3, "the key a is there twice"),
-        ("a: &a {}\nb:\n  <<: *a\n  <<: *a\n", 4, "the key << is there twice"),
+        (
+            "a: &a {}\nb:\n  <<: *a\n  <<: *a\n",
+            4,
+            "the key << is there twice",
+        ),
         ("a:\n  <<: 5", 2, "<< expects a mapping"),
         (&deep_by_alias, 2, "more than 100 levels"),
         ("a: !vault x", 1, "the tag !vault is not supported"),
@@ -89,7 +134,10 @@ fn malformed_yaml_is_refused_with_its_line() {
         (&deep, 1, "more than 100 levels"),
     ] {
         let fault = read(text).unwrap_err();
-        assert!(fault.reason.contains(want) && fault.line == line, "{text}: {fault:?}");
+        assert!(
+            fault.reason.contains(want) && fault.line == line,
+            "{text}: {fault:?}"
+        );
     }
 }
 
@@ -101,7 +149,10 @@ fn aliases_of_aliases_do_not_fill_the_memory() {
         text.push_str(&format!("a{level}: &a{level} [{aliases}]\n"));
     }
     let fault = read(&text).unwrap_err();
-    assert!(fault.reason.contains("the files are larger than"), "{fault:?}");
+    assert!(
+        fault.reason.contains("the files are larger than"),
+        "{fault:?}"
+    );
 }
 
 #[test]
@@ -130,7 +181,10 @@ fn texts_are_written_as_dockers_client_writes_them() {
         ("2026-01-31", "\"2026-01-31\""),
         ("<<", "<<"),
     ] {
-        let written = write(&Ordered::Map(vec![("k".to_owned(), Ordered::Text(text.to_owned()))]));
+        let written = write(&Ordered::Map(vec![(
+            "k".to_owned(),
+            Ordered::Text(text.to_owned()),
+        )]));
         assert_eq!(written, format!("k: {want}\n"));
         assert_eq!(value(&written), value(&format!("k: {want}\n")));
     }
@@ -138,9 +192,16 @@ fn texts_are_written_as_dockers_client_writes_them() {
 
 #[test]
 fn keys_are_sorted_as_go_yaml_does() {
-    let mut keys = ["ab", "a10", "a9", "a01", "a1b", "a_b", "a/b", "a.b", "a-b", "a", "A", "10", "9"];
+    let mut keys = [
+        "ab", "a10", "a9", "a01", "a1b", "a_b", "a/b", "a.b", "a-b", "a", "A", "10", "9",
+    ];
     keys.sort_by(|one, other| compare_keys(one, other));
-    assert_eq!(keys, ["9", "10", "A", "a", "a-b", "a.b", "a/b", "a_b", "a1b", "a01", "a9", "a10", "ab"]);
+    assert_eq!(
+        keys,
+        [
+            "9", "10", "A", "a", "a-b", "a.b", "a/b", "a_b", "a1b", "a01", "a9", "a10", "ab"
+        ]
+    );
 }
 
 mod generated {

@@ -22,21 +22,34 @@ pub(super) struct Destination {
 
 impl Destination {
     /// Returns the place for a source, given what is at the destination.
-    pub(super) fn choose((source, kind): (&str, Kind), (to, there): (&str, Option<Kind>)) -> Result<Self, CliError> {
+    pub(super) fn choose(
+        (source, kind): (&str, Kind),
+        (to, there): (&str, Option<Kind>),
+    ) -> Result<Self, CliError> {
         match (kind, there) {
-            (_, Some(Kind::Directory)) => Ok(Self { directory: to.to_owned(), name: base_name(source).to_owned() }),
-            (Kind::Directory, Some(Kind::Other)) => {
-                Err(CliError::Failed(format!("cannot copy the directory {source} to the file {to}")))
-            }
+            (_, Some(Kind::Directory)) => Ok(Self {
+                directory: to.to_owned(),
+                name: base_name(source).to_owned(),
+            }),
+            (Kind::Directory, Some(Kind::Other)) => Err(CliError::Failed(format!(
+                "cannot copy the directory {source} to the file {to}"
+            ))),
             (Kind::Other, None) if to.ends_with('/') || base_name(to) == "." => {
                 Err(CliError::Failed(format!("no such directory: {to}")))
             }
             (Kind::Other, Some(Kind::Other)) | (_, None) => {
                 let to = Path::new(to);
-                let directory = to.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
-                let name =
-                    to.file_name().ok_or_else(|| CliError::Failed(format!("no such directory: {}", to.display())))?;
-                Ok(Self { directory: directory.display().to_string(), name: name.display().to_string() })
+                let directory = to
+                    .parent()
+                    .filter(|parent| *parent != Path::new(""))
+                    .unwrap_or(Path::new("."));
+                let name = to.file_name().ok_or_else(|| {
+                    CliError::Failed(format!("no such directory: {}", to.display()))
+                })?;
+                Ok(Self {
+                    directory: directory.display().to_string(),
+                    name: name.display().to_string(),
+                })
             }
         }
     }
@@ -61,18 +74,48 @@ mod tests {
             (("/a/file", Other), ("/b/new", None), Some(("/b", "new"))),
             (("/a/file", Other), ("new", None), Some((".", "new"))),
             (("/a/file", Other), ("/b/new/", None), None),
-            (("/a/file", Other), ("/b/old", Some(Other)), Some(("/b", "old"))),
-            (("/a/file", Other), ("/b", Some(Directory)), Some(("/b", "file"))),
-            (("/a/dir", Directory), ("/b/new/", None), Some(("/b", "new"))),
-            (("/a/dir/.", Directory), ("/b/new/.", None), Some(("/b", "new"))),
+            (
+                ("/a/file", Other),
+                ("/b/old", Some(Other)),
+                Some(("/b", "old")),
+            ),
+            (
+                ("/a/file", Other),
+                ("/b", Some(Directory)),
+                Some(("/b", "file")),
+            ),
+            (
+                ("/a/dir", Directory),
+                ("/b/new/", None),
+                Some(("/b", "new")),
+            ),
+            (
+                ("/a/dir/.", Directory),
+                ("/b/new/.", None),
+                Some(("/b", "new")),
+            ),
             (("/a/dir", Directory), ("/b/old", Some(Other)), None),
-            (("/a/dir/", Directory), ("/b", Some(Directory)), Some(("/b", "dir"))),
-            (("/a/dir/.", Directory), ("/b", Some(Directory)), Some(("/b", "."))),
+            (
+                ("/a/dir/", Directory),
+                ("/b", Some(Directory)),
+                Some(("/b", "dir")),
+            ),
+            (
+                ("/a/dir/.", Directory),
+                ("/b", Some(Directory)),
+                Some(("/b", ".")),
+            ),
             (("/", Directory), ("/b", Some(Directory)), Some(("/b", "."))),
         ] {
-            let want =
-                want.map(|(directory, name)| Destination { directory: directory.to_owned(), name: name.to_owned() });
-            assert_eq!(Destination::choose(source, destination).ok(), want, "{source:?} {destination:?}");
+            let want = want.map(|(directory, name)| Destination {
+                directory: directory.to_owned(),
+                name: name.to_owned(),
+            });
+            assert_eq!(
+                Destination::choose(source, destination).ok(),
+                want,
+                "{source:?} {destination:?}"
+            );
         }
     }
 }

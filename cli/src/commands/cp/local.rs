@@ -12,9 +12,9 @@ pub(super) fn resolve_link(path: &str) -> Result<(String, Option<Kind>), CliErro
     match fs::canonicalize(path) {
         Ok(real) if real.is_dir() => Ok((path.to_owned(), Some(Kind::Directory))),
         Ok(real) if real.is_file() => Ok((real.display().to_string(), Some(Kind::Other))),
-        Ok(_) => {
-            Err(CliError::Failed(format!("{path} is neither a directory nor a regular file; '-' writes to STDOUT")))
-        }
+        Ok(_) => Err(CliError::Failed(format!(
+            "{path} is neither a directory nor a regular file; '-' writes to STDOUT"
+        ))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok((path.to_owned(), None)),
         Err(error) => Err(CliError::Failed(format!("failed to write {path}: {error}"))),
     }
@@ -34,7 +34,12 @@ pub(super) fn pack(source: &Path, name: &str, out: impl Write) -> io::Result<()>
 
 /// Unpacks an archive whose entries begin with `name`. Nothing is written outside of the destination. A copy
 /// under another name arrives whole or not at all.
-pub(super) fn unpack(from: impl Read, name: &str, destination: &Destination, keeps_owners: bool) -> io::Result<()> {
+pub(super) fn unpack(
+    from: impl Read,
+    name: &str,
+    destination: &Destination,
+    keeps_owners: bool,
+) -> io::Result<()> {
     let directory = Path::new(&destination.directory);
     let mut archive = tar::Archive::new(FailOnEof(from));
     archive.set_preserve_ownerships(keeps_owners);
@@ -42,10 +47,19 @@ pub(super) fn unpack(from: impl Read, name: &str, destination: &Destination, kee
     if name == destination.name {
         archive.unpack(directory)?;
     } else {
-        let beside = tempfile::Builder::new().prefix(".shoal-cp-").tempdir_in(directory)?;
+        let beside = tempfile::Builder::new()
+            .prefix(".shoal-cp-")
+            .tempdir_in(directory)?;
         let content = beside.path().join("content");
         archive.unpack(&content)?;
-        fs::rename(if name == "." { content } else { content.join(name) }, directory.join(&destination.name))?;
+        fs::rename(
+            if name == "." {
+                content
+            } else {
+                content.join(name)
+            },
+            directory.join(&destination.name),
+        )?;
     }
     // The sender fails unless all is read.
     io::copy(&mut archive.into_inner().0, &mut io::sink()).map(drop)
@@ -70,7 +84,10 @@ mod tests {
     use super::*;
 
     fn destination(directory: &Path, name: &str) -> Destination {
-        Destination { directory: directory.display().to_string(), name: name.to_owned() }
+        Destination {
+            directory: directory.display().to_string(),
+            name: name.to_owned(),
+        }
     }
 
     #[test]
@@ -81,8 +98,17 @@ mod tests {
             let to = tempfile::tempdir().unwrap();
             let mut archive = Vec::new();
             pack(from.path(), name, &mut archive).unwrap();
-            let cut = unpack(&archive[..1536], name, &destination(to.path(), "copy"), false).unwrap_err();
-            assert_eq!((cut.kind(), fs::read_dir(to.path()).unwrap().count()), (io::ErrorKind::UnexpectedEof, 0));
+            let cut = unpack(
+                &archive[..1536],
+                name,
+                &destination(to.path(), "copy"),
+                false,
+            )
+            .unwrap_err();
+            assert_eq!(
+                (cut.kind(), fs::read_dir(to.path()).unwrap().count()),
+                (io::ErrorKind::UnexpectedEof, 0)
+            );
             unpack(&archive[..], name, &destination(to.path(), "copy"), false).unwrap();
             assert_eq!(fs::read_to_string(to.path().join("copy/a")).unwrap(), "new");
         }

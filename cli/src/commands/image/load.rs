@@ -26,10 +26,15 @@ pub(crate) struct LoadArgs {
 
 /// Sends an archive to the daemon and prints the loaded images.
 pub(crate) async fn run(client: &Client, args: LoadArgs) -> Result<(), CliError> {
-    let path = if args.all { "/images/load?all=1" } else { "/images/load" };
+    let path = if args.all {
+        "/images/load?all=1"
+    } else {
+        "/images/load"
+    };
     let answer = match args.input.filter(|path| path.as_os_str() != "-") {
         Some(file) => {
-            let failed = |error: io::Error| CliError::Failed(format!("open {}: {error}", file.display()));
+            let failed =
+                |error: io::Error| CliError::Failed(format!("open {}: {error}", file.display()));
             let reader = tokio::fs::File::open(&file).await.map_err(failed)?;
             client.upload(hyper::Method::POST, path, reader).await?
         }
@@ -39,9 +44,14 @@ pub(crate) async fn run(client: &Client, args: LoadArgs) -> Result<(), CliError>
             ));
         }
         None => {
-            let failed = |error: io::Error| CliError::Failed(format!("failed to read standard input: {error}"));
-            let stdin = std::fs::File::from(io::stdin().as_fd().try_clone_to_owned().map_err(failed)?);
-            client.upload(hyper::Method::POST, path, tokio::fs::File::from_std(stdin)).await?
+            let failed = |error: io::Error| {
+                CliError::Failed(format!("failed to read standard input: {error}"))
+            };
+            let stdin =
+                std::fs::File::from(io::stdin().as_fd().try_clone_to_owned().map_err(failed)?);
+            client
+                .upload(hyper::Method::POST, path, tokio::fs::File::from_std(stdin))
+                .await?
         }
     };
     report(&answer, args.quiet)
@@ -51,15 +61,20 @@ pub(crate) async fn run(client: &Client, args: LoadArgs) -> Result<(), CliError>
 fn report(answer: &[u8], quiet: bool) -> Result<(), CliError> {
     let mut errors = Vec::new();
     for message in serde_json::Deserializer::from_slice(answer).into_iter::<Value>() {
-        let message =
-            message.map_err(|error| CliError::Failed(format!("failed to decode the daemon's answer: {error}")))?;
+        let message = message.map_err(|error| {
+            CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
+        })?;
         if let Some(error) = message["error"].as_str() {
             errors.push(error.to_owned());
         } else if let Some(text) = message["stream"].as_str().filter(|_| !quiet) {
             print(text)?;
         }
     }
-    if errors.is_empty() { Ok(()) } else { Err(CliError::Failed(errors.join("\n"))) }
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(CliError::Failed(errors.join("\n")))
+    }
 }
 
 #[cfg(test)]

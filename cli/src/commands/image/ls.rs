@@ -61,8 +61,10 @@ const LISTING: Listing = Listing {
     ],
 };
 
-const CLUSTER_LISTING: Listing =
-    Listing { table: r"{{.Repository}}\t{{.Tag}}\t{{.ID}}\t{{.CreatedSince}}\t{{.Size}}\t{{.Node}}", ..LISTING };
+const CLUSTER_LISTING: Listing = Listing {
+    table: r"{{.Repository}}\t{{.Tag}}\t{{.ID}}\t{{.CreatedSince}}\t{{.Size}}\t{{.Node}}",
+    ..LISTING
+};
 
 /// Upper bound on the nodes that are asked at the same time.
 const CONCURRENT_NODES_MAX: usize = 16;
@@ -72,7 +74,9 @@ const UNKNOWN: &str = "N/A";
 
 /// Lists the images of this node.
 pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
-    let images: Vec<Image> = client.get(&format!("/images/json?{}", query(&args.list.filter))).await?;
+    let images: Vec<Image> = client
+        .get(&format!("/images/json?{}", query(&args.list.filter)))
+        .await?;
     print(&render(images, &args.list, time::now_nanos())?)
 }
 
@@ -86,24 +90,51 @@ pub(crate) async fn run_on_all_nodes(client: &Client, args: LsArgs) -> Result<()
     let filters = query(&args.list.filter);
     let ask = async |node: &Node| match node.status.state {
         NodeState::Ready => {
-            client.get::<Vec<Image>>(&format!("/shoal/images?node={}&{filters}", escape(&node.id))).await
+            client
+                .get::<Vec<Image>>(&format!(
+                    "/shoal/images?node={}&{filters}",
+                    escape(&node.id)
+                ))
+                .await
         }
         _ => Err(CliError::Failed("it is not ready".to_owned())),
     };
-    let answers: Vec<_> = stream::iter(&nodes).map(ask).buffered(CONCURRENT_NODES_MAX).collect().await;
+    let answers: Vec<_> = stream::iter(&nodes)
+        .map(ask)
+        .buffered(CONCURRENT_NODES_MAX)
+        .collect()
+        .await;
     let mut images = Vec::new();
-    for (name, answer) in nodes.iter().map(|node| &node.description.hostname).zip(answers) {
+    for (name, answer) in nodes
+        .iter()
+        .map(|node| &node.description.hostname)
+        .zip(answers)
+    {
         match answer {
             Ok(found) => images.extend(found.into_iter().map(|image| (image, Some(name.clone())))),
-            Err(error @ (CliError::Unreachable { .. } | CliError::Daemon { status: 400, .. })) => return Err(error),
-            Err(error) => warn(&[format!("WARNING: failed to list the images of node {name}: {error}")]),
+            Err(error @ (CliError::Unreachable { .. } | CliError::Daemon { status: 400, .. })) => {
+                return Err(error);
+            }
+            Err(error) => warn(&[format!(
+                "WARNING: failed to list the images of node {name}: {error}"
+            )]),
         }
     }
-    print(&render_as(&CLUSTER_LISTING, images, &args.list, time::now_nanos())?)
+    print(&render_as(
+        &CLUSTER_LISTING,
+        images,
+        &args.list,
+        time::now_nanos(),
+    )?)
 }
 
 fn render(images: Vec<Image>, args: &ListArgs, now: i128) -> Result<String, CliError> {
-    render_as(&LISTING, images.into_iter().map(|image| (image, None)).collect(), args, now)
+    render_as(
+        &LISTING,
+        images.into_iter().map(|image| (image, None)).collect(),
+        args,
+        now,
+    )
 }
 
 fn render_as(
@@ -112,8 +143,18 @@ fn render_as(
     args: &ListArgs,
     now: i128,
 ) -> Result<String, CliError> {
-    images.sort_by(|(a, _), (b, _)| b.created.cmp(&a.created).then_with(|| a.repo_tags.cmp(&b.repo_tags)));
-    let id_of = |image: &Image| if args.no_trunc { image.id.clone() } else { short_id(&image.id).to_owned() };
+    images.sort_by(|(a, _), (b, _)| {
+        b.created
+            .cmp(&a.created)
+            .then_with(|| a.repo_tags.cmp(&b.repo_tags))
+    });
+    let id_of = |image: &Image| {
+        if args.no_trunc {
+            image.id.clone()
+        } else {
+            short_id(&image.id).to_owned()
+        }
+    };
     if args.is_quiet() {
         let mut seen = BTreeSet::new();
         return Ok(images
@@ -155,9 +196,19 @@ fn names(image: &Image) -> BTreeSet<String> {
     if !image.repo_tags.is_empty() {
         return image.repo_tags.iter().cloned().collect();
     }
-    let repositories = image.repo_digests.iter().flatten().filter_map(|digest| digest.split('@').next());
-    let names: BTreeSet<String> = repositories.map(|repository| format!("{repository}:<none>")).collect();
-    if names.is_empty() { BTreeSet::from(["<none>:<none>".to_owned()]) } else { names }
+    let repositories = image
+        .repo_digests
+        .iter()
+        .flatten()
+        .filter_map(|digest| digest.split('@').next());
+    let names: BTreeSet<String> = repositories
+        .map(|repository| format!("{repository}:<none>"))
+        .collect();
+    if names.is_empty() {
+        BTreeSet::from(["<none>:<none>".to_owned()])
+    } else {
+        names
+    }
 }
 
 #[cfg(test)]
@@ -172,27 +223,50 @@ mod tests {
             "Id": "sha256:6ded1c4b78b0807eeafc0ac0b7a6b1ba5bdcbb51d4a01117bf63e41a7093550e", "RepoDigests": null,
             "RepoTags": ["lab/web:1"], "Size": 2_697_900}]))
         .unwrap();
-        let args = ListArgs { quiet: false, no_trunc: false, filter: Vec::new(), format: "table".to_owned() };
+        let args = ListArgs {
+            quiet: false,
+            no_trunc: false,
+            filter: Vec::new(),
+            format: "table".to_owned(),
+        };
         let now = 1_795_404_504 * time::SECOND_NANOS;
         let text = render(images.clone(), &args, now).unwrap();
         snapshot::check("output/image-ls.txt", &text);
-        let json =
-            render(images.clone(), &ListArgs { format: "json".to_owned(), filter: Vec::new(), ..args }, now).unwrap();
+        let json = render(
+            images.clone(),
+            &ListArgs {
+                format: "json".to_owned(),
+                filter: Vec::new(),
+                ..args
+            },
+            now,
+        )
+        .unwrap();
         snapshot::check("output/image-ls.json", &json);
         let want = [
             "REPOSITORY   TAG       IMAGE ID       CREATED       SIZE",
             "lab/web      1         6ded1c4b78b0   2 hours ago   2.7MB",
         ];
         assert_eq!(text.lines().collect::<Vec<_>>(), want);
-        let args = ListArgs { format: "{{.CreatedAt}} {{.Digest}} {{.Containers}}".to_owned(), ..args };
-        assert_eq!(render(images, &args, now).unwrap(), "2026-11-23 01:28:24 +0000 UTC <none> N/A\n");
+        let args = ListArgs {
+            format: "{{.CreatedAt}} {{.Digest}} {{.Containers}}".to_owned(),
+            ..args
+        };
+        assert_eq!(
+            render(images, &args, now).unwrap(),
+            "2026-11-23 01:28:24 +0000 UTC <none> N/A\n"
+        );
     }
 
     #[test]
     fn images_have_the_name_that_is_known() {
         let digest = |name: &str| format!("{name}@sha256:{}", "ab".repeat(32));
         for (tags, digests, want) in [
-            (&["a:1", "b:2"][..], &["a", "r:5000/c"][..], &["a:1", "b:2"][..]),
+            (
+                &["a:1", "b:2"][..],
+                &["a", "r:5000/c"][..],
+                &["a:1", "b:2"][..],
+            ),
             (&[], &["r:5000/c", "a"], &["a:<none>", "r:5000/c:<none>"]),
             (&[], &[], &["<none>:<none>"]),
         ] {

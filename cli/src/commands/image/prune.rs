@@ -41,18 +41,33 @@ struct Change {
 
 /// Removes the images of this node that no container uses.
 pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError> {
-    let which = if args.all { "images without at least one container associated to them" } else { "dangling images" };
+    let which = if args.all {
+        "images without at least one container associated to them"
+    } else {
+        "dangling images"
+    };
     if !args.force && !is_confirmed(&format!("WARNING! This will remove all {which}.\n"))? {
-        return Err(CliError::Failed("image prune has been cancelled".to_owned()));
+        return Err(CliError::Failed(
+            "image prune has been cancelled".to_owned(),
+        ));
     }
     let (text, bytes) = prune(client, args.filter, args.all).await?;
-    print(&format!("{text}Total reclaimed space: {}\n", human_size(bytes)))
+    print(&format!(
+        "{text}Total reclaimed space: {}\n",
+        human_size(bytes)
+    ))
 }
 
 /// Removes dangling images, or `all` that no container uses. Returns the list of them, and their size in bytes.
-pub(crate) async fn prune(client: &Client, mut filters: Vec<Filter>, all: bool) -> Result<(String, u64), CliError> {
+pub(crate) async fn prune(
+    client: &Client,
+    mut filters: Vec<Filter>,
+    all: bool,
+) -> Result<(String, u64), CliError> {
     filters.push(Filter::new("dangling", if all { "false" } else { "true" }));
-    let pruned: Pruned = client.post(&format!("/images/prune?{}", query(&filters)), &json!({})).await?;
+    let pruned: Pruned = client
+        .post(&format!("/images/prune?{}", query(&filters)), &json!({}))
+        .await?;
     Ok((render(&pruned), pruned.space_reclaimed))
 }
 
@@ -64,7 +79,11 @@ fn render(pruned: &Pruned) -> String {
         deleted => format!("deleted: {deleted}\n"),
     });
     text.extend(lines);
-    if text.is_empty() { text } else { format!("Deleted Images:\n{text}\n") }
+    if text.is_empty() {
+        text
+    } else {
+        format!("Deleted Images:\n{text}\n")
+    }
 }
 
 #[cfg(test)]

@@ -27,11 +27,27 @@ pub(crate) struct PullArgs {
 /// Pulls an image to this node, with the user's login if there is one. Prints its name when it is there.
 pub(crate) async fn run(client: &Client, args: PullArgs) -> Result<(), CliError> {
     let invalid = || CliError::Misused(format!("invalid reference format: '{}'", args.image));
-    let image = Reference::parse(&args.image).ok_or_else(invalid)?.with_default_tag().to_string();
-    let auth = header(&image, RegistryArgs { with_registry_auth: true, no_resolve_image: false }).await?;
+    let image = Reference::parse(&args.image)
+        .ok_or_else(invalid)?
+        .with_default_tag()
+        .to_string();
+    let auth = header(
+        &image,
+        RegistryArgs {
+            with_registry_auth: true,
+            no_resolve_image: false,
+        },
+    )
+    .await?;
     let path = format!("/images/create?fromImage={}", escape(&image));
-    if !follow(client, &path, auth.as_deref(), args.quiet, |status| status.starts_with("Status: ")).await? {
-        return Err(CliError::Failed(format!("the daemon ended before {image} was pulled: try again")));
+    if !follow(client, &path, auth.as_deref(), args.quiet, |status| {
+        status.starts_with("Status: ")
+    })
+    .await?
+    {
+        return Err(CliError::Failed(format!(
+            "the daemon ended before {image} was pulled: try again"
+        )));
     }
     print(&format!("{image}\n"))
 }
@@ -45,15 +61,21 @@ pub(super) async fn follow(
     is_last: impl Fn(&str) -> bool,
 ) -> Result<bool, CliError> {
     let mut lines = Lines::new(client.post_stream(auth, path).await?);
-    let mut progress = Progress { shows_bytes: stderr().is_terminal(), ..Progress::default() };
+    let mut progress = Progress {
+        shows_bytes: stderr().is_terminal(),
+        ..Progress::default()
+    };
     let mut is_whole = false;
     while let Some(line) = lines.next().await? {
-        let line: Value = serde_json::from_slice(&line)
-            .map_err(|error| CliError::Failed(format!("failed to decode the daemon's answer: {error}")))?;
+        let line: Value = serde_json::from_slice(&line).map_err(|error| {
+            CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
+        })?;
         if let Some(error) = line["error"].as_str() {
             return Err(CliError::Failed(error.to_owned()));
         }
-        let Some(status) = line["status"].as_str() else { continue };
+        let Some(status) = line["status"].as_str() else {
+            continue;
+        };
         is_whole |= is_last(status);
         if !is_quiet {
             eprint!("{}", progress.render(&line));
@@ -74,17 +96,28 @@ impl Progress {
     fn render(&mut self, line: &Value) -> String {
         let status = line["status"].as_str().unwrap_or_default();
         let id = line["id"].as_str().unwrap_or_default();
-        let clear = if self.layers.is_empty() { "" } else { "\r\x1b[K" };
+        let clear = if self.layers.is_empty() {
+            ""
+        } else {
+            "\r\x1b[K"
+        };
         if let Some(bytes) = line["progressDetail"]["current"].as_u64() {
             if !self.shows_bytes {
                 return String::new();
             }
             let expected = line["progressDetail"]["total"].as_u64().unwrap_or_default();
             self.layers.insert(id.to_owned(), (bytes, expected));
-            let sum = self.layers.values().fold((0, 0), |sum, layer| (sum.0 + layer.0, sum.1 + layer.1));
+            let sum = self
+                .layers
+                .values()
+                .fold((0, 0), |sum, layer| (sum.0 + layer.0, sum.1 + layer.1));
             return format!("{clear}{} of {}", human_size(sum.0), human_size(sum.1));
         }
-        if id.is_empty() { format!("{clear}{status}\n") } else { format!("{clear}{id}: {status}\n") }
+        if id.is_empty() {
+            format!("{clear}{status}\n")
+        } else {
+            format!("{clear}{id}: {status}\n")
+        }
     }
 }
 
@@ -104,10 +137,19 @@ mod tests {
             json!({"status": "Digest: sha256:00"}),
         ];
         let text = |shows_bytes| {
-            let mut progress = Progress { shows_bytes, ..Progress::default() };
-            lines.iter().map(|line| progress.render(line)).collect::<String>()
+            let mut progress = Progress {
+                shows_bytes,
+                ..Progress::default()
+            };
+            lines
+                .iter()
+                .map(|line| progress.render(line))
+                .collect::<String>()
         };
-        assert_eq!(text(false), "1: Pulling from lab/web\nbb: Download complete\nDigest: sha256:00\n");
+        assert_eq!(
+            text(false),
+            "1: Pulling from lab/web\nbb: Download complete\nDigest: sha256:00\n"
+        );
         let want = "1: Pulling from lab/web\n1kB of 4kB\r\x1b[K2kB of 5kB\r\x1b[Kbb: Download complete\n\r\x1b[KDigest: sha256:00\n";
         assert_eq!(text(true), want);
     }

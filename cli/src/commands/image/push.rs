@@ -24,20 +24,46 @@ pub(crate) struct PushArgs {
 
 /// Pushes an image of this node, with the user's login if there is one. Prints its name when it is there.
 pub(crate) async fn run(client: &Client, args: PushArgs) -> Result<(), CliError> {
-    let invalid = || CliError::Misused(format!("invalid reference format: '{}' is no NAME[:TAG]", args.image));
-    let given = Reference::parse(&args.image).filter(|given| given.digest.is_none()).ok_or_else(invalid)?;
+    let invalid = || {
+        CliError::Misused(format!(
+            "invalid reference format: '{}' is no NAME[:TAG]",
+            args.image
+        ))
+    };
+    let given = Reference::parse(&args.image)
+        .filter(|given| given.digest.is_none())
+        .ok_or_else(invalid)?;
     let tagged = given.clone().with_default_tag();
     if args.all_tags && tagged == given {
-        return Err(CliError::Misused("tag can't be used with --all-tags/-a".to_owned()));
+        return Err(CliError::Misused(
+            "tag can't be used with --all-tags/-a".to_owned(),
+        ));
     }
-    let (image, tag) = if args.all_tags { (given.to_string(), "") } else { (tagged.to_string(), tagged.version()) };
-    let auth = header(&image, RegistryArgs { with_registry_auth: true, no_resolve_image: false }).await?;
+    let (image, tag) = if args.all_tags {
+        (given.to_string(), "")
+    } else {
+        (tagged.to_string(), tagged.version())
+    };
+    let auth = header(
+        &image,
+        RegistryArgs {
+            with_registry_auth: true,
+            no_resolve_image: false,
+        },
+    )
+    .await?;
     // An engine without the header reads credentials from the body. This is `{}`.
     let auth = auth.as_deref().unwrap_or("e30=");
     let name = image.strip_suffix(&format!(":{tag}")).unwrap_or(&image);
     let path = format!("/images/{name}/push?tag={}", escape(tag));
-    if !follow(client, &path, Some(auth), args.quiet, |status| status.contains(": digest: ")).await? {
-        return Err(CliError::Failed(format!("the daemon ended before {image} was pushed: try again")));
+    if !follow(client, &path, Some(auth), args.quiet, |status| {
+        status.contains(": digest: ")
+    })
+    .await?
+    {
+        return Err(CliError::Failed(format!(
+            "the daemon ended before {image} was pushed: try again"
+        )));
     }
     print(&format!("{image}\n"))
 }

@@ -19,12 +19,17 @@ pub(crate) struct RmArgs {
 /// Removes images from this node. With `--force`, a missing image is only a warning, as with Docker.
 pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
     let force = u8::from(args.force);
-    for_each(&args.images, async |name| match client.delete(&format!("/images/{}?force={force}", escape(name))).await {
-        Err(error @ CliError::Daemon { status: 404, .. }) if args.force => {
-            eprintln!("{error}");
-            Ok(())
+    for_each(&args.images, async |name| {
+        match client
+            .delete(&format!("/images/{}?force={force}", escape(name)))
+            .await
+        {
+            Err(error @ CliError::Daemon { status: 404, .. }) if args.force => {
+                eprintln!("{error}");
+                Ok(())
+            }
+            removed => removed.and_then(|()| print(&format!("Untagged: {name}\n"))),
         }
-        removed => removed.and_then(|()| print(&format!("Untagged: {name}\n"))),
     })
     .await
 }

@@ -20,7 +20,11 @@ pub(crate) struct SaveArgs {
 
 /// Writes images of this node as an archive that `image load` and Docker read. A file is whole or as it was.
 pub(crate) async fn run(client: &Client, args: SaveArgs) -> Result<(), CliError> {
-    let names: Vec<String> = args.images.iter().map(|image| format!("names={}", escape(image))).collect();
+    let names: Vec<String> = args
+        .images
+        .iter()
+        .map(|image| format!("names={}", escape(image)))
+        .collect();
     let path = format!("/images/get?{}", names.join("&"));
     let Some(file) = args.output else {
         if stdout().is_terminal() {
@@ -38,7 +42,9 @@ pub(crate) async fn run(client: &Client, args: SaveArgs) -> Result<(), CliError>
         )));
     }
     let partial = file.with_added_extension(format!("partial-{}", std::process::id()));
-    let saved = client.get_to(&path, &mut File::create_new(&partial).map_err(failed)?).await;
+    let saved = client
+        .get_to(&path, &mut File::create_new(&partial).map_err(failed)?)
+        .await;
     let saved = saved.and_then(|_| fs::rename(&partial, &file).map_err(failed));
     saved.inspect_err(|_| drop(fs::remove_file(&partial)))
 }

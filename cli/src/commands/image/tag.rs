@@ -18,6 +18,10 @@ pub(crate) struct TagArgs {
 
 /// Gives an image of this node another name.
 pub(crate) async fn run(client: &Client, args: TagArgs) -> Result<(), CliError> {
-    let path = format!("/images/{}/tag?repo={}", escape(&args.source), escape(&args.target));
+    let path = format!(
+        "/images/{}/tag?repo={}",
+        escape(&args.source),
+        escape(&args.target)
+    );
     client.post::<_, Value>(&path, &Value::Null).await.map(drop)
 }

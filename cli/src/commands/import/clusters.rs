@@ -30,8 +30,13 @@ pub(super) struct Existing {
 impl Source {
     /// Returns the identifiers of networks that services use and that are not listed.
     pub(super) fn unlisted_networks(&self) -> BTreeSet<String> {
-        let used = self.services.iter().flat_map(|service| networks_of(&service["Spec"]));
-        used.filter(|id| self.network(id).is_none()).map(str::to_owned).collect()
+        let used = self
+            .services
+            .iter()
+            .flat_map(|service| networks_of(&service["Spec"]));
+        used.filter(|id| self.network(id).is_none())
+            .map(str::to_owned)
+            .collect()
     }
 
     fn network(&self, id: &str) -> Option<&Value> {
@@ -54,7 +59,11 @@ impl Source {
         let mut chosen: Vec<&Value> = list(&service["Endpoint"]["Ports"]).iter().collect();
         chosen.retain(|port| !is_open(port) && !asked.contains(port));
         for port in entries_at(&mut spec, "/EndpointSpec/Ports").filter(|port| is_open(port)) {
-            let is_same = |other: &&Value| ["TargetPort", "Protocol"].iter().all(|field| other[field] == port[field]);
+            let is_same = |other: &&Value| {
+                ["TargetPort", "Protocol"]
+                    .iter()
+                    .all(|field| other[field] == port[field])
+            };
             if let Some(place) = chosen.iter().position(is_same) {
                 port["PublishedPort"] = chosen.remove(place)["PublishedPort"].clone();
             }
@@ -69,7 +78,9 @@ impl Existing {
         for (kind, known) in [("Secret", &self.secrets), ("Config", &self.configs)] {
             for file in entries_at(spec, &format!("/TaskTemplate/ContainerSpec/{kind}s")) {
                 let name = text(&file[format!("{kind}Name")]);
-                let here = known.get(name).ok_or_else(|| format!("{} not found: {name}", kind.to_lowercase()))?;
+                let here = known
+                    .get(name)
+                    .ok_or_else(|| format!("{} not found: {name}", kind.to_lowercase()))?;
                 file[format!("{kind}ID")] = here["ID"].clone();
             }
         }
@@ -79,26 +90,43 @@ impl Existing {
 
 /// Returns the mounts in which a service has data: named volumes, and paths of the machine that it may write.
 pub(super) fn data_mounts(spec: &Value) -> impl Iterator<Item = &Value> {
-    list(&spec["TaskTemplate"]["ContainerSpec"]["Mounts"]).iter().filter(|mount| match text(&mount["Type"]) {
-        "bind" => mount["ReadOnly"] != true && !text(&mount["Source"]).ends_with(".sock"),
-        _ => !text(&mount["Source"]).is_empty(),
-    })
+    list(&spec["TaskTemplate"]["ContainerSpec"]["Mounts"])
+        .iter()
+        .filter(|mount| match text(&mount["Type"]) {
+            "bind" => mount["ReadOnly"] != true && !text(&mount["Source"]).ends_with(".sock"),
+            _ => !text(&mount["Source"]).is_empty(),
+        })
 }
 
 pub(super) fn networks_of(spec: &Value) -> Vec<&str> {
-    let attachments = list(&spec["Networks"]).iter().chain(list(&spec["TaskTemplate"]["Networks"]));
-    attachments.map(|attachment| text(&attachment["Target"])).collect()
+    let attachments = list(&spec["Networks"])
+        .iter()
+        .chain(list(&spec["TaskTemplate"]["Networks"]));
+    attachments
+        .map(|attachment| text(&attachment["Target"]))
+        .collect()
 }
 
 /// Returns the names of a service's files of the kind `Secret` or `Config`.
 pub(super) fn files_of<'a>(spec: &'a Value, kind: &str) -> Vec<&'a str> {
     let files = list(&spec["TaskTemplate"]["ContainerSpec"][format!("{kind}s")]);
-    files.iter().map(|file| text(&file[format!("{kind}Name")])).collect()
+    files
+        .iter()
+        .map(|file| text(&file[format!("{kind}Name")]))
+        .collect()
 }
 
 /// Returns the objects in the list at a JSON pointer.
-fn entries_at<'a>(value: &'a mut Value, pointer: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
-    value.pointer_mut(pointer).and_then(Value::as_array_mut).into_iter().flatten().filter(|entry| entry.is_object())
+fn entries_at<'a>(
+    value: &'a mut Value,
+    pointer: &str,
+) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+    value
+        .pointer_mut(pointer)
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten()
+        .filter(|entry| entry.is_object())
 }
 
 /// Returns a text; Docker leaves empty ones out.

@@ -20,7 +20,9 @@ use crate::table::printable;
 
 /// Flags of `machine add`.
 #[derive(Debug, clap::Args)]
-#[command(after_long_help = "A machine that is a member already keeps its version; it is checked and remembered.")]
+#[command(
+    after_long_help = "A machine that is a member already keeps its version; it is checked and remembered."
+)]
 pub(crate) struct AddArgs {
     /// Address at which other nodes reach the machine [default: that of its default route]
     #[arg(long, value_name = "IP|INTERFACE[:PORT]")]
@@ -40,10 +42,12 @@ pub(crate) struct AddArgs {
 
 /// Joins machines to the cluster. Stops at the first failure.
 pub(super) async fn run(client: &Client, args: AddArgs) -> Result<(), CliError> {
-    let is_address = |text: &str| text.parse::<IpAddr>().is_ok() || text.parse::<SocketAddr>().is_ok();
+    let is_address =
+        |text: &str| text.parse::<IpAddr>().is_ok() || text.parse::<SocketAddr>().is_ok();
     if args.machines.len() > 1 && args.advertise_addr.as_deref().is_some_and(is_address) {
         return Err(CliError::Misused(
-            "machines cannot share an --advertise-addr; name an interface, or add them one by one".to_owned(),
+            "machines cannot share an --advertise-addr; name an interface, or add them one by one"
+                .to_owned(),
         ));
     }
     for remote in &args.machines {
@@ -69,7 +73,11 @@ async fn add(client: &Client, remote: &Remote, args: &AddArgs) -> Result<(), Cli
         let request = JoinRequest {
             advertise_addr: args.advertise_addr.clone().unwrap_or_default(),
             remote_addrs: managers,
-            join_token: if args.manager { tokens.manager } else { tokens.worker },
+            join_token: if args.manager {
+                tokens.manager
+            } else {
+                tokens.worker
+            },
             ..JoinRequest::default()
         };
         let joined = host.daemon.post::<_, Value>("/swarm/join", &request).await;
@@ -86,7 +94,12 @@ async fn add(client: &Client, remote: &Remote, args: &AddArgs) -> Result<(), Cli
     let mut node: Node = client.get(&path).await?;
     if args.manager && node.spec.role == Role::Worker {
         node.spec.role = Role::Manager;
-        client.post::<_, Value>(&format!("{path}/update?version={}", node.version.index), &node.spec).await?;
+        client
+            .post::<_, Value>(
+                &format!("{path}/update?version={}", node.version.index),
+                &node.spec,
+            )
+            .await?;
     }
     cluster.remember(&node, remote)?;
     if !args.outbound_only {
@@ -94,47 +107,86 @@ async fn add(client: &Client, remote: &Remote, args: &AddArgs) -> Result<(), Cli
     }
     host.mention_firewall(&[]);
     let role = variant_name(&node.spec.role);
-    let Node { description, status, .. } = node;
-    print(&printable(&format!("{} is the {role} {}, at {}.\n", host.shell.name, description.hostname, status.addr)))
+    let Node {
+        description,
+        status,
+        ..
+    } = node;
+    print(&printable(&format!(
+        "{} is the {role} {}, at {}.\n",
+        host.shell.name, description.hostname, status.addr
+    )))
 }
 
 /// Returns the addresses of the managers that the machine can connect to. Fails if it can connect to none.
 async fn reachable_managers(cluster: &Cluster, host: &mut Host) -> Result<Vec<String>, CliError> {
     let mut open = Vec::new();
     let mut shut = Vec::new();
-    for node in cluster.nodes.iter().filter(|node| node.status.state == NodeState::Ready) {
-        let Some(address) = manager_address(node).filter(|_| node.id != host.facts.node) else { continue };
+    for node in cluster
+        .nodes
+        .iter()
+        .filter(|node| node.status.state == NodeState::Ready)
+    {
+        let Some(address) = manager_address(node).filter(|_| node.id != host.facts.node) else {
+            continue;
+        };
         if is_open(&mut host.shell, address).await? {
             open.push(address.to_string());
         } else {
             let firewall = firewall_of(cluster, node).await;
-            shut.push(explain_shut(&host.shell.name, &node.description.hostname, address, firewall.as_ref()));
+            shut.push(explain_shut(
+                &host.shell.name,
+                &node.description.hostname,
+                address,
+                firewall.as_ref(),
+            ));
         }
     }
     if open.is_empty() && !shut.is_empty() {
-        return Err(CliError::Failed(format!("{}\nThen run the same command again.", shut.join("\n"))));
+        return Err(CliError::Failed(format!(
+            "{}\nThen run the same command again.",
+            shut.join("\n")
+        )));
     }
-    shut.iter().for_each(|text| eprintln!("WARNING: {}", printable(text)));
+    shut.iter()
+        .for_each(|text| eprintln!("WARNING: {}", printable(text)));
     Ok(open)
 }
 
 /// Fails unless another node, if possible the manager in use, can connect to the machine.
-async fn check_inbound(cluster: &Cluster, host: &Host, node: &Node, args: &AddArgs) -> Result<(), CliError> {
-    let others = cluster.nodes.iter().filter(|other| other.id != node.id && other.status.state == NodeState::Ready);
+async fn check_inbound(
+    cluster: &Cluster,
+    host: &Host,
+    node: &Node,
+    args: &AddArgs,
+) -> Result<(), CliError> {
+    let others = cluster
+        .nodes
+        .iter()
+        .filter(|other| other.id != node.id && other.status.state == NodeState::Ready);
     let others = others.filter_map(|other| Some((other, cluster.logins.get(&other.id)?)));
     let Some((other, login)) = others.min_by_key(|(other, _)| other.id != cluster.manager) else {
-        host.shell.report("its port was not tried, as the ssh address of no other node is known");
+        host.shell
+            .report("its port was not tried, as the ssh address of no other node is known");
         return Ok(());
     };
-    let address = manager_address(node).or_else(|| worker_address(node, args.advertise_addr.as_deref(), host));
-    let address = address.ok_or_else(|| host.shell.error("the node has not reported an address"))?;
+    let address = manager_address(node)
+        .or_else(|| worker_address(node, args.advertise_addr.as_deref(), host));
+    let address =
+        address.ok_or_else(|| host.shell.error("the node has not reported an address"))?;
     if is_open(&mut Shell::open(login.as_ref()).await?, address).await? {
-        host.shell.report(format!("TCP port {} is open both ways", address.port()));
+        host.shell
+            .report(format!("TCP port {} is open both ways", address.port()));
         return Ok(());
     }
     Err(CliError::Failed(format!(
         "{}\nThe machine has joined. Run the same command again to check it, or with --outbound-only if it is behind NAT.",
-        explain_shut(&other.description.hostname, &host.shell.name, address, host.facts.firewall.as_ref())
+        explain_shut(
+            &other.description.hostname,
+            &host.shell.name,
+            address,
+            host.facts.firewall.as_ref()
+        )
     )))
 }
 
@@ -146,16 +198,27 @@ fn manager_address(node: &Node) -> Option<SocketAddr> {
 fn worker_address(node: &Node, advertised: Option<&str>, host: &Host) -> Option<SocketAddr> {
     let with_port = advertised.filter(|text| text.parse::<IpAddr>().is_err());
     let port = with_port.and_then(|text| text.rsplit_once(':')?.1.parse().ok());
-    Some(SocketAddr::new(node.status.addr.parse().ok()?, port.unwrap_or(host.facts.port)))
+    Some(SocketAddr::new(
+        node.status.addr.parse().ok()?,
+        port.unwrap_or(host.facts.port),
+    ))
 }
 
 async fn is_open(from: &mut Shell, address: SocketAddr) -> Result<bool, CliError> {
-    Ok(from.request("try a port", &format!("probe {} {}", address.ip(), address.port())).await? == "open")
+    Ok(from
+        .request(
+            "try a port",
+            &format!("probe {} {}", address.ip(), address.port()),
+        )
+        .await?
+        == "open")
 }
 
 /// Returns the firewall of a member, if the user can become root there.
 async fn firewall_of(cluster: &Cluster, node: &Node) -> Option<Firewall> {
-    let mut shell = Shell::open(cluster.logins.get(&node.id)?.as_ref()).await.ok()?;
+    let mut shell = Shell::open(cluster.logins.get(&node.id)?.as_ref())
+        .await
+        .ok()?;
     shell.become_root().await.ok()?;
     read_facts(&mut shell, SOCKET_DEFAULT).await.ok()?.firewall
 }

@@ -37,7 +37,10 @@ impl Cluster {
             answer => answer?,
         };
         if !info.swarm.control_available {
-            return Err(no_manager(&format!("the daemon at {} is not a manager", client.target())));
+            return Err(no_manager(&format!(
+                "the daemon at {} is not a manager",
+                client.target()
+            )));
         }
         let swarm: Swarm = client.get("/swarm").await?;
         let level = match client.get::<Upgrade>("/shoal/upgrade").await {
@@ -47,20 +50,32 @@ impl Cluster {
         let store = ContextStore::locate()?;
         let context = match client.target() {
             Target::Context(name) => Some(store.load(name)?),
-            Target::Unix(_) | Target::Tcp(..) | Target::Ssh(_) => {
-                store.list().into_iter().find(|context| context.cluster == swarm.id)
-            }
+            Target::Unix(_) | Target::Tcp(..) | Target::Ssh(_) => store
+                .list()
+                .into_iter()
+                .find(|context| context.cluster == swarm.id),
         };
         let known = context.iter().flat_map(|context| &context.machines);
-        let mut logins: BTreeMap<_, _> =
-            known.filter_map(|machine| Some((machine.node.clone(), Some(machine.host.parse().ok()?)))).collect();
+        let mut logins: BTreeMap<_, _> = known
+            .filter_map(|machine| Some((machine.node.clone(), Some(machine.host.parse().ok()?))))
+            .collect();
         let manager = info.swarm.node_id;
         // Another socket may be forwarded from anywhere.
         if client.remote().is_some() || *client.target() == Target::Unix(SOCKET_DEFAULT.into()) {
             logins.insert(manager.clone(), client.remote().cloned());
         }
-        let context = context.map_or_else(|| format!("shoal-{}", short_id(&swarm.id)), |context| context.name);
-        Ok(Self { nodes: client.get("/nodes").await?, swarm, level, manager, logins, context })
+        let context = context.map_or_else(
+            || format!("shoal-{}", short_id(&swarm.id)),
+            |context| context.name,
+        );
+        Ok(Self {
+            nodes: client.get("/nodes").await?,
+            swarm,
+            level,
+            manager,
+            logins,
+            context,
+        })
     }
 
     pub(super) fn node(&self, id: &str) -> Option<&Node> {
@@ -69,13 +84,22 @@ impl Cluster {
 
     /// Writes a node's address into the context, brings roles up to date, and forgets nodes that were removed.
     pub(super) fn remember(&self, node: &Node, remote: &Remote) -> Result<(), CliError> {
-        let known = self.nodes.iter().filter_map(|node| Some((node, self.logins.get(&node.id)?.as_ref()?)));
+        let known = self
+            .nodes
+            .iter()
+            .filter_map(|node| Some((node, self.logins.get(&node.id)?.as_ref()?)));
         let is_removed = |id: &str| self.logins.contains_key(id) && self.node(id).is_none();
         ContextStore::locate()?.update(&self.context, &self.swarm.id, |context| {
-            context.machines.retain(|machine| !is_removed(&machine.node));
+            context
+                .machines
+                .retain(|machine| !is_removed(&machine.node));
             for (node, remote) in known.chain([(node, remote)]) {
                 let manager = node.spec.role == Role::Manager;
-                context.remember(KnownMachine { node: node.id.clone(), host: remote.to_string(), manager });
+                context.remember(KnownMachine {
+                    node: node.id.clone(),
+                    host: remote.to_string(),
+                    manager,
+                });
             }
         })
     }

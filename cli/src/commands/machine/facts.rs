@@ -33,7 +33,11 @@ pub(super) struct Facts {
 impl Facts {
     /// Reads lines of the form `NAME=VALUE`.
     pub(super) fn parse(text: &str) -> Self {
-        let value = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or("");
+        let value = |name: &str| {
+            text.lines()
+                .find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
+                .unwrap_or("")
+        };
         Self {
             system: value("system").to_owned(),
             kernel: value("kernel").to_owned(),
@@ -53,13 +57,20 @@ impl Facts {
     /// Fails with the reason why the machine cannot be set up.
     pub(super) fn check(&self) -> Result<(), String> {
         let Self { system, kernel, .. } = self;
-        let numbers = kernel.split(|c: char| !c.is_ascii_digit()).map_while(|number| number.parse::<u32>().ok());
+        let numbers = kernel
+            .split(|c: char| !c.is_ascii_digit())
+            .map_while(|number| number.parse::<u32>().ok());
         if system != "Linux" || numbers.lt(KERNEL_MIN) {
             let [major, minor] = KERNEL_MIN;
-            return Err(format!("it runs {system} {kernel}, and a node needs Linux {major}.{minor} or newer"));
+            return Err(format!(
+                "it runs {system} {kernel}, and a node needs Linux {major}.{minor} or newer"
+            ));
         }
         if !self.has_systemd {
-            return Err("it does not run systemd; install shoal by hand, as docs/install.md describes".to_owned());
+            return Err(
+                "it does not run systemd; install shoal by hand, as docs/install.md describes"
+                    .to_owned(),
+            );
         }
         Ok(())
     }
@@ -78,13 +89,22 @@ mod tests {
         for (facts, want) in [
             ("system=Linux kernel=6.1.0-18-amd64 systemd=yes", ""),
             ("system=Linux kernel=5.12-rc1 systemd=yes", ""),
-            ("system=Linux kernel=5.4.200 systemd=yes", "needs Linux 5.12"),
+            (
+                "system=Linux kernel=5.4.200 systemd=yes",
+                "needs Linux 5.12",
+            ),
             ("system=FreeBSD kernel=14.1", "it runs FreeBSD 14.1"),
             ("system=Linux kernel=6.6.1", "does not run systemd"),
             ("", "needs Linux"),
         ] {
-            let error = Facts::parse(&facts.replace(' ', "\n")).check().err().unwrap_or_default();
-            assert!(error.contains(want) && error.is_empty() == want.is_empty(), "{facts}: {error}");
+            let error = Facts::parse(&facts.replace(' ', "\n"))
+                .check()
+                .err()
+                .unwrap_or_default();
+            assert!(
+                error.contains(want) && error.is_empty() == want.is_empty(),
+                "{facts}: {error}"
+            );
         }
     }
 }

@@ -35,14 +35,32 @@ impl Host {
         let socket = remote.map_or(SOCKET_DEFAULT, Remote::socket).to_owned();
         let facts = read_facts(&mut shell, &socket).await?;
         facts.check().map_err(|reason| shell.error(reason))?;
-        let installed = if facts.version.is_empty() { "is not installed" } else { &facts.version };
-        shell.report(format!("{} on {}, shoal {installed}", facts.system, facts.architecture));
-        let target = remote.cloned().map_or_else(|| Target::Unix(SOCKET_DEFAULT.into()), Target::Ssh);
-        Ok(Self { shell, facts, daemon: Client::new(target), socket })
+        let installed = if facts.version.is_empty() {
+            "is not installed"
+        } else {
+            &facts.version
+        };
+        shell.report(format!(
+            "{} on {}, shoal {installed}",
+            facts.system, facts.architecture
+        ));
+        let target = remote
+            .cloned()
+            .map_or_else(|| Target::Unix(SOCKET_DEFAULT.into()), Target::Ssh);
+        Ok(Self {
+            shell,
+            facts,
+            daemon: Client::new(target),
+            socket,
+        })
     }
 
     /// Leaves the machine with a running daemon. A member keeps its version, which only `upgrade` changes.
-    pub(super) async fn provision(&mut self, packages: &PackageArgs, level: Option<Level>) -> Result<(), CliError> {
+    pub(super) async fn provision(
+        &mut self,
+        packages: &PackageArgs,
+        level: Option<Level>,
+    ) -> Result<(), CliError> {
         let keeps_version = self.facts.is_member() && !self.facts.version.is_empty();
         if !keeps_version
             && !packages.is_preinstalled(&self.facts)
@@ -51,7 +69,10 @@ impl Host {
             self.install(&package).await?;
         }
         self.start().await?;
-        self.shell.request("write /usr/local/bin/docker", "serve_docker").await.map(drop)
+        self.shell
+            .request("write /usr/local/bin/docker", "serve_docker")
+            .await
+            .map(drop)
     }
 
     /// Sends a package, and checks that it runs there and in a cluster of `level`. Returns `None` if it is installed.
@@ -61,13 +82,23 @@ impl Host {
         level: Option<Level>,
     ) -> Result<Option<Package>, CliError> {
         let shell = &mut self.shell;
-        let package = packages.load(&self.facts).map_err(|reason| shell.error(reason))?;
+        let package = packages
+            .load(&self.facts)
+            .map_err(|reason| shell.error(reason))?;
         if package.digest == self.facts.digest {
             return self.check_level(&self.facts.version, level).map(|()| None);
         }
-        shell.report(format!("sending {}", human_size(package.bytes.len() as u64)));
+        shell.report(format!(
+            "sending {}",
+            human_size(package.bytes.len() as u64)
+        ));
         shell.upload(&package.bytes, &package.digest).await?;
-        let output = shell.request("use the package", &format!("inspect {}", package.format.name())).await?;
+        let output = shell
+            .request(
+                "use the package",
+                &format!("inspect {}", package.format.name()),
+            )
+            .await?;
         let version = output.lines().find_map(|line| line.strip_prefix("shoald "));
         let version = version.ok_or_else(|| shell.error("the file is not a package of shoal"))?;
         self.check_level(version, level).map(|()| Some(package))
@@ -84,9 +115,15 @@ impl Host {
 
     /// Installs a staged package, which restarts the daemon.
     pub(super) async fn install(&mut self, package: &Package) -> Result<(), CliError> {
-        self.shell.request("install shoal", &format!("install {} {}", package.format.name(), package.digest)).await?;
+        self.shell
+            .request(
+                "install shoal",
+                &format!("install {} {}", package.format.name(), package.digest),
+            )
+            .await?;
         self.facts = read_facts(&mut self.shell, &self.socket).await?;
-        self.shell.report(format!("installed shoal {}", self.facts.version));
+        self.shell
+            .report(format!("installed shoal {}", self.facts.version));
         Ok(())
     }
 
@@ -106,7 +143,10 @@ impl Host {
         obstacle: impl AsyncFn() -> Result<Option<String>, CliError>,
     ) -> Result<(), CliError> {
         let began = Instant::now();
-        while let Some(reason) = obstacle().await.unwrap_or_else(|error| Some(error.to_string())) {
+        while let Some(reason) = obstacle()
+            .await
+            .unwrap_or_else(|error| Some(error.to_string()))
+        {
             if began.elapsed() >= READY_TIMEOUT {
                 return Err(self.shell.error(format!(
                     "not ready after {} s: {reason}; see 'shoal status', and 'journalctl -u shoald' on the machine",
@@ -128,15 +168,24 @@ impl Host {
     /// Says how to open `ports` and those of websites, if the machine has a firewall. They cannot be tried yet.
     pub(super) fn mention_firewall(&self, ports: &[u16]) {
         if let Some(firewall) = &self.facts.firewall {
-            let clients =
-                if ports.is_empty() { "visitors of websites" } else { "other nodes and visitors of websites" };
+            let clients = if ports.is_empty() {
+                "visitors of websites"
+            } else {
+                "other nodes and visitors of websites"
+            };
             let instruction = firewall.instruction(&[ports, &WEB_PORTS].concat(), false);
-            self.shell.report(format!("it has a firewall; to let {clients} in, {instruction}"));
+            self.shell.report(format!(
+                "it has a firewall; to let {clients} in, {instruction}"
+            ));
         }
     }
 }
 
 /// Asks a shell of root about its machine, whose daemon listens at `socket`.
 pub(super) async fn read_facts(shell: &mut Shell, socket: &str) -> Result<Facts, CliError> {
-    Ok(Facts::parse(&shell.request("examine the machine", &format!("facts {socket}")).await?))
+    Ok(Facts::parse(
+        &shell
+            .request("examine the machine", &format!("facts {socket}"))
+            .await?,
+    ))
 }

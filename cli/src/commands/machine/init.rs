@@ -13,7 +13,9 @@ use crate::output::print;
 
 /// Flags of `machine init`.
 #[derive(Debug, clap::Args)]
-#[command(after_long_help = "If the machine is a manager already, it keeps its version and its cluster is remembered.")]
+#[command(
+    after_long_help = "If the machine is a manager already, it keeps its version and its cluster is remembered."
+)]
 pub(crate) struct InitArgs {
     /// Address at which other nodes reach the machine [default: that of its default route]
     #[arg(long, value_name = "IP|INTERFACE[:PORT]")]
@@ -37,10 +39,22 @@ pub(super) async fn run(args: InitArgs) -> Result<(), CliError> {
     }
     host.mention_kept_address(args.advertise_addr.as_deref());
     host.provision(&args.packages, None).await?;
-    let is_new = host.daemon.get::<Info>("/info").await?.swarm.local_node_state == LocalNodeState::Inactive;
+    let is_new = host
+        .daemon
+        .get::<Info>("/info")
+        .await?
+        .swarm
+        .local_node_state
+        == LocalNodeState::Inactive;
     if is_new {
-        let request = InitRequest { advertise_addr: args.advertise_addr.unwrap_or_default(), ..InitRequest::default() };
-        host.daemon.post::<_, String>("/swarm/init", &request).await.map_err(|error| host.shell.error(error))?;
+        let request = InitRequest {
+            advertise_addr: args.advertise_addr.unwrap_or_default(),
+            ..InitRequest::default()
+        };
+        host.daemon
+            .post::<_, String>("/swarm/init", &request)
+            .await
+            .map_err(|error| host.shell.error(error))?;
     }
     let info = host.daemon.get::<Info>("/info").await?.swarm;
     let name = &host.shell.name;
@@ -49,11 +63,22 @@ pub(super) async fn run(args: InitArgs) -> Result<(), CliError> {
             "it is a worker of a cluster; name a manager of that cluster, or run 'shoal -H ssh://{name} leave' first"
         )));
     }
-    let swarm: Swarm = host.daemon.get("/swarm").await.map_err(|error| host.shell.error(error))?;
-    let machine = KnownMachine { node: info.node_id, host: args.machine.to_string(), manager: true };
+    let swarm: Swarm = host
+        .daemon
+        .get("/swarm")
+        .await
+        .map_err(|error| host.shell.error(error))?;
+    let machine = KnownMachine {
+        node: info.node_id,
+        host: args.machine.to_string(),
+        manager: true,
+    };
     store.update(&args.name, &swarm.id, |context| context.remember(machine))?;
     host.mention_firewall(&[host.facts.port]);
     let cluster = if is_new { "a new" } else { "an existing" };
-    print(&format!("{name} is a manager of {cluster} cluster, at {}.\n", info.node_addr))?;
+    print(&format!(
+        "{name} is a manager of {cluster} cluster, at {}.\n",
+        info.node_addr
+    ))?;
     select(&store, &args.name)
 }

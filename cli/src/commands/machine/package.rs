@@ -19,10 +19,22 @@ const ARCHITECTURES: [[&str; 2]; 2] = [["x86_64", "amd64"], ["aarch64", "arm64"]
 
 /// What the archive of `scripts/package` needs besides the programs.
 const ARCHIVE_FILES: [(&str, &str); 4] = [
-    ("install", include_str!("../../../../scripts/archive/install")),
-    ("etc/shoal/shoald.toml", include_str!("../../../../docs/shoald.toml")),
-    ("usr/lib/systemd/system/shoald.service", include_str!("../../../../docs/shoald.service")),
-    ("usr/lib/systemd/system/shoal-containers.service", include_str!("../../../../docs/shoal-containers.service")),
+    (
+        "install",
+        include_str!("../../../../scripts/archive/install"),
+    ),
+    (
+        "etc/shoal/shoald.toml",
+        include_str!("../../../../docs/shoald.toml"),
+    ),
+    (
+        "usr/lib/systemd/system/shoald.service",
+        include_str!("../../../../docs/shoald.service"),
+    ),
+    (
+        "usr/lib/systemd/system/shoal-containers.service",
+        include_str!("../../../../docs/shoal-containers.service"),
+    ),
 ];
 
 /// The flag that names packages.
@@ -64,10 +76,20 @@ impl PackageArgs {
     /// Reads the package that fits a machine.
     pub(super) fn load(&self, facts: &Facts) -> Result<Package, String> {
         let (format, bytes) = match self.choose(facts)? {
-            Some(file) => (file.format, read(&file.path).map_err(|error| error.to_string())?),
-            None => (Format::Archive, pack_programs().map_err(|error| format!("{error}; name a --package"))?),
+            Some(file) => (
+                file.format,
+                read(&file.path).map_err(|error| error.to_string())?,
+            ),
+            None => (
+                Format::Archive,
+                pack_programs().map_err(|error| format!("{error}; name a --package"))?,
+            ),
         };
-        Ok(Package { format, digest: hex::encode(Sha256::digest(&bytes)), bytes })
+        Ok(Package {
+            format,
+            digest: hex::encode(Sha256::digest(&bytes)),
+            bytes,
+        })
     }
 
     /// Returns the first file that fits a machine; `None` stands for the programs.
@@ -86,7 +108,10 @@ impl PackageArgs {
                 None => return Ok(Some(file)),
             }
         }
-        Err(format!("{}; name a package that fits with --package", reasons.join("; ")))
+        Err(format!(
+            "{}; name a package that fits with --package",
+            reasons.join("; ")
+        ))
     }
 }
 
@@ -109,25 +134,37 @@ impl PackageFile {
             Some((_, "tar" | "tgz")) => Format::Archive,
             _ => return Err("expected a file whose name ends with .deb, .rpm or .tar.gz"),
         };
-        Ok(Self { path: path.into(), format })
+        Ok(Self {
+            path: path.into(),
+            format,
+        })
     }
 
     /// Returns the processor that the file's name mentions. The machine checks the contents in any case.
     fn architecture(&self) -> Option<&'static str> {
         let name = self.path.file_name()?.to_str()?;
-        ARCHITECTURES.iter().find(|names| names.iter().any(|word| name.contains(word))).map(|names| names[0])
+        ARCHITECTURES
+            .iter()
+            .find(|names| names.iter().any(|word| name.contains(word)))
+            .map(|names| names[0])
     }
 }
 
 /// Returns why a package does not fit a machine.
 fn mismatch(format: Format, architecture: Option<&str>, facts: &Facts) -> Option<String> {
     if let Some(other) = architecture.filter(|architecture| *architecture != facts.architecture) {
-        return Some(format!("is built for {other}, and the machine is {}", facts.architecture));
+        return Some(format!(
+            "is built for {other}, and the machine is {}",
+            facts.architecture
+        ));
     }
     let (fits, reason) = match format {
         Format::Deb => (facts.has_dpkg, "needs dpkg, which the machine lacks"),
         Format::Rpm => (facts.has_rpm, "needs rpm, which the machine lacks"),
-        Format::Archive => (!facts.is_packaged, "cannot replace the .deb or .rpm that the machine has"),
+        Format::Archive => (
+            !facts.is_packaged,
+            "cannot replace the .deb or .rpm that the machine has",
+        ),
     };
     (!fits).then(|| reason.to_owned())
 }
@@ -142,7 +179,11 @@ fn pack_programs() -> io::Result<Vec<u8>> {
         header.set_size(bytes.len() as u64);
         archive.append_data(&mut header, Path::new("shoal").join(name), bytes)
     };
-    append("usr/bin/shoald", 0o755, &read(&client.with_file_name("shoald"))?)?;
+    append(
+        "usr/bin/shoald",
+        0o755,
+        &read(&client.with_file_name("shoald"))?,
+    )?;
     append("usr/bin/shoal", 0o755, &read(&client)?)?;
     for (name, text) in ARCHIVE_FILES {
         append(name, 0o644, text.as_bytes())?;
@@ -152,12 +193,17 @@ fn pack_programs() -> io::Result<Vec<u8>> {
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    let error = match File::open(path).and_then(|file| file.take(PACKAGE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
+    let error = match File::open(path)
+        .and_then(|file| file.take(PACKAGE_BYTES_MAX + 1).read_to_end(&mut bytes))
+    {
         Ok(count) if count as u64 <= PACKAGE_BYTES_MAX => return Ok(bytes),
         Ok(_) => io::ErrorKind::FileTooLarge.into(),
         Err(error) => error,
     };
-    Err(io::Error::other(format!("failed to read {}: {error}", path.display())))
+    Err(io::Error::other(format!(
+        "failed to read {}: {error}",
+        path.display()
+    )))
 }
 
 #[cfg(test)]
@@ -169,15 +215,34 @@ mod tests {
         let all = "s_amd64.deb amd64/s_arm64.deb s.x86_64.rpm s-x86_64.tar.gz";
         for (files, facts, want) in [
             (all, "architecture=x86_64 dpkg=yes", Ok("s_amd64.deb")),
-            (all, "architecture=aarch64 dpkg=yes", Ok("amd64/s_arm64.deb")),
+            (
+                all,
+                "architecture=aarch64 dpkg=yes",
+                Ok("amd64/s_arm64.deb"),
+            ),
             (all, "architecture=x86_64 rpm=yes", Ok("s.x86_64.rpm")),
             (all, "architecture=x86_64", Ok("s-x86_64.tar.gz")),
-            (all, "architecture=aarch64 rpm=yes", Err("s_arm64.deb needs dpkg")),
+            (
+                all,
+                "architecture=aarch64 rpm=yes",
+                Err("s_arm64.deb needs dpkg"),
+            ),
             ("renamed.tgz", "architecture=riscv64", Ok("renamed.tgz")),
-            ("s.tar.gz", "packaged=yes", Err("cannot replace the .deb or .rpm")),
-            ("", "architecture=m68k", Err("and the machine is m68k; name a package")),
+            (
+                "s.tar.gz",
+                "packaged=yes",
+                Err("cannot replace the .deb or .rpm"),
+            ),
+            (
+                "",
+                "architecture=m68k",
+                Err("and the machine is m68k; name a package"),
+            ),
         ] {
-            let files = files.split_whitespace().map(|file| PackageFile::parse(file).unwrap()).collect();
+            let files = files
+                .split_whitespace()
+                .map(|file| PackageFile::parse(file).unwrap())
+                .collect();
             let args = PackageArgs { files };
             let chosen = args.choose(&Facts::parse(&facts.replace(' ', "\n")));
             match want {

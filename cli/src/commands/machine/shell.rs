@@ -23,7 +23,12 @@ const STATUS_PREFIX: &str = "shoal-status ";
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
 /// Timeout for one step, such as an upload or an installation. `ssh` notices a dead connection after 30 s.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-const SSH_OPTIONS: [&str; 4] = ["-T", "-oConnectTimeout=30", "-oServerAliveInterval=5", "-oServerAliveCountMax=6"];
+const SSH_OPTIONS: [&str; 4] = [
+    "-T",
+    "-oConnectTimeout=30",
+    "-oServerAliveInterval=5",
+    "-oServerAliveCountMax=6",
+];
 
 /// A running `remote.sh`. It ends when this is dropped.
 pub(super) struct Shell {
@@ -41,16 +46,30 @@ impl Shell {
         let program = if remote.is_some() { "ssh" } else { "sh" };
         let mut command = Command::new(program);
         match remote {
-            Some(_) => command.args(SSH_OPTIONS).args(["--", &format!("ssh://{name}")]).kill_on_drop(true),
+            Some(_) => command
+                .args(SSH_OPTIONS)
+                .args(["--", &format!("ssh://{name}")])
+                .kill_on_drop(true),
             None => command.arg("-c"),
         };
-        command.arg(format!(r#"exec sh -c 'eval "$1"' sh '{}'"#, SCRIPT.replace('\'', r"'\''")));
+        command.arg(format!(
+            r#"exec sh -c 'eval "$1"' sh '{}'"#,
+            SCRIPT.replace('\'', r"'\''")
+        ));
         let process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let mut process =
-            process.map_err(|error| CliError::Failed(format!("failed to run {program}: {error}; is it installed?")))?;
+        let mut process = process.map_err(|error| {
+            CliError::Failed(format!(
+                "failed to run {program}: {error}; is it installed?"
+            ))
+        })?;
         let input = process.stdin.take().expect("it is a pipe");
         let output = BufReader::new(process.stdout.take().expect("it is a pipe"));
-        let mut shell = Self { name, input, output, _process: process };
+        let mut shell = Self {
+            name,
+            input,
+            output,
+            _process: process,
+        };
         match shell.exchange("log in", &[]).await {
             Ok(_) => Ok(shell),
             Err(_) => Err(shell.error(format!(
@@ -63,7 +82,11 @@ impl Shell {
 
     /// Gets the rights of root, by sudo if necessary.
     pub(super) async fn become_root(&mut self) -> Result<(), CliError> {
-        if !self.request("use sudo", "root").await?.ends_with("password") {
+        if !self
+            .request("use sudo", "root")
+            .await?
+            .ends_with("password")
+        {
             return Ok(());
         }
         if !io::stdin().is_terminal() {
@@ -73,19 +96,28 @@ impl Shell {
             ));
         }
         let password = read_hidden(&format!("Password for sudo on {}", self.name));
-        let password = password.map_err(|error| self.error(format!("failed to read the password: {error}")))?;
-        self.request("use sudo", &format!("{password}\n{password}")).await.map(drop)
+        let password = password
+            .map_err(|error| self.error(format!("failed to read the password: {error}")))?;
+        self.request("use sudo", &format!("{password}\n{password}"))
+            .await
+            .map(drop)
     }
 
     /// Sends a request and returns its output. `purpose` completes "failed to" in an error.
-    pub(super) async fn request(&mut self, purpose: &str, request: &str) -> Result<String, CliError> {
+    pub(super) async fn request(
+        &mut self,
+        purpose: &str,
+        request: &str,
+    ) -> Result<String, CliError> {
         self.exchange(purpose, &[request.as_bytes(), b"\n"]).await
     }
 
     /// Sends a package, which the machine checks against its digest.
     pub(super) async fn upload(&mut self, bytes: &[u8], digest: &str) -> Result<(), CliError> {
         let request = format!("receive {} {digest}\n", bytes.len());
-        self.exchange("send the package", &[request.as_bytes(), bytes]).await.map(drop)
+        self.exchange("send the package", &[request.as_bytes(), bytes])
+            .await
+            .map(drop)
     }
 
     async fn exchange(&mut self, purpose: &str, parts: &[&[u8]]) -> Result<String, CliError> {
@@ -137,10 +169,20 @@ mod tests {
     #[tokio::test]
     async fn an_answer_counts_only_with_its_status() {
         let mut stream = &b"Welcome\nready\nshoal-status 0\nno room\nshoal-status 1\nhalf"[..];
-        assert_eq!(read_answer(&mut stream).await.unwrap(), Ok("Welcome\nready".to_owned()));
-        assert_eq!(read_answer(&mut stream).await.unwrap(), Err("no room".to_owned()));
+        assert_eq!(
+            read_answer(&mut stream).await.unwrap(),
+            Ok("Welcome\nready".to_owned())
+        );
+        assert_eq!(
+            read_answer(&mut stream).await.unwrap(),
+            Err("no room".to_owned())
+        );
         assert!(read_answer(&mut stream).await.is_err());
-        assert!(read_answer(BufReader::new(tokio::io::repeat(b'x'))).await.is_err());
+        assert!(
+            read_answer(BufReader::new(tokio::io::repeat(b'x')))
+                .await
+                .is_err()
+        );
     }
 
     #[tokio::test]
@@ -149,7 +191,14 @@ mod tests {
         let request = format!("probe 127.0.0.1 {}", listener.local_addr().unwrap().port());
         let mut shell = Shell::open(None).await.unwrap();
         assert_eq!(shell.request("probe", &request).await.unwrap(), "open");
-        let error = shell.request("greet", "echo hello").await.unwrap_err().to_string();
-        assert!(error.starts_with("localhost: failed to greet: the connection broke"), "{error}");
+        let error = shell
+            .request("greet", "echo hello")
+            .await
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.starts_with("localhost: failed to greet: the connection broke"),
+            "{error}"
+        );
     }
 }

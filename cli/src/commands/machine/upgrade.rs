@@ -44,7 +44,10 @@ pub(super) async fn run(client: &Client, args: UpgradeArgs) -> Result<(), CliErr
     }
     // One of the notes says when the upgrade can be finished.
     let status: Status = client.get("/shoal/status").await?;
-    status.notes.iter().for_each(|note| eprintln!("Note: {}", printable(note)));
+    status
+        .notes
+        .iter()
+        .for_each(|note| eprintln!("Note: {}", printable(note)));
     Ok(())
 }
 
@@ -64,9 +67,16 @@ async fn force(args: &UpgradeArgs) -> Result<(), CliError> {
 fn all_logins(cluster: &Cluster) -> Result<Vec<Option<Remote>>, CliError> {
     let mut nodes: Vec<&Node> = cluster.nodes.iter().collect();
     nodes.sort_by_key(|&node| {
-        (node.status.state == NodeState::Ready, node.spec.role, node.id == cluster.manager, &node.description.hostname)
+        (
+            node.status.state == NodeState::Ready,
+            node.spec.role,
+            node.id == cluster.manager,
+            &node.description.hostname,
+        )
     });
-    let unknown = nodes.iter().filter(|node| !cluster.logins.contains_key(&node.id));
+    let unknown = nodes
+        .iter()
+        .filter(|node| !cluster.logins.contains_key(&node.id));
     let unknown: Vec<&str> = unknown.map(|node| &*node.description.hostname).collect();
     if !unknown.is_empty() {
         return Err(CliError::Failed(format!(
@@ -74,14 +84,24 @@ fn all_logins(cluster: &Cluster) -> Result<Vec<Option<Remote>>, CliError> {
             unknown.join(", ")
         )));
     }
-    Ok(nodes.iter().filter_map(|node| cluster.logins.get(&node.id).cloned()).collect())
+    Ok(nodes
+        .iter()
+        .filter_map(|node| cluster.logins.get(&node.id).cloned())
+        .collect())
 }
 
-async fn upgrade(client: &Client, login: Option<&Remote>, packages: &PackageArgs) -> Result<(), CliError> {
+async fn upgrade(
+    client: &Client,
+    login: Option<&Remote>,
+    packages: &PackageArgs,
+) -> Result<(), CliError> {
     let cluster = Cluster::read(client).await?;
     let mut host = Host::open(login).await?;
     let node = cluster.node(&host.facts.node);
-    let node = node.ok_or_else(|| host.shell.error("it is not a member of this cluster; use 'shoal machine add'"))?;
+    let node = node.ok_or_else(|| {
+        host.shell
+            .error("it is not a member of this cluster; use 'shoal machine add'")
+    })?;
     if let Some(remote) = login {
         cluster.remember(node, remote)?;
     }
@@ -98,16 +118,28 @@ async fn upgrade(client: &Client, login: Option<&Remote>, packages: &PackageArgs
     host.start().await?;
     host.wait(async || {
         if let Some(key) = &unlock_key
-            && host.daemon.get::<Info>("/info").await?.swarm.local_node_state == LocalNodeState::Locked
+            && host
+                .daemon
+                .get::<Info>("/info")
+                .await?
+                .swarm
+                .local_node_state
+                == LocalNodeState::Locked
         {
             host.daemon.post::<_, Value>("/swarm/unlock", key).await?;
         }
         // The manager may not have noticed the restart, so the new daemon is asked too.
         let own: Status = host.daemon.get("/shoal/status").await?;
         if before.quorum && !own.quorum {
-            return Ok(Some("it does not reach a majority of the managers".to_owned()));
+            return Ok(Some(
+                "it does not reach a majority of the managers".to_owned(),
+            ));
         }
-        Ok(regression(&before, &client.get("/shoal/status").await?, &node.id))
+        Ok(regression(
+            &before,
+            &client.get("/shoal/status").await?,
+            &node.id,
+        ))
     })
     .await?;
     print_version(&host).await
@@ -122,7 +154,10 @@ async fn print_version(host: &Host) -> Result<(), CliError> {
             "the daemon still runs {version}; 'systemctl cat shoald' shows which program its unit starts"
         )));
     }
-    print(&printable(&format!("{} runs shoal {version}.\n", host.shell.name)))
+    print(&printable(&format!(
+        "{} runs shoal {version}.\n",
+        host.shell.name
+    )))
 }
 
 /// Refuses to restart a voter that the majority depends on because another voter is down.
@@ -131,14 +166,19 @@ fn check_restart(status: &Status, node: &str) -> Result<(), String> {
     let votes = status.voters.iter().any(|voter| voter == node) && is_ready(status, node);
     if votes && status.losses_tolerated == 0 && !down.is_empty() {
         let down = down.join(", ");
-        return Err(format!("the majority of the managers depends on it; bring {down} back first, or use --force"));
+        return Err(format!(
+            "the majority of the managers depends on it; bring {down} back first, or use --force"
+        ));
     }
     Ok(())
 }
 
 /// Returns what is worse than before the restart of `node`. Older problems do not hold up an upgrade.
 fn regression(before: &Status, now: &Status, node: &str) -> Option<String> {
-    let mut expected = now.nodes.iter().filter(|other| other.id == node || is_ready(before, &other.id));
+    let mut expected = now
+        .nodes
+        .iter()
+        .filter(|other| other.id == node || is_ready(before, &other.id));
     if let Some(missing) = expected.find(|other| other.state != "ready") {
         return Some(format!("node {} is {}", missing.hostname, missing.state));
     }
@@ -153,12 +193,22 @@ fn regression(before: &Status, now: &Status, node: &str) -> Option<String> {
         return Some(now.warnings.join("; "));
     }
     let lacked = before.services.as_ref()?;
-    let service = now.services.iter().flatten().find(|service| lacked.iter().all(|old| old.name != service.name))?;
-    Some(format!("service {} lacks tasks: {}", service.name, service.reason))
+    let service = now
+        .services
+        .iter()
+        .flatten()
+        .find(|service| lacked.iter().all(|old| old.name != service.name))?;
+    Some(format!(
+        "service {} lacks tasks: {}",
+        service.name, service.reason
+    ))
 }
 
 fn is_ready(status: &Status, node: &str) -> bool {
-    status.nodes.iter().any(|other| other.id == node && other.state == "ready")
+    status
+        .nodes
+        .iter()
+        .any(|other| other.id == node && other.state == "ready")
 }
 
 #[cfg(test)]
@@ -171,9 +221,11 @@ mod tests {
     fn status(down: &str, fields: Value) -> Status {
         let node = |id| json!({"ID": id, "Hostname": id, "State": if id == down { "down" } else { "ready" }});
         let nodes = ["a", "b", "c", "w"].map(node);
-        let mut status =
-            json!({"Quorum": true, "Agree": true, "Voters": ["a", "b", "c"], "Nodes": nodes, "Services": []});
-        status.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+        let mut status = json!({"Quorum": true, "Agree": true, "Voters": ["a", "b", "c"], "Nodes": nodes, "Services": []});
+        status
+            .as_object_mut()
+            .unwrap()
+            .extend(fields.as_object().unwrap().clone());
         serde_json::from_value(status).unwrap()
     }
 
@@ -183,8 +235,18 @@ mod tests {
             ("another voter is down", status("b", json!({})), "a", false),
             ("the one that is down", status("b", json!({})), "b", true),
             ("a worker", status("b", json!({})), "w", true),
-            ("one more may fail", status("b", json!({"LossesTolerated": 1})), "a", true),
-            ("the only manager", status("", json!({"Voters": ["a"]})), "a", true),
+            (
+                "one more may fail",
+                status("b", json!({"LossesTolerated": 1})),
+                "a",
+                true,
+            ),
+            (
+                "the only manager",
+                status("", json!({"Voters": ["a"]})),
+                "a",
+                true,
+            ),
         ] {
             assert_eq!(check_restart(&status, node).is_ok(), want, "{name}");
         }
@@ -199,10 +261,21 @@ mod tests {
             (status("w", json!({})), "node w is down", true),
             (status("", json!({"Leases": [{}]})), "leases", false),
             (status("", json!({"Agree": false})), "not in sync", true),
-            (status("", json!({"Warnings": ["port 80"]})), "port 80", true),
-            (status("", json!({"Services": [{"Name": "web"}]})), "service web lacks tasks", true),
+            (
+                status("", json!({"Warnings": ["port 80"]})),
+                "port 80",
+                true,
+            ),
+            (
+                status("", json!({"Services": [{"Name": "web"}]})),
+                "service web lacks tasks",
+                true,
+            ),
         ] {
-            assert!(regression(&well, &now, "a").unwrap().contains(want), "{want}");
+            assert!(
+                regression(&well, &now, "a").unwrap().contains(want),
+                "{want}"
+            );
             assert_eq!(regression(&now, &now, "a").is_none(), may_stay, "{want}");
         }
     }

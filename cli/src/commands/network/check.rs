@@ -29,18 +29,26 @@ type Task<'a> = (&'a str, Natural<'a>, &'a str);
 /// Prints the time in which each node reaches each task. Fails if a node does not find or reach a task that another
 /// node finds.
 pub(crate) async fn run(client: &Client, args: CheckArgs) -> Result<(), CliError> {
-    let query = args.service.as_ref().map_or_else(String::new, |service| format!("?service={}", escape(service)));
+    let query = args.service.as_ref().map_or_else(String::new, |service| {
+        format!("?service={}", escape(service))
+    });
     let found: Vec<Value> = client.get(&format!("/shoal/networks/check{query}")).await?;
-    let nodes: Result<Vec<NodeReachability>, _> = found.iter().cloned().map(serde_json::from_value).collect();
-    let mut nodes =
-        nodes.map_err(|error| CliError::Failed(format!("failed to decode the daemon's answer: {error}")))?;
+    let nodes: Result<Vec<NodeReachability>, _> =
+        found.iter().cloned().map(serde_json::from_value).collect();
+    let mut nodes = nodes.map_err(|error| {
+        CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
+    })?;
     sort_by_name(&mut nodes, |node| &node.hostname);
     match args.format.as_str() {
         TABLE => print(&render(&nodes))?,
         format => print(&inspect::render::<NodeReachability>(&found, Some(format))?)?,
     }
     // The problems were printed; the exit status only reports that there are some.
-    if is_healthy(&nodes) { Ok(()) } else { Err(CliError::Failed(String::new())) }
+    if is_healthy(&nodes) {
+        Ok(())
+    } else {
+        Err(CliError::Failed(String::new()))
+    }
 }
 
 fn key(task: &TaskReachability) -> Task<'_> {
@@ -55,17 +63,26 @@ fn tasks(nodes: &[NodeReachability]) -> BTreeSet<Task<'_>> {
 
 /// Returns the tasks that a node finds, with the milliseconds until each answered.
 fn found_by(node: &NodeReachability) -> BTreeMap<Task<'_>, Option<f64>> {
-    node.tasks.iter().map(|task| (key(task), task.milliseconds)).collect()
+    node.tasks
+        .iter()
+        .map(|task| (key(task), task.milliseconds))
+        .collect()
 }
 
 /// Returns the nodes with a container in the network. Other nodes do not need to reach its tasks.
-fn members<'a>(nodes: &'a [NodeReachability], network: &'a str) -> impl Iterator<Item = &'a NodeReachability> {
-    nodes.iter().filter(move |node| node.tasks.iter().any(|task| task.network == network))
+fn members<'a>(
+    nodes: &'a [NodeReachability],
+    network: &'a str,
+) -> impl Iterator<Item = &'a NodeReachability> {
+    nodes
+        .iter()
+        .filter(move |node| node.tasks.iter().any(|task| task.network == network))
 }
 
 fn is_healthy(nodes: &[NodeReachability]) -> bool {
-    let reaches =
-        |task: &Task<'_>| members(nodes, task.0).all(|node| found_by(node).get(task).is_some_and(Option::is_some));
+    let reaches = |task: &Task<'_>| {
+        members(nodes, task.0).all(|node| found_by(node).get(task).is_some_and(Option::is_some))
+    };
     nodes.iter().all(|node| node.error.is_empty()) && tasks(nodes).iter().all(reaches)
 }
 
@@ -74,9 +91,13 @@ fn render(nodes: &[NodeReachability]) -> String {
     let networks: BTreeSet<_> = all.iter().map(|(network, ..)| Natural(network)).collect();
     let mut text = String::new();
     for Natural(network) in networks {
-        let members: Vec<_> = members(nodes, network).map(|node| (&node.hostname, found_by(node))).collect();
+        let members: Vec<_> = members(nodes, network)
+            .map(|node| (&node.hostname, found_by(node)))
+            .collect();
         let mut lines = format!("{}\tADDRESS", network.to_uppercase());
-        members.iter().for_each(|(hostname, _)| lines.push_str(&format!("\tFROM {hostname}")));
+        members
+            .iter()
+            .for_each(|(hostname, _)| lines.push_str(&format!("\tFROM {hostname}")));
         for task in all.iter().filter(|(of, ..)| *of == network) {
             lines.push_str(&format!("\n{}\t{}", task.1.0, task.2));
             for (_, found) in &members {
@@ -94,7 +115,10 @@ fn render(nodes: &[NodeReachability]) -> String {
         text.push_str("No service has a task in a network.\n");
     }
     for node in nodes.iter().filter(|node| !node.error.is_empty()) {
-        text.push_str(&format!("WARNING: node {} did not answer: {}\n", node.hostname, node.error));
+        text.push_str(&format!(
+            "WARNING: node {} did not answer: {}\n",
+            node.hostname, node.error
+        ));
     }
     text
 }
@@ -105,13 +129,19 @@ mod tests {
     use crate::snapshot;
 
     fn node(hostname: &str, tasks: &[(&str, &str, Option<f64>)]) -> NodeReachability {
-        let tasks = tasks.iter().map(|(task, address, milliseconds)| TaskReachability {
-            network: "skynet".to_owned(),
-            task: (*task).to_owned(),
-            address: (*address).to_owned(),
-            milliseconds: *milliseconds,
-        });
-        NodeReachability { hostname: hostname.to_owned(), tasks: tasks.collect(), ..NodeReachability::default() }
+        let tasks = tasks
+            .iter()
+            .map(|(task, address, milliseconds)| TaskReachability {
+                network: "skynet".to_owned(),
+                task: (*task).to_owned(),
+                address: (*address).to_owned(),
+                milliseconds: *milliseconds,
+            });
+        NodeReachability {
+            hostname: hostname.to_owned(),
+            tasks: tasks.collect(),
+            ..NodeReachability::default()
+        }
     }
 
     #[test]
@@ -119,7 +149,10 @@ mod tests {
         let web = ("web.1.x", "10.0.1.2");
         let db = ("db.1.y", "10.0.1.9");
         let well = [
-            node("n1", &[(web.0, web.1, Some(0.05)), (db.0, db.1, Some(0.44))]),
+            node(
+                "n1",
+                &[(web.0, web.1, Some(0.05)), (db.0, db.1, Some(0.44))],
+            ),
             node("n2", &[(web.0, web.1, Some(0.5)), (db.0, db.1, Some(0.04))]),
             node("idle", &[]),
         ];
@@ -129,6 +162,9 @@ mod tests {
         ill[1].tasks.remove(0);
         ill[2].error = "the node is down".to_owned();
         assert!(!is_healthy(&ill) && !is_healthy(&ill[..2]) && !is_healthy(&ill[1..]));
-        snapshot::check("output/network-check.txt", &format!("{}{}{}", render(&well), render(&ill), render(&[])));
+        snapshot::check(
+            "output/network-check.txt",
+            &format!("{}{}{}", render(&well), render(&ill), render(&[])),
+        );
     }
 }

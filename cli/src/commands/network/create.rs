@@ -70,9 +70,14 @@ impl FromStr for Block {
 
     fn from_str(text: &str) -> Result<Self, String> {
         if text.contains(':') {
-            return text.parse().map(Self::Ipv6).map_err(|error| format!("{error}"));
+            return text
+                .parse()
+                .map(Self::Ipv6)
+                .map_err(|error| format!("{error}"));
         }
-        text.parse().map(Self::Ipv4).map_err(|error| format!("{error}"))
+        text.parse()
+            .map(Self::Ipv4)
+            .map_err(|error| format!("{error}"))
     }
 }
 
@@ -100,7 +105,11 @@ fn build(args: CreateArgs) -> Result<NetworkRequest, CliError> {
         name: args.network,
         driver: args.driver,
         enable_ipv6: args.ipv6,
-        ipam: Ipam { driver: "default".to_owned(), options: None, config },
+        ipam: Ipam {
+            driver: "default".to_owned(),
+            options: None,
+            config,
+        },
         internal: args.internal,
         attachable: args.attachable,
         ..NetworkRequest::default()
@@ -111,19 +120,30 @@ fn build(args: CreateArgs) -> Result<NetworkRequest, CliError> {
 }
 
 /// Assigns ranges and gateways to the subnets that contain them. Source: docker/cli, `consolidateIpam`.
-fn ipam(subnets: &[Block], ranges: &[Subnet], gateways: &[IpAddr]) -> Result<Vec<IpamConfig>, String> {
+fn ipam(
+    subnets: &[Block],
+    ranges: &[Subnet],
+    gateways: &[IpAddr],
+) -> Result<Vec<IpamConfig>, String> {
     if subnets.len() < ranges.len() || subnets.len() < gateways.len() {
         return Err("every ip-range or gateway must have a corresponding subnet".to_owned());
     }
-    let config = |subnet: &Block| IpamConfig { subnet: subnet.to_string(), ..IpamConfig::default() };
+    let config = |subnet: &Block| IpamConfig {
+        subnet: subnet.to_string(),
+        ..IpamConfig::default()
+    };
     let mut config: Vec<IpamConfig> = subnets.iter().map(config).collect();
     for range in ranges {
-        let place = subnets.iter().position(|subnet| matches!(subnet, Block::Ipv4(subnet) if range.is_within(*subnet)));
+        let place = subnets
+            .iter()
+            .position(|subnet| matches!(subnet, Block::Ipv4(subnet) if range.is_within(*subnet)));
         let place = place.ok_or_else(|| format!("no matching subnet for range {range}"))?;
         let other = std::mem::replace(&mut config[place].ip_range, range.to_string());
         if !other.is_empty() {
             let subnet = subnets[place];
-            return Err(format!("cannot configure multiple ranges ({range}, {other}) on the same subnet ({subnet})"));
+            return Err(format!(
+                "cannot configure multiple ranges ({range}, {other}) on the same subnet ({subnet})"
+            ));
         }
     }
     for gateway in gateways {
@@ -155,7 +175,9 @@ mod tests {
     }
 
     fn spec(line: &[&str]) -> Result<NetworkRequest, String> {
-        let args = Probe::try_parse_from([&["create"], line].concat()).unwrap().args;
+        let args = Probe::try_parse_from([&["create"], line].concat())
+            .unwrap()
+            .args;
         build(args).map_err(|error| error.to_string())
     }
 
@@ -194,8 +216,14 @@ mod tests {
     #[test]
     fn addresses_that_do_not_fit_are_refused() {
         for (line, want) in [
-            (&["--gateway", "10.0.0.1", "x"][..], "every ip-range or gateway must have a corresponding subnet"),
-            (&["--subnet", "10.5.0.0/24", "--gateway", "10.6.0.1", "x"], "no matching subnet for gateway 10.6.0.1"),
+            (
+                &["--gateway", "10.0.0.1", "x"][..],
+                "every ip-range or gateway must have a corresponding subnet",
+            ),
+            (
+                &["--subnet", "10.5.0.0/24", "--gateway", "10.6.0.1", "x"],
+                "no matching subnet for gateway 10.6.0.1",
+            ),
             (
                 &["--subnet", "10.5.0.0/24", "--ip-range", "10.6.0.0/25", "x"],
                 "no matching subnet for range 10.6.0.0/25",

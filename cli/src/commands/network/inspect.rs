@@ -28,7 +28,11 @@ pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliErr
     let query = if args.verbose { "?verbose=true" } else { "" };
     let mut found: Vec<Value> = Vec::new();
     let outcome = for_each(&args.networks, async |name| {
-        found.push(client.get(&format!("/networks/{}{query}", escape(name))).await?);
+        found.push(
+            client
+                .get(&format!("/networks/{}{query}", escape(name)))
+                .await?,
+        );
         Ok(())
     })
     .await;

@@ -52,15 +52,26 @@ const LISTING: Listing = Listing {
 
 /// Prints the list of networks.
 pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
-    let networks = client.get(&format!("/networks?{}", query(&args.list.filter))).await?;
+    let networks = client
+        .get(&format!("/networks?{}", query(&args.list.filter)))
+        .await?;
     print(&render(networks, &args.list)?)
 }
 
 fn render(mut networks: Vec<Network>, args: &ListArgs) -> Result<String, CliError> {
     sort_by_name(&mut networks, |network| &network.name);
-    let id_of = |network: &Network| if args.no_trunc { network.id.clone() } else { short_id(&network.id).to_owned() };
+    let id_of = |network: &Network| {
+        if args.no_trunc {
+            network.id.clone()
+        } else {
+            short_id(&network.id).to_owned()
+        }
+    };
     if args.is_quiet() {
-        return Ok(networks.iter().map(|network| id_of(network) + "\n").collect());
+        return Ok(networks
+            .iter()
+            .map(|network| id_of(network) + "\n")
+            .collect());
     }
     let rows: Vec<Row> = networks
         .iter()
@@ -71,7 +82,12 @@ fn render(mut networks: Vec<Network>, args: &ListArgs) -> Result<String, CliErro
             ipv4: network.enable_ipv4.to_string(),
             ipv6: network.enable_ipv6.to_string(),
             internal: network.internal.to_string(),
-            labels: network.labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(","),
+            labels: network
+                .labels
+                .iter()
+                .map(|(name, value)| format!("{name}={value}"))
+                .collect::<Vec<_>>()
+                .join(","),
             name: network.name.clone(),
             scope: network.scope.clone(),
         })
@@ -92,11 +108,18 @@ mod tests {
                 "EnableIPv4": true, "EnableIPv6": false, "Internal": false, "Labels": {"a": "b"}})
         };
         let networks = || -> Vec<Network> {
-            let list =
-                json!([network("ye2o73vzk0816yrmw9zbll10q", "ov"), network("21rvwkc5dxi8myyphdj9y7ho5", "ingress")]);
+            let list = json!([
+                network("ye2o73vzk0816yrmw9zbll10q", "ov"),
+                network("21rvwkc5dxi8myyphdj9y7ho5", "ingress")
+            ]);
             serde_json::from_value(list).unwrap()
         };
-        let args = ListArgs { quiet: false, no_trunc: false, filter: Vec::new(), format: "table".to_owned() };
+        let args = ListArgs {
+            quiet: false,
+            no_trunc: false,
+            filter: Vec::new(),
+            format: "table".to_owned(),
+        };
         let text = render(networks(), &args).unwrap();
         snapshot::check("output/network-ls.txt", &text);
         let want = [
@@ -105,8 +128,10 @@ mod tests {
             "ye2o73vzk081   ov        overlay   swarm",
         ];
         assert_eq!(text.lines().collect::<Vec<_>>(), want);
-        let args =
-            ListArgs { format: "{{.Name}} {{.IPv6}} {{.Internal}} {{.Labels}} {{.CreatedAt}}".to_owned(), ..args };
+        let args = ListArgs {
+            format: "{{.Name}} {{.IPv6}} {{.Internal}} {{.Labels}} {{.CreatedAt}}".to_owned(),
+            ..args
+        };
         let want = "ingress false false a=b 2026-11-23 01:52:30.218999042 +0000 UTC\n";
         assert!(render(networks(), &args).unwrap().starts_with(want));
     }

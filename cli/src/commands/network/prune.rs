@@ -28,11 +28,19 @@ struct Pruned {
 
 /// Removes all networks that no service uses.
 pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError> {
-    let warning = "WARNING! This will remove all custom networks not used by at least one service.\n";
+    let warning =
+        "WARNING! This will remove all custom networks not used by at least one service.\n";
     if !args.force && !is_confirmed(warning)? {
-        return Err(CliError::Failed("network prune has been cancelled".to_owned()));
+        return Err(CliError::Failed(
+            "network prune has been cancelled".to_owned(),
+        ));
     }
-    let pruned: Pruned = client.post(&format!("/networks/prune?{}", query(&args.filter)), &json!({})).await?;
+    let pruned: Pruned = client
+        .post(
+            &format!("/networks/prune?{}", query(&args.filter)),
+            &json!({}),
+        )
+        .await?;
     let deleted = pruned.networks_deleted.unwrap_or_default();
     if deleted.is_empty() {
         return Ok(());

@@ -18,10 +18,12 @@ pub(crate) struct RmArgs {
 
 /// Removes each of the given networks.
 pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
-    for_each(&args.networks, async |name| match client.delete(&format!("/networks/{}", escape(name))).await {
-        Err(error) if args.force && error.is_not_found() => Ok(()),
-        Err(error) => Err(error),
-        Ok(()) => print(&format!("{name}\n")),
+    for_each(&args.networks, async |name| {
+        match client.delete(&format!("/networks/{}", escape(name))).await {
+            Err(error) if args.force && error.is_not_found() => Ok(()),
+            Err(error) => Err(error),
+            Ok(()) => print(&format!("{name}\n")),
+        }
     })
     .await
 }

@@ -46,8 +46,13 @@ pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliErr
         // A Docker Engine has no such route.
         let status: Status = client.get("/shoal/status").await.unwrap_or_default();
         for value in found {
-            let node: Node = read_value(value).map_err(|error| CliError::Failed(error.to_string()))?;
-            let link = status.nodes.iter().find(|other| other.id == node.id).and_then(|other| other.link.as_ref());
+            let node: Node =
+                read_value(value).map_err(|error| CliError::Failed(error.to_string()))?;
+            let link = status
+                .nodes
+                .iter()
+                .find(|other| other.id == node.id)
+                .and_then(|other| other.link.as_ref());
             print(&crate::table::printable(&pretty(&node, link)?))?;
         }
     } else {
@@ -70,34 +75,73 @@ fn write_pretty(text: &mut String, node: &Node, link: Option<&Link>) -> std::fmt
             writeln!(text, " - {name}={value}")?;
         }
     }
-    writeln!(text, "Hostname:              \t{}", node.description.hostname)?;
-    writeln!(text, "Joined at:             \t{}", go_time(&node.created_at))?;
-    writeln!(text, "Status:\n State:\t\t\t{}", capital(&variant_name(&node.status.state)))?;
+    writeln!(
+        text,
+        "Hostname:              \t{}",
+        node.description.hostname
+    )?;
+    writeln!(
+        text,
+        "Joined at:             \t{}",
+        go_time(&node.created_at)
+    )?;
+    writeln!(
+        text,
+        "Status:\n State:\t\t\t{}",
+        capital(&variant_name(&node.status.state))
+    )?;
     if !node.status.message.is_empty() {
         writeln!(text, " Message:\t\t{}", node.status.message)?;
     }
-    writeln!(text, " Availability:         \t{}", capital(&variant_name(&node.spec.availability)))?;
+    writeln!(
+        text,
+        " Availability:         \t{}",
+        capital(&variant_name(&node.spec.availability))
+    )?;
     if !node.status.addr.is_empty() {
         writeln!(text, " Address:\t\t{}", node.status.addr)?;
     }
     link.map_or(Ok(()), |link| write_link(text, link))?;
     if let Some(manager) = &node.manager_status {
         writeln!(text, "Manager Status:\n Address:\t\t{}", manager.addr)?;
-        writeln!(text, " Raft Status:\t\t{}", capital(&variant_name(&manager.reachability)))?;
-        writeln!(text, " Leader:\t\t{}", if manager.leader { "Yes" } else { "No" })?;
+        writeln!(
+            text,
+            " Raft Status:\t\t{}",
+            capital(&variant_name(&manager.reachability))
+        )?;
+        writeln!(
+            text,
+            " Leader:\t\t{}",
+            if manager.leader { "Yes" } else { "No" }
+        )?;
     }
     let platform = &node.description.platform;
-    writeln!(text, "Platform:\n Operating System:\t{}\n Architecture:\t\t{}", platform.os, platform.architecture)?;
+    writeln!(
+        text,
+        "Platform:\n Operating System:\t{}\n Architecture:\t\t{}",
+        platform.os, platform.architecture
+    )?;
     let resources = &node.description.resources;
-    writeln!(text, "Resources:\n CPUs:\t\t\t{}", cpus(resources.nano_cpus))?;
+    writeln!(
+        text,
+        "Resources:\n CPUs:\t\t\t{}",
+        cpus(resources.nano_cpus)
+    )?;
     writeln!(text, " Memory:\t\t{}", bytes_size(resources.memory_bytes))?;
     if !resources.generic_resources.is_empty() {
         // Docker's client does not show generic resources.
-        writeln!(text, " Generic:\t\t{}", generic(&resources.generic_resources))?;
+        writeln!(
+            text,
+            " Generic:\t\t{}",
+            generic(&resources.generic_resources)
+        )?;
     }
     let mut plugins: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for plugin in &node.description.engine.plugins {
-        plugins.entry(&plugin.r#type).or_default().push(&plugin.name);
+        plugins
+            .entry(&plugin.r#type)
+            .or_default()
+            .push(&plugin.name);
     }
     if !plugins.is_empty() {
         writeln!(text, "Plugins:")?;
@@ -105,7 +149,11 @@ fn write_pretty(text: &mut String, node: &Node, link: Option<&Link>) -> std::fmt
     for (kind, names) in plugins {
         writeln!(text, " {kind}:\t\t{}", names.join(", "))?;
     }
-    writeln!(text, "Engine Version:\t\t{}", node.description.engine.engine_version)?;
+    writeln!(
+        text,
+        "Engine Version:\t\t{}",
+        node.description.engine.engine_version
+    )?;
     if !node.description.engine.labels.is_empty() {
         writeln!(text, "Engine Labels:")?;
         for (name, value) in &node.description.engine.labels {
@@ -126,7 +174,11 @@ fn write_link(text: &mut String, link: &Link) -> std::fmt::Result {
         writeln!(text, " Round Trip:\t\t{round_trip_ms:.1} ms")?;
     }
     if let Some(patience_ms) = link.patience_ms {
-        writeln!(text, " Patience:\t\t{}", go_duration(patience_ms.saturating_mul(1_000_000)))?;
+        writeln!(
+            text,
+            " Patience:\t\t{}",
+            go_duration(patience_ms.saturating_mul(1_000_000))
+        )?;
     }
     Ok(())
 }
@@ -139,21 +191,29 @@ mod tests {
 
     #[test]
     fn a_node_is_printed_for_people_as_docker_does() {
-        let node: Node = shoal_protocol::json::read_value(json!({"ID": "ltmmwmn7dcd1lu9w64lxg7b9y",
+        let node: Node =
+            shoal_protocol::json::read_value(json!({"ID": "ltmmwmn7dcd1lu9w64lxg7b9y",
             "CreatedAt": "2026-11-23T01:52:10.345749459Z",
             "Spec": {"Labels": {}, "Role": "worker", "Availability": "active"},
             "Description": {"Hostname": "n2", "Platform": {"Architecture": "x86_64", "OS": "linux"},
                 "Resources": {"NanoCPUs": 2_000_000_000u64, "MemoryBytes": 25_276_502_016u64},
                 "Engine": {"EngineVersion": "20.10.24+dfsg1"}},
             "Status": {"State": "ready", "Addr": "10.77.0.2"}}))
-        .unwrap();
+            .unwrap();
         let want = "ID:\t\t\tltmmwmn7dcd1lu9w64lxg7b9y\nHostname:              \tn2\n\
             Joined at:             \t2026-11-23 01:52:10.345749459 +0000 utc\nStatus:\n State:\t\t\tReady\n \
             Availability:         \tActive\n Address:\t\t10.77.0.2\nPlatform:\n Operating System:\tlinux\n \
             Architecture:\t\tx86_64\nResources:\n CPUs:\t\t\t2\n Memory:\t\t23.54GiB\nEngine Version:\t\t20.10.24+dfsg1\n";
         assert_eq!(pretty(&node, None).unwrap(), want);
-        let link = Link { round_trip_ms: Some(30.42), patience_ms: Some(15_000), ..Link::default() };
-        let want = want.replace("Platform:", " Round Trip:\t\t30.4 ms\n Patience:\t\t15s\nPlatform:");
+        let link = Link {
+            round_trip_ms: Some(30.42),
+            patience_ms: Some(15_000),
+            ..Link::default()
+        };
+        let want = want.replace(
+            "Platform:",
+            " Round Trip:\t\t30.4 ms\n Patience:\t\t15s\nPlatform:",
+        );
         assert_eq!(pretty(&node, Some(&link)).unwrap(), want);
     }
 
@@ -173,6 +233,9 @@ mod tests {
             "Status": {"State": "ready", "Message": "suspect", "Addr": "10.77.0.1"},
             "ManagerStatus": {"Leader": true, "Reachability": "reachable", "Addr": "10.77.0.1:2377"}}))
         .unwrap();
-        snapshot::check("output/node-inspect-pretty.txt", &pretty(&node, None).unwrap());
+        snapshot::check(
+            "output/node-inspect-pretty.txt",
+            &pretty(&node, None).unwrap(),
+        );
     }
 }

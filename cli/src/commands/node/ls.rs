@@ -51,18 +51,28 @@ const LISTING: Listing = Listing {
 
 /// Prints the list of nodes.
 pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
-    let nodes: Vec<Node> = client.get(&format!("/nodes?{}", query(&args.list.filter))).await?;
-    let info = if args.list.is_quiet() { Info::default() } else { client.get("/info").await? };
+    let nodes: Vec<Node> = client
+        .get(&format!("/nodes?{}", query(&args.list.filter)))
+        .await?;
+    let info = if args.list.is_quiet() {
+        Info::default()
+    } else {
+        client.get("/info").await?
+    };
     let troubles: Vec<String> = nodes.iter().filter_map(unknown_state_reason).collect();
     print(&render(nodes, &info, &args.list)?)?;
-    troubles.iter().for_each(|trouble| eprintln!("{}", crate::table::printable(trouble)));
+    troubles
+        .iter()
+        .for_each(|trouble| eprintln!("{}", crate::table::printable(trouble)));
     Ok(())
 }
 
 /// Returns why the state of a node is not known, if the daemon says so: its version may be another one.
 fn unknown_state_reason(node: &Node) -> Option<String> {
     let is_told = node.status.state == NodeState::Unknown && !node.status.message.is_empty();
-    let name = Some(&node.description.hostname).filter(|name| !name.is_empty()).unwrap_or(&node.id);
+    let name = Some(&node.description.hostname)
+        .filter(|name| !name.is_empty())
+        .unwrap_or(&node.id);
     is_told.then(|| format!("{name} {}", node.status.message))
 }
 
@@ -96,7 +106,11 @@ fn row(node: Node, info: &Info) -> Row {
 
 /// Returns whether a node trusts the cluster's root certificate. Source: docker/cli 28, `node.nodeContext.TLSStatus`.
 fn tls_status(node: &Node, info: &Info) -> &'static str {
-    let wanted = info.swarm.cluster.as_ref().map_or("", |cluster| &cluster.tls_info.trust_root);
+    let wanted = info
+        .swarm
+        .cluster
+        .as_ref()
+        .map_or("", |cluster| &cluster.tls_info.trust_root);
     match node.description.tls_info.trust_root.as_str() {
         "" => "Unknown",
         _ if wanted.is_empty() => "Unknown",
@@ -121,8 +135,18 @@ mod tests {
              "ManagerStatus": {"Leader": true, "Reachability": "reachable", "Addr": "10.77.0.1:2377"}}]))
         .unwrap();
         let info = json!({"Swarm": {"NodeID": "dikudt41jnh24m67n37plsnsp"}});
-        let args = ListArgs { quiet: false, no_trunc: false, filter: Vec::new(), format: "table".to_owned() };
-        let text = render(nodes, &shoal_protocol::json::read_value(info).unwrap(), &args).unwrap();
+        let args = ListArgs {
+            quiet: false,
+            no_trunc: false,
+            filter: Vec::new(),
+            format: "table".to_owned(),
+        };
+        let text = render(
+            nodes,
+            &shoal_protocol::json::read_value(info).unwrap(),
+            &args,
+        )
+        .unwrap();
         snapshot::check("output/node-ls.txt", &text);
         let want = [
             "ID                            HOSTNAME   STATUS    AVAILABILITY   MANAGER STATUS   ENGINE VERSION",
@@ -136,7 +160,11 @@ mod tests {
     fn a_node_that_trusts_another_root_needs_rotation() {
         for (mine, cluster, want) in [
             ("a", json!({"TLSInfo": {"TrustRoot": "a"}}), "Ready"),
-            ("b", json!({"TLSInfo": {"TrustRoot": "a"}}), "Needs Rotation"),
+            (
+                "b",
+                json!({"TLSInfo": {"TrustRoot": "a"}}),
+                "Needs Rotation",
+            ),
             ("", json!({"TLSInfo": {"TrustRoot": "a"}}), "Unknown"),
             ("a", json!(null), "Unknown"),
         ] {

@@ -20,7 +20,9 @@ pub(crate) struct RmArgs {
 pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
     let query = if args.force { "?force=1" } else { "" };
     for_each(&args.nodes, async |name| {
-        client.delete(&format!("/nodes/{}{query}", escape(name))).await?;
+        client
+            .delete(&format!("/nodes/{}{query}", escape(name)))
+            .await?;
         print(&format!("{name}\n"))
     })
     .await

@@ -20,7 +20,10 @@ pub(crate) async fn run(client: &Client, args: RoleArgs, role: Role) -> Result<(
     for name in &args.nodes {
         let mut node = super::read(client, name).await?;
         if node.spec.role == role {
-            print(&format!("Node {name} is already a {}.\n", variant_name(&role)))?;
+            print(&format!(
+                "Node {name} is already a {}.\n",
+                variant_name(&role)
+            ))?;
             continue;
         }
         node.spec.role = role;

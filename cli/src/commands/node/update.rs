@@ -43,8 +43,14 @@ pub(crate) struct UpdateArgs {
 pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliError> {
     let mut node = node::read(client, &args.node).await?;
     let spec = &mut node.spec;
-    if let Some(label) = args.label_rm.iter().find(|label| !spec.labels.contains_key(*label)) {
-        return Err(CliError::Failed(format!("key {label} doesn't exist in node's labels")));
+    if let Some(label) = args
+        .label_rm
+        .iter()
+        .find(|label| !spec.labels.contains_key(*label))
+    {
+        return Err(CliError::Failed(format!(
+            "key {label} doesn't exist in node's labels"
+        )));
     }
     set(&mut spec.availability, args.availability);
     set(&mut spec.role, args.role);
@@ -58,22 +64,37 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
 
 /// Waits until the tasks of a drained node are being stopped, and prints which of them keep running and why.
 async fn report_remaining_tasks(client: &Client, node: &str) -> Result<(), CliError> {
-    let path = format!("/tasks?{}", query(&[Filter::new("node", node), Filter::new("desired-state", "running")]));
+    let path = format!(
+        "/tasks?{}",
+        query(&[
+            Filter::new("node", node),
+            Filter::new("desired-state", "running")
+        ])
+    );
     let began = Instant::now();
     let staying = loop {
         let tasks: Vec<Task> = client.get(&path).await?;
-        if tasks.iter().all(|task| !task.status.err.is_empty()) || began.elapsed() >= DRAIN_REPORT_TIMEOUT {
+        if tasks.iter().all(|task| !task.status.err.is_empty())
+            || began.elapsed() >= DRAIN_REPORT_TIMEOUT
+        {
             break tasks;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     for task in staying {
-        let service: Service = client.get(&format!("/services/{}", task.service_id)).await?;
+        let service: Service = client
+            .get(&format!("/services/{}", task.service_id))
+            .await?;
         let why = match task.status.err.as_str() {
             "" => "another one is being prepared",
             why => why,
         };
-        eprintln!("{}.{} goes on: {}", service.spec.name, tasks::slot_name(&task), crate::table::printable(why));
+        eprintln!(
+            "{}.{} goes on: {}",
+            service.spec.name,
+            tasks::slot_name(&task),
+            crate::table::printable(why)
+        );
     }
     Ok(())
 }

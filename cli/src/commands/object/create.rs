@@ -35,8 +35,16 @@ pub(crate) struct CreateArgs {
 pub(crate) async fn run(client: &Client, kind: Kind, args: CreateArgs) -> Result<(), CliError> {
     let data = read(kind, &args.file)?;
     let templating = args.template_driver.filter(|driver| !driver.is_empty());
-    let templating = templating.map(|name| Templating { name, ..Templating::default() });
-    let mut spec = FileBody { name: args.name, templating, data: Some(STANDARD.encode(data)), ..FileBody::default() };
+    let templating = templating.map(|name| Templating {
+        name,
+        ..Templating::default()
+    });
+    let mut spec = FileBody {
+        name: args.name,
+        templating,
+        data: Some(STANDARD.encode(data)),
+        ..FileBody::default()
+    };
     change_labels(&mut spec.labels, &[], &args.label);
     let created: Created = client.post(&path(kind, "/create"), &spec).await?;
     print(&format!("{}\n", created.id))
@@ -44,13 +52,20 @@ pub(crate) async fn run(client: &Client, kind: Kind, args: CreateArgs) -> Result
 
 /// Reads the data. Stops at the size limit, so that an endless file is refused.
 fn read(kind: Kind, path: &Path) -> Result<Vec<u8>, CliError> {
-    let failed =
-        |error: io::Error| CliError::Failed(format!("error reading content from \"{}\": {error}", path.display()));
+    let failed = |error: io::Error| {
+        CliError::Failed(format!(
+            "error reading content from \"{}\": {error}",
+            path.display()
+        ))
+    };
     let mut data = Vec::new();
     let limit = DATA_BYTES_LIMIT as u64 + 1;
     let read = match path.as_os_str() == "-" {
         true => io::stdin().lock().take(limit).read_to_end(&mut data),
-        false => fs::File::open(path).map_err(failed)?.take(limit).read_to_end(&mut data),
+        false => fs::File::open(path)
+            .map_err(failed)?
+            .take(limit)
+            .read_to_end(&mut data),
     };
     read.map_err(failed)?;
     check_data(kind, data.len()).map_err(|error| CliError::Failed(error.to_string()))?;
@@ -65,13 +80,29 @@ mod tests {
     fn data_are_read_within_their_limit() {
         let directory = tempfile::tempdir().unwrap();
         let place = directory.path().join("data");
-        for (bytes, fits) in [(0, false), (1, true), (DATA_BYTES_LIMIT - 1, true), (DATA_BYTES_LIMIT, false)] {
+        for (bytes, fits) in [
+            (0, false),
+            (1, true),
+            (DATA_BYTES_LIMIT - 1, true),
+            (DATA_BYTES_LIMIT, false),
+        ] {
             fs::write(&place, vec![7; bytes]).unwrap();
-            assert_eq!(read(Kind::Config, &place).map(|data| data.len()).ok(), fits.then_some(bytes));
+            assert_eq!(
+                read(Kind::Config, &place).map(|data| data.len()).ok(),
+                fits.then_some(bytes)
+            );
         }
         let endless = read(Kind::Secret, Path::new("/dev/zero")).unwrap_err();
-        assert_eq!(endless.to_string(), "secret data must be larger than 0 and less than 512000 bytes");
+        assert_eq!(
+            endless.to_string(),
+            "secret data must be larger than 0 and less than 512000 bytes"
+        );
         let missing = read(Kind::Secret, &directory.path().join("no")).unwrap_err();
-        assert!(missing.to_string().starts_with("error reading content from"), "{missing}");
+        assert!(
+            missing
+                .to_string()
+                .starts_with("error reading content from"),
+            "{missing}"
+        );
     }
 }

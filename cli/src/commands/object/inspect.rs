@@ -36,17 +36,29 @@ pub(crate) async fn run(client: &Client, kind: Kind, args: InspectArgs) -> Resul
     let pretty_wanted = args.pretty || args.format.as_deref() == Some(inspect::PRETTY);
     let mut found: Vec<Value> = Vec::new();
     let outcome = for_each(&args.names, async |name| {
-        found.push(client.get(&path(kind, &format!("/{}", escape(name)))).await?);
+        found.push(
+            client
+                .get(&path(kind, &format!("/{}", escape(name))))
+                .await?,
+        );
         Ok(())
     })
     .await;
     if pretty_wanted {
         for value in found {
-            let object: File = read_value(value).map_err(|error| CliError::Failed(error.to_string()))?;
+            let object: File =
+                read_value(value).map_err(|error| CliError::Failed(error.to_string()))?;
             let mut text = String::new();
-            pretty(&mut text, kind, &object).map_err(|error| CliError::Failed(error.to_string()))?;
+            pretty(&mut text, kind, &object)
+                .map_err(|error| CliError::Failed(error.to_string()))?;
             // The lines of a config from Windows keep their ends.
-            print(&text.split("\r\n").map(crate::table::printable).collect::<Vec<_>>().join("\r\n"))?;
+            print(
+                &text
+                    .split("\r\n")
+                    .map(crate::table::printable)
+                    .collect::<Vec<_>>()
+                    .join("\r\n"),
+            )?;
         }
     } else {
         print(&inspect::render::<File>(&found, args.format.as_deref())?)?;
@@ -58,8 +70,16 @@ pub(crate) async fn run(client: &Client, kind: Kind, args: InspectArgs) -> Resul
 /// differently.
 fn pretty(text: &mut String, kind: Kind, object: &File) -> std::fmt::Result {
     let is_secret = kind == Kind::Secret;
-    let (id_gap, gap) = if is_secret { ("              ", "        ") } else { ("\t\t\t", "            \t") };
-    writeln!(text, "ID:{id_gap}{}\nName:{id_gap}{}", object.id, object.spec.name)?;
+    let (id_gap, gap) = if is_secret {
+        ("              ", "        ")
+    } else {
+        ("\t\t\t", "            \t")
+    };
+    writeln!(
+        text,
+        "ID:{id_gap}{}\nName:{id_gap}{}",
+        object.id, object.spec.name
+    )?;
     if !object.spec.labels.is_empty() {
         writeln!(text, "Labels:")?;
     }
@@ -73,7 +93,9 @@ fn pretty(text: &mut String, kind: Kind, object: &File) -> std::fmt::Result {
     writeln!(text, "Created at:{gap}{}", go_time(&object.created_at))?;
     writeln!(text, "Updated at:{gap}{}", go_time(&object.updated_at))?;
     if !is_secret {
-        let data = STANDARD.decode(object.spec.data.as_deref().unwrap_or_default()).unwrap_or_default();
+        let data = STANDARD
+            .decode(object.spec.data.as_deref().unwrap_or_default())
+            .unwrap_or_default();
         writeln!(text, "Data:\n{}", String::from_utf8_lossy(&data))?;
     }
     Ok(())

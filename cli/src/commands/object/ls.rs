@@ -59,17 +59,26 @@ const CONFIGS: Listing = Listing {
 
 /// Lists secrets or configs.
 pub(crate) async fn run(client: &Client, kind: Kind, args: LsArgs) -> Result<(), CliError> {
-    let found = client.get(&path(kind, &format!("?{}", query(&args.list.filter)))).await?;
+    let found = client
+        .get(&path(kind, &format!("?{}", query(&args.list.filter))))
+        .await?;
     print(&render(kind, found, &args.list, time::now_nanos())?)
 }
 
-fn render(kind: Kind, mut found: Vec<File>, args: &ListArgs, now: i128) -> Result<String, CliError> {
+fn render(
+    kind: Kind,
+    mut found: Vec<File>,
+    args: &ListArgs,
+    now: i128,
+) -> Result<String, CliError> {
     sort_by_name(&mut found, |object| &object.spec.name);
     if args.is_quiet() {
         return Ok(found.into_iter().map(|object| object.id + "\n").collect());
     }
     let age = |moment: &str| {
-        time::parse_rfc3339(moment).map_or_else(String::new, |then| format!("{} ago", time::human_duration(now - then)))
+        time::parse_rfc3339(moment).map_or_else(String::new, |then| {
+            format!("{} ago", time::human_duration(now - then))
+        })
     };
     let rows: Vec<Row> = found
         .into_iter()
@@ -88,7 +97,11 @@ fn render(kind: Kind, mut found: Vec<File>, args: &ListArgs, now: i128) -> Resul
             updated_at: age(&object.updated_at),
         })
         .collect();
-    let listing = if kind == Kind::Secret { SECRETS } else { CONFIGS };
+    let listing = if kind == Kind::Secret {
+        SECRETS
+    } else {
+        CONFIGS
+    };
     listing.render(&rows, &args.format)
 }
 
@@ -105,11 +118,18 @@ mod tests {
                 "UpdatedAt": "2026-11-23T01:53:31.81773924Z", "Spec": {"Name": name, "Labels": {"a": "b", "c": ""}}})
         };
         let found = || -> Vec<File> {
-            let found =
-                json!([object("qc5aytydzugjrj935k5um9vgk", "sec2"), object("hlug4mefg0u3ax933k7n90xwv", "sec1")]);
+            let found = json!([
+                object("qc5aytydzugjrj935k5um9vgk", "sec2"),
+                object("hlug4mefg0u3ax933k7n90xwv", "sec1")
+            ]);
             shoal_protocol::json::read_value(found).unwrap()
         };
-        let args = ListArgs { quiet: false, no_trunc: false, filter: Vec::new(), format: "table".to_owned() };
+        let args = ListArgs {
+            quiet: false,
+            no_trunc: false,
+            filter: Vec::new(),
+            format: "table".to_owned(),
+        };
         let now = time::parse_rfc3339("2026-11-23T01:53:31.9Z").unwrap();
         let text = render(Kind::Secret, found(), &args, now).unwrap();
         snapshot::check("output/secret-ls.txt", &text);
@@ -119,12 +139,31 @@ mod tests {
             "qc5aytydzugjrj935k5um9vgk   sec2                About a minute ago   Less than a second ago",
         ];
         assert_eq!(text.lines().collect::<Vec<_>>(), want);
-        snapshot::check("output/config-ls.txt", &render(Kind::Config, found(), &args, now).unwrap());
-        let json = ListArgs { format: "json".to_owned(), ..args };
-        snapshot::check("output/secret-ls.json", &render(Kind::Secret, found(), &json, now).unwrap());
-        let labels = ListArgs { format: "{{.Name}} {{.Labels}}".to_owned(), ..json };
-        assert_eq!(render(Kind::Config, found(), &labels, now).unwrap(), "sec1 a=b,c=\nsec2 a=b,c=\n");
-        let quiet = ListArgs { quiet: true, format: "table".to_owned(), ..labels };
+        snapshot::check(
+            "output/config-ls.txt",
+            &render(Kind::Config, found(), &args, now).unwrap(),
+        );
+        let json = ListArgs {
+            format: "json".to_owned(),
+            ..args
+        };
+        snapshot::check(
+            "output/secret-ls.json",
+            &render(Kind::Secret, found(), &json, now).unwrap(),
+        );
+        let labels = ListArgs {
+            format: "{{.Name}} {{.Labels}}".to_owned(),
+            ..json
+        };
+        assert_eq!(
+            render(Kind::Config, found(), &labels, now).unwrap(),
+            "sec1 a=b,c=\nsec2 a=b,c=\n"
+        );
+        let quiet = ListArgs {
+            quiet: true,
+            format: "table".to_owned(),
+            ..labels
+        };
         assert_eq!(
             render(Kind::Config, found(), &quiet, now).unwrap(),
             "hlug4mefg0u3ax933k7n90xwv\nqc5aytydzugjrj935k5um9vgk\n"

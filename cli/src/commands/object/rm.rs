@@ -19,7 +19,9 @@ pub(crate) struct RmArgs {
 /// Removes secrets or configs.
 pub(crate) async fn run(client: &Client, kind: Kind, args: RmArgs) -> Result<(), CliError> {
     for_each(&args.names, async |name| {
-        client.delete(&path(kind, &format!("/{}", escape(name)))).await?;
+        client
+            .delete(&path(kind, &format!("/{}", escape(name))))
+            .await?;
         print(&format!("{name}\n"))
     })
     .await

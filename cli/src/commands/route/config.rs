@@ -64,20 +64,38 @@ impl ConfigArgs {
             _ => std::fs::read_to_string(&path)
                 .map_err(|error| CliError::Failed(format!("failed to read {path}: {error}"))),
         };
-        let split = |list: String| list.replace(',', " ").split_whitespace().map(str::to_owned).collect();
+        let split = |list: String| {
+            list.replace(',', " ")
+                .split_whitespace()
+                .map(str::to_owned)
+                .collect()
+        };
         set(&mut settings.acme.directory, self.acme_directory);
-        set(&mut settings.acme.root, self.acme_root.map(read).transpose()?);
+        set(
+            &mut settings.acme.root,
+            self.acme_root.map(read).transpose()?,
+        );
         set(&mut settings.acme.email, self.acme_email);
         set(&mut settings.acme.eab_id, self.acme_eab_id);
         set(&mut settings.acme.eab_secret, self.acme_eab_secret);
-        set(&mut settings.trusted_proxies, self.trusted_proxies.map(split));
+        set(
+            &mut settings.trusted_proxies,
+            self.trusted_proxies.map(split),
+        );
         set(&mut settings.proxy_protocol, self.proxy_protocol);
         set(&mut settings.access_log, self.access_log);
         Ok(settings)
     }
 }
 
-fn render(HttpSettings { acme, trusted_proxies, proxy_protocol, access_log }: &HttpSettings) -> String {
+fn render(
+    HttpSettings {
+        acme,
+        trusted_proxies,
+        proxy_protocol,
+        access_log,
+    }: &HttpSettings,
+) -> String {
     let rows = [
         ["acme-directory", acme.directory()],
         ["acme-root", if acme.root.is_empty() { "" } else { "(set)" }],
@@ -88,5 +106,8 @@ fn render(HttpSettings { acme, trusted_proxies, proxy_protocol, access_log }: &H
         ["proxy-protocol", &proxy_protocol.to_string()],
         ["access-log", &access_log.to_string()],
     ];
-    table::render(["SETTING", "VALUE"], &rows.map(|row| row.map(str::to_owned)))
+    table::render(
+        ["SETTING", "VALUE"],
+        &rows.map(|row| row.map(str::to_owned)),
+    )
 }

@@ -58,13 +58,30 @@ pub(super) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
     let mut routes = fetch(client).await?;
     if args.quiet && args.format == TABLE {
         routes.dedup_by(|a, b| a.host == b.host);
-        return print(&routes.into_iter().map(|route| route.host + "\n").collect::<String>());
+        return print(
+            &routes
+                .into_iter()
+                .map(|route| route.host + "\n")
+                .collect::<String>(),
+        );
     }
     let row = |route: RouteStatus| {
         let [name, service, backends, issuer, days_left, problem] = route.cells();
-        Row { backends, days_left, issuer, name, port: route.port.to_string(), problem, service, tls: route.tls }
+        Row {
+            backends,
+            days_left,
+            issuer,
+            name,
+            port: route.port.to_string(),
+            problem,
+            service,
+            tls: route.tls,
+        }
     };
-    print(&LISTING.render(&routes.into_iter().map(row).collect::<Vec<_>>(), &args.format)?)
+    print(&LISTING.render(
+        &routes.into_iter().map(row).collect::<Vec<_>>(),
+        &args.format,
+    )?)
 }
 
 pub(super) async fn fetch(client: &Client) -> Result<Vec<RouteStatus>, CliError> {
@@ -78,11 +95,17 @@ pub(crate) fn summary(routes: &[RouteStatus]) -> String {
         cells
     };
     let rows: Vec<_> = routes.iter().take(SUMMARY_MAX).map(row).collect();
-    let table = table::render(["ROUTE", "SERVICE", "BACKENDS", "ISSUER", "DAYS LEFT"], &rows);
+    let table = table::render(
+        ["ROUTE", "SERVICE", "BACKENDS", "ISSUER", "DAYS LEFT"],
+        &rows,
+    );
     match routes.len() {
         0 => String::new(),
         1..=SUMMARY_MAX => format!("\n{table}"),
-        count => format!("\n{table}and {} more: shoal route ls\n", count - SUMMARY_MAX),
+        count => format!(
+            "\n{table}and {} more: shoal route ls\n",
+            count - SUMMARY_MAX
+        ),
     }
 }
 
@@ -98,15 +121,33 @@ pub(crate) async fn warn_of_problems(client: &Client, services: &[Service]) {
     warn(&of_services(client, services.iter().map(|service| &service.spec)).await);
 }
 
-async fn of_services(client: &Client, specs: impl Iterator<Item = &ServiceSpec>) -> Vec<RouteStatus> {
-    let routed: Vec<&ServiceSpec> = specs.filter(|spec| labels::of_routes(&spec.labels).next().is_some()).collect();
+async fn of_services(
+    client: &Client,
+    specs: impl Iterator<Item = &ServiceSpec>,
+) -> Vec<RouteStatus> {
+    let routed: Vec<&ServiceSpec> = specs
+        .filter(|spec| labels::of_routes(&spec.labels).next().is_some())
+        .collect();
     // An earlier daemon has no routes.
-    let all = if routed.is_empty() { Vec::new() } else { fetch(client).await.unwrap_or_default() };
-    all.into_iter().filter(|route| routed.iter().any(|spec| spec.name == route.service)).collect()
+    let all = if routed.is_empty() {
+        Vec::new()
+    } else {
+        fetch(client).await.unwrap_or_default()
+    };
+    all.into_iter()
+        .filter(|route| routed.iter().any(|spec| spec.name == route.service))
+        .collect()
 }
 
 fn warn(routes: &[RouteStatus]) {
     for route in routes.iter().filter(|route| !route.problem.is_empty()) {
-        eprintln!("{}", table::printable(&format!("WARNING: route {}: {}", route.name(), route.problem)));
+        eprintln!(
+            "{}",
+            table::printable(&format!(
+                "WARNING: route {}: {}",
+                route.name(),
+                route.problem
+            ))
+        );
     }
 }

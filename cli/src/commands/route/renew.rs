@@ -10,7 +10,9 @@ use crate::output::print;
 
 /// Flags of `route renew`.
 #[derive(Debug, clap::Args)]
-#[command(after_long_help = "The cluster renews in the background, within the CA's limits. See 'shoal route ls'.")]
+#[command(
+    after_long_help = "The cluster renews in the background, within the CA's limits. See 'shoal route ls'."
+)]
 pub(crate) struct RenewArgs {
     /// Have the CA revoke the present certificates once they are replaced
     #[arg(long, requires = "names", conflicts_with = "new_account")]
@@ -28,13 +30,32 @@ pub(crate) struct RenewArgs {
 
 /// Makes keys due.
 pub(super) async fn run(client: &Client, args: RenewArgs) -> Result<(), CliError> {
-    let RenewArgs { revoke, new_account, new_root, names } = args;
-    let send = async |request: RenewRequest| client.post::<_, Value>("/shoal/routes/renew", &request).await;
+    let RenewArgs {
+        revoke,
+        new_account,
+        new_root,
+        names,
+    } = args;
+    let send = async |request: RenewRequest| {
+        client
+            .post::<_, Value>("/shoal/routes/renew", &request)
+            .await
+    };
     if new_account || new_root {
-        send(RenewRequest { new_account, new_root, ..RenewRequest::default() }).await?;
+        send(RenewRequest {
+            new_account,
+            new_root,
+            ..RenewRequest::default()
+        })
+        .await?;
     }
     for_each(&names, async |host| {
-        send(RenewRequest { host: host.to_owned(), revoke, ..RenewRequest::default() }).await?;
+        send(RenewRequest {
+            host: host.to_owned(),
+            revoke,
+            ..RenewRequest::default()
+        })
+        .await?;
         print(&format!("{host}\n"))
     })
     .await

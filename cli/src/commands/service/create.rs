@@ -6,7 +6,8 @@ use clap::ValueEnum;
 use shoal_protocol::Kind;
 use shoal_protocol::docker_api::Created;
 use shoal_protocol::spec::{
-    Global, GlobalJob, Limits, Mode, Placement, Replicated, ReplicatedJob, Reservations, Resources, ServiceSpec,
+    Global, GlobalJob, Limits, Mode, Placement, Replicated, ReplicatedJob, Reservations, Resources,
+    ServiceSpec,
 };
 
 use crate::client::Client;
@@ -79,7 +80,11 @@ pub(crate) struct CreateArgs {
     /// Image to run
     image: String,
     /// Command and arguments that replace those of the image
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
+    #[arg(
+        trailing_var_arg = true,
+        allow_hyphen_values = true,
+        value_name = "COMMAND"
+    )]
     args: Vec<String>,
 }
 
@@ -106,8 +111,16 @@ pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliErro
     secrets::change_configs(&mut template.container_spec, &[], configs);
     let auth = registry::header(&template.container_spec.image, registry).await?;
     let unpinned = registry::pin(client, template, registry, auth.as_deref()).await?;
-    let created: Created = client.post_as(auth.as_deref(), "/services/create", &spec).await?;
-    warn(&unpinned.iter().map(ToString::to_string).chain(created.warnings).collect::<Vec<_>>());
+    let created: Created = client
+        .post_as(auth.as_deref(), "/services/create", &spec)
+        .await?;
+    warn(
+        &unpinned
+            .iter()
+            .map(ToString::to_string)
+            .chain(created.warnings)
+            .collect::<Vec<_>>(),
+    );
     warn_of_split_volumes(&spec, None);
     print(&format!("{}\n", created.id))?;
     if wait.detach {
@@ -117,12 +130,27 @@ pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliErro
 }
 
 fn build(args: CreateArgs) -> Result<ServiceSpec, CliError> {
-    let mut spec = ServiceSpec { name: args.name.unwrap_or_default(), ..ServiceSpec::default() };
+    let mut spec = ServiceSpec {
+        name: args.name.unwrap_or_default(),
+        ..ServiceSpec::default()
+    };
     spec.mode = match args.mode {
-        ModeName::Replicated => Mode { replicated: Some(Replicated::default()), ..Mode::default() },
-        ModeName::Global => Mode { global: Some(Global::default()), ..Mode::default() },
-        ModeName::ReplicatedJob => Mode { replicated_job: Some(ReplicatedJob::default()), ..Mode::default() },
-        ModeName::GlobalJob => Mode { global_job: Some(GlobalJob::default()), ..Mode::default() },
+        ModeName::Replicated => Mode {
+            replicated: Some(Replicated::default()),
+            ..Mode::default()
+        },
+        ModeName::Global => Mode {
+            global: Some(Global::default()),
+            ..Mode::default()
+        },
+        ModeName::ReplicatedJob => Mode {
+            replicated_job: Some(ReplicatedJob::default()),
+            ..Mode::default()
+        },
+        ModeName::GlobalJob => Mode {
+            global_job: Some(GlobalJob::default()),
+            ..Mode::default()
+        },
     };
     service::change_ports(&mut spec, &[], &args.publish);
     service::change_labels(&mut spec.labels, &[], &args.label);
@@ -144,7 +172,11 @@ fn build(args: CreateArgs) -> Result<ServiceSpec, CliError> {
     for file in &args.env_file {
         service::change_env(&mut container.env, &[], &service::env_from_file(file)?);
     }
-    service::change_env(&mut container.env, &[], &service::env_from_flags(&args.env)?);
+    service::change_env(
+        &mut container.env,
+        &[],
+        &service::env_from_flags(&args.env)?,
+    );
     service::change_labels(&mut container.labels, &[], &args.container_label);
     mounts::change(&mut container.mounts, &[], &args.mount)?;
     args.settings.apply(container);
@@ -169,12 +201,27 @@ mod tests {
     }
 
     fn spec(line: &[&str]) -> Value {
-        json!(build(Probe::try_parse_from([&["create"], line].concat()).unwrap().args).unwrap())
+        json!(
+            build(
+                Probe::try_parse_from([&["create"], line].concat())
+                    .unwrap()
+                    .args
+            )
+            .unwrap()
+        )
     }
 
     #[test]
     fn the_spec_is_what_dockers_client_sends() {
-        let got = spec(&["--name", "web", "--replicas", "3", "-p", "8080:8080", "lab/web:1"]);
+        let got = spec(&[
+            "--name",
+            "web",
+            "--replicas",
+            "3",
+            "-p",
+            "8080:8080",
+            "lab/web:1",
+        ]);
         let want = json!({"Name": "web", "Labels": {}, "TaskTemplate": {"ContainerSpec": {"Image": "lab/web:1", "Isolation":
             "default"}, "Resources": {"Limits": {}, "Reservations": {}}, "Placement": {}, "ForceUpdate": 0},
             "Mode": {"Replicated": {"Replicas": 3}}, "EndpointSpec": {"Mode": "vip", "Ports": [{"Protocol": "tcp",
@@ -184,8 +231,21 @@ mod tests {
 
     #[test]
     fn everything_behind_the_image_is_the_command() {
-        let got = spec(&["-d", "--mode", "global", "-e", "A=1", "lab/web:1", "sh", "-c", "--name"]);
-        assert_eq!(got["TaskTemplate"]["ContainerSpec"]["Args"], json!(["sh", "-c", "--name"]));
+        let got = spec(&[
+            "-d",
+            "--mode",
+            "global",
+            "-e",
+            "A=1",
+            "lab/web:1",
+            "sh",
+            "-c",
+            "--name",
+        ]);
+        assert_eq!(
+            got["TaskTemplate"]["ContainerSpec"]["Args"],
+            json!(["sh", "-c", "--name"])
+        );
         assert_eq!(got["TaskTemplate"]["ContainerSpec"]["Env"], json!(["A=1"]));
         assert_eq!(got["Mode"], json!({"Global": {}}));
     }
@@ -196,45 +256,73 @@ mod tests {
         let job = ["--mode", "replicated-job"];
         assert_eq!(mode(&job), json!({"ReplicatedJob": {}}));
         let both = json!({"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 2}});
-        assert_eq!(mode(&[&job[..], &["--replicas", "2", "--max-concurrent", "1"]].concat()), both);
+        assert_eq!(
+            mode(&[&job[..], &["--replicas", "2", "--max-concurrent", "1"]].concat()),
+            both
+        );
         let all = json!({"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 2}});
         assert_eq!(mode(&[&job[..], &["--replicas", "2"]].concat()), all);
         assert_eq!(mode(&["--mode", "global-job"]), json!({"GlobalJob": {}}));
-        let policy = &spec(&["--mode", "global-job", "--restart-delay", "1s", "x"])["TaskTemplate"]["RestartPolicy"];
+        let policy = &spec(&["--mode", "global-job", "--restart-delay", "1s", "x"])["TaskTemplate"]
+            ["RestartPolicy"];
         assert_eq!(policy["Condition"], "on-failure");
     }
 
     #[test]
     fn flags_of_another_mode_are_refused() {
         for (line, want) in [
-            ("--mode global-job --replicas 2", "replicas can only be used with replicated or replicated-job mode"),
-            ("--mode global --replicas 2", "replicas can only be used with replicated or replicated-job mode"),
+            (
+                "--mode global-job --replicas 2",
+                "replicas can only be used with replicated or replicated-job mode",
+            ),
+            (
+                "--mode global --replicas 2",
+                "replicas can only be used with replicated or replicated-job mode",
+            ),
             (
                 "--mode global-job --replicas-max-per-node 2",
                 "replicas-max-per-node can only be used with replicated or replicated-job mode",
             ),
-            ("--max-concurrent 2", "max-concurrent can only be used with replicated-job mode"),
-            ("--mode global-job --max-concurrent 2", "max-concurrent can only be used with replicated-job mode"),
+            (
+                "--max-concurrent 2",
+                "max-concurrent can only be used with replicated-job mode",
+            ),
+            (
+                "--mode global-job --max-concurrent 2",
+                "max-concurrent can only be used with replicated-job mode",
+            ),
             (
                 "--mode replicated-job --update-parallelism 2",
                 "update and rollback configuration is not supported for jobs",
             ),
-            ("--mode global-job --rollback-delay 2s", "update and rollback configuration is not supported for jobs"),
+            (
+                "--mode global-job --rollback-delay 2s",
+                "update and rollback configuration is not supported for jobs",
+            ),
             (
                 "--mode replicated-job --restart-condition any",
                 "restart-condition any cannot be used with jobs: a task that completed has done its work",
             ),
         ] {
-            let line: Vec<&str> = ["create"].into_iter().chain(line.split(' ')).chain(["image"]).collect();
+            let line: Vec<&str> = ["create"]
+                .into_iter()
+                .chain(line.split(' '))
+                .chain(["image"])
+                .collect();
             let error = build(Probe::try_parse_from(line).unwrap().args).unwrap_err();
-            assert!(matches!(&error, CliError::Misused(text) if text == want), "{error:?}");
+            assert!(
+                matches!(&error, CliError::Misused(text) if text == want),
+                "{error:?}"
+            );
         }
     }
 
     #[test]
     fn flags_that_are_not_supported_are_refused_by_name() {
         for flag in ["--credential-spec", "--isolation"] {
-            let error = Probe::try_parse_from(["create", flag, "x", "image"]).err().unwrap();
+            let error = Probe::try_parse_from(["create", flag, "x", "image"])
+                .err()
+                .unwrap();
             assert_eq!(error.exit_code(), 2);
             assert!(error.to_string().contains(flag), "{error}");
         }

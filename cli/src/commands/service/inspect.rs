@@ -7,7 +7,9 @@ use shoal_protocol::Kind;
 use shoal_protocol::docker_api::{Service, UpdateStatus};
 use shoal_protocol::json::read_value;
 use shoal_protocol::spec::container::Ulimit;
-use shoal_protocol::spec::{ContainerSpec, Healthcheck, LogDriver, ModeKind, Reservations, Resources, UpdateConfig};
+use shoal_protocol::spec::{
+    ContainerSpec, Healthcheck, LogDriver, ModeKind, Reservations, Resources, UpdateConfig,
+};
 
 use crate::client::{Client, escape};
 use crate::commands::for_each;
@@ -38,23 +40,33 @@ pub(crate) async fn run(client: &Client, args: InspectArgs) -> Result<(), CliErr
     let pretty_wanted = args.pretty || args.format.as_deref() == Some(inspect::PRETTY);
     let mut found: Vec<Value> = Vec::new();
     let outcome = for_each(&args.services, async |name| {
-        let path = format!("/services/{}?insertDefaults={}", escape(name), pretty_wanted);
+        let path = format!(
+            "/services/{}?insertDefaults={}",
+            escape(name),
+            pretty_wanted
+        );
         found.push(client.get(&path).await.map_err(|error| {
-            if error.is_not_found() { CliError::Failed(format!("Error: no such service: {name}")) } else { error }
+            if error.is_not_found() {
+                CliError::Failed(format!("Error: no such service: {name}"))
+            } else {
+                error
+            }
         })?);
         Ok(())
     })
     .await;
     if pretty_wanted {
         for value in found {
-            let service: Service = read_value(value).map_err(|error| CliError::Failed(error.to_string()))?;
+            let service: Service =
+                read_value(value).map_err(|error| CliError::Failed(error.to_string()))?;
             let mut names = Vec::new();
             for network in service.spec.networks() {
                 let found = networks::find(client, &network.target).await;
                 names.push(found.map_or_else(|_| network.target.clone(), |found| found.name));
             }
             let mut text = String::new();
-            pretty(&mut text, &service, &names).map_err(|error| CliError::Failed(error.to_string()))?;
+            pretty(&mut text, &service, &names)
+                .map_err(|error| CliError::Failed(error.to_string()))?;
             print(&crate::table::printable(&text))?;
         }
     } else {
@@ -73,11 +85,19 @@ fn pretty(text: &mut String, service: &Service, networks: &[String]) -> std::fmt
         }
     }
     match spec.mode.kind() {
-        ModeKind::Replicated { replicas } => writeln!(text, "Service Mode:\tReplicated\n Replicas:\t{replicas}")?,
+        ModeKind::Replicated { replicas } => {
+            writeln!(text, "Service Mode:\tReplicated\n Replicas:\t{replicas}")?
+        }
         ModeKind::Global => writeln!(text, "Service Mode:\tGlobal")?,
         // Docker's client does not print the mode of a job.
-        ModeKind::ReplicatedJob { completions, concurrent } => {
-            writeln!(text, "Service Mode:\tReplicated Job\n Completions:\t{completions}\n Concurrent:\t{concurrent}")?;
+        ModeKind::ReplicatedJob {
+            completions,
+            concurrent,
+        } => {
+            writeln!(
+                text,
+                "Service Mode:\tReplicated Job\n Completions:\t{completions}\n Concurrent:\t{concurrent}"
+            )?;
         }
         ModeKind::GlobalJob => writeln!(text, "Service Mode:\tGlobal Job")?,
     }
@@ -89,8 +109,13 @@ fn pretty(text: &mut String, service: &Service, networks: &[String]) -> std::fmt
     if !placement.constraints.is_empty() {
         writeln!(text, " Constraints:\t[{}]", placement.constraints.join(" "))?;
     }
-    let spreads = placement.preferences.iter().filter_map(|preference| preference.spread.as_ref());
-    let spreads: Vec<String> = spreads.map(|spread| format!("spread={}", spread.spread_descriptor)).collect();
+    let spreads = placement
+        .preferences
+        .iter()
+        .filter_map(|preference| preference.spread.as_ref());
+    let spreads: Vec<String> = spreads
+        .map(|spread| format!("spread={}", spread.spread_descriptor))
+        .collect();
     if !spreads.is_empty() {
         writeln!(text, " Preferences:   [{}]", spreads.join(" "))?;
     }
@@ -117,8 +142,16 @@ fn pretty(text: &mut String, service: &Service, networks: &[String]) -> std::fmt
     }
     for port in &service.endpoint.ports {
         let mode = port.publish_mode.name();
-        writeln!(text, " PublishedPort = {}\n  Protocol = {}", port.published_port, port.protocol)?;
-        writeln!(text, "  TargetPort = {}\n  PublishMode = {mode} ", port.target_port)?;
+        writeln!(
+            text,
+            " PublishedPort = {}\n  Protocol = {}",
+            port.published_port, port.protocol
+        )?;
+        writeln!(
+            text,
+            "  TargetPort = {}\n  PublishMode = {mode} ",
+            port.target_port
+        )?;
     }
     if let Some(check) = &spec.task_template.container_spec.healthcheck {
         healthcheck(text, check)?;
@@ -127,11 +160,20 @@ fn pretty(text: &mut String, service: &Service, networks: &[String]) -> std::fmt
 }
 
 fn healthcheck(text: &mut String, check: &Healthcheck) -> std::fmt::Result {
-    writeln!(text, " Healthcheck:\n  Interval = {}\n  Retries = {}", go_duration(check.interval), check.retries)?;
+    writeln!(
+        text,
+        " Healthcheck:\n  Interval = {}\n  Retries = {}",
+        go_duration(check.interval),
+        check.retries
+    )?;
     writeln!(text, "  StartPeriod =\t{}", go_duration(check.start_period))?;
     writeln!(text, "  Timeout =\t{}", go_duration(check.timeout))?;
     if !check.test.is_empty() {
-        let tests: Vec<String> = check.test.iter().map(|test| format!("\t Test = {test}")).collect();
+        let tests: Vec<String> = check
+            .test
+            .iter()
+            .map(|test| format!("\t Test = {test}"))
+            .collect();
         writeln!(text, "  Tests:\n{} ", tests.join("\n"))?;
     }
     Ok(())
@@ -186,9 +228,22 @@ fn container(text: &mut String, spec: &ContainerSpec) -> std::fmt::Result {
         writeln!(text, "Mounts:")?;
     }
     for mount in &spec.mounts {
-        writeln!(text, " Target:\t{}\n  Source:\t{}", mount.target, mount.source)?;
-        writeln!(text, "  ReadOnly:\t{}\n  Type:\t\t{}", mount.read_only, mount.kind.name())?;
-        if let Some(tmpfs) = mount.tmpfs_options.as_ref().filter(|tmpfs| !tmpfs.options.is_empty()) {
+        writeln!(
+            text,
+            " Target:\t{}\n  Source:\t{}",
+            mount.target, mount.source
+        )?;
+        writeln!(
+            text,
+            "  ReadOnly:\t{}\n  Type:\t\t{}",
+            mount.read_only,
+            mount.kind.name()
+        )?;
+        if let Some(tmpfs) = mount
+            .tmpfs_options
+            .as_ref()
+            .filter(|tmpfs| !tmpfs.options.is_empty())
+        {
             writeln!(text, "  Options:\t{}", tmpfs.mount_options().join(","))?;
         }
     }
@@ -229,7 +284,11 @@ fn settings(text: &mut String, settings: &ContainerSpec) -> std::fmt::Result {
         writeln!(text, "SysCtls:")?;
     }
     for (name, value) in &settings.sysctls {
-        writeln!(text, " {name}{}{value}", if value.is_empty() { "" } else { ": " })?;
+        writeln!(
+            text,
+            " {name}{}{value}",
+            if value.is_empty() { "" } else { ": " }
+        )?;
     }
     if !settings.ulimits.is_empty() {
         writeln!(text, "Ulimits:")?;
@@ -249,7 +308,11 @@ fn log_driver(text: &mut String, driver: &LogDriver) -> std::fmt::Result {
         writeln!(text, " LogOpts:")?;
     }
     for (name, value) in &driver.options {
-        writeln!(text, "  {name}{}{value}", if value.is_empty() { "" } else { ":       " })?;
+        writeln!(
+            text,
+            "  {name}{}{value}",
+            if value.is_empty() { "" } else { ":       " }
+        )?;
     }
     writeln!(text)
 }

@@ -68,12 +68,21 @@ fn tail(text: &str) -> Result<String, String> {
 /// Prints the output of tasks in the order of time.
 pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<(), CliError> {
     let name = short_names::resolve(client, &args.name).await?;
-    let path = match client.get::<Service>(&format!("/services/{}", escape(&name))).await {
+    let path = match client
+        .get::<Service>(&format!("/services/{}", escape(&name)))
+        .await
+    {
         Ok(service) => format!("/services/{}/logs", escape(&service.id)),
-        Err(error) if error.is_not_found() => match client.get::<Task>(&format!("/tasks/{}", escape(&name))).await {
+        Err(error) if error.is_not_found() => match client
+            .get::<Task>(&format!("/tasks/{}", escape(&name)))
+            .await
+        {
             Ok(task) => format!("/tasks/{}/logs", escape(&task.id)),
             Err(error) if error.is_not_found() => {
-                return Err(CliError::Failed(format!("no such task or service: {}", args.name)));
+                return Err(CliError::Failed(format!(
+                    "no such task or service: {}",
+                    args.name
+                )));
             }
             Err(error) => return Err(error),
         },
@@ -86,7 +95,11 @@ pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<(), CliError>
         args.since.as_deref().unwrap_or("0")
     );
     let body = client.stream(&(path + &query)).await?;
-    let mut prefixes = Prefixes { client, args: &args, known: BTreeMap::new() };
+    let mut prefixes = Prefixes {
+        client,
+        args: &args,
+        known: BTreeMap::new(),
+    };
     let mut buffer = ReorderBuffer::default();
     let result = read(body, &mut prefixes, &mut buffer).await;
     flush(&mut buffer)?;
@@ -94,7 +107,11 @@ pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<(), CliError>
 }
 
 /// Reads lines into the buffer until the response ends. Prints them whenever the buffer is full or its time is up.
-async fn read(mut body: Incoming, prefixes: &mut Prefixes<'_>, buffer: &mut ReorderBuffer) -> Result<(), CliError> {
+async fn read(
+    mut body: Incoming,
+    prefixes: &mut Prefixes<'_>,
+    buffer: &mut ReorderBuffer,
+) -> Result<(), CliError> {
     let follow = prefixes.args.follow;
     let mut frames = FrameDecoder::default();
     let mut due = follow.then(|| Instant::now() + BACKLOG_WINDOW);
@@ -107,14 +124,22 @@ async fn read(mut body: Incoming, prefixes: &mut Prefixes<'_>, buffer: &mut Reor
             None => Ok(body.frame().await),
         };
         let Ok(chunk) = chunk else { continue };
-        let Some(chunk) = chunk else { return frames.finish() };
-        let chunk = chunk.map_err(|error| CliError::Failed(format!("the output ended early: {error}")))?;
+        let Some(chunk) = chunk else {
+            return frames.finish();
+        };
+        let chunk =
+            chunk.map_err(|error| CliError::Failed(format!("the output ended early: {error}")))?;
         frames.feed(&chunk.into_data().unwrap_or_default());
         while let Some((stream, line)) = frames.next()? {
             match split_details(&line) {
                 Some((time, details, text)) => {
                     let line = prefixes.render(time, details, text).await;
-                    buffer.push(details, WallTime::parse(time).unwrap_or_default(), stream, line);
+                    buffer.push(
+                        details,
+                        WallTime::parse(time).unwrap_or_default(),
+                        stream,
+                        line,
+                    );
                 }
                 None => buffer.push("", WallTime::default(), stream, line),
             }
@@ -124,7 +149,9 @@ async fn read(mut body: Incoming, prefixes: &mut Prefixes<'_>, buffer: &mut Reor
 }
 
 fn flush(buffer: &mut ReorderBuffer) -> Result<(), CliError> {
-    buffer.drain().try_for_each(|(stream, line)| stream.write(&line))
+    buffer
+        .drain()
+        .try_for_each(|(stream, line)| stream.write(&line))
 }
 
 /// The prefixes that tell which task wrote a line. Each task is looked up once.
@@ -137,7 +164,11 @@ struct Prefixes<'a> {
 impl Prefixes<'_> {
     /// Returns a line as it is printed: the timestamp if it is wanted, the task's name and node, and the text.
     async fn render(&mut self, time: &str, details: &str, text: &[u8]) -> Vec<u8> {
-        let time = if self.args.timestamps { format!("{time} ") } else { String::new() };
+        let time = if self.args.timestamps {
+            format!("{time} ")
+        } else {
+            String::new()
+        };
         if self.args.raw {
             return [time.as_bytes(), text].concat();
         }
@@ -145,34 +176,69 @@ impl Prefixes<'_> {
             let prefix = self.look_up(details).await;
             self.known.insert(details.to_owned(), prefix);
         }
-        [time.as_bytes(), self.known[details].as_bytes(), b"    | ", text].concat()
+        [
+            time.as_bytes(),
+            self.known[details].as_bytes(),
+            b"    | ",
+            text,
+        ]
+        .concat()
     }
 
     async fn look_up(&self, details: &str) -> String {
         let detail = |name: &str| {
             let mut pairs = details.split(',').filter_map(|pair| pair.split_once('='));
-            pairs.find(|(key, _)| *key == name).map_or("", |(_, value)| value)
+            pairs
+                .find(|(key, _)| *key == name)
+                .map_or("", |(_, value)| value)
         };
         let node_id = detail("com.docker.swarm.node.id");
         let service_id = detail("com.docker.swarm.service.id");
         let task_id = detail("com.docker.swarm.task.id");
-        let shown = |id: &str| if self.args.no_trunc { id.to_owned() } else { short_id(id).to_owned() };
+        let shown = |id: &str| {
+            if self.args.no_trunc {
+                id.to_owned()
+            } else {
+                short_id(id).to_owned()
+            }
+        };
         // An object that no longer exists is shown by its ID, because the line itself matters more.
         let (service, node) = if self.args.no_resolve {
             (service_id.to_owned(), node_id.to_owned())
         } else {
-            let service = self.client.get::<Service>(&format!("/services/{}", escape(service_id))).await;
-            let node = self.client.get::<Node>(&format!("/nodes/{}", escape(node_id))).await;
+            let service = self
+                .client
+                .get::<Service>(&format!("/services/{}", escape(service_id)))
+                .await;
+            let node = self
+                .client
+                .get::<Node>(&format!("/nodes/{}", escape(node_id)))
+                .await;
             (
                 service.map_or_else(|_| shown(service_id), |service| service.spec.name),
                 node.map_or_else(|_| shown(node_id), |node| node.description.hostname),
             )
         };
-        let slot = match self.client.get::<Task>(&format!("/tasks/{}", escape(task_id))).await {
-            Ok(task) => format!(".{}", if task.slot.is_none() { shown(&task.node_id) } else { slot_name(&task) }),
+        let slot = match self
+            .client
+            .get::<Task>(&format!("/tasks/{}", escape(task_id)))
+            .await
+        {
+            Ok(task) => format!(
+                ".{}",
+                if task.slot.is_none() {
+                    shown(&task.node_id)
+                } else {
+                    slot_name(&task)
+                }
+            ),
             Err(_) => String::new(),
         };
-        let task = if self.args.no_task_ids { String::new() } else { format!(".{}", shown(task_id)) };
+        let task = if self.args.no_task_ids {
+            String::new()
+        } else {
+            format!(".{}", shown(task_id))
+        };
         format!("{service}{slot}{task}@{node}")
     }
 }
@@ -182,7 +248,9 @@ fn split_details(line: &[u8]) -> Option<(&str, &str, &[u8])> {
     let mut parts = line.splitn(3, |byte| *byte == b' ');
     let time = std::str::from_utf8(parts.next()?).ok()?;
     let details = std::str::from_utf8(parts.next()?).ok()?;
-    details.contains("com.docker.swarm.task.id=").then_some((time, details, parts.next()?))
+    details
+        .contains("com.docker.swarm.task.id=")
+        .then_some((time, details, parts.next()?))
 }
 
 #[cfg(test)]
@@ -191,10 +259,18 @@ mod tests {
 
     #[test]
     fn details_are_found_before_the_text() {
-        let details = "com.docker.swarm.node.id=n,com.docker.swarm.service.id=s,com.docker.swarm.task.id=t";
+        let details =
+            "com.docker.swarm.node.id=n,com.docker.swarm.service.id=s,com.docker.swarm.task.id=t";
         let line = format!("2026-11-23T01:52:37.3Z {details} listening on 8080\n");
         let (time, found, text) = split_details(line.as_bytes()).unwrap();
-        assert_eq!((time, found, text), ("2026-11-23T01:52:37.3Z", details, b"listening on 8080\n".as_slice()));
+        assert_eq!(
+            (time, found, text),
+            (
+                "2026-11-23T01:52:37.3Z",
+                details,
+                b"listening on 8080\n".as_slice()
+            )
+        );
         assert!(split_details(b"plain text\n").is_none());
     }
 }

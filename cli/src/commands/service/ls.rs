@@ -44,8 +44,7 @@ struct RunColumns {
 }
 
 /// The table of a listing that has a scheduled job. Other listings have Docker's columns alone.
-const TABLE_WITH_RUNS: &str =
-    r"{{.ID}}\t{{.Name}}\t{{.Mode}}\t{{.Replicas}}\t{{.Image}}\t{{.Ports}}\t{{.LastRun}}\t{{.NextRun}}";
+const TABLE_WITH_RUNS: &str = r"{{.ID}}\t{{.Name}}\t{{.Mode}}\t{{.Replicas}}\t{{.Image}}\t{{.Ports}}\t{{.LastRun}}\t{{.NextRun}}";
 
 const LISTING: Listing = Listing {
     table: r"{{.ID}}\t{{.Name}}\t{{.Mode}}\t{{.Replicas}}\t{{.Image}}\t{{.Ports}}",
@@ -67,10 +66,16 @@ pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
 }
 
 /// Returns the services that match the filters of `args` and `extra`.
-pub(crate) async fn find(client: &Client, args: &ListArgs, extra: &[Filter]) -> Result<Vec<Service>, CliError> {
+pub(crate) async fn find(
+    client: &Client,
+    args: &ListArgs,
+    extra: &[Filter],
+) -> Result<Vec<Service>, CliError> {
     let filters: Vec<Filter> = args.filter.iter().chain(extra).cloned().collect();
     let status = if args.is_quiet() { "" } else { "status=true&" };
-    client.get(&format!("/services?{status}{}", query(&filters))).await
+    client
+        .get(&format!("/services?{status}{}", query(&filters)))
+        .await
 }
 
 /// Prints services as a list.
@@ -80,35 +85,73 @@ pub(crate) fn show(services: Vec<Service>, args: &ListArgs) -> Result<(), CliErr
 
 fn render(mut services: Vec<Service>, args: &ListArgs) -> Result<String, CliError> {
     sort_by_name(&mut services, |service| &service.spec.name);
-    let id_of = |service: &Service| if args.no_trunc { service.id.clone() } else { short_id(&service.id).to_owned() };
+    let id_of = |service: &Service| {
+        if args.no_trunc {
+            service.id.clone()
+        } else {
+            short_id(&service.id).to_owned()
+        }
+    };
     if args.is_quiet() {
-        return Ok(services.iter().map(|service| id_of(service) + "\n").collect());
+        return Ok(services
+            .iter()
+            .map(|service| id_of(service) + "\n")
+            .collect());
     }
     let has_schedules = services.iter().any(|service| service.schedule().is_some());
-    let shows_runs = has_schedules || [".LastRun", ".NextRun"].iter().any(|field| args.format.contains(field));
+    let shows_runs = has_schedules
+        || [".LastRun", ".NextRun"]
+            .iter()
+            .any(|field| args.format.contains(field));
     let now = time::now_nanos();
     let rows: Vec<Row> = services
         .iter()
         .map(|service| Row {
             id: id_of(service),
-            image: image_name(&service.spec.task_template.container_spec.image, args.no_trunc),
+            image: image_name(
+                &service.spec.task_template.container_spec.image,
+                args.no_trunc,
+            ),
             mode: service.spec.mode.kind().name().replace('-', " "),
             name: service.spec.name.clone(),
-            ports: ports::show(&service.endpoint.ports, PublishMode::Ingress, &service.spec.labels),
+            ports: ports::show(
+                &service.endpoint.ports,
+                PublishMode::Ingress,
+                &service.spec.labels,
+            ),
             replicas: replicas(service),
-            runs: shows_runs.then(|| service.schedule().map(|runs| run_columns(runs, now)).unwrap_or_default()),
+            runs: shows_runs.then(|| {
+                service
+                    .schedule()
+                    .map(|runs| run_columns(runs, now))
+                    .unwrap_or_default()
+            }),
         })
         .collect();
-    let table = if has_schedules { TABLE_WITH_RUNS } else { LISTING.table };
+    let table = if has_schedules {
+        TABLE_WITH_RUNS
+    } else {
+        LISTING.table
+    };
     Listing { table, ..LISTING }.render(&rows, &args.format)
 }
 
 fn run_columns(runs: &ScheduleStatus, now: i128) -> RunColumns {
-    let ago = |moment: &str| if moment.is_empty() { "never".to_owned() } else { time::ago(moment, now) };
+    let ago = |moment: &str| {
+        if moment.is_empty() {
+            "never".to_owned()
+        } else {
+            time::ago(moment, now)
+        }
+    };
     let last_run = if runs.running {
         format!("Started {}", ago(&runs.last_run))
     } else if runs.failing {
-        format!("Failed {} (last success: {})", ago(&runs.last_failure), ago(&runs.last_success))
+        format!(
+            "Failed {} (last success: {})",
+            ago(&runs.last_failure),
+            ago(&runs.last_success)
+        )
     } else if runs.last_success.is_empty() {
         "Never".to_owned()
     } else {
@@ -123,12 +166,18 @@ fn run_columns(runs: &ScheduleStatus, now: i128) -> RunColumns {
 }
 
 fn replicas(service: &Service) -> String {
-    let (running, desired, completed) = service
-        .service_status
-        .as_ref()
-        .map_or((0, 0, 0), |status| (status.running_tasks, status.desired_tasks, status.completed_tasks));
+    let (running, desired, completed) =
+        service.service_status.as_ref().map_or((0, 0, 0), |status| {
+            (
+                status.running_tasks,
+                status.desired_tasks,
+                status.completed_tasks,
+            )
+        });
     let total = match service.spec.mode.kind() {
-        ModeKind::Replicated { .. } | ModeKind::Global => service.completed_replicas().map(|_| desired.max(completed)),
+        ModeKind::Replicated { .. } | ModeKind::Global => {
+            service.completed_replicas().map(|_| desired.max(completed))
+        }
         ModeKind::ReplicatedJob { completions, .. } => Some(completions),
         ModeKind::GlobalJob => Some(desired + completed),
     };
@@ -154,7 +203,12 @@ mod tests {
                 "ServiceStatus": {"RunningTasks": 1, "DesiredTasks": 2, "CompletedTasks": 5}})
         };
         let services: Vec<Service> = shoal_protocol::json::read_value(json!([
-            service("zw28l6ocpszcx94qkcx0wpr9u", "web", json!({}), json!({"Global": {}})),
+            service(
+                "zw28l6ocpszcx94qkcx0wpr9u",
+                "web",
+                json!({}),
+                json!({"Global": {}})
+            ),
             service(
                 "s6ie7pwawbi5ah8u12durn6ov",
                 "full",
@@ -167,10 +221,20 @@ mod tests {
                 json!({"MaxReplicas": 2}),
                 json!({"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 10}})
             ),
-            service("52px016czg6ul1jx3x556twec", "gjob", json!({}), json!({"GlobalJob": {}})),
+            service(
+                "52px016czg6ul1jx3x556twec",
+                "gjob",
+                json!({}),
+                json!({"GlobalJob": {}})
+            ),
         ]))
         .unwrap();
-        let args = ListArgs { quiet: false, no_trunc: false, filter: Vec::new(), format: "table".to_owned() };
+        let args = ListArgs {
+            quiet: false,
+            no_trunc: false,
+            filter: Vec::new(),
+            format: "table".to_owned(),
+        };
         let text = render(services, &args).unwrap();
         snapshot::check("output/service-ls.txt", &text);
         let want = [

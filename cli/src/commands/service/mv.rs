@@ -31,7 +31,9 @@ pub(crate) struct MoveArgs {
 
 /// Moves the tasks of a service to a node, with their volumes.
 pub(crate) async fn run(client: &Client, args: MoveArgs) -> Result<(), CliError> {
-    let node: Node = client.get(&format!("/nodes/{}", escape(&args.node))).await?;
+    let node: Node = client
+        .get(&format!("/nodes/{}", escape(&args.node)))
+        .await?;
     let service = read(client, &args.service).await?;
     let path = format!("/shoal/services/{}/move", escape(&service.id));
     let body = json!({"To": node.id, "LeaveData": args.leave_data});
@@ -40,7 +42,16 @@ pub(crate) async fn run(client: &Client, args: MoveArgs) -> Result<(), CliError>
         let wait = args.wait;
         return match wait.detach {
             true => Ok(()),
-            false => progress::wait(client, &service.id, &args.service, Intent::Update, wait.quiet).await,
+            false => {
+                progress::wait(
+                    client,
+                    &service.id,
+                    &args.service,
+                    Intent::Update,
+                    wait.quiet,
+                )
+                .await
+            }
         };
     }
     let mut spec = service.spec.clone();

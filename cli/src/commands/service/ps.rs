@@ -26,16 +26,26 @@ pub(crate) async fn run(client: &Client, args: PsArgs) -> Result<(), CliError> {
     let mut services = Vec::new();
     let mut missing = Vec::new();
     for name in &args.services {
-        match client.get::<Service>(&format!("/services/{}", escape(name))).await {
+        match client
+            .get::<Service>(&format!("/services/{}", escape(name)))
+            .await
+        {
             Ok(service) => services.push(service),
             Err(error) if error.is_not_found() => missing.push(format!("no such service: {name}")),
             Err(error) => return Err(error),
         }
     }
     if !services.is_empty() {
-        let filters: Vec<_> = services.iter().map(|service| Filter::new("service", &service.id)).collect();
+        let filters: Vec<_> = services
+            .iter()
+            .map(|service| Filter::new("service", &service.id))
+            .collect();
         tasks::list(client, &args.list, args.no_resolve, &filters).await?;
         route::ls::warn_of_problems(client, &services).await;
     }
-    if missing.is_empty() { Ok(()) } else { Err(CliError::Failed(missing.join("\n"))) }
+    if missing.is_empty() {
+        Ok(())
+    } else {
+        Err(CliError::Failed(missing.join("\n")))
+    }
 }

@@ -31,7 +31,11 @@ pub(crate) struct RebalanceArgs {
 
 /// Spreads the tasks of services again, one service after the other.
 pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> Result<(), CliError> {
-    let names = if args.services.is_empty() { with_several_replicas(client).await? } else { args.services.clone() };
+    let names = if args.services.is_empty() {
+        with_several_replicas(client).await?
+    } else {
+        args.services.clone()
+    };
     if names.is_empty() {
         eprintln!("no service has several replicas");
     }
@@ -45,13 +49,23 @@ pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> Result<(), CliE
             }
             warn(&[text]);
         } else if !args.dry_run {
-            follow(client, &path, name, client.post(&path, &()).await?, args.wait).await?;
+            follow(
+                client,
+                &path,
+                name,
+                client.post(&path, &()).await?,
+                args.wait,
+            )
+            .await?;
         } else if status.active {
             print(&format!("{name} is being rebalanced\n"))?;
         } else if status.moves.is_empty() {
             print(&summary(name, 0))?;
         } else {
-            status.moves.iter().try_for_each(|planned| print(&format!("{}\n", describe(planned, "would move"))))?;
+            status
+                .moves
+                .iter()
+                .try_for_each(|planned| print(&format!("{}\n", describe(planned, "would move"))))?;
         }
     }
     Ok(())
@@ -59,9 +73,17 @@ pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> Result<(), CliE
 
 async fn with_several_replicas(client: &Client) -> Result<Vec<String>, CliError> {
     let mut services: Vec<Service> = client.get("/services").await?;
-    services.retain(|service| matches!(service.spec.mode.kind(), ModeKind::Replicated { replicas: 2.. }));
+    services.retain(|service| {
+        matches!(
+            service.spec.mode.kind(),
+            ModeKind::Replicated { replicas: 2.. }
+        )
+    });
     sort_by_name(&mut services, |service| &service.spec.name);
-    Ok(services.into_iter().map(|service| service.spec.name).collect())
+    Ok(services
+        .into_iter()
+        .map(|service| service.spec.name)
+        .collect())
 }
 
 /// Shows the moves of a rebalancing until it has ended. It goes on if this command is interrupted.
@@ -77,7 +99,11 @@ async fn follow(
     }
     let mut shown = None;
     while status.active {
-        if let Some(current) = status.moves.pop().filter(|current| !wait.quiet && shown.as_ref() != Some(current)) {
+        if let Some(current) = status
+            .moves
+            .pop()
+            .filter(|current| !wait.quiet && shown.as_ref() != Some(current))
+        {
             eprintln!("{}", describe(&current, "moves"));
             shown = Some(current);
         }
@@ -86,8 +112,13 @@ async fn follow(
     }
     match status.moved {
         Some(moved) if status.error.is_empty() => print(&summary(name, moved)),
-        Some(_) => Err(CliError::Failed(format!("the rebalancing of {name} has stopped: {}", status.error))),
-        None => Err(CliError::Failed(format!("the rebalancing of {name} has stopped, as the service was changed"))),
+        Some(_) => Err(CliError::Failed(format!(
+            "the rebalancing of {name} has stopped: {}",
+            status.error
+        ))),
+        None => Err(CliError::Failed(format!(
+            "the rebalancing of {name} has stopped, as the service was changed"
+        ))),
     }
 }
 

@@ -16,7 +16,9 @@ pub(crate) struct RmArgs {
 /// Removes each of the given services.
 pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
     for_each(&args.services, async |name| {
-        client.delete(&format!("/services/{}", escape(name))).await?;
+        client
+            .delete(&format!("/services/{}", escape(name)))
+            .await?;
         print(&format!("{name}\n"))
     })
     .await

@@ -10,7 +10,9 @@ use crate::progress::{self, Changed, Intent, POLL_INTERVAL};
 
 /// Flags of `service run`.
 #[derive(Debug, clap::Args)]
-#[command(after_long_help = "Exit status: 0 if the run succeeded, 1 if it failed or another one is in progress.")]
+#[command(
+    after_long_help = "Exit status: 0 if the run succeeded, 1 if it failed or another one is in progress."
+)]
 pub(crate) struct RunArgs {
     #[command(flatten)]
     wait: WaitArgs,
@@ -20,25 +22,45 @@ pub(crate) struct RunArgs {
 
 /// Starts a run of a scheduled job and waits for its end.
 pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> {
-    let started: Service = client.post(&format!("/shoal/services/{}/run", escape(&args.service)), &()).await?;
+    let started: Service = client
+        .post(
+            &format!("/shoal/services/{}/run", escape(&args.service)),
+            &(),
+        )
+        .await?;
     print(&format!("{}\n", args.service))?;
     if args.wait.detach {
         return Ok(());
     }
     let time = runs(&started)?.last_run.clone();
-    let job = Changed { id: started.id, name: args.service, intent: Intent::Update };
+    let job = Changed {
+        id: started.id,
+        name: args.service,
+        intent: Intent::Update,
+    };
     let mut shown = String::new();
     loop {
         let (service, tasks) = progress::read(client, &job).await?;
         let runs = runs(&service)?;
         if runs.last_failure == time {
             let task = &runs.failed_task;
-            let log = if task.is_empty() { String::new() } else { format!("; see 'shoal service logs {task}'") };
+            let log = if task.is_empty() {
+                String::new()
+            } else {
+                format!("; see 'shoal service logs {task}'")
+            };
             return Err(CliError::Failed(format!("job failed: {}{log}", runs.error)));
         }
         let is_complete = !runs.running || runs.last_run != time;
-        let remark = tasks.iter().map(progress::remark).find(|remark| !remark.is_empty());
-        let line = if is_complete { "job complete" } else { remark.unwrap_or("job running") };
+        let remark = tasks
+            .iter()
+            .map(progress::remark)
+            .find(|remark| !remark.is_empty());
+        let line = if is_complete {
+            "job complete"
+        } else {
+            remark.unwrap_or("job running")
+        };
         if line != shown && !args.wait.quiet {
             line.clone_into(&mut shown);
             warn(std::slice::from_ref(&shown));
@@ -51,5 +73,7 @@ pub(crate) async fn run(client: &Client, args: RunArgs) -> Result<(), CliError> 
 }
 
 fn runs(service: &Service) -> Result<&ScheduleStatus, CliError> {
-    service.schedule().ok_or_else(|| CliError::Failed(format!("the schedule of {} was removed", service.spec.name)))
+    service.schedule().ok_or_else(|| {
+        CliError::Failed(format!("the schedule of {} was removed", service.spec.name))
+    })
 }

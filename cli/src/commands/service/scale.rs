@@ -31,8 +31,13 @@ impl FromStr for Scale {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (service, replicas) = text.split_once('=').ok_or("expected SERVICE=REPLICAS")?;
-        let replicas = replicas.parse().map_err(|_| format!("'{replicas}' is not a number of tasks"))?;
-        Ok(Self { service: service.to_owned(), replicas })
+        let replicas = replicas
+            .parse()
+            .map_err(|_| format!("'{replicas}' is not a number of tasks"))?;
+        Ok(Self {
+            service: service.to_owned(),
+            replicas,
+        })
     }
 }
 
@@ -57,18 +62,30 @@ pub(crate) async fn run(client: &Client, args: ScaleArgs) -> Result<(), CliError
             }
         }
     }
-    if failures.is_empty() { Ok(()) } else { Err(CliError::Failed(failures.join("\n"))) }
+    if failures.is_empty() {
+        Ok(())
+    } else {
+        Err(CliError::Failed(failures.join("\n")))
+    }
 }
 
 /// Changes the number of tasks of a service. Returns its identifier, and what to wait for.
 async fn scale_one(client: &Client, scale: &Scale) -> Result<(String, Intent), CliError> {
-    let mut service: Service = client.get(&format!("/services/{}", escape(&scale.service))).await?;
+    let mut service: Service = client
+        .get(&format!("/services/{}", escape(&scale.service)))
+        .await?;
     let intent = Intent::of_write(&service.spec, &service);
     let old = service.spec.clone();
     if !service.spec.mode.scale(scale.replicas) {
-        return Err(CliError::Failed("scale can only be used with replicated or replicated-job mode".to_owned()));
+        return Err(CliError::Failed(
+            "scale can only be used with replicated or replicated-job mode".to_owned(),
+        ));
     }
-    let path = format!("/services/{}/update?version={}&resolveImage=false", escape(&service.id), service.version.index);
+    let path = format!(
+        "/services/{}/update?version={}&resolveImage=false",
+        escape(&service.id),
+        service.version.index
+    );
     let updated: Updated = client.post(&path, &service.spec).await?;
     warn(&updated.warnings.unwrap_or_default());
     warn_of_split_volumes(&service.spec, Some(&old));
@@ -81,7 +98,13 @@ mod tests {
 
     #[test]
     fn scales_are_read() {
-        assert_eq!("web=3".parse(), Ok(Scale { service: "web".to_owned(), replicas: 3 }));
+        assert_eq!(
+            "web=3".parse(),
+            Ok(Scale {
+                service: "web".to_owned(),
+                replicas: 3
+            })
+        );
         for text in ["web", "web=", "web=x", "web=-1"] {
             assert!(text.parse::<Scale>().is_err(), "{text}");
         }

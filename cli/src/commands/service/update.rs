@@ -137,13 +137,21 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
         // The networks of the service as a whole only count if the task template names none.
         template.networks = networks;
         spec.networks.clear();
-        networks::change(&mut template.networks, &gone, networks::resolve(client, &args.network_add).await?)?;
+        networks::change(
+            &mut template.networks,
+            &gone,
+            networks::resolve(client, &args.network_add).await?,
+        )?;
     }
     change(&mut spec, &args)?;
     check_schedule(client, &spec, Some(&service.spec)).await?;
-    let has_others = spec != service.spec || args.spec != SpecArgs::default() || args.registry.with_registry_auth;
+    let has_others = spec != service.spec
+        || args.spec != SpecArgs::default()
+        || args.registry.with_registry_auth;
     if args.rollback && has_others {
-        return Err(CliError::Misused("other flags may not be combined with --rollback".to_owned()));
+        return Err(CliError::Misused(
+            "other flags may not be combined with --rollback".to_owned(),
+        ));
     }
     let template = &mut spec.task_template;
     let auth = registry::header(&template.container_spec.image, args.registry).await?;
@@ -155,17 +163,31 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
     let resolves = args.image.is_some() && !args.registry.no_resolve_image;
     let intent = match Intent::of_write(&spec, &service) {
         _ if args.rollback => Intent::Rollback,
-        Intent::WhilePaused if resolves && registry::has_new_image(client, &service.id).await? => Intent::Update,
+        Intent::WhilePaused if resolves && registry::has_new_image(client, &service.id).await? => {
+            Intent::Update
+        }
         intent => intent,
     };
-    let sent = UpdateRequest { service: Service { spec, ..service }, intent, auth, unpinned, resolves };
+    let sent = UpdateRequest {
+        service: Service { spec, ..service },
+        intent,
+        auth,
+        unpinned,
+        resolves,
+    };
     send(client, sent, &args.service, args.wait).await
 }
 
 /// Restores a service's previous spec and waits until the service has converged.
 pub(crate) async fn run_rollback(client: &Client, args: SingleServiceArgs) -> Result<(), CliError> {
     let service = read(client, &args.service).await?;
-    let sent = UpdateRequest { service, intent: Intent::Rollback, auth: None, unpinned: None, resolves: false };
+    let sent = UpdateRequest {
+        service,
+        intent: Intent::Rollback,
+        auth: None,
+        unpinned: None,
+        resolves: false,
+    };
     send(client, sent, &args.service, args.wait).await
 }
 
@@ -176,7 +198,13 @@ pub(crate) async fn run_restart(client: &Client, args: SingleServiceArgs) -> Res
     template.force_update = template.force_update.wrapping_add(1);
     send(
         client,
-        UpdateRequest { service, intent: Intent::Update, auth: None, unpinned: None, resolves: false },
+        UpdateRequest {
+            service,
+            intent: Intent::Update,
+            auth: None,
+            unpinned: None,
+            resolves: false,
+        },
         &args.service,
         args.wait,
     )
@@ -200,29 +228,63 @@ pub(super) struct UpdateRequest {
     pub(super) resolves: bool,
 }
 
-pub(super) async fn send(client: &Client, sent: UpdateRequest, name: &str, wait: WaitArgs) -> Result<(), CliError> {
-    let UpdateRequest { service, intent, auth, unpinned, resolves } = sent;
+pub(super) async fn send(
+    client: &Client,
+    sent: UpdateRequest,
+    name: &str,
+    wait: WaitArgs,
+) -> Result<(), CliError> {
+    let UpdateRequest {
+        service,
+        intent,
+        auth,
+        unpinned,
+        resolves,
+    } = sent;
     let id = &service.id;
     let query = match (intent, &auth) {
         (Intent::Rollback, _) => "&rollback=previous",
         (Intent::Update | Intent::WhilePaused, None) => "&registryAuthFrom=spec",
         (Intent::Update | Intent::WhilePaused, Some(_)) => "",
     };
-    let path =
-        format!("/services/{}/update?version={}&resolveImage={resolves}{query}", escape(id), service.version.index);
-    let updated: Updated = client.post_as(auth.as_deref(), &path, &service.spec).await?;
-    warn(&unpinned.iter().map(ToString::to_string).chain(updated.warnings.into_iter().flatten()).collect::<Vec<_>>());
+    let path = format!(
+        "/services/{}/update?version={}&resolveImage={resolves}{query}",
+        escape(id),
+        service.version.index
+    );
+    let updated: Updated = client
+        .post_as(auth.as_deref(), &path, &service.spec)
+        .await?;
+    warn(
+        &unpinned
+            .iter()
+            .map(ToString::to_string)
+            .chain(updated.warnings.into_iter().flatten())
+            .collect::<Vec<_>>(),
+    );
     print(&format!("{name}\n"))?;
-    if wait.detach { Ok(()) } else { progress::wait(client, id, name, intent, wait.quiet).await }
+    if wait.detach {
+        Ok(())
+    } else {
+        progress::wait(client, id, name, intent, wait.quiet).await
+    }
 }
 
 fn change(spec: &mut ServiceSpec, args: &UpdateArgs) -> Result<(), CliError> {
-    let gone: Vec<PortConfig> = args.publish_rm.iter().flat_map(|publish| publish.0.clone()).collect();
+    let gone: Vec<PortConfig> = args
+        .publish_rm
+        .iter()
+        .flat_map(|publish| publish.0.clone())
+        .collect();
     service::change_ports(spec, &gone, &args.publish_add);
     service::change_labels(&mut spec.labels, &args.label_rm, &args.label_add);
     http::change(&mut spec.labels, &args.http_rm, &args.http_add)?;
     let template = &mut spec.task_template;
-    service::change_list(&mut template.placement.constraints, &args.constraint_rm, &args.constraint_add);
+    service::change_list(
+        &mut template.placement.constraints,
+        &args.constraint_rm,
+        &args.constraint_add,
+    );
     args.placement.apply(template)?;
     template.force_update = template.force_update.wrapping_add(u64::from(args.force));
     let container = &mut template.container_spec;
@@ -231,8 +293,16 @@ fn change(spec: &mut ServiceSpec, args: &UpdateArgs) -> Result<(), CliError> {
         container.args = words::split(text, Dialect::Flag)
             .map_err(|reason| CliError::Misused(format!("--args '{text}': {reason}")))?;
     }
-    service::change_env(&mut container.env, &args.env_rm, &service::env_from_flags(&args.env_add)?);
-    service::change_labels(&mut container.labels, &args.container_label_rm, &args.container_label_add);
+    service::change_env(
+        &mut container.env,
+        &args.env_rm,
+        &service::env_from_flags(&args.env_add)?,
+    );
+    service::change_labels(
+        &mut container.labels,
+        &args.container_label_rm,
+        &args.container_label_add,
+    );
     mounts::change(&mut container.mounts, &args.mount_rm, &args.mount_add)?;
     args.settings.apply(container);
     args.spec.apply(spec)
@@ -253,7 +323,13 @@ mod tests {
     }
 
     fn apply(spec: &mut ServiceSpec, line: &[&str]) {
-        change(spec, &Probe::try_parse_from([&["update"], line, &["web"]].concat()).unwrap().args).unwrap();
+        change(
+            spec,
+            &Probe::try_parse_from([&["update"], line, &["web"]].concat())
+                .unwrap()
+                .args,
+        )
+        .unwrap();
     }
 
     #[test]
@@ -267,9 +343,15 @@ mod tests {
         assert_eq!(labels(&["--publish-add", "127.0.0.1:8080:80"]), bound);
         assert_eq!(labels(&["--publish-add", "8081:81"]), bound);
         assert_eq!(labels(&["--publish-add", "8080:80"]), json!({"a": "b"}));
-        assert_eq!(labels(&["--publish-add", "[::1]:8080:80"])["shoal.publish.8080"], "::1");
+        assert_eq!(
+            labels(&["--publish-add", "[::1]:8080:80"])["shoal.publish.8080"],
+            "::1"
+        );
         let limited = json!({"a": "b", "shoal.connections.8080": "5"});
-        assert_eq!(labels(&["--publish-add", "published=8080,target=80,connections=5"]), limited);
+        assert_eq!(
+            labels(&["--publish-add", "published=8080,target=80,connections=5"]),
+            limited
+        );
         assert_eq!(labels(&["--publish-rm", "80"]), json!({"a": "b"}));
     }
 
@@ -282,8 +364,20 @@ mod tests {
             .unwrap()
         };
         let mut spec = whole(container, 2);
-        apply(&mut spec, &["--image", "a:2", "--args", "sleep 1", "--force", "--env-add", "A=1"]);
-        let container = json!({"Image": "a:2", "Init": false, "Args": ["sleep", "1"], "Env": ["A=1"]});
+        apply(
+            &mut spec,
+            &[
+                "--image",
+                "a:2",
+                "--args",
+                "sleep 1",
+                "--force",
+                "--env-add",
+                "A=1",
+            ],
+        );
+        let container =
+            json!({"Image": "a:2", "Init": false, "Args": ["sleep", "1"], "Env": ["A=1"]});
         assert_eq!(spec.to_json(), whole(container, 3).to_json());
     }
 }

@@ -81,22 +81,37 @@ impl Executor<'_> {
             self.remove_records().await?;
         }
         let ids = self.create_objects().await?;
-        let writes = self.plan.services.iter().filter(|step| step.action != Action::Keep).count();
-        let watchdog = Watchdog::new(Some(self.args.timeout).filter(|timeout| !timeout.is_zero()), writes);
+        let writes = self
+            .plan
+            .services
+            .iter()
+            .filter(|step| step.action != Action::Keep)
+            .count();
+        let watchdog = Watchdog::new(
+            Some(self.args.timeout).filter(|timeout| !timeout.is_zero()),
+            writes,
+        );
         let services = self.write_services(&ids, &watchdog).await?;
         if !self.args.detach {
-            let outcome = progress::wait_for_stack(self.client, &services, &watchdog, self.args.quiet).await;
+            let outcome =
+                progress::wait_for_stack(self.client, &services, &watchdog, self.args.quiet).await;
             if !outcome.failures.is_empty() {
                 return Err(self.report(&outcome.failures).await);
             }
             if outcome.is_interrupted {
                 let stack = &self.plan.stack;
-                eprintln!("Operation continuing in background.\nUse `shoal stack ps {stack}` to check progress.");
+                eprintln!(
+                    "Operation continuing in background.\nUse `shoal stack ps {stack}` to check progress."
+                );
                 self.warn_of_unpruned();
                 return Ok(());
             }
             if !self.args.quiet {
-                route::ls::show_deployed(self.client, self.plan.services.iter().map(|step| &step.spec)).await;
+                route::ls::show_deployed(
+                    self.client,
+                    self.plan.services.iter().map(|step| &step.spec),
+                )
+                .await;
             }
         }
         self.clean_up().await
@@ -105,9 +120,16 @@ impl Executor<'_> {
     async fn create_objects(&self) -> Result<NewIds<'_>, CliError> {
         for network in &self.plan.networks {
             say(&format!("Creating network {}", network.name))?;
-            let created: Result<NetworkCreated, _> = self.client.post("/networks/create", network).await;
-            let warning = created.map_err(failed("create network", &network.name))?.warning;
-            warn(Some(warning).filter(|warning| !warning.is_empty()).as_slice());
+            let created: Result<NetworkCreated, _> =
+                self.client.post("/networks/create", network).await;
+            let warning = created
+                .map_err(failed("create network", &network.name))?
+                .warning;
+            warn(
+                Some(warning)
+                    .filter(|warning| !warning.is_empty())
+                    .as_slice(),
+            );
         }
         let mut ids = NewIds::new();
         for (kind, body) in &self.plan.new_files {
@@ -126,53 +148,100 @@ impl Executor<'_> {
     }
 
     async fn create_file(&self, kind: Kind, body: &FileBody) -> Result<String, CliError> {
-        let created: Result<Created, _> = self.client.post(&format!("/{}s/create", kind.name()), body).await;
-        Ok(created.map_err(failed(&format!("create {}", kind.name()), &body.name))?.id)
+        let created: Result<Created, _> = self
+            .client
+            .post(&format!("/{}s/create", kind.name()), body)
+            .await;
+        Ok(created
+            .map_err(failed(&format!("create {}", kind.name()), &body.name))?
+            .id)
     }
 
     async fn update_file(&self, kind: Kind, file: &File) -> Result<(), CliError> {
-        let path = format!("/{}s/{}/update?version={}", kind.name(), escape(&file.id), file.version.index);
+        let path = format!(
+            "/{}s/{}/update?version={}",
+            kind.name(),
+            escape(&file.id),
+            file.version.index
+        );
         let updated: Result<Value, _> = self.client.post(&path, &file.spec).await;
-        updated.map(drop).map_err(failed(&format!("update {}", kind.name()), &file.spec.name))
+        updated
+            .map(drop)
+            .map_err(failed(&format!("update {}", kind.name()), &file.spec.name))
     }
 
     async fn fill_volume(&self, storage: &NewStorage) -> Result<(), CliError> {
-        let Some(volume) = &storage.volume else { return Ok(()) };
+        let Some(volume) = &storage.volume else {
+            return Ok(());
+        };
         for node in storage.nodes.keys() {
-            let archive = local::archive(&storage.entries).map_err(failed("read", &storage.source))?;
-            let path = format!("/shoal/volumes/{}/archive?node={}", escape(volume), escape(node));
-            let sent = self.client.upload(hyper::Method::POST, &path, tokio::fs::File::from_std(archive)).await;
+            let archive =
+                local::archive(&storage.entries).map_err(failed("read", &storage.source))?;
+            let path = format!(
+                "/shoal/volumes/{}/archive?node={}",
+                escape(volume),
+                escape(node)
+            );
+            let sent = self
+                .client
+                .upload(
+                    hyper::Method::POST,
+                    &path,
+                    tokio::fs::File::from_std(archive),
+                )
+                .await;
             sent.map_err(failed("create volume", volume))?;
         }
         Ok(())
     }
 
     /// Writes each service once its dependencies are ready. Returns the services that are still to be waited for.
-    async fn write_services(&self, ids: &NewIds<'_>, watchdog: &Watchdog) -> Result<Vec<Changed>, CliError> {
+    async fn write_services(
+        &self,
+        ids: &NewIds<'_>,
+        watchdog: &Watchdog,
+    ) -> Result<Vec<Changed>, CliError> {
         let mut written: BTreeMap<&str, Changed> = BTreeMap::new();
         for step in &self.plan.services {
             let name = &step.spec.name;
             for dependency in &step.after {
-                let Some(other) = written.get(&*dependency.service) else { continue };
-                let failure = wait::for_dependency(self.client, name, other, dependency.condition, watchdog).await?;
+                let Some(other) = written.get(&*dependency.service) else {
+                    continue;
+                };
+                let failure =
+                    wait::for_dependency(self.client, name, other, dependency.condition, watchdog)
+                        .await?;
                 let Some(reason) = failure else { continue };
                 if dependency.is_required {
-                    let state = if step.action == Action::Create { "is not deployed" } else { "is left as it was" };
-                    return Err(self.report(&[(other, format!("{name} {state}, as {reason}"))]).await);
+                    let state = if step.action == Action::Create {
+                        "is not deployed"
+                    } else {
+                        "is left as it was"
+                    };
+                    return Err(self
+                        .report(&[(other, format!("{name} {state}, as {reason}"))])
+                        .await);
                 }
                 warn(&[format!("{name} goes on, though {reason}")]);
             }
             for replaced in &step.replaces {
-                self.stop(&self.cluster.services[&replaced.name], watchdog).await?;
+                self.stop(&self.cluster.services[&replaced.name], watchdog)
+                    .await?;
                 self.remove(std::slice::from_ref(replaced)).await?;
             }
             written.insert(name, self.write_service(step, ids).await?);
         }
         let lasting = self.plan.services.iter().filter(|step| !step.is_one_shot);
-        Ok(lasting.filter_map(|step| written.remove(&*step.spec.name)).collect())
+        Ok(lasting
+            .filter_map(|step| written.remove(&*step.spec.name))
+            .collect())
     }
 
-    async fn write_service(&self, step: &ServiceStep, ids: &NewIds<'_>) -> Result<Changed, CliError> {
+    async fn write_service(
+        &self,
+        step: &ServiceStep,
+        ids: &NewIds<'_>,
+    ) -> Result<Changed, CliError> {
         let mut spec = step.spec.clone();
         for (kind, name, id) in versions::references(&mut spec) {
             if let Some(new) = ids.get(&(kind, name)) {
@@ -180,21 +249,37 @@ impl Executor<'_> {
             }
         }
         let name = spec.name.clone();
-        let flags = RegistryArgs { with_registry_auth: self.args.with_registry_auth, ..RegistryArgs::default() };
+        let flags = RegistryArgs {
+            with_registry_auth: self.args.with_registry_auth,
+            ..RegistryArgs::default()
+        };
         let auth = registry::header(&spec.task_template.container_spec.image, flags).await?;
         let Some(running) = self.cluster.services.get(&name) else {
             say(&format!("Creating service {name}"))?;
-            let created: Result<Created, _> = self.client.post_as(auth.as_deref(), "/services/create", &spec).await;
+            let created: Result<Created, _> = self
+                .client
+                .post_as(auth.as_deref(), "/services/create", &spec)
+                .await;
             let created = created.map_err(failed("create service", &name))?;
             warn(&created.warnings);
-            return Ok(Changed { id: created.id, name, intent: Intent::Update });
+            return Ok(Changed {
+                id: created.id,
+                name,
+                intent: Intent::Update,
+            });
         };
         let id = running.id.clone();
         if step.action != Action::Keep {
             say(&format!("Updating service {name} (id: {id})"))?;
         }
         if !self.args.quiet {
-            warn(&step.changes.iter().map(|change| format!("  {change}")).collect::<Vec<_>>());
+            warn(
+                &step
+                    .changes
+                    .iter()
+                    .map(|change| format!("  {change}"))
+                    .collect::<Vec<_>>(),
+            );
         }
         // The daemon does not reveal a stored login, so an unchanged service gets it too.
         if step.action != Action::Keep || auth.is_some() {
@@ -203,14 +288,36 @@ impl Executor<'_> {
                 escape(&id),
                 running.version.index,
                 self.cluster.new_images.contains(&name),
-                if step.action == Action::Rollback { "&rollback=previous" } else { "" }
+                if step.action == Action::Rollback {
+                    "&rollback=previous"
+                } else {
+                    ""
+                }
             );
-            let spec = if step.action == Action::Keep { &running.spec } else { &spec };
-            let updated: Result<Updated, _> = self.client.post_as(auth.as_deref(), &path, spec).await;
-            warn(&updated.map_err(failed("update service", &name))?.warnings.unwrap_or_default());
+            let spec = if step.action == Action::Keep {
+                &running.spec
+            } else {
+                &spec
+            };
+            let updated: Result<Updated, _> =
+                self.client.post_as(auth.as_deref(), &path, spec).await;
+            warn(
+                &updated
+                    .map_err(failed("update service", &name))?
+                    .warnings
+                    .unwrap_or_default(),
+            );
         }
         // Only an update fails by being rolled back. An unchanged service may still show an earlier rollback.
-        Ok(Changed { id, name, intent: if step.action == Action::Update { Intent::Update } else { Intent::Rollback } })
+        Ok(Changed {
+            id,
+            name,
+            intent: if step.action == Action::Update {
+                Intent::Update
+            } else {
+                Intent::Rollback
+            },
+        })
     }
 
     /// Stops the tasks of a service. Once it is removed, the daemon no longer shows whether they still run.
@@ -220,8 +327,15 @@ impl Executor<'_> {
             Some(mode) => mode.replicas = Some(0),
             None => spec.task_template.placement.constraints = vec!["node.id==none".to_owned()],
         }
-        let path = format!("/services/{}/update?version={}", escape(&service.id), service.version.index);
-        self.client.post::<_, Updated>(&path, &spec).await.map_err(failed("stop service", &spec.name))?;
+        let path = format!(
+            "/services/{}/update?version={}",
+            escape(&service.id),
+            service.version.index
+        );
+        self.client
+            .post::<_, Updated>(&path, &spec)
+            .await
+            .map_err(failed("stop service", &spec.name))?;
         wait::until_stopped(self.client, service, watchdog).await
     }
 
@@ -232,14 +346,28 @@ impl Executor<'_> {
         }
         self.warn_of_unpruned();
         if matches!(self.plan.record, RecordChange::Replace(Some(_))) {
-            warn(&[format!("To undo this deployment, run: shoal stack rollback {}", self.plan.stack)]);
+            warn(&[format!(
+                "To undo this deployment, run: shoal stack rollback {}",
+                self.plan.stack
+            )]);
         }
-        CliError::Failed(failures.iter().map(|(_, reason)| &**reason).collect::<Vec<_>>().join("\n"))
+        CliError::Failed(
+            failures
+                .iter()
+                .map(|(_, reason)| &**reason)
+                .collect::<Vec<_>>()
+                .join("\n"),
+        )
     }
 
     fn warn_of_unpruned(&self) {
         warn(
-            &self.plan.pruned.iter().map(|service| format!("{} is not removed yet", service.name)).collect::<Vec<_>>(),
+            &self
+                .plan
+                .pruned
+                .iter()
+                .map(|service| format!("{} is not removed yet", service.name))
+                .collect::<Vec<_>>(),
         );
     }
 
@@ -250,14 +378,27 @@ impl Executor<'_> {
         }
         let now = Cluster::read(self.client, &self.plan.stack).await?;
         if let Some(mut record) = history::stored(&now, &self.plan.stack).pop().cloned()
-            && record.spec.labels.remove(history::UNFINISHED_LABEL).is_some()
+            && record
+                .spec
+                .labels
+                .remove(history::UNFINISHED_LABEL)
+                .is_some()
         {
             self.update_file(Kind::Config, &record).await?;
         }
         // The daemon decides which spec a service can roll back to, and does not protect the files of that spec.
-        let specs = now.services.values().flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
-        let used: BTreeSet<&str> = specs.flat_map(|spec| versions::used_ids(spec, &now)).collect();
-        let unused = self.plan.unused_files.iter().filter(|file| !used.contains(&*file.id));
+        let specs = now
+            .services
+            .values()
+            .flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
+        let used: BTreeSet<&str> = specs
+            .flat_map(|spec| versions::used_ids(spec, &now))
+            .collect();
+        let unused = self
+            .plan
+            .unused_files
+            .iter()
+            .filter(|file| !used.contains(&*file.id));
         self.remove(&unused.cloned().collect::<Vec<_>>()).await
     }
 
@@ -265,12 +406,18 @@ impl Executor<'_> {
         if rm::remove_all(self.client, removals).await? {
             return Ok(());
         }
-        Err(CliError::Failed(format!("failed to remove some resources from stack: {}", self.plan.stack)))
+        Err(CliError::Failed(format!(
+            "failed to remove some resources from stack: {}",
+            self.plan.stack
+        )))
     }
 
     async fn remove_records(&self) -> Result<(), CliError> {
         for record in history::stored(self.cluster, &self.plan.stack) {
-            let removed = self.client.delete(&format!("/configs/{}", escape(&record.id))).await;
+            let removed = self
+                .client
+                .delete(&format!("/configs/{}", escape(&record.id)))
+                .await;
             removed.map_err(failed("remove config", &record.spec.name))?;
         }
         Ok(())

@@ -13,7 +13,9 @@ use shoal_protocol::Level;
 use shoal_protocol::docker_api::FileBody;
 use shoal_protocol::object::{TEMPLATE_DRIVER, Templating};
 use shoal_protocol::spec::mount::{MountKind, TmpfsOptions, VolumeOptions, clean_path};
-use shoal_protocol::spec::{FileTarget, Mount, SecretReference, ServiceSpec, node_loss, volume_sharing};
+use shoal_protocol::spec::{
+    FileTarget, Mount, SecretReference, ServiceSpec, node_loss, volume_sharing,
+};
 
 use super::cluster::Cluster;
 
@@ -61,7 +63,9 @@ pub(super) fn read_sources(stack: &Stack) -> Sources {
     let excluded = paths.iter().map(String::as_str).collect();
     for source in sources.values_mut() {
         let path = Path::new(&source.path);
-        let is_system = SYSTEM_DIRECTORIES.iter().any(|directory| path.starts_with(directory));
+        let is_system = SYSTEM_DIRECTORIES
+            .iter()
+            .any(|directory| path.starts_with(directory));
         if source.is_in_project() || path.is_file() || path.is_dir() && !is_system {
             source.local = local::scan(&source.path, &excluded).map_err(|error| error.to_string());
         }
@@ -71,19 +75,42 @@ pub(super) fn read_sources(stack: &Stack) -> Sources {
 
 /// Returns the paths that the nodes have to be asked for: the sources, and those that are mounted in their place now.
 pub(super) fn host_paths(stack: &Stack, sources: &Sources, cluster: &Cluster) -> Vec<String> {
-    let running = storage::predecessors(stack, sources, cluster).into_values().flatten();
-    let running = running.filter(|mount| mount.kind == MountKind::Bind).map(|mount| clean_path(&mount.source));
+    let running = storage::predecessors(stack, sources, cluster)
+        .into_values()
+        .flatten();
+    let running = running
+        .filter(|mount| mount.kind == MountKind::Bind)
+        .map(|mount| clean_path(&mount.source));
     // A task gets the daemon's own socket in place of Docker's, and a template is expanded on its node.
-    let written = stack.services.iter().flat_map(|service| &service.binds).map(|bind| clean_path(&bind.source));
+    let written = stack
+        .services
+        .iter()
+        .flat_map(|service| &service.binds)
+        .map(|bind| clean_path(&bind.source));
     let written = written.filter(|path| !path.ends_with("/docker.sock") && !path.contains("{{"));
-    running.chain(written).chain(sources.keys().cloned()).collect::<BTreeSet<_>>().into_iter().collect()
+    running
+        .chain(written)
+        .chain(sources.keys().cloned())
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect()
 }
 
 /// Rewrites the bind mounts of a stack, and adds the secrets that they need.
-pub(super) fn translate(stack: &mut Stack, sources: &Sources, cluster: &Cluster) -> Result<Translation, String> {
+pub(super) fn translate(
+    stack: &mut Stack,
+    sources: &Sources,
+    cluster: &Cluster,
+) -> Result<Translation, String> {
     share_named_volumes(stack, cluster);
     let (chosen, warnings) = storage::choose(stack, sources, cluster)?;
-    let mut rewriter = Rewriter { stack: &stack.name, sources, chosen: &chosen, cluster, secrets: BTreeMap::new() };
+    let mut rewriter = Rewriter {
+        stack: &stack.name,
+        sources,
+        chosen: &chosen,
+        cluster,
+        secrets: BTreeMap::new(),
+    };
     for service in &mut stack.services {
         rewriter.rewrite(&mut service.spec);
     }
@@ -93,7 +120,13 @@ pub(super) fn translate(stack: &mut Stack, sources: &Sources, cluster: &Cluster)
     for (path, source) in sources {
         match &chosen[path] {
             Storage::NewDirectory => {
-                created.insert(path, NewStorage { source: path.clone(), ..NewStorage::default() });
+                created.insert(
+                    path,
+                    NewStorage {
+                        source: path.clone(),
+                        ..NewStorage::default()
+                    },
+                );
             }
             Storage::Volume(volume) if volume.is_new => {
                 let new = NewStorage {
@@ -107,13 +140,20 @@ pub(super) fn translate(stack: &mut Stack, sources: &Sources, cluster: &Cluster)
             Storage::Host(_) | Storage::Secrets | Storage::Volume(_) => {}
         }
     }
-    let needs_node = created.iter().filter(|(_, new)| new.volume.is_none() || !new.entries.is_empty());
+    let needs_node = created
+        .iter()
+        .filter(|(_, new)| new.volume.is_none() || !new.entries.is_empty());
     let placed = placement::place(stack, &needs_node.map(|(name, _)| *name).collect(), cluster)?;
     for (name, new) in &mut created {
         let nodes = placed.get(*name).into_iter().flatten();
-        new.nodes = nodes.map(|node| (node.id.clone(), node.description.hostname.clone())).collect();
+        new.nodes = nodes
+            .map(|node| (node.id.clone(), node.description.hostname.clone()))
+            .collect();
     }
-    Ok(Translation { created: created.into_values().collect(), warnings })
+    Ok(Translation {
+        created: created.into_values().collect(),
+        warnings,
+    })
 }
 
 /// Returns what a new volume begins with. That includes the mount points of nested sources, which a task cannot create
@@ -127,8 +167,17 @@ fn first_content(source: &Source, volume: &Volume, sources: &Sources) -> Vec<Ent
         }
     }
     entries.extend(nested(sources, &source.path).map(|(name, inner)| {
-        let kind = if inner.is_file() { EntryKind::Loaded(Vec::new()) } else { EntryKind::Directory };
-        Entry { name: name.to_owned(), kind, mode: 0o755, ..Entry::default() }
+        let kind = if inner.is_file() {
+            EntryKind::Loaded(Vec::new())
+        } else {
+            EntryKind::Directory
+        };
+        Entry {
+            name: name.to_owned(),
+            kind,
+            mode: 0o755,
+            ..Entry::default()
+        }
     }));
     entries
 }
@@ -147,21 +196,37 @@ impl Rewriter<'_> {
         let container = &mut spec.task_template.container_spec;
         let mounts = std::mem::take(&mut container.mounts);
         let targets = mounts.iter().map(|mount| clean_path(&mount.target));
-        let targets: BTreeSet<String> = targets.chain(container.files().filter_map(|file| file.path())).collect();
+        let targets: BTreeSet<String> = targets
+            .chain(container.files().filter_map(|file| file.path()))
+            .collect();
         for mount in mounts {
-            let source = self.sources.get(&clean_path(&mount.source)).filter(|_| mount.kind == MountKind::Bind);
+            let source = self
+                .sources
+                .get(&clean_path(&mount.source))
+                .filter(|_| mount.kind == MountKind::Bind);
             let Some(source) = source else {
                 spec.task_template.container_spec.mounts.push(mount);
                 continue;
             };
             // The service's other mounts hide the parts of this one that lie below them.
             let own = clean_path(&mount.target);
-            let inner: Vec<&String> = targets.iter().filter(|other| other.starts_with(&format!("{own}/"))).collect();
-            let is_visible = |path: &str| !inner.iter().any(|other| Path::new(path).starts_with(other));
+            let inner: Vec<&String> = targets
+                .iter()
+                .filter(|other| other.starts_with(&format!("{own}/")))
+                .collect();
+            let is_visible =
+                |path: &str| !inner.iter().any(|other| Path::new(path).starts_with(other));
             self.add(spec, source, mount.clone(), &is_visible);
-            if matches!(self.chosen[&source.path], Storage::Secrets | Storage::Volume(_)) {
+            if matches!(
+                self.chosen[&source.path],
+                Storage::Secrets | Storage::Volume(_)
+            ) {
                 for (name, source) in nested(self.sources, &source.path) {
-                    let mount = Mount { source: source.path.clone(), target: join(&own, name), ..mount.clone() };
+                    let mount = Mount {
+                        source: source.path.clone(),
+                        target: join(&own, name),
+                        ..mount.clone()
+                    };
                     if is_visible(&mount.target) {
                         self.add(spec, source, mount, &is_visible);
                     }
@@ -171,7 +236,13 @@ impl Rewriter<'_> {
     }
 
     /// Adds what takes the place of one bind mount.
-    fn add(&mut self, spec: &mut ServiceSpec, source: &Source, mut mount: Mount, is_visible: &dyn Fn(&str) -> bool) {
+    fn add(
+        &mut self,
+        spec: &mut ServiceSpec,
+        source: &Source,
+        mut mount: Mount,
+        is_visible: &dyn Fn(&str) -> bool,
+    ) {
         let mounts = &mut spec.task_template.container_spec.mounts;
         match &self.chosen[&source.path] {
             Storage::Host(path) => {
@@ -179,7 +250,9 @@ impl Rewriter<'_> {
                     mount.source.clone_from(path);
                 }
                 let running = running_mount(self.cluster, &spec.name, &mount.target);
-                if running.is_some_and(|running| running.source == mount.source && creates_source(running)) {
+                if running.is_some_and(|running| {
+                    running.source == mount.source && creates_source(running)
+                }) {
                     mount.bind_options.get_or_insert_default().create_mountpoint = true;
                 }
                 mounts.push(mount);
@@ -190,13 +263,26 @@ impl Rewriter<'_> {
             }
             Storage::Secrets => {
                 // A bind mount hides the image's files, and may have directories that no secret's path implies.
-                let parents: BTreeSet<&str> =
-                    source.entries().iter().flat_map(|entry| source::parents(&entry.name)).collect();
-                let directories = source.entries().iter().skip(1).filter(|entry| entry.kind == EntryKind::Directory);
-                let empty = directories.map(|entry| &*entry.name).filter(|name| !parents.contains(name));
+                let parents: BTreeSet<&str> = source
+                    .entries()
+                    .iter()
+                    .flat_map(|entry| source::parents(&entry.name))
+                    .collect();
+                let directories = source
+                    .entries()
+                    .iter()
+                    .skip(1)
+                    .filter(|entry| entry.kind == EntryKind::Directory);
+                let empty = directories
+                    .map(|entry| &*entry.name)
+                    .filter(|name| !parents.contains(name));
                 let targets = (!source.is_file()).then_some("").into_iter().chain(empty);
                 let targets = targets.map(|name| join(&mount.target, name));
-                mounts.extend(targets.filter(|target| is_visible(target)).map(empty_directory));
+                mounts.extend(
+                    targets
+                        .filter(|target| is_visible(target))
+                        .map(empty_directory),
+                );
                 self.add_secrets(spec, source, &mount.target, is_visible);
             }
             Storage::Volume(volume) => {
@@ -230,35 +316,65 @@ impl Rewriter<'_> {
     ) {
         for entry in source.entries() {
             let path = clean_path(&join(target, &entry.name));
-            let (EntryKind::Loaded(data), true) = (&entry.kind, is_visible(&path)) else { continue };
+            let (EntryKind::Loaded(data), true) = (&entry.kind, is_visible(&path)) else {
+                continue;
+            };
             let name = object_name(self.stack, &join(&source.key, &entry.name));
             let labels = self.labels(source);
-            self.secrets.entry(name.clone()).or_insert_with(|| FileBody {
-                name: name.clone(),
-                labels,
-                templating: data
-                    .is_empty()
-                    .then(|| Templating { name: TEMPLATE_DRIVER.to_owned(), ..Default::default() }),
-                data: Some(STANDARD.encode(if data.is_empty() { EMPTY_TEMPLATE } else { data })),
-                ..FileBody::default()
-            });
+            self.secrets
+                .entry(name.clone())
+                .or_insert_with(|| FileBody {
+                    name: name.clone(),
+                    labels,
+                    templating: data.is_empty().then(|| Templating {
+                        name: TEMPLATE_DRIVER.to_owned(),
+                        ..Default::default()
+                    }),
+                    data: Some(STANDARD.encode(if data.is_empty() {
+                        EMPTY_TEMPLATE
+                    } else {
+                        data
+                    })),
+                    ..FileBody::default()
+                });
             // The owner of a file that all may read does not matter, and would differ from client to client.
             let owner = |id: u32| if entry.mode & 0o004 == 0 { id } else { 0 }.to_string();
-            let file =
-                FileTarget { name: path, uid: owner(entry.uid), gid: owner(entry.gid), mode: Some(entry.mode & 0o555) };
-            let reference = SecretReference { file: Some(file), secret_id: String::new(), secret_name: name };
+            let file = FileTarget {
+                name: path,
+                uid: owner(entry.uid),
+                gid: owner(entry.gid),
+                mode: Some(entry.mode & 0o555),
+            };
+            let reference = SecretReference {
+                file: Some(file),
+                secret_id: String::new(),
+                secret_name: name,
+            };
             spec.task_template.container_spec.secrets.push(reference);
         }
     }
 
     fn labels(&self, source: &Source) -> BTreeMap<String, String> {
-        [(NAMESPACE_LABEL.to_owned(), self.stack.to_owned()), (SOURCE_LABEL.to_owned(), source.key.clone())].into()
+        [
+            (NAMESPACE_LABEL.to_owned(), self.stack.to_owned()),
+            (SOURCE_LABEL.to_owned(), source.key.clone()),
+        ]
+        .into()
     }
 }
 
 fn empty_directory(target: String) -> Mount {
-    let tmpfs_options = Some(TmpfsOptions { mode: 0o755, ..TmpfsOptions::default() });
-    Mount { kind: MountKind::Tmpfs, target, read_only: true, tmpfs_options, ..Mount::default() }
+    let tmpfs_options = Some(TmpfsOptions {
+        mode: 0o755,
+        ..TmpfsOptions::default()
+    });
+    Mount {
+        kind: MountKind::Tmpfs,
+        target,
+        read_only: true,
+        tmpfs_options,
+        ..Mount::default()
+    }
 }
 
 /// Keeps replicas on the node of their named volumes. Those that have a volume each already keep their data.
@@ -266,22 +382,38 @@ fn share_named_volumes(stack: &mut Stack, cluster: &Cluster) {
     if cluster.level.is_some_and(|level| level < Level::DATA_RULES) {
         return;
     }
-    for spec in stack.services.iter_mut().filter(|service| service.shares_volumes).map(|service| &mut service.spec) {
-        let is_split =
-            cluster.spec(&spec.name).is_some_and(|old| !old.shares_volumes() && old.common_mounts().next().is_some());
+    for spec in stack
+        .services
+        .iter_mut()
+        .filter(|service| service.shares_volumes)
+        .map(|service| &mut service.spec)
+    {
+        let is_split = cluster
+            .spec(&spec.name)
+            .is_some_and(|old| !old.shares_volumes() && old.common_mounts().next().is_some());
         if !is_split && !spec.split_volumes().is_empty() {
-            spec.labels.insert(volume_sharing::VOLUMES.to_owned(), volume_sharing::SHARED.to_owned());
+            spec.labels.insert(
+                volume_sharing::VOLUMES.to_owned(),
+                volume_sharing::SHARED.to_owned(),
+            );
         }
     }
 }
 
 /// Has all replicas see the same files, and never start without them, unless the file says otherwise.
 fn stay_with_volumes(spec: &mut ServiceSpec) {
-    let Some(tasks) = spec.tasks_at_once() else { return };
+    let Some(tasks) = spec.tasks_at_once() else {
+        return;
+    };
     if tasks > 1 {
-        spec.labels.entry(volume_sharing::VOLUMES.to_owned()).or_insert_with(|| volume_sharing::SHARED.to_owned());
+        spec.labels
+            .entry(volume_sharing::VOLUMES.to_owned())
+            .or_insert_with(|| volume_sharing::SHARED.to_owned());
     }
     if !node_loss::has_policy(&spec.labels) {
-        spec.labels.insert(node_loss::ON_NODE_LOSS.to_owned(), node_loss::WAIT.to_owned());
+        spec.labels.insert(
+            node_loss::ON_NODE_LOSS.to_owned(),
+            node_loss::WAIT.to_owned(),
+        );
     }
 }

@@ -48,18 +48,30 @@ pub(crate) async fn prepare(
     running: &[Service],
     mode: Mode,
 ) -> Result<Images, CliError> {
-    let running: BTreeMap<&str, &ServiceSpec> = running.iter().map(|old| (&*old.spec.name, &old.spec)).collect();
+    let running: BTreeMap<&str, &ServiceSpec> = running
+        .iter()
+        .map(|old| (&*old.spec.name, &old.spec))
+        .collect();
     let mut images = Images::default();
     // Services with the same section, such as a web server and its workers, share one build.
     let mut builds: Vec<(&Build, Vec<&mut ServiceSpec>)> = Vec::new();
     for service in &mut stack.services {
-        let Some(build) = &service.build else { continue };
+        let Some(build) = &service.build else {
+            continue;
+        };
         let spec = &mut service.spec;
         let old = running.get(&*spec.name);
         match (source(build, spec, old.copied(), mode.rebuild), old) {
             (Source::Running, Some(old)) => {
-                eprintln!("{} keeps the image that was built last; add --build to ship changed code", spec.name);
-                set_image(spec, image_of(old), old.task_template.placement.platforms.clone());
+                eprintln!(
+                    "{} keeps the image that was built last; add --build to ship changed code",
+                    spec.name
+                );
+                set_image(
+                    spec,
+                    image_of(old),
+                    old.task_template.placement.platforms.clone(),
+                );
             }
             (Source::Running | Source::Named, _) => {}
             (Source::Build, _) if mode.dry_run && !mode.rebuild => {
@@ -77,14 +89,20 @@ pub(crate) async fn prepare(
     }
     let builder = Builder::find().await?;
     let nodes: Vec<Node> = client.get("/nodes").await?;
-    let architectures = nodes.iter().map(|node| oci_architecture(&node.description.platform.architecture));
+    let architectures = nodes
+        .iter()
+        .map(|node| oci_architecture(&node.description.platform.architecture));
     let architectures: BTreeSet<&str> = architectures.filter(|name| !name.is_empty()).collect();
     for (build, specs) in builds {
         let image = build_image(&builder, build, specs[0], &architectures).await?;
         let mut names = BTreeSet::new();
         for spec in specs {
             let name = built_name(spec, &image.id)?;
-            set_image(spec, &name, placement_platforms(&nodes, &image.architecture));
+            set_image(
+                spec,
+                &name,
+                placement_platforms(&nodes, &image.architecture),
+            );
             names.insert(name);
         }
         images.add(client, image, names).await?;
@@ -93,10 +111,16 @@ pub(crate) async fn prepare(
 }
 
 /// Decides as Compose does: an image is built on request, or if the service would have none.
-fn source(build: &Build, spec: &ServiceSpec, running: Option<&ServiceSpec>, rebuild: bool) -> Source {
+fn source(
+    build: &Build,
+    spec: &ServiceSpec,
+    running: Option<&ServiceSpec>,
+    rebuild: bool,
+) -> Source {
     // An edit of `image:` asks for that image.
-    let was_built =
-        |old: &ServiceSpec| is_built(image_of(old)) && old.labels.get(IMAGE_LABEL) == spec.labels.get(IMAGE_LABEL);
+    let was_built = |old: &ServiceSpec| {
+        is_built(image_of(old)) && old.labels.get(IMAGE_LABEL) == spec.labels.get(IMAGE_LABEL)
+    };
     if rebuild || build.is_forced {
         Source::Build
     } else if running.is_some_and(was_built) {
@@ -114,7 +138,12 @@ async fn build_image(
     spec: &ServiceSpec,
     architectures: &BTreeSet<&str>,
 ) -> Result<SavedImage, CliError> {
-    let failed = |cause: String| CliError::Failed(format!("failed to build the image of {}: {cause}", spec.name));
+    let failed = |cause: String| {
+        CliError::Failed(format!(
+            "failed to build the image of {}: {cause}",
+            spec.name
+        ))
+    };
     if !build.unsupported.is_empty() {
         let keys = build.unsupported.join(", ");
         return Err(failed(format!(
@@ -123,16 +152,26 @@ async fn build_image(
     }
     let platform = choose_platform(&build.platforms, architectures).map_err(failed)?;
     eprintln!("Building {} with {builder}", spec.name);
-    let file = builder.build(build, image_of(spec), platform).await.map_err(failed)?;
-    let image =
-        SavedImage::open(file).map_err(|error| failed(format!("{builder} saved an unreadable archive: {error}")))?;
+    let file = builder
+        .build(build, image_of(spec), platform)
+        .await
+        .map_err(failed)?;
+    let image = SavedImage::open(file)
+        .map_err(|error| failed(format!("{builder} saved an unreadable archive: {error}")))?;
     choose_platform(&[format!("linux/{}", image.architecture)], architectures).map_err(failed)?;
     Ok(image)
 }
 
 /// Returns the first of an image's platforms that some node can run. `None` leaves the choice to the builder.
-fn choose_platform<'a>(platforms: &'a [String], architectures: &BTreeSet<&str>) -> Result<Option<&'a str>, String> {
-    let runs = |platform: &&String| platform.split('/').any(|part| architectures.contains(oci_architecture(part)));
+fn choose_platform<'a>(
+    platforms: &'a [String],
+    architectures: &BTreeSet<&str>,
+) -> Result<Option<&'a str>, String> {
+    let runs = |platform: &&String| {
+        platform
+            .split('/')
+            .any(|part| architectures.contains(oci_architecture(part)))
+    };
     match (platforms.iter().find(runs), architectures.first()) {
         (None, Some(first)) if !platforms.is_empty() => Err(format!(
             "it is for {}, but the nodes are {}; give the service 'platform: linux/{first}'",
@@ -145,14 +184,29 @@ fn choose_platform<'a>(platforms: &'a [String], architectures: &BTreeSet<&str>) 
 
 /// Returns the platforms of the nodes that can run an image, under the names that those nodes report.
 fn placement_platforms(nodes: &[Node], architecture: &str) -> Vec<Platform> {
-    let names = nodes.iter().map(|node| &node.description.platform.architecture);
-    let names: BTreeSet<&String> = names.filter(|name| oci_architecture(name) == architecture).collect();
-    names.into_iter().map(|name| Platform { architecture: name.clone(), os: "linux".to_owned() }).collect()
+    let names = nodes
+        .iter()
+        .map(|node| &node.description.platform.architecture);
+    let names: BTreeSet<&String> = names
+        .filter(|name| oci_architecture(name) == architecture)
+        .collect();
+    names
+        .into_iter()
+        .map(|name| Platform {
+            architecture: name.clone(),
+            os: "linux".to_owned(),
+        })
+        .collect()
 }
 
 fn built_name(spec: &ServiceSpec, id: &str) -> Result<String, CliError> {
     let image = image_of(spec);
-    let invalid = || CliError::Failed(format!("'{image}' is not a valid image name; set 'image' of {}", spec.name));
+    let invalid = || {
+        CliError::Failed(format!(
+            "'{image}' is not a valid image name; set 'image' of {}",
+            spec.name
+        ))
+    };
     Ok(Reference::parse(image).ok_or_else(invalid)?.built_as(id))
 }
 
@@ -173,7 +227,8 @@ mod tests {
     fn an_image_is_built_on_request_or_if_there_is_none() {
         let spec = |(written, image): (&str, &str)| {
             let mut spec = ServiceSpec::default();
-            spec.labels.insert(IMAGE_LABEL.to_owned(), written.to_owned());
+            spec.labels
+                .insert(IMAGE_LABEL.to_owned(), written.to_owned());
             set_image(&mut spec, image, Vec::new());
             spec
         };
@@ -181,13 +236,49 @@ mod tests {
         for (name, has_image, running, rebuild, want) in [
             ("the first deployment", false, None, false, Source::Build),
             ("the file names an image", true, None, false, Source::Named),
-            ("it was built before", true, Some(("app", built)), false, Source::Running),
-            ("on request", true, Some(("app", built)), true, Source::Build),
-            ("the file names another image now", true, Some(("app:1", built)), false, Source::Named),
-            ("the file no longer names an image", false, Some(("nginx", "nginx")), false, Source::Build),
+            (
+                "it was built before",
+                true,
+                Some(("app", built)),
+                false,
+                Source::Running,
+            ),
+            (
+                "on request",
+                true,
+                Some(("app", built)),
+                true,
+                Source::Build,
+            ),
+            (
+                "the file names another image now",
+                true,
+                Some(("app:1", built)),
+                false,
+                Source::Named,
+            ),
+            (
+                "the file no longer names an image",
+                false,
+                Some(("nginx", "nginx")),
+                false,
+                Source::Build,
+            ),
         ] {
-            let build = Build { has_image, ..Build::default() };
-            assert_eq!(source(&build, &spec(("app", "app")), running.map(spec).as_ref(), rebuild), want, "{name}");
+            let build = Build {
+                has_image,
+                ..Build::default()
+            };
+            assert_eq!(
+                source(
+                    &build,
+                    &spec(("app", "app")),
+                    running.map(spec).as_ref(),
+                    rebuild
+                ),
+                want,
+                "{name}"
+            );
         }
     }
 
@@ -196,7 +287,10 @@ mod tests {
         let nodes = BTreeSet::from(["amd64"]);
         let platforms = ["linux/arm64/v8", "linux/x86_64"].map(str::to_owned);
         assert_eq!(choose_platform(&[], &nodes), Ok(None));
-        assert_eq!(choose_platform(&platforms, &nodes), Ok(Some("linux/x86_64")));
+        assert_eq!(
+            choose_platform(&platforms, &nodes),
+            Ok(Some("linux/x86_64"))
+        );
         assert_eq!(
             choose_platform(&platforms[..1], &nodes).unwrap_err(),
             "it is for linux/arm64/v8, but the nodes are amd64; give the service 'platform: linux/amd64'"

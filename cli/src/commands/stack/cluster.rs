@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use shoal_protocol::docker_api::{
-    File, FileBody, KnownError, Network, Node, NodePaths, NodeVolumes, PathStatus, Service, Task, Upgrade,
+    File, FileBody, KnownError, Network, Node, NodePaths, NodeVolumes, PathStatus, Service, Task,
+    Upgrade,
 };
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::{Kind, Level};
@@ -50,14 +51,24 @@ impl Cluster {
         networks.retain(|network| network.scope == "swarm");
         let upgrade: Upgrade = or_default_if_unsupported(client.get("/shoal/upgrade").await)?;
         let mut cluster = Self {
-            services: services.into_iter().map(|service| (service.spec.name.clone(), service)).collect(),
-            networks: networks.into_iter().map(|network| (network.name.clone(), network)).collect(),
+            services: services
+                .into_iter()
+                .map(|service| (service.spec.name.clone(), service))
+                .collect(),
+            networks: networks
+                .into_iter()
+                .map(|network| (network.name.clone(), network))
+                .collect(),
             nodes: client.get("/nodes").await?,
             level: Level::from_version(&upgrade.level),
             ..Self::default()
         };
         for task in client.get::<Vec<Task>>(&format!("/tasks?{own}")).await? {
-            cluster.tasks.entry(task.service_id.clone()).or_default().push(task);
+            cluster
+                .tasks
+                .entry(task.service_id.clone())
+                .or_default()
+                .push(task);
         }
         cluster.read_files(client, Kind::Secret, "").await?;
         cluster.read_files(client, Kind::Config, &own).await?;
@@ -65,43 +76,74 @@ impl Cluster {
     }
 
     /// Adds the configs whose names begin with one of these. A list of all configs would include all their data.
-    pub(super) async fn read_configs(&mut self, client: &Client, names: BTreeSet<&str>) -> Result<(), CliError> {
+    pub(super) async fn read_configs(
+        &mut self,
+        client: &Client,
+        names: BTreeSet<&str>,
+    ) -> Result<(), CliError> {
         let filters: Vec<Filter> = names.iter().map(|name| Filter::new("name", name)).collect();
         for filters in filters.chunks(NAMES_PER_REQUEST_MAX) {
-            self.read_files(client, Kind::Config, &query(filters)).await?;
+            self.read_files(client, Kind::Config, &query(filters))
+                .await?;
         }
         Ok(())
     }
 
-    async fn read_files(&mut self, client: &Client, kind: Kind, query: &str) -> Result<(), CliError> {
+    async fn read_files(
+        &mut self,
+        client: &Client,
+        kind: Kind,
+        query: &str,
+    ) -> Result<(), CliError> {
         let files: Vec<File> = client.get(&format!("/{}s?{query}", kind.name())).await?;
-        self.files.extend(files.into_iter().map(|file| ((kind, file.spec.name.clone()), file)));
+        self.files.extend(
+            files
+                .into_iter()
+                .map(|file| ((kind, file.spec.name.clone()), file)),
+        );
         Ok(())
     }
 
     /// Asks the nodes which volumes they have, and which of these paths.
-    pub(super) async fn read_storage(&mut self, client: &Client, paths: &[String]) -> Result<(), CliError> {
+    pub(super) async fn read_storage(
+        &mut self,
+        client: &Client,
+        paths: &[String],
+    ) -> Result<(), CliError> {
         if paths.is_empty() {
             return Ok(());
         }
-        for node in or_default_if_unsupported::<Vec<NodeVolumes>>(client.get("/shoal/volumes").await)? {
+        for node in
+            or_default_if_unsupported::<Vec<NodeVolumes>>(client.get("/shoal/volumes").await)?
+        {
             for volume in node.volumes {
-                self.volumes.entry(volume.name).or_default().insert(node.id.clone());
+                self.volumes
+                    .entry(volume.name)
+                    .or_default()
+                    .insert(node.id.clone());
             }
         }
         for paths in paths.chunks(NodePaths::PATHS_MAX) {
-            let response = client.get(&format!("/shoal/paths?paths={}", escape(&json!(paths).to_string()))).await;
+            let response = client
+                .get(&format!(
+                    "/shoal/paths?paths={}",
+                    escape(&json!(paths).to_string())
+                ))
+                .await;
             for node in or_default_if_unsupported::<Vec<NodePaths>>(response)? {
                 self.paths.entry(node.id).or_default().extend(node.paths);
             }
         }
-        self.paths.retain(|_, answered| answered.len() == paths.len());
+        self.paths
+            .retain(|_, answered| answered.len() == paths.len());
         Ok(())
     }
 
     /// Returns the services of a stack.
     pub(super) fn services_of<'a>(&'a self, stack: &str) -> impl Iterator<Item = &'a Service> {
-        self.services.values().filter(move |service| belongs(&service.spec.labels, stack))
+        self.services
+            .values()
+            .filter(move |service| belongs(&service.spec.labels, stack))
     }
 
     /// Returns the spec that a service has now.
@@ -115,7 +157,9 @@ impl Cluster {
 
     /// Finds a network by its name or ID.
     pub(super) fn network(&self, name: &str) -> Option<&Network> {
-        self.networks.get(name).or_else(|| self.networks.values().find(|network| network.id == name))
+        self.networks
+            .get(name)
+            .or_else(|| self.networks.values().find(|network| network.id == name))
     }
 
     /// Returns whether a node has a path; `None` if the node did not answer.
@@ -125,14 +169,24 @@ impl Cluster {
 
     /// Returns the nodes that are known to have a path.
     pub(super) fn nodes_with(&self, path: &str) -> Vec<&Node> {
-        self.nodes.iter().filter(|node| self.has_path(node, path) == Some(true)).collect()
+        self.nodes
+            .iter()
+            .filter(|node| self.has_path(node, path) == Some(true))
+            .collect()
     }
 
     /// Returns the nodes that satisfy the constraints of a service, whether they are up or not.
     pub(super) fn eligible_nodes(&self, spec: &ServiceSpec) -> Vec<&Node> {
         let constraints = spec.task_template.placement.constraints.iter();
         let constraints: Vec<_> = constraints.filter_map(|text| text.parse().ok()).collect();
-        self.nodes.iter().filter(|node| constraints.iter().all(|constraint| node.satisfies(constraint))).collect()
+        self.nodes
+            .iter()
+            .filter(|node| {
+                constraints
+                    .iter()
+                    .all(|constraint| node.satisfies(constraint))
+            })
+            .collect()
     }
 }
 
@@ -141,24 +195,38 @@ impl Cluster {
 /// The daemon never returns a secret, and a digest in its name or labels would let readers guess a password. But the
 /// daemon compares the data of an update before it checks the version, so an update of version 0 tells whether they
 /// are equal and never succeeds.
-pub(super) async fn has_data(client: &Client, stored: &File, wanted: &FileBody) -> Result<bool, CliError> {
+pub(super) async fn has_data(
+    client: &Client,
+    stored: &File,
+    wanted: &FileBody,
+) -> Result<bool, CliError> {
     if stored.spec.data.is_some() {
         return Ok(stored.spec.data == wanted.data);
     }
-    let body = FileBody { data: wanted.data.clone(), ..stored.spec.clone() };
+    let body = FileBody {
+        data: wanted.data.clone(),
+        ..stored.spec.clone()
+    };
     let path = format!("/secrets/{}/update?version=0", escape(&stored.id));
-    let Err(error) = client.post::<_, Value>(&path, &body).await else { return Ok(true) };
+    let Err(error) = client.post::<_, Value>(&path, &body).await else {
+        return Ok(true);
+    };
     match KnownError::parse(&error.to_string()) {
         Some(KnownError::OutOfSequence) => Ok(true),
         Some(KnownError::ImmutableData) => Ok(false),
-        Some(_) | None => Err(CliError::Failed(format!("failed to compare secret {}: {error}", body.name))),
+        Some(_) | None => Err(CliError::Failed(format!(
+            "failed to compare secret {}: {error}",
+            body.name
+        ))),
     }
 }
 
 /// Treats a route that an older daemon lacks as one with an empty response.
 fn or_default_if_unsupported<T: Default>(response: Result<T, CliError>) -> Result<T, CliError> {
     match response {
-        Err(CliError::Daemon { status: 404 | 501, .. }) => Ok(T::default()),
+        Err(CliError::Daemon {
+            status: 404 | 501, ..
+        }) => Ok(T::default()),
         response => response,
     }
 }

@@ -38,31 +38,62 @@ pub(crate) struct DeployArgs {
 /// Creates or updates the objects of a stack.
 pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliError> {
     let mut stack = args.files.load_stack(args.stack.as_deref())?;
-    let running: Vec<Service> = client.get(&format!("/services?{}", query(&[of_stack(&stack.name)]))).await?;
-    let mode = build::Mode { rebuild: args.build, dry_run: args.apply.dry_run };
+    let running: Vec<Service> = client
+        .get(&format!("/services?{}", query(&[of_stack(&stack.name)])))
+        .await?;
+    let mode = build::Mode {
+        rebuild: args.build,
+        dry_run: args.apply.dry_run,
+    };
     let built = build::prepare(client, &mut stack, &running, mode).await?;
 
     // A build takes minutes, so the snapshot is read after it.
     let mut cluster = Cluster::read(client, &stack.name).await?;
     let sources = binds::read_sources(&stack);
-    cluster.read_storage(client, &binds::host_paths(&stack, &sources, &cluster)).await?;
+    cluster
+        .read_storage(client, &binds::host_paths(&stack, &sources, &cluster))
+        .await?;
     let binds = binds::translate(&mut stack, &sources, &cluster).map_err(CliError::Failed)?;
     compare_files(client, &stack, &mut cluster).await?;
     for spec in stack.services.iter_mut().map(|service| &mut service.spec) {
         let running = cluster.services.get(&spec.name);
-        if images::pin(client, spec, running, args.resolve_image, args.apply.with_registry_auth).await? {
+        if images::pin(
+            client,
+            spec,
+            running,
+            args.resolve_image,
+            args.apply.with_registry_auth,
+        )
+        .await?
+        {
             cluster.new_images.insert(spec.name.clone());
         }
     }
 
     let plan = deployment::plan(stack, binds, args.prune, &cluster).map_err(CliError::Failed)?;
-    Executor { client, args: &args.apply, plan: &plan, cluster: &cluster }.run(built).await
+    Executor {
+        client,
+        args: &args.apply,
+        plan: &plan,
+        cluster: &cluster,
+    }
+    .run(built)
+    .await
 }
 
 /// Finds the stored versions of secrets and configs that have the data of the stack's files.
-async fn compare_files(client: &Client, stack: &Stack, cluster: &mut Cluster) -> Result<(), CliError> {
-    let used = stack.services.iter().flat_map(|service| &service.spec.task_template.container_spec.configs);
-    let names = used.map(|config| &*config.config_name).chain(stack.configs.iter().map(|config| &*config.name));
+async fn compare_files(
+    client: &Client,
+    stack: &Stack,
+    cluster: &mut Cluster,
+) -> Result<(), CliError> {
+    let used = stack
+        .services
+        .iter()
+        .flat_map(|service| &service.spec.task_template.container_spec.configs);
+    let names = used
+        .map(|config| &*config.config_name)
+        .chain(stack.configs.iter().map(|config| &*config.name));
     cluster.read_configs(client, names.collect()).await?;
     let versions = Versions::new(cluster);
     let mut unchanged = Vec::new();

@@ -25,22 +25,40 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) async fn explain(client: &Client, changed: &Changed, before: &Cluster) -> Vec<String> {
     let name = &changed.name;
     let path = format!("/tasks?{}", query(&[Filter::new("service", &changed.id)]));
-    let (Ok((service, current)), Ok(all)) =
-        (progress::read(client, changed).await, client.get::<Vec<Task>>(&path).await)
-    else {
+    let (Ok((service, current)), Ok(all)) = (
+        progress::read(client, changed).await,
+        client.get::<Vec<Task>>(&path).await,
+    ) else {
         return Vec::new();
     };
-    let earlier: BTreeSet<&String> = before.tasks.get(&changed.id).into_iter().flatten().map(|task| &task.id).collect();
-    let started = all.iter().filter(|task| (TaskState::Starting..=TaskState::Failed).contains(&task.status.state));
-    let started = started.filter(|task| !earlier.contains(&task.id) || current.iter().any(|own| own.id == task.id));
+    let earlier: BTreeSet<&String> = before
+        .tasks
+        .get(&changed.id)
+        .into_iter()
+        .flatten()
+        .map(|task| &task.id)
+        .collect();
+    let started = all
+        .iter()
+        .filter(|task| (TaskState::Starting..=TaskState::Failed).contains(&task.status.state));
+    let started = started
+        .filter(|task| !earlier.contains(&task.id) || current.iter().any(|own| own.id == task.id));
     let culprit = started.max_by_key(|task| {
-        (task.status.state == TaskState::Failed, task.status.state != TaskState::Running, &task.created_at)
+        (
+            task.status.state == TaskState::Failed,
+            task.status.state != TaskState::Running,
+            &task.created_at,
+        )
     });
     let mut lines = Vec::new();
     if let Some(task) = culprit
         && let Ok(Some(output)) = timeout(LOG_TIMEOUT, last_output(client, task)).await
     {
-        lines.push(format!("Last output of {name}.{} on {}:", slot_name(task), task.node_name()));
+        lines.push(format!(
+            "Last output of {name}.{} on {}:",
+            slot_name(task),
+            task.node_name()
+        ));
         lines.extend(output.lines().map(|line| format!("  | {line}")));
     }
     lines.extend(running_versions(&service, &current, &all));
@@ -48,8 +66,15 @@ pub(super) async fn explain(client: &Client, changed: &Changed, before: &Cluster
 }
 
 async fn last_output(client: &Client, task: &Task) -> Option<String> {
-    let path = format!("/tasks/{}/logs?stdout=1&stderr=1&tail={LOG_LINES}", escape(&task.id));
-    let body = Limited::new(client.stream(&path).await.ok()?, LOG_BYTES_MAX).collect().await.ok()?.to_bytes();
+    let path = format!(
+        "/tasks/{}/logs?stdout=1&stderr=1&tail={LOG_LINES}",
+        escape(&task.id)
+    );
+    let body = Limited::new(client.stream(&path).await.ok()?, LOG_BYTES_MAX)
+        .collect()
+        .await
+        .ok()?
+        .to_bytes();
     let mut rest = &body[..];
     let mut output = Vec::new();
     while let Ok(Some((_, payload))) = frame::decode(rest) {
@@ -67,24 +92,44 @@ fn running_versions(service: &Service, current: &[Task], all: &[Task]) -> Vec<St
     let is_rolled_back = service.update_status.as_ref().is_some_and(|update| {
         matches!(
             update.state,
-            UpdateState::RollbackStarted | UpdateState::RollbackPaused | UpdateState::RollbackCompleted
+            UpdateState::RollbackStarted
+                | UpdateState::RollbackPaused
+                | UpdateState::RollbackCompleted
         )
     });
     let mut running: BTreeMap<(bool, String), usize> = BTreeMap::new();
-    for task in all.iter().filter(|task| task.desired_state.max(task.status.state) <= TaskState::Running) {
+    for task in all
+        .iter()
+        .filter(|task| task.desired_state.max(task.status.state) <= TaskState::Running)
+    {
         let is_new = current.iter().any(|own| own.id == task.id) != is_rolled_back;
         let image = image_name(&task.spec.container_spec.image, false);
-        *running.entry((is_new, image)).or_default() += usize::from(task.status.state == TaskState::Running);
+        *running.entry((is_new, image)).or_default() +=
+            usize::from(task.status.state == TaskState::Running);
     }
     let describe = |((is_new, image), count): ((bool, String), usize)| {
-        let tasks = if count == 1 { "1 task".to_owned() } else { format!("{count} tasks") };
+        let tasks = if count == 1 {
+            "1 task".to_owned()
+        } else {
+            format!("{count} tasks")
+        };
         match (is_new, count) {
             (true, 0) => None,
-            (true, _) => Some(format!("{name}: the new version ({image}) runs with {tasks}")),
-            (false, 0) => Some(format!("{name}: the previous version ({image}) is starting again")),
-            (false, _) => Some(format!("{name}: the previous version ({image}) still answers with {tasks}")),
+            (true, _) => Some(format!(
+                "{name}: the new version ({image}) runs with {tasks}"
+            )),
+            (false, 0) => Some(format!(
+                "{name}: the previous version ({image}) is starting again"
+            )),
+            (false, _) => Some(format!(
+                "{name}: the previous version ({image}) still answers with {tasks}"
+            )),
         }
     };
     let lines: Vec<String> = running.into_iter().filter_map(describe).collect();
-    if lines.is_empty() { vec![format!("{name}: no task is running")] } else { lines }
+    if lines.is_empty() {
+        vec![format!("{name}: no task is running")]
+    } else {
+        lines
+    }
 }

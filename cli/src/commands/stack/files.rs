@@ -34,15 +34,25 @@ impl FileArgs {
 
     /// Returns the merged files as one document, and prints warnings.
     pub(super) fn load_config(&self, interpolates: bool) -> Result<String, CliError> {
-        self.load(|request| shoal_compose::config(&Request { interpolates, ..request }))
+        self.load(|request| {
+            shoal_compose::config(&Request {
+                interpolates,
+                ..request
+            })
+        })
     }
 
-    fn load<T>(&self, load: impl FnOnce(Request<'_>) -> Result<(T, Vec<String>), ComposeError>) -> Result<T, CliError> {
-        let directory = std::env::current_dir()
-            .map_err(|error| CliError::Failed(format!("failed to find the current directory: {error}")))?;
+    fn load<T>(
+        &self,
+        load: impl FnOnce(Request<'_>) -> Result<(T, Vec<String>), ComposeError>,
+    ) -> Result<T, CliError> {
+        let directory = std::env::current_dir().map_err(|error| {
+            CliError::Failed(format!("failed to find the current directory: {error}"))
+        })?;
         // A variable that is not UTF-8 cannot be part of a spec.
-        let environment =
-            std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+        let environment = std::env::vars_os().filter_map(|(name, value)| {
+            Some((name.into_string().ok()?, value.into_string().ok()?))
+        });
         let loaded = load(Request {
             files: &self.compose_file,
             env_files: &self.env_file,

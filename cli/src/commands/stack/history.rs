@@ -43,7 +43,10 @@ pub(super) struct Previous {
 
 /// Returns the records of a stack, oldest first. Only the last one counts.
 pub(super) fn stored<'a>(cluster: &'a Cluster, stack: &str) -> Vec<&'a File> {
-    let own = cluster.files.values().filter(|file| belongs(&file.spec.labels, stack));
+    let own = cluster
+        .files
+        .values()
+        .filter(|file| belongs(&file.spec.labels, stack));
     let mut records: Vec<&File> = own.filter(|file| number(file).is_some()).collect();
     records.sort_by_key(|file| number(file));
     records
@@ -56,17 +59,30 @@ fn number(file: &File) -> Option<u64> {
 impl Record {
     /// Returns the last record of a stack; `None` if it has no readable one.
     pub(super) fn last(cluster: &Cluster, stack: &str) -> Option<Self> {
-        let data = STANDARD.decode(stored(cluster, stack).last()?.spec.data.as_ref()?).ok()?;
+        let data = STANDARD
+            .decode(stored(cluster, stack).last()?.spec.data.as_ref()?)
+            .ok()?;
         crate::client::decode(&data).ok()
     }
 
     /// Returns the record for a deployment. After one that failed, a rollback has to go back beyond both.
     pub(super) fn next(cluster: &Cluster, stack: &str, changed: Vec<Previous>) -> Self {
-        let has_failed =
-            stored(cluster, stack).last().is_some_and(|file| file.spec.labels.contains_key(UNFINISHED_LABEL));
-        let mut record = Self::last(cluster, stack).filter(|_| has_failed).unwrap_or_default();
-        let recorded: BTreeSet<String> = record.services.iter().map(|service| service.name.clone()).collect();
-        record.services.extend(changed.into_iter().filter(|service| !recorded.contains(&service.name)));
+        let has_failed = stored(cluster, stack)
+            .last()
+            .is_some_and(|file| file.spec.labels.contains_key(UNFINISHED_LABEL));
+        let mut record = Self::last(cluster, stack)
+            .filter(|_| has_failed)
+            .unwrap_or_default();
+        let recorded: BTreeSet<String> = record
+            .services
+            .iter()
+            .map(|service| service.name.clone())
+            .collect();
+        record.services.extend(
+            changed
+                .into_iter()
+                .filter(|service| !recorded.contains(&service.name)),
+        );
         record
     }
 
@@ -75,17 +91,29 @@ impl Record {
     pub(super) fn to_config(&self, cluster: &Cluster, stack: &str) -> Option<FileBody> {
         let data = serde_json::to_vec(self).expect("specs consist of JSON's types");
         check_data(Kind::Config, data.len()).ok()?;
-        let number = stored(cluster, stack).last().and_then(|file| number(file)).unwrap_or(0).saturating_add(1);
-        let labels = [(NAMESPACE_LABEL, stack), (RECORD_LABEL, &number.to_string()), (UNFINISHED_LABEL, "true")];
+        let number = stored(cluster, stack)
+            .last()
+            .and_then(|file| number(file))
+            .unwrap_or(0)
+            .saturating_add(1);
+        let labels = [
+            (NAMESPACE_LABEL, stack),
+            (RECORD_LABEL, &number.to_string()),
+            (UNFINISHED_LABEL, "true"),
+        ];
         Some(FileBody {
             name: super::suffixed_name(stack, &format!(".rollback.{number}")),
-            labels: labels.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+            labels: labels
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .into(),
             data: Some(STANDARD.encode(data)),
             ..FileBody::default()
         })
     }
 
     pub(super) fn specs(&self) -> impl Iterator<Item = &ServiceSpec> {
-        self.services.iter().filter_map(|service| service.spec.as_ref())
+        self.services
+            .iter()
+            .filter_map(|service| service.spec.as_ref())
     }
 }

@@ -32,30 +32,48 @@ pub(super) async fn pin(
     if is_built(&named) {
         return Ok(false);
     }
-    let flags = RegistryArgs { with_registry_auth, no_resolve_image: when == ResolveImage::Never };
+    let flags = RegistryArgs {
+        with_registry_auth,
+        no_resolve_image: when == ResolveImage::Never,
+    };
     let auth = registry::header(&named, flags).await?;
     let same = running.filter(|running| running.spec.labels.get(IMAGE_LABEL) == Some(&named));
-    let mut kept = same.map(|running| &running.spec.task_template).filter(|old| !is_built(&old.container_spec.image));
+    let mut kept = same
+        .map(|running| &running.spec.task_template)
+        .filter(|old| !is_built(&old.container_spec.image));
     if kept.is_none() || when == ResolveImage::Always {
-        let unpinned = registry::pin(client, &mut spec.task_template, flags, auth.as_deref()).await?;
+        let unpinned =
+            registry::pin(client, &mut spec.task_template, flags, auth.as_deref()).await?;
         // A registry that does not answer is no reason to replace tasks.
         let pinned = format!("{}@", spec.task_template.container_spec.image);
-        kept = kept.filter(|old| unpinned.is_some() && old.container_spec.image.starts_with(&pinned));
+        kept =
+            kept.filter(|old| unpinned.is_some() && old.container_spec.image.starts_with(&pinned));
         let warning = unpinned.map(|unpinned| match kept {
             Some(_) => {
-                format!("{} keeps its digest, as image {named} could not be accessed: {}", spec.name, unpinned.cause)
+                format!(
+                    "{} keeps its digest, as image {named} could not be accessed: {}",
+                    spec.name, unpinned.cause
+                )
             }
             None => unpinned.to_string(),
         });
         warn(warning.as_slice());
     }
     if let Some(kept) = kept {
-        spec.task_template.container_spec.image.clone_from(&kept.container_spec.image);
-        spec.task_template.placement.platforms.clone_from(&kept.placement.platforms);
+        spec.task_template
+            .container_spec
+            .image
+            .clone_from(&kept.container_spec.image);
+        spec.task_template
+            .placement
+            .platforms
+            .clone_from(&kept.placement.platforms);
     }
     let image = &spec.task_template.container_spec.image;
     match running.filter(|running| running.spec.task_template.container_spec.image == *image) {
-        Some(running) if when == ResolveImage::Always => registry::has_new_image(client, &running.id).await,
+        Some(running) if when == ResolveImage::Always => {
+            registry::has_new_image(client, &running.id).await
+        }
         Some(_) | None => Ok(false),
     }
 }

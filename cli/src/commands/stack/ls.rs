@@ -28,22 +28,32 @@ struct Row {
     services: String,
 }
 
-const LISTING: Listing =
-    Listing { table: r"{{.Name}}\t{{.Services}}", headings: &[("Name", "NAME"), ("Services", "SERVICES")] };
+const LISTING: Listing = Listing {
+    table: r"{{.Name}}\t{{.Services}}",
+    headings: &[("Name", "NAME"), ("Services", "SERVICES")],
+};
 
 /// Prints the list of stacks.
 pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
     let filter = Filter::new("label", NAMESPACE_LABEL);
-    let services: Vec<Service> = client.get(&format!("/services?{}", query(&[filter]))).await?;
+    let services: Vec<Service> = client
+        .get(&format!("/services?{}", query(&[filter])))
+        .await?;
     print(&render(&services, &args.format)?)
 }
 
 fn render(services: &[Service], format: &str) -> Result<String, CliError> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    for stack in services.iter().filter_map(|service| service.spec.labels.get(NAMESPACE_LABEL)) {
+    for stack in services
+        .iter()
+        .filter_map(|service| service.spec.labels.get(NAMESPACE_LABEL))
+    {
         *counts.entry(stack).or_default() += 1;
     }
-    let row = |(name, count): (&str, usize)| Row { name: name.to_owned(), services: count.to_string() };
+    let row = |(name, count): (&str, usize)| Row {
+        name: name.to_owned(),
+        services: count.to_string(),
+    };
     let mut rows: Vec<Row> = counts.into_iter().map(row).collect();
     sort_by_name(&mut rows, |row| &row.name);
     LISTING.render(&rows, format)
@@ -64,7 +74,8 @@ mod tests {
         let text = render(&services, TABLE).unwrap();
         snapshot::check("output/stack-ls.txt", &text);
         assert_eq!(text, "NAME      SERVICES\nweb9      1\nweb10     2\n");
-        let json = "{\"Name\":\"web9\",\"Services\":\"1\"}\n{\"Name\":\"web10\",\"Services\":\"2\"}\n";
+        let json =
+            "{\"Name\":\"web9\",\"Services\":\"1\"}\n{\"Name\":\"web10\",\"Services\":\"2\"}\n";
         assert_eq!(render(&services, "json").unwrap(), json);
     }
 }

@@ -88,19 +88,42 @@ impl Plan {
     /// Returns a line for each change.
     pub(super) fn describe(&self) -> Vec<String> {
         let remove = |removal: &Removal| format!("remove {} {}", removal.kind, removal.name);
-        let mut lines: Vec<String> = self.networks.iter().map(|new| format!("create network {}", new.name)).collect();
-        lines.extend(self.new_files.iter().map(|(kind, body)| format!("create {}", describe_file(*kind, body))));
+        let mut lines: Vec<String> = self
+            .networks
+            .iter()
+            .map(|new| format!("create network {}", new.name))
+            .collect();
+        lines.extend(
+            self.new_files
+                .iter()
+                .map(|(kind, body)| format!("create {}", describe_file(*kind, body))),
+        );
         for (kind, file) in &self.relabelled_files {
             lines.push(format!("update {} {}: Labels", kind.name(), file.spec.name));
         }
-        lines.extend(self.storage.iter().map(|new| format!("create {}", describe_storage(new))));
+        lines.extend(
+            self.storage
+                .iter()
+                .map(|new| format!("create {}", describe_storage(new))),
+        );
         for step in &self.services {
             let name = &step.spec.name;
-            lines.extend(step.replaces.iter().map(|old| format!("{}, whose port or data {name} takes", remove(old))));
+            lines.extend(
+                step.replaces
+                    .iter()
+                    .map(|old| format!("{}, whose port or data {name} takes", remove(old))),
+            );
             if step.action == Action::Create {
-                lines.push(format!("create service {name} from {}", step.spec.task_template.container_spec.image));
+                lines.push(format!(
+                    "create service {name} from {}",
+                    step.spec.task_template.container_spec.image
+                ));
             }
-            lines.extend(step.changes.iter().map(|change| format!("update service {name}: {change}")));
+            lines.extend(
+                step.changes
+                    .iter()
+                    .map(|change| format!("update service {name}: {change}")),
+            );
         }
         lines.extend(self.pruned.iter().chain(&self.unused_files).map(remove));
         lines
@@ -108,15 +131,33 @@ impl Plan {
 }
 
 pub(super) fn describe_file(kind: Kind, body: &FileBody) -> String {
-    let origin = body.labels.get(SOURCE_LABEL).map(|source| format!(" from {source} (read-only)"));
-    format!("{} {}{}", kind.name(), body.name, origin.unwrap_or_default())
+    let origin = body
+        .labels
+        .get(SOURCE_LABEL)
+        .map(|source| format!(" from {source} (read-only)"));
+    format!(
+        "{} {}{}",
+        kind.name(),
+        body.name,
+        origin.unwrap_or_default()
+    )
 }
 
 pub(super) fn describe_storage(new: &NewStorage) -> String {
     let nodes: Vec<&str> = new.nodes.values().map(String::as_str).collect();
-    let nodes = if nodes.is_empty() { String::new() } else { format!(" on {}", nodes.join(", ")) };
-    let Some(volume) = &new.volume else { return format!("directory {}{nodes} (empty)", new.source) };
+    let nodes = if nodes.is_empty() {
+        String::new()
+    } else {
+        format!(" on {}", nodes.join(", "))
+    };
+    let Some(volume) = &new.volume else {
+        return format!("directory {}{nodes} (empty)", new.source);
+    };
     let empty = [EntryKind::Directory, EntryKind::Loaded(Vec::new())];
-    let content = if new.entries.iter().all(|entry| empty.contains(&entry.kind)) { "empty" } else { "copied once" };
+    let content = if new.entries.iter().all(|entry| empty.contains(&entry.kind)) {
+        "empty"
+    } else {
+        "copied once"
+    };
     format!("volume {volume}{nodes} for {} ({content})", new.source)
 }

@@ -23,7 +23,10 @@ pub(crate) struct PsArgs {
 pub(crate) async fn run(client: &Client, args: PsArgs) -> Result<(), CliError> {
     let tasks = tasks::find(client, &args.list, &[of_stack(&args.stack)]).await?;
     if tasks.is_empty() {
-        return Err(CliError::Failed(format!("nothing found in stack: {}", args.stack)));
+        return Err(CliError::Failed(format!(
+            "nothing found in stack: {}",
+            args.stack
+        )));
     }
     tasks::show(client, tasks, &args.list, args.no_resolve).await
 }

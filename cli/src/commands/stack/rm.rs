@@ -30,11 +30,17 @@ pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
         match remove(client, stack).await? {
             Some(true) if !args.detach => wait(client, stack).await?,
             Some(true) => {}
-            Some(false) => failures.push(format!("failed to remove some resources from stack: {stack}")),
+            Some(false) => failures.push(format!(
+                "failed to remove some resources from stack: {stack}"
+            )),
             None => eprintln!("Nothing found in stack: {stack}"),
         }
     }
-    if failures.is_empty() { Ok(()) } else { Err(CliError::Failed(failures.join("\n"))) }
+    if failures.is_empty() {
+        Ok(())
+    } else {
+        Err(CliError::Failed(failures.join("\n")))
+    }
 }
 
 /// Removes the objects of a stack. Returns true if all are gone, and `None` if there were none.
@@ -42,16 +48,35 @@ async fn remove(client: &Client, stack: &str) -> Result<Option<bool>, CliError> 
     let filter = query(&[of_stack(stack)]);
     let services: Vec<Service> = client.get(&format!("/services?{filter}")).await?;
     let networks: Vec<Network> = client.get(&format!("/networks?{filter}")).await?;
-    let services = services.into_iter().filter(|service| belongs(&service.spec.labels, stack));
-    let mut objects: Vec<Removal> =
-        services.map(|service| Removal { kind: "service", name: service.spec.name, id: service.id }).collect();
+    let services = services
+        .into_iter()
+        .filter(|service| belongs(&service.spec.labels, stack));
+    let mut objects: Vec<Removal> = services
+        .map(|service| Removal {
+            kind: "service",
+            name: service.spec.name,
+            id: service.id,
+        })
+        .collect();
     for kind in [Kind::Secret, Kind::Config].map(Kind::name) {
         let files: Vec<File> = client.get(&format!("/{kind}s?{filter}")).await?;
-        let files = files.into_iter().filter(|file| belongs(&file.spec.labels, stack));
-        objects.extend(files.map(|file| Removal { kind, name: file.spec.name, id: file.id }));
+        let files = files
+            .into_iter()
+            .filter(|file| belongs(&file.spec.labels, stack));
+        objects.extend(files.map(|file| Removal {
+            kind,
+            name: file.spec.name,
+            id: file.id,
+        }));
     }
-    let networks = networks.into_iter().filter(|network| belongs(&network.labels, stack));
-    objects.extend(networks.map(|network| Removal { kind: "network", name: network.name, id: network.id }));
+    let networks = networks
+        .into_iter()
+        .filter(|network| belongs(&network.labels, stack));
+    objects.extend(networks.map(|network| Removal {
+        kind: "network",
+        name: network.name,
+        id: network.id,
+    }));
     if objects.is_empty() {
         return Ok(None);
     }
@@ -84,7 +109,10 @@ async fn wait(client: &Client, stack: &str) -> Result<(), CliError> {
     let path = format!("/tasks?{}", query(&[of_stack(stack)]));
     loop {
         let tasks: Vec<Task> = client.get(&path).await?;
-        if tasks.iter().all(|task| task.status.state > TaskState::Running) {
+        if tasks
+            .iter()
+            .all(|task| task.status.state > TaskState::Running)
+        {
             return Ok(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -31,8 +31,19 @@ pub(crate) async fn run(client: &Client, args: RollbackArgs) -> Result<(), CliEr
             ),
         }));
     };
-    let configs = record.specs().flat_map(|spec| &spec.task_template.container_spec.configs);
-    cluster.read_configs(client, configs.map(|config| &*config.config_name).collect()).await?;
+    let configs = record
+        .specs()
+        .flat_map(|spec| &spec.task_template.container_spec.configs);
+    cluster
+        .read_configs(client, configs.map(|config| &*config.config_name).collect())
+        .await?;
     let plan = plan::rollback::plan(stack, record, &cluster).map_err(CliError::Failed)?;
-    Executor { client, args: &args.apply, plan: &plan, cluster: &cluster }.run(Images::default()).await
+    Executor {
+        client,
+        args: &args.apply,
+        plan: &plan,
+        cluster: &cluster,
+    }
+    .run(Images::default())
+    .await
 }

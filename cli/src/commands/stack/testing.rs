@@ -33,11 +33,20 @@ pub(super) struct Fixture {
 impl Fixture {
     pub(super) fn new() -> Self {
         let node = |id| {
-            let description = json!({"Hostname": id, "Engine": {"Plugins": [{"Name": "embedded"}]}});
+            let description =
+                json!({"Hostname": id, "Engine": {"Plugins": [{"Name": "embedded"}]}});
             json!({"ID": id, "Description": description, "Status": {"State": "ready"}})
         };
-        let cluster = Cluster { nodes: read_value(json!([node("n1"), node("n2")])).unwrap(), ..Cluster::default() };
-        Self { project: tempfile::tempdir().unwrap(), cluster, host_paths: Vec::new(), up: vec!["n1", "n2"] }
+        let cluster = Cluster {
+            nodes: read_value(json!([node("n1"), node("n2")])).unwrap(),
+            ..Cluster::default()
+        };
+        Self {
+            project: tempfile::tempdir().unwrap(),
+            cluster,
+            host_paths: Vec::new(),
+            up: vec!["n1", "n2"],
+        }
     }
 
     pub(super) fn path(&self, name: &str) -> String {
@@ -53,20 +62,34 @@ impl Fixture {
     /// Plans a deployment with `--prune`.
     pub(super) fn plan(&mut self, file: &str) -> Result<Plan, String> {
         self.write("compose.yml", file);
-        let mut stack = Flags::parse_from(["", "-c", &self.path("compose.yml")]).files.load_stack(Some("s")).unwrap();
+        let mut stack = Flags::parse_from(["", "-c", &self.path("compose.yml")])
+            .files
+            .load_stack(Some("s"))
+            .unwrap();
         let sources = binds::read_sources(&stack);
         self.cluster.paths.clear();
         for path in binds::host_paths(&stack, &sources, &self.cluster) {
             for node in self.up.iter().map(ToString::to_string) {
                 let is_missing = !self.host_paths.contains(&(node.clone(), path.clone()));
-                let status = PathStatus { missing_components: is_missing.into(), is_empty_directory: false };
-                self.cluster.paths.entry(node).or_default().insert(path.clone(), status);
+                let status = PathStatus {
+                    missing_components: is_missing.into(),
+                    is_empty_directory: false,
+                };
+                self.cluster
+                    .paths
+                    .entry(node)
+                    .or_default()
+                    .insert(path.clone(), status);
             }
         }
         let binds = binds::translate(&mut stack, &sources, &self.cluster)?;
         let stored = Versions::new(&self.cluster);
-        let same = versions::defined(&stack)
-            .flat_map(|(kind, body)| stored.of(kind, &body.name).iter().filter(|file| file.spec.data == body.data));
+        let same = versions::defined(&stack).flat_map(|(kind, body)| {
+            stored
+                .of(kind, &body.name)
+                .iter()
+                .filter(|file| file.spec.data == body.data)
+        });
         self.cluster.unchanged_files = same.map(|file| file.id.clone()).collect();
         deployment::plan(stack, binds, true, &self.cluster)
     }
@@ -75,7 +98,10 @@ impl Fixture {
     pub(super) fn deploy(&mut self, file: &str) -> Vec<String> {
         let plan = self.plan(file).unwrap();
         self.apply(&plan);
-        self.cluster.files.values_mut().for_each(|file| drop(file.spec.labels.remove(history::UNFINISHED_LABEL)));
+        self.cluster
+            .files
+            .values_mut()
+            .for_each(|file| drop(file.spec.labels.remove(history::UNFINISHED_LABEL)));
         plan.describe()
     }
 
@@ -84,7 +110,9 @@ impl Fixture {
         if let RecordChange::Replace(Some(record)) = &plan.record {
             self.store(Kind::Config, record);
         }
-        plan.new_files.iter().for_each(|(kind, body)| self.store(*kind, body));
+        plan.new_files
+            .iter()
+            .for_each(|(kind, body)| self.store(*kind, body));
         for new in plan.networks.iter().cloned() {
             let network = Network {
                 id: new.name.clone(),
@@ -97,28 +125,55 @@ impl Fixture {
             self.cluster.networks.insert(new.name, network);
         }
         for new in &plan.storage {
-            let node = new.nodes.keys().next().map_or("n2", String::as_str).to_owned();
+            let node = new
+                .nodes
+                .keys()
+                .next()
+                .map_or("n2", String::as_str)
+                .to_owned();
             match &new.volume {
                 Some(volume) => drop(self.cluster.volumes.insert(volume.clone(), [node].into())),
                 None => self.host_paths.push((node, new.source.clone())),
             }
         }
-        for step in plan.services.iter().filter(|step| step.action != Action::Keep) {
-            let service = self.cluster.services.entry(step.spec.name.clone()).or_default();
+        for step in plan
+            .services
+            .iter()
+            .filter(|step| step.action != Action::Keep)
+        {
+            let service = self
+                .cluster
+                .services
+                .entry(step.spec.name.clone())
+                .or_default();
             service.id.clone_from(&step.spec.name);
-            service.endpoint.ports.clone_from(&step.spec.endpoint_spec.ports);
+            service
+                .endpoint
+                .ports
+                .clone_from(&step.spec.endpoint_spec.ports);
             let old = std::mem::replace(&mut service.spec, step.spec.clone());
             service.previous_spec = (step.action != Action::Create).then_some(old);
             versions::references(&mut service.spec).for_each(|(_, name, id)| id.clone_from(name));
         }
-        for removal in plan.services.iter().flat_map(|step| &step.replaces).chain(&plan.pruned) {
+        for removal in plan
+            .services
+            .iter()
+            .flat_map(|step| &step.replaces)
+            .chain(&plan.pruned)
+        {
             self.cluster.services.remove(&removal.name);
         }
-        self.cluster.files.retain(|_, file| plan.unused_files.iter().all(|unused| unused.id != file.id));
+        self.cluster
+            .files
+            .retain(|_, file| plan.unused_files.iter().all(|unused| unused.id != file.id));
     }
 
     fn store(&mut self, kind: Kind, body: &FileBody) {
-        let file = File { id: body.name.clone(), spec: body.clone(), ..File::default() };
+        let file = File {
+            id: body.name.clone(),
+            spec: body.clone(),
+            ..File::default()
+        };
         self.cluster.files.insert((kind, body.name.clone()), file);
     }
 }

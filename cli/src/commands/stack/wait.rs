@@ -33,16 +33,27 @@ pub(super) async fn for_dependency(
     let mut is_announced = false;
     loop {
         let (service, tasks) = progress::read(client, other).await?;
-        let failure = match failed_update(other, &service).unwrap_or_else(|| verdict(condition, &service, &tasks)) {
+        let failure = match failed_update(other, &service)
+            .unwrap_or_else(|| verdict(condition, &service, &tasks))
+        {
             Verdict::Done => return Ok(None),
             Verdict::Failed(reason) => Some(reason),
-            Verdict::InProgress if !watchdog.has_timeout() && since.elapsed() >= DEPENDENCY_TIMEOUT => {
-                Some(format!("not within {} minutes; --timeout allows more", DEPENDENCY_TIMEOUT.as_secs() / 60))
+            Verdict::InProgress
+                if !watchdog.has_timeout() && since.elapsed() >= DEPENDENCY_TIMEOUT =>
+            {
+                Some(format!(
+                    "not within {} minutes; --timeout allows more",
+                    DEPENDENCY_TIMEOUT.as_secs() / 60
+                ))
             }
             Verdict::InProgress => watchdog.check(&mut observations, &tasks, Instant::now()),
         };
         if let Some(reason) = failure {
-            return Ok(Some(format!("{} did not {}: {reason}", other.name, verb(condition))));
+            return Ok(Some(format!(
+                "{} did not {}: {reason}",
+                other.name,
+                verb(condition)
+            )));
         }
         if !std::mem::replace(&mut is_announced, true) {
             eprintln!("{name} waits for {} to {}", other.name, verb(condition));
@@ -52,15 +63,28 @@ pub(super) async fn for_dependency(
 }
 
 /// Waits until no task of a service runs.
-pub(super) async fn until_stopped(client: &Client, service: &Service, watchdog: &Watchdog) -> Result<(), CliError> {
-    let grace = service.spec.task_template.container_spec.stop_grace_period.unwrap_or(STOP_GRACE_NANOS_DEFAULT);
+pub(super) async fn until_stopped(
+    client: &Client,
+    service: &Service,
+    watchdog: &Watchdog,
+) -> Result<(), CliError> {
+    let grace = service
+        .spec
+        .task_template
+        .container_spec
+        .stop_grace_period
+        .unwrap_or(STOP_GRACE_NANOS_DEFAULT);
     let path = format!("/tasks?{}", query(&[Filter::new("service", &service.id)]));
     let runs = |task: &Task| matches!(task.status.state, TaskState::Starting | TaskState::Running);
     let since = Instant::now();
     while client.get::<Vec<Task>>(&path).await?.iter().any(runs) {
-        if since.elapsed() > Duration::from_nanos(grace) + STOP_MARGIN || watchdog.expired(Instant::now()).is_some() {
+        if since.elapsed() > Duration::from_nanos(grace) + STOP_MARGIN
+            || watchdog.expired(Instant::now()).is_some()
+        {
             let name = &service.spec.name;
-            return Err(CliError::Failed(format!("failed to stop {name} in time; see 'shoal service ps {name}'")));
+            return Err(CliError::Failed(format!(
+                "failed to stop {name} in time; see 'shoal service ps {name}'"
+            )));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -69,7 +93,10 @@ pub(super) async fn until_stopped(client: &Client, service: &Service, watchdog: 
 
 /// Returns a failure if the update of a dependency was paused or rolled back. Its old tasks may well be healthy.
 fn failed_update(changed: &Changed, service: &Service) -> Option<Verdict> {
-    let update = service.update_status.as_ref().filter(|_| changed.intent == Intent::Update)?;
+    let update = service
+        .update_status
+        .as_ref()
+        .filter(|_| changed.intent == Intent::Update)?;
     let has_failed = !matches!(update.state, UpdateState::Updating | UpdateState::Completed);
     has_failed.then(|| Verdict::Failed(update.message.clone()))
 }
@@ -91,28 +118,46 @@ fn verdict(condition: Condition, service: &Service, tasks: &[Task]) -> Verdict {
         return progress::job_verdict(service, tasks);
     }
     let slots = |counts: &dyn Fn(&Task) -> bool| {
-        let slots: BTreeSet<String> = tasks.iter().filter(|task| counts(task)).map(slot_name).collect();
+        let slots: BTreeSet<String> = tasks
+            .iter()
+            .filter(|task| counts(task))
+            .map(slot_name)
+            .collect();
         slots.len() as u64
     };
     let is_retired = |task: &Task| task.desired_state > TaskState::Running;
-    let has_failed = |task: &Task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
+    let has_failed =
+        |task: &Task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
     let wanted = match service.spec.mode.kind() {
         ModeKind::Replicated { replicas } => replicas,
-        ModeKind::ReplicatedJob { completions, concurrent } => completions.min(concurrent),
+        ModeKind::ReplicatedJob {
+            completions,
+            concurrent,
+        } => completions.min(concurrent),
         ModeKind::Global | ModeKind::GlobalJob => {
             // The number is 0 until the nodes are known.
-            service.service_status.as_ref().map_or(0, |status| status.desired_tasks).max(1)
+            service
+                .service_status
+                .as_ref()
+                .map_or(0, |status| status.desired_tasks)
+                .max(1)
         }
     };
     let reached = match condition {
-        Condition::Started => slots(&|task| (TaskState::Starting..=TaskState::Failed).contains(&task.status.state)),
-        Condition::Healthy => slots(&|task| !is_retired(task) && task.status.state == TaskState::Running),
+        Condition::Started => {
+            slots(&|task| (TaskState::Starting..=TaskState::Failed).contains(&task.status.state))
+        }
+        Condition::Healthy => {
+            slots(&|task| !is_retired(task) && task.status.state == TaskState::Running)
+        }
         Condition::Completed => slots(&|task| task.status.state == TaskState::Complete),
     };
     if reached >= wanted {
         return Verdict::Done;
     }
-    let given_up = tasks.iter().find(|task| is_retired(task) && has_failed(task));
+    let given_up = tasks
+        .iter()
+        .find(|task| is_retired(task) && has_failed(task));
     match given_up.filter(|_| tasks.iter().all(is_retired)) {
         Some(task) => Verdict::Failed(task.status.err.clone()),
         None if condition == Condition::Healthy
@@ -147,24 +192,83 @@ mod tests {
         // Each task has its slot, its desired state and its state.
         for (condition, mode, tasks, want) in [
             (Started, &replicated, "", Verdict::InProgress),
-            (Started, &replicated, "1 running starting", Verdict::InProgress),
-            (Started, &replicated, "1 running starting, 2 shutdown complete", Verdict::Done),
-            (Healthy, &replicated, "1 running running, 2 running starting", Verdict::InProgress),
-            (Healthy, &replicated, "1 running running, 1 running running", Verdict::InProgress),
-            (Healthy, &replicated, "1 running running, 2 running running", Verdict::Done),
-            (Healthy, &replicated, "1 shutdown failed, 1 ready ready", Verdict::InProgress),
-            (Completed, &replicated, "1 shutdown complete, 2 running running", Verdict::InProgress),
-            (Completed, &replicated, "1 shutdown complete, 2 shutdown complete", Verdict::Done),
-            (Completed, &replicated, "1 shutdown complete, 2 shutdown failed", Verdict::Failed("exit 1".to_owned())),
+            (
+                Started,
+                &replicated,
+                "1 running starting",
+                Verdict::InProgress,
+            ),
+            (
+                Started,
+                &replicated,
+                "1 running starting, 2 shutdown complete",
+                Verdict::Done,
+            ),
+            (
+                Healthy,
+                &replicated,
+                "1 running running, 2 running starting",
+                Verdict::InProgress,
+            ),
+            (
+                Healthy,
+                &replicated,
+                "1 running running, 1 running running",
+                Verdict::InProgress,
+            ),
+            (
+                Healthy,
+                &replicated,
+                "1 running running, 2 running running",
+                Verdict::Done,
+            ),
+            (
+                Healthy,
+                &replicated,
+                "1 shutdown failed, 1 ready ready",
+                Verdict::InProgress,
+            ),
+            (
+                Completed,
+                &replicated,
+                "1 shutdown complete, 2 running running",
+                Verdict::InProgress,
+            ),
+            (
+                Completed,
+                &replicated,
+                "1 shutdown complete, 2 shutdown complete",
+                Verdict::Done,
+            ),
+            (
+                Completed,
+                &replicated,
+                "1 shutdown complete, 2 shutdown failed",
+                Verdict::Failed("exit 1".to_owned()),
+            ),
             // These tasks are of an earlier run.
-            (Completed, &job, "1 shutdown complete, 2 shutdown complete", Verdict::InProgress),
+            (
+                Completed,
+                &job,
+                "1 shutdown complete, 2 shutdown complete",
+                Verdict::InProgress,
+            ),
         ] {
-            let all: Value = tasks.split(", ").filter(|text| !text.is_empty()).map(task).collect();
+            let all: Value = tasks
+                .split(", ")
+                .filter(|text| !text.is_empty())
+                .map(task)
+                .collect();
             let all: Vec<Task> = read_value(all).unwrap();
             let status = json!({"DesiredTasks": 2, "CompletedTasks": 0});
             let run = json!({"JobIteration": {"Index": 1}});
-            let service = json!({"Spec": {"Mode": mode}, "ServiceStatus": status, "JobStatus": run});
-            assert_eq!(verdict(condition, &read_value(service).unwrap(), &all), want, "{condition:?}: {tasks}");
+            let service =
+                json!({"Spec": {"Mode": mode}, "ServiceStatus": status, "JobStatus": run});
+            assert_eq!(
+                verdict(condition, &read_value(service).unwrap(), &all),
+                want,
+                "{condition:?}: {tasks}"
+            );
         }
     }
 }

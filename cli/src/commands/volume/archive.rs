@@ -14,10 +14,12 @@ use crate::error::CliError;
 
 /// Flags of `volume backup`.
 #[derive(Debug, clap::Args)]
-#[command(after_long_help = "Redirect the archive to a file: shoal volume backup db > db.tar\n\n\
+#[command(
+    after_long_help = "Redirect the archive to a file: shoal volume backup db > db.tar\n\n\
                         The volume is first copied on its node, while the tasks that use it run. Then they stop, later changes are copied, \
                         and the tasks start again, before the archive is written. The copy needs a little more free space than the volume \
-                        takes, and is removed afterwards.")]
+                        takes, and is removed afterwards."
+)]
 pub(crate) struct BackupArgs {
     /// Read the files in place: no task stops and no copy is made, but the archive is inconsistent if they change
     /// meanwhile
@@ -44,8 +46,7 @@ pub(crate) struct RestoreArgs {
 /// Writes a volume's files to standard output as a tar archive.
 pub(crate) async fn back_up(client: &Client, args: BackupArgs) -> Result<(), CliError> {
     if stdout().is_terminal() {
-        let text =
-            "an archive cannot be written to a terminal; redirect it to a file: shoal volume backup VOLUME > FILE";
+        let text = "an archive cannot be written to a terminal; redirect it to a file: shoal volume backup VOLUME > FILE";
         return Err(CliError::Failed(text.to_owned()));
     }
     let node = owning_node(client, &args.volume, args.node.as_deref()).await?;
@@ -54,7 +55,12 @@ pub(crate) async fn back_up(client: &Client, args: BackupArgs) -> Result<(), Cli
         false => copy(client, &args.volume, &node).await?,
     };
     let bar = progress(&args.volume);
-    let bytes = client.get_to(&path(&source, "/archive", &node), &mut bar.wrap_write(stdout())).await?;
+    let bytes = client
+        .get_to(
+            &path(&source, "/archive", &node),
+            &mut bar.wrap_write(stdout()),
+        )
+        .await?;
     bar.finish_and_clear();
     eprintln!("{} written", human_size(bytes));
     Ok(())
@@ -63,29 +69,44 @@ pub(crate) async fn back_up(client: &Client, args: BackupArgs) -> Result<(), Cli
 /// Asks a node to copy a volume, and returns the name of the copy. The node removes it once it was read.
 async fn copy(client: &Client, volume: &str, node: &str) -> Result<String, CliError> {
     let copied = wait_for_transfers(client, &path(volume, "/copy", node), &(), false).await?;
-    let copy = copied.into_values().next().map(|volume| volume.copy).filter(|copy| !copy.is_empty());
-    copy.ok_or_else(|| CliError::Failed(format!("the daemon did not say where the copy of volume {volume} is")))
+    let copy = copied
+        .into_values()
+        .next()
+        .map(|volume| volume.copy)
+        .filter(|copy| !copy.is_empty());
+    copy.ok_or_else(|| {
+        CliError::Failed(format!(
+            "the daemon did not say where the copy of volume {volume} is"
+        ))
+    })
 }
 
 /// Creates a volume from a tar archive on standard input.
 pub(crate) async fn restore(client: &Client, args: RestoreArgs) -> Result<(), CliError> {
     if stdin().is_terminal() {
-        let text =
-            "an archive cannot be read from a terminal; redirect it from a file: shoal volume restore VOLUME < FILE";
+        let text = "an archive cannot be read from a terminal; redirect it from a file: shoal volume restore VOLUME < FILE";
         return Err(CliError::Misused(text.to_owned()));
     }
-    let failed = |error: io::Error| CliError::Failed(format!("failed to read standard input: {error}"));
+    let failed =
+        |error: io::Error| CliError::Failed(format!("failed to read standard input: {error}"));
     let input = std::fs::File::from(stdin().as_fd().try_clone_to_owned().map_err(failed)?);
     let path = path(&args.volume, "/archive", &args.node.unwrap_or_default());
     let bar = progress(&args.volume);
-    client.upload(hyper::Method::POST, &path, bar.wrap_async_read(tokio::fs::File::from_std(input))).await?;
+    client
+        .upload(
+            hyper::Method::POST,
+            &path,
+            bar.wrap_async_read(tokio::fs::File::from_std(input)),
+        )
+        .await?;
     bar.finish_and_clear();
     Ok(())
 }
 
 /// Returns a progress bar that counts the transferred bytes. It is hidden unless standard error is a terminal.
 fn progress(volume: &str) -> ProgressBar {
-    let style = ProgressStyle::with_template("{spinner} {msg}: {decimal_bytes}, {decimal_bytes_per_sec}");
+    let style =
+        ProgressStyle::with_template("{spinner} {msg}: {decimal_bytes}, {decimal_bytes_per_sec}");
     let bar = ProgressBar::no_length().with_style(style.expect("the template is a constant"));
     bar.enable_steady_tick(Duration::from_millis(100));
     bar.with_message(volume.to_owned())

@@ -33,6 +33,8 @@ pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliErro
     change_labels(&mut options, &[], &args.opt);
     let node = escape(&args.node.unwrap_or_default());
     let body = json!({"Name": args.volume, "Labels": labels, "Options": options});
-    let _: Value = client.post(&format!("/shoal/volumes/create?node={node}"), &body).await?;
+    let _: Value = client
+        .post(&format!("/shoal/volumes/create?node={node}"), &body)
+        .await?;
     print(&format!("{}\n", args.volume))
 }

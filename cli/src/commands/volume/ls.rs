@@ -60,19 +60,28 @@ const LISTING: Listing = Listing {
 };
 
 /// The listing if there are standby copies.
-const WITH_COPIES: Listing = Listing { table: r"{{.Name}}\t{{.Node}}\t{{.Size}}\t{{.Users}}\t{{.CopyAge}}", ..LISTING };
+const WITH_COPIES: Listing = Listing {
+    table: r"{{.Name}}\t{{.Node}}\t{{.Size}}\t{{.Users}}\t{{.CopyAge}}",
+    ..LISTING
+};
 
 /// Lists the volumes of all nodes.
 pub(crate) async fn run(client: &Client, args: LsArgs) -> Result<(), CliError> {
     let is_quiet = args.quiet && args.format == TABLE;
-    print(&render(&list_on_all_nodes(client, !is_quiet).await?, &args)?)
+    print(&render(
+        &list_on_all_nodes(client, !is_quiet).await?,
+        &args,
+    )?)
 }
 
 fn render(nodes: &[NodeVolumes], args: &LsArgs) -> Result<String, CliError> {
     let mut rows = Vec::new();
     for node in nodes {
         for volume in &node.volumes {
-            let labels = volume.labels.iter().map(|(name, value)| format!("{name}={value}"));
+            let labels = volume
+                .labels
+                .iter()
+                .map(|(name, value)| format!("{name}={value}"));
             let row = Row {
                 copy_age: volume.copy_age_seconds.map(age_text).unwrap_or_default(),
                 is_dangling: volume.is_dangling(),
@@ -95,7 +104,11 @@ fn render(nodes: &[NodeVolumes], args: &LsArgs) -> Result<String, CliError> {
     if args.quiet && args.format == TABLE {
         return Ok(rows.iter().map(|row| format!("{}\n", row.name)).collect());
     }
-    let listing = if rows.iter().all(|row| row.copy_age.is_empty()) { LISTING } else { WITH_COPIES };
+    let listing = if rows.iter().all(|row| row.copy_age.is_empty()) {
+        LISTING
+    } else {
+        WITH_COPIES
+    };
     listing.render(&rows, &args.format)
 }
 
@@ -104,10 +117,13 @@ fn matches_filters(row: &Row, filters: &[Filter]) -> Result<bool, CliError> {
     let is_met = |filter: &Filter| match (filter.key(), filter.value()) {
         ("name", value) => Ok(row.name.contains(value)),
         ("node", value) => Ok(row.node == value),
-        ("label", value) => {
-            Ok(row.labels.split(',').any(|label| label == value || label.split('=').next() == Some(value)))
+        ("label", value) => Ok(row
+            .labels
+            .split(',')
+            .any(|label| label == value || label.split('=').next() == Some(value))),
+        ("dangling", value @ ("true" | "1" | "false" | "0")) => {
+            Ok(row.is_dangling == matches!(value, "true" | "1"))
         }
-        ("dangling", value @ ("true" | "1" | "false" | "0")) => Ok(row.is_dangling == matches!(value, "true" | "1")),
         (key, value) => Err(CliError::Misused(format!("invalid filter '{key}={value}'"))),
     };
     for filter in filters {
@@ -138,8 +154,18 @@ mod tests {
         ]))
         .unwrap();
         let render = |filters: &[&str], quiet| {
-            let filter = filters.iter().map(|filter| filter.parse().unwrap()).collect();
-            render(&nodes, &LsArgs { quiet, filter, format: TABLE.to_owned() })
+            let filter = filters
+                .iter()
+                .map(|filter| filter.parse().unwrap())
+                .collect();
+            render(
+                &nodes,
+                &LsArgs {
+                    quiet,
+                    filter,
+                    format: TABLE.to_owned(),
+                },
+            )
         };
         snapshot::check("output/volume-ls.txt", &render(&[], false).unwrap());
         for (filters, want) in [
@@ -152,7 +178,11 @@ mod tests {
             (&["label=a=c"], ""),
         ] {
             let names = render(filters, true).unwrap();
-            assert_eq!(names.split_whitespace().collect::<Vec<_>>().join(" "), want, "{filters:?}");
+            assert_eq!(
+                names.split_whitespace().collect::<Vec<_>>().join(" "),
+                want,
+                "{filters:?}"
+            );
         }
         assert!(render(&["size=1"], true).is_err());
     }

@@ -43,7 +43,12 @@ pub(crate) async fn run(client: &Client, args: MoveArgs) -> Result<(), CliError>
 
 /// Sends a request that moves volumes, and shows their progress until the move has ended. Returns false if there was
 /// nothing to move.
-pub(crate) async fn follow<B: Serialize>(client: &Client, path: &str, body: &B, quiet: bool) -> Result<bool, CliError> {
+pub(crate) async fn follow<B: Serialize>(
+    client: &Client,
+    path: &str,
+    body: &B,
+    quiet: bool,
+) -> Result<bool, CliError> {
     let volumes = wait_for_transfers(client, path, body, quiet).await?;
     if !quiet {
         for (name, volume) in &volumes {
@@ -60,15 +65,28 @@ pub(super) async fn wait_for_transfers<B: Serialize>(
     body: &B,
     quiet: bool,
 ) -> Result<BTreeMap<String, Transfer>, CliError> {
-    let mut tracker =
-        Tracker { rest: Vec::new(), volumes: BTreeMap::new(), failure: None, bars: MultiProgress::new(), quiet };
+    let mut tracker = Tracker {
+        rest: Vec::new(),
+        volumes: BTreeMap::new(),
+        failure: None,
+        bars: MultiProgress::new(),
+        quiet,
+    };
     let answered = client.post_to(path, body, &mut tracker).await;
-    tracker.volumes.values().for_each(|volume| volume.bar.finish_and_clear());
+    tracker
+        .volumes
+        .values()
+        .for_each(|volume| volume.bar.finish_and_clear());
     answered?;
     if let Some(failure) = tracker.failure {
         return Err(CliError::Failed(failure));
     }
-    if let Some(name) = tracker.volumes.iter().find(|(_, volume)| volume.arrived.is_none()).map(|(name, _)| name) {
+    if let Some(name) = tracker
+        .volumes
+        .iter()
+        .find(|(_, volume)| volume.arrived.is_none())
+        .map(|(name, _)| name)
+    {
         return Err(CliError::Failed(format!(
             "the progress of volume {name} ended without a result; see 'shoal volume ls'"
         )));
@@ -100,7 +118,11 @@ pub(super) struct Transfer {
 impl Transfer {
     fn describe(&self, name: &str) -> String {
         let arrived = self.arrived.unwrap_or_else(Instant::now);
-        format!("{name}: {} in {:.1} s", human_size(self.bytes), (arrived - self.began).as_secs_f64())
+        format!(
+            "{name}: {} in {:.1} s",
+            human_size(self.bytes),
+            (arrived - self.began).as_secs_f64()
+        )
     }
 }
 
@@ -113,18 +135,33 @@ impl Tracker {
         }
         let bars = &self.bars;
         let quiet = self.quiet || !stderr().is_terminal();
-        let moving = self.volumes.entry(progress.volume.clone()).or_insert_with(|| {
-            let bar = if quiet { ProgressBar::hidden() } else { bars.add(ProgressBar::new_spinner()) };
-            bar.set_style(ProgressStyle::default_spinner());
-            bar.enable_steady_tick(Duration::from_millis(100));
-            Transfer { bar, bytes: 0, began: Instant::now(), arrived: None, copy: String::new() }
-        });
+        let moving = self
+            .volumes
+            .entry(progress.volume.clone())
+            .or_insert_with(|| {
+                let bar = if quiet {
+                    ProgressBar::hidden()
+                } else {
+                    bars.add(ProgressBar::new_spinner())
+                };
+                bar.set_style(ProgressStyle::default_spinner());
+                bar.enable_steady_tick(Duration::from_millis(100));
+                Transfer {
+                    bar,
+                    bytes: 0,
+                    began: Instant::now(),
+                    arrived: None,
+                    copy: String::new(),
+                }
+            });
         moving.bytes = progress.bytes;
         if progress.is_finished() {
             (moving.arrived, moving.copy) = (Some(Instant::now()), progress.copy);
         }
         let bytes = human_size(progress.bytes);
-        moving.bar.set_message(format!("{}: {} ({bytes})", progress.volume, progress.stage));
+        moving
+            .bar
+            .set_message(format!("{}: {} ({bytes})", progress.volume, progress.stage));
         Ok(())
     }
 }
@@ -164,7 +201,9 @@ mod tests {
         let moving = &tracker.volumes["db"];
         assert!(moving.bytes == 9 && moving.arrived.is_some() && tracker.failure.is_none());
         assert!(moving.describe("db").starts_with("db: 9B in 0.0 s"));
-        tracker.write_all(b"{\"Stage\":\"failed\",\"Error\":\"no\"}\n").unwrap();
+        tracker
+            .write_all(b"{\"Stage\":\"failed\",\"Error\":\"no\"}\n")
+            .unwrap();
         assert_eq!(tracker.failure.as_deref(), Some("no"));
         assert!(tracker.write_all(b"oops\n").is_err());
     }

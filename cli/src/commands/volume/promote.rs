@@ -47,33 +47,54 @@ pub(crate) struct PromoteArgs {
 
 /// Shows the age of a volume's standby copy, promotes it, and waits until its services run there.
 pub(crate) async fn run(client: &Client, args: PromoteArgs) -> Result<(), CliError> {
-    let name = args.volume.strip_suffix(COPY_SUFFIX).unwrap_or(&args.volume);
+    let name = args
+        .volume
+        .strip_suffix(COPY_SUFFIX)
+        .unwrap_or(&args.volume);
     let path = format!("/shoal/volumes/{}/promote", escape(name));
-    let planned: Promotion = client.post(&path, &json!({"DryRun": true, "Force": args.force})).await?;
+    let planned: Promotion = client
+        .post(&path, &json!({"DryRun": true, "Force": args.force}))
+        .await?;
     print(&printable(&format!(
         "The copy of {} on {} is {} old ({}). It lacks what {} has written since.\n",
         planned.volumes.join(", "),
         planned.to,
         age_text(planned.age_seconds),
-        planned.copied_at.get(..19).unwrap_or_default().replace('T', " ") + " UTC",
+        planned
+            .copied_at
+            .get(..19)
+            .unwrap_or_default()
+            .replace('T', " ")
+            + " UTC",
         planned.from,
     )))?;
     if args.dry_run {
         return Ok(());
     }
     if !args.yes && !confirm("Promote it?")? {
-        return Err(CliError::Failed("volume promote has been cancelled".to_owned()));
+        return Err(CliError::Failed(
+            "volume promote has been cancelled".to_owned(),
+        ));
     }
     // If the copy is beside the volume, only their identifiers tell the former tasks from the new ones.
     let mut former = Vec::new();
     for name in planned.services.iter().filter(|_| !args.detach) {
-        former.extend(placed_tasks(client, name).await?.into_iter().map(|task| task.id));
+        former.extend(
+            placed_tasks(client, name)
+                .await?
+                .into_iter()
+                .map(|task| task.id),
+        );
     }
-    let promoted: Promotion = client.post(&path, &json!({"Force": args.force, "ToID": planned.to_id})).await?;
+    let promoted: Promotion = client
+        .post(&path, &json!({"Force": args.force, "ToID": planned.to_id}))
+        .await?;
     for name in promoted.services.iter().filter(|_| !args.detach) {
         let service: Service = client.get(&format!("/services/{}", escape(name))).await?;
-        wait_for_replan(client, &service.id, |task| task.node_id != promoted.to_id || former.contains(&task.id))
-            .await?;
+        wait_for_replan(client, &service.id, |task| {
+            task.node_id != promoted.to_id || former.contains(&task.id)
+        })
+        .await?;
         if !service.spec.mode.is_job() {
             progress::wait(client, &service.id, name, Intent::Update, args.quiet).await?;
         }
@@ -83,18 +104,27 @@ pub(crate) async fn run(client: &Client, args: PromoteArgs) -> Result<(), CliErr
 
 /// Returns the tasks of a service that should run and have a node.
 async fn placed_tasks(client: &Client, service: &str) -> Result<Vec<Task>, CliError> {
-    let path = format!("/tasks?filters={}", escape(&json!({"service": [service]}).to_string()));
+    let path = format!(
+        "/tasks?filters={}",
+        escape(&json!({"service": [service]}).to_string())
+    );
     let mut tasks: Vec<Task> = client.get(&path).await?;
     tasks.retain(|task| task.desired_state <= TaskState::Running && !task.node_id.is_empty());
     Ok(tasks)
 }
 
 /// Waits until a service wants none of its former tasks. Before that, it may look as if it had converged.
-async fn wait_for_replan(client: &Client, service: &str, is_former: impl Fn(&Task) -> bool) -> Result<(), CliError> {
+async fn wait_for_replan(
+    client: &Client,
+    service: &str,
+    is_former: impl Fn(&Task) -> bool,
+) -> Result<(), CliError> {
     let began = Instant::now();
     while placed_tasks(client, service).await?.iter().any(&is_former) {
         if began.elapsed() > REPLAN_TIMEOUT {
-            return Err(CliError::Failed("the copy is promoted, but no task has moved: see 'shoal status'".to_owned()));
+            return Err(CliError::Failed(
+                "the copy is promoted, but no task has moved: see 'shoal status'".to_owned(),
+            ));
         }
         tokio::time::sleep(REPLAN_POLL).await;
     }

@@ -19,7 +19,9 @@ pub(crate) struct PruneArgs {
 /// Removes the volumes that no container uses, on all nodes.
 pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError> {
     let nodes = list_on_all_nodes(client, true).await?;
-    let all = nodes.iter().flat_map(|node| node.volumes.iter().map(move |volume| (node, volume)));
+    let all = nodes
+        .iter()
+        .flat_map(|node| node.volumes.iter().map(move |volume| (node, volume)));
     let unused: Vec<_> = all.filter(|(_, volume)| volume.is_dangling()).collect();
     if !args.force && !unused.is_empty() {
         let mut text =
@@ -28,12 +30,18 @@ pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError
             text.push_str(&format!("  {} on {}\n", volume.name, node.hostname));
         }
         if !is_confirmed(&text)? {
-            return Err(CliError::Failed("volume prune has been cancelled".to_owned()));
+            return Err(CliError::Failed(
+                "volume prune has been cancelled".to_owned(),
+            ));
         }
     }
     let unlisted = nodes.iter().find(|node| !node.error.is_empty());
-    let mut failed =
-        unlisted.map(|node| CliError::Failed(format!("the volumes of node {} were not pruned", node.hostname)));
+    let mut failed = unlisted.map(|node| {
+        CliError::Failed(format!(
+            "the volumes of node {} were not pruned",
+            node.hostname
+        ))
+    });
     let mut deleted = String::new();
     let mut bytes = 0;
     for (node, volume) in unused {

@@ -13,7 +13,9 @@ use crate::usage::Usages;
 fn picture(state: &mut State, width: u16, height: u16, colours: bool) -> Terminal<TestBackend> {
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
     state.set_height(height_of_list(Rect::new(0, 0, width, height), state));
-    terminal.draw(|frame| draw(frame, state, Theme { colours })).unwrap();
+    terminal
+        .draw(|frame| draw(frame, state, Theme { colours }))
+        .unwrap();
     terminal
 }
 
@@ -21,7 +23,9 @@ fn text(terminal: &Terminal<TestBackend>) -> String {
     let buffer = terminal.backend().buffer();
     let mut text = String::new();
     for y in 0..buffer.area.height {
-        let row: String = (0..buffer.area.width).map(|x| buffer[(x, y)].symbol()).collect();
+        let row: String = (0..buffer.area.width)
+            .map(|x| buffer[(x, y)].symbol())
+            .collect();
         text.push_str(row.trim_end());
         text.push('\n');
     }
@@ -31,7 +35,10 @@ fn text(terminal: &Terminal<TestBackend>) -> String {
 #[test]
 fn every_pane_is_drawn() {
     let mut state = state();
-    let mut later = Snapshot { at: NOW + 1_000_000_000, ..snapshot() };
+    let mut later = Snapshot {
+        at: NOW + 1_000_000_000,
+        ..snapshot()
+    };
     let routes = r#"[{"Host": "a.test", "Service": "web", "Backends": 2, "Issuer": "CA", "NotAfter": 1, "DaysLeft": 89},
         {"Host": "b.test", "Path": "/api", "Service": "db", "Problem": "b.test does not resolve"}]"#;
     later.status.routes = serde_json::from_str(routes).unwrap();
@@ -41,17 +48,35 @@ fn every_pane_is_drawn() {
     let used = |time_ns, processor_ns| {
         let id = "task-1".to_owned();
         let memory_bytes = Some(5 << 20);
-        let task =
-            TaskUsage { id, service: "web".to_owned(), time_ns, processor_ns, memory_bytes, ..TaskUsage::default() };
-        vec![NodeUsage { tasks: vec![task], ..NodeUsage::default() }]
+        let task = TaskUsage {
+            id,
+            service: "web".to_owned(),
+            time_ns,
+            processor_ns,
+            memory_bytes,
+            ..TaskUsage::default()
+        };
+        vec![NodeUsage {
+            tasks: vec![task],
+            ..NodeUsage::default()
+        }]
     };
-    state.apply_usages(Usages::default().next(used(1_000, 0)).next(used(2_000, 250)), NOW);
+    state.apply_usages(
+        Usages::default()
+            .next(used(1_000, 0))
+            .next(used(2_000, 250)),
+        NOW,
+    );
     for (key, pane) in "1234567".chars().zip(Pane::ALL) {
         state.press(Key::Char(key));
         let name = pane.name().to_lowercase();
-        snapshot::check(&format!("top/{name}.txt"), &text(&picture(&mut state, 110, 26, true)));
+        snapshot::check(
+            &format!("top/{name}.txt"),
+            &text(&picture(&mut state, 110, 26, true)),
+        );
     }
-    "3o".chars().for_each(|key| assert_eq!(state.press(Key::Char(key)), Next::Show));
+    "3o".chars()
+        .for_each(|key| assert_eq!(state.press(Key::Char(key)), Next::Show));
     state.apply_log("another", "not shown");
     state.apply_log("task-4", "ready to accept connections\n");
     snapshot::check("top/log.txt", &text(&picture(&mut state, 40, 5, true)));
@@ -78,7 +103,11 @@ fn no_window_is_too_small() {
     let mut full = state();
     for state in [&mut empty, &mut full] {
         for key in ['1', '2', '3', '\n', '4', '5', '6', '?'] {
-            state.press(if key == '\n' { Key::Enter } else { Key::Char(key) });
+            state.press(if key == '\n' {
+                Key::Enter
+            } else {
+                Key::Char(key)
+            });
             for width in [0, 1, 3, 40] {
                 for height in [0, 1, 2, 3, 5, 8, 25] {
                     picture(state, width, height, true);
@@ -96,7 +125,9 @@ fn without_colours_there_are_none() {
         state.press(Key::Char(key));
         let coloured = |terminal: &Terminal<TestBackend>| {
             let cells = &terminal.backend().buffer().content;
-            cells.iter().any(|cell| cell.fg != Color::Reset || cell.bg != Color::Reset)
+            cells
+                .iter()
+                .any(|cell| cell.fg != Color::Reset || cell.bg != Color::Reset)
         };
         assert!(coloured(&picture(&mut state, 100, 30, true)), "{key}");
         assert!(!coloured(&picture(&mut state, 100, 30, false)), "{key}");
@@ -112,7 +143,11 @@ fn the_selected_row_has_one_colour() {
     let is_selected = |y: &u16| buffer[(0, *y)].modifier.contains(Modifier::REVERSED);
     let selected = (0..30).find(is_selected).unwrap();
     for x in 0..100 {
-        assert_eq!(buffer[(x, selected)].style(), buffer[(0, selected)].style(), "column {x}");
+        assert_eq!(
+            buffer[(x, selected)].style(),
+            buffer[(0, selected)].style(),
+            "column {x}"
+        );
     }
 }
 

@@ -27,10 +27,34 @@ pub(crate) fn snapshot() -> Snapshot {
         "Warnings": ["node n2 is down", "another"]});
     let tasks = json!([
         task("task-1", "web", 1, "node-1", "running", "running", ""),
-        task("task-2", "web", 2, "", "pending", "running", "no suitable node (1 node not ready)"),
-        task("task-3", "web", 2, "node-2", "failed", "shutdown", "task: non-zero exit (1)"),
+        task(
+            "task-2",
+            "web",
+            2,
+            "",
+            "pending",
+            "running",
+            "no suitable node (1 node not ready)"
+        ),
+        task(
+            "task-3",
+            "web",
+            2,
+            "node-2",
+            "failed",
+            "shutdown",
+            "task: non-zero exit (1)"
+        ),
         task("task-4", "db", 1, "node-1", "running", "running", ""),
-        task("task-5", "db", 2, "node-2", "orphaned", "running", "the node is down"),
+        task(
+            "task-5",
+            "db",
+            2,
+            "node-2",
+            "orphaned",
+            "running",
+            "the node is down"
+        ),
     ]);
     Snapshot {
         at: NOW,
@@ -51,7 +75,15 @@ pub(crate) fn snapshot() -> Snapshot {
     .sorted()
 }
 
-fn task(id: &str, service: &str, slot: u64, node: &str, state: &str, desired: &str, error: &str) -> Value {
+fn task(
+    id: &str,
+    service: &str,
+    slot: u64,
+    node: &str,
+    state: &str,
+    desired: &str,
+    error: &str,
+) -> Value {
     let created = format!("2026-11-23T01:52:3{}Z", 9 - slot.min(9));
     json!({"ID": id, "CreatedAt": created, "ServiceID": service, "Slot": slot, "NodeID": node,
         "NodeHostname": node.replace("node-", "n"), "DesiredState": desired,
@@ -60,8 +92,12 @@ fn task(id: &str, service: &str, slot: u64, node: &str, state: &str, desired: &s
 }
 
 fn traffic(accepted: f64) -> Traffic {
-    let counters =
-        crate::top::traffic::Counters { accepted, open: 3.0, received: accepted * 1000.0, ..Default::default() };
+    let counters = crate::top::traffic::Counters {
+        accepted,
+        open: 3.0,
+        received: accepted * 1000.0,
+        ..Default::default()
+    };
     Traffic([(("8080".to_owned(), "tcp".to_owned()), counters)].into())
 }
 
@@ -98,7 +134,11 @@ fn press(state: &mut State, keys: &str) {
 }
 
 fn first_cells(state: &State) -> Vec<&str> {
-    state.rows().iter().map(|row| row.cells[0].text.as_str()).collect()
+    state
+        .rows()
+        .iter()
+        .map(|row| row.cells[0].text.as_str())
+        .collect()
 }
 
 fn chosen(state: &State) -> &str {
@@ -142,12 +182,18 @@ fn quitting_takes_one_key_wherever_one_is() {
 fn a_service_and_a_node_lead_to_their_tasks_and_escape_back() {
     let mut state = state();
     press(&mut state, "G\n");
-    assert_eq!((state.pane(), state.title().as_str()), (Pane::Tasks, "Tasks of service web (2)"));
+    assert_eq!(
+        (state.pane(), state.title().as_str()),
+        (Pane::Tasks, "Tasks of service web (2)")
+    );
     assert_eq!(first_cells(&state), ["web.1", "web.2"]);
     press(&mut state, "j\u{1b}");
     assert_eq!((state.pane(), chosen(&state)), (Pane::Services, "web"));
     press(&mut state, "1\n");
-    assert_eq!((state.title().as_str(), state.rows().len()), ("Tasks on node n1 (2)", 2));
+    assert_eq!(
+        (state.title().as_str(), state.rows().len()),
+        ("Tasks on node n1 (2)", 2)
+    );
     assert_eq!(chosen(&state), "task-4", "another list begins at its top");
     press(&mut state, "\u{1b}\u{1b}");
     assert_eq!(state.pane(), Pane::Nodes);
@@ -167,8 +213,16 @@ fn ended_tasks_are_shown_on_demand() {
     press(&mut state, "3");
     assert_eq!(state.rows().len(), 4);
     press(&mut state, "a");
-    assert_eq!((state.rows().len(), state.title().as_str()), (5, "Tasks (5, including past tasks)"));
-    assert!(state.rows().iter().any(|row| row.cells[6].text == "task: non-zero exit (1)"));
+    assert_eq!(
+        (state.rows().len(), state.title().as_str()),
+        (5, "Tasks (5, including past tasks)")
+    );
+    assert!(
+        state
+            .rows()
+            .iter()
+            .any(|row| row.cells[6].text == "task: non-zero exit (1)")
+    );
     press(&mut state, "a");
     assert_eq!(state.rows().len(), 4);
 }
@@ -177,10 +231,16 @@ fn ended_tasks_are_shown_on_demand() {
 fn a_filter_is_typed_kept_and_dropped() {
     let mut state = state();
     press(&mut state, "3/PEND");
-    assert_eq!((first_cells(&state), state.typed()), (vec!["web.2"], Some("PEND")));
+    assert_eq!(
+        (first_cells(&state), state.typed()),
+        (vec!["web.2"], Some("PEND"))
+    );
     assert_eq!(state.title(), "Tasks (1 of 4 match 'PEND')");
     press(&mut state, "\u{8}\u{8}\u{8}\u{8}web\n");
-    assert_eq!((first_cells(&state), state.typed()), (vec!["db [2J.1", "db [2J.2", "web.1", "web.2"], None));
+    assert_eq!(
+        (first_cells(&state), state.typed()),
+        (vec!["db [2J.1", "db [2J.2", "web.1", "web.2"], None)
+    );
     press(&mut state, "/.2\n1");
     assert_eq!(state.rows().len(), 2, "each pane has its own");
     press(&mut state, "3\u{1b}");
@@ -210,7 +270,15 @@ fn the_selection_stays_when_the_list_changes() {
     assert_eq!(chosen(&state), "task-1", "the last one now");
     state.apply_snapshot(Snapshot::default(), NOW);
     assert_eq!(state.selected(), None);
-    for key in [Key::Up, Key::Down, Key::PageDown, Key::End, Key::Enter, Key::Home, Key::Escape] {
+    for key in [
+        Key::Up,
+        Key::Down,
+        Key::PageDown,
+        Key::End,
+        Key::Enter,
+        Key::Home,
+        Key::Escape,
+    ] {
         state.press(key);
     }
     state.apply_snapshot(snapshot(), NOW);
@@ -220,7 +288,17 @@ fn the_selection_stays_when_the_list_changes() {
 #[test]
 fn the_chosen_row_is_on_the_screen() {
     let mut snapshot = snapshot();
-    let tasks = (0..100).map(|slot| task(&format!("t{slot:03}"), "web", slot + 1, "node-1", "running", "running", ""));
+    let tasks = (0..100).map(|slot| {
+        task(
+            &format!("t{slot:03}"),
+            "web",
+            slot + 1,
+            "node-1",
+            "running",
+            "running",
+            "",
+        )
+    });
     snapshot.tasks = serde_json::from_value(tasks.collect()).unwrap();
     let mut state = State::new(snapshot, NOW);
     state.set_height(10);
@@ -256,9 +334,19 @@ fn the_chosen_row_is_on_the_screen() {
 fn rates_are_computed_from_two_snapshots() {
     let mut state = state();
     press(&mut state, "5");
-    let cells = |state: &State| state.rows()[0].cells.iter().map(|cell| cell.text.clone()).collect::<Vec<_>>();
+    let cells = |state: &State| {
+        state.rows()[0]
+            .cells
+            .iter()
+            .map(|cell| cell.text.clone())
+            .collect::<Vec<_>>()
+    };
     assert_eq!(cells(&state)[..6], ["8080/tcp", "web", "3", "", "", ""]);
-    let later = Snapshot { at: NOW + 2_000_000_000, traffic: traffic(150.0), ..snapshot() };
+    let later = Snapshot {
+        at: NOW + 2_000_000_000,
+        traffic: traffic(150.0),
+        ..snapshot()
+    };
     state.apply_snapshot(later, NOW + 2_000_000_000);
     assert_eq!(cells(&state)[2..7], ["3", "25.0", "25kB", "0B", "150"]);
 }
@@ -283,17 +371,36 @@ fn events_are_kept_in_order_and_bounded() {
     for number in [1, 3, 2] {
         state.apply_event(event(NOW + number, &number.to_string()), NOW);
     }
-    let names = |state: &State| state.rows().iter().map(|row| row.cells[3].text.clone()).collect::<Vec<_>>();
+    let names = |state: &State| {
+        state
+            .rows()
+            .iter()
+            .map(|row| row.cells[3].text.clone())
+            .collect::<Vec<_>>()
+    };
     assert_eq!(names(&state), ["3", "2", "1"]);
     assert_eq!(state.selected().unwrap().cells[3].text, "3");
     state.apply_event(event(NOW + 9, "9"), NOW);
-    assert_eq!(state.selected().unwrap().cells[3].text, "9", "the newest is followed");
+    assert_eq!(
+        state.selected().unwrap().cells[3].text,
+        "9",
+        "the newest is followed"
+    );
     state.press(Key::Down);
     state.apply_event(event(NOW + 10, "10"), NOW);
-    assert_eq!(state.selected().unwrap().cells[3].text, "3", "any other one is kept");
+    assert_eq!(
+        state.selected().unwrap().cells[3].text,
+        "3",
+        "any other one is kept"
+    );
     press(&mut state, "\n");
-    let Some(Overlay::Details(lines)) = state.overlay() else { panic!("no details") };
-    assert!(lines.contains(&("replicas.new".to_owned(), "3".to_owned())), "{lines:?}");
+    let Some(Overlay::Details(lines)) = state.overlay() else {
+        panic!("no details")
+    };
+    assert!(
+        lines.contains(&("replicas.new".to_owned(), "3".to_owned())),
+        "{lines:?}"
+    );
     for number in (0..).take(EVENTS_MAX) {
         state.apply_event(event(NOW + 100 + number, "x"), NOW);
     }
@@ -315,8 +422,16 @@ fn two_events_that_look_alike_can_both_be_chosen() {
 fn details_are_whole_and_closed_by_escape() {
     let mut state = state();
     press(&mut state, "3G\n");
-    let Some(Overlay::Details(lines)) = state.overlay() else { panic!("no details") };
-    assert!(lines.contains(&("Error".to_owned(), "no suitable node (1 node not ready)".to_owned())), "{lines:?}");
+    let Some(Overlay::Details(lines)) = state.overlay() else {
+        panic!("no details")
+    };
+    assert!(
+        lines.contains(&(
+            "Error".to_owned(),
+            "no suitable node (1 node not ready)".to_owned()
+        )),
+        "{lines:?}"
+    );
     press(&mut state, "jk1");
     assert_eq!(state.pane(), Pane::Tasks, "keys of the list do nothing");
     press(&mut state, "\u{1b}");
@@ -329,7 +444,12 @@ fn nothing_that_users_name_reaches_the_terminal_as_a_command() {
     for pane in "123456".chars() {
         press(&mut state, &pane.to_string());
         let texts = state.rows().iter().flat_map(|row| &row.cells);
-        assert!(texts.into_iter().all(|cell| !cell.text.contains(char::is_control)), "{pane}");
+        assert!(
+            texts
+                .into_iter()
+                .all(|cell| !cell.text.contains(char::is_control)),
+            "{pane}"
+        );
     }
     press(&mut state, "2\n");
     assert_eq!(state.title(), "Tasks of service db [2J (2)");
@@ -339,20 +459,44 @@ fn nothing_that_users_name_reaches_the_terminal_as_a_command() {
 fn columns_shrink_or_vanish_on_narrow_screens() {
     let cells = |texts: [&str; 9]| Row {
         id: String::new(),
-        cells: texts.map(|text| crate::top::rows::Cell { text: text.to_owned(), tone: Tone::Plain }).into(),
+        cells: texts
+            .map(|text| crate::top::rows::Cell {
+                text: text.to_owned(),
+                tone: Tone::Plain,
+            })
+            .into(),
     };
     let error = "e".repeat(80);
-    let rows =
-        [cells(["web.1", "n1", "Running", "1.25%", "5MiB", "5 seconds ago", &error, "lab/web:1", "abcdefghijkl"])];
+    let rows = [cells([
+        "web.1",
+        "n1",
+        "Running",
+        "1.25%",
+        "5MiB",
+        "5 seconds ago",
+        &error,
+        "lab/web:1",
+        "abcdefghijkl",
+    ])];
     let columns = columns(Pane::Tasks);
     let shown = |width| layout(columns, &rows, width);
-    let total = |shown: &[(usize, usize)]| shown.iter().map(|(_, width)| width + 2).sum::<usize>() - 2;
+    let total =
+        |shown: &[(usize, usize)]| shown.iter().map(|(_, width)| width + 2).sum::<usize>() - 2;
     assert_eq!(shown(300).len(), 9);
     for width in [300, 120, 100, 80, 60, 40, 30, 20] {
         assert!(total(&shown(width)) <= width, "{width}: {:?}", shown(width));
     }
-    assert_eq!(shown(100)[6], (6, 23), "a long text is cut before a column goes");
-    let kept = |width| shown(width).into_iter().map(|(index, _)| index).collect::<Vec<_>>();
+    assert_eq!(
+        shown(100)[6],
+        (6, 23),
+        "a long text is cut before a column goes"
+    );
+    let kept = |width| {
+        shown(width)
+            .into_iter()
+            .map(|(index, _)| index)
+            .collect::<Vec<_>>()
+    };
     assert_eq!(kept(20), [0, 1, 2]);
     assert_eq!(kept(15), [0, 2]);
     assert_eq!(kept(1), [0, 2], "these stay");

@@ -20,7 +20,9 @@ use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::{Kind, json};
 
-use self::translate::{BRIDGE, CreateBody, NetworkNames, has_static_address, names_in_engine, with_reserved_address};
+use self::translate::{
+    BRIDGE, CreateBody, NetworkNames, has_static_address, names_in_engine, with_reserved_address,
+};
 use super::DockerProxy;
 use crate::backend::AddressReservation;
 use crate::snapshot::{ObjectView, Selector, SnapshotQuery};
@@ -59,7 +61,9 @@ pub(crate) async fn forward(
 }
 
 fn is_inspection(subpath: &str) -> bool {
-    subpath.strip_suffix("/json").is_some_and(|name| !name.contains('/'))
+    subpath
+        .strip_suffix("/json")
+        .is_some_and(|name| !name.contains('/'))
 }
 
 impl Api {
@@ -67,13 +71,26 @@ impl Api {
     /// their own container by host name, because with Docker Swarm that is the container's short ID.
     async fn resolve_hostname_in_uri(&self, name: &str, uri: &Uri) -> Option<Uri> {
         let (snapshot, view) = self.task(name).await.ok()?;
-        let report = view.report.filter(|_| view.task.id.short() == name && view.task.node == Some(snapshot.me))?;
+        let report = view
+            .report
+            .filter(|_| view.task.id.short() == name && view.task.node == Some(snapshot.me))?;
         let id = Some(report.container_id).filter(|id| !id.is_empty())?;
-        uri.to_string().replacen(&format!("/containers/{name}/"), &format!("/containers/{id}/"), 1).parse().ok()
+        uri.to_string()
+            .replacen(
+                &format!("/containers/{name}/"),
+                &format!("/containers/{id}/"),
+                1,
+            )
+            .parse()
+            .ok()
     }
 
     /// `GET /containers/json` and `/containers/{id}/json`.
-    async fn forward_and_translate(&self, engine: &DockerProxy, mut request: Request) -> Result<Response, ApiError> {
+    async fn forward_and_translate(
+        &self,
+        engine: &DockerProxy,
+        mut request: Request,
+    ) -> Result<Response, ApiError> {
         let names = self.engine_names().await;
         if names.is_empty() {
             return engine.forward(request).await;
@@ -81,53 +98,98 @@ impl Api {
         *request.uri_mut() = names.engine_uri(request.uri());
         let (mut parts, body) = engine.forward(request).await?.into_parts();
         let body = engine.read_body(body).await?;
-        let translated = if parts.status.is_success() { names.translate_response(&body) } else { None };
+        let translated = if parts.status.is_success() {
+            names.translate_response(&body)
+        } else {
+            None
+        };
         if translated.is_some() {
             parts.headers.remove(header::CONTENT_LENGTH);
         }
-        Ok(Response::from_parts(parts, translated.map_or_else(|| body.into(), Body::from)))
+        Ok(Response::from_parts(
+            parts,
+            translated.map_or_else(|| body.into(), Body::from),
+        ))
     }
 
     async fn engine_names(&self) -> NetworkNames {
-        let selection = SnapshotQuery { objects: Some((Kind::Network, Selector::All)), ..SnapshotQuery::default() };
+        let selection = SnapshotQuery {
+            objects: Some((Kind::Network, Selector::All)),
+            ..SnapshotQuery::default()
+        };
         // A node that is locked or in no cluster has no such networks.
-        self.backend
-            .snapshot(selection)
-            .await
-            .map_or_else(|_| NetworkNames::default(), |snapshot| NetworkNames::new(&snapshot.objects))
+        self.backend.snapshot(selection).await.map_or_else(
+            |_| NetworkNames::default(),
+            |snapshot| NetworkNames::new(&snapshot.objects),
+        )
     }
 
     /// `POST /containers/create`.
-    async fn create_via_engine(&self, engine: &DockerProxy, request: Request) -> Result<Response, ApiError> {
+    async fn create_via_engine(
+        &self,
+        engine: &DockerProxy,
+        request: Request,
+    ) -> Result<Response, ApiError> {
         let (mut parts, body) = request.into_parts();
         let body = read_body(body).await?;
         let mut overlays = BTreeMap::new();
         let create_body = CreateBody::parse(&body);
         for name in create_body.iter().flat_map(CreateBody::networks) {
             if let Some(network) = self.find_overlay_network(engine, name).await {
-                check_attachable(&network, create_body.as_ref().and_then(|create_body| create_body.endpoint(name)))?;
+                check_attachable(
+                    &network,
+                    create_body
+                        .as_ref()
+                        .and_then(|create_body| create_body.endpoint(name)),
+                )?;
                 overlays.insert(name.to_owned(), network);
             }
         }
         let Some(create_body) = create_body.filter(|_| !overlays.is_empty()) else {
-            return engine.forward(Request::from_parts(parts, Body::from(body))).await;
+            return engine
+                .forward(Request::from_parts(parts, Body::from(body)))
+                .await;
         };
-        let reserved = self.backend.reserve_addresses(overlays.values().map(|network| network.id).collect()).await?;
-        let attachment =
-            |network: &ObjectView| reserved.attachments.iter().find(|(attachment, _)| attachment.network == network.id);
-        let attachments: BTreeMap<_, _> =
-            overlays.iter().filter_map(|(name, network)| Some((name.clone(), attachment(network)?.clone()))).collect();
-        let body = create_body.connect(&attachments, reserved.node, ResolvConf::from_host_upstream()).to_string();
+        let reserved = self
+            .backend
+            .reserve_addresses(overlays.values().map(|network| network.id).collect())
+            .await?;
+        let attachment = |network: &ObjectView| {
+            reserved
+                .attachments
+                .iter()
+                .find(|(attachment, _)| attachment.network == network.id)
+        };
+        let attachments: BTreeMap<_, _> = overlays
+            .iter()
+            .filter_map(|(name, network)| Some((name.clone(), attachment(network)?.clone())))
+            .collect();
+        let body = create_body
+            .connect(
+                &attachments,
+                reserved.node,
+                ResolvConf::from_host_upstream(),
+            )
+            .to_string();
         parts.headers.remove(header::CONTENT_LENGTH);
         let created = async {
-            let created = engine.forward_for_json(Request::from_parts(parts, Body::from(body))).await?;
+            let created = engine
+                .forward_for_json(Request::from_parts(parts, Body::from(body)))
+                .await?;
             let id = created["Id"].as_str();
-            let id =
-                id.ok_or_else(|| ApiError::internal("the Docker Engine created a container without an identifier"))?;
+            let id = id.ok_or_else(|| {
+                ApiError::internal("the Docker Engine created a container without an identifier")
+            })?;
             if let Err(error) = self.connect_egress_bridge(engine, id, &reserved).await {
                 // Otherwise the container's name would be taken at the next attempt. If the removal fails as well, the
                 // first error is more useful.
-                let _ = engine.send_json(Method::DELETE, &format!("/containers/{id}?v=1"), &Value::Null).await;
+                let _ = engine
+                    .send_json(
+                        Method::DELETE,
+                        &format!("/containers/{id}?v=1"),
+                        &Value::Null,
+                    )
+                    .await;
                 return Err(error);
             }
             Ok((StatusCode::CREATED, Json(created)).into_response())
@@ -147,15 +209,27 @@ impl Api {
         check_attachable(network, Some(&endpoint))?;
         let container = take_container_name(&mut request)?;
         // Fails for an unknown container before an address is reserved.
-        engine.get_json(&format!("/containers/{container}/json")).await?;
-        let reserved = self.backend.reserve_addresses(BTreeSet::from([network.id])).await?;
+        engine
+            .get_json(&format!("/containers/{container}/json"))
+            .await?;
+        let reserved = self
+            .backend
+            .reserve_addresses(BTreeSet::from([network.id]))
+            .await?;
         let connected = async {
             for (attachment, engine_name) in &reserved.attachments {
                 let endpoint = with_reserved_address(endpoint.clone(), attachment, reserved.node);
                 let request = json!({"Container": container, "EndpointConfig": endpoint});
-                engine.send_json(Method::POST, &format!("/networks/{engine_name}/connect"), &request).await?;
+                engine
+                    .send_json(
+                        Method::POST,
+                        &format!("/networks/{engine_name}/connect"),
+                        &request,
+                    )
+                    .await?;
             }
-            self.connect_egress_bridge(engine, &container, &reserved).await?;
+            self.connect_egress_bridge(engine, &container, &reserved)
+                .await?;
             Ok(StatusCode::OK.into_response())
         };
         self.roll_back_on_error(&reserved, connected.await).await
@@ -170,17 +244,27 @@ impl Api {
     ) -> Result<Response, ApiError> {
         let mut request = read_object(&body)?;
         let container = take_container_name(&mut request)?;
-        let inspected = engine.get_json(&format!("/containers/{container}/json")).await?;
+        let inspected = engine
+            .get_json(&format!("/containers/{container}/json"))
+            .await?;
         let networks = &inspected["NetworkSettings"]["Networks"];
         let mut names = names_in_engine(network).into_iter().flatten();
         let Some(engine_name) = names.find(|name| networks.get(name).is_some()) else {
             let id = inspected["Id"].as_str().unwrap_or(&container);
             let name = &network.head.name;
-            return Err(ApiError::internal(format!("container {id} is not connected to network {name}")));
+            return Err(ApiError::internal(format!(
+                "container {id} is not connected to network {name}"
+            )));
         };
         let force = json::take(&mut request, "Force").unwrap_or_default();
         let request = json!({"Container": container, "Force": force});
-        engine.send_json(Method::POST, &format!("/networks/{engine_name}/disconnect"), &request).await?;
+        engine
+            .send_json(
+                Method::POST,
+                &format!("/networks/{engine_name}/disconnect"),
+                &request,
+            )
+            .await?;
         Ok(StatusCode::OK.into_response())
     }
 
@@ -192,15 +276,29 @@ impl Api {
         container: &str,
         reserved: &AddressReservation,
     ) -> Result<(), ApiError> {
-        let inspected = engine.get_json(&format!("/containers/{container}/json")).await?;
+        let inspected = engine
+            .get_json(&format!("/containers/{container}/json"))
+            .await?;
         let names = self.engine_names().await;
-        let mut networks = inspected["NetworkSettings"]["Networks"].as_object().into_iter().flat_map(Map::keys);
-        if reserved.attachments.iter().all(|(attachment, _)| attachment.is_internal)
+        let mut networks = inspected["NetworkSettings"]["Networks"]
+            .as_object()
+            .into_iter()
+            .flat_map(Map::keys);
+        if reserved
+            .attachments
+            .iter()
+            .all(|(attachment, _)| attachment.is_internal)
             || !networks.all(|name| names.contains(name))
         {
             return Ok(());
         }
-        engine.send_json(Method::POST, &format!("/networks/{BRIDGE}/connect"), &json!({"Container": container})).await
+        engine
+            .send_json(
+                Method::POST,
+                &format!("/networks/{BRIDGE}/connect"),
+                &json!({"Container": container}),
+            )
+            .await
     }
 
     /// Releases the reserved addresses if the request failed, and puts the users' names for networks into the error.
@@ -209,7 +307,9 @@ impl Api {
         reserved: &AddressReservation,
         result: Result<Response, ApiError>,
     ) -> Result<Response, ApiError> {
-        let Err(mut error) = result else { return result };
+        let Err(mut error) = result else {
+            return result;
+        };
         self.backend.release_addresses(reserved.id).await;
         for (attachment, engine_name) in &reserved.attachments {
             error.message = error.message.replace(engine_name, &attachment.name);
@@ -218,7 +318,11 @@ impl Api {
     }
 
     /// Finds an overlay network by name or ID; `None` if the engine has its own network of that name or ID.
-    pub(crate) async fn find_overlay_network(&self, engine: &DockerProxy, name: &str) -> Option<ObjectView> {
+    pub(crate) async fn find_overlay_network(
+        &self,
+        engine: &DockerProxy,
+        name: &str,
+    ) -> Option<ObjectView> {
         if matches!(name, "" | "default") || NodeNetwork::named(name).is_some() {
             return None;
         }
@@ -226,7 +330,9 @@ impl Api {
         // The name matches a name or the prefix of an identifier, so it is safe in a path.
         let engine_network = engine.get_json(&format!("/networks/{name}")).await.ok();
         engine_network
-            .is_none_or(|engine_network| engine_network["Name"] != name && engine_network["Id"] != name)
+            .is_none_or(|engine_network| {
+                engine_network["Name"] != name && engine_network["Id"] != name
+            })
             .then_some(network)
     }
 
@@ -248,7 +354,10 @@ impl Api {
 
 /// Fails if the network is not attachable, or if the request has a static address. Uses Docker's message where there is
 /// one.
-pub(crate) fn check_attachable(network: &ObjectView, endpoint: Option<&Value>) -> Result<(), ApiError> {
+pub(crate) fn check_attachable(
+    network: &ObjectView,
+    endpoint: Option<&Value>,
+) -> Result<(), ApiError> {
     let name = &network.head.name;
     if !NetworkRequest::read(&network.head.spec).is_ok_and(|spec| spec.attachable) {
         return Err(ApiError::new(
@@ -259,33 +368,43 @@ pub(crate) fn check_attachable(network: &ObjectView, endpoint: Option<&Value>) -
         ));
     }
     if endpoint.is_some_and(has_static_address) {
-        return Err(ApiError::unsupported(&format!("choosing a container's address in the cluster's network {name}")));
+        return Err(ApiError::unsupported(&format!(
+            "choosing a container's address in the cluster's network {name}"
+        )));
     }
     Ok(())
 }
 
 async fn read_body(body: Body) -> Result<Bytes, ApiError> {
-    let read = tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, CREATE_BYTES_MAX)).await;
+    let read =
+        tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, CREATE_BYTES_MAX)).await;
     let seconds = BODY_TIMEOUT.as_secs();
     let timed_out = |_| {
         let text = format!("the request's body did not arrive within {seconds} s");
         ApiError::new(StatusCode::REQUEST_TIMEOUT, text)
     };
-    read.map_err(timed_out)?.map_err(|error| ApiError::invalid(format!("failed to read the request's body: {error}")))
+    read.map_err(timed_out)?
+        .map_err(|error| ApiError::invalid(format!("failed to read the request's body: {error}")))
 }
 
 fn read_object(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
-    serde_json::from_slice(body).map_err(|error| ApiError::invalid(format!("invalid JSON: {error}")))
+    serde_json::from_slice(body)
+        .map_err(|error| ApiError::invalid(format!("invalid JSON: {error}")))
 }
 
 /// Removes the container's name from a request to connect or disconnect it. Fails for a name that is not safe in a
 /// path.
 fn take_container_name(request: &mut Map<String, Value>) -> Result<String, ApiError> {
-    let name = json::take(request, "Container").and_then(|name| name.as_str().map(str::to_owned)).unwrap_or_default();
+    let name = json::take(request, "Container")
+        .and_then(|name| name.as_str().map(str::to_owned))
+        .unwrap_or_default();
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.' | b'-');
     // Source: Docker, the allowed names of containers.
     if name.bytes().all(is_plain) && name.starts_with(|first: char| first.is_ascii_alphanumeric()) {
         return Ok(name);
     }
-    Err(ApiError::new(StatusCode::NOT_FOUND, format!("No such container: {name}")))
+    Err(ApiError::new(
+        StatusCode::NOT_FOUND,
+        format!("No such container: {name}"),
+    ))
 }

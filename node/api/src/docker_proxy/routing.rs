@@ -40,7 +40,13 @@ pub enum Target {
 pub fn target(method: &Method, path: &str) -> Result<Target, ApiError> {
     let rest = path.strip_prefix('/').unwrap_or_default();
     let first = rest.split('/').next().unwrap_or_default();
-    let methods = [Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::DELETE];
+    let methods = [
+        Method::GET,
+        Method::HEAD,
+        Method::POST,
+        Method::PUT,
+        Method::DELETE,
+    ];
     let target = match first {
         _ if !methods.contains(method) => Target::Cluster,
         "networks" => Target::Both,
@@ -52,15 +58,23 @@ pub fn target(method: &Method, path: &str) -> Result<Target, ApiError> {
     }
     let plain = percent_decoded(rest).is_some_and(|decoded| {
         let parts = || decoded.split(|byte| matches!(byte, b'/' | b'\\'));
-        parts().all(|part| !matches!(part, b"" | b"." | b"..")) && !decoded.iter().any(u8::is_ascii_control)
+        parts().all(|part| !matches!(part, b"" | b"." | b".."))
+            && !decoded.iter().any(u8::is_ascii_control)
     });
-    if plain { Ok(target) } else { Err(ApiError::invalid(format!("the path {path} is ambiguous"))) }
+    if plain {
+        Ok(target)
+    } else {
+        Err(ApiError::invalid(format!("the path {path} is ambiguous")))
+    }
 }
 
 /// Decodes `%XX`; `None` if a per cent sign is not followed by two hexadecimal digits.
 fn percent_decoded(text: &str) -> Option<Vec<u8>> {
     let is_escape = |after: &str| after.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    text.split('%').skip(1).all(is_escape).then(|| percent_decode_str(text).collect())
+    text.split('%')
+        .skip(1)
+        .all(is_escape)
+        .then(|| percent_decode_str(text).collect())
 }
 
 #[cfg(test)]
@@ -141,7 +155,13 @@ mod tests {
             let refused = target(&Method::POST, path).unwrap_err();
             assert_eq!(refused.status.as_u16(), 400, "{path}");
         }
-        assert_eq!(target(&Method::CONNECT, "/containers/json"), Ok(Target::Cluster));
-        assert_eq!(target(&Method::OPTIONS, "/containers/json"), Ok(Target::Cluster));
+        assert_eq!(
+            target(&Method::CONNECT, "/containers/json"),
+            Ok(Target::Cluster)
+        );
+        assert_eq!(
+            target(&Method::OPTIONS, "/containers/json"),
+            Ok(Target::Cluster)
+        );
     }
 }

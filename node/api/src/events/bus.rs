@@ -37,7 +37,10 @@ pub(crate) struct Subscription {
 
 impl Default for EventBus {
     fn default() -> Self {
-        Self { history: Mutex::default(), subscribers: broadcast::Sender::new(LAG_MAX) }
+        Self {
+            history: Mutex::default(),
+            subscribers: broadcast::Sender::new(LAG_MAX),
+        }
     }
 }
 
@@ -49,7 +52,9 @@ impl EventBus {
         history.bytes += event.bytes();
         history.events.push_back(event.clone());
         while history.events.len() > HISTORY_MAX || history.bytes > HISTORY_BYTES_MAX {
-            let Some(oldest) = history.events.pop_front() else { break };
+            let Some(oldest) = history.events.pop_front() else {
+                break;
+            };
             history.bytes -= oldest.bytes();
         }
         // Sent while the lock is held, so that a new subscriber neither misses the event nor gets it twice. Having no
@@ -60,7 +65,10 @@ impl EventBus {
     /// Returns the past events and subscribes to the later ones.
     pub(crate) fn subscribe(&self) -> Subscription {
         let history = self.history.lock();
-        Subscription { history: history.events.iter().cloned().collect(), receiver: self.subscribers.subscribe() }
+        Subscription {
+            history: history.events.iter().cloned().collect(),
+            receiver: self.subscribers.subscribe(),
+        }
     }
 }
 
@@ -89,7 +97,14 @@ mod tests {
             bus.publish(event(number, 0));
         }
         let history = bus.subscribe().history;
-        assert_eq!((history.len(), history[0].time.0, history[HISTORY_MAX - 1].time.0), (HISTORY_MAX, 976, 1999));
+        assert_eq!(
+            (
+                history.len(),
+                history[0].time.0,
+                history[HISTORY_MAX - 1].time.0
+            ),
+            (HISTORY_MAX, 976, 1999)
+        );
         for number in 2000..2100 {
             bus.publish(event(number, 1 << 20));
         }
@@ -104,7 +119,14 @@ mod tests {
         bus.publish(event(1, 0));
         let mut subscription = bus.subscribe();
         bus.publish(event(2, 0));
-        assert_eq!(subscription.history.iter().map(|event| event.time.0).collect::<Vec<_>>(), [1]);
+        assert_eq!(
+            subscription
+                .history
+                .iter()
+                .map(|event| event.time.0)
+                .collect::<Vec<_>>(),
+            [1]
+        );
         assert_eq!(subscription.receiver.recv().await.unwrap().time.0, 2);
     }
 }

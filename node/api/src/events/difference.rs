@@ -58,7 +58,14 @@ pub fn object_event(
     let event = |action, facts: &ObjectState, changes: BTreeMap<String, String>, time| {
         let mut attributes = changes;
         attributes.insert("name".to_owned(), facts.name.clone());
-        Some(Event { kind: kind.name(), action, id: id.to_owned(), attributes, scope: Scope::Swarm, time })
+        Some(Event {
+            kind: kind.name(),
+            action,
+            id: id.to_owned(),
+            attributes,
+            scope: Scope::Swarm,
+            time,
+        })
     };
     match (before, after) {
         (None, None) => None,
@@ -120,11 +127,22 @@ pub struct Container {
 
 /// Returns the events for the change of a container, in order. A container that already runs when it is first seen
 /// gives none.
-pub fn container_events(before: Option<&Container>, after: Option<&Container>, now: WallTime) -> Vec<Event> {
+pub fn container_events(
+    before: Option<&Container>,
+    after: Option<&Container>,
+    now: WallTime,
+) -> Vec<Event> {
     let event = |action, container: &Container, time, code: Option<i32>| {
         let mut attributes = BTreeMap::clone(&container.attributes);
         attributes.extend(code.map(|code| ("exitCode".to_owned(), code.to_string())));
-        Event { kind: "container", action, id: container.id.clone(), attributes, scope: Scope::Local, time }
+        Event {
+            kind: "container",
+            action,
+            id: container.id.clone(),
+            attributes,
+            scope: Scope::Local,
+            time,
+        }
     };
     match (before, after) {
         (None, None) => Vec::new(),
@@ -132,12 +150,17 @@ pub fn container_events(before: Option<&Container>, after: Option<&Container>, n
         (None, Some(after)) => vec![event("create", after, after.since, None)],
         // The node no longer reports this container. It was removed at an unknown earlier time, so there is no event
         // for that.
-        (Some(before), None) if before.phase == Phase::Running => vec![event("die", before, now, None)],
+        (Some(before), None) if before.phase == Phase::Running => {
+            vec![event("die", before, now, None)]
+        }
         (Some(_), None) => Vec::new(),
         (Some(before), Some(after)) => match (before.phase, after.phase) {
             (Phase::Created, Phase::Running) => vec![event("start", after, after.since, None)],
             (Phase::Created, Phase::Ended(Some(code))) => {
-                vec![event("start", after, after.since, None), event("die", after, after.since, Some(code))]
+                vec![
+                    event("start", after, after.since, None),
+                    event("die", after, after.since, Some(code)),
+                ]
             }
             (Phase::Running, Phase::Ended(code)) => vec![event("die", after, after.since, code)],
             (Phase::Created, Phase::Created | Phase::Ended(None))
@@ -157,13 +180,26 @@ mod tests {
             index,
             created: WallTime(100),
             updated: WallTime(100 + index),
-            tracked: tracked.iter().map(|(name, value)| (*name, (*value).to_owned())).collect(),
+            tracked: tracked
+                .iter()
+                .map(|(name, value)| (*name, (*value).to_owned()))
+                .collect(),
         }
     }
 
     fn shown(event: &Event) -> String {
-        let attributes: Vec<_> = event.attributes.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        format!("{} {} {} ({})", event.time.0, event.kind, event.action, attributes.join(", "))
+        let attributes: Vec<_> = event
+            .attributes
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
+        format!(
+            "{} {} {} ({})",
+            event.time.0,
+            event.kind,
+            event.action,
+            attributes.join(", ")
+        )
     }
 
     #[test]
@@ -175,7 +211,13 @@ mod tests {
         let relabelled = facts(3, &[("replicas", "3")]);
         for (name, before, after, started, want) in [
             ("nothing", None, None, 0, None),
-            ("made", None, Some(&one), 0, Some("100 service create (name=web)")),
+            (
+                "made",
+                None,
+                Some(&one),
+                0,
+                Some("100 service create (name=web)"),
+            ),
             ("made before this node looked", None, Some(&one), 101, None),
             ("nothing new", Some(&one), Some(&one), 0, None),
             (
@@ -192,8 +234,20 @@ mod tests {
                 900,
                 Some("999 service update (name=web, replicas.new=3, replicas.old=1)"),
             ),
-            ("written", Some(&scaled), Some(&relabelled), 0, Some("103 service update (name=web)")),
-            ("written before this node looked", Some(&scaled), Some(&relabelled), 900, None),
+            (
+                "written",
+                Some(&scaled),
+                Some(&relabelled),
+                0,
+                Some("103 service update (name=web)"),
+            ),
+            (
+                "written before this node looked",
+                Some(&scaled),
+                Some(&relabelled),
+                900,
+                None,
+            ),
             (
                 "an update begins",
                 Some(&scaled),
@@ -206,12 +260,33 @@ mod tests {
                 Some(&updating),
                 Some(&completed),
                 0,
-                Some("999 service update (name=web, updatestate.new=completed, updatestate.old=updating)"),
+                Some(
+                    "999 service update (name=web, updatestate.new=completed, updatestate.old=updating)",
+                ),
             ),
-            ("the state of an update is gone", Some(&completed), Some(&scaled), 0, None),
-            ("removed", Some(&one), None, 900, Some("999 service remove (name=web)")),
+            (
+                "the state of an update is gone",
+                Some(&completed),
+                Some(&scaled),
+                0,
+                None,
+            ),
+            (
+                "removed",
+                Some(&one),
+                None,
+                900,
+                Some("999 service remove (name=web)"),
+            ),
         ] {
-            let event = object_event(Kind::Service, "id", before, after, WallTime(started), WallTime(999));
+            let event = object_event(
+                Kind::Service,
+                "id",
+                before,
+                after,
+                WallTime(started),
+                WallTime(999),
+            );
             assert_eq!(event.as_ref().map(shown).as_deref(), want, "{name}");
         }
     }
@@ -239,7 +314,12 @@ mod tests {
             ("ended", Some(&running), Some(&ended), &[die]),
             ("still there", Some(&ended), Some(&ended), &[]),
             ("gone", Some(&ended), None, &[]),
-            ("gone while it ran", Some(&running), None, &["9 container die (name=web.1.x)"]),
+            (
+                "gone while it ran",
+                Some(&running),
+                None,
+                &["9 container die (name=web.1.x)"],
+            ),
         ] {
             let events = container_events(before, after, WallTime(9));
             assert_eq!(events.iter().map(shown).collect::<Vec<_>>(), want, "{name}");

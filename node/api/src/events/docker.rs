@@ -66,19 +66,28 @@ impl EngineEvents {
             }
         };
         let collected = tokio::time::timeout(PAST_TIMEOUT, collect).await;
-        collected.map_err(|_| ApiError::unavailable("the Docker Engine did not send its past events in time"))?;
+        collected.map_err(|_| {
+            ApiError::unavailable("the Docker Engine did not send its past events in time")
+        })?;
         Ok(past)
     }
 
     /// Returns an endless stream of the events after `moment`. If the engine's stream ends, it reconnects and resumes.
-    pub(super) async fn follow(self, moment: WallTime) -> Result<BoxStream<'static, Bytes>, ApiError> {
+    pub(super) async fn follow(
+        self,
+        moment: WallTime,
+    ) -> Result<BoxStream<'static, Bytes>, ApiError> {
         struct State {
             source: EngineEvents,
             lines: Option<BoxStream<'static, Bytes>>,
             last: WallTime,
         }
         let lines = Some(self.request_events(Some(after(moment)), None).await?);
-        let state = State { source: self, lines, last: moment };
+        let state = State {
+            source: self,
+            lines,
+            last: moment,
+        };
         let all = stream::unfold(state, |mut state| async move {
             loop {
                 match &mut state.lines {
@@ -91,9 +100,15 @@ impl EngineEvents {
                     },
                     None => {
                         tokio::time::sleep(RECONNECT_DELAY).await;
-                        match state.source.request_events(Some(after(state.last)), None).await {
+                        match state
+                            .source
+                            .request_events(Some(after(state.last)), None)
+                            .await
+                        {
                             Ok(lines) => state.lines = Some(lines),
-                            Err(error) => tracing::debug!(%error, "failed to read engine events; retrying"),
+                            Err(error) => {
+                                tracing::debug!(%error, "failed to read engine events; retrying")
+                            }
                         }
                     }
                 }
@@ -108,10 +123,22 @@ impl EngineEvents {
         until: Option<WallTime>,
     ) -> Result<BoxStream<'static, Bytes>, ApiError> {
         let moment = |name: &str, moment: Option<WallTime>| {
-            moment.map(|at| format!("{name}={}.{:09}&", at.0 / 1_000_000_000, at.0 % 1_000_000_000)).unwrap_or_default()
+            moment
+                .map(|at| {
+                    format!(
+                        "{name}={}.{:09}&",
+                        at.0 / 1_000_000_000,
+                        at.0 % 1_000_000_000
+                    )
+                })
+                .unwrap_or_default()
         };
         let filters = utf8_percent_encode(&self.filters, NON_ALPHANUMERIC);
-        let path = format!("/events?{}{}filters={filters}", moment("since", since), moment("until", until));
+        let path = format!(
+            "/events?{}{}filters={filters}",
+            moment("since", since),
+            moment("until", until)
+        );
         let response = self.engine.stream(&path).await?;
         Ok(lines(response.into_body().into_data_stream()))
     }

@@ -67,7 +67,10 @@ impl Event {
 
     /// Returns the approximate size of the event in memory, in bytes.
     pub fn bytes(&self) -> usize {
-        let attributes = self.attributes.iter().map(|(key, value)| key.len() + value.len());
+        let attributes = self
+            .attributes
+            .iter()
+            .map(|(key, value)| key.len() + value.len());
         size_of::<Self>() + self.id.len() + attributes.sum::<usize>()
     }
 
@@ -75,11 +78,14 @@ impl Event {
     pub(crate) fn matches(&self, filters: &Filters) -> bool {
         let name = self.attributes.get("name").map_or("", String::as_str);
         filters.any("type", |kind| kind == self.kind)
-            && filters.any("event", |action| action == self.action || self.action.split(':').next() == Some(action))
+            && filters.any("event", |action| {
+                action == self.action || self.action.split(':').next() == Some(action)
+            })
             && filters.any("scope", |scope| scope == self.scope.name())
             && OBJECTS.iter().all(|kind| {
-                filters
-                    .any(kind, |wanted| *kind == self.kind && (self.id.starts_with(wanted) || name.starts_with(wanted)))
+                filters.any(kind, |wanted| {
+                    *kind == self.kind && (self.id.starts_with(wanted) || name.starts_with(wanted))
+                })
             })
             && filters.any("image", |wanted| self.matches_image(wanted))
             && filters.labels("label", &self.attributes)
@@ -87,20 +93,39 @@ impl Event {
 
     /// Returns true for an event of this image, or of a container of it. A name without a tag means all tags.
     fn matches_image(&self, wanted: &str) -> bool {
-        let name = self.attributes.get(if self.kind == "image" { "name" } else { "image" });
-        name.into_iter().chain([&self.id]).any(|candidate| candidate == wanted || repository_name(candidate) == wanted)
+        let name = self.attributes.get(if self.kind == "image" {
+            "name"
+        } else {
+            "image"
+        });
+        name.into_iter()
+            .chain([&self.id])
+            .any(|candidate| candidate == wanted || repository_name(candidate) == wanted)
     }
 }
 
 /// Returns a reference to an image without its tag and digest.
 pub fn repository_name(reference: &str) -> &str {
-    let name = reference.split_once('@').map_or(reference, |(name, _)| name);
-    name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name)
+    let name = reference
+        .split_once('@')
+        .map_or(reference, |(name, _)| name);
+    name.rsplit_once(':')
+        .filter(|(_, tag)| !tag.contains('/'))
+        .map_or(name, |(name, _)| name)
 }
 
 /// Filter keys that select objects of this kind by name or ID.
-const OBJECTS: [&str; 9] =
-    ["config", "container", "daemon", "network", "node", "plugin", "secret", "service", "volume"];
+const OBJECTS: [&str; 9] = [
+    "config",
+    "container",
+    "daemon",
+    "network",
+    "node",
+    "plugin",
+    "secret",
+    "service",
+    "volume",
+];
 
 /// All supported filter keys.
 pub const FILTERS: [&str; 14] = [
@@ -128,10 +153,22 @@ mod tests {
     fn the_filter_of_an_image_finds_its_containers() {
         for (kind, key) in [("container", "image"), ("image", "name")] {
             let attributes = [(key.to_owned(), "r:5000/web:1".to_owned())].into();
-            let event =
-                Event { kind, action: "x", id: "abc".to_owned(), attributes, scope: Scope::Local, time: WallTime(0) };
-            for (image, want) in [("r:5000/web:1", true), ("r:5000/web", true), ("r:5000/web:2", false), ("r", false)] {
-                let filters = Filters::parse(Some(&json!({"image": [image]}).to_string()), &FILTERS).unwrap();
+            let event = Event {
+                kind,
+                action: "x",
+                id: "abc".to_owned(),
+                attributes,
+                scope: Scope::Local,
+                time: WallTime(0),
+            };
+            for (image, want) in [
+                ("r:5000/web:1", true),
+                ("r:5000/web", true),
+                ("r:5000/web:2", false),
+                ("r", false),
+            ] {
+                let filters =
+                    Filters::parse(Some(&json!({"image": [image]}).to_string()), &FILTERS).unwrap();
                 assert_eq!(event.matches(&filters), want, "{kind} {image}");
             }
         }
@@ -143,7 +180,11 @@ mod tests {
             kind: "service",
             action: "update",
             id: "abc".to_owned(),
-            attributes: [("name".to_owned(), "web".to_owned()), ("replicas.new".to_owned(), "3".to_owned())].into(),
+            attributes: [
+                ("name".to_owned(), "web".to_owned()),
+                ("replicas.new".to_owned(), "3".to_owned()),
+            ]
+            .into(),
             scope: Scope::Swarm,
             time: WallTime(1_500_000_000),
         };
@@ -161,7 +202,11 @@ mod tests {
             (r#"{"label":["replicas.new=3"]}"#, true),
             (r#"{"label":["replicas.new=4"]}"#, false),
         ] {
-            assert_eq!(event.matches(&Filters::parse(Some(text), &FILTERS).unwrap()), want, "{text}");
+            assert_eq!(
+                event.matches(&Filters::parse(Some(text), &FILTERS).unwrap()),
+                want,
+                "{text}"
+            );
         }
         let want = r#"{"Action":"update","Actor":{"Attributes":{"name":"web","replicas.new":"3"},"ID":"abc"},"Type":"service","scope":"swarm","time":1,"timeNano":1500000000}"#;
         assert_eq!(event.to_json_line(), format!("{want}\n"));

@@ -45,7 +45,10 @@ pub(super) fn routes() -> Router<Api> {
         .route("/containers/{id}/rename", post(update::rename))
         .route("/containers/{id}/attach", post(attach::attach))
         .route("/containers/{id}/resize", post(attach::resize))
-        .route("/containers/{id}/archive", get(files::archive).put(files::archive))
+        .route(
+            "/containers/{id}/archive",
+            get(files::archive).put(files::archive),
+        )
         .route("/containers/{id}/changes", get(files::changes))
         .route("/containers/{id}/export", get(files::export))
         .route("/containers/{id}/stats", get(stats::stats))
@@ -54,20 +57,40 @@ pub(super) fn routes() -> Router<Api> {
 
 /// Finds a container by its full ID, its full name, its task's short ID or an unambiguous prefix of its ID, in this
 /// order. The task's short ID is the default host name, by which programs look up their own container.
-pub(crate) fn find(mut containers: Vec<ContainerInfo>, name_or_id: &str) -> Result<ContainerInfo, ApiError> {
+pub(crate) fn find(
+    mut containers: Vec<ContainerInfo>,
+    name_or_id: &str,
+) -> Result<ContainerInfo, ApiError> {
     let name = name_or_id.strip_prefix('/').unwrap_or(name_or_id);
-    let exact = containers.iter().position(|container| container.id == name_or_id);
-    let named = exact.or_else(|| containers.iter().position(|container| container.plan.name == name));
-    let named = named.or_else(|| containers.iter().position(|container| container.plan.task.short() == name_or_id));
-    let mut by_prefix =
-        containers.iter().enumerate().filter(|(_, found)| !name_or_id.is_empty() && found.id.starts_with(name_or_id));
+    let exact = containers
+        .iter()
+        .position(|container| container.id == name_or_id);
+    let named = exact.or_else(|| {
+        containers
+            .iter()
+            .position(|container| container.plan.name == name)
+    });
+    let named = named.or_else(|| {
+        containers
+            .iter()
+            .position(|container| container.plan.task.short() == name_or_id)
+    });
+    let mut by_prefix = containers
+        .iter()
+        .enumerate()
+        .filter(|(_, found)| !name_or_id.is_empty() && found.id.starts_with(name_or_id));
     let index = match (named, by_prefix.next(), by_prefix.next()) {
         (Some(index), ..) | (None, Some((index, _)), None) => index,
         (None, Some(_), Some(_)) => {
-            return Err(ApiError::invalid(format!("Multiple IDs found with provided prefix: {name_or_id}")));
+            return Err(ApiError::invalid(format!(
+                "Multiple IDs found with provided prefix: {name_or_id}"
+            )));
         }
         (None, None, _) => {
-            return Err(ApiError::new(StatusCode::NOT_FOUND, format!("No such container: {name_or_id}")));
+            return Err(ApiError::new(
+                StatusCode::NOT_FOUND,
+                format!("No such container: {name_or_id}"),
+            ));
         }
     };
     Ok(containers.swap_remove(index))
@@ -77,8 +100,9 @@ pub(crate) fn find(mut containers: Vec<ContainerInfo>, name_or_id: &str) -> Resu
 pub(crate) fn managed_by_service(container: &ContainerInfo, verb: &str) -> ApiError {
     let name = &container.plan.name;
     let service = &container.plan.service_name;
-    let text =
-        format!("cannot {verb} the container {name}: it belongs to the service {service}; update the service instead");
+    let text = format!(
+        "cannot {verb} the container {name}: it belongs to the service {service}; update the service instead"
+    );
     ApiError::new(StatusCode::CONFLICT, text)
 }
 
@@ -91,13 +115,22 @@ pub(crate) struct NameQuery {
 impl Api {
     /// Returns the one container of this node that `name` means.
     pub(crate) async fn container(&self, name: &str) -> Result<ContainerInfo, ApiError> {
-        find(self.backend.inventory().await?.containers(false).await?, name)
+        find(
+            self.backend.inventory().await?.containers(false).await?,
+            name,
+        )
     }
 
     pub(crate) async fn container_manager(&self) -> Result<Arc<dyn ContainerManager>, ApiError> {
         let text = "without Docker Engine a node runs containers only in a cluster: run 'shoal init', or join one";
         let manager = self.backend.container_manager().await;
-        manager.map_err(|error| if error == ApiError::not_in_cluster() { ApiError::unavailable(text) } else { error })
+        manager.map_err(|error| {
+            if error == ApiError::not_in_cluster() {
+                ApiError::unavailable(text)
+            } else {
+                error
+            }
+        })
     }
 
     /// Calls the container manager in a spawned task, so that a client's disconnect does not cancel the call.

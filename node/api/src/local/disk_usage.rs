@@ -21,8 +21,11 @@ pub(super) async fn show(
     State(api): State<Api>,
     Query(query): Query<Vec<(String, String)>>,
 ) -> Result<Json<Value>, ApiError> {
-    let types: BTreeSet<String> =
-        query.into_iter().filter(|(name, _)| name == "type").map(|(_, value)| value).collect();
+    let types: BTreeSet<String> = query
+        .into_iter()
+        .filter(|(name, _)| name == "type")
+        .map(|(_, value)| value)
+        .collect();
     if let Some(unknown) = types.iter().find(|kind| !TYPES.contains(&kind.as_str())) {
         return Err(ApiError::invalid(format!("unknown object type: {unknown}")));
     }
@@ -30,9 +33,21 @@ pub(super) async fn show(
     let inventory = api.backend.inventory().await?;
     let mut containers = inventory.containers(is_wanted("container")).await?;
     sort_newest_first(&mut containers);
-    let images = if is_wanted("image") { inventory.image_details().await? } else { Vec::new() };
-    let volumes = if is_wanted("volume") { api.backend.volumes().await?.volumes(true).await? } else { Vec::new() };
-    let listed = if is_wanted("container") { &containers[..] } else { &[] };
+    let images = if is_wanted("image") {
+        inventory.image_details().await?
+    } else {
+        Vec::new()
+    };
+    let volumes = if is_wanted("volume") {
+        api.backend.volumes().await?.volumes(true).await?
+    } else {
+        Vec::new()
+    };
+    let listed = if is_wanted("container") {
+        &containers[..]
+    } else {
+        &[]
+    };
     let now = api.backend.now();
     Ok(Json(json!({
         "LayersSize": layer_sizes(&images).values().sum::<u64>(),
@@ -45,7 +60,11 @@ pub(super) async fn show(
 
 /// Returns the size of each layer in bytes. Several images may share a layer.
 pub(super) fn layer_sizes(images: &[ImageDetails]) -> BTreeMap<&str, u64> {
-    images.iter().flat_map(|image| &image.layers).map(|(layer, bytes)| (layer.as_str(), *bytes)).collect()
+    images
+        .iter()
+        .flat_map(|image| &image.layers)
+        .map(|(layer, bytes)| (layer.as_str(), *bytes))
+        .collect()
 }
 
 fn render_images(images: &[ImageDetails], containers: &[ContainerInfo]) -> Vec<Image> {
@@ -54,17 +73,32 @@ fn render_images(images: &[ImageDetails], containers: &[ContainerInfo]) -> Vec<I
         *ref_counts.entry(layer).or_default() += 1;
     }
     let render = |image: &ImageDetails| {
-        let shared = image.layers.iter().filter(|(layer, _)| ref_counts[layer.as_str()] > 1);
+        let shared = image
+            .layers
+            .iter()
+            .filter(|(layer, _)| ref_counts[layer.as_str()] > 1);
         let shared_size = shared.map(|(_, bytes)| bytes.cast_signed()).sum();
-        let users = containers.iter().filter(|container| container.image_id == image.info.id).count();
-        Image { shared_size, containers: users as i64, ..render::image_summary(&image.info) }
+        let users = containers
+            .iter()
+            .filter(|container| container.image_id == image.info.id)
+            .count();
+        Image {
+            shared_size,
+            containers: users as i64,
+            ..render::image_summary(&image.info)
+        }
     };
     images.iter().map(render).collect()
 }
 
 fn ref_count(volume: &VolumeInfo, containers: &[ContainerInfo]) -> usize {
     let mounts = |container: &&ContainerInfo| {
-        container.plan.spec.mounts.iter().any(|mount| mount.kind == MountKind::Volume && mount.source == volume.name)
+        container
+            .plan
+            .spec
+            .mounts
+            .iter()
+            .any(|mount| mount.kind == MountKind::Volume && mount.source == volume.name)
     };
     containers.iter().filter(mounts).count()
 }

@@ -22,7 +22,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 use self::instances::{ExecState, Instance, Instances};
-use crate::server::hijack::{CopyUntil, OutputOptions, ProcessStreams, copy_streams, detach_keys, hijack};
+use crate::server::hijack::{
+    CopyUntil, OutputOptions, ProcessStreams, copy_streams, detach_keys, hijack,
+};
 use crate::server::query;
 use crate::{Api, ApiError};
 
@@ -92,7 +94,10 @@ pub(crate) async fn create_in(
     let config: ExecConfig = query::json_body(body)?;
     let container = api.container(name).await?;
     if !matches!(container.state, ContainerState::Running { .. }) {
-        return Err(ApiError::new(StatusCode::CONFLICT, format!("container {} is not running", container.id)));
+        return Err(ApiError::new(
+            StatusCode::CONFLICT,
+            format!("container {} is not running", container.id),
+        ));
     }
     if container.is_paused {
         let text = format!("Container {name} is paused, unpause the container before exec");
@@ -103,11 +108,17 @@ pub(crate) async fn create_in(
     }
     // In a container with all capabilities, every process has them anyway, so `--privileged` adds nothing.
     let spec = &container.plan.spec;
-    let has_all = spec.privileged || spec.capability_add.iter().any(|name| capability(name) == Some(CAPABILITY_ALL));
+    let has_all = spec.privileged
+        || spec
+            .capability_add
+            .iter()
+            .any(|name| capability(name) == Some(CAPABILITY_ALL));
     if config.privileged && !has_all {
-        let instead =
-            "an exec process has the capabilities of its container, which 'docker service update --cap-add' extends";
-        return Err(ApiError::unsupported_with_hint("exec --privileged", instead));
+        let instead = "an exec process has the capabilities of its container, which 'docker service update --cap-add' extends";
+        return Err(ApiError::unsupported_with_hint(
+            "exec --privileged",
+            instead,
+        ));
     }
     let keys = detach_keys(&config.detach_keys, config.tty && detects_detach)?;
     let program = Program {
@@ -118,10 +129,18 @@ pub(crate) async fn create_in(
         stdin: config.attach_stdin,
         stdout: config.attach_stdout,
         stderr: config.attach_stderr,
-        terminal: config.tty.then(|| size(config.console_size.unwrap_or_default())),
+        terminal: config
+            .tty
+            .then(|| size(config.console_size.unwrap_or_default())),
     };
     let task = container.plan.task;
-    let mut instance = Instance::new(container.id, task, program, config.privileged, Instant::now());
+    let mut instance = Instance::new(
+        container.id,
+        task,
+        program,
+        config.privileged,
+        Instant::now(),
+    );
     instance.detach_keys = keys;
     let id = hex::encode(rand::random::<[u8; 32]>());
     api.execs.lock().add(id.clone(), instance);
@@ -147,13 +166,21 @@ pub(crate) async fn start(
     let launched = launch(api, id, task, program);
     if config.detach {
         // Spawned, so that the outcome is recorded even if the client disconnects meanwhile.
-        let streams = tokio::spawn(launched).await.map_err(|error| ApiError::internal(error.to_string()))??;
-        tokio::spawn(copy_streams(streams, tokio::io::empty(), OutputOptions::default()));
+        let streams = tokio::spawn(launched)
+            .await
+            .map_err(|error| ApiError::internal(error.to_string()))??;
+        tokio::spawn(copy_streams(
+            streams,
+            tokio::io::empty(),
+            OutputOptions::default(),
+        ));
         return Ok(StatusCode::OK.into_response());
     }
     let client = client.map(|Extension(client)| client);
     let output_options = OutputOptions::new(config.tty, &headers);
-    Ok(hijack(client, output_options, move |client| serve_client(launched, client, output_options)))
+    Ok(hijack(client, output_options, move |client| {
+        serve_client(launched, client, output_options)
+    }))
 }
 
 /// Starts a process and connects a client with it. Clients expect the reason for a failure in the output.
@@ -162,22 +189,34 @@ async fn serve_client(
     client: impl AsyncRead + AsyncWrite,
     output_options: OutputOptions,
 ) {
-    match launched.await.or_else(|error| ProcessStreams::from_message(&format!("{error}\r\n"))) {
+    match launched
+        .await
+        .or_else(|error| ProcessStreams::from_message(&format!("{error}\r\n")))
+    {
         Ok(streams) => copy_streams(streams, client, output_options).await,
         Err(error) => tracing::warn!(%error, "failed to send the error of an exec to its client"),
     }
 }
 
 /// Starts a process and records its state until it exits.
-async fn launch(api: Api, id: String, task: TaskId, program: Program) -> Result<ProcessStreams, ApiError> {
+async fn launch(
+    api: Api,
+    id: String,
+    task: TaskId,
+    program: Program,
+) -> Result<ProcessStreams, ApiError> {
     let launched = match api.backend.execute(task, &program).await {
         Ok(launched) => launched,
         Err(error) => {
-            api.execs.lock().set_exited(&id, error.exec_exit_code(), Instant::now());
+            api.execs
+                .lock()
+                .set_exited(&id, error.exec_exit_code(), Instant::now());
             return Err(error.into());
         }
     };
-    api.execs.lock().set_running(&id, launched.pid, launched.terminal.map(Arc::new));
+    api.execs
+        .lock()
+        .set_running(&id, launched.pid, launched.terminal.map(Arc::new));
     let exited = CancellationToken::new();
     let stdin = launched.stdin;
     let stdout = launched.stdout;
@@ -209,8 +248,11 @@ pub(crate) struct ResizeQuery {
 impl ResizeQuery {
     /// Resizes a terminal.
     pub(crate) fn apply(&self, terminal: &impl AsFd) -> Result<StatusCode, ApiError> {
-        let resized = size((self.h, self.w)).apply_to(terminal).map(|()| StatusCode::OK);
-        resized.map_err(|error| ApiError::internal(format!("failed to resize the terminal: {error}")))
+        let resized = size((self.h, self.w))
+            .apply_to(terminal)
+            .map(|()| StatusCode::OK);
+        resized
+            .map_err(|error| ApiError::internal(format!("failed to resize the terminal: {error}")))
     }
 }
 
@@ -225,12 +267,18 @@ pub(crate) async fn resize(
     launched.await;
     let state = api.execs.lock().get(&id)?.state.clone();
     let ExecState::Running { terminal, .. } = state else {
-        return Err(ApiError::new(StatusCode::CONFLICT, format!("exec {id} is not running")));
+        return Err(ApiError::new(
+            StatusCode::CONFLICT,
+            format!("exec {id} is not running"),
+        ));
     };
     query.apply(&terminal.ok_or_else(|| ApiError::invalid(format!("exec {id} has no terminal")))?)
 }
 
 /// `GET /exec/{id}/json`.
-pub(crate) async fn inspect(State(api): State<Api>, Path(id): Path<String>) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn inspect(
+    State(api): State<Api>,
+    Path(id): Path<String>,
+) -> Result<Json<Value>, ApiError> {
     Ok(Json(api.execs.lock().get(&id)?.render(&id)))
 }

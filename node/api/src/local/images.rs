@@ -31,7 +31,10 @@ mod save;
 pub(super) fn routes() -> Router<Api> {
     Router::new()
         .route("/images/json", get(list))
-        .route("/images/load", post(load::load).layer(DefaultBodyLimit::disable()))
+        .route(
+            "/images/load",
+            post(load::load).layer(DefaultBodyLimit::disable()),
+        )
         .route("/images/create", post(create))
         .route("/images/get", get(save::save_all))
         .route("/images/{*name}", delete(remove).get(inspect).post(tag))
@@ -44,12 +47,25 @@ pub(crate) struct ListQuery {
 }
 
 /// `GET /images/json`, and `GET /shoal/images?node=NODE`.
-pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Json<Vec<Image>>, ApiError> {
-    let filters = Filters::parse(query.filters.as_deref(), &["before", "dangling", "label", "reference", "since"])?;
+pub(crate) async fn list(
+    State(api): State<Api>,
+    Query(query): Query<ListQuery>,
+) -> Result<Json<Vec<Image>>, ApiError> {
+    let filters = Filters::parse(
+        query.filters.as_deref(),
+        &["before", "dangling", "label", "reference", "since"],
+    )?;
     let mut images = api.backend.images().await?;
     for (key, order) in [("before", Ordering::Less), ("since", Ordering::Greater)] {
         for name in filters.values(key) {
-            let other = api.backend.inventory().await?.image(&name).await?.info.created;
+            let other = api
+                .backend
+                .inventory()
+                .await?
+                .image(&name)
+                .await?
+                .info
+                .created;
             images.retain(|image| image.created.cmp(&other) == order);
         }
     }
@@ -58,10 +74,16 @@ pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>)
         labelled.retain(|image| filters.labels("label", &image.labels()));
         images.retain(|image| labelled.iter().any(|other| other.info.id == image.id));
     }
-    images.retain(|image| filters.any("dangling", |wanted| is_true(Some(wanted)) == image.tags.is_empty()));
+    images.retain(|image| {
+        filters.any("dangling", |wanted| {
+            is_true(Some(wanted)) == image.tags.is_empty()
+        })
+    });
     // Scripts remove what is listed, so other tags of an image are left out.
     images.retain_mut(|image| {
-        image.tags.retain(|tag| filters.any("reference", |wanted| matches_reference(tag, wanted)));
+        image
+            .tags
+            .retain(|tag| filters.any("reference", |wanted| matches_reference(tag, wanted)));
         !image.tags.is_empty() || filters.values("reference").is_empty()
     });
     Ok(Json(images.iter().map(render::image_summary).collect()))
@@ -69,9 +91,14 @@ pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>)
 
 /// Returns true if a pattern matches a tag or its repository. As in Go's `path.Match`, `*` and `?` do not match `/`.
 fn matches_reference(tag: &str, pattern: &str) -> bool {
-    let pattern = regex::escape(pattern).replace(r"\*", "[^/]*").replace(r"\?", "[^/]");
-    let repository = tag.rsplit_once(':').map_or(tag, |(repository, _)| repository);
-    Regex::new(&format!("^{pattern}$")).is_ok_and(|pattern| pattern.is_match(tag) || pattern.is_match(repository))
+    let pattern = regex::escape(pattern)
+        .replace(r"\*", "[^/]*")
+        .replace(r"\?", "[^/]");
+    let repository = tag
+        .rsplit_once(':')
+        .map_or(tag, |(repository, _)| repository);
+    Regex::new(&format!("^{pattern}$"))
+        .is_ok_and(|pattern| pattern.is_match(tag) || pattern.is_match(repository))
 }
 
 /// `POST /images/create`, which pulls an image or imports one.
@@ -83,19 +110,28 @@ async fn create(
     body: Body,
 ) -> Result<Response, ApiError> {
     query.check_platform()?;
-    if pairs.iter().any(|(name, value)| name == "fromSrc" && !value.is_empty()) {
+    if pairs
+        .iter()
+        .any(|(name, value)| name == "fromSrc" && !value.is_empty())
+    {
         return commit::import(&api, &CommitQuery(pairs), body).await;
     }
     pull::pull(&api, &query, &headers).await
 }
 
 /// `GET /images/{name}/json`, `/history` and `/get`.
-pub(crate) async fn inspect(State(api): State<Api>, Path(path): Path<String>) -> Result<Response, ApiError> {
+pub(crate) async fn inspect(
+    State(api): State<Api>,
+    Path(path): Path<String>,
+) -> Result<Response, ApiError> {
     if let Some(name) = path.strip_suffix("/get") {
         return save::save(&api, vec![name.to_owned()]).await;
     }
     if let Some(name) = path.strip_suffix("/history") {
-        return Ok(Json(render::image_history(&api.backend.inventory().await?.image(name).await?)).into_response());
+        return Ok(Json(render::image_history(
+            &api.backend.inventory().await?.image(name).await?,
+        ))
+        .into_response());
     }
     if path == "search" {
         return Err(ApiError::unsupported_with_hint(
@@ -104,7 +140,9 @@ pub(crate) async fn inspect(State(api): State<Api>, Path(path): Path<String>) ->
         ));
     }
     let Some(name) = path.strip_suffix("/json") else {
-        return Err(ApiError::unsupported(&format!("this operation on images (GET /images/{path})")));
+        return Err(ApiError::unsupported(&format!(
+            "this operation on images (GET /images/{path})"
+        )));
     };
     let image = match api.backend.inventory().await?.image(name).await {
         Err(DriverError::NoSuchImage { .. }) => {
@@ -134,9 +172,15 @@ pub(crate) async fn tag(
         return push::push(&api, name, &tag, &headers).await;
     }
     let Some(image) = path.strip_suffix("/tag") else {
-        return Err(ApiError::unsupported(&format!("this operation on images (POST /images/{path})")));
+        return Err(ApiError::unsupported(&format!(
+            "this operation on images (POST /images/{path})"
+        )));
     };
-    let name = if tag.is_empty() { repo } else { format!("{repo}:{tag}") };
+    let name = if tag.is_empty() {
+        repo
+    } else {
+        format!("{repo}:{tag}")
+    };
     api.backend.inventory().await?.tag(image, &name).await?;
     api.emit_image_event("tag", &api.image_id(&name).await, &name);
     Ok(StatusCode::CREATED.into_response())
@@ -153,21 +197,34 @@ pub(crate) async fn remove(
     Path(name): Path<String>,
     Query(query): Query<RemoveQuery>,
 ) -> Result<Json<Value>, ApiError> {
-    let removed = api.remove_image(&name, is_true(query.force.as_deref())).await?;
+    let removed = api
+        .remove_image(&name, is_true(query.force.as_deref()))
+        .await?;
     Ok(Json(delete_response(&removed).collect()))
 }
 
 /// Returns the `Untagged` and `Deleted` items of Docker's response.
 pub(crate) fn delete_response(removed: &RemovedImage) -> impl Iterator<Item = Value> {
-    let untagged = removed.untagged.iter().map(|reference| json!({"Untagged": reference}));
+    let untagged = removed
+        .untagged
+        .iter()
+        .map(|reference| json!({"Untagged": reference}));
     untagged.chain(removed.deleted.iter().map(|id| json!({"Deleted": id})))
 }
 
 impl Api {
-    pub(crate) async fn remove_image(&self, name: &str, force: bool) -> Result<RemovedImage, DriverError> {
+    pub(crate) async fn remove_image(
+        &self,
+        name: &str,
+        force: bool,
+    ) -> Result<RemovedImage, DriverError> {
         let id = self.image_id(name).await;
         let removed = self.backend.remove_image(name, force).await?;
-        let actions = removed.untagged.iter().map(|_| "untag").chain(removed.deleted.iter().map(|_| "delete"));
+        let actions = removed
+            .untagged
+            .iter()
+            .map(|_| "untag")
+            .chain(removed.deleted.iter().map(|_| "delete"));
         actions.for_each(|action| self.emit_image_event(action, &id, &id));
         Ok(removed)
     }
@@ -175,6 +232,8 @@ impl Api {
     /// Returns the identifier of an image, for an event; the name if it was removed meanwhile.
     async fn image_id(&self, name: &str) -> String {
         let found = async { self.backend.inventory().await.ok()?.image(name).await.ok() };
-        found.await.map_or_else(|| name.to_owned(), |image| image.info.id)
+        found
+            .await
+            .map_or_else(|| name.to_owned(), |image| image.info.id)
     }
 }

@@ -29,14 +29,22 @@ pub(crate) struct PruneQuery {
 }
 
 /// `POST /images/prune`. As with Docker, images with a tag need the filter `dangling=false`.
-pub(crate) async fn images(State(api): State<Api>, Query(query): Query<PruneQuery>) -> Result<Json<Value>, ApiError> {
-    let filters = Filters::parse(query.filters.as_deref(), &[&FILTERS[..], &["dangling"]].concat())?;
-    let takes_tagged = !filters.values("dangling").is_empty() && !filters.any("dangling", |value| is_true(Some(value)));
+pub(crate) async fn images(
+    State(api): State<Api>,
+    Query(query): Query<PruneQuery>,
+) -> Result<Json<Value>, ApiError> {
+    let filters = Filters::parse(
+        query.filters.as_deref(),
+        &[&FILTERS[..], &["dangling"]].concat(),
+    )?;
+    let takes_tagged = !filters.values("dangling").is_empty()
+        && !filters.any("dangling", |value| is_true(Some(value)));
     let is_chosen = predicate(&filters, api.backend.now())?;
     let inventory = api.backend.inventory().await?;
     let before = inventory.image_details().await?;
     let is_chosen = |image: &&ImageDetails| {
-        (takes_tagged || image.info.tags.is_empty()) && is_chosen(image.info.created, &image.labels())
+        (takes_tagged || image.info.tags.is_empty())
+            && is_chosen(image.info.created, &image.labels())
     };
     let mut deleted = Vec::new();
     for image in before.iter().filter(is_chosen) {
@@ -47,15 +55,25 @@ pub(crate) async fn images(State(api): State<Api>, Query(query): Query<PruneQuer
             Err(error) => return Err(error.into()),
         }
     }
-    let after = if deleted.is_empty() { before.clone() } else { inventory.image_details().await? };
+    let after = if deleted.is_empty() {
+        before.clone()
+    } else {
+        inventory.image_details().await?
+    };
     let deleted = Some(deleted).filter(|deleted| !deleted.is_empty());
-    Ok(Json(json!({"ImagesDeleted": deleted, "SpaceReclaimed": reclaimed(&before, &after)})))
+    Ok(Json(
+        json!({"ImagesDeleted": deleted, "SpaceReclaimed": reclaimed(&before, &after)}),
+    ))
 }
 
 /// Returns the size of the layers that no image has any more.
 fn reclaimed(before: &[ImageDetails], after: &[ImageDetails]) -> u64 {
     let left = layer_sizes(after);
-    layer_sizes(before).into_iter().filter(|(layer, _)| !left.contains_key(layer)).map(|(_, bytes)| bytes).sum()
+    layer_sizes(before)
+        .into_iter()
+        .filter(|(layer, _)| !left.contains_key(layer))
+        .map(|(_, bytes)| bytes)
+        .sum()
 }
 
 /// `POST /containers/prune`.
@@ -69,20 +87,31 @@ pub(crate) async fn containers(
     let mut bytes = 0;
     for container in api.backend.inventory().await?.containers(true).await? {
         let has_ended = matches!(container_state(&container), "created" | "exited");
-        if container.standalone.is_none() || !has_ended || !is_chosen(container.created, &container.plan.spec.labels) {
+        if container.standalone.is_none()
+            || !has_ended
+            || !is_chosen(container.created, &container.plan.spec.labels)
+        {
             continue;
         }
-        match api.remove_standalone(container.plan.task, false, false).await {
+        match api
+            .remove_standalone(container.plan.task, false, false)
+            .await
+        {
             Ok(()) => {
                 bytes += container.sizes.map_or(0, |sizes| sizes.written_bytes);
                 deleted.push(container.id);
             }
             // It was started or removed meanwhile.
-            Err(ApiError { status: StatusCode::CONFLICT | StatusCode::NOT_FOUND, .. }) => {}
+            Err(ApiError {
+                status: StatusCode::CONFLICT | StatusCode::NOT_FOUND,
+                ..
+            }) => {}
             Err(error) => return Err(error),
         }
     }
-    Ok(Json(json!({"ContainersDeleted": Some(deleted).filter(|deleted| !deleted.is_empty()), "SpaceReclaimed": bytes})))
+    Ok(Json(
+        json!({"ContainersDeleted": Some(deleted).filter(|deleted| !deleted.is_empty()), "SpaceReclaimed": bytes}),
+    ))
 }
 
 /// Returns a predicate that applies [`FILTERS`] to an object's creation time and labels.
@@ -112,9 +141,17 @@ fn until(filters: &Filters, now: WallTime) -> Result<Option<WallTime>, ApiError>
         [text] => text,
         _ => return Err(ApiError::invalid("more than one until filter specified")),
     };
-    let age = || text.parse::<Nanos>().ok().map(|Nanos(age)| WallTime(now.0.saturating_sub(age)));
+    let age = || {
+        text.parse::<Nanos>()
+            .ok()
+            .map(|Nanos(age)| WallTime(now.0.saturating_sub(age)))
+    };
     let time = WallTime::parse_loosely(text).or_else(age);
-    let invalid = || ApiError::invalid(format!("invalid filter 'until={text}': expected a time or an age such as 24h"));
+    let invalid = || {
+        ApiError::invalid(format!(
+            "invalid filter 'until={text}': expected a time or an age such as 24h"
+        ))
+    };
     time.map(Some).ok_or_else(invalid)
 }
 
@@ -127,14 +164,28 @@ mod tests {
     #[test]
     fn shared_layers_do_not_count_as_reclaimed() {
         let image = |layers: &[(&str, u64)]| ImageDetails {
-            info: ImageInfo { id: String::new(), tags: Vec::new(), digests: Vec::new(), size: 0, created: WallTime(0) },
+            info: ImageInfo {
+                id: String::new(),
+                tags: Vec::new(),
+                digests: Vec::new(),
+                size: 0,
+                created: WallTime(0),
+            },
             config: String::new(),
-            layers: layers.iter().map(|(layer, bytes)| ((*layer).to_owned(), *bytes)).collect(),
+            layers: layers
+                .iter()
+                .map(|(layer, bytes)| ((*layer).to_owned(), *bytes))
+                .collect(),
         };
         let first = image(&[("base", 100), ("a", 10)]);
         let second = image(&[("base", 100), ("b", 5)]);
         let both = [first.clone(), second.clone()];
-        for (after, want) in [(&both[..], 0), (&both[1..], 10), (&both[..1], 5), (&[], 115)] {
+        for (after, want) in [
+            (&both[..], 0),
+            (&both[1..], 10),
+            (&both[..1], 5),
+            (&[], 115),
+        ] {
             assert_eq!(reclaimed(&both, after), want);
         }
     }
@@ -152,7 +203,8 @@ mod tests {
             (r#"{"until": ["soon"]}"#, None),
             (r#"{"until": ["1s", "2s"]}"#, None),
         ] {
-            let want = want.map(|time: Option<u64>| time.map(|seconds| WallTime(seconds * 1_000_000_000)));
+            let want =
+                want.map(|time: Option<u64>| time.map(|seconds| WallTime(seconds * 1_000_000_000)));
             assert_eq!(read(text).ok(), want, "{text}");
         }
     }

@@ -41,10 +41,14 @@ pub(crate) struct AuthHeader {
 
 /// Parses the registry credentials of a request.
 pub(crate) fn auth_header(headers: &HeaderMap) -> Result<AuthHeader, ApiError> {
-    let Some(value) = headers.get(HEADER).filter(|value| !value.is_empty()) else { return Ok(AuthHeader::default()) };
+    let Some(value) = headers.get(HEADER).filter(|value| !value.is_empty()) else {
+        return Ok(AuthHeader::default());
+    };
     if value.len() > HEADER_CHARS_MAX {
         let chars = value.len();
-        let text = format!("X-Registry-Auth of {chars} characters is larger than the limit of {HEADER_CHARS_MAX}");
+        let text = format!(
+            "X-Registry-Auth of {chars} characters is larger than the limit of {HEADER_CHARS_MAX}"
+        );
         return Err(ApiError::invalid(text));
     }
     let auth = parse(value.as_bytes());
@@ -66,17 +70,25 @@ fn parse(value: &[u8]) -> Option<RegistryAuth> {
         })
         .collect();
     let json = Zeroizing::new(BASE64.decode(Zeroizing::new(text).as_slice()).ok()?);
-    serde_json::from_slice::<Option<RegistryAuth>>(&json).ok().map(Option::unwrap_or_default)
+    serde_json::from_slice::<Option<RegistryAuth>>(&json)
+        .ok()
+        .map(Option::unwrap_or_default)
 }
 
 /// Builds the request that queries a Docker Engine for the digest of an image.
-pub(crate) fn distribution_request(image: &str, auth: Option<&RegistryAuth>) -> Result<Request, ApiError> {
+pub(crate) fn distribution_request(
+    image: &str,
+    auth: Option<&RegistryAuth>,
+) -> Result<Request, ApiError> {
     let mut request = Request::builder().uri(format!("/distribution/{image}/json"));
     if let Some(auth) = auth {
-        let json = serde_json::to_vec(auth).map_err(|error| ApiError::internal(error.to_string()))?;
+        let json =
+            serde_json::to_vec(auth).map_err(|error| ApiError::internal(error.to_string()))?;
         request = request.header(HEADER, BASE64.encode(Zeroizing::new(json)));
     }
-    request.body(Body::empty()).map_err(|error| ApiError::internal(error.to_string()))
+    request
+        .body(Body::empty())
+        .map_err(|error| ApiError::internal(error.to_string()))
 }
 
 impl Api {
@@ -89,8 +101,13 @@ impl Api {
         if auth.is_empty() {
             return Ok(None);
         }
-        let json = serde_json::to_vec(auth).map_err(|error| ApiError::internal(error.to_string()))?;
-        Ok(Some(self.backend.seal(Purpose::Credentials(id), Zeroizing::new(json)).await?))
+        let json =
+            serde_json::to_vec(auth).map_err(|error| ApiError::internal(error.to_string()))?;
+        Ok(Some(
+            self.backend
+                .seal(Purpose::Credentials(id), Zeroizing::new(json))
+                .await?,
+        ))
     }
 }
 
@@ -101,10 +118,17 @@ pub(crate) async fn distribution(
     headers: HeaderMap,
 ) -> Result<Json<Value>, ApiError> {
     let Some(name) = path.strip_suffix("/json") else {
-        return Err(ApiError::unsupported(&format!("this registry query (GET /distribution/{path})")));
+        return Err(ApiError::unsupported(&format!(
+            "this registry query (GET /distribution/{path})"
+        )));
     };
     let login = auth_header(&headers)?;
-    let resolved = api.backend.inventory().await?.resolve(name, login.auth.as_ref()).await?;
+    let resolved = api
+        .backend
+        .inventory()
+        .await?
+        .resolve(name, login.auth.as_ref())
+        .await?;
     let descriptor = resolved.descriptor;
     Ok(Json(json!({
         "Descriptor": {"mediaType": descriptor.media_type, "digest": descriptor.digest, "size": descriptor.size},
@@ -116,10 +140,15 @@ pub(crate) async fn distribution(
 pub(crate) async fn log_in(State(api): State<Api>, body: String) -> Result<Json<Value>, ApiError> {
     let body = Zeroizing::new(body);
     // The parser's own error could quote a password.
-    let auth: RegistryAuth = query::json_body(&body)
-        .map_err(|_| ApiError::invalid("invalid JSON: expected an object with username, password and serveraddress"))?;
+    let auth: RegistryAuth = query::json_body(&body).map_err(|_| {
+        ApiError::invalid(
+            "invalid JSON: expected an object with username, password and serveraddress",
+        )
+    })?;
     api.backend.inventory().await?.log_in(&auth).await?;
-    Ok(Json(json!({"Status": "Login Succeeded", "IdentityToken": ""})))
+    Ok(Json(
+        json!({"Status": "Login Succeeded", "IdentityToken": ""}),
+    ))
 }
 
 impl From<RegistryError> for ApiError {
@@ -150,7 +179,10 @@ mod tests {
         };
         for value in ["", "e30=", "bnVsbA=="] {
             let login = read(value).unwrap();
-            assert!(login.auth.is_none_or(|auth| auth.is_empty()) && login.warning.is_none(), "{value}");
+            assert!(
+                login.auth.is_none_or(|auth| auth.is_empty()) && login.warning.is_none(),
+                "{value}"
+            );
         }
         assert_eq!(auth_header(&HeaderMap::new()), Ok(AuthHeader::default()));
         let json = r#"{"username":"u??>","password":"hidden"}"#;
@@ -159,12 +191,18 @@ mod tests {
             &base64::engine::general_purpose::URL_SAFE_NO_PAD,
             &base64::engine::general_purpose::STANDARD,
         ] {
-            assert_eq!(&*read(&engine.encode(json)).unwrap().auth.unwrap().username, "u??>");
+            assert_eq!(
+                &*read(&engine.encode(json)).unwrap().auth.unwrap().username,
+                "u??>"
+            );
         }
         let long = "a".repeat(HEADER_CHARS_MAX + 1);
         for value in ["hidden", "####", "MQ=="] {
             let login = read(value).unwrap();
-            assert!(login.auth.is_none() && login.warning.is_some_and(|text| !text.contains("hidden")), "{value}");
+            assert!(
+                login.auth.is_none() && login.warning.is_some_and(|text| !text.contains("hidden")),
+                "{value}"
+            );
         }
         assert_eq!(read(&long).unwrap_err().status, StatusCode::BAD_REQUEST);
     }

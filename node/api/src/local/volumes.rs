@@ -24,11 +24,18 @@ pub(crate) struct ListQuery {
 }
 
 /// `GET /volumes`.
-pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn list(
+    State(api): State<Api>,
+    Query(query): Query<ListQuery>,
+) -> Result<Json<Value>, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
     let store = api.backend.volumes().await?;
     let mut volumes = store.volumes(false).await?;
-    let users = if filters.values("dangling").is_empty() { Vec::new() } else { store.volume_users().await? };
+    let users = if filters.values("dangling").is_empty() {
+        Vec::new()
+    } else {
+        store.volume_users().await?
+    };
     volumes.retain(|volume| {
         let is_used = users.iter().any(|user| user.volumes.contains(&volume.name));
         filters.matches("name", &volume.name)
@@ -36,16 +43,24 @@ pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>)
             && filters.any("driver", |driver| driver == "local")
             && filters.labels("label", &volume.settings.labels)
     });
-    let volumes: Vec<Value> = volumes.iter().map(|volume| render::volume(volume, None)).collect();
+    let volumes: Vec<Value> = volumes
+        .iter()
+        .map(|volume| render::volume(volume, None))
+        .collect();
     Ok(Json(json!({"Volumes": volumes, "Warnings": null})))
 }
 
 /// `GET /volumes/{name}`.
-pub(crate) async fn inspect(State(api): State<Api>, Path(name): Path<String>) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn inspect(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<Json<Value>, ApiError> {
     let volumes = api.backend.volumes().await?.volumes(false).await?;
     let found = volumes.iter().find(|volume| volume.name == name);
     let missing = || ApiError::new(StatusCode::NOT_FOUND, format!("get {name}: no such volume"));
-    found.map(|volume| Json(render::volume(volume, None))).ok_or_else(missing)
+    found
+        .map(|volume| Json(render::volume(volume, None)))
+        .ok_or_else(missing)
 }
 
 #[derive(Debug, Deserialize)]
@@ -62,16 +77,26 @@ pub(crate) async fn remove(
     remove_local(&api, &name, is_true(query.force.as_deref())).await
 }
 
-pub(crate) async fn remove_local(api: &Api, name: &str, may_be_missing: bool) -> Result<StatusCode, ApiError> {
+pub(crate) async fn remove_local(
+    api: &Api,
+    name: &str,
+    may_be_missing: bool,
+) -> Result<StatusCode, ApiError> {
     match api.backend.volumes().await?.remove_volume(name).await? {
         VolumeRemoval::Removed => {
             api.emit_volume_event("destroy", name);
             Ok(StatusCode::NO_CONTENT)
         }
         VolumeRemoval::Missing if may_be_missing => Ok(StatusCode::NO_CONTENT),
-        VolumeRemoval::Missing => Err(ApiError::new(StatusCode::NOT_FOUND, format!("get {name}: no such volume"))),
+        VolumeRemoval::Missing => Err(ApiError::new(
+            StatusCode::NOT_FOUND,
+            format!("get {name}: no such volume"),
+        )),
         VolumeRemoval::InUse(containers) => {
-            let message = format!("remove {name}: volume is in use - [{}]", containers.join(", "));
+            let message = format!(
+                "remove {name}: volume is in use - [{}]",
+                containers.join(", ")
+            );
             Err(ApiError::new(StatusCode::CONFLICT, message))
         }
     }
@@ -87,44 +112,76 @@ struct CreateRequest {
 }
 
 /// `POST /volumes/create`. Without a name in the request, the volume is named with 64 random hexadecimal digits.
-pub(crate) async fn create(State(api): State<Api>, body: String) -> Result<(StatusCode, Json<Value>), ApiError> {
+pub(crate) async fn create(
+    State(api): State<Api>,
+    body: String,
+) -> Result<(StatusCode, Json<Value>), ApiError> {
     let request: CreateRequest = query::json_body(&body)?;
     if !matches!(&*request.driver, "" | "local") {
-        let message =
-            format!("create {}: error looking up volume plugin {}: plugin not found", request.name, request.driver);
+        let message = format!(
+            "create {}: error looking up volume plugin {}: plugin not found",
+            request.name, request.driver
+        );
         return Err(ApiError::new(StatusCode::NOT_FOUND, message));
     }
-    let mut settings = VolumeSettings { labels: request.labels, options: request.driver_opts };
-    settings.labels.extend(request.name.is_empty().then(|| (LABEL_ANONYMOUS.to_owned(), String::new())));
+    let mut settings = VolumeSettings {
+        labels: request.labels,
+        options: request.driver_opts,
+    };
+    settings.labels.extend(
+        request
+            .name
+            .is_empty()
+            .then(|| (LABEL_ANONYMOUS.to_owned(), String::new())),
+    );
     let random_name = || hex::encode(rand::random::<[u8; 32]>());
-    let name = if request.name.is_empty() { random_name() } else { request.name };
-    let volume = api.backend.volumes().await?.create_volume(&name, &settings).await?;
+    let name = if request.name.is_empty() {
+        random_name()
+    } else {
+        request.name
+    };
+    let volume = api
+        .backend
+        .volumes()
+        .await?
+        .create_volume(&name, &settings)
+        .await?;
     api.emit_volume_event("create", &name);
     Ok((StatusCode::CREATED, Json(render::volume(&volume, None))))
 }
 
 /// `POST /volumes/prune`: removes the volumes that no container uses. As with Docker, named volumes need the filter
 /// `all=true`.
-pub(crate) async fn prune(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn prune(
+    State(api): State<Api>,
+    Query(query): Query<ListQuery>,
+) -> Result<Json<Value>, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &["all", "label", "label!"])?;
-    let takes_named = !filters.values("all").is_empty() && filters.any("all", |all| is_true(Some(all)));
+    let takes_named =
+        !filters.values("all").is_empty() && filters.any("all", |all| is_true(Some(all)));
     let volumes = api.backend.volumes().await?;
     let is_chosen = prune::predicate(&filters, api.backend.now())?;
     let mut removed = Vec::new();
     let mut bytes = 0;
     for volume in volumes.volumes(false).await? {
         let labels = &volume.settings.labels;
-        let is_prunable = takes_named && !labels.contains_key(LABEL_SET_ASIDE) || labels.contains_key(LABEL_ANONYMOUS);
+        let is_prunable = takes_named && !labels.contains_key(LABEL_SET_ASIDE)
+            || labels.contains_key(LABEL_ANONYMOUS);
         if !is_prunable || !is_chosen(volume.created, labels) {
             continue;
         }
         let name = volume.name.clone();
         let measured = tokio::task::spawn_blocking(|| volume.measured()).await;
         if volumes.remove_volume(&name).await? == VolumeRemoval::Removed {
-            bytes += measured.ok().and_then(|volume| volume.ok()?.bytes).unwrap_or_default();
+            bytes += measured
+                .ok()
+                .and_then(|volume| volume.ok()?.bytes)
+                .unwrap_or_default();
             api.emit_volume_event("destroy", &name);
             removed.push(name);
         }
     }
-    Ok(Json(json!({"VolumesDeleted": removed, "SpaceReclaimed": bytes})))
+    Ok(Json(
+        json!({"VolumesDeleted": removed, "SpaceReclaimed": bytes}),
+    ))
 }

@@ -35,14 +35,19 @@ pub(super) struct ReaderGroup {
 
 impl ReaderGroup {
     pub(super) fn new(opened_max: usize) -> Arc<Self> {
-        Arc::new(Self { open_permits: Semaphore::new(opened_max), missing: OnceLock::new() })
+        Arc::new(Self {
+            open_permits: Semaphore::new(opened_max),
+            missing: OnceLock::new(),
+        })
     }
 
     /// Ends the frames with an error if output was missing, so that clients do not end with status 0. Source: SwarmKit,
     /// `logbroker`, for the prefix of the message.
     pub(super) fn fail_if_incomplete(self: Arc<Self>, frames: Frames) -> Frames {
         let verdict = async move { self.missing.get().map(|reason| Ok(incomplete(reason))) };
-        frames.chain(stream::once(verdict).filter_map(std::future::ready)).boxed()
+        frames
+            .chain(stream::once(verdict).filter_map(std::future::ready))
+            .boxed()
     }
 }
 
@@ -75,9 +80,23 @@ enum State {
 
 impl LogReader {
     /// Creates the reader; nothing is read yet.
-    pub(super) fn new(api: Api, me: NodeId, task: TaskView, options: LogOptions, group: Arc<ReaderGroup>) -> Self {
+    pub(super) fn new(
+        api: Api,
+        me: NodeId,
+        task: TaskView,
+        options: LogOptions,
+        group: Arc<ReaderGroup>,
+    ) -> Self {
         let cursor = Cursor::new(options.query);
-        Self { api, me, task, options, group, cursor, state: State::Idle(ReadOutcome::NotAttempted) }
+        Self {
+            api,
+            me,
+            task,
+            options,
+            group,
+            cursor,
+            state: State::Idle(ReadOutcome::NotAttempted),
+        }
     }
 
     /// Opens the output, so that an error becomes the status of the response.
@@ -100,20 +119,28 @@ impl LogReader {
     async fn next(&mut self) -> Option<Bytes> {
         loop {
             let outcome = match &mut self.state {
-                State::Reading(lines, opened_at) => match next_line(lines, self.options.query).await {
-                    Next::Line(line) if self.cursor.admit(&line) => {
-                        if line.stream == LogStream::Stderr && line.bytes.ends_with(LOG_GAP.as_bytes()) {
-                            self.group.missing.get_or_init(|| "output was rotated away".to_owned());
+                State::Reading(lines, opened_at) => {
+                    match next_line(lines, self.options.query).await {
+                        Next::Line(line) if self.cursor.admit(&line) => {
+                            if line.stream == LogStream::Stderr
+                                && line.bytes.ends_with(LOG_GAP.as_bytes())
+                            {
+                                self.group
+                                    .missing
+                                    .get_or_init(|| "output was rotated away".to_owned());
+                            }
+                            return Some(render(&line, self.options));
                         }
-                        return Some(render(&line, self.options));
+                        Next::Line(_) => continue,
+                        Next::Interrupted(reason) => {
+                            let lasted = Duration::from_nanos(
+                                self.api.backend.now().0.saturating_sub(opened_at.0),
+                            );
+                            ReadOutcome::Interrupted { reason, lasted }
+                        }
+                        Next::End => ReadOutcome::End,
                     }
-                    Next::Line(_) => continue,
-                    Next::Interrupted(reason) => {
-                        let lasted = Duration::from_nanos(self.api.backend.now().0.saturating_sub(opened_at.0));
-                        ReadOutcome::Interrupted { reason, lasted }
-                    }
-                    Next::End => ReadOutcome::End,
-                },
+                }
                 State::Idle(outcome) => std::mem::replace(outcome, ReadOutcome::NotAttempted),
                 State::Waiting(delay) => {
                     tokio::time::sleep(*delay).await;
@@ -129,7 +156,8 @@ impl LogReader {
                 State::Ended => return None,
             };
             if let Some(reason) = self.advance(outcome).await {
-                let missing = notice_line(&self.task, self.options, self.api.backend.now(), &reason);
+                let missing =
+                    notice_line(&self.task, self.options, self.api.backend.now(), &reason);
                 return Some(render(&missing, self.options));
             }
         }
@@ -142,13 +170,18 @@ impl LogReader {
             Step::Read => {
                 self.state = match self.open().await {
                     Ok(reading) => reading,
-                    Err(error) if error.status == StatusCode::NOT_FOUND => State::Idle(ReadOutcome::NoContainer),
-                    Err(error) if error.status == StatusCode::FORBIDDEN && self.options.query.follow => {
+                    Err(error) if error.status == StatusCode::NOT_FOUND => {
+                        State::Idle(ReadOutcome::NoContainer)
+                    }
+                    Err(error)
+                        if error.status == StatusCode::FORBIDDEN && self.options.query.follow =>
+                    {
                         State::Refused(error.message)
                     }
-                    Err(error) => {
-                        State::Idle(ReadOutcome::Interrupted { reason: error.message, lasted: Duration::ZERO })
-                    }
+                    Err(error) => State::Idle(ReadOutcome::Interrupted {
+                        reason: error.message,
+                        lasted: Duration::ZERO,
+                    }),
                 };
                 None
             }
@@ -178,12 +211,18 @@ impl LogReader {
     /// Returns the state of the task and its node; `None` if the task has no node.
     fn task_status(&self) -> Option<TaskStatus> {
         let has_ended = self.task.state().is_terminal();
-        self.task.task.node.map(|_| TaskStatus { node_down: self.task.node_down, has_ended })
+        self.task.task.node.map(|_| TaskStatus {
+            node_down: self.task.node_down,
+            has_ended,
+        })
     }
 
     async fn open(&mut self) -> Result<State, ApiError> {
         let _permit = self.group.open_permits.acquire().await;
-        let options = LogOptions { query: self.cursor.query(), ..self.options };
+        let options = LogOptions {
+            query: self.cursor.query(),
+            ..self.options
+        };
         let lines = self.api.log_lines(self.me, &self.task, options).await?;
         let now = self.api.backend.now();
         self.cursor.on_open(now);
@@ -209,33 +248,59 @@ async fn next_line(lines: &mut Lines, query: LogQuery) -> Next {
         Ok(Some(Ok(line))) => Next::Line(line),
         Ok(Some(Err(reason))) => Next::Interrupted(reason),
         Ok(None) => Next::End,
-        Err(_) => Next::Interrupted(format!("no output arrived for {} s", RESPONSE_TIMEOUT.as_secs())),
+        Err(_) => Next::Interrupted(format!(
+            "no output arrived for {} s",
+            RESPONSE_TIMEOUT.as_secs()
+        )),
     }
 }
 
 impl Api {
     /// Opens the lines of a task on this node or on the task's node.
-    async fn log_lines(&self, me: NodeId, task: &TaskView, options: LogOptions) -> Result<Lines, ApiError> {
+    async fn log_lines(
+        &self,
+        me: NodeId,
+        task: &TaskView,
+        options: LogOptions,
+    ) -> Result<Lines, ApiError> {
         match task.task.node {
             None => Ok(stream::empty().boxed()),
             Some(node) if node == me => self.local_log_lines(task, options).await,
             Some(node) => {
-                let opened = tokio::time::timeout(RESPONSE_TIMEOUT, self.remote_log_lines(node, task, options)).await;
+                let opened = tokio::time::timeout(
+                    RESPONSE_TIMEOUT,
+                    self.remote_log_lines(node, task, options),
+                )
+                .await;
                 opened.unwrap_or_else(|_| {
-                    Err(ApiError::unavailable(format!("its node did not answer for {} s", RESPONSE_TIMEOUT.as_secs())))
+                    Err(ApiError::unavailable(format!(
+                        "its node did not answer for {} s",
+                        RESPONSE_TIMEOUT.as_secs()
+                    )))
                 })
             }
         }
     }
 
     /// Opens the lines of a task of this node.
-    pub(super) async fn local_log_lines(&self, task: &TaskView, options: LogOptions) -> Result<Lines, ApiError> {
+    pub(super) async fn local_log_lines(
+        &self,
+        task: &TaskView,
+        options: LogOptions,
+    ) -> Result<Lines, ApiError> {
         let lines = self.backend.logs(task.task.id, options.query).await?;
-        let details = if options.details { details(task) } else { String::new() };
+        let details = if options.details {
+            details(task)
+        } else {
+            String::new()
+        };
         let lines = lines.filter_map(move |line| {
             let line = match line {
                 Ok(line) if !options.includes(line.stream) => None,
-                Ok(line) => Some(Ok(LogLine { bytes: prepend(&details, line.bytes), ..line })),
+                Ok(line) => Some(Ok(LogLine {
+                    bytes: prepend(&details, line.bytes),
+                    ..line
+                })),
                 Err(error) => Some(Err(format!("failed to read: {error}"))),
             };
             std::future::ready(line)
@@ -243,13 +308,25 @@ impl Api {
         Ok(lines.boxed())
     }
 
-    async fn remote_log_lines(&self, node: NodeId, task: &TaskView, options: LogOptions) -> Result<Lines, ApiError> {
+    async fn remote_log_lines(
+        &self,
+        node: NodeId,
+        task: &TaskView,
+        options: LogOptions,
+    ) -> Result<Lines, ApiError> {
         // After an interruption, reading continues from the time of the last line. So times are needed even if the user
         // does not want them.
-        let options = LogOptions { timestamps: true, ..options };
+        let options = LogOptions {
+            timestamps: true,
+            ..options
+        };
         let request = Request::builder()
             .method(Method::GET)
-            .uri(format!("/tasks/{}/logs?{}", task.task.id, options.to_query()))
+            .uri(format!(
+                "/tasks/{}/logs?{}",
+                task.task.id,
+                options.to_query()
+            ))
             .header(header::HOST, "shoal")
             .header(FORWARDED, "1")
             .body(Body::empty())
@@ -260,8 +337,15 @@ impl Api {
         }
         if !response.status().is_success() {
             let is_refused = response.status() == StatusCode::FORBIDDEN;
-            let status = if is_refused { StatusCode::FORBIDDEN } else { StatusCode::SERVICE_UNAVAILABLE };
-            return Err(ApiError::new(status, format!("its node answered: {}", read_error_message(response).await)));
+            let status = if is_refused {
+                StatusCode::FORBIDDEN
+            } else {
+                StatusCode::SERVICE_UNAVAILABLE
+            };
+            return Err(ApiError::new(
+                status,
+                format!("its node answered: {}", read_error_message(response).await),
+            ));
         }
         let frames = frames::split(response.into_body());
         let lines = frames.map(|frame| match frame {
@@ -274,7 +358,11 @@ impl Api {
 
 /// Puts details before the content of a line.
 pub(super) fn prepend(details: &str, bytes: Bytes) -> Bytes {
-    if details.is_empty() { bytes } else { [details.as_bytes(), &bytes].concat().into() }
+    if details.is_empty() {
+        bytes
+    } else {
+        [details.as_bytes(), &bytes].concat().into()
+    }
 }
 
 /// Parses a line from another node: a timestamp, a space and the content.
@@ -282,27 +370,57 @@ fn parse(frame: &Bytes) -> Option<LogLine> {
     let (stream, payload) = frames::unframe(frame)?;
     let space = payload.iter().position(|byte| *byte == b' ')?;
     let time = WallTime::parse(std::str::from_utf8(&payload[..space]).ok()?)?;
-    Some(LogLine { stream, time, bytes: payload.slice(space + 1..) })
+    Some(LogLine {
+        stream,
+        time,
+        bytes: payload.slice(space + 1..),
+    })
 }
 
 /// Renders a line with the parts that the client asked for.
 pub(super) fn render(line: &LogLine, options: LogOptions) -> Bytes {
-    let time = if options.timestamps { format!("{} ", line.time) } else { String::new() };
+    let time = if options.timestamps {
+        format!("{} ", line.time)
+    } else {
+        String::new()
+    };
     frames::frame(line.stream, &[time.as_bytes(), &line.bytes])
 }
 
 /// Returns a line that says that a part of a task's output is missing. It has details like any other line, because
 /// Docker's client fails without them.
-pub(super) fn notice_line(task: &TaskView, options: LogOptions, time: WallTime, reason: &str) -> LogLine {
-    let node = task.task.node.map_or_else(String::new, |node| format!(" on node {node}"));
-    let details = if options.details { details(task) } else { String::new() };
-    let text = format!("{details}shoal: output of task {}{node} is missing: {reason}\n", task.task.id);
-    LogLine { stream: LogStream::Stderr, time, bytes: text.into() }
+pub(super) fn notice_line(
+    task: &TaskView,
+    options: LogOptions,
+    time: WallTime,
+    reason: &str,
+) -> LogLine {
+    let node = task
+        .task
+        .node
+        .map_or_else(String::new, |node| format!(" on node {node}"));
+    let details = if options.details {
+        details(task)
+    } else {
+        String::new()
+    };
+    let text = format!(
+        "{details}shoal: output of task {}{node} is missing: {reason}\n",
+        task.task.id
+    );
+    LogLine {
+        stream: LogStream::Stderr,
+        time,
+        bytes: text.into(),
+    }
 }
 
 /// Returns the details from which Docker's clients build the name before each line.
 fn details(task: &TaskView) -> String {
-    let node = task.task.node.map_or_else(String::new, |node| node.to_string());
+    let node = task
+        .task
+        .node
+        .map_or_else(String::new, |node| node.to_string());
     format!(
         "com.docker.swarm.node.id={node},com.docker.swarm.service.id={},com.docker.swarm.task.id={} ",
         task.service, task.task.id
@@ -315,12 +433,22 @@ mod tests {
 
     #[test]
     fn lines_from_peers_are_parsed() {
-        let frame = frames::frame(LogStream::Stderr, &[b"2026-11-23T01:51:42.500000000Z a=b  hello \n"]);
+        let frame = frames::frame(
+            LogStream::Stderr,
+            &[b"2026-11-23T01:51:42.500000000Z a=b  hello \n"],
+        );
         let line = parse(&frame).unwrap();
-        assert_eq!((line.stream, line.time), (LogStream::Stderr, WallTime(1_795_398_702_500_000_000)));
+        assert_eq!(
+            (line.stream, line.time),
+            (LogStream::Stderr, WallTime(1_795_398_702_500_000_000))
+        );
         assert_eq!(&line.bytes[..], b"a=b  hello \n");
         for payload in [&b"hello\n"[..], b"shoal: no\n", b""] {
-            assert_eq!(parse(&frames::frame(LogStream::Stdout, &[payload])), None, "{payload:?}");
+            assert_eq!(
+                parse(&frames::frame(LogStream::Stdout, &[payload])),
+                None,
+                "{payload:?}"
+            );
         }
     }
 }

@@ -102,14 +102,27 @@ pub(super) struct Cursor {
 impl Cursor {
     /// Creates the state for output of which nothing was read yet.
     pub(super) fn new(requested: LogQuery) -> Self {
-        Self { requested, first_opened: None, first: None, positions: [None; 2], interruptions: 0, has_notified: false }
+        Self {
+            requested,
+            first_opened: None,
+            first: None,
+            positions: [None; 2],
+            interruptions: 0,
+            has_notified: false,
+        }
     }
 
     /// Returns the lines to request next.
     pub(super) fn query(&self) -> LogQuery {
         let from = match (self.first, self.first_opened, self.requested.tail) {
             (Some(first), ..) => {
-                let last = self.positions.iter().flatten().map(|position| position.time.0).max().unwrap_or_default();
+                let last = self
+                    .positions
+                    .iter()
+                    .flatten()
+                    .map(|position| position.time.0)
+                    .max()
+                    .unwrap_or_default();
                 Some(WallTime(last.saturating_sub(OVERLAP_NANOS)).max(first))
             }
             // Earlier lines are not wanted. This node's clock may differ from that of the task's node, but no better
@@ -117,7 +130,11 @@ impl Cursor {
             (None, Some(first_opened), Some(0)) => Some(first_opened),
             (None, ..) => return self.requested,
         };
-        LogQuery { tail: None, since: from.max(self.requested.since), follow: self.requested.follow }
+        LogQuery {
+            tail: None,
+            since: from.max(self.requested.since),
+            follow: self.requested.follow,
+        }
     }
 
     /// Records that the log was opened.
@@ -138,50 +155,89 @@ impl Cursor {
             LogStream::Stdout => &mut self.positions[0],
             LogStream::Stderr => &mut self.positions[1],
         };
-        if let Some(Position { time, to_skip: Some(left), .. }) = position
+        if let Some(Position {
+            time,
+            to_skip: Some(left),
+            ..
+        }) = position
             && (line.time < *time || line.time == *time && *left > 0)
         {
             *left -= usize::from(line.time == *time);
             return false;
         }
-        let lines = position.filter(|position| position.time == line.time).map_or(0, |position| position.lines) + 1;
-        *position = Some(Position { time: line.time, lines, to_skip: None });
+        let lines = position
+            .filter(|position| position.time == line.time)
+            .map_or(0, |position| position.lines)
+            + 1;
+        *position = Some(Position {
+            time: line.time,
+            lines,
+            to_skip: None,
+        });
         self.first.get_or_insert(line.time);
         true
     }
 
     /// Decides the next step after the last reading ended with `last`. `task` is `None` if the task is no longer known.
     pub(super) fn step(&mut self, task: Option<TaskStatus>, last: ReadOutcome) -> Step {
-        let Some(task) = task else { return Step::End { notice: None } };
+        let Some(task) = task else {
+            return Step::End { notice: None };
+        };
         match last {
             ReadOutcome::End => Step::End { notice: None },
-            ReadOutcome::NotAttempted | ReadOutcome::Interrupted { .. } | ReadOutcome::NoContainer
+            ReadOutcome::NotAttempted
+            | ReadOutcome::Interrupted { .. }
+            | ReadOutcome::NoContainer
                 if task.node_down =>
             {
                 let reason = "its node is down".to_owned();
                 if self.requested.follow {
-                    Step::Wait { delay: NODE_DOWN_DELAY, notice: self.notify_once(reason) }
+                    Step::Wait {
+                        delay: NODE_DOWN_DELAY,
+                        notice: self.notify_once(reason),
+                    }
                 } else {
-                    Step::End { notice: Some(reason) }
+                    Step::End {
+                        notice: Some(reason),
+                    }
                 }
             }
             ReadOutcome::NotAttempted => Step::Read,
-            ReadOutcome::NoContainer if task.has_ended || !self.requested.follow => Step::End { notice: None },
+            ReadOutcome::NoContainer if task.has_ended || !self.requested.follow => {
+                Step::End { notice: None }
+            }
             ReadOutcome::NoContainer => {
                 // There was no output yet, so all later output is new.
                 self.requested.tail = None;
-                Step::Wait { delay: NO_CONTAINER_DELAY, notice: None }
+                Step::Wait {
+                    delay: NO_CONTAINER_DELAY,
+                    notice: None,
+                }
             }
-            ReadOutcome::Interrupted { reason, .. } if !self.requested.follow => Step::End { notice: Some(reason) },
+            ReadOutcome::Interrupted { reason, .. } if !self.requested.follow => Step::End {
+                notice: Some(reason),
+            },
             ReadOutcome::Interrupted { reason, lasted } => {
-                self.interruptions = if lasted > BACKOFF_MAX { 1 } else { self.interruptions + 1 };
+                self.interruptions = if lasted > BACKOFF_MAX {
+                    1
+                } else {
+                    self.interruptions + 1
+                };
                 match self.interruptions {
-                    INTERRUPTIONS_MAX.. => Step::End { notice: Some(reason) },
+                    INTERRUPTIONS_MAX.. => Step::End {
+                        notice: Some(reason),
+                    },
                     // A short interruption is not reported.
-                    0 | 1 => Step::Wait { delay: BACKOFF_MIN, notice: None },
+                    0 | 1 => Step::Wait {
+                        delay: BACKOFF_MIN,
+                        notice: None,
+                    },
                     interruptions => {
                         let delay = backoff::exponential(BACKOFF_MIN, BACKOFF_MAX, interruptions);
-                        Step::Wait { delay, notice: self.notify_once(reason) }
+                        Step::Wait {
+                            delay,
+                            notice: self.notify_once(reason),
+                        }
                     }
                 }
             }
@@ -202,23 +258,33 @@ mod tests {
     const SECOND: u64 = 1_000_000_000;
 
     fn query(tail: Option<usize>, since: Option<u64>) -> LogQuery {
-        LogQuery { tail, since: since.map(WallTime), follow: true }
+        LogQuery {
+            tail,
+            since: since.map(WallTime),
+            follow: true,
+        }
     }
 
     /// Reads a log as a driver returns it, at most `limit` lines, and returns what is sent.
     fn read(cursor: &mut Cursor, log: &[(LogStream, u64, &str)], limit: usize) -> String {
         let query = cursor.query();
         cursor.on_open(WallTime(50 * SECOND));
-        let since = |(_, time, _): &&(LogStream, u64, &str)| query.since.is_none_or(|since| *time >= since.0);
+        let since = |(_, time, _): &&(LogStream, u64, &str)| {
+            query.since.is_none_or(|since| *time >= since.0)
+        };
         let matching: Vec<_> = log.iter().filter(since).collect();
         let tail = query.tail.unwrap_or(matching.len()).min(matching.len());
-        let lines = matching[matching.len() - tail..].iter().map(|(stream, time, text)| LogLine {
-            stream: *stream,
-            time: WallTime(*time),
-            bytes: Bytes::copy_from_slice(text.as_bytes()),
-        });
+        let lines = matching[matching.len() - tail..]
+            .iter()
+            .map(|(stream, time, text)| LogLine {
+                stream: *stream,
+                time: WallTime(*time),
+                bytes: Bytes::copy_from_slice(text.as_bytes()),
+            });
         let passed = lines.filter(|line| cursor.admit(line)).take(limit);
-        passed.map(|line| String::from_utf8_lossy(&line.bytes).into_owned()).collect()
+        passed
+            .map(|line| String::from_utf8_lossy(&line.bytes).into_owned())
+            .collect()
     }
 
     #[test]
@@ -242,7 +308,11 @@ mod tests {
                 all += &read(&mut cursor, &log, usize::MAX);
                 let mut letters: Vec<char> = all.chars().collect();
                 letters.sort_unstable();
-                assert_eq!(letters, ['a', 'b', 'c', 'd', 'e', 'f', 'g', 'h'], "{first} {second}: {all}");
+                assert_eq!(
+                    letters,
+                    ['a', 'b', 'c', 'd', 'e', 'f', 'g', 'h'],
+                    "{first} {second}: {all}"
+                );
             }
         }
     }
@@ -265,24 +335,56 @@ mod tests {
             (None, Some(62 * SECOND), "", "e"),
         ] {
             let mut cursor = Cursor::new(query(tail, since));
-            assert_eq!(read(&mut cursor, &log[..4], usize::MAX), first, "{tail:?} {since:?}");
-            assert_eq!(read(&mut cursor, &log, usize::MAX), second, "{tail:?} {since:?}");
-            assert_eq!(read(&mut cursor, &log, usize::MAX), "", "{tail:?} {since:?}");
+            assert_eq!(
+                read(&mut cursor, &log[..4], usize::MAX),
+                first,
+                "{tail:?} {since:?}"
+            );
+            assert_eq!(
+                read(&mut cursor, &log, usize::MAX),
+                second,
+                "{tail:?} {since:?}"
+            );
+            assert_eq!(
+                read(&mut cursor, &log, usize::MAX),
+                "",
+                "{tail:?} {since:?}"
+            );
         }
     }
 
     #[test]
     fn resuming_requests_only_the_overlap() {
         let mut cursor = Cursor::new(query(Some(7), Some(3)));
-        assert_eq!(cursor.query(), query(Some(7), Some(3)), "nothing was answered");
+        assert_eq!(
+            cursor.query(),
+            query(Some(7), Some(3)),
+            "nothing was answered"
+        );
         cursor.on_open(WallTime(9));
-        assert_eq!(cursor.query(), query(Some(7), Some(3)), "none of the last lines came");
+        assert_eq!(
+            cursor.query(),
+            query(Some(7), Some(3)),
+            "none of the last lines came"
+        );
         let mut from_now = Cursor::new(query(Some(0), None));
         from_now.on_open(WallTime(9));
-        assert_eq!(from_now.query(), query(None, Some(9)), "what there was was not wanted");
-        let line = |time| LogLine { stream: LogStream::Stdout, time: WallTime(time), bytes: Bytes::new() };
+        assert_eq!(
+            from_now.query(),
+            query(None, Some(9)),
+            "what there was was not wanted"
+        );
+        let line = |time| LogLine {
+            stream: LogStream::Stdout,
+            time: WallTime(time),
+            bytes: Bytes::new(),
+        };
         assert!(cursor.admit(&line(SECOND)));
-        assert_eq!(cursor.query(), query(None, Some(SECOND)), "nothing before the first line");
+        assert_eq!(
+            cursor.query(),
+            query(None, Some(SECOND)),
+            "nothing before the first line"
+        );
         assert!(cursor.admit(&line(9 * SECOND)));
         assert_eq!(cursor.query(), query(None, Some(7 * SECOND)));
     }
@@ -290,37 +392,141 @@ mod tests {
     #[test]
     fn each_outcome_leads_to_read_wait_or_end() {
         use ReadOutcome::{End, Interrupted, NoContainer, NotAttempted};
-        let healthy = TaskStatus { node_down: false, has_ended: false };
-        let down = TaskStatus { node_down: true, ..healthy };
-        let ended = TaskStatus { has_ended: true, ..healthy };
-        let interrupted = || Interrupted { reason: "why".to_owned(), lasted: Duration::ZERO };
-        let end = |notice: Option<&str>| Step::End { notice: notice.map(str::to_owned) };
-        let wait = |delay, notice: Option<&str>| Step::Wait { delay, notice: notice.map(str::to_owned) };
+        let healthy = TaskStatus {
+            node_down: false,
+            has_ended: false,
+        };
+        let down = TaskStatus {
+            node_down: true,
+            ..healthy
+        };
+        let ended = TaskStatus {
+            has_ended: true,
+            ..healthy
+        };
+        let interrupted = || Interrupted {
+            reason: "why".to_owned(),
+            lasted: Duration::ZERO,
+        };
+        let end = |notice: Option<&str>| Step::End {
+            notice: notice.map(str::to_owned),
+        };
+        let wait = |delay, notice: Option<&str>| Step::Wait {
+            delay,
+            notice: notice.map(str::to_owned),
+        };
         let away = "its node is down";
         for (name, follow, task, last, want) in [
-            ("a task is read", true, Some(healthy), NotAttempted, Step::Read),
-            ("and so is one that has ended", true, Some(ended), NotAttempted, Step::Read),
-            ("the end of the log ends the reader", true, Some(healthy), End, end(None)),
-            ("whatever became of its node", true, Some(down), End, end(None)),
-            ("a task that is gone is not waited for", true, None, interrupted(), end(None)),
-            ("its container may come", true, Some(healthy), NoContainer, wait(NO_CONTAINER_DELAY, None)),
-            ("but not after its end", true, Some(ended), NoContainer, end(None)),
-            ("its node may come back", true, Some(down), interrupted(), wait(NODE_DOWN_DELAY, Some(away))),
-            ("a first interruption is not reported", true, Some(healthy), interrupted(), wait(BACKOFF_MIN, None)),
-            ("without follow it is read once", false, Some(healthy), NotAttempted, Step::Read),
-            ("and waits for no node", false, Some(down), NotAttempted, end(Some(away))),
-            ("for no container", false, Some(healthy), NoContainer, end(None)),
-            ("and does not retry", false, Some(healthy), interrupted(), end(Some("why"))),
+            (
+                "a task is read",
+                true,
+                Some(healthy),
+                NotAttempted,
+                Step::Read,
+            ),
+            (
+                "and so is one that has ended",
+                true,
+                Some(ended),
+                NotAttempted,
+                Step::Read,
+            ),
+            (
+                "the end of the log ends the reader",
+                true,
+                Some(healthy),
+                End,
+                end(None),
+            ),
+            (
+                "whatever became of its node",
+                true,
+                Some(down),
+                End,
+                end(None),
+            ),
+            (
+                "a task that is gone is not waited for",
+                true,
+                None,
+                interrupted(),
+                end(None),
+            ),
+            (
+                "its container may come",
+                true,
+                Some(healthy),
+                NoContainer,
+                wait(NO_CONTAINER_DELAY, None),
+            ),
+            (
+                "but not after its end",
+                true,
+                Some(ended),
+                NoContainer,
+                end(None),
+            ),
+            (
+                "its node may come back",
+                true,
+                Some(down),
+                interrupted(),
+                wait(NODE_DOWN_DELAY, Some(away)),
+            ),
+            (
+                "a first interruption is not reported",
+                true,
+                Some(healthy),
+                interrupted(),
+                wait(BACKOFF_MIN, None),
+            ),
+            (
+                "without follow it is read once",
+                false,
+                Some(healthy),
+                NotAttempted,
+                Step::Read,
+            ),
+            (
+                "and waits for no node",
+                false,
+                Some(down),
+                NotAttempted,
+                end(Some(away)),
+            ),
+            (
+                "for no container",
+                false,
+                Some(healthy),
+                NoContainer,
+                end(None),
+            ),
+            (
+                "and does not retry",
+                false,
+                Some(healthy),
+                interrupted(),
+                end(Some("why")),
+            ),
         ] {
-            let mut cursor = Cursor::new(LogQuery { follow, ..LogQuery::default() });
+            let mut cursor = Cursor::new(LogQuery {
+                follow,
+                ..LogQuery::default()
+            });
             assert_eq!(cursor.step(task, last), want, "{name}");
         }
     }
 
     #[test]
     fn a_broken_stream_warns_once_and_gives_up_at_last() {
-        let healthy = Some(TaskStatus { node_down: false, has_ended: false });
-        let interrupted = |lasted| ReadOutcome::Interrupted { reason: "why".to_owned(), lasted };
+        let healthy = Some(TaskStatus {
+            node_down: false,
+            has_ended: false,
+        });
+        let interrupted = |lasted| ReadOutcome::Interrupted {
+            reason: "why".to_owned(),
+            lasted,
+        };
         let mut cursor = Cursor::new(query(None, None));
         let mut notices = 0;
         let mut waited = Duration::ZERO;
@@ -341,7 +547,14 @@ mod tests {
         let mut cursor = Cursor::new(query(None, None));
         for _ in 0..2 * INTERRUPTIONS_MAX {
             let step = cursor.step(healthy, interrupted(BACKOFF_MAX * 2));
-            assert_eq!(step, Step::Wait { delay: BACKOFF_MIN, notice: None }, "it was read for long enough");
+            assert_eq!(
+                step,
+                Step::Wait {
+                    delay: BACKOFF_MIN,
+                    notice: None
+                },
+                "it was read for long enough"
+            );
         }
     }
 }

@@ -17,14 +17,29 @@ type Labels = Vec<(&'static str, String)>;
 
 /// The gauges, each with its help.
 const GAUGES: [(&str, &str); 8] = [
-    ("engine_daemon_engine_info", "Always 1; the labels describe this node"),
+    (
+        "engine_daemon_engine_info",
+        "Always 1; the labels describe this node",
+    ),
     ("engine_daemon_engine_cpus_cpus", "Processors of this node"),
     ("engine_daemon_engine_memory_bytes", "Memory of this node"),
-    ("engine_daemon_container_states_containers", "Containers of this node, by state"),
-    ("swarm_node_info", "Always 1; the labels name this node and its cluster"),
+    (
+        "engine_daemon_container_states_containers",
+        "Containers of this node, by state",
+    ),
+    (
+        "swarm_node_info",
+        "Always 1; the labels name this node and its cluster",
+    ),
     ("swarm_node_manager", "1 on a manager, else 0"),
-    ("swarm_manager_leader", "1 on the holder of the catalog lease, else 0"),
-    ("swarm_manager_nodes", "Nodes by state on the holder of the catalog lease, else 0"),
+    (
+        "swarm_manager_leader",
+        "1 on the holder of the catalog lease, else 0",
+    ),
+    (
+        "swarm_manager_nodes",
+        "Nodes by state on the holder of the catalog lease, else 0",
+    ),
 ];
 
 /// The labels of `engine_daemon_engine_info`, each with its field in `/info`.
@@ -54,8 +69,16 @@ impl DockerMetrics {
         for ((name, help), gauge) in GAUGES.into_iter().zip(&all.gauges) {
             registry.register(name, help, gauge.clone());
         }
-        registry.register("engine_daemon_health_checks", "Health checks without an engine", all.checks.clone());
-        registry.register("engine_daemon_health_checks_failed", "Those that failed", all.failed_checks.clone());
+        registry.register(
+            "engine_daemon_health_checks",
+            "Health checks without an engine",
+            all.checks.clone(),
+        );
+        registry.register(
+            "engine_daemon_health_checks_failed",
+            "Those that failed",
+            all.failed_checks.clone(),
+        );
         all
     }
 
@@ -66,26 +89,53 @@ impl DockerMetrics {
         let unlabelled = |value: u64| vec![(Labels::new(), value)];
         let by_state = |(state, value): (&str, u64)| (vec![("state", state.to_owned())], value);
         let me = status.node.to_string();
-        let is_leader = status.leases.iter().any(|lease| lease.lease == "catalog" && lease.holder == me);
+        let is_leader = status
+            .leases
+            .iter()
+            .any(|lease| lease.lease == "catalog" && lease.holder == me);
         // Dashboards sum over all managers, so only the leader reports nodes.
-        let nodes =
-            |states: &[NodeState]| status.nodes.iter().filter(|node| is_leader && states.contains(&node.state)).count();
+        let nodes = |states: &[NodeState]| {
+            status
+                .nodes
+                .iter()
+                .filter(|node| is_leader && states.contains(&node.state))
+                .count()
+        };
         let nodes = [
             ("ready", nodes(&[NodeState::Ready, NodeState::Suspect])),
             ("down", nodes(&[NodeState::Down])),
-            ("unknown", nodes(&[NodeState::Unknown, NodeState::Incompatible])),
+            (
+                "unknown",
+                nodes(&[NodeState::Unknown, NodeState::Incompatible]),
+            ),
         ];
-        let containers =
-            [("running", "ContainersRunning"), ("paused", "ContainersPaused"), ("stopped", "ContainersStopped")];
+        let containers = [
+            ("running", "ContainersRunning"),
+            ("paused", "ContainersPaused"),
+            ("stopped", "ContainersStopped"),
+        ];
         let series: [Vec<(Labels, u64)>; GAUGES.len()] = [
-            vec![(INFO_LABELS.map(|(label, field)| (label, text(field))).into(), 1)],
+            vec![(
+                INFO_LABELS
+                    .map(|(label, field)| (label, text(field)))
+                    .into(),
+                1,
+            )],
             unlabelled(number("NCPU")),
             unlabelled(number("MemTotal")),
-            containers.iter().filter_map(|(state, field)| Some(by_state((state, info[field].as_u64()?)))).collect(),
-            vec![(vec![("node_id", me), ("swarm_id", status.cluster.clone())], 1)],
+            containers
+                .iter()
+                .filter_map(|(state, field)| Some(by_state((state, info[field].as_u64()?))))
+                .collect(),
+            vec![(
+                vec![("node_id", me), ("swarm_id", status.cluster.clone())],
+                1,
+            )],
             unlabelled(u64::from(info["Swarm"]["ControlAvailable"] == true)),
             unlabelled(u64::from(is_leader)),
-            nodes.map(|(state, count)| by_state((state, count as u64))).into(),
+            nodes
+                .map(|(state, count)| by_state((state, count as u64)))
+                .into(),
         ];
         for (gauge, series) in self.gauges.iter().zip(series) {
             // Labels that describe the node may have changed.
@@ -103,11 +153,17 @@ impl DockerMetrics {
     pub(super) fn count_checks(&self, totals: BTreeMap<String, CheckTotals>) {
         let mut counted = self.counted.lock();
         for (container, now) in &totals {
-            let before = counted.as_ref().map_or(Some(now), |counted| counted.get(container));
+            let before = counted
+                .as_ref()
+                .map_or(Some(now), |counted| counted.get(container));
             // A container that has started again counts from 0.
-            let before = before.copied().filter(|before| before.all <= now.all).unwrap_or_default();
+            let before = before
+                .copied()
+                .filter(|before| before.all <= now.all)
+                .unwrap_or_default();
             self.checks.inc_by(now.all - before.all);
-            self.failed_checks.inc_by(now.failed.saturating_sub(before.failed));
+            self.failed_checks
+                .inc_by(now.failed.saturating_sub(before.failed));
         }
         *counted = Some(totals);
     }
@@ -126,9 +182,15 @@ mod tests {
             (&[("b", 3, 0)], (5, 1)),
             (&[("b", 1, 1)], (6, 2)),
         ] {
-            let totals = containers.iter().map(|&(name, all, failed)| (name.to_owned(), CheckTotals { all, failed }));
+            let totals = containers
+                .iter()
+                .map(|&(name, all, failed)| (name.to_owned(), CheckTotals { all, failed }));
             metrics.count_checks(totals.collect());
-            assert_eq!((metrics.checks.get(), metrics.failed_checks.get()), want, "{containers:?}");
+            assert_eq!(
+                (metrics.checks.get(), metrics.failed_checks.get()),
+                want,
+                "{containers:?}"
+            );
         }
     }
 }

@@ -22,9 +22,21 @@ impl ServiceMetrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         for (name, help, family) in [
-            ("shoal_service_missing_tasks", "Tasks that a service should run and does not", &metrics.missing),
-            ("shoal_job_failing", "1 from a failed run of a scheduled job until one succeeds", &metrics.failing),
-            ("shoal_job_last_success_timestamp_seconds", "Time of the last run that succeeded", &metrics.last_success),
+            (
+                "shoal_service_missing_tasks",
+                "Tasks that a service should run and does not",
+                &metrics.missing,
+            ),
+            (
+                "shoal_job_failing",
+                "1 from a failed run of a scheduled job until one succeeds",
+                &metrics.failing,
+            ),
+            (
+                "shoal_job_last_success_timestamp_seconds",
+                "Time of the last run that succeeded",
+                &metrics.last_success,
+            ),
         ] {
             registry.register(name, help, family.clone());
         }
@@ -38,14 +50,25 @@ impl ServiceMetrics {
 
     /// Replaces all series, so that those of removed services disappear.
     pub(super) fn set(&self, services: &[ServiceHealth]) {
-        [&self.missing, &self.failing, &self.last_success].into_iter().for_each(Family::clear);
+        [&self.missing, &self.failing, &self.last_success]
+            .into_iter()
+            .for_each(Family::clear);
         self.skipped.clear();
-        for ServiceHealth { name, missing_tasks, runs } in services {
+        for ServiceHealth {
+            name,
+            missing_tasks,
+            runs,
+        } in services
+        {
             let labels = [("service", name.clone())];
             self.missing.get_or_create(&labels).set(*missing_tasks);
             let Some(runs) = runs else { continue };
-            self.failing.get_or_create(&labels).set(u64::from(runs.is_failing));
-            self.last_success.get_or_create(&labels).set(runs.last_success.map_or(0, |time| time.0 / 1_000_000_000));
+            self.failing
+                .get_or_create(&labels)
+                .set(u64::from(runs.is_failing));
+            self.last_success
+                .get_or_create(&labels)
+                .set(runs.last_success.map_or(0, |time| time.0 / 1_000_000_000));
             self.skipped.get_or_create(&labels).inc_by(runs.skipped);
         }
     }

@@ -20,15 +20,27 @@ impl Collector for StandbyMetrics {
         let mut gauge = |name: &str, help: &str, value: fn(&StandbyStatus) -> f64| {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             copies.iter().try_for_each(|copy| {
-                ConstGauge::new(value(copy)).encode(family.encode_family(&[("volume", copy.volume.clone())])?)
+                ConstGauge::new(value(copy))
+                    .encode(family.encode_family(&[("volume", copy.volume.clone())])?)
             })
         };
-        gauge("shoal_standby_age_seconds", "Age of a volume's standby copy; infinite if it has none yet", |copy| {
-            copy.age_seconds.map_or(f64::INFINITY, |seconds| seconds as f64)
-        })?;
-        gauge("shoal_standby_pause_seconds", "Time for which writers were frozen for the last copy", |copy| {
-            copy.pause_ms as f64 / 1000.0
-        })?;
-        gauge("shoal_standby_sent_bytes", "Bytes that were sent for the last copy", |copy| copy.sent_bytes as f64)
+        gauge(
+            "shoal_standby_age_seconds",
+            "Age of a volume's standby copy; infinite if it has none yet",
+            |copy| {
+                copy.age_seconds
+                    .map_or(f64::INFINITY, |seconds| seconds as f64)
+            },
+        )?;
+        gauge(
+            "shoal_standby_pause_seconds",
+            "Time for which writers were frozen for the last copy",
+            |copy| copy.pause_ms as f64 / 1000.0,
+        )?;
+        gauge(
+            "shoal_standby_sent_bytes",
+            "Bytes that were sent for the last copy",
+            |copy| copy.sent_bytes as f64,
+        )
     }
 }

@@ -59,13 +59,26 @@ impl TaskMetrics {
         let api = api.clone();
         let metrics = self.clone();
         let measurement = tokio::spawn(async move {
-            let Ok(_guard) = metrics.refresh_lock.try_lock() else { return };
+            let Ok(_guard) = metrics.refresh_lock.try_lock() else {
+                return;
+            };
             if let Ok(mut tasks) = local_task_usage(&api, me).await {
                 tasks.truncate(TASKS_MAX);
-                *metrics.last() = Sample { tasks, at: Some(Instant::now()) };
+                *metrics.last() = Sample {
+                    tasks,
+                    at: Some(Instant::now()),
+                };
             }
         });
-        let _ = timeout(if is_old { STALE_REFRESH_TIMEOUT } else { REFRESH_TIMEOUT }, measurement).await;
+        let _ = timeout(
+            if is_old {
+                STALE_REFRESH_TIMEOUT
+            } else {
+                REFRESH_TIMEOUT
+            },
+            measurement,
+        )
+        .await;
     }
 }
 
@@ -73,7 +86,11 @@ impl Collector for TaskMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let tasks = &self.last().tasks;
         let labels = |task: &TaskUsage| {
-            [("service", task.service.clone()), ("name", task.name.clone()), ("task", task.id.clone())]
+            [
+                ("service", task.service.clone()),
+                ("name", task.name.clone()),
+                ("task", task.id.clone()),
+            ]
         };
         let help = "CPU time used by a task on this node";
         let kind = ConstCounter::new(0.0).metric_type();
@@ -86,8 +103,11 @@ impl Collector for TaskMetrics {
         let kind = ConstGauge::new(0i64).metric_type();
         let mut family = encoder.encode_descriptor("shoal_task_memory_bytes", help, None, kind)?;
         for task in tasks {
-            let Some(bytes) = task.memory_bytes else { continue };
-            ConstGauge::new(i64::try_from(bytes).unwrap_or(i64::MAX)).encode(family.encode_family(&labels(task))?)?;
+            let Some(bytes) = task.memory_bytes else {
+                continue;
+            };
+            ConstGauge::new(i64::try_from(bytes).unwrap_or(i64::MAX))
+                .encode(family.encode_family(&labels(task))?)?;
         }
         Ok(())
     }

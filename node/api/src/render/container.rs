@@ -5,7 +5,9 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use serde_json::{Map, Value, json};
 use shoal_containers::driver::container_manager::{Endpoint, StandaloneRecord};
-use shoal_containers::driver::inventory::{CheckInfo, ContainerHealth, ContainerInfo, ContainerState};
+use shoal_containers::driver::inventory::{
+    CheckInfo, ContainerHealth, ContainerInfo, ContainerState,
+};
 use shoal_control::task::health::HealthStatus;
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::spec::NodeNetwork;
@@ -21,7 +23,12 @@ pub(crate) const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 
 /// Returns the name that Docker uses for a container's state.
 pub(crate) fn container_state(container: &ContainerInfo) -> &'static str {
-    let restarts_after = |code| container.standalone.as_ref().is_some_and(|standalone| standalone.restarts_after(code));
+    let restarts_after = |code| {
+        container
+            .standalone
+            .as_ref()
+            .is_some_and(|standalone| standalone.restarts_after(code))
+    };
     match container.state {
         ContainerState::Created => "created",
         ContainerState::Running { .. } if container.is_paused => "paused",
@@ -41,10 +48,18 @@ fn status(container: &ContainerInfo, now: WallTime) -> String {
     });
     match &container.state {
         ContainerState::Created => "Created".to_owned(),
-        ContainerState::Running { started, .. } if container.is_paused => format!("Up {} (Paused)", since(*started)),
-        ContainerState::Running { started, .. } => format!("Up {}{}", since(*started), health.unwrap_or_default()),
+        ContainerState::Running { started, .. } if container.is_paused => {
+            format!("Up {} (Paused)", since(*started))
+        }
+        ContainerState::Running { started, .. } => {
+            format!("Up {}{}", since(*started), health.unwrap_or_default())
+        }
         ContainerState::Exited { code, ended, .. } => {
-            let word = if container_state(container) == "restarting" { "Restarting" } else { "Exited" };
+            let word = if container_state(container) == "restarting" {
+                "Restarting"
+            } else {
+                "Exited"
+            };
             format!("{word} ({code}) {} ago", since(*ended))
         }
     }
@@ -82,9 +97,17 @@ pub(crate) fn seconds(moment: WallTime) -> u64 {
 /// Joins a program and its arguments as `docker ps` does: arguments with spaces are quoted.
 fn command(args: &[String]) -> String {
     let quoted = |(index, arg): (usize, &String)| {
-        if index > 0 && arg.contains(' ') { format!("'{arg}'") } else { arg.clone() }
+        if index > 0 && arg.contains(' ') {
+            format!("'{arg}'")
+        } else {
+            arg.clone()
+        }
     };
-    args.iter().enumerate().map(quoted).collect::<Vec<_>>().join(" ")
+    args.iter()
+        .enumerate()
+        .map(quoted)
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 /// Returns the labels, without the internal one that stores `StdinOnce` for a standalone container.
@@ -108,18 +131,27 @@ struct PublishedPort {
 }
 
 fn published(container: &ContainerInfo) -> Vec<PublishedPort> {
-    let host_ports = container.plan.host_ports.iter().filter(|port| port.published_port != 0);
+    let host_ports = container
+        .plan
+        .host_ports
+        .iter()
+        .filter(|port| port.published_port != 0);
     let host_ports = host_ports.map(|port| PublishedPort {
         container_port: (port.target_port, port.protocol.name()),
         address: None,
         number: port.published_port,
     });
-    let standalone = container.standalone.iter().filter(|_| matches!(container.state, ContainerState::Running { .. }));
-    let bindings = standalone.flat_map(StandaloneRecord::published).map(|(requested, port)| PublishedPort {
-        container_port: (requested.target, requested.transport.name()),
-        address: requested.address.or(Some(Ipv4Addr::UNSPECIFIED.into())),
-        number: port.number,
-    });
+    let standalone = container
+        .standalone
+        .iter()
+        .filter(|_| matches!(container.state, ContainerState::Running { .. }));
+    let bindings = standalone
+        .flat_map(StandaloneRecord::published)
+        .map(|(requested, port)| PublishedPort {
+            container_port: (requested.target, requested.transport.name()),
+            address: requested.address.or(Some(Ipv4Addr::UNSPECIFIED.into())),
+            number: port.number,
+        });
     host_ports.chain(bindings).collect()
 }
 
@@ -127,11 +159,19 @@ fn published(container: &ContainerInfo) -> Vec<PublishedPort> {
 fn port_summaries(container: &ContainerInfo) -> Vec<Value> {
     let published = published(container);
     let is_active = matches!(container.state, ContainerState::Running { .. });
-    let unpublished = exposed(container)
-        .into_iter()
-        .filter(|container_port| is_active && !published.iter().any(|port| port.container_port == *container_port));
-    let unpublished = unpublished.map(|(number, kind)| json!({"PrivatePort": number, "Type": kind}));
-    let summary = |PublishedPort { container_port, address, number }: &PublishedPort| {
+    let unpublished = exposed(container).into_iter().filter(|container_port| {
+        is_active
+            && !published
+                .iter()
+                .any(|port| port.container_port == *container_port)
+    });
+    let unpublished =
+        unpublished.map(|(number, kind)| json!({"PrivatePort": number, "Type": kind}));
+    let summary = |PublishedPort {
+                       container_port,
+                       address,
+                       number,
+                   }: &PublishedPort| {
         let address = address.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
         json!({"IP": address, "PrivatePort": container_port.0, "PublicPort": number, "Type": container_port.1})
     };
@@ -144,7 +184,10 @@ fn exposed(container: &ContainerInfo) -> BTreeSet<(u16, &str)> {
         .standalone
         .iter()
         .filter_map(|standalone| standalone.settings.shown["Config"]["ExposedPorts"].as_object());
-    let all = container.exposed.iter().chain(requested.flat_map(Map::keys));
+    let all = container
+        .exposed
+        .iter()
+        .chain(requested.flat_map(Map::keys));
     all.filter_map(|port| {
         let (number, kind) = port.split_once('/').unwrap_or((port, "tcp"));
         Some((number.parse().ok()?, kind))
@@ -169,11 +212,17 @@ fn network_mode(container: &ContainerInfo) -> &str {
 /// Renders a container's settings in each of its networks, by the name of the network.
 pub(crate) fn container_networks(container: &ContainerInfo) -> Map<String, Value> {
     let network = container.plan.network;
-    let is_active = matches!(container.state, ContainerState::Running { .. }) && network == NodeNetwork::Bridge;
+    let is_active =
+        matches!(container.state, ContainerState::Running { .. }) && network == NodeNetwork::Bridge;
     let text = |address: String| if is_active { address } else { String::new() };
-    let rendered = |id: String, gateway: Ipv4Addr, address: Ipv4Addr, prefix: u8, ipv6: Option<Ipv6Subnet>| {
+    let rendered = |id: String,
+                    gateway: Ipv4Addr,
+                    address: Ipv4Addr,
+                    prefix: u8,
+                    ipv6: Option<Ipv6Subnet>| {
         let ipv6 = ipv6.filter(|_| is_active);
-        let text6 = |address| ipv6.map_or_else(String::new, |ipv6| ipv6.ipv6_of(address).to_string());
+        let text6 =
+            |address| ipv6.map_or_else(String::new, |ipv6| ipv6.ipv6_of(address).to_string());
         json!({
             "IPAMConfig": null, "Links": null, "Aliases": null, "NetworkID": id, "EndpointID": "",
             "Gateway": text(gateway.to_string()), "IPAddress": text(address.to_string()),
@@ -182,10 +231,22 @@ pub(crate) fn container_networks(container: &ContainerInfo) -> Map<String, Value
             "GlobalIPv6PrefixLen": ipv6.map_or(0, Ipv6Subnet::prefix), "MacAddress": text(mac_address(address)), "DriverOpts": null,
         })
     };
-    let predefined = rendered(network.id(), container.gateway, container.address, container.prefix, None);
-    let has_predefined =
-        network != NodeNetwork::Bridge || container.standalone.as_ref().is_none_or(|record| record.settings.has_bridge);
-    let mut networks: Map<_, _> = has_predefined.then(|| (network.name().to_owned(), predefined)).into_iter().collect();
+    let predefined = rendered(
+        network.id(),
+        container.gateway,
+        container.address,
+        container.prefix,
+        None,
+    );
+    let has_predefined = network != NodeNetwork::Bridge
+        || container
+            .standalone
+            .as_ref()
+            .is_none_or(|record| record.settings.has_bridge);
+    let mut networks: Map<_, _> = has_predefined
+        .then(|| (network.name().to_owned(), predefined))
+        .into_iter()
+        .collect();
     for (index, attachment) in container.plan.attachments.iter().enumerate() {
         let mut settings = rendered(
             attachment.network.to_string(),
@@ -194,11 +255,21 @@ pub(crate) fn container_networks(container: &ContainerInfo) -> Map<String, Value
             attachment.subnet.prefix(),
             attachment.ipv6,
         );
-        if let Some(Endpoint { chosen, aliases, links, .. }) =
-            container.standalone.as_ref().and_then(|record| record.endpoints.get(index))
+        if let Some(Endpoint {
+            chosen,
+            aliases,
+            links,
+            ..
+        }) = container
+            .standalone
+            .as_ref()
+            .and_then(|record| record.endpoints.get(index))
         {
             settings["IPAMConfig"] = json!(chosen.map(|chosen| json!({"IPv4Address": chosen})));
-            let links: Vec<String> = links.iter().map(|(alias, target)| format!("{target}:{alias}")).collect();
+            let links: Vec<String> = links
+                .iter()
+                .map(|(alias, target)| format!("{target}:{alias}"))
+                .collect();
             settings["Links"] = json!(Some(links).filter(|links| !links.is_empty()));
             settings["Aliases"] = json!(Some(aliases).filter(|aliases| !aliases.is_empty()));
         }
@@ -209,7 +280,10 @@ pub(crate) fn container_networks(container: &ContainerInfo) -> Map<String, Value
 
 fn mounts(container: &ContainerInfo) -> Vec<Value> {
     let path = |mount: &Mount| {
-        container.volumes.get(&mount.target).map_or_else(String::new, |path| path.display().to_string())
+        container
+            .volumes
+            .get(&mount.target)
+            .map_or_else(String::new, |path| path.display().to_string())
     };
     let render = |mount: &Mount| {
         let mut rendered = json!({"Destination": mount.target, "Mode": "", "RW": !mount.read_only, "Propagation": ""});
@@ -268,12 +342,20 @@ pub(crate) fn container(container: &ContainerInfo) -> Value {
         rendered["SizeRootFs"] = json!(sizes.written_bytes + sizes.image_bytes);
     }
     for name in ["Gateway", "IPAddress", "IPPrefixLen", "MacAddress"] {
-        let none = if name == "IPPrefixLen" { json!(0) } else { json!("") };
-        rendered["NetworkSettings"][name] =
-            rendered["NetworkSettings"]["Networks"]["bridge"].get(name).map_or(none, Value::clone);
+        let none = if name == "IPPrefixLen" {
+            json!(0)
+        } else {
+            json!("")
+        };
+        rendered["NetworkSettings"][name] = rendered["NetworkSettings"]["Networks"]["bridge"]
+            .get(name)
+            .map_or(none, Value::clone);
     }
     for part in ["Config", "HostConfig"] {
-        let sent = container.standalone.iter().filter_map(|standalone| standalone.settings.shown[part].as_object());
+        let sent = container
+            .standalone
+            .iter()
+            .filter_map(|standalone| standalone.settings.shown[part].as_object());
         for (name, value) in sent.flatten().filter(|(name, _)| *name != "NetworkMode") {
             let is_default = name == "LogConfig" && json::is_zero(value);
             if !is_default {
@@ -294,9 +376,16 @@ fn state(container: &ContainerInfo) -> Value {
     let (pid, code, error, started, finished) = match state {
         ContainerState::Created => (0, 0, "", None, None),
         ContainerState::Running { pid, started } => (*pid, 0, "", Some(*started), None),
-        ContainerState::Exited { code, error, started, ended } => (0, *code, error.as_str(), *started, Some(*ended)),
+        ContainerState::Exited {
+            code,
+            error,
+            started,
+            ended,
+        } => (0, *code, error.as_str(), *started, Some(*ended)),
     };
-    let moment = |moment: Option<WallTime>| moment.map_or_else(|| ZERO_TIME.to_owned(), |moment| moment.to_string());
+    let moment = |moment: Option<WallTime>| {
+        moment.map_or_else(|| ZERO_TIME.to_owned(), |moment| moment.to_string())
+    };
     let mut rendered = json!({
         "Status": container_state(container),
         "Running": matches!(container_state(container), "running" | "paused" | "restarting"),
@@ -366,7 +455,13 @@ fn host_config(container: &ContainerInfo) -> Value {
 
 fn config(container: &ContainerInfo) -> Value {
     let plan = &container.plan;
-    let list = |texts: &[String]| if texts.is_empty() { Value::Null } else { json!(texts) };
+    let list = |texts: &[String]| {
+        if texts.is_empty() {
+            Value::Null
+        } else {
+            json!(texts)
+        }
+    };
     let mut config = json!({
         "Hostname": container.hostname,
         "Domainname": "",
@@ -387,7 +482,9 @@ fn config(container: &ContainerInfo) -> Value {
         "StopTimeout": plan.stop_grace.as_secs(),
     });
     if !container.exposed.is_empty() {
-        let ports = exposed(container).into_iter().map(|(number, kind)| (format!("{number}/{kind}"), json!({})));
+        let ports = exposed(container)
+            .into_iter()
+            .map(|(number, kind)| (format!("{number}/{kind}"), json!({})));
         config["ExposedPorts"] = ports.collect::<Map<_, _>>().into();
     }
     if let Some(check) = &plan.spec.healthcheck {
@@ -402,7 +499,12 @@ fn config(container: &ContainerInfo) -> Value {
 
 fn bindings(container: &ContainerInfo) -> Value {
     let mut bindings: BTreeMap<String, Vec<Value>> = BTreeMap::new();
-    for PublishedPort { container_port: (target, protocol), address, number } in published(container) {
+    for PublishedPort {
+        container_port: (target, protocol),
+        address,
+        number,
+    } in published(container)
+    {
         let address = address.map_or_else(String::new, |address| address.to_string());
         bindings
             .entry(format!("{target}/{protocol}"))

@@ -64,7 +64,12 @@ pub(crate) fn image_history(image: &ImageDetails) -> Vec<Value> {
             "Tags": null,
         })
     };
-    let mut steps: Vec<Value> = stored["history"].as_array().into_iter().flatten().map(render).collect();
+    let mut steps: Vec<Value> = stored["history"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(render)
+        .collect();
     steps.reverse();
     if let Some(last) = steps.first_mut() {
         (last["Id"], last["Tags"]) = (json!(image.info.id), json!(image.info.tags));

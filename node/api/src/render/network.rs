@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use shoal_containers::driver::container_manager::LocalNetwork;
-use shoal_protocol::docker_api::{Network, NetworkContainer, NetworkPeer, NetworkService, NetworkTask};
+use shoal_protocol::docker_api::{
+    Network, NetworkContainer, NetworkPeer, NetworkService, NetworkTask,
+};
 use shoal_protocol::ipv6::Ipv6Subnet;
 use shoal_protocol::object::network::{Block, Ipam, IpamConfig, NetworkRequest, NetworkState};
 use shoal_protocol::spec::NodeNetwork;
@@ -16,7 +18,11 @@ use crate::snapshot::{ObjectView, Snapshot, TaskView};
 
 /// Returns true if a network matches the filters.
 pub(crate) fn network_matches(network: &Network, filters: &Filters) -> bool {
-    let kind = if NodeNetwork::named(&network.name).is_some() { "builtin" } else { "custom" };
+    let kind = if NodeNetwork::named(&network.name).is_some() {
+        "builtin"
+    } else {
+        "custom"
+    };
     filters.any("driver", |driver| driver == network.driver)
         && filters.any("scope", |scope| scope == network.scope)
         && filters.any("type", |wanted| wanted == kind)
@@ -40,7 +46,10 @@ pub(crate) fn network(view: &ObjectView) -> Network {
         driver: "overlay".to_owned(),
         enable_ipv4: true,
         enable_ipv6: spec.enable_ipv6,
-        ipam: Ipam { config: config.chain(ipv6(view.id, &spec, &state.blocks)).collect(), ..ipam },
+        ipam: Ipam {
+            config: config.chain(ipv6(view.id, &spec, &state.blocks)).collect(),
+            ..ipam
+        },
         internal: spec.internal,
         attachable: spec.attachable,
         ingress: view.is_ingress(),
@@ -51,24 +60,51 @@ pub(crate) fn network(view: &ObjectView) -> Network {
 }
 
 /// Renders a network with this node's containers in it and, if `is_verbose`, with all its services and their tasks.
-pub(crate) fn network_with_endpoints(view: &ObjectView, snapshot: &Snapshot, is_verbose: bool) -> Network {
+pub(crate) fn network_with_endpoints(
+    view: &ObjectView,
+    snapshot: &Snapshot,
+    is_verbose: bool,
+) -> Network {
     let mut rendered = network(view);
     let mut containers = BTreeMap::new();
     let mut peers = BTreeSet::new();
-    let address_of =
-        |task: &TaskView| task.networks.iter().find(|(network, _)| network.id == view.id).map(|(_, address)| *address);
-    for task in snapshot.tasks.iter().filter(|task| task.state() == TaskState::Running) {
-        let Some((address, service)) =
-            address_of(task).zip(snapshot.services.iter().find(|service| service.id == task.service))
-        else {
+    let address_of = |task: &TaskView| {
+        task.networks
+            .iter()
+            .find(|(network, _)| network.id == view.id)
+            .map(|(_, address)| *address)
+    };
+    for task in snapshot
+        .tasks
+        .iter()
+        .filter(|task| task.state() == TaskState::Running)
+    {
+        let Some((address, service)) = address_of(task).zip(
+            snapshot
+                .services
+                .iter()
+                .find(|service| service.id == task.service),
+        ) else {
             continue;
         };
-        let node = snapshot.nodes.iter().find(|node| Some(node.id) == task.task.node);
-        let ip = node.and_then(|node| node.status.as_ref()?.address).map(|address| address.ip().to_string());
+        let node = snapshot
+            .nodes
+            .iter()
+            .find(|node| Some(node.id) == task.task.node);
+        let ip = node
+            .and_then(|node| node.status.as_ref()?.address)
+            .map(|address| address.ip().to_string());
         let ip = ip.unwrap_or_default();
         let name = format!("{}.{}.{}", service.spec.name, task.slot, task.task.id);
-        peers.extend(node.map(|node| NetworkPeer { name: node.hostname().to_owned(), ip: ip.clone() }));
-        if let Some(report) = task.report.as_ref().filter(|_| task.task.node == Some(snapshot.me)) {
+        peers.extend(node.map(|node| NetworkPeer {
+            name: node.hostname().to_owned(),
+            ip: ip.clone(),
+        }));
+        if let Some(report) = task
+            .report
+            .as_ref()
+            .filter(|_| task.task.node == Some(snapshot.me))
+        {
             let container = NetworkContainer {
                 name: name.clone(),
                 mac_address: mac_address(address),
@@ -79,20 +115,40 @@ pub(crate) fn network_with_endpoints(view: &ObjectView, snapshot: &Snapshot, is_
             containers.insert(report.container_id.clone(), container);
         }
         if is_verbose {
-            let entry = rendered.services.entry(service.spec.name.clone()).or_insert_with(|| {
-                let id = view.id.to_string();
-                let vip = service.addresses.iter().find(|vip| vip.network_id == id).map(|vip| &vip.addr);
-                let vip = vip.and_then(|addr| addr.split('/').next()).unwrap_or_default().to_owned();
-                let ports = service
-                    .object
-                    .ports
-                    .iter()
-                    .map(|port| format!("Target: {}, Publish: {}", port.target_port, port.published_port));
-                NetworkService { vip, ports: ports.collect(), ..NetworkService::default() }
-            });
+            let entry = rendered
+                .services
+                .entry(service.spec.name.clone())
+                .or_insert_with(|| {
+                    let id = view.id.to_string();
+                    let vip = service
+                        .addresses
+                        .iter()
+                        .find(|vip| vip.network_id == id)
+                        .map(|vip| &vip.addr);
+                    let vip = vip
+                        .and_then(|addr| addr.split('/').next())
+                        .unwrap_or_default()
+                        .to_owned();
+                    let ports = service.object.ports.iter().map(|port| {
+                        format!(
+                            "Target: {}, Publish: {}",
+                            port.target_port, port.published_port
+                        )
+                    });
+                    NetworkService {
+                        vip,
+                        ports: ports.collect(),
+                        ..NetworkService::default()
+                    }
+                });
             let endpoint_ip = address.to_string();
             let info = BTreeMap::from([("Host IP".to_owned(), ip)]);
-            entry.tasks.push(NetworkTask { name, endpoint_ip, info, ..NetworkTask::default() });
+            entry.tasks.push(NetworkTask {
+                name,
+                endpoint_ip,
+                info,
+                ..NetworkTask::default()
+            });
         }
     }
     rendered.containers = Some(containers).filter(|containers| !containers.is_empty());
@@ -108,20 +164,37 @@ pub(crate) fn mac_address(address: Ipv4Addr) -> String {
 
 /// Returns an address with the prefix length of the network's subnet that contains it.
 pub(crate) fn with_prefix(address: Ipv4Addr, network: &Network) -> String {
-    let mut blocks = network.ipam.config.iter().filter_map(|config| config.subnet.parse::<Subnet>().ok());
-    let prefix = blocks.find(|subnet| subnet.contains(address)).map_or(32, Subnet::prefix);
+    let mut blocks = network
+        .ipam
+        .config
+        .iter()
+        .filter_map(|config| config.subnet.parse::<Subnet>().ok());
+    let prefix = blocks
+        .find(|subnet| subnet.contains(address))
+        .map_or(32, Subnet::prefix);
     format!("{address}/{prefix}")
 }
 
 /// Returns the IPv6 address that corresponds to an IPv4 address, with its prefix length; `None` if the network has no
 /// IPv6.
 pub(crate) fn ipv6_with_prefix(address: Ipv4Addr, network: &Network) -> Option<String> {
-    let ipv6: Ipv6Subnet = network.ipam.config.iter().find_map(|config| config.subnet.parse().ok())?;
+    let ipv6: Ipv6Subnet = network
+        .ipam
+        .config
+        .iter()
+        .find_map(|config| config.subnet.parse().ok())?;
     Some(format!("{}/{}", ipv6.ipv6_of(address), ipv6.prefix()))
 }
 
 /// Renders a network of this node without its containers.
-pub(crate) fn local_network(LocalNetwork { id, request, block, created }: &LocalNetwork) -> Network {
+pub(crate) fn local_network(
+    LocalNetwork {
+        id,
+        request,
+        block,
+        created,
+    }: &LocalNetwork,
+) -> Network {
     let blocks = std::slice::from_ref(block);
     let mut ipam = ipam(blocks);
     ipam.config.extend(ipv6(*id, request, blocks));
@@ -161,18 +234,34 @@ pub(crate) fn node_network(network: NodeNetwork) -> Network {
 fn ipam(blocks: &[Block]) -> Ipam {
     let config = blocks.iter().map(|block| IpamConfig {
         subnet: block.subnet.to_string(),
-        ip_range: block.range.map_or_else(String::new, |range| range.to_string()),
+        ip_range: block
+            .range
+            .map_or_else(String::new, |range| range.to_string()),
         gateway: block.gateway.to_string(),
         ..IpamConfig::default()
     });
-    Ipam { driver: "default".to_owned(), options: None, config: config.collect() }
+    Ipam {
+        driver: "default".to_owned(),
+        options: None,
+        config: config.collect(),
+    }
 }
 
 /// Renders a network's IPv6 subnet. The gateway is the one that the user gave, or else corresponds to the IPv4 gateway.
 fn ipv6(id: ObjectId, spec: &NetworkRequest, blocks: &[Block]) -> Option<IpamConfig> {
     let ipv6 = spec.ipv6(id)?;
-    let named = spec.ipam.config.iter().find(|config| config.subnet.parse() == Ok(ipv6));
-    let named = named.map(|config| config.gateway.clone()).filter(|gateway| !gateway.is_empty());
+    let named = spec
+        .ipam
+        .config
+        .iter()
+        .find(|config| config.subnet.parse() == Ok(ipv6));
+    let named = named
+        .map(|config| config.gateway.clone())
+        .filter(|gateway| !gateway.is_empty());
     let gateway = named.or_else(|| Some(ipv6.ipv6_of(blocks.first()?.gateway).to_string()))?;
-    Some(IpamConfig { subnet: ipv6.to_string(), gateway, ..IpamConfig::default() })
+    Some(IpamConfig {
+        subnet: ipv6.to_string(),
+        gateway,
+        ..IpamConfig::default()
+    })
 }

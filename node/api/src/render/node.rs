@@ -1,7 +1,8 @@
 //! Nodes in the format of Docker's API.
 
 use shoal_protocol::docker_api::{
-    self, Description, EngineDescription, ManagerStatus, Node, NodeStatus, Plugin, Reachability, TlsInfo, Version,
+    self, Description, EngineDescription, ManagerStatus, Node, NodeStatus, Plugin, Reachability,
+    TlsInfo, Version,
 };
 use shoal_protocol::spec::{Platform, Reservations};
 use shoal_protocol::token::Role;
@@ -14,7 +15,9 @@ pub(crate) const INCOMPATIBLE: &str = "runs a version that this one cannot talk 
 /// Renders a node; `tls` describes the authority that issued its certificate.
 pub(crate) fn node(view: &NodeView, tls: &TlsInfo) -> Node {
     let status = view.status.clone().unwrap_or_default();
-    let address = status.address.map_or_else(String::new, |address| address.to_string());
+    let address = status
+        .address
+        .map_or_else(String::new, |address| address.to_string());
     let reachability = match view.state {
         NodeState::Ready | NodeState::Suspect => Reachability::Reachable,
         NodeState::Down | NodeState::Incompatible => Reachability::Unreachable,
@@ -23,13 +26,18 @@ pub(crate) fn node(view: &NodeView, tls: &TlsInfo) -> Node {
     let message = message(view);
     Node {
         id: view.id.to_string(),
-        version: Version { index: view.object.index },
+        version: Version {
+            index: view.object.index,
+        },
         created_at: view.object.created.to_string(),
         updated_at: view.object.updated.to_string(),
         spec: view.spec.clone(),
         description: Description {
             hostname: status.hostname,
-            platform: Platform { architecture: status.architecture, os: status.os },
+            platform: Platform {
+                architecture: status.architecture,
+                os: status.os,
+            },
             resources: Reservations {
                 nano_cpus: status.nano_cpus,
                 memory_bytes: status.memory_bytes,
@@ -38,14 +46,19 @@ pub(crate) fn node(view: &NodeView, tls: &TlsInfo) -> Node {
             engine: EngineDescription {
                 engine_version: status.version,
                 labels: status.engine_labels,
-                plugins: vec![Plugin { r#type: "Driver".to_owned(), name: status.engine }],
+                plugins: vec![Plugin {
+                    r#type: "Driver".to_owned(),
+                    name: status.engine,
+                }],
             },
             tls_info: tls.clone(),
         },
         status: NodeStatus {
             state: state(view.state),
             message,
-            addr: status.address.map_or_else(String::new, |address| address.ip().to_string()),
+            addr: status
+                .address
+                .map_or_else(String::new, |address| address.ip().to_string()),
         },
         manager_status: (view.spec.role == Role::Manager).then_some(ManagerStatus {
             leader: view.leader,
@@ -77,7 +90,12 @@ fn message(view: &NodeView) -> String {
         if status.restarting {
             parts.push("announced a restart".to_owned());
         }
-        parts.extend(status.port_errors.iter().map(|(port, error)| format!("port {port}: {error}")));
+        parts.extend(
+            status
+                .port_errors
+                .iter()
+                .map(|(port, error)| format!("port {port}: {error}")),
+        );
     }
     parts.join("; ")
 }

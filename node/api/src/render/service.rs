@@ -2,7 +2,9 @@
 
 use shoal_control::schedule::is_suspended;
 use shoal_protocol::WallTime;
-use shoal_protocol::docker_api::{Endpoint, JobStatus, ScheduleStatus, Service, ServiceStatus, UpdateStatus, Version};
+use shoal_protocol::docker_api::{
+    Endpoint, JobStatus, ScheduleStatus, Service, ServiceStatus, UpdateStatus, Version,
+};
 use shoal_protocol::spec::{EndpointSpec, ModeKind, ServiceSpec};
 use shoal_protocol::value::{Progress, UpdateState};
 
@@ -24,7 +26,10 @@ pub(crate) struct Extras {
 pub(crate) fn service(view: &ServiceView, extras: Extras) -> Service {
     let object = &view.object;
     let is_job = view.spec.mode.is_job();
-    let previous = object.previous_spec.as_deref().and_then(|spec| ServiceSpec::read(spec).ok());
+    let previous = object
+        .previous_spec
+        .as_deref()
+        .and_then(|spec| ServiceSpec::read(spec).ok());
     // The state of an earlier spec's update does not apply to the current spec.
     let progress = object.progress_of_update(view.progress.as_ref());
     let show = |spec: &ServiceSpec| {
@@ -40,20 +45,35 @@ pub(crate) fn service(view: &ServiceView, extras: Extras) -> Service {
     };
     Service {
         id: view.id.to_string(),
-        version: Version { index: object.index },
+        version: Version {
+            index: object.index,
+        },
         created_at: object.created.to_string(),
         updated_at: object.updated.to_string(),
-        spec: if extras.defaults { view.spec.with_defaults() } else { show(&view.spec) },
+        spec: if extras.defaults {
+            view.spec.with_defaults()
+        } else {
+            show(&view.spec)
+        },
         previous_spec: previous.as_ref().map(show),
         endpoint: endpoint(view),
-        update_status: view.unreadable.as_deref().map(unreadable).or_else(|| progress.map(update_status)),
+        update_status: view
+            .unreadable
+            .as_deref()
+            .map(unreadable)
+            .or_else(|| progress.map(update_status)),
         service_status: extras.status.then_some(ServiceStatus {
             running_tasks: view.counts.running,
             // For a job, this is the number of tasks that may run at once, regardless of the remaining work.
             desired_tasks: match view.spec.mode.kind() {
                 ModeKind::ReplicatedJob { .. } if object.is_idle() => 0,
-                ModeKind::ReplicatedJob { completions, concurrent } => concurrent.min(completions),
-                ModeKind::Replicated { .. } | ModeKind::Global | ModeKind::GlobalJob => view.counts.desired,
+                ModeKind::ReplicatedJob {
+                    completions,
+                    concurrent,
+                } => concurrent.min(completions),
+                ModeKind::Replicated { .. } | ModeKind::Global | ModeKind::GlobalJob => {
+                    view.counts.desired
+                }
             },
             completed_tasks: view.counts.completed,
         }),
@@ -63,7 +83,11 @@ pub(crate) fn service(view: &ServiceView, extras: Extras) -> Service {
 
 /// Returns the last run of a job. Unless it has a schedule, that began with its last change.
 fn job_status(ServiceView { object, spec, .. }: &ServiceView) -> JobStatus {
-    let last_run = object.runs.as_ref().and_then(|runs| runs.last).map(|run| run.time);
+    let last_run = object
+        .runs
+        .as_ref()
+        .and_then(|runs| runs.last)
+        .map(|run| run.time);
     let show = |time: Option<WallTime>| time.map_or_else(String::new, |time| time.to_string());
     let schedule = object.runs.as_ref().map(|runs| {
         let failure = runs.last_failure.as_ref();
@@ -75,12 +99,16 @@ fn job_status(ServiceView { object, spec, .. }: &ServiceView) -> JobStatus {
             last_success: show(runs.last_success),
             last_failure: show(failure.map(|failure| failure.time)),
             error: failure.map_or_else(String::new, |failure| failure.reason.clone()),
-            failed_task: failure.and_then(|failure| failure.task).map_or_else(String::new, |task| task.to_string()),
+            failed_task: failure
+                .and_then(|failure| failure.task)
+                .map_or_else(String::new, |task| task.to_string()),
             skipped: runs.skipped,
         }
     });
     JobStatus {
-        job_iteration: Version { index: iteration(object.run_index()) },
+        job_iteration: Version {
+            index: iteration(object.run_index()),
+        },
         last_execution: last_run.unwrap_or(object.updated).to_string(),
         schedule,
     }
@@ -89,7 +117,11 @@ fn job_status(ServiceView { object, spec, .. }: &ServiceView) -> JobStatus {
 fn endpoint(view: &ServiceView) -> Endpoint {
     let has_endpoint = !view.object.ports.is_empty() || !view.spec.networks().is_empty();
     let spec = has_endpoint.then(|| EndpointSpec::clone(&view.spec.endpoint_spec));
-    Endpoint { spec, ports: view.object.ports.clone(), virtual_ips: view.addresses.clone() }
+    Endpoint {
+        spec,
+        ports: view.object.ports.clone(),
+        virtual_ips: view.addresses.clone(),
+    }
 }
 
 fn update_status(progress: &Progress) -> UpdateStatus {

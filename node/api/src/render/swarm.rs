@@ -28,16 +28,21 @@ pub(crate) fn swarm_spec(cluster: &ClusterObject) -> ClusterSpec {
 
 /// Renders the cluster. `rotating` is true while its root is being replaced. `tokens` are for managers only.
 pub(crate) fn swarm(cluster: &ClusterObject, rotating: bool, tokens: Option<JoinTokens>) -> Swarm {
-    let ClusterSettings { pools, pool_prefix, .. } = &cluster.settings;
+    let ClusterSettings {
+        pools, pool_prefix, ..
+    } = &cluster.settings;
     Swarm {
         id: cluster.id.to_string(),
-        version: Version { index: cluster.index },
+        version: Version {
+            index: cluster.index,
+        },
         created_at: cluster.created.to_string(),
         updated_at: cluster.updated.to_string(),
         spec: swarm_spec(cluster),
         tls_info: tls_info(&cluster.root_pem),
         root_rotation_in_progress: rotating,
-        default_addr_pool: (!pools.is_empty()).then(|| pools.iter().map(ToString::to_string).collect()),
+        default_addr_pool: (!pools.is_empty())
+            .then(|| pools.iter().map(ToString::to_string).collect()),
         subnet_size: *pool_prefix,
         data_path_port: cluster.shown().data_path_port,
         join_tokens: tokens,
@@ -46,8 +51,16 @@ pub(crate) fn swarm(cluster: &ClusterObject, rotating: bool, tokens: Option<Join
 
 /// Renders the daemon. `snapshot` contains all nodes; without one, `inactive_state` is the node's state and the reason
 /// for it.
-pub(crate) fn info(node: &NodeStatus, snapshot: Option<&Snapshot>, inactive_state: (LocalNodeState, String)) -> Value {
-    let labels: Vec<String> = node.engine_labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
+pub(crate) fn info(
+    node: &NodeStatus,
+    snapshot: Option<&Snapshot>,
+    inactive_state: (LocalNodeState, String),
+) -> Value {
+    let labels: Vec<String> = node
+        .engine_labels
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
     json!({
         "ID": snapshot.map_or_else(String::new, |snapshot| snapshot.me.to_string()),
         "Name": node.hostname,
@@ -69,21 +82,42 @@ pub(crate) fn info(node: &NodeStatus, snapshot: Option<&Snapshot>, inactive_stat
     })
 }
 
-fn swarm_info(node: &NodeStatus, snapshot: Option<&Snapshot>, inactive_state: (LocalNodeState, String)) -> SwarmInfo {
-    let node_addr = node.address.map_or_else(String::new, |address| address.ip().to_string());
+fn swarm_info(
+    node: &NodeStatus,
+    snapshot: Option<&Snapshot>,
+    inactive_state: (LocalNodeState, String),
+) -> SwarmInfo {
+    let node_addr = node
+        .address
+        .map_or_else(String::new, |address| address.ip().to_string());
     let Some(snapshot) = snapshot else {
         let (local_node_state, error) = inactive_state;
         return match local_node_state {
             LocalNodeState::Inactive => SwarmInfo::default(),
-            _ => SwarmInfo { node_addr, local_node_state, error, ..SwarmInfo::default() },
+            _ => SwarmInfo {
+                node_addr,
+                local_node_state,
+                error,
+                ..SwarmInfo::default()
+            },
         };
     };
     let is_manager = snapshot.role == Role::Manager;
-    let managers: Vec<_> = snapshot.nodes.iter().filter(|node| node.spec.role == Role::Manager).collect();
-    let remote = managers.iter().filter(|manager| manager.state != NodeState::Down).filter_map(|manager| {
-        let addr = manager.status.as_ref()?.address?.to_string();
-        Some(Peer { node_id: manager.id.to_string(), addr })
-    });
+    let managers: Vec<_> = snapshot
+        .nodes
+        .iter()
+        .filter(|node| node.spec.role == Role::Manager)
+        .collect();
+    let remote = managers
+        .iter()
+        .filter(|manager| manager.state != NodeState::Down)
+        .filter_map(|manager| {
+            let addr = manager.status.as_ref()?.address?.to_string();
+            Some(Peer {
+                node_id: manager.id.to_string(),
+                addr,
+            })
+        });
     SwarmInfo {
         node_id: snapshot.me.to_string(),
         node_addr,
@@ -116,7 +150,9 @@ pub(crate) fn info_with_engine(daemon: Value, engine: Result<Value, String>) -> 
         }
         failed => {
             let mut daemon = daemon;
-            let error = failed.err().unwrap_or_else(|| "the Docker Engine's answer to /info is malformed".to_owned());
+            let error = failed
+                .err()
+                .unwrap_or_else(|| "the Docker Engine's answer to /info is malformed".to_owned());
             daemon["Warnings"] = json!([format!("WARNING: {error}")]);
             daemon
         }
@@ -136,7 +172,11 @@ pub(crate) fn version(node: &NodeStatus, api_version: &str, engine: Option<&Valu
     let daemon = json!({"Name": "Engine", "Version": node.version, "Details": {"ApiVersion": api_version,
         "MinAPIVersion": oldest, "Os": node.os, "Arch": architecture, "Experimental": "false",
         "GitCommit": "", "GoVersion": "", "KernelVersion": "", "BuildTime": ""}});
-    let engine_components = engine.and_then(|engine| engine["Components"].as_array()).into_iter().flatten().cloned();
+    let engine_components = engine
+        .and_then(|engine| engine["Components"].as_array())
+        .into_iter()
+        .flatten()
+        .cloned();
     let engine_components = engine_components.map(|mut component| {
         if component["Name"] == "Engine" {
             component["Name"] = json!("Docker Engine");

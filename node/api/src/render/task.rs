@@ -5,7 +5,8 @@ use std::net::Ipv4Addr;
 
 use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{
-    ContainerStatus, Driver, PortStatus, Task, TaskNetwork, TaskNetworkAttachment, TaskNetworkSpec, TaskStatus, Version,
+    ContainerStatus, Driver, PortStatus, Task, TaskNetwork, TaskNetworkAttachment, TaskNetworkSpec,
+    TaskStatus, Version,
 };
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::{Maybe, PublishMode, TaskTemplate, validate};
@@ -25,7 +26,13 @@ pub(crate) fn tasks<'a>(views: impl Iterator<Item = &'a TaskView>) -> Vec<Task> 
     let mut templates = BTreeMap::new();
     let render = |view: &'a TaskView| {
         let text = view.task.template.json();
-        with_template(view, templates.entry(text).or_insert_with(|| template(text)).clone())
+        with_template(
+            view,
+            templates
+                .entry(text)
+                .or_insert_with(|| template(text))
+                .clone(),
+        )
     };
     views.map(render).collect()
 }
@@ -33,9 +40,14 @@ pub(crate) fn tasks<'a>(views: impl Iterator<Item = &'a TaskView>) -> Vec<Task> 
 /// Returns the template as a task displays it. It was valid when it was accepted; one that a newer version accepted may
 /// be left out here, as may one that has not arrived yet.
 fn template(json: Option<&str>) -> TaskTemplate {
-    let mut template = json.and_then(|json| validate::read_template(json).ok()).unwrap_or_default();
+    let mut template = json
+        .and_then(|json| validate::read_template(json).ok())
+        .unwrap_or_default();
     template.container_spec.resolved_images.clear();
-    TaskTemplate { runtime: Maybe::from(*template.runtime), ..template }
+    TaskTemplate {
+        runtime: Maybe::from(*template.runtime),
+        ..template
+    }
 }
 
 fn with_template(view: &TaskView, spec: TaskTemplate) -> Task {
@@ -44,7 +56,13 @@ fn with_template(view: &TaskView, spec: TaskTemplate) -> Task {
     let report = view.report.as_ref();
     let since = view.since().max(task.created).to_string();
     let (message, error) = message_and_error(view, state);
-    let host_ports = || task.ports.iter().filter(|port| port.publish_mode == PublishMode::Host).cloned().collect();
+    let host_ports = || {
+        task.ports
+            .iter()
+            .filter(|port| port.publish_mode == PublishMode::Host)
+            .cloned()
+            .collect()
+    };
     Task {
         id: task.id.to_string(),
         version: Version { index: task.index },
@@ -65,10 +83,18 @@ fn with_template(view: &TaskView, spec: TaskTemplate) -> Task {
             message,
             err: error,
             container_status: report.and_then(container_status),
-            port_status: PortStatus { ports: if state == TaskState::Running { host_ports() } else { Vec::new() } },
+            port_status: PortStatus {
+                ports: if state == TaskState::Running {
+                    host_ports()
+                } else {
+                    Vec::new()
+                },
+            },
         },
         desired_state: view.desired(),
-        job_iteration: view.is_job.then(|| Version { index: iteration(task.index) }),
+        job_iteration: view.is_job.then(|| Version {
+            index: iteration(task.index),
+        }),
         networks_attachments: view
             .networks
             .iter()
@@ -83,11 +109,15 @@ fn network_attachment(view: &ObjectView, address: Ipv4Addr) -> TaskNetworkAttach
     let network = render::network(view);
     let mut addresses = vec![render::with_prefix(address, &network)];
     addresses.extend(render::ipv6_with_prefix(address, &network));
-    let driver_configuration = Driver { name: network.driver };
+    let driver_configuration = Driver {
+        name: network.driver,
+    };
     TaskNetworkAttachment {
         network: TaskNetwork {
             id: network.id,
-            version: Version { index: view.head.index },
+            version: Version {
+                index: view.head.index,
+            },
             created_at: network.created,
             updated_at: view.head.updated.to_string(),
             spec: TaskNetworkSpec {
@@ -104,10 +134,12 @@ fn network_attachment(view: &ObjectView, address: Ipv4Addr) -> TaskNetworkAttach
 /// Returns the container status. From `starting` on it is present even without a container, because clients do not
 /// check for null. Source: SwarmKit, `exec.Do`.
 fn container_status(report: &TaskReport) -> Option<ContainerStatus> {
-    (!report.container_id.is_empty() || report.state >= TaskState::Starting).then(|| ContainerStatus {
-        container_id: report.container_id.clone(),
-        pid: report.pid,
-        exit_code: report.exit_code.unwrap_or(0),
+    (!report.container_id.is_empty() || report.state >= TaskState::Starting).then(|| {
+        ContainerStatus {
+            container_id: report.container_id.clone(),
+            pid: report.pid,
+            exit_code: report.exit_code.unwrap_or(0),
+        }
     })
 }
 
@@ -116,14 +148,24 @@ pub(crate) fn message_and_error(view: &TaskView, state: TaskState) -> (String, S
     let note = &view.task.note;
     match (&view.report, state) {
         (_, TaskState::Orphaned) => {
-            let error = if note.is_empty() { "the node is down".to_owned() } else { note.clone() };
+            let error = if note.is_empty() {
+                "the node is down".to_owned()
+            } else {
+                note.clone()
+            };
             ("node is gone".to_owned(), error)
         }
         // A node that returns knows only that the container is gone. The manager knows why the task was replaced.
-        (Some(report), _) if state.is_terminal() && view.task.desired > TaskState::Running && !note.is_empty() => {
+        (Some(report), _)
+            if state.is_terminal()
+                && view.task.desired > TaskState::Running
+                && !note.is_empty() =>
+        {
             (report.message.clone(), note.clone())
         }
-        (Some(report), _) if !report.error.is_empty() => (report.message.clone(), report.error.clone()),
+        (Some(report), _) if !report.error.is_empty() => {
+            (report.message.clone(), report.error.clone())
+        }
         // For a task that is being stopped, the note gives the reason. It is shown only once the task has ended.
         (Some(report), _) if state.is_terminal() || view.task.desired <= TaskState::Running => {
             (report.message.clone(), note.clone())

@@ -17,21 +17,32 @@ pub(crate) struct ApiVersion(pub(crate) String);
 /// Returns the newest API version that clients may use: the lower one of this API's and the engine's.
 pub(crate) fn max_version(engine: Option<&str>) -> &str {
     let engine = engine.filter(|engine| parse_version(engine).is_some());
-    engine.filter(|engine| parse_version(engine) < parse_version(API_VERSION)).unwrap_or(API_VERSION)
+    engine
+        .filter(|engine| parse_version(engine) < parse_version(API_VERSION))
+        .unwrap_or(API_VERSION)
 }
 
 /// Returns the oldest API version that clients may use: the higher one of this API's and the engine's.
 pub(crate) fn min_version(engine: Option<&str>) -> &str {
-    engine.filter(|engine| parse_version(engine) > parse_version(API_VERSION_MIN)).unwrap_or(API_VERSION_MIN)
+    engine
+        .filter(|engine| parse_version(engine) > parse_version(API_VERSION_MIN))
+        .unwrap_or(API_VERSION_MIN)
 }
 
 /// Removes `/v1.NN` from a path after checking that this version is supported.
 pub(crate) fn strip_version(uri: &Uri) -> Result<Uri, ApiError> {
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let Some((version, rest)) = split_version(path) else { return Ok(uri.clone()) };
-    let too = |what: &str, limit: &str| ApiError::invalid(format!("client version {version} is too {what}. {limit}"));
+    let Some((version, rest)) = split_version(path) else {
+        return Ok(uri.clone());
+    };
+    let too = |what: &str, limit: &str| {
+        ApiError::invalid(format!("client version {version} is too {what}. {limit}"))
+    };
     if parse_version(version) > parse_version(API_VERSION) {
-        return Err(too("new", &format!("Maximum supported API version is {API_VERSION}")));
+        return Err(too(
+            "new",
+            &format!("Maximum supported API version is {API_VERSION}"),
+        ));
     }
     if parse_version(version) < parse_version(API_VERSION_MIN) {
         let limit = format!(
@@ -39,7 +50,8 @@ pub(crate) fn strip_version(uri: &Uri) -> Result<Uri, ApiError> {
         );
         return Err(too("old", &limit));
     }
-    rest.parse().map_err(|_| ApiError::invalid("the path is malformed"))
+    rest.parse()
+        .map_err(|_| ApiError::invalid("the path is malformed"))
 }
 
 /// Splits `/v1.41/info` into `1.41` and `/info`.
@@ -61,18 +73,26 @@ mod tests {
 
     #[test]
     fn the_lower_version_is_announced() {
-        for (engine, want) in
-            [(None, "1.50"), (Some("1.41"), "1.41"), (Some("1.9"), "1.9"), (Some("1.52"), "1.50"), (Some("x"), "1.50")]
-        {
+        for (engine, want) in [
+            (None, "1.50"),
+            (Some("1.41"), "1.41"),
+            (Some("1.9"), "1.9"),
+            (Some("1.52"), "1.50"),
+            (Some("x"), "1.50"),
+        ] {
             assert_eq!(max_version(engine), want, "{engine:?}");
         }
     }
 
     #[test]
     fn the_higher_minimum_is_announced() {
-        for (engine, want) in
-            [(None, "1.24"), (Some("1.12"), "1.24"), (Some("1.44"), "1.44"), (Some("x"), "1.24"), (Some("1.9"), "1.24")]
-        {
+        for (engine, want) in [
+            (None, "1.24"),
+            (Some("1.12"), "1.24"),
+            (Some("1.44"), "1.44"),
+            (Some("x"), "1.24"),
+            (Some("1.9"), "1.24"),
+        ] {
             assert_eq!(min_version(engine), want, "{engine:?}");
         }
     }
@@ -86,11 +106,20 @@ mod tests {
             ("/info", Ok("/info")),
             ("/version", Ok("/version")),
             ("/v1/x", Ok("/v1/x")),
-            ("/v1.99/info", Err("client version 1.99 is too new. Maximum supported API version is 1.50")),
-            ("/v2.0/info", Err("client version 2.0 is too new. Maximum supported API version is 1.50")),
+            (
+                "/v1.99/info",
+                Err("client version 1.99 is too new. Maximum supported API version is 1.50"),
+            ),
+            (
+                "/v2.0/info",
+                Err("client version 2.0 is too new. Maximum supported API version is 1.50"),
+            ),
         ] {
             let got = strip_version(&path.parse().unwrap());
-            let got = got.as_ref().map(Uri::to_string).map_err(|error| error.message.as_str());
+            let got = got
+                .as_ref()
+                .map(Uri::to_string)
+                .map_err(|error| error.message.as_str());
             assert_eq!(got.as_deref(), want.as_deref(), "{path}");
         }
         let old = strip_version(&"/v1.12/info".parse().unwrap()).unwrap_err();

@@ -24,7 +24,10 @@ pub(crate) enum Identity {
     /// A process on a Unix socket. The PID is 0 if the process is in a container.
     UnixProcess { uid: u32, pid: i32 },
     /// A client on a TCP port, with the common name of its certificate if it has one.
-    TcpClient { address: IpAddr, name: Option<String> },
+    TcpClient {
+        address: IpAddr,
+        name: Option<String>,
+    },
     /// Another node of the cluster.
     Node(NodeId),
 }
@@ -54,9 +57,15 @@ impl Source for QuotaKey {
 impl Caller {
     /// Returns the sender of a request with these extensions. A request without one is internal to the daemon.
     pub(crate) fn from_extensions(extensions: &Extensions) -> Self {
-        let peer = extensions.get::<FromPeer>().map(|from| Self { identity: Identity::Node(from.0), read_only: false });
+        let peer = extensions.get::<FromPeer>().map(|from| Self {
+            identity: Identity::Node(from.0),
+            read_only: false,
+        });
         let caller = peer.or_else(|| extensions.get::<Self>().cloned());
-        caller.unwrap_or(Self { identity: Identity::Daemon, read_only: false })
+        caller.unwrap_or(Self {
+            identity: Identity::Daemon,
+            read_only: false,
+        })
     }
 
     pub(crate) fn quota_key(&self) -> QuotaKey {
@@ -76,8 +85,14 @@ impl fmt::Display for Caller {
             Identity::Daemon => f.write_str("this daemon"),
             Identity::UnixProcess { uid, pid: 0 } => write!(f, "uid {uid}, in a container"),
             Identity::UnixProcess { uid, pid } => write!(f, "uid {uid}, pid {pid}"),
-            Identity::TcpClient { address, name: Some(name) } => write!(f, "{name:?} at {address}"),
-            Identity::TcpClient { address, name: None } => write!(f, "{address}"),
+            Identity::TcpClient {
+                address,
+                name: Some(name),
+            } => write!(f, "{name:?} at {address}"),
+            Identity::TcpClient {
+                address,
+                name: None,
+            } => write!(f, "{address}"),
             Identity::Node(node) => write!(f, "node {node}"),
         }
     }

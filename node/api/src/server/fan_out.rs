@@ -24,8 +24,17 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// Returns the nodes to query, sorted by host name, each with true for this node. With `local_only`, returns this node
 /// alone.
-pub(crate) async fn target_nodes(api: &Api, local_only: bool) -> Result<Vec<(NodeView, bool)>, ApiError> {
-    let snapshot = api.backend.snapshot(SnapshotQuery { nodes: Selector::All, ..SnapshotQuery::default() }).await?;
+pub(crate) async fn target_nodes(
+    api: &Api,
+    local_only: bool,
+) -> Result<Vec<(NodeView, bool)>, ApiError> {
+    let snapshot = api
+        .backend
+        .snapshot(SnapshotQuery {
+            nodes: Selector::All,
+            ..SnapshotQuery::default()
+        })
+        .await?;
     let mut nodes = snapshot.nodes;
     nodes.retain(|node| !local_only || node.id == snapshot.me);
     nodes.sort_by(|a, b| hostname(a).cmp(&hostname(b)).then(a.id.cmp(&b.id)));
@@ -34,25 +43,45 @@ pub(crate) async fn target_nodes(api: &Api, local_only: bool) -> Result<Vec<(Nod
 }
 
 pub(crate) fn hostname(node: &NodeView) -> String {
-    node.status.as_ref().map_or_else(String::new, |status| status.hostname.clone())
+    node.status
+        .as_ref()
+        .map_or_else(String::new, |status| status.hostname.clone())
 }
 
 /// Sends a query to another node, which answers for itself: with a list of one entry.
-pub(crate) async fn query_node<T: DeserializeOwned>(api: &Api, node: &NodeView, path: &str) -> Result<T, ApiError> {
+pub(crate) async fn query_node<T: DeserializeOwned>(
+    api: &Api,
+    node: &NodeView,
+    path: &str,
+) -> Result<T, ApiError> {
     if node.state != NodeState::Ready {
         return Err(ApiError::unavailable("the node is down"));
     }
-    let request = Request::builder().uri(path).header(header::HOST, "node").body(Body::empty());
+    let request = Request::builder()
+        .uri(path)
+        .header(header::HOST, "node")
+        .body(Body::empty());
     let request = request.map_err(|error| ApiError::internal(error.to_string()))?;
     let query = async {
         let response = api.backend.forward(node.id, request).await?;
         if !response.status().is_success() {
-            return Err(ApiError::new(response.status(), read_error_message(response).await));
+            return Err(ApiError::new(
+                response.status(),
+                read_error_message(response).await,
+            ));
         }
-        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-        let body = body.map_err(|error| ApiError::unavailable(error.to_string()))?.to_bytes();
-        let found: Vec<T> = serde_json::from_slice(&body).map_err(|error| ApiError::internal(error.to_string()))?;
-        found.into_iter().next().ok_or_else(|| ApiError::internal("the node's response is empty"))
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
+            .collect()
+            .await;
+        let body = body
+            .map_err(|error| ApiError::unavailable(error.to_string()))?
+            .to_bytes();
+        let found: Vec<T> =
+            serde_json::from_slice(&body).map_err(|error| ApiError::internal(error.to_string()))?;
+        found
+            .into_iter()
+            .next()
+            .ok_or_else(|| ApiError::internal("the node's response is empty"))
     };
     timeout(RESPONSE_TIMEOUT, query)
         .await

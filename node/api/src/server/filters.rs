@@ -32,10 +32,13 @@ impl Filters {
             return Ok(Self::default());
         }
         if text.len() > FILTERS_BYTES_MAX {
-            return Err(ApiError::invalid(format!("filters are larger than the limit of {FILTERS_BYTES_MAX} bytes")));
+            return Err(ApiError::invalid(format!(
+                "filters are larger than the limit of {FILTERS_BYTES_MAX} bytes"
+            )));
         }
         let invalid = || ApiError::invalid("invalid filter");
-        let object: Option<BTreeMap<String, Value>> = serde_json::from_str(text).map_err(|_| invalid())?;
+        let object: Option<BTreeMap<String, Value>> =
+            serde_json::from_str(text).map_err(|_| invalid())?;
         let mut filters = Self::default();
         for (key, values) in object.unwrap_or_default() {
             if !allowed_keys.contains(&key.as_str()) {
@@ -48,14 +51,18 @@ impl Filters {
                     .map(|(value, _)| value)
                     .collect(),
                 Value::Array(values) => {
-                    let texts = values.into_iter().map(|value| value.as_str().map(str::to_owned).ok_or_else(invalid));
+                    let texts = values
+                        .into_iter()
+                        .map(|value| value.as_str().map(str::to_owned).ok_or_else(invalid));
                     texts.collect::<Result<_, _>>()?
                 }
                 Value::Null => BTreeSet::new(),
                 Value::Bool(_) | Value::Number(_) | Value::String(_) => return Err(invalid()),
             };
             if PATTERN_KEYS.contains(&key.as_str()) {
-                filters.patterns.insert(key.clone(), compile_patterns(&key, &values)?);
+                filters
+                    .patterns
+                    .insert(key.clone(), compile_patterns(&key, &values)?);
             }
             if !values.is_empty() {
                 filters.values.insert(key, values);
@@ -66,12 +73,16 @@ impl Filters {
 
     /// Returns the values of a key; empty if the key is not used.
     pub fn values(&self, key: &str) -> Vec<String> {
-        self.values.get(key).map_or_else(Vec::new, |values| values.iter().cloned().collect())
+        self.values
+            .get(key)
+            .map_or_else(Vec::new, |values| values.iter().cloned().collect())
     }
 
     /// Returns true if `predicate` accepts one of the key's values, or the key is not used.
     pub fn any(&self, key: &str, predicate: impl Fn(&str) -> bool) -> bool {
-        self.values.get(key).is_none_or(|values| values.iter().any(|value| predicate(value)))
+        self.values
+            .get(key)
+            .is_none_or(|values| values.iter().any(|value| predicate(value)))
     }
 
     /// Returns true if one of the key's values equals `text` or is a regular expression that matches it, or if the key
@@ -97,9 +108,9 @@ fn compile_patterns(key: &str, values: &BTreeSet<String>) -> Result<Vec<Regex>, 
     let limit = PATTERNS_BYTES_MAX / values.len().max(1);
     let read = |value: &String| match RegexBuilder::new(value).size_limit(limit).build() {
         Ok(pattern) => Some(Ok(pattern)),
-        Err(regex::Error::CompiledTooBig(_)) => {
-            Some(Err(ApiError::invalid(format!("invalid filter '{key}': a regular expression is too large"))))
-        }
+        Err(regex::Error::CompiledTooBig(_)) => Some(Err(ApiError::invalid(format!(
+            "invalid filter '{key}': a regular expression is too large"
+        )))),
         Err(_) => None,
     };
     values.iter().filter_map(read).collect()
@@ -119,15 +130,34 @@ mod tests {
             assert!(filters.any("id", |_| false));
         }
         for text in ["null", "{}", r#"{"name":null}"#] {
-            assert!(Filters::parse(Some(text), &["name"]).unwrap().matches("name", "a"), "{text}");
+            assert!(
+                Filters::parse(Some(text), &["name"])
+                    .unwrap()
+                    .matches("name", "a"),
+                "{text}"
+            );
         }
     }
 
     #[test]
     fn malformed_filters_are_refused() {
         let large = r#"{"name":["(a{1000}){1000}"]}"#;
-        for text in ["x", "[]", r#"{"name":"a"}"#, r#"{"name":[1]}"#, r#"{"colour":{"red":true}}"#, large] {
-            assert_eq!(Filters::parse(Some(text), &["name"]).unwrap_err().status.as_u16(), 400, "{text}");
+        for text in [
+            "x",
+            "[]",
+            r#"{"name":"a"}"#,
+            r#"{"name":[1]}"#,
+            r#"{"colour":{"red":true}}"#,
+            large,
+        ] {
+            assert_eq!(
+                Filters::parse(Some(text), &["name"])
+                    .unwrap_err()
+                    .status
+                    .as_u16(),
+                400,
+                "{text}"
+            );
         }
     }
 
@@ -141,15 +171,23 @@ mod tests {
             ("web.1(", false),
             (r"^\\w+\\.\\d+$", true),
         ] {
-            let filters = Filters::parse(Some(&format!(r#"{{"name":["{pattern}"]}}"#)), &["name"]).unwrap();
+            let filters =
+                Filters::parse(Some(&format!(r#"{{"name":["{pattern}"]}}"#)), &["name"]).unwrap();
             assert_eq!(filters.matches("name", "web.12"), want, "{pattern}");
         }
     }
 
     #[test]
     fn all_labels_must_match() {
-        let labels = BTreeMap::from([("a".to_owned(), "1".to_owned()), ("b".to_owned(), String::new())]);
-        let predicate = |text| Filters::parse(Some(text), &["label"]).unwrap().labels("label", &labels);
+        let labels = BTreeMap::from([
+            ("a".to_owned(), "1".to_owned()),
+            ("b".to_owned(), String::new()),
+        ]);
+        let predicate = |text| {
+            Filters::parse(Some(text), &["label"])
+                .unwrap()
+                .labels("label", &labels)
+        };
         assert!(predicate(r#"{"label":{"a=1":true,"b":true}}"#));
         assert!(!predicate(r#"{"label":{"a=2":true}}"#));
         assert!(!predicate(r#"{"label":{"c":true}}"#));

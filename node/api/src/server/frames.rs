@@ -14,7 +14,11 @@ pub(crate) type Frames = BoxStream<'static, io::Result<Bytes>>;
 
 /// Returns the media type of output with headers, or of `raw` output without them.
 pub(crate) fn content_type(raw: bool) -> &'static str {
-    if raw { "application/vnd.docker.raw-stream" } else { "application/vnd.docker.multiplexed-stream" }
+    if raw {
+        "application/vnd.docker.raw-stream"
+    } else {
+        "application/vnd.docker.multiplexed-stream"
+    }
 }
 
 /// Puts a header before the parts of one frame.
@@ -46,7 +50,11 @@ pub(crate) fn split(body: Body) -> Frames {
         buffer: BytesMut,
         ended: bool,
     }
-    let state = State { body: body.into_data_stream(), buffer: BytesMut::new(), ended: false };
+    let state = State {
+        body: body.into_data_stream(),
+        buffer: BytesMut::new(),
+        ended: false,
+    };
     stream::unfold(state, |mut state| async move {
         loop {
             if state.ended {
@@ -94,8 +102,15 @@ mod tests {
     use super::*;
 
     async fn split_chunks(chunks: Vec<&'static [u8]>) -> Vec<Result<Bytes, io::ErrorKind>> {
-        let chunks = stream::iter(chunks.into_iter().map(|chunk| Ok::<_, io::Error>(Bytes::from_static(chunk))));
-        split(Body::from_stream(chunks)).map(|result| result.map_err(|error| error.kind())).collect().await
+        let chunks = stream::iter(
+            chunks
+                .into_iter()
+                .map(|chunk| Ok::<_, io::Error>(Bytes::from_static(chunk))),
+        );
+        split(Body::from_stream(chunks))
+            .map(|result| result.map_err(|error| error.kind()))
+            .collect()
+            .await
     }
 
     #[tokio::test]
@@ -103,14 +118,28 @@ mod tests {
         let a = frame(LogStream::Stdout, &[b"ab", b"c\n"]);
         let b = frame(LogStream::Stderr, &[b"x"]);
         assert_eq!(&a[..], b"\x01\0\0\0\0\0\0\x04abc\n");
-        let got = split_chunks(vec![b"\x01\0\0\0\0\0\0\x04a", b"bc\n\x02\0\0", b"\0\0\0\0\x01x"]).await;
-        assert_eq!(unframe(&b), Some((LogStream::Stderr, Bytes::from_static(b"x"))));
+        let got = split_chunks(vec![
+            b"\x01\0\0\0\0\0\0\x04a",
+            b"bc\n\x02\0\0",
+            b"\0\0\0\0\x01x",
+        ])
+        .await;
+        assert_eq!(
+            unframe(&b),
+            Some((LogStream::Stderr, Bytes::from_static(b"x")))
+        );
         assert_eq!(got, [Ok(a), Ok(b)]);
     }
 
     #[tokio::test]
     async fn a_body_without_frames_ends_with_an_error() {
-        assert_eq!(split_chunks(vec![b"{\"message\":\"no\"}"]).await, [Err(io::ErrorKind::InvalidData)]);
-        assert_eq!(split_chunks(vec![b"\x01\0\0\0\0\0\0\x04a"]).await, [Err(io::ErrorKind::UnexpectedEof)]);
+        assert_eq!(
+            split_chunks(vec![b"{\"message\":\"no\"}"]).await,
+            [Err(io::ErrorKind::InvalidData)]
+        );
+        assert_eq!(
+            split_chunks(vec![b"\x01\0\0\0\0\0\0\x04a"]).await,
+            [Err(io::ErrorKind::UnexpectedEof)]
+        );
     }
 }

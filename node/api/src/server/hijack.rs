@@ -50,7 +50,11 @@ pub(crate) struct OutputOptions {
 impl OutputOptions {
     /// Returns the options that a request with these headers asks for.
     pub(crate) fn new(raw: bool, headers: &HeaderMap) -> Self {
-        Self { raw, marks_end: !raw && headers.contains_key(MARK_END), write_timeout: None }
+        Self {
+            raw,
+            marks_end: !raw && headers.contains_key(MARK_END),
+            write_timeout: None,
+        }
     }
 }
 
@@ -100,9 +104,14 @@ where
     F: Future<Output = ()> + Send + 'static,
 {
     let mut response = Response::new(Body::empty());
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type(options.raw)));
+    response.headers_mut().insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static(content_type(options.raw)),
+    );
     if options.marks_end {
-        response.headers_mut().insert(MARK_END, HeaderValue::from_static("1"));
+        response
+            .headers_mut()
+            .insert(MARK_END, HeaderValue::from_static("1"));
     }
     let Some(client) = client else {
         let (server_side, client_side) = tokio::io::duplex(BUFFER_BYTES);
@@ -118,20 +127,40 @@ where
         serve(client).await;
     });
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
-    response.headers_mut().insert(header::UPGRADE, HeaderValue::from_static("tcp"));
+    response
+        .headers_mut()
+        .insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+    response
+        .headers_mut()
+        .insert(header::UPGRADE, HeaderValue::from_static("tcp"));
     response
 }
 
 /// Copies bytes in both directions until the process has ended and the client has received all output. The process
 /// keeps running if the client disconnects.
-pub(crate) async fn copy_streams(streams: ProcessStreams, client: impl AsyncRead + AsyncWrite, options: OutputOptions) {
-    let ProcessStreams { stdin, stdout, stderr, exited, until, detach_keys } = streams;
+pub(crate) async fn copy_streams(
+    streams: ProcessStreams,
+    client: impl AsyncRead + AsyncWrite,
+    options: OutputOptions,
+) {
+    let ProcessStreams {
+        stdin,
+        stdout,
+        stderr,
+        exited,
+        until,
+        detach_keys,
+    } = streams;
     let (mut from_client, to_client) = tokio::io::split(client);
     let to_client = Mutex::new(Some(to_client));
     let inbound = async {
         if let Some(stdin) = stdin {
-            if copy_input(&mut from_client, stdin, detach_keys.map(DetachDetector::new)).await
+            if copy_input(
+                &mut from_client,
+                stdin,
+                detach_keys.map(DetachDetector::new),
+            )
+            .await
                 && let Some(mut client) = to_client.lock().await.take()
             {
                 let _ = client.shutdown().await;
@@ -145,11 +174,26 @@ pub(crate) async fn copy_streams(streams: ProcessStreams, client: impl AsyncRead
         std::future::pending().await
     };
     // The supervisor closes a client's pipes when the container has ended, or to make room for another client.
-    let ends_with_output = until != CopyUntil::ProcessExit && (stdout.is_some() || stderr.is_some());
+    let ends_with_output =
+        until != CopyUntil::ProcessExit && (stdout.is_some() || stderr.is_some());
     let outbound = async {
         tokio::join!(
-            copy_output(stdout, LogStream::Stdout, &to_client, &exited, until, options),
-            copy_output(stderr, LogStream::Stderr, &to_client, &exited, until, options)
+            copy_output(
+                stdout,
+                LogStream::Stdout,
+                &to_client,
+                &exited,
+                until,
+                options
+            ),
+            copy_output(
+                stderr,
+                LogStream::Stderr,
+                &to_client,
+                &exited,
+                until,
+                options
+            )
         );
         if !ends_with_output {
             exited.cancelled().await;
@@ -178,8 +222,11 @@ async fn copy_input(
     let mut buffer = vec![0; BUFFER_BYTES];
     while let Ok(count @ 1..) = client.read(&mut buffer).await {
         let watched = watch.as_mut().map(|watch| watch.feed(&buffer[..count]));
-        let (typed, has_detached) =
-            watched.as_ref().map_or((&buffer[..count], false), |(typed, has_detached)| (typed, *has_detached));
+        let (typed, has_detached) = watched
+            .as_ref()
+            .map_or((&buffer[..count], false), |(typed, has_detached)| {
+                (typed, *has_detached)
+            });
         if stdin.write_all(typed).await.is_err() || has_detached {
             return has_detached;
         }
@@ -189,9 +236,14 @@ async fn copy_input(
 
 /// Parses the detach keys; `None` without a terminal. An empty string means Docker's default.
 pub(crate) fn detach_keys(text: &str, has_terminal: bool) -> Result<Option<DetachKeys>, ApiError> {
-    let detach_keys = if text.is_empty() { Ok(DetachKeys::default()) } else { text.parse() };
-    let detach_keys = detach_keys
-        .map_err(|expected| ApiError::invalid(format!("Invalid detach keys ({text}) provided: {expected}")))?;
+    let detach_keys = if text.is_empty() {
+        Ok(DetachKeys::default())
+    } else {
+        text.parse()
+    };
+    let detach_keys = detach_keys.map_err(|expected| {
+        ApiError::invalid(format!("Invalid detach keys ({text}) provided: {expected}"))
+    })?;
     Ok(has_terminal.then_some(detach_keys))
 }
 
@@ -208,7 +260,11 @@ async fn copy_output<C: AsyncRead + AsyncWrite>(
     let mut buffer = vec![0; BUFFER_BYTES];
     while let count @ 1.. = end.read(&mut buffer, exited).await {
         let chunk = &buffer[..count];
-        let bytes = if options.raw { Bytes::copy_from_slice(chunk) } else { frame(stream, &[chunk]) };
+        let bytes = if options.raw {
+            Bytes::copy_from_slice(chunk)
+        } else {
+            frame(stream, &[chunk])
+        };
         let mut client = client.lock().await;
         let written = match client.as_mut() {
             Some(writer) => write_with_timeout(writer, &bytes, options.write_timeout).await,
@@ -229,7 +285,11 @@ mod tests {
 
     use super::*;
 
-    const RAW: OutputOptions = OutputOptions { raw: true, marks_end: false, write_timeout: None };
+    const RAW: OutputOptions = OutputOptions {
+        raw: true,
+        marks_end: false,
+        write_timeout: None,
+    };
 
     fn end(end: impl Into<std::os::fd::OwnedFd>) -> Option<StdioStream> {
         Some(StdioStream::new(end.into()).unwrap())
@@ -257,7 +317,11 @@ mod tests {
             let mut text = String::new();
             input.read_to_string(&mut text).map(|_| text)
         });
-        assert_eq!(read.await.unwrap().unwrap(), "typed", "the program's input ends with the client's");
+        assert_eq!(
+            read.await.unwrap().unwrap(),
+            "typed",
+            "the program's input ends with the client's"
+        );
         errors.write_all(b"no").unwrap();
         let mut got = [0; 10];
         user.read_exact(&mut got).await.unwrap();
@@ -286,7 +350,10 @@ mod tests {
         drop(user);
         output.write_all(b"x").unwrap();
         copy_streams(streams, client, RAW).await;
-        assert_eq!(output.write_all(b"x").unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+        assert_eq!(
+            output.write_all(b"x").unwrap_err().kind(),
+            io::ErrorKind::BrokenPipe
+        );
     }
 
     #[tokio::test]
@@ -308,10 +375,23 @@ mod tests {
             let (client, mut user) = tokio::io::duplex(64);
             user.shutdown().await.unwrap();
             let write_timeout = Some(Duration::from_millis(20));
-            copy_streams(streams, client, OutputOptions { raw: false, marks_end: true, write_timeout }).await;
+            copy_streams(
+                streams,
+                client,
+                OutputOptions {
+                    raw: false,
+                    marks_end: true,
+                    write_timeout,
+                },
+            )
+            .await;
             let mut got = Vec::new();
             user.read_to_end(&mut got).await.unwrap();
-            assert_eq!(got.ends_with(&frame(LogStream::Stdout, &[])), is_complete, "{size} bytes");
+            assert_eq!(
+                got.ends_with(&frame(LogStream::Stdout, &[])),
+                is_complete,
+                "{size} bytes"
+            );
         }
     }
 

@@ -35,7 +35,11 @@ pub use tls::{Tls, TlsError, TlsFiles};
 
 /// Limits on open connections of one listener: in total, per remote client, and a reserve that no single user can take.
 /// Further connections are closed at once.
-const CONNECTION_LIMITS: Limits = Limits { total: 1024, per_source: 256, local_reserve: 128 };
+const CONNECTION_LIMITS: Limits = Limits {
+    total: 1024,
+    per_source: 256,
+    local_reserve: 128,
+};
 /// The Unix groups whose members may use the API without being root: with full access, and read-only.
 const GROUP: &str = "shoal";
 const READ_ONLY_GROUP: &str = "shoal-read";
@@ -94,19 +98,29 @@ pub enum ApiListener {
 impl ApiListener {
     /// Opens a socket or port; `tls` is for ports only. Logs a warning if every user of this machine can change the
     /// cluster.
-    pub async fn open(endpoint: &Endpoint, tls: Option<&Tls>, read_only: bool) -> Result<Self, ListenError> {
+    pub async fn open(
+        endpoint: &Endpoint,
+        tls: Option<&Tls>,
+        read_only: bool,
+    ) -> Result<Self, ListenError> {
         let tcp = match endpoint {
             Endpoint::Unix(path) => return UnixSocket::bind(path, read_only).map(Self::Unix),
             Endpoint::Tcp(tcp) => tcp,
         };
         let socket = TcpSocket::bind(tcp, tls, read_only).await?;
         match tls {
-            _ if read_only => tracing::info!(%endpoint, "clients can read the state of the cluster here"),
-            None => tracing::warn!(%endpoint, "every user of this machine has root rights through the API"),
+            _ if read_only => {
+                tracing::info!(%endpoint, "clients can read the state of the cluster here")
+            }
+            None => {
+                tracing::warn!(%endpoint, "every user of this machine has root rights through the API")
+            }
             Some(tls) if !tls.verifies_clients => {
                 tracing::warn!(%endpoint, "every user of this machine has root rights through the API; restrict it with --tlsverify");
             }
-            Some(_) => tracing::info!(%endpoint, "the API accepts clients with a certificate signed by --tlscacert"),
+            Some(_) => {
+                tracing::info!(%endpoint, "the API accepts clients with a certificate signed by --tlscacert")
+            }
         }
         Ok(Self::Tcp(Box::new(socket)))
     }
@@ -142,12 +156,17 @@ impl Drop for SocketFile {
 impl UnixSocket {
     /// Opens a socket. Replaces a file that a dead daemon left behind.
     pub fn bind(path: &Path, read_only: bool) -> Result<Self, ListenError> {
-        let failed = |source| ListenError::Failed { path: path.to_owned(), source };
+        let failed = |source| ListenError::Failed {
+            path: path.to_owned(),
+            source,
+        };
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent).map_err(failed)?;
         }
         match fs::symlink_metadata(path) {
-            Ok(metadata) if !metadata.file_type().is_socket() => return Err(ListenError::NotASocket(path.to_owned())),
+            Ok(metadata) if !metadata.file_type().is_socket() => {
+                return Err(ListenError::NotASocket(path.to_owned()));
+            }
             Ok(_) => match std::os::unix::net::UnixStream::connect(path) {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
                 Ok(_) => return Err(ListenError::InUse(path.to_owned())),
@@ -164,7 +183,8 @@ impl UnixSocket {
         if let Some(group) = group_id(if read_only { READ_ONLY_GROUP } else { GROUP }) {
             std::os::unix::fs::chown(&temporary.0, None, Some(group)).map_err(failed)?;
         }
-        fs::set_permissions(&temporary.0, fs::Permissions::from_mode(SOCKET_MODE)).map_err(failed)?;
+        fs::set_permissions(&temporary.0, fs::Permissions::from_mode(SOCKET_MODE))
+            .map_err(failed)?;
         fs::rename(&temporary.0, path).map_err(failed)?;
         Ok(Self {
             listener,
@@ -190,7 +210,9 @@ fn group_id(name: &str) -> Option<u32> {
     let groups = fs::read_to_string("/etc/group").ok()?;
     groups.lines().find_map(|line| {
         let mut fields = line.split(':');
-        (fields.next() == Some(name)).then(|| fields.nth(1)?.parse().ok()).flatten()
+        (fields.next() == Some(name))
+            .then(|| fields.nth(1)?.parse().ok())
+            .flatten()
     })
 }
 
@@ -201,13 +223,24 @@ impl Listener for UnixSocket {
     async fn accept(&mut self) -> (Connection<UnixStream>, SocketAddr) {
         loop {
             let (stream, address) = Listener::accept(&mut self.listener).await;
-            let Ok(peer) = stream.peer_cred() else { continue };
-            let identity = Identity::UnixProcess { uid: peer.uid(), pid: peer.pid().unwrap_or_default() };
-            let caller = Caller { identity, read_only: self.read_only };
+            let Ok(peer) = stream.peer_cred() else {
+                continue;
+            };
+            let identity = Identity::UnixProcess {
+                uid: peer.uid(),
+                pid: peer.pid().unwrap_or_default(),
+            };
+            let caller = Caller {
+                identity,
+                read_only: self.read_only,
+            };
             match self.connection_permits.try_acquire(caller.quota_key()) {
                 Some(permit) => return (Connection::new(stream, caller, permit), address),
                 None => {
-                    tracing::debug!(uid = peer.uid(), "closed a connection: the user has reached the connection limit")
+                    tracing::debug!(
+                        uid = peer.uid(),
+                        "closed a connection: the user has reached the connection limit"
+                    )
                 }
             }
         }

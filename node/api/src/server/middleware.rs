@@ -74,30 +74,50 @@ async fn dispatch(api: Api, mut request: Request, next: Next) -> Response {
     };
     let mut response = outcome.unwrap_or_else(IntoResponse::into_response);
     let headers = response.headers_mut();
-    let engine_version = api.backend.engine().and_then(|engine| engine.cached_version());
-    let version = max_version(engine_version.as_ref().map(|engine_version| engine_version.version.as_str()));
+    let engine_version = api
+        .backend
+        .engine()
+        .and_then(|engine| engine.cached_version());
+    let version = max_version(
+        engine_version
+            .as_ref()
+            .map(|engine_version| engine_version.version.as_str()),
+    );
     if let Ok(version) = HeaderValue::from_str(version) {
         headers.insert("api-version", version);
     }
     for (name, value) in [
         ("ostype", "linux"),
         ("docker-experimental", "false"),
-        ("server", concat!("shoal/", env!("CARGO_PKG_VERSION"), " (linux)")),
+        (
+            "server",
+            concat!("shoal/", env!("CARGO_PKG_VERSION"), " (linux)"),
+        ),
     ] {
-        headers.entry(name).or_insert(HeaderValue::from_static(value)); // responses of the engine keep its own values
+        headers
+            .entry(name)
+            .or_insert(HeaderValue::from_static(value)); // responses of the engine keep its own values
     }
     if is_write {
         tracing::info!(by = %caller, status = response.status().as_u16(), "answered a request that may change something");
     }
     let took = started.elapsed();
     api.metrics.count_request(&method, response.status(), took);
-    tracing::debug!(status = response.status().as_u16(), seconds = took.as_secs_f64(), "request answered");
+    tracing::debug!(
+        status = response.status().as_u16(),
+        seconds = took.as_secs_f64(),
+        "request answered"
+    );
     response
 }
 
 /// Returns the engine if it answers a request, and the request's path without the version. Fails if the request is not
 /// allowed.
-fn route(api: &Api, caller: &Caller, request: &Request) -> Result<(Option<Arc<DockerProxy>>, Uri), ApiError> {
+fn route(
+    api: &Api,
+    caller: &Caller,
+    request: &Request,
+) -> Result<(Option<Arc<DockerProxy>>, Uri), ApiError> {
     let uri = strip_version(request.uri())?;
     if caller.read_only {
         read_only::check(request.method(), uri.path())?;
@@ -113,8 +133,14 @@ fn is_mutating(method: &Method, path: &str) -> bool {
 }
 
 /// Returns the engine if it answers this request. `uri` has no version.
-fn engine_for(api: &Api, request: &Request, uri: &Uri) -> Result<Option<Arc<DockerProxy>>, ApiError> {
-    let Some(engine) = api.backend.engine() else { return Ok(None) };
+fn engine_for(
+    api: &Api,
+    request: &Request,
+    uri: &Uri,
+) -> Result<Option<Arc<DockerProxy>>, ApiError> {
+    let Some(engine) = api.backend.engine() else {
+        return Ok(None);
+    };
     if request.extensions().get::<FromPeer>().is_some() {
         return Ok(None);
     }
@@ -123,8 +149,8 @@ fn engine_for(api: &Api, request: &Request, uri: &Uri) -> Result<Option<Arc<Dock
         Target::Engine => {}
     }
     let loads = uri.path() == "/images/load";
-    let loads_on_all =
-        loads && Query::<LoadQuery>::try_from_uri(uri).is_ok_and(|Query(query)| query.is_for_all_nodes());
+    let loads_on_all = loads
+        && Query::<LoadQuery>::try_from_uri(uri).is_ok_and(|Query(query)| query.is_for_all_nodes());
     Ok((!loads_on_all).then_some(engine))
 }
 
@@ -136,24 +162,40 @@ async fn text_error_to_json(response: Response) -> Response {
         return response;
     }
     let status = response.status();
-    let text = axum::body::to_bytes(response.into_body(), ERROR_BYTES_MAX).await.unwrap_or_default();
+    let text = axum::body::to_bytes(response.into_body(), ERROR_BYTES_MAX)
+        .await
+        .unwrap_or_default();
     ApiError::new(status, String::from_utf8_lossy(&text)).into_response()
 }
 
 async fn run_handler(api: &Api, request: Request, next: Next) -> Result<Response, ApiError> {
     // The permit is held until the response begins. Streaming bodies are bounded by the limit on connections.
-    let permit = api.request_permits.try_acquire(Caller::from_extensions(request.extensions()).quota_key());
+    let permit = api
+        .request_permits
+        .try_acquire(Caller::from_extensions(request.extensions()).quota_key());
     let _permit = permit.ok_or_else(|| ApiError::unavailable("too many requests; try again"))?;
     if api.backend.is_locked() && !is_allowed_while_locked(request.uri().path()) {
         return Err(ApiError::locked());
     }
-    if let Some(missing) = api.backend.waiting_for().filter(|_| !is_system_path(request.uri().path())) {
+    if let Some(missing) = api
+        .backend
+        .waiting_for()
+        .filter(|_| !is_system_path(request.uri().path()))
+    {
         return Err(ApiError::waiting(&missing));
     }
     let path = request.uri().path();
-    let is_long = matches!(path, "/images/load" | "/images/create" | "/commit" | "/swarm/leave")
-        || ["/archive", "/changes", "/stop", "/restart"].iter().any(|end| path.ends_with(end));
-    let limit = if is_long { LONG_RESPONSE_TIMEOUT } else { RESPONSE_TIMEOUT };
+    let is_long = matches!(
+        path,
+        "/images/load" | "/images/create" | "/commit" | "/swarm/leave"
+    ) || ["/archive", "/changes", "/stop", "/restart"]
+        .iter()
+        .any(|end| path.ends_with(end));
+    let limit = if is_long {
+        LONG_RESPONSE_TIMEOUT
+    } else {
+        RESPONSE_TIMEOUT
+    };
     with_timeout(limit, request, |request| next.run(request)).await
 }
 
@@ -167,7 +209,12 @@ where
     F: Future<Output = Response>,
 {
     let is_awaited = Arc::new(AtomicBool::new(false));
-    let request = request.map(|body| Body::new(TrackedBody { body, is_awaited: is_awaited.clone() }));
+    let request = request.map(|body| {
+        Body::new(TrackedBody {
+            body,
+            is_awaited: is_awaited.clone(),
+        })
+    });
     let answered = tokio::time::timeout(limit, respond(request)).await;
     answered.map_err(|_| timeout_error(limit, is_awaited.load(Ordering::Relaxed)))
 }
@@ -198,7 +245,8 @@ impl hyper::body::Body for TrackedBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let polled = Pin::new(&mut self.body).poll_frame(context);
-        self.is_awaited.store(polled.is_pending(), Ordering::Relaxed);
+        self.is_awaited
+            .store(polled.is_pending(), Ordering::Relaxed);
         polled
     }
 
@@ -213,7 +261,12 @@ impl hyper::body::Body for TrackedBody {
 
 /// Returns true for the paths that a locked node serves: system information, unlocking and membership.
 fn is_allowed_while_locked(path: &str) -> bool {
-    let swarm = ["/swarm/unlock", "/swarm/leave", "/swarm/init", "/swarm/join"];
+    let swarm = [
+        "/swarm/unlock",
+        "/swarm/leave",
+        "/swarm/init",
+        "/swarm/join",
+    ];
     swarm.contains(&path) || is_system_path(path)
 }
 
@@ -234,16 +287,31 @@ mod tests {
             let _ = axum::body::to_bytes(request.into_body(), 100).await;
             std::future::pending().await
         };
-        let refused = |body: Body| async { with_timeout(limit, Request::new(body), read).await.unwrap_err() };
+        let refused = |body: Body| async {
+            with_timeout(limit, Request::new(body), read)
+                .await
+                .unwrap_err()
+        };
         let slow_client = refused(silent()).await;
         let slow_node = refused(Body::from("whole")).await;
         assert_eq!(slow_client.status, StatusCode::REQUEST_TIMEOUT);
-        assert_eq!(slow_client.message, "the request's body did not arrive within 0 s");
+        assert_eq!(
+            slow_client.message,
+            "the request's body did not arrive within 0 s"
+        );
         assert_eq!(slow_node.status, StatusCode::SERVICE_UNAVAILABLE);
         // A body that the handler does not read causes no timeout of the client.
-        let unread = with_timeout(limit, Request::new(silent()), |_| std::future::pending()).await.unwrap_err();
+        let unread = with_timeout(limit, Request::new(silent()), |_| std::future::pending())
+            .await
+            .unwrap_err();
         assert_eq!(unread.status, StatusCode::SERVICE_UNAVAILABLE);
         let at_once = |_| std::future::ready(StatusCode::OK.into_response());
-        assert_eq!(with_timeout(limit, Request::new(silent()), at_once).await.unwrap().status(), StatusCode::OK);
+        assert_eq!(
+            with_timeout(limit, Request::new(silent()), at_once)
+                .await
+                .unwrap()
+                .status(),
+            StatusCode::OK
+        );
     }
 }

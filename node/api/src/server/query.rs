@@ -28,12 +28,20 @@ pub(crate) fn json_body<T: DeserializeOwned>(body: &str) -> Result<T, ApiError> 
 }
 
 pub(crate) fn parse_query<T: DeserializeOwned>(request: &Request) -> Result<T, ApiError> {
-    Query::try_from_uri(request.uri()).map(|Query(query)| query).map_err(|error| ApiError::invalid(error.body_text()))
+    Query::try_from_uri(request.uri())
+        .map(|Query(query)| query)
+        .map_err(|error| ApiError::invalid(error.body_text()))
 }
 
 /// Parses a Unix timestamp; an empty string and zero mean none.
-pub(crate) fn parse_timestamp(name: &str, text: Option<&str>) -> Result<Option<WallTime>, ApiError> {
-    let moment = text.filter(|text| !text.is_empty()).map(|text| parse_seconds(name, text)).transpose()?;
+pub(crate) fn parse_timestamp(
+    name: &str,
+    text: Option<&str>,
+) -> Result<Option<WallTime>, ApiError> {
+    let moment = text
+        .filter(|text| !text.is_empty())
+        .map(|text| parse_seconds(name, text))
+        .transpose()?;
     Ok(moment.filter(|moment| moment.0 > 0))
 }
 
@@ -46,7 +54,11 @@ fn parse_seconds(name: &str, text: &str) -> Result<WallTime, ApiError> {
         return Err(invalid());
     }
     let nanos: u64 = format!("{fraction:0<9}").parse().map_err(|_| invalid())?;
-    seconds.checked_mul(1_000_000_000).and_then(|value| value.checked_add(nanos)).map(WallTime).ok_or_else(invalid)
+    seconds
+        .checked_mul(1_000_000_000)
+        .and_then(|value| value.checked_add(nanos))
+        .map(WallTime)
+        .ok_or_else(invalid)
 }
 
 #[cfg(test)]
@@ -74,7 +86,10 @@ mod tests {
 
     #[test]
     fn timestamps_are_seconds_with_an_optional_fraction() {
-        assert_eq!(parse_seconds("since", "1795398702.5").unwrap(), WallTime(1_795_398_702_500_000_000));
+        assert_eq!(
+            parse_seconds("since", "1795398702.5").unwrap(),
+            WallTime(1_795_398_702_500_000_000)
+        );
         assert_eq!(parse_seconds("since", "0").unwrap(), WallTime(0));
         for text in ["x", "1.x", "-1", "1.0123456789", "99999999999999999999"] {
             assert!(parse_seconds("since", text).is_err(), "{text}");

@@ -59,13 +59,17 @@ const ALLOWED_PATHS: [&str; 42] = [
 /// Rejects a request that is not allowed on a read-only socket; `path` has no version.
 pub(super) fn check(method: &Method, path: &str) -> Result<(), ApiError> {
     let forbidden = |why: &str| {
-        let text = format!("{method} {path}: this socket only reads, and {why}; use a socket from --host");
+        let text =
+            format!("{method} {path}: this socket only reads, and {why}; use a socket from --host");
         Err(ApiError::new(StatusCode::FORBIDDEN, text))
     };
     if !matches!(*method, Method::GET | Method::HEAD) {
         return forbidden("this request may change something");
     }
-    if !ALLOWED_PATHS.iter().any(|pattern| matches_pattern(path, pattern)) {
+    if !ALLOWED_PATHS
+        .iter()
+        .any(|pattern| matches_pattern(path, pattern))
+    {
         return forbidden("it does not expose tokens, keys, container files or exec");
     }
     Ok(())
@@ -73,7 +77,9 @@ pub(super) fn check(method: &Method, path: &str) -> Result<(), ApiError> {
 
 fn matches_pattern(path: &str, pattern: &str) -> bool {
     if let Some((before, after)) = pattern.split_once("**") {
-        let name = path.strip_prefix(before).and_then(|rest| rest.strip_suffix(after));
+        let name = path
+            .strip_prefix(before)
+            .and_then(|rest| rest.strip_suffix(after));
         return name.is_some_and(|name| !name.is_empty());
     }
     let mut parts = path.split('/');

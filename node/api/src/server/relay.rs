@@ -51,12 +51,19 @@ pub(crate) fn upstream_request(request: Request) -> Result<Request, ApiError> {
     // This node answers `Expect: 100-continue` itself, as soon as the upstream reads the body.
     parts.headers.remove(header::EXPECT);
     if let Some(protocol) = upgrade {
-        parts.headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+        parts
+            .headers
+            .insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
         parts.headers.insert(header::UPGRADE, protocol);
     }
-    parts.headers.entry(header::HOST).or_insert(HeaderValue::from_static("docker"));
+    parts
+        .headers
+        .entry(header::HOST)
+        .or_insert(HeaderValue::from_static("docker"));
     let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
-    let uri: Uri = path.parse().map_err(|_| ApiError::invalid("the path is malformed"))?;
+    let uri: Uri = path
+        .parse()
+        .map_err(|_| ApiError::invalid("the path is malformed"))?;
     let mut request = Request::new(body);
     *request.method_mut() = parts.method;
     *request.uri_mut() = uri;
@@ -76,9 +83,16 @@ impl PendingUpgrade {
     /// Returns the client of a request; `None` if it did not ask for an upgrade.
     pub(crate) fn from_request(request: &mut Request) -> Option<Self> {
         let hangup = request.extensions().get::<Hangup>().cloned();
-        let write_timeout = request.extensions().get::<WriteTimeout>().map(|WriteTimeout(time)| *time);
+        let write_timeout = request
+            .extensions()
+            .get::<WriteTimeout>()
+            .map(|WriteTimeout(time)| *time);
         let wants_upgrade = request.headers().contains_key(header::UPGRADE);
-        wants_upgrade.then(|| Self { upgrade: hyper::upgrade::on(request), hangup, write_timeout })
+        wants_upgrade.then(|| Self {
+            upgrade: hyper::upgrade::on(request),
+            hangup,
+            write_timeout,
+        })
     }
 
     /// Splices the client's connection with the upstream's, which has accepted the upgrade. `guard` is dropped when
@@ -89,8 +103,13 @@ impl PendingUpgrade {
             let _guard = guard;
             match futures::future::try_join(self.upgrade, upstream).await {
                 Ok((client, upstream)) => {
-                    copy_bidirectional(TokioIo::new(client), TokioIo::new(upstream), self.hangup, self.write_timeout)
-                        .await
+                    copy_bidirectional(
+                        TokioIo::new(client),
+                        TokioIo::new(upstream),
+                        self.hangup,
+                        self.write_timeout,
+                    )
+                    .await
                 }
                 Err(error) => tracing::debug!(%error, "failed to upgrade a connection"),
             }
@@ -102,8 +121,12 @@ impl PendingUpgrade {
 ///
 /// A client that has finished sending may still read: `echo x | docker exec -i …` waits for the output. So the end of
 /// its input is forwarded, and `hangup` detects if the client disconnects.
-async fn copy_bidirectional<C, F>(client: C, upstream: F, hangup: Option<Hangup>, write_timeout: Option<Duration>)
-where
+async fn copy_bidirectional<C, F>(
+    client: C,
+    upstream: F,
+    hangup: Option<Hangup>,
+    write_timeout: Option<Duration>,
+) where
     C: AsyncRead + AsyncWrite,
     F: AsyncRead + AsyncWrite,
 {
@@ -122,7 +145,10 @@ where
     let outbound = async {
         let mut buffer = vec![0; BUFFER_BYTES];
         while let Ok(count @ 1..) = from_upstream.read(&mut buffer).await {
-            if write_with_timeout(&mut to_client, &buffer[..count], write_timeout).await.is_err() {
+            if write_with_timeout(&mut to_client, &buffer[..count], write_timeout)
+                .await
+                .is_err()
+            {
                 return;
             }
         }
@@ -168,8 +194,12 @@ mod tests {
     #[test]
     fn hop_by_hop_headers_are_not_forwarded() {
         let request = |headers: &[(&str, &str)]| {
-            let request = Request::builder().method(Method::POST).uri("http://there/v1.41/build?t=a%20b");
-            let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+            let request = Request::builder()
+                .method(Method::POST)
+                .uri("http://there/v1.41/build?t=a%20b");
+            let request = headers.iter().fold(request, |request, (name, value)| {
+                request.header(*name, *value)
+            });
             upstream_request(request.body(Body::empty()).unwrap()).unwrap()
         };
         let plain = request(&[
@@ -180,12 +210,22 @@ mod tests {
             ("x-registry-auth", "e30="),
         ]);
         assert_eq!(plain.uri(), "/v1.41/build?t=a%20b");
-        let headers: Vec<_> =
-            plain.headers().iter().map(|(name, value)| (name.as_str(), value.to_str().unwrap())).collect();
+        let headers: Vec<_> = plain
+            .headers()
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.to_str().unwrap()))
+            .collect();
         assert_eq!(headers, [("x-registry-auth", "e30="), ("host", "docker")]);
-        let upgrade = request(&[("connection", "Upgrade"), ("upgrade", "h2c"), ("host", "api")]);
+        let upgrade = request(&[
+            ("connection", "Upgrade"),
+            ("upgrade", "h2c"),
+            ("host", "api"),
+        ]);
         assert_eq!(
-            (&upgrade.headers()["connection"], &upgrade.headers()["upgrade"]),
+            (
+                &upgrade.headers()["connection"],
+                &upgrade.headers()["upgrade"]
+            ),
             (&"Upgrade".parse().unwrap(), &"h2c".parse().unwrap())
         );
         assert_eq!(upgrade.headers()["host"], "api");

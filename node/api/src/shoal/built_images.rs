@@ -20,7 +20,11 @@ use crate::snapshot::{NodeState, NodeView, Selector, SnapshotQuery};
 use crate::{Api, ApiError, read_error_message};
 
 /// Images that this node sends for tasks at once, and to one node. Further requests wait.
-pub(crate) const TRANSFER_LIMITS: Limits = Limits { total: 8, per_source: 1, local_reserve: 0 };
+pub(crate) const TRANSFER_LIMITS: Limits = Limits {
+    total: 8,
+    per_source: 1,
+    local_reserve: 0,
+};
 
 #[derive(Debug, Deserialize)]
 pub(super) struct DistributeQuery {
@@ -34,15 +38,30 @@ pub(super) async fn distribute(
     Query(query): Query<DistributeQuery>,
 ) -> Result<Json<Vec<String>>, ApiError> {
     let image = parse_built(&query.image)?;
-    let snapshot = api.backend.snapshot(SnapshotQuery { nodes: Selector::All, ..SnapshotQuery::default() }).await?;
+    let snapshot = api
+        .backend
+        .snapshot(SnapshotQuery {
+            nodes: Selector::All,
+            ..SnapshotQuery::default()
+        })
+        .await?;
     let mut nodes = snapshot.nodes;
     nodes.retain(|node| node.id != snapshot.me && node.state == NodeState::Ready);
-    let probes = stream::iter(nodes).map(|node| async { (!has_image(&api, &node, &image).await).then_some(node) });
-    let lacking: Vec<NodeView> = probes.buffered(CONCURRENT_NODES_MAX).filter_map(std::future::ready).collect().await;
+    let probes = stream::iter(nodes)
+        .map(|node| async { (!has_image(&api, &node, &image).await).then_some(node) });
+    let lacking: Vec<NodeView> = probes
+        .buffered(CONCURRENT_NODES_MAX)
+        .filter_map(std::future::ready)
+        .collect()
+        .await;
     if lacking.is_empty() {
         return Ok(Json(Vec::new()));
     }
-    let archive = save(&api, &image).await?.into_data_stream().map_err(io::Error::other).boxed();
+    let archive = save(&api, &image)
+        .await?
+        .into_data_stream()
+        .map_err(io::Error::other)
+        .boxed();
     let results = api.load_on_nodes(snapshot.me, &lacking, archive).await;
     let warnings = lacking.iter().zip(results).filter_map(|(node, result)| {
         Some(format!(
@@ -61,10 +80,20 @@ pub(super) async fn of_task(
     peer: Option<Extension<FromPeer>>,
 ) -> Result<Body, ApiError> {
     let (_, view) = api.task(&name).await?;
-    let Some(peer) = peer.map(|Extension(FromPeer(node, _))| node).filter(|peer| view.task.node == Some(*peer)) else {
-        return Err(ApiError::new(StatusCode::FORBIDDEN, "only a task's node gets its image; use 'shoal image save'"));
+    let Some(peer) = peer
+        .map(|Extension(FromPeer(node, _))| node)
+        .filter(|peer| view.task.node == Some(*peer))
+    else {
+        return Err(ApiError::new(
+            StatusCode::FORBIDDEN,
+            "only a task's node gets its image; use 'shoal image save'",
+        ));
     };
-    let template = view.task.template.json().and_then(|json| read_template(json).ok());
+    let template = view
+        .task
+        .template
+        .json()
+        .and_then(|json| read_template(json).ok());
     let template = template.ok_or_else(|| ApiError::not_found("template of task", &name))?;
     let image = parse_built(&template.container_spec.image)?;
     let permit = api.image_transfer_permits.acquire(peer).await;
@@ -76,23 +105,40 @@ pub(super) async fn of_task(
 
 /// References consist of characters that need no escaping in a URL.
 fn parse_built(image: &str) -> Result<Reference, ApiError> {
-    let invalid =
-        || ApiError::invalid(format!("{image} was not built by 'shoal stack deploy'; use 'shoal image load --all'"));
-    Reference::parse(image).filter(|_| is_built(image)).ok_or_else(invalid)
+    let invalid = || {
+        ApiError::invalid(format!(
+            "{image} was not built by 'shoal stack deploy'; use 'shoal image load --all'"
+        ))
+    };
+    Reference::parse(image)
+        .filter(|_| is_built(image))
+        .ok_or_else(invalid)
 }
 
 async fn has_image(api: &Api, node: &NodeView, image: &Reference) -> bool {
     let path = format!("/shoal/tagged?tag={image}&service={}", ServiceId(0));
-    query_node::<Value>(api, node, &path).await.is_ok_and(|tagged| tagged["Id"] != "")
+    query_node::<Value>(api, node, &path)
+        .await
+        .is_ok_and(|tagged| tagged["Id"] != "")
 }
 
 async fn save(api: &Api, image: &Reference) -> Result<Body, ApiError> {
     let Some(engine) = api.backend.engine() else {
-        return Ok(Body::from_stream(api.backend.inventory().await?.save(vec![image.to_string()]).await?));
+        return Ok(Body::from_stream(
+            api.backend
+                .inventory()
+                .await?
+                .save(vec![image.to_string()])
+                .await?,
+        ));
     };
     // The engine writes the whole archive before it responds, so only the caller's own timeout applies.
-    let request = Request::get(format!("/images/get?names={image}")).header(header::HOST, "docker").body(Body::empty());
-    let response = engine.forward(request.map_err(|error| ApiError::internal(error.to_string()))?).await?;
+    let request = Request::get(format!("/images/get?names={image}"))
+        .header(header::HOST, "docker")
+        .body(Body::empty());
+    let response = engine
+        .forward(request.map_err(|error| ApiError::internal(error.to_string()))?)
+        .await?;
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),
         status => Err(ApiError::new(status, read_error_message(response).await)),

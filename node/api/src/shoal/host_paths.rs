@@ -40,20 +40,38 @@ pub(super) async fn list(
 ) -> Result<Json<Vec<NodePaths>>, ApiError> {
     let paths = parse(&query.paths)?;
     let request = format!("/shoal/paths?{}", uri.query().unwrap_or_default());
-    let nodes = stream::iter(target_nodes(&api, peer.is_some()).await?).map(async |(node, is_me)| {
-        let found = if is_me { look_up(paths.clone()).await } else { query_node(&api, &node, &request).await };
-        let found = found.unwrap_or_else(|error| NodePaths { error: error.message, ..NodePaths::default() });
-        NodePaths { id: node.id.to_string(), ..found }
-    });
+    let nodes =
+        stream::iter(target_nodes(&api, peer.is_some()).await?).map(async |(node, is_me)| {
+            let found = if is_me {
+                look_up(paths.clone()).await
+            } else {
+                query_node(&api, &node, &request).await
+            };
+            let found = found.unwrap_or_else(|error| NodePaths {
+                error: error.message,
+                ..NodePaths::default()
+            });
+            NodePaths {
+                id: node.id.to_string(),
+                ..found
+            }
+        });
     Ok(Json(nodes.buffered(CONCURRENT_NODES_MAX).collect().await))
 }
 
 fn parse(json: &str) -> Result<Vec<String>, ApiError> {
-    let is_valid = |path: &String| path.starts_with('/') && path.len() <= PATH_BYTES_MAX && !path.contains('\0');
+    let is_valid = |path: &String| {
+        path.starts_with('/') && path.len() <= PATH_BYTES_MAX && !path.contains('\0')
+    };
     let paths = serde_json::from_str::<Vec<String>>(json).ok();
-    paths.filter(|paths| paths.len() <= NodePaths::PATHS_MAX && paths.iter().all(is_valid)).ok_or_else(|| {
-        ApiError::invalid(format!("paths must be a JSON list of at most {} absolute paths", NodePaths::PATHS_MAX))
-    })
+    paths
+        .filter(|paths| paths.len() <= NodePaths::PATHS_MAX && paths.iter().all(is_valid))
+        .ok_or_else(|| {
+            ApiError::invalid(format!(
+                "paths must be a JSON list of at most {} absolute paths",
+                NodePaths::PATHS_MAX
+            ))
+        })
 }
 
 async fn look_up(paths: Vec<String>) -> Result<NodePaths, ApiError> {
@@ -61,25 +79,36 @@ async fn look_up(paths: Vec<String>) -> Result<NodePaths, ApiError> {
         let permit = LOOKUPS.acquire().await;
         let statuses = move || -> BTreeMap<_, _> {
             let _permit = permit;
-            paths.iter().map(|path| (path.clone(), status(Path::new(path)))).collect()
+            paths
+                .iter()
+                .map(|path| (path.clone(), status(Path::new(path))))
+                .collect()
         };
-        tokio::task::spawn_blocking(statuses).await.map_err(|error| ApiError::internal(error.to_string()))
+        tokio::task::spawn_blocking(statuses)
+            .await
+            .map_err(|error| ApiError::internal(error.to_string()))
     };
-    let paths =
-        timeout(LOOKUP_TIMEOUT, lookup).await.map_err(|_| ApiError::unavailable("a file system timed out"))??;
-    Ok(NodePaths { paths, ..NodePaths::default() })
+    let paths = timeout(LOOKUP_TIMEOUT, lookup)
+        .await
+        .map_err(|_| ApiError::unavailable("a file system timed out"))??;
+    Ok(NodePaths {
+        paths,
+        ..NodePaths::default()
+    })
 }
 
 /// A path that cannot be examined counts as present, so that nothing is created in its place.
 fn status(path: &Path) -> PathStatus {
     let is_missing = |path: &&Path| {
-        fs::symlink_metadata(path)
-            .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
+        fs::symlink_metadata(path).is_err_and(|error| {
+            matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
+        })
     };
     let is_hidden = |entry: fs::DirEntry| entry.file_name().as_encoded_bytes().starts_with(b".");
     PathStatus {
         missing_components: path.ancestors().take_while(is_missing).count(),
-        is_empty_directory: fs::read_dir(path).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(is_hidden))),
+        is_empty_directory: fs::read_dir(path)
+            .is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(is_hidden))),
     }
 }
 
@@ -92,17 +121,32 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("data")).unwrap();
         fs::write(dir.path().join("data/.gitkeep"), "").unwrap();
-        for (name, missing_components, is_empty_directory) in
-            [("", 0, false), ("data", 0, true), ("data/.gitkeep", 0, false), ("data/a/b", 2, false)]
-        {
-            assert_eq!(status(&dir.path().join(name)), PathStatus { missing_components, is_empty_directory }, "{name}");
+        for (name, missing_components, is_empty_directory) in [
+            ("", 0, false),
+            ("data", 0, true),
+            ("data/.gitkeep", 0, false),
+            ("data/a/b", 2, false),
+        ] {
+            assert_eq!(
+                status(&dir.path().join(name)),
+                PathStatus {
+                    missing_components,
+                    is_empty_directory
+                },
+                "{name}"
+            );
         }
     }
 
     #[test]
     fn only_a_short_list_of_absolute_paths_is_accepted() {
         assert_eq!(parse(r#"["/a"]"#).unwrap(), ["/a"]);
-        for json in ["/a", r#"["a"]"#, r#"["/\u0000"]"#, &format!("{:?}", ["/a"; NodePaths::PATHS_MAX + 1])] {
+        for json in [
+            "/a",
+            r#"["a"]"#,
+            r#"["/\u0000"]"#,
+            &format!("{:?}", ["/a"; NodePaths::PATHS_MAX + 1]),
+        ] {
             assert!(parse(json).is_err(), "{json}");
         }
     }

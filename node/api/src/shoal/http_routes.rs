@@ -18,20 +18,32 @@ pub(super) async fn list(State(api): State<Api>) -> Result<Json<Vec<RouteStatus>
 
 /// `GET /shoal/routes/ca`.
 pub(super) async fn private_root(State(api): State<Api>) -> Result<String, ApiError> {
-    let missing = "the cluster has no private CA yet; it is created for the first route with tls=internal";
-    api.backend.private_root().await?.ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, missing))
+    let missing =
+        "the cluster has no private CA yet; it is created for the first route with tls=internal";
+    api.backend
+        .private_root()
+        .await?
+        .ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, missing))
 }
 
 /// `POST /shoal/routes/renew`.
 pub(super) async fn renew(State(api): State<Api>, body: String) -> Result<StatusCode, ApiError> {
-    api.backend.renew_certificates(query::json_body(&body)?).await?;
+    api.backend
+        .renew_certificates(query::json_body(&body)?)
+        .await?;
     Ok(StatusCode::ACCEPTED)
 }
 
 impl Api {
     /// Checks what the holder of the catalog lease cannot: it may run an earlier version, and it opens no secrets.
-    pub(crate) async fn check_routes(&self, spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), ApiError> {
-        if before.is_some_and(|before| labels::of_routes(&before.labels).eq(labels::of_routes(&spec.labels))) {
+    pub(crate) async fn check_routes(
+        &self,
+        spec: &ServiceSpec,
+        before: Option<&ServiceSpec>,
+    ) -> Result<(), ApiError> {
+        if before.is_some_and(|before| {
+            labels::of_routes(&before.labels).eq(labels::of_routes(&spec.labels))
+        }) {
             return Ok(());
         }
         let routes = labels::parse(&spec.labels).map_err(ApiError::invalid)?;

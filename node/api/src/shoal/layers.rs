@@ -18,5 +18,11 @@ pub(super) async fn layer(
     // The storage of a node with an engine is not even opened.
     api.backend.engine().map_or(Ok(()), |_| Err(missing()))?;
     let to = peer.map_or(NodeId(0), |Extension(FromPeer(node, _))| node);
-    api.backend.inventory().await?.layer(&digest, to).await.map(Body::from_stream).ok_or_else(missing)
+    api.backend
+        .inventory()
+        .await?
+        .layer(&digest, to)
+        .await
+        .map(Body::from_stream)
+        .ok_or_else(missing)
 }

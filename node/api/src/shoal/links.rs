@@ -17,18 +17,33 @@ pub(super) async fn list(
 ) -> Result<Json<Vec<NodeLinks>>, ApiError> {
     let nodes = target_nodes(&api, peer.is_some()).await?;
     let found = stream::iter(nodes).map(async |(node, is_me)| {
-        let entry = NodeLinks { id: node.id, hostname: hostname(&node), ..NodeLinks::default() };
+        let entry = NodeLinks {
+            id: node.id,
+            hostname: hostname(&node),
+            ..NodeLinks::default()
+        };
         let found = if is_me {
-            api.backend.links().await.map(|links| NodeLinks { links, ..NodeLinks::default() })
+            api.backend.links().await.map(|links| NodeLinks {
+                links,
+                ..NodeLinks::default()
+            })
         } else {
             query_node(&api, &node, "/shoal/links").await
         };
         match found {
-            Ok(NodeLinks { links, error, .. }) => NodeLinks { links, error, ..entry },
-            Err(error) if error.status == StatusCode::NOT_FOUND => {
-                NodeLinks { error: "its version does not report links; upgrade it".to_owned(), ..entry }
-            }
-            Err(error) => NodeLinks { error: error.message, ..entry },
+            Ok(NodeLinks { links, error, .. }) => NodeLinks {
+                links,
+                error,
+                ..entry
+            },
+            Err(error) if error.status == StatusCode::NOT_FOUND => NodeLinks {
+                error: "its version does not report links; upgrade it".to_owned(),
+                ..entry
+            },
+            Err(error) => NodeLinks {
+                error: error.message,
+                ..entry
+            },
         }
     });
     Ok(Json(found.buffered(CONCURRENT_NODES_MAX).collect().await))

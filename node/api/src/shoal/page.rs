@@ -95,10 +95,21 @@ pub(crate) async fn show_contents(State(api): State<Api>) -> Response {
 }
 
 /// `GET /shoal/page/log/{id}`: the tail of a task's log, as plain text.
-pub(crate) async fn show_log(State(api): State<Api>, Path(task): Path<String>) -> Result<Response, ApiError> {
+pub(crate) async fn show_log(
+    State(api): State<Api>,
+    Path(task): Path<String>,
+) -> Result<Response, ApiError> {
     let lines = logs::tail(api, &task, LOG_LINES).await?;
-    let text = lines.map_ok(|line| frames::unframe(&line).map(|(_, text)| text).unwrap_or_default());
-    Ok((headers("text/plain; charset=utf-8"), Body::from_stream(text)).into_response())
+    let text = lines.map_ok(|line| {
+        frames::unframe(&line)
+            .map(|(_, text)| text)
+            .unwrap_or_default()
+    });
+    Ok((
+        headers("text/plain; charset=utf-8"),
+        Body::from_stream(text),
+    )
+        .into_response())
 }
 
 fn html_response(status: StatusCode, html: String) -> Response {
@@ -108,11 +119,20 @@ fn html_response(status: StatusCode, html: String) -> Response {
 fn headers(content: &'static str) -> HeaderMap {
     let mut headers = HeaderMap::new();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content));
-    headers.insert(header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY.clone());
+    headers.insert(
+        header::CONTENT_SECURITY_POLICY,
+        CONTENT_SECURITY_POLICY.clone(),
+    );
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(
+        header::X_CONTENT_TYPE_OPTIONS,
+        HeaderValue::from_static("nosniff"),
+    );
     headers.insert(header::X_FRAME_OPTIONS, HeaderValue::from_static("DENY"));
-    headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+    headers.insert(
+        header::REFERRER_POLICY,
+        HeaderValue::from_static("no-referrer"),
+    );
     headers
 }
 
@@ -126,13 +146,21 @@ async fn render_cached(api: &Api) -> Rendered {
     }
     let title = api.backend.node_status().hostname;
     let rendered = match read_contents(api).await {
-        Ok(contents) => Rendered { status: StatusCode::OK, title, contents: contents.render().into_text() },
+        Ok(contents) => Rendered {
+            status: StatusCode::OK,
+            title,
+            contents: contents.render().into_text(),
+        },
         Err(error) => {
             let mut html = Html::default();
             html.markup("<section><h2>The cluster cannot be shown</h2><p>")
                 .text(&error.message)
                 .markup("</p></section>");
-            Rendered { status: error.status, title, contents: html.into_text() }
+            Rendered {
+                status: error.status,
+                title,
+                contents: html.into_text(),
+            }
         }
     };
     *cached = Some((Instant::now(), rendered.clone()));
@@ -158,6 +186,10 @@ async fn read_contents(api: &Api) -> Result<Contents, ApiError> {
 }
 
 /// Returns a number with its noun: `1 node`, `2 nodes`.
-fn pluralize(count: impl Display + PartialEq<usize>, one: &'static str, many: &'static str) -> String {
+fn pluralize(
+    count: impl Display + PartialEq<usize>,
+    one: &'static str,
+    many: &'static str,
+) -> String {
     format!("{count} {}", if count == 1 { one } else { many })
 }

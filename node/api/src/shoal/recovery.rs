@@ -29,10 +29,14 @@ struct BackupRequest {
 }
 
 /// `POST /shoal/backup`: returns a backup, encrypted with the passphrase in the body.
-pub(super) async fn backup(State(api): State<Api>, body: String) -> Result<impl IntoResponse, ApiError> {
+pub(super) async fn backup(
+    State(api): State<Api>,
+    body: String,
+) -> Result<impl IntoResponse, ApiError> {
     let body = Zeroizing::new(body);
     // The parser's message could quote the passphrase, so it is left out.
-    let request: BackupRequest = serde_json::from_str(&body).map_err(|_| ApiError::invalid("invalid JSON"))?;
+    let request: BackupRequest =
+        serde_json::from_str(&body).map_err(|_| ApiError::invalid("invalid JSON"))?;
     let passphrase = Zeroizing::new(request.passphrase);
     let backup = api.backend.backup().await?;
     let sealed = run_blocking(move || backup.seal(passphrase.as_bytes())).await?;
@@ -54,10 +58,13 @@ pub(super) async fn restore(
 ) -> Result<Json<String>, ApiError> {
     let availability = cluster::availability(query.availability.as_deref().unwrap_or_default())?;
     let end = body.iter().position(|byte| *byte == b'\n');
-    let end = end.ok_or_else(|| ApiError::invalid("expected a passphrase, a line feed and a backup"))?;
+    let end =
+        end.ok_or_else(|| ApiError::invalid("expected a passphrase, a line feed and a backup"))?;
     let backup = run_blocking(move || Backup::open(&body[end + 1..], &body[..end])).await?;
     let created = backup.created;
-    api.backend.restore(backup, availability, query::is_true(query.force.as_deref())).await?;
+    api.backend
+        .restore(backup, availability, query::is_true(query.force.as_deref()))
+        .await?;
     Ok(Json(created.to_string()))
 }
 
@@ -69,6 +76,9 @@ async fn run_blocking<T: Send + 'static>(
         Ok(Ok(done)) => Ok(done),
         Ok(Err(error @ BackupError::Failed)) => Err(ApiError::internal(error.to_string())),
         Ok(Err(error)) => Err(ApiError::invalid(error.to_string())),
-        Err(error) => Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())),
+        Err(error) => Err(ApiError::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            error.to_string(),
+        )),
     }
 }

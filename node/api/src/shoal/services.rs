@@ -13,14 +13,20 @@ use crate::swarm::require_level;
 use crate::{Api, ApiError};
 
 /// `POST /shoal/services/{name}/run`: returns the service with the run that was started.
-pub(super) async fn run(State(api): State<Api>, Path(name): Path<String>) -> Result<Json<Service>, ApiError> {
+pub(super) async fn run(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<Json<Service>, ApiError> {
     let (snapshot, service) = api.service(&name, false).await?;
     require_level(snapshot.level, Level::SCHEDULES, "a schedule")?;
     let written = api.backend.write(Write::RunJob { id: service.id }).await?;
-    api.wait_until_service(service.id, |object| object.covers(written.index)).await;
+    api.wait_until_service(service.id, |object| object.covers(written.index))
+        .await;
     let (_, service) = api.service(&service.id.to_string(), false).await?;
     if !service.object.covers(written.index) {
-        return Err(ApiError::unavailable("the run was started, but this node has not heard of it yet"));
+        return Err(ApiError::unavailable(
+            "the run was started, but this node has not heard of it yet",
+        ));
     }
     Ok(Json(render::service(&service, Extras::default())))
 }
@@ -44,16 +50,31 @@ pub(super) async fn rebalance(
     let id = service.id;
     let refusal = api.backend.rebalance_status(id).await?.refusal;
     if !refusal.is_empty() {
-        return Err(ApiError::new(StatusCode::CONFLICT, format!("{} is not rebalanced: {refusal}", service.spec.name)));
+        return Err(ApiError::new(
+            StatusCode::CONFLICT,
+            format!("{} is not rebalanced: {refusal}", service.spec.name),
+        ));
     }
     let before = service.object.rebalance;
     let active = before.clone().filter(Rebalance::is_active);
-    let after = active.map_or_else(|| Rebalance::new(true), |active| Rebalance { is_requested: true, ..active });
+    let after = active.map_or_else(
+        || Rebalance::new(true),
+        |active| Rebalance {
+            is_requested: true,
+            ..active
+        },
+    );
     if before.as_ref() != Some(&after) {
         api.backend
-            .write(Write::Rebalance { id, version: service.object.index, before: before.clone(), after: after.into() })
+            .write(Write::Rebalance {
+                id,
+                version: service.object.index,
+                before: before.clone(),
+                after: after.into(),
+            })
             .await?;
-        api.wait_until_service(id, |object| object.rebalance != before).await;
+        api.wait_until_service(id, |object| object.rebalance != before)
+            .await;
     }
     Ok(Json(api.backend.rebalance_status(id).await?))
 }

@@ -38,23 +38,46 @@ pub(crate) async fn usage_by_node(api: &Api, local_only: bool) -> Result<Vec<Nod
         let response = async {
             if is_me {
                 let tasks = local_task_usage(api, node.id).await?;
-                return Ok(NodeUsage { tasks, ..NodeUsage::default() });
+                return Ok(NodeUsage {
+                    tasks,
+                    ..NodeUsage::default()
+                });
             }
             query_node::<NodeUsage>(api, &node, "/shoal/stats").await
         };
         let timed_out = |_| Err(ApiError::unavailable("timed out waiting for a response"));
-        let usage = timeout(NODE_TIMEOUT, response).await.unwrap_or_else(timed_out);
-        let usage = usage.unwrap_or_else(|error| NodeUsage { error: error.message, ..NodeUsage::default() });
-        NodeUsage { id: node.id.to_string(), hostname: hostname(&node), ..usage }
+        let usage = timeout(NODE_TIMEOUT, response)
+            .await
+            .unwrap_or_else(timed_out);
+        let usage = usage.unwrap_or_else(|error| NodeUsage {
+            error: error.message,
+            ..NodeUsage::default()
+        });
+        NodeUsage {
+            id: node.id.to_string(),
+            hostname: hostname(&node),
+            ..usage
+        }
     });
     Ok(found.buffered(CONCURRENT_NODES_MAX).collect().await)
 }
 
 /// Returns the usage of the running tasks of this node, sorted by service and slot.
 pub(crate) async fn local_task_usage(api: &Api, me: NodeId) -> Result<Vec<TaskUsage>, ApiError> {
-    let tasks = TaskSelector::Filtered { services: Vec::new(), nodes: vec![me.to_string()] };
-    let mut snapshot = api.backend.snapshot(SnapshotQuery { tasks, ..SnapshotQuery::default() }).await?;
-    let tasks = std::mem::take(&mut snapshot.tasks).into_iter().filter(|task| task.state() == TaskState::Running);
+    let tasks = TaskSelector::Filtered {
+        services: Vec::new(),
+        nodes: vec![me.to_string()],
+    };
+    let mut snapshot = api
+        .backend
+        .snapshot(SnapshotQuery {
+            tasks,
+            ..SnapshotQuery::default()
+        })
+        .await?;
+    let tasks = std::mem::take(&mut snapshot.tasks)
+        .into_iter()
+        .filter(|task| task.state() == TaskState::Running);
     let snapshot = &snapshot;
     let queries = tasks.map(|task| async move {
         let stats = timeout(TASK_TIMEOUT, api.backend.stats(task.task.id)).await;
@@ -64,18 +87,31 @@ pub(crate) async fn local_task_usage(api: &Api, me: NodeId) -> Result<Vec<TaskUs
             Ok(Err(_)) | Err(_) => None,
         }
     });
-    Ok(stream::iter(queries).buffered(CONCURRENT_TASKS_MAX).filter_map(std::future::ready).collect().await)
+    Ok(stream::iter(queries)
+        .buffered(CONCURRENT_TASKS_MAX)
+        .filter_map(std::future::ready)
+        .collect()
+        .await)
 }
 
 /// Selects from a container's statistics what is reported for a task; `None` if they were not measured or the service
 /// is gone.
 fn usage(snapshot: &Snapshot, task: &TaskView, stats: &ContainerStats) -> Option<TaskUsage> {
     let traffic = |direction: fn(&InterfaceStats) -> u64| {
-        stats.networks.as_ref().map(|interfaces| interfaces.values().map(direction).sum())
+        stats
+            .networks
+            .as_ref()
+            .map(|interfaces| interfaces.values().map(direction).sum())
     };
     Some(TaskUsage {
         id: task.task.id.to_string(),
-        service: snapshot.services.iter().find(|service| service.id == task.service)?.spec.name.clone(),
+        service: snapshot
+            .services
+            .iter()
+            .find(|service| service.id == task.service)?
+            .spec
+            .name
+            .clone(),
         name: snapshot.task_name(task),
         container_id: stats.id.clone(),
         time_ns: WallTime::parse(&stats.read)?.0,

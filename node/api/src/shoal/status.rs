@@ -12,15 +12,28 @@ use crate::{Api, ApiError, StatusReport};
 pub(super) async fn status(State(api): State<Api>) -> Result<Json<StatusReport>, ApiError> {
     let mut report = api.backend.status().await?;
     // Early builds of version 0.1 called the catalog lease `registry`, and clients may still look for that name.
-    let catalog = report.leases.iter().find(|lease| lease.lease == "catalog").cloned();
-    report.leases.extend(catalog.map(|lease| LeaseReport { lease: "registry".to_owned(), ..lease }));
+    let catalog = report
+        .leases
+        .iter()
+        .find(|lease| lease.lease == "catalog")
+        .cloned();
+    report.leases.extend(catalog.map(|lease| LeaseReport {
+        lease: "registry".to_owned(),
+        ..lease
+    }));
     let selection = SnapshotQuery {
         under_replicated_at: Some(api.backend.now()),
         services: Selector::All,
         ..SnapshotQuery::default()
     };
     let snapshot = api.backend.snapshot(selection).await?;
-    report.notes.extend(snapshot.services.iter().filter_map(paused_update_note).chain(snapshot.notes));
+    report.notes.extend(
+        snapshot
+            .services
+            .iter()
+            .filter_map(paused_update_note)
+            .chain(snapshot.notes),
+    );
     report.services = snapshot.under_replicated;
     Ok(Json(report))
 }
@@ -28,12 +41,22 @@ pub(super) async fn status(State(api): State<Api>) -> Result<Json<StatusReport>,
 /// `GET /shoal/problems`: the problems that only this node knows of, for the manager that sends alerts.
 pub(super) async fn local_problems(State(api): State<Api>) -> Result<Json<Vec<Problem>>, ApiError> {
     let problems = api.backend.status().await?.problems;
-    Ok(Json(problems.into_iter().filter(|problem| problem.key.starts_with(LOCAL)).collect()))
+    Ok(Json(
+        problems
+            .into_iter()
+            .filter(|problem| problem.key.starts_with(LOCAL))
+            .collect(),
+    ))
 }
 
 /// Returns a note if the update of a service is paused. Its old tasks keep running, so it is not under-replicated.
 fn paused_update_note(service: &ServiceView) -> Option<String> {
-    let status = service.object.progress_of_update(service.progress.as_ref())?;
-    let is_paused = matches!(status.state, UpdateState::Paused | UpdateState::RollbackPaused);
+    let status = service
+        .object
+        .progress_of_update(service.progress.as_ref())?;
+    let is_paused = matches!(
+        status.state,
+        UpdateState::Paused | UpdateState::RollbackPaused
+    );
     is_paused.then(|| format!("service {}: {}", service.spec.name, status.message))
 }

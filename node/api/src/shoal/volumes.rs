@@ -21,21 +21,35 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/volumes/{name}", delete(cluster_routes::remove))
         .route(
             "/shoal/volumes/{name}/archive",
-            get(cluster_routes::archive).post(cluster_routes::restore).layer(DefaultBodyLimit::disable()),
+            get(cluster_routes::archive)
+                .post(cluster_routes::restore)
+                .layer(DefaultBodyLimit::disable()),
         )
         .route("/shoal/volumes/{name}/copy", post(cluster_routes::copy))
-        .route_layer(axum::middleware::from_fn_with_state(api.clone(), cluster_routes::forward_to_node));
+        .route_layer(axum::middleware::from_fn_with_state(
+            api.clone(),
+            cluster_routes::forward_to_node,
+        ));
     Router::new()
         .merge(on_named_node)
         .route("/shoal/volumes", get(cluster_routes::list))
         .route("/shoal/volumes/{name}/move", post(move_plan::move_volume))
         .route("/shoal/services/{name}/move", post(move_plan::move_service))
-        .route("/shoal/volumes/{name}/promote", post(standby_routes::promote))
+        .route(
+            "/shoal/volumes/{name}/promote",
+            post(standby_routes::promote),
+        )
         .route("/shoal/standby/round", post(standby_routes::round))
         .route("/shoal/moves/{ticket}/base", post(standby_routes::set_base))
-        .route("/shoal/moves/{ticket}/identity", post(standby_routes::identity))
+        .route(
+            "/shoal/moves/{ticket}/identity",
+            post(standby_routes::identity),
+        )
         .route("/shoal/volumes/{name}/offer", post(peer_routes::offer))
-        .route("/shoal/volumes/{name}/take", post(peer_routes::receive_volume))
+        .route(
+            "/shoal/volumes/{name}/take",
+            post(peer_routes::receive_volume),
+        )
         .route("/shoal/moves/{ticket}/finish", post(peer_routes::finish))
         .route("/shoal/moves/{ticket}/files", post(peer_routes::files))
         .route("/shoal/moves/{ticket}/give", post(peer_routes::hand_over))

@@ -15,8 +15,8 @@ use shoal_protocol::value::{ServiceObject, Slot, SlotTask};
 use shoal_protocol::{NodeId, ObjectId, ServiceId, TaskState, codec};
 
 use super::{
-    NodeState, NodeView, ObjectView, Selector, ServiceView, Snapshot, SnapshotQuery, TaskCounts, TaskSelector,
-    TaskView, effective_state, find_all,
+    NodeState, NodeView, ObjectView, Selector, ServiceView, Snapshot, SnapshotQuery, TaskCounts,
+    TaskSelector, TaskView, effective_state, find_all,
 };
 
 mod task_lookup;
@@ -52,19 +52,45 @@ impl Source<'_> {
         };
         let mut services = self.select_services(&query.services);
         services.extend(tasks.iter().map(|task| task.service));
-        let up = if query.counts { self.live_nodes() } else { BTreeSet::new() };
+        let up = if query.counts {
+            self.live_nodes()
+        } else {
+            BTreeSet::new()
+        };
         let services = services.into_iter().filter_map(|id| {
-            let (object, spec, unreadable) = match (self.store.service(id), self.store.service_spec(id)) {
-                (Some(object), Some(spec)) => (object.clone(), spec.clone(), None),
-                _ => self.unreadable_service(id).map(|(object, spec, reason)| (object, spec, Some(reason)))?,
-            };
+            let (object, spec, unreadable) =
+                match (self.store.service(id), self.store.service_spec(id)) {
+                    (Some(object), Some(spec)) => (object.clone(), spec.clone(), None),
+                    _ => self
+                        .unreadable_service(id)
+                        .map(|(object, spec, reason)| (object, spec, Some(reason)))?,
+                };
             let progress = self.store.progress(id).cloned();
-            let counts = if query.counts { self.counts(id, &object, &spec, &up) } else { TaskCounts::default() };
+            let counts = if query.counts {
+                self.counts(id, &object, &spec, &up)
+            } else {
+                TaskCounts::default()
+            };
             let addresses = self.virtual_addresses(id);
-            Some(ServiceView { id, object, spec, unreadable, addresses, progress, counts })
+            Some(ServiceView {
+                id,
+                object,
+                spec,
+                unreadable,
+                addresses,
+                progress,
+                counts,
+            })
         });
-        let nodes = self.select_nodes(&query.nodes).into_iter().filter_map(|id| self.node(id));
-        let (states, running) = if query.states { self.states() } else { Default::default() };
+        let nodes = self
+            .select_nodes(&query.nodes)
+            .into_iter()
+            .filter_map(|id| self.node(id));
+        let (states, running) = if query.states {
+            self.states()
+        } else {
+            Default::default()
+        };
         Snapshot {
             me: self.me,
             role: self.role,
@@ -77,10 +103,23 @@ impl Source<'_> {
             tasks_omitted: tasks_left_out,
             states,
             running,
-            service_health: if query.states { self.service_health() } else { Vec::new() },
-            under_replicated: query.under_replicated_at.map(|now| self.under_replicated(now)).unwrap_or_default(),
-            notes: query.under_replicated_at.map(|_| self.data_notes()).unwrap_or_default(),
-            objects: query.objects.as_ref().map_or_else(Vec::new, |(kind, selector)| self.objects(*kind, selector)),
+            service_health: if query.states {
+                self.service_health()
+            } else {
+                Vec::new()
+            },
+            under_replicated: query
+                .under_replicated_at
+                .map(|now| self.under_replicated(now))
+                .unwrap_or_default(),
+            notes: query
+                .under_replicated_at
+                .map(|_| self.data_notes())
+                .unwrap_or_default(),
+            objects: query
+                .objects
+                .as_ref()
+                .map_or_else(Vec::new, |(kind, selector)| self.objects(*kind, selector)),
         }
     }
 
@@ -117,19 +156,35 @@ impl Source<'_> {
         let matching = ranked.iter().map(Vec::len).sum::<usize>();
         let mut down = BTreeMap::new();
         let chosen = ranked.into_iter().flatten().take(limit);
-        let tasks = chosen.map(|found| self.task_view(found, &mut down)).collect();
+        let tasks = chosen
+            .map(|found| self.task_view(found, &mut down))
+            .collect();
         (tasks, matching.saturating_sub(limit))
     }
 
     /// Copies a task. `down` caches for each node if it has failed.
-    fn task_view(&self, (service, slot, task): TaskRef<'_>, down: &mut BTreeMap<NodeId, bool>) -> TaskView {
+    fn task_view(
+        &self,
+        (service, slot, task): TaskRef<'_>,
+        down: &mut BTreeMap<NodeId, bool>,
+    ) -> TaskView {
         TaskView {
-            is_job: self.store.service_spec(service).is_some_and(|spec| spec.mode.is_job()),
+            is_job: self
+                .store
+                .service_spec(service)
+                .is_some_and(|spec| spec.mode.is_job()),
             service,
             slot,
-            report: task.node.and_then(|node| self.store.report(node, task.id)).cloned(),
-            hostname: task.node.map_or_else(String::new, |node| self.hostname(node).to_owned()),
-            node_down: task.node.is_some_and(|node| *down.entry(node).or_insert_with(|| self.is_down(node))),
+            report: task
+                .node
+                .and_then(|node| self.store.report(node, task.id))
+                .cloned(),
+            hostname: task
+                .node
+                .map_or_else(String::new, |node| self.hostname(node).to_owned()),
+            node_down: task
+                .node
+                .is_some_and(|node| *down.entry(node).or_insert_with(|| self.is_down(node))),
             task: self.store.with_template(service, task),
             networks: self.networks_of(task),
         }
@@ -140,19 +195,38 @@ impl Source<'_> {
         let attachments = report.into_iter().flat_map(|report| &report.networks);
         let network = |id| {
             let object = self.store.object_with_data(Kind::Network, id)?;
-            Some(ObjectView { id, head: object.head, data: object.data })
+            Some(ObjectView {
+                id,
+                head: object.head,
+                data: object.data,
+            })
         };
-        attachments.filter_map(|(id, address)| Some((network(*id)?, *address))).collect()
+        attachments
+            .filter_map(|(id, address)| Some((network(*id)?, *address)))
+            .collect()
     }
 
     fn virtual_addresses(&self, service: ServiceId) -> Vec<VirtualIp> {
         let mut virtual_ips = Vec::new();
         for (id, address) in virtual_addresses(self.store, service) {
-            let blocks = self.store.network(id).map_or_else(Vec::new, |state| state.blocks);
-            let Some(block) = blocks.iter().find(|block| block.subnet.contains(address)) else { continue };
-            let ipv6 = self.store.ipv6(id).map(|ipv6| format!("{}/{}", ipv6.ipv6_of(address), ipv6.prefix()));
-            let addresses = [format!("{address}/{}", block.subnet.prefix())].into_iter().chain(ipv6);
-            virtual_ips.extend(addresses.map(|addr| VirtualIp { network_id: id.to_string(), addr }));
+            let blocks = self
+                .store
+                .network(id)
+                .map_or_else(Vec::new, |state| state.blocks);
+            let Some(block) = blocks.iter().find(|block| block.subnet.contains(address)) else {
+                continue;
+            };
+            let ipv6 = self
+                .store
+                .ipv6(id)
+                .map(|ipv6| format!("{}/{}", ipv6.ipv6_of(address), ipv6.prefix()));
+            let addresses = [format!("{address}/{}", block.subnet.prefix())]
+                .into_iter()
+                .chain(ipv6);
+            virtual_ips.extend(addresses.map(|addr| VirtualIp {
+                network_id: id.to_string(),
+                addr,
+            }));
         }
         virtual_ips
     }
@@ -162,16 +236,27 @@ impl Source<'_> {
         match selector {
             Selector::None => BTreeSet::new(),
             Selector::All => ids().collect(),
-            Selector::Named(names) => find_all(names, &ids().map(|id| (id, self.hostname(id))).collect::<Vec<_>>()),
+            Selector::Named(names) => find_all(
+                names,
+                &ids().map(|id| (id, self.hostname(id))).collect::<Vec<_>>(),
+            ),
         }
     }
 
     fn select_services(&self, selector: &Selector) -> BTreeSet<ServiceId> {
         match selector {
             Selector::None => BTreeSet::new(),
-            Selector::All => self.store.services().map(|(id, ..)| id).chain(self.store.unreadable_services()).collect(),
+            Selector::All => self
+                .store
+                .services()
+                .map(|(id, ..)| id)
+                .chain(self.store.unreadable_services())
+                .collect(),
             Selector::Named(names) => {
-                let named = self.store.services().map(|(id, _, spec)| (id, spec.name.as_str()));
+                let named = self
+                    .store
+                    .services()
+                    .map(|(id, _, spec)| (id, spec.name.as_str()));
                 let unreadable = self.store.unreadable_services().map(|id| (id, ""));
                 find_all(names, &named.chain(unreadable).collect::<Vec<_>>())
             }
@@ -184,22 +269,38 @@ impl Source<'_> {
             Key::Object(of, id) if of == kind => Some((id, "")),
             _ => None,
         });
-        let all = self.store.objects(kind).map(|(id, head, _)| (id, head.name.as_str())).chain(unreadable);
-        let all: Vec<(ObjectId, &str)> = all.chain(ingress.as_ref().map(|view| (view.id, network::INGRESS))).collect();
+        let all = self
+            .store
+            .objects(kind)
+            .map(|(id, head, _)| (id, head.name.as_str()))
+            .chain(unreadable);
+        let all: Vec<(ObjectId, &str)> = all
+            .chain(ingress.as_ref().map(|view| (view.id, network::INGRESS)))
+            .collect();
         let picked: BTreeSet<ObjectId> = match selector {
             Selector::None => BTreeSet::new(),
             Selector::All => all.into_iter().map(|(id, _)| id).collect(),
             Selector::Named(names) => find_all(names, &all),
         };
         let view = |id| match kind {
-            _ if self.store.unreadable(&Key::Object(kind, id)).is_some() => {
-                Some(ObjectView { id, head: self.unreadable_object(kind, id)?, data: Vec::new() })
-            }
+            _ if self.store.unreadable(&Key::Object(kind, id)).is_some() => Some(ObjectView {
+                id,
+                head: self.unreadable_object(kind, id)?,
+                data: Vec::new(),
+            }),
             Kind::Network if ingress.as_ref().is_some_and(|view| view.id == id) => ingress.clone(),
-            Kind::Secret => Some(ObjectView { id, head: self.store.object(kind, id)?.clone(), data: Vec::new() }),
+            Kind::Secret => Some(ObjectView {
+                id,
+                head: self.store.object(kind, id)?.clone(),
+                data: Vec::new(),
+            }),
             Kind::Config | Kind::Network => {
                 let object = self.store.object_with_data(kind, id)?;
-                Some(ObjectView { id, head: object.head, data: object.data })
+                Some(ObjectView {
+                    id,
+                    head: object.head,
+                    data: object.data,
+                })
             }
         };
         picked.into_iter().filter_map(view).collect()
@@ -217,7 +318,11 @@ impl Source<'_> {
             name: network::INGRESS.to_owned(),
             spec: String::new(),
         };
-        Some(ObjectView { id, head, data: codec::encode(&self.store.network(id)?).ok()? })
+        Some(ObjectView {
+            id,
+            head,
+            data: codec::encode(&self.store.network(id)?).ok()?,
+        })
     }
 
     fn node(&self, id: NodeId) -> Option<NodeView> {
@@ -242,7 +347,10 @@ impl Source<'_> {
 
     /// Returns the members that have not failed.
     fn live_nodes(&self) -> BTreeSet<NodeId> {
-        self.store.listed().filter(|id| (self.state)(*id) != NodeState::Down).collect()
+        self.store
+            .listed()
+            .filter(|id| (self.state)(*id) != NodeState::Down)
+            .collect()
     }
 
     /// Returns true for a node that has failed or is no longer a member.
@@ -269,11 +377,14 @@ impl Source<'_> {
                     is_done |= is_complete(task, report, object.run_index());
                 } else if spec.stays_complete() {
                     // An earlier success must not hide that the last run failed.
-                    is_done |= age == 0 && state == TaskState::Complete && task.desired != TaskState::Remove;
+                    is_done |= age == 0
+                        && state == TaskState::Complete
+                        && task.desired != TaskState::Remove;
                 } else {
                     counts.completed += u64::from(state == TaskState::Complete);
                 }
-                counts.desired += u64::from(wanted && !(mode.is_job() && state == TaskState::Complete));
+                counts.desired +=
+                    u64::from(wanted && !(mode.is_job() && state == TaskState::Complete));
                 counts.running += u64::from(wanted && state == TaskState::Running);
             }
             counts.completed += u64::from(is_done);
@@ -281,9 +392,10 @@ impl Source<'_> {
         counts.desired = match mode.kind() {
             ModeKind::Replicated { replicas } => replicas,
             ModeKind::ReplicatedJob { .. } if object.is_idle() => 0,
-            ModeKind::ReplicatedJob { completions, concurrent } => {
-                concurrent.min(completions.saturating_sub(counts.completed))
-            }
+            ModeKind::ReplicatedJob {
+                completions,
+                concurrent,
+            } => concurrent.min(completions.saturating_sub(counts.completed)),
             ModeKind::Global | ModeKind::GlobalJob => counts.desired,
         };
         counts
@@ -296,28 +408,42 @@ impl Source<'_> {
             TaskSelector::Top(limit) => self.top_tasks(*limit).0,
             TaskSelector::Named(wanted) => self.named_tasks(wanted),
             TaskSelector::Filtered { services, nodes } => {
-                let nodes = (!nodes.is_empty()).then(|| self.select_nodes(&Selector::Named(nodes.clone())));
+                let nodes =
+                    (!nodes.is_empty()).then(|| self.select_nodes(&Selector::Named(nodes.clone())));
                 let is_selected = |task: &SlotTask| {
-                    nodes.as_ref().is_none_or(|nodes| task.node.is_some_and(|node| nodes.contains(&node)))
+                    nodes
+                        .as_ref()
+                        .is_none_or(|nodes| task.node.is_some_and(|node| nodes.contains(&node)))
                 };
                 let chosen: Vec<_> = if services.is_empty() {
-                    self.all_tasks().filter(|(_, _, task)| is_selected(task)).collect()
+                    self.all_tasks()
+                        .filter(|(_, _, task)| is_selected(task))
+                        .collect()
                 } else {
                     self.select_services(&Selector::Named(services.clone()))
                         .into_iter()
-                        .flat_map(|service| self.store.slots(service).flat_map(move |slot| tasks_of(service, slot)))
+                        .flat_map(|service| {
+                            self.store
+                                .slots(service)
+                                .flat_map(move |slot| tasks_of(service, slot))
+                        })
                         .filter(|(_, _, task)| is_selected(task))
                         .collect()
                 };
-                chosen.into_iter().map(|found| self.task_view(found, &mut down)).collect()
+                chosen
+                    .into_iter()
+                    .map(|found| self.task_view(found, &mut down))
+                    .collect()
             }
         }
     }
 
     /// Returns all tasks, except those of services that are being removed.
     fn all_tasks(&self) -> impl Iterator<Item = TaskRef<'_>> {
-        let is_there =
-            |service| self.store.service(service).is_some() || self.store.unreadable(&Key::Service(service)).is_some();
+        let is_there = |service| {
+            self.store.service(service).is_some()
+                || self.store.unreadable(&Key::Service(service)).is_some()
+        };
         self.store
             .all_slots()
             .filter(move |(service, ..)| is_there(*service))
@@ -325,7 +451,10 @@ impl Source<'_> {
     }
 }
 
-fn tasks_of(service: ServiceId, (name, slot): (SlotName, &Slot)) -> impl Iterator<Item = TaskRef<'_>> {
+fn tasks_of(
+    service: ServiceId,
+    (name, slot): (SlotName, &Slot),
+) -> impl Iterator<Item = TaskRef<'_>> {
     slot.tasks.iter().map(move |task| (service, name, task))
 }
 

@@ -89,12 +89,19 @@ impl StatusReport {
     /// Derives the report, with its warnings, from the facts. It has no services yet.
     pub fn new(facts: &StatusFacts) -> Self {
         // Only nodes that answer are compared, because the state of the others is unknown.
-        let answering = || facts.nodes.iter().filter(|node| node.state == NodeState::Ready);
+        let answering = || {
+            facts
+                .nodes
+                .iter()
+                .filter(|node| node.state == NodeState::Ready)
+        };
         let mut digests = answering().filter_map(|node| node.digest);
         let first = digests.next();
         let agree = digests.all(|digest| Some(digest) == first);
         let report = Self {
-            cluster: facts.cluster.map_or_else(String::new, |cluster| cluster.to_string()),
+            cluster: facts
+                .cluster
+                .map_or_else(String::new, |cluster| cluster.to_string()),
             node: facts.me,
             quorum: facts.quorum,
             voters: facts.voters.members.clone(),
@@ -104,7 +111,12 @@ impl StatusReport {
             agree,
             warnings: Vec::new(),
             problems: Vec::new(),
-            notes: facts.notes.iter().cloned().chain(unfinished_upgrade(facts)).collect(),
+            notes: facts
+                .notes
+                .iter()
+                .cloned()
+                .chain(unfinished_upgrade(facts))
+                .collect(),
             services: Vec::new(),
             routes: Vec::new(),
             standbys: Vec::new(),
@@ -116,7 +128,12 @@ impl StatusReport {
     /// Adds the results of further checks.
     #[must_use]
     pub fn with(mut self, findings: Findings) -> Self {
-        self.warnings.extend(findings.problems.iter().map(|problem| problem.message.clone()));
+        self.warnings.extend(
+            findings
+                .problems
+                .iter()
+                .map(|problem| problem.message.clone()),
+        );
         self.problems.extend(findings.problems);
         self.notes.extend(findings.notes);
         self
@@ -126,9 +143,13 @@ impl StatusReport {
 fn lease(facts: &LeaseFacts) -> LeaseReport {
     LeaseReport {
         lease: facts.lease.to_string(),
-        holder: facts.holder.map_or_else(String::new, |(node, _)| node.to_string()),
+        holder: facts
+            .holder
+            .map_or_else(String::new, |(node, _)| node.to_string()),
         epoch: facts.holder.map_or(0, |(_, epoch)| epoch),
-        expires_in_ms: facts.expires_in.map_or(0, |left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),
+        expires_in_ms: facts.expires_in.map_or(0, |left| {
+            u64::try_from(left.as_millis()).unwrap_or(u64::MAX)
+        }),
     }
 }
 
@@ -137,17 +158,24 @@ fn node(facts: &NodeFacts) -> NodeReport {
         id: facts.id,
         hostname: hostname(facts),
         state: facts.state,
-        digest: facts.digest.map_or_else(String::new, |digest| format!("{digest:032x}")),
+        digest: facts
+            .digest
+            .map_or_else(String::new, |digest| format!("{digest:032x}")),
         link: facts.link.map(|link| LinkReport {
             address: link.address,
-            round_trip_ms: link.round_trip.map(|round_trip| round_trip.as_micros() as f64 / 1000.0),
+            round_trip_ms: link
+                .round_trip
+                .map(|round_trip| round_trip.as_micros() as f64 / 1000.0),
             patience_ms: u64::try_from(link.patience.as_millis()).unwrap_or(u64::MAX),
         }),
     }
 }
 
 fn hostname(facts: &NodeFacts) -> String {
-    facts.status.as_ref().map_or_else(String::new, |status| status.hostname.clone())
+    facts
+        .status
+        .as_ref()
+        .map_or_else(String::new, |status| status.hostname.clone())
 }
 
 /// Returns the node's host name or, if that is unknown, its ID.
@@ -160,12 +188,23 @@ fn name(facts: &NodeFacts) -> String {
 
 /// Returns the names of the voters that do not answer.
 fn unreachable_voters(facts: &StatusFacts) -> Vec<String> {
-    let silent = |voter: &&NodeId| !facts.nodes.iter().any(|node| node.id == **voter && node.state == NodeState::Ready);
+    let silent = |voter: &&NodeId| {
+        !facts
+            .nodes
+            .iter()
+            .any(|node| node.id == **voter && node.state == NodeState::Ready)
+    };
     let name = |voter: &NodeId| {
         let node = facts.nodes.iter().find(|node| node.id == *voter);
         node.map_or_else(|| voter.to_string(), name)
     };
-    facts.voters.members.iter().filter(silent).map(name).collect()
+    facts
+        .voters
+        .members
+        .iter()
+        .filter(silent)
+        .map(name)
+        .collect()
 }
 
 /// Returns how many of the responding voters may fail before writes are refused.
@@ -177,7 +216,10 @@ fn losses_tolerated(facts: &StatusFacts) -> u64 {
 /// Returns the names of the responding voters that have not caught up with the previous voters yet.
 fn new_voters(facts: &StatusFacts) -> Vec<String> {
     let is_new = |node: &&NodeFacts| {
-        let votes = node.status.as_ref().is_some_and(|status| status.votes >= facts.voters.version);
+        let votes = node
+            .status
+            .as_ref()
+            .is_some_and(|status| status.votes >= facts.voters.version);
         node.state == NodeState::Ready && facts.voters.contains(node.id) && !votes
     };
     facts.nodes.iter().filter(is_new).map(name).collect()
@@ -185,7 +227,11 @@ fn new_voters(facts: &StatusFacts) -> Vec<String> {
 
 /// Returns a reminder if all nodes were upgraded and the cluster still works as the version before.
 fn unfinished_upgrade(facts: &StatusFacts) -> Option<String> {
-    let is_due = facts.level < Level::CURRENT && !facts.nodes.iter().any(|node| is_behind(node.status.as_ref()));
+    let is_due = facts.level < Level::CURRENT
+        && !facts
+            .nodes
+            .iter()
+            .any(|node| is_behind(node.status.as_ref()));
     let new = Level::CURRENT;
     let old = facts.level;
     is_due.then(|| {
@@ -204,7 +250,9 @@ fn certificate_warning(facts: &StatusFacts) -> Option<String> {
             "this node's certificate expired at {expires} and no manager has renewed it: compare the clocks; if none of the managers that this node knew is left, start it with shoald --join ADDRESS --token TOKEN"
         ))
     } else if Duration::from_nanos(expires.0 - now.0) < soon {
-        Some(format!("this node's certificate expires at {expires} and no manager has renewed it"))
+        Some(format!(
+            "this node's certificate expires at {expires} and no manager has renewed it"
+        ))
     } else {
         None
     }
@@ -214,10 +262,16 @@ fn check(facts: &StatusFacts) -> Findings {
     let mut findings = Findings::default();
     if !facts.quorum {
         let silent = unreachable_voters(facts);
-        let names = if silent.is_empty() { String::new() } else { format!(" ({})", silent.join(", ")) };
+        let names = if silent.is_empty() {
+            String::new()
+        } else {
+            format!(" ({})", silent.join(", "))
+        };
         // Voters of another version are not lost: they have writes that this node lacks.
-        let is_lost =
-            !facts.nodes.iter().any(|node| node.state == NodeState::Incompatible && facts.voters.contains(node.id));
+        let is_lost = !facts
+            .nodes
+            .iter()
+            .any(|node| node.state == NodeState::Incompatible && facts.voters.contains(node.id));
         let remedy = "; if they are lost for good, run 'shoal recover' on a remaining manager";
         findings.problem(QUORUM, format!(
             "no quorum: a majority of the {} voters does not answer{names}; reads work and tasks go on, writes are refused{}",
@@ -229,20 +283,36 @@ fn check(facts: &StatusFacts) -> Findings {
     if !new.is_empty() {
         findings.problem(
             "voters",
-            format!("not in place yet as voters: {}; until then no other voter should be lost", new.join(", ")),
+            format!(
+                "not in place yet as voters: {}; until then no other voter should be lost",
+                new.join(", ")
+            ),
         );
     }
-    let free: Vec<String> =
-        facts.leases.iter().filter(|lease| lease.holder.is_none()).map(|lease| lease.lease.to_string()).collect();
+    let free: Vec<String> = facts
+        .leases
+        .iter()
+        .filter(|lease| lease.holder.is_none())
+        .map(|lease| lease.lease.to_string())
+        .collect();
     if !free.is_empty() && facts.quorum {
-        findings.problem("leases", format!("leases without a holder: {}", free.join(", ")));
+        findings.problem(
+            "leases",
+            format!("leases without a holder: {}", free.join(", ")),
+        );
     }
     for node in &facts.nodes {
         let name = name(node);
         if node.state == NodeState::Incompatible {
-            findings.problem(format!("node/{}", node.id), format!("{name} {INCOMPATIBLE}"));
+            findings.problem(
+                format!("node/{}", node.id),
+                format!("{name} {INCOMPATIBLE}"),
+            );
         } else if node.state != NodeState::Ready {
-            findings.problem(format!("node/{}", node.id), format!("node {name} is {}", node.state.name()));
+            findings.problem(
+                format!("node/{}", node.id),
+                format!("node {name} is {}", node.state.name()),
+            );
         }
         for (port, error) in node.status.iter().flat_map(|status| &status.port_errors) {
             findings.problem(
@@ -252,7 +322,13 @@ fn check(facts: &StatusFacts) -> Findings {
         }
     }
     if facts.quarantined > 0 {
-        findings.problem("records", format!("{} records cannot be read by this version", facts.quarantined));
+        findings.problem(
+            "records",
+            format!(
+                "{} records cannot be read by this version",
+                facts.quarantined
+            ),
+        );
     }
     findings.problems.extend(facts.failures.iter().cloned());
     findings.local("certificate", certificate_warning(facts));
@@ -261,7 +337,9 @@ fn check(facts: &StatusFacts) -> Findings {
 
 /// Returns true if a node with this status runs an older version than this one, or one that is not known.
 pub(crate) fn is_behind(status: Option<&NodeStatus>) -> bool {
-    status.and_then(|status| Level::from_version(&status.version)).is_none_or(|level| level < Level::CURRENT)
+    status
+        .and_then(|status| Level::from_version(&status.version))
+        .is_none_or(|level| level < Level::CURRENT)
 }
 
 #[cfg(test)]
@@ -274,7 +352,11 @@ mod tests {
         let node = |id: u128, state, digest| NodeFacts {
             id: NodeId(id),
             state,
-            status: Some(NodeStatus { hostname: format!("n{id}"), votes: 1, ..NodeStatus::default() }),
+            status: Some(NodeStatus {
+                hostname: format!("n{id}"),
+                votes: 1,
+                ..NodeStatus::default()
+            }),
             digest,
             link: None,
         };
@@ -288,12 +370,18 @@ mod tests {
                 holder: Some((NodeId(1), 4)),
                 expires_in: Some(Duration::from_millis(2500)),
             }],
-            nodes: vec![node(1, NodeState::Ready, Some(5)), node(2, NodeState::Ready, Some(5))],
+            nodes: vec![
+                node(1, NodeState::Ready, Some(5)),
+                node(2, NodeState::Ready, Some(5)),
+            ],
             level: Level::CURRENT,
             quarantined: 0,
             failures: Vec::new(),
             notes: Vec::new(),
-            certificate: Validity { expires: WallTime(90 * DAY), lifetime: Duration::from_nanos(90 * DAY) },
+            certificate: Validity {
+                expires: WallTime(90 * DAY),
+                lifetime: Duration::from_nanos(90 * DAY),
+            },
             now: WallTime(0),
         }
     }
@@ -308,10 +396,14 @@ mod tests {
         };
         facts.nodes[1].link = Some(link);
         let report = StatusReport::new(&facts);
-        assert!(report.agree && report.quorum && report.warnings.is_empty(), "{report:?}");
+        assert!(
+            report.agree && report.quorum && report.warnings.is_empty(),
+            "{report:?}"
+        );
         let json = serde_json::to_value(&report).unwrap();
         let keys: Vec<&String> = json.as_object().unwrap().keys().collect();
-        let names = "Agree Cluster Leases LossesTolerated Node Nodes Notes Quorum Services Voters Warnings";
+        let names =
+            "Agree Cluster Leases LossesTolerated Node Nodes Notes Quorum Services Voters Warnings";
         assert_eq!(keys, names.split(' ').collect::<Vec<_>>());
         assert_eq!(json["Leases"][0]["ExpiresInMs"], 2500);
         assert_eq!(json["Leases"][0]["Lease"], "catalog");
@@ -333,12 +425,19 @@ mod tests {
         facts.quarantined = 1;
         let report = StatusReport::new(&facts);
         assert!(report.agree, "a node that is gone is not asked");
-        let want = ["leases without a holder: catalog", "node n2 is down", "1 records cannot be read by this version"];
+        let want = [
+            "leases without a holder: catalog",
+            "node n2 is down",
+            "1 records cannot be read by this version",
+        ];
         assert_eq!(report.warnings, want);
         facts.quorum = false;
         facts.voters.members = vec![NodeId(1), NodeId(2)];
         let report = StatusReport::new(&facts);
-        assert!(report.warnings[0].starts_with("no quorum: a majority of the 2 voters does not answer (n2); "));
+        assert!(
+            report.warnings[0]
+                .starts_with("no quorum: a majority of the 2 voters does not answer (n2); ")
+        );
     }
 
     #[test]
@@ -348,20 +447,34 @@ mod tests {
         (facts.quorum, facts.nodes[1].state) = (false, NodeState::Incompatible);
         let warnings = StatusReport::new(&facts).warnings;
         assert_eq!(warnings.len(), 2, "{warnings:?}");
-        assert!(warnings[0].ends_with("(n2); reads work and tasks go on, writes are refused"), "{warnings:?}");
-        assert_eq!(warnings[1], "n2 runs a version that this one cannot talk to: upgrade it");
+        assert!(
+            warnings[0].ends_with("(n2); reads work and tasks go on, writes are refused"),
+            "{warnings:?}"
+        );
+        assert_eq!(
+            warnings[1],
+            "n2 runs a version that this one cannot talk to: upgrade it"
+        );
     }
 
     #[test]
     fn an_upgrade_that_can_be_finished_is_a_note() {
         let mut facts = facts();
         facts.level = Level::FIRST;
-        for (versions, want) in [(["0.3.0", "0.2.0"], 0), (["0.3.0", ""], 0), (["0.3.0", "0.3.1"], 1)] {
+        for (versions, want) in [
+            (["0.3.0", "0.2.0"], 0),
+            (["0.3.0", ""], 0),
+            (["0.3.0", "0.3.1"], 1),
+        ] {
             for (node, version) in facts.nodes.iter_mut().zip(versions) {
                 node.status.as_mut().unwrap().version = version.to_owned();
             }
             let report = StatusReport::new(&facts);
-            assert_eq!((report.notes.len(), report.warnings.len()), (want, 0), "{versions:?}: {report:?}");
+            assert_eq!(
+                (report.notes.len(), report.warnings.len()),
+                (want, 0),
+                "{versions:?}: {report:?}"
+            );
         }
     }
 
@@ -380,18 +493,38 @@ mod tests {
     fn faults_of_this_node_become_warnings() {
         let mut facts = facts();
         let full = "this node's disk refuses writes: full";
-        facts.failures = vec![Problem { key: "local/disk".to_owned(), message: full.to_owned() }];
-        facts.nodes[1].status.as_mut().unwrap().port_errors.insert(80, "address in use".to_owned());
+        facts.failures = vec![Problem {
+            key: "local/disk".to_owned(),
+            message: full.to_owned(),
+        }];
+        facts.nodes[1]
+            .status
+            .as_mut()
+            .unwrap()
+            .port_errors
+            .insert(80, "address in use".to_owned());
         facts.nodes[1].state = NodeState::Suspect;
-        let want = ["node n2 is suspect", "node n2 cannot publish port 80: address in use", full];
+        let want = [
+            "node n2 is suspect",
+            "node n2 cannot publish port 80: address in use",
+            full,
+        ];
         assert_eq!(StatusReport::new(&facts).warnings, want);
-        for (days, want) in [(82, None), (84, Some("no manager has renewed it")), (90, Some("--join ADDRESS --token"))]
-        {
+        for (days, want) in [
+            (82, None),
+            (84, Some("no manager has renewed it")),
+            (90, Some("--join ADDRESS --token")),
+        ] {
             facts.now = WallTime(days * DAY);
             let warnings = StatusReport::new(&facts).warnings;
-            let found = warnings.iter().find(|warning| warning.contains("certificate"));
+            let found = warnings
+                .iter()
+                .find(|warning| warning.contains("certificate"));
             assert_eq!(found.is_some(), want.is_some(), "{days}: {warnings:?}");
-            assert!(found.is_none_or(|found| found.contains(want.unwrap())), "{days}: {found:?}");
+            assert!(
+                found.is_none_or(|found| found.contains(want.unwrap())),
+                "{days}: {found:?}"
+            );
         }
         // Certificates with a life of one hour are renewed in its last third.
         facts.certificate.lifetime = Duration::from_secs(3600);
@@ -399,7 +532,9 @@ mod tests {
             facts.now = WallTime(90 * DAY - minutes * 60_000_000_000);
             let warnings = StatusReport::new(&facts).warnings;
             assert_eq!(
-                warnings.iter().any(|warning| warning.contains("no manager has renewed it")),
+                warnings
+                    .iter()
+                    .any(|warning| warning.contains("no manager has renewed it")),
                 want,
                 "{warnings:?}"
             );

@@ -37,12 +37,25 @@ const DATA_PATH_PORTS: std::ops::RangeInclusive<u32> = 1024..=49_151;
 
 /// Parses and checks the parameters of a new cluster.
 fn init_options(request: InitRequest) -> Result<InitOptions, ApiError> {
-    let defaults = ClusterObject::first(ClusterId(0), NodeId(0), String::new(), Vec::new(), WallTime(0));
-    let SettingsUpdate { mut settings, mut shown, .. } = settings::apply(&request.spec, &defaults)?;
+    let defaults = ClusterObject::first(
+        ClusterId(0),
+        NodeId(0),
+        String::new(),
+        Vec::new(),
+        WallTime(0),
+    );
+    let SettingsUpdate {
+        mut settings,
+        mut shown,
+        ..
+    } = settings::apply(&request.spec, &defaults)?;
     // Docker's client sends this setting in two places.
     settings.auto_lock |= request.auto_lock_managers;
     for pool in &request.default_addr_pool {
-        settings.pools.push(pool.parse().map_err(|error: InvalidSubnet| ApiError::invalid(error.to_string()))?);
+        settings.pools.push(
+            pool.parse()
+                .map_err(|error: InvalidSubnet| ApiError::invalid(error.to_string()))?,
+        );
     }
     match request.subnet_size {
         // Docker stores its default address pool if the client gives neither pools nor a size. If the client gives a
@@ -59,8 +72,15 @@ fn init_options(request: InitRequest) -> Result<InitOptions, ApiError> {
             return Err(ApiError::invalid(text));
         }
     }
-    let addresses = AddressOptions { listen: request.listen_addr, advertise: request.advertise_addr };
-    let cluster = ClusterObject { settings, shown: settings::to_json(&shown), ..defaults };
+    let addresses = AddressOptions {
+        listen: request.listen_addr,
+        advertise: request.advertise_addr,
+    };
+    let cluster = ClusterObject {
+        settings,
+        shown: settings::to_json(&shown),
+        ..defaults
+    };
     cluster.check().map_err(settings::invalid)?;
     Ok(InitOptions {
         settings: cluster.settings,
@@ -83,13 +103,19 @@ pub(crate) fn availability(text: &str) -> Result<Availability, ApiError> {
 }
 
 /// `GET /swarm`. A read-only socket gets no join tokens.
-pub(crate) async fn inspect(State(api): State<Api>, extensions: Extensions) -> Result<Json<Swarm>, ApiError> {
+pub(crate) async fn inspect(
+    State(api): State<Api>,
+    extensions: Extensions,
+) -> Result<Json<Swarm>, ApiError> {
     let snapshot = api.backend.snapshot(SnapshotQuery::default()).await?;
     if snapshot.role != Role::Manager {
         return Err(ApiError::not_manager());
     }
-    let tokens =
-        if Caller::from_extensions(&extensions).read_only { None } else { Some(api.backend.join_tokens().await?) };
+    let tokens = if Caller::from_extensions(&extensions).read_only {
+        None
+    } else {
+        Some(api.backend.join_tokens().await?)
+    };
     let cluster = snapshot.cluster.ok_or_else(settings_missing)?;
     Ok(Json(render::swarm(&cluster, snapshot.rotating, tokens)))
 }
@@ -119,24 +145,45 @@ pub(crate) async fn join(State(api): State<Api>, body: String) -> Result<StatusC
     let availability = availability(&request.availability)?;
     let seeds = request.remote_addrs;
     if seeds.is_empty() || seeds.len() > SEEDS_MAX {
-        return Err(ApiError::invalid(format!("expected 1 to {SEEDS_MAX} addresses of nodes to join")));
+        return Err(ApiError::invalid(format!(
+            "expected 1 to {SEEDS_MAX} addresses of nodes to join"
+        )));
     }
     if request.join_token.parse::<JoinToken>().is_err() {
         return Err(ApiError::invalid(
             "rpc error: code = InvalidArgument desc = A valid join token is necessary to join this cluster",
         ));
     }
-    let addresses = AddressOptions { listen: request.listen_addr, advertise: request.advertise_addr };
+    let addresses = AddressOptions {
+        listen: request.listen_addr,
+        advertise: request.advertise_addr,
+    };
     let token = request.join_token.trim().to_owned();
-    api.backend.join(JoinOptions { seeds, token, availability, addresses }).await?;
+    api.backend
+        .join(JoinOptions {
+            seeds,
+            token,
+            availability,
+            addresses,
+        })
+        .await?;
     Ok(StatusCode::OK)
 }
 
 impl Api {
     /// Fails if this node is in a cluster. Docker checks that before it looks at the rest of the request.
     async fn require_no_cluster(&self) -> Result<(), ApiError> {
-        let is_member = self.backend.is_locked() || self.backend.snapshot(SnapshotQuery::default()).await.is_ok();
-        if is_member { Err(ApiError::unavailable(ALREADY_IN_CLUSTER)) } else { Ok(()) }
+        let is_member = self.backend.is_locked()
+            || self
+                .backend
+                .snapshot(SnapshotQuery::default())
+                .await
+                .is_ok();
+        if is_member {
+            Err(ApiError::unavailable(ALREADY_IN_CLUSTER))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -146,8 +193,13 @@ pub(crate) struct LeaveQuery {
 }
 
 /// `POST /swarm/leave`.
-pub(crate) async fn leave(State(api): State<Api>, Query(query): Query<LeaveQuery>) -> Result<StatusCode, ApiError> {
-    api.backend.leave(query::is_true(query.force.as_deref())).await?;
+pub(crate) async fn leave(
+    State(api): State<Api>,
+    Query(query): Query<LeaveQuery>,
+) -> Result<StatusCode, ApiError> {
+    api.backend
+        .leave(query::is_true(query.force.as_deref()))
+        .await?;
     Ok(StatusCode::OK)
 }
 
@@ -173,10 +225,18 @@ pub(crate) async fn update(
         return Err(ApiError::not_manager());
     }
     if spec.dispatcher.is_chosen == Some(true) {
-        require_level(snapshot.level, Level::CHOSEN_HEARTBEAT, "a heartbeat of 5s on every link")?;
+        require_level(
+            snapshot.level,
+            Level::CHOSEN_HEARTBEAT,
+            "a heartbeat of 5s on every link",
+        )?;
     }
     if !spec.on_node_loss.is_empty() {
-        require_level(snapshot.level, Level::DATA_RULES, "the cluster's rule for lost nodes")?;
+        require_level(
+            snapshot.level,
+            Level::DATA_RULES,
+            "the cluster's rule for lost nodes",
+        )?;
     }
     if spec.alert_webhook.is_some() || spec.alert_heartbeat.is_some() || spec.alert_delay != 0 {
         require_level(snapshot.level, Level::ALERTS, "sending alerts")?;
@@ -186,9 +246,16 @@ pub(crate) async fn update(
         require_level(snapshot.level, Level::HTTP_ROUTES, "a setting of routes")?;
     }
     let requested = settings::apply(&spec, &cluster)?;
-    let tokens = [(Role::Worker, query.rotate_worker_token), (Role::Manager, query.rotate_manager_token)];
+    let tokens = [
+        (Role::Worker, query.rotate_worker_token),
+        (Role::Manager, query.rotate_manager_token),
+    ];
     let change = ClusterUpdate {
-        tokens: tokens.into_iter().filter(|(_, on)| query::is_true(on.as_deref())).map(|(role, _)| role).collect(),
+        tokens: tokens
+            .into_iter()
+            .filter(|(_, on)| query::is_true(on.as_deref()))
+            .map(|(role, _)| role)
+            .collect(),
         keys: requested.rotates_root,
         unlock_key: query::is_true(query.rotate_manager_unlock_key.as_deref()),
         settings: (requested.settings != cluster.settings).then_some(requested.settings),
@@ -209,7 +276,8 @@ struct UnlockRequest {
 pub(crate) async fn unlock(State(api): State<Api>, body: String) -> Result<StatusCode, ApiError> {
     let body = Zeroizing::new(body);
     // The parser's message could quote the key, so it is left out.
-    let mut request: UnlockRequest = serde_json::from_str(&body).map_err(|_| ApiError::invalid("invalid JSON"))?;
+    let mut request: UnlockRequest =
+        serde_json::from_str(&body).map_err(|_| ApiError::invalid("invalid JSON"))?;
     let text = Zeroizing::new(request.unlock_key.take().unwrap_or_default());
     // As with Docker, a node that is not locked reports that before it looks at the key.
     if !api.backend.is_locked() {
@@ -231,5 +299,7 @@ pub(crate) async fn unlock_key(State(api): State<Api>) -> Result<Json<Value>, Ap
         return Err(ApiError::not_manager());
     }
     let key = api.backend.unlock_key().await?;
-    Ok(Json(json!({"UnlockKey": key.as_ref().map_or("", |key| key.as_str())})))
+    Ok(Json(
+        json!({"UnlockKey": key.as_ref().map_or("", |key| key.as_str())}),
+    ))
 }

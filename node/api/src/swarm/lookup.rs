@@ -3,7 +3,9 @@
 use shoal_protocol::Kind;
 use shoal_protocol::record::SlotName;
 
-use crate::snapshot::{NodeView, ObjectView, Selector, ServiceView, SnapshotQuery, TaskSelector, TaskView};
+use crate::snapshot::{
+    NodeView, ObjectView, Selector, ServiceView, SnapshotQuery, TaskSelector, TaskView,
+};
 use crate::{Api, ApiError, Snapshot};
 
 /// Upper bound on the tasks that the error for an ambiguous name lists.
@@ -12,9 +14,16 @@ const TASKS_LISTED_MAX: usize = 20;
 impl Api {
     /// Returns the one service that `name` means, and the snapshot that contained it. `counts` adds the numbers of its
     /// tasks.
-    pub(crate) async fn service(&self, name: &str, counts: bool) -> Result<(Snapshot, ServiceView), ApiError> {
-        let selection =
-            SnapshotQuery { services: Selector::Named(vec![name.to_owned()]), counts, ..SnapshotQuery::default() };
+    pub(crate) async fn service(
+        &self,
+        name: &str,
+        counts: bool,
+    ) -> Result<(Snapshot, ServiceView), ApiError> {
+        let selection = SnapshotQuery {
+            services: Selector::Named(vec![name.to_owned()]),
+            counts,
+            ..SnapshotQuery::default()
+        };
         let mut snapshot = self.backend.snapshot(selection).await?;
         let found = std::mem::take(&mut snapshot.services);
         exactly_one("service", name, found).map(|service| (snapshot, service))
@@ -22,7 +31,10 @@ impl Api {
 
     /// Returns the one node that `name` means, and the snapshot that contained it.
     pub(crate) async fn node(&self, name: &str) -> Result<(Snapshot, NodeView), ApiError> {
-        let selection = SnapshotQuery { nodes: Selector::Named(vec![name.to_owned()]), ..SnapshotQuery::default() };
+        let selection = SnapshotQuery {
+            nodes: Selector::Named(vec![name.to_owned()]),
+            ..SnapshotQuery::default()
+        };
         let mut snapshot = self.backend.snapshot(selection).await?;
         let found = std::mem::take(&mut snapshot.nodes);
         exactly_one("node", name, found).map(|node| (snapshot, node))
@@ -30,14 +42,23 @@ impl Api {
 
     /// Returns the one object of a kind that `name` means.
     pub(crate) async fn object(&self, kind: Kind, name: &str) -> Result<ObjectView, ApiError> {
-        let selection =
-            SnapshotQuery { objects: Some((kind, Selector::Named(vec![name.to_owned()]))), ..SnapshotQuery::default() };
-        exactly_one(kind.name(), name, self.backend.snapshot(selection).await?.objects)
+        let selection = SnapshotQuery {
+            objects: Some((kind, Selector::Named(vec![name.to_owned()]))),
+            ..SnapshotQuery::default()
+        };
+        exactly_one(
+            kind.name(),
+            name,
+            self.backend.snapshot(selection).await?.objects,
+        )
     }
 
     /// Returns the one task that `name` means, and the snapshot that contains its service.
     pub(crate) async fn task(&self, name: &str) -> Result<(Snapshot, TaskView), ApiError> {
-        let selection = SnapshotQuery { tasks: TaskSelector::Named(name.to_owned()), ..SnapshotQuery::default() };
+        let selection = SnapshotQuery {
+            tasks: TaskSelector::Named(name.to_owned()),
+            ..SnapshotQuery::default()
+        };
         let mut snapshot = self.backend.snapshot(selection).await?;
         let found = std::mem::take(&mut snapshot.tasks);
         if found.len() > 1 {
@@ -51,10 +72,18 @@ impl Snapshot {
     /// Returns the short name of a task: `db.1`, or `agent.HOSTNAME` for a global service. Its service has to be in
     /// this snapshot.
     pub(crate) fn task_name(&self, task: &TaskView) -> String {
-        let service = self.services.iter().find(|service| service.id == task.service);
-        let service = service.map_or_else(|| task.service.to_string(), |service| service.spec.name.clone());
+        let service = self
+            .services
+            .iter()
+            .find(|service| service.id == task.service);
+        let service = service.map_or_else(
+            || task.service.to_string(),
+            |service| service.spec.name.clone(),
+        );
         match task.slot {
-            SlotName::Node(_) if !task.hostname.is_empty() => format!("{service}.{}", task.hostname),
+            SlotName::Node(_) if !task.hostname.is_empty() => {
+                format!("{service}.{}", task.hostname)
+            }
             slot => format!("{service}.{slot}"),
         }
     }
@@ -62,7 +91,11 @@ impl Snapshot {
 
 /// Returns the error for a name that matches several tasks, which lists them.
 fn ambiguous_task(name: &str, snapshot: &Snapshot, found: &[TaskView]) -> ApiError {
-    let mut names: Vec<String> = found.iter().take(TASKS_LISTED_MAX).map(|task| snapshot.task_name(task)).collect();
+    let mut names: Vec<String> = found
+        .iter()
+        .take(TASKS_LISTED_MAX)
+        .map(|task| snapshot.task_name(task))
+        .collect();
     if found.len() > names.len() {
         names.push("…".to_owned());
     }

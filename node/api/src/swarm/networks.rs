@@ -54,30 +54,54 @@ pub(super) async fn list(
     request: Request,
 ) -> Result<Json<Vec<Value>>, ApiError> {
     let engine = api.engine_for(&request);
-    let networks = api.matching_networks(query.filters.as_deref(), &FILTERS, &LOCAL_FILTERS).await?;
-    let mut list: Vec<Value> = networks.iter().map(|network| json!(render::network(network))).collect();
+    let networks = api
+        .matching_networks(query.filters.as_deref(), &FILTERS, &LOCAL_FILTERS)
+        .await?;
+    let mut list: Vec<Value> = networks
+        .iter()
+        .map(|network| json!(render::network(network)))
+        .collect();
     match engine {
         Some(engine) => {
-            let path = request.uri().path_and_query().map_or("/networks", |path| path.as_str());
-            let engine_networks = engine.get_json(path).await?.as_array().cloned().unwrap_or_default();
+            let path = request
+                .uri()
+                .path_and_query()
+                .map_or("/networks", |path| path.as_str());
+            let engine_networks = engine
+                .get_json(path)
+                .await?
+                .as_array()
+                .cloned()
+                .unwrap_or_default();
             // Omit the engine's bridges for overlay networks, which are listed already. Also omit swarm networks, which
             // the engine keeps for some seconds after leaving a swarm.
-            let is_local =
-                |network: &Value| network["Labels"].get(LABEL_CLUSTER).is_none() && network["Scope"] != "swarm";
+            let is_local = |network: &Value| {
+                network["Labels"].get(LABEL_CLUSTER).is_none() && network["Scope"] != "swarm"
+            };
             list.extend(engine_networks.into_iter().filter(is_local));
         }
         None => {
-            let filters = Filters::parse(query.filters.as_deref(), &[&FILTERS[..], &LOCAL_FILTERS].concat())?;
-            let unused =
-                if filters.values("dangling").is_empty() { Vec::new() } else { api.unused_local_networks().await? };
+            let filters = Filters::parse(
+                query.filters.as_deref(),
+                &[&FILTERS[..], &LOCAL_FILTERS].concat(),
+            )?;
+            let unused = if filters.values("dangling").is_empty() {
+                Vec::new()
+            } else {
+                api.unused_local_networks().await?
+            };
             let is_match = |network: &Network| {
-                let is_unused = unused.iter().any(|unused| unused.id.to_string() == network.id);
+                let is_unused = unused
+                    .iter()
+                    .any(|unused| unused.id.to_string() == network.id);
                 render::network_matches(network, &filters)
                     && filters.any("dangling", |value| query::is_true(Some(value)) == is_unused)
             };
             let local = api.local_networks().await;
-            let node_local =
-                NodeNetwork::ALL.map(render::node_network).into_iter().chain(local.iter().map(render::local_network));
+            let node_local = NodeNetwork::ALL
+                .map(render::node_network)
+                .into_iter()
+                .chain(local.iter().map(render::local_network));
             list.extend(node_local.filter(is_match).map(|network| json!(network)));
         }
     }
@@ -91,7 +115,11 @@ pub(super) async fn inspect(
     Query(query): Query<InspectQuery>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    if let Some(local) = api.local_network(&name).await.filter(|_| query.scope.as_deref() != Some("swarm")) {
+    if let Some(local) = api
+        .local_network(&name)
+        .await
+        .filter(|_| query.scope.as_deref() != Some("swarm"))
+    {
         let mut rendered = render::local_network(&local);
         api.add_standalone_containers(&mut rendered).await?;
         return Ok(Json(rendered).into_response());
@@ -102,8 +130,8 @@ pub(super) async fn inspect(
     };
     // Docker's client asks for a predefined network with `scope=swarm` before it attaches a service to it.
     let node_local = NodeNetwork::named(&name).filter(|_| found.is_err());
-    if let Some(node_local) =
-        node_local.filter(|_| query.scope.as_deref() == Some("swarm") || api.engine_for(&request).is_none())
+    if let Some(node_local) = node_local
+        .filter(|_| query.scope.as_deref() == Some("swarm") || api.engine_for(&request).is_none())
     {
         let mut rendered = render::node_network(node_local);
         api.add_standalone_containers(&mut rendered).await?;
@@ -111,11 +139,16 @@ pub(super) async fn inspect(
     }
     match found {
         Ok(network) => {
-            let mut rendered = api.network_with_endpoints(&network, query::is_true(query.verbose.as_deref())).await?;
+            let mut rendered = api
+                .network_with_endpoints(&network, query::is_true(query.verbose.as_deref()))
+                .await?;
             if let Some(engine) = api.engine_for(&request) {
                 let standalone = api.engine_containers_in(&engine, &network).await;
                 if !standalone.is_empty() {
-                    rendered.containers.get_or_insert_default().extend(standalone);
+                    rendered
+                        .containers
+                        .get_or_insert_default()
+                        .extend(standalone);
                 }
             }
             api.add_standalone_containers(&mut rendered).await?;
@@ -133,23 +166,48 @@ pub(super) async fn create(State(api): State<Api>, request: Request) -> Result<R
     let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
     let spec: NetworkRequest = query::json_body(&body)?;
     if let Some(engine) = engine.filter(|_| spec.is_local()) {
-        return engine.forward(Request::from_parts(parts, Body::from(body))).await;
+        return engine
+            .forward(Request::from_parts(parts, Body::from(body)))
+            .await;
     }
     if spec.is_local() && api.backend.engine().is_none() {
         let id = api.create_local_network(spec).await?.to_string();
-        return Ok((StatusCode::CREATED, Json(NetworkCreated { id, warning: String::new() })).into_response());
+        return Ok((
+            StatusCode::CREATED,
+            Json(NetworkCreated {
+                id,
+                warning: String::new(),
+            }),
+        )
+            .into_response());
     }
     NetworkSpec::parse(&body)?;
     let id = ObjectId(rand::random());
     let spec = spec.to_json();
-    let write = Write::CreateObject { kind: Kind::Network, id, spec, data: Vec::new(), key_generation: 0 };
-    let written = api.backend.write(write).await.map_err(|error| match error {
-        // In Docker the engine refuses this, so the message lacks the prefix of Swarm's errors.
-        WriteError::Conflict(text) => ApiError::new(StatusCode::CONFLICT, text),
-        error => error.into(),
-    })?;
+    let write = Write::CreateObject {
+        kind: Kind::Network,
+        id,
+        spec,
+        data: Vec::new(),
+        key_generation: 0,
+    };
+    let written = api
+        .backend
+        .write(write)
+        .await
+        .map_err(|error| match error {
+            // In Docker the engine refuses this, so the message lacks the prefix of Swarm's errors.
+            WriteError::Conflict(text) => ApiError::new(StatusCode::CONFLICT, text),
+            error => error.into(),
+        })?;
     api.wait_for_object(Kind::Network, id, written.index).await;
-    Ok((StatusCode::CREATED, Json(NetworkCreated { id: id.to_string(), warning: written.warnings.join("; ") }))
+    Ok((
+        StatusCode::CREATED,
+        Json(NetworkCreated {
+            id: id.to_string(),
+            warning: written.warnings.join("; "),
+        }),
+    )
         .into_response())
 }
 
@@ -160,7 +218,10 @@ pub(super) async fn remove(
     request: Request,
 ) -> Result<Response, ApiError> {
     if let Some(local) = api.local_network(&name).await {
-        return api.remove_local_network(local.id).await.map(|()| StatusCode::NO_CONTENT.into_response());
+        return api
+            .remove_local_network(local.id)
+            .await
+            .map(|()| StatusCode::NO_CONTENT.into_response());
     }
     let network = match api.object(Kind::Network, &name).await {
         Ok(network) => network,
@@ -169,7 +230,12 @@ pub(super) async fn remove(
     if network.is_ingress() {
         return Err(ApiError::unsupported("removing the ingress network"));
     }
-    api.backend.write(Write::RemoveObject { kind: Kind::Network, id: network.id }).await?;
+    api.backend
+        .write(Write::RemoveObject {
+            kind: Kind::Network,
+            id: network.id,
+        })
+        .await?;
     api.wait_for_object(Kind::Network, network.id, 0).await;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
@@ -181,7 +247,9 @@ pub(super) async fn connect(
     request: Request,
 ) -> Result<Response, ApiError> {
     match api.connect_target(&name, request, true).await? {
-        ConnectTarget::Overlay(engine, network, body) => api.connect_via_engine(&engine, &network, body).await,
+        ConnectTarget::Overlay(engine, network, body) => {
+            api.connect_via_engine(&engine, &network, body).await
+        }
         ConnectTarget::Handled(response) => Ok(response),
     }
 }
@@ -193,7 +261,9 @@ pub(super) async fn disconnect(
     request: Request,
 ) -> Result<Response, ApiError> {
     match api.connect_target(&name, request, false).await? {
-        ConnectTarget::Overlay(engine, network, body) => api.disconnect_via_engine(&engine, &network, body).await,
+        ConnectTarget::Overlay(engine, network, body) => {
+            api.disconnect_via_engine(&engine, &network, body).await
+        }
         ConnectTarget::Handled(response) => Ok(response),
     }
 }
@@ -214,10 +284,19 @@ pub(super) async fn prune(
 ) -> Result<Json<Value>, ApiError> {
     let engine = api.engine_for(&request);
     let filters = query.filters.as_deref();
-    let networks = api.matching_networks(filters, &PRUNE_FILTERS, &LOCAL_PRUNE_FILTERS).await?;
+    let networks = api
+        .matching_networks(filters, &PRUNE_FILTERS, &LOCAL_PRUNE_FILTERS)
+        .await?;
     let mut deleted = Vec::new();
     for network in networks.into_iter().filter(|network| !network.is_ingress()) {
-        match api.backend.write(Write::RemoveObject { kind: Kind::Network, id: network.id }).await {
+        match api
+            .backend
+            .write(Write::RemoveObject {
+                kind: Kind::Network,
+                id: network.id,
+            })
+            .await
+        {
             Ok(_) => {
                 api.wait_for_object(Kind::Network, network.id, 0).await;
                 deleted.push(network.head.name);
@@ -236,13 +315,16 @@ pub(super) async fn prune(
         match api.remove_local_network(network.id).await {
             Ok(()) => deleted.push(network.request.name),
             // A container has started in it meanwhile, or it was removed.
-            Err(error) if matches!(error.status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND) => {}
+            Err(error) if matches!(error.status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND) => {
+            }
             Err(error) => return Err(error),
         }
     }
     if let Some(engine) = engine {
         // The bridges of the cluster's networks are kept: stopped containers may be connected to them.
-        *request.uri_mut() = with_filter(request.uri(), "label!", |labels| labels.extend([LABEL_CLUSTER.to_owned()]));
+        *request.uri_mut() = with_filter(request.uri(), "label!", |labels| {
+            labels.extend([LABEL_CLUSTER.to_owned()])
+        });
         let pruned = engine.forward_for_json(request).await?;
         let names = pruned["NetworksDeleted"].as_array().into_iter().flatten();
         deleted.extend(names.filter_map(|name| name.as_str().map(str::to_owned)));
@@ -252,23 +334,47 @@ pub(super) async fn prune(
 
 impl Api {
     /// Returns a network with this node's containers in it and, if `is_verbose`, with all its services and their tasks.
-    async fn network_with_endpoints(&self, view: &ObjectView, is_verbose: bool) -> Result<Network, ApiError> {
-        let tasks = TaskSelector::Filtered { services: Vec::new(), nodes: Vec::new() };
-        let snapshot =
-            self.backend.snapshot(SnapshotQuery { nodes: Selector::All, tasks, ..SnapshotQuery::default() }).await?;
+    async fn network_with_endpoints(
+        &self,
+        view: &ObjectView,
+        is_verbose: bool,
+    ) -> Result<Network, ApiError> {
+        let tasks = TaskSelector::Filtered {
+            services: Vec::new(),
+            nodes: Vec::new(),
+        };
+        let snapshot = self
+            .backend
+            .snapshot(SnapshotQuery {
+                nodes: Selector::All,
+                tasks,
+                ..SnapshotQuery::default()
+            })
+            .await?;
         Ok(render::network_with_endpoints(view, &snapshot, is_verbose))
     }
 
     /// Returns the Docker Engine, unless the request came from a peer.
     fn engine_for(&self, request: &Request) -> Option<Arc<DockerProxy>> {
-        self.backend.engine().filter(|_| request.extensions().get::<FromPeer>().is_none())
+        self.backend
+            .engine()
+            .filter(|_| request.extensions().get::<FromPeer>().is_none())
     }
 
-    async fn connect_target(&self, name: &str, request: Request, connect: bool) -> Result<ConnectTarget, ApiError> {
+    async fn connect_target(
+        &self,
+        name: &str,
+        request: Request,
+        connect: bool,
+    ) -> Result<ConnectTarget, ApiError> {
         let Some(engine) = self.engine_for(&request) else {
             let body = String::from_request(request, &()).await;
-            self.set_connected(name, &body.map_err(|error| ApiError::new(error.status(), error.body_text()))?, connect)
-                .await?;
+            self.set_connected(
+                name,
+                &body.map_err(|error| ApiError::new(error.status(), error.body_text()))?,
+                connect,
+            )
+            .await?;
             return Ok(ConnectTarget::Handled(StatusCode::OK.into_response()));
         };
         let Some(network) = self.find_overlay_network(&engine, name).await else {
@@ -280,8 +386,13 @@ impl Api {
     }
 
     /// Passes a request to the engine if `error` says that the cluster does not have the network, else returns `error`.
-    async fn fall_back_to_engine(&self, error: ApiError, request: Request) -> Result<Response, ApiError> {
-        let is_elsewhere = error.status == StatusCode::NOT_FOUND || error == ApiError::not_in_cluster();
+    async fn fall_back_to_engine(
+        &self,
+        error: ApiError,
+        request: Request,
+    ) -> Result<Response, ApiError> {
+        let is_elsewhere =
+            error.status == StatusCode::NOT_FOUND || error == ApiError::not_in_cluster();
         match self.engine_for(&request).filter(|_| is_elsewhere) {
             Some(engine) => engine.forward(request).await,
             None => Err(error),
@@ -300,7 +411,10 @@ impl Api {
         if local_keys.iter().any(|key| !filters.values(key).is_empty()) {
             return Ok(Vec::new());
         }
-        let selection = SnapshotQuery { objects: Some((Kind::Network, Selector::All)), ..SnapshotQuery::default() };
+        let selection = SnapshotQuery {
+            objects: Some((Kind::Network, Selector::All)),
+            ..SnapshotQuery::default()
+        };
         let mut networks = match self.backend.snapshot(selection).await {
             Err(error) if error == ApiError::not_in_cluster() => Vec::new(),
             snapshot => snapshot?.objects,
@@ -310,11 +424,20 @@ impl Api {
     }
 
     /// Replaces the names of networks in a service's spec by their identifiers.
-    pub(crate) async fn with_network_ids(&self, mut spec: ServiceSpec) -> Result<ServiceSpec, ApiError> {
-        for network in spec.networks.iter_mut().chain(&mut spec.task_template.networks) {
+    pub(crate) async fn with_network_ids(
+        &self,
+        mut spec: ServiceSpec,
+    ) -> Result<ServiceSpec, ApiError> {
+        for network in spec
+            .networks
+            .iter_mut()
+            .chain(&mut spec.task_template.networks)
+        {
             let target = &mut network.target;
             if target.is_empty() {
-                return Err(WriteError::Invalid("a network attachment needs a Target".to_owned()).into());
+                return Err(
+                    WriteError::Invalid("a network attachment needs a Target".to_owned()).into(),
+                );
             }
             if target.parse::<ObjectId>().is_ok() {
                 continue;
@@ -325,7 +448,12 @@ impl Api {
             }
             *target = match self.object(Kind::Network, target).await {
                 Ok(network) => network.id.to_string(),
-                Err(error) => self.node_network(target).await.ok_or(error)?.name().to_owned(),
+                Err(error) => self
+                    .node_network(target)
+                    .await
+                    .ok_or(error)?
+                    .name()
+                    .to_owned(),
             };
         }
         Ok(spec)

@@ -34,19 +34,42 @@ pub(crate) struct UpdateQuery {
 }
 
 /// `GET /nodes`.
-pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Response, ApiError> {
+pub(crate) async fn list(
+    State(api): State<Api>,
+    Query(query): Query<ListQuery>,
+) -> Result<Response, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
-    let snapshot = api.backend.snapshot(SnapshotQuery { nodes: Selector::All, ..SnapshotQuery::default() }).await?;
-    let matching = snapshot.nodes.iter().filter(|node| matches_filters(node, &filters));
-    render::listing(&matching.map(|node| render::node(node, &tls_info(&snapshot, node))).collect::<Vec<_>>())
+    let snapshot = api
+        .backend
+        .snapshot(SnapshotQuery {
+            nodes: Selector::All,
+            ..SnapshotQuery::default()
+        })
+        .await?;
+    let matching = snapshot
+        .nodes
+        .iter()
+        .filter(|node| matches_filters(node, &filters));
+    render::listing(
+        &matching
+            .map(|node| render::node(node, &tls_info(&snapshot, node)))
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// Returns the root certificate under which a node's certificate was issued, as far as the node's status tells.
 fn tls_info(snapshot: &Snapshot, node: &NodeView) -> TlsInfo {
-    let Some(cluster) = &snapshot.cluster else { return TlsInfo::default() };
-    let age =
-        node.status.as_ref().map_or(0, |status| cluster.key_generation.saturating_sub(status.granted.key_generation));
-    let former = usize::try_from(age).ok().and_then(|age| cluster.former_roots.get(age.checked_sub(1)?));
+    let Some(cluster) = &snapshot.cluster else {
+        return TlsInfo::default();
+    };
+    let age = node.status.as_ref().map_or(0, |status| {
+        cluster
+            .key_generation
+            .saturating_sub(status.granted.key_generation)
+    });
+    let former = usize::try_from(age)
+        .ok()
+        .and_then(|age| cluster.former_roots.get(age.checked_sub(1)?));
     render::tls_info(former.unwrap_or(&cluster.root_pem))
 }
 
@@ -79,9 +102,18 @@ pub(crate) async fn update(
 ) -> Result<StatusCode, ApiError> {
     let version = query::version("node", query.version.as_deref())?;
     // In Docker the engine refuses a malformed spec, so the message lacks the prefix of Swarm's errors.
-    let spec = NodeSpec::parse(&body).map_err(|error| ApiError::invalid(error.to_string()))?.to_json();
+    let spec = NodeSpec::parse(&body)
+        .map_err(|error| ApiError::invalid(error.to_string()))?
+        .to_json();
     let (_, node) = api.node(&name).await?;
-    let written = api.backend.write(Write::UpdateNode { id: node.id, version, spec }).await?;
+    let written = api
+        .backend
+        .write(Write::UpdateNode {
+            id: node.id,
+            version,
+            spec,
+        })
+        .await?;
     api.wait_for_node(node.id, written.index).await;
     Ok(StatusCode::OK)
 }
@@ -98,8 +130,12 @@ pub(crate) async fn drain_or_resume_peer(
         "resume" => true,
         _ => return Err(ApiError::not_found("page", &what)),
     };
-    let Some(Extension(FromPeer(id, _))) = peer else { return Err(ApiError::not_found("page", &what)) };
-    api.backend.write(Write::DrainForShutdown { id, is_back }).await?;
+    let Some(Extension(FromPeer(id, _))) = peer else {
+        return Err(ApiError::not_found("page", &what));
+    };
+    api.backend
+        .write(Write::DrainForShutdown { id, is_back })
+        .await?;
     Ok(StatusCode::OK)
 }
 
@@ -111,7 +147,9 @@ pub(crate) async fn remove(
 ) -> Result<StatusCode, ApiError> {
     let (_, node) = api.node(&name).await?;
     let force = query::is_true(query.force.as_deref());
-    api.backend.write(Write::RemoveNode { id: node.id, force }).await?;
+    api.backend
+        .write(Write::RemoveNode { id: node.id, force })
+        .await?;
     api.wait_for_node(node.id, 0).await;
     Ok(StatusCode::OK)
 }

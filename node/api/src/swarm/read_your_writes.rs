@@ -18,31 +18,68 @@ impl Api {
     ///
     /// The write is already durable. So the response is sent even if it does not arrive in time.
     pub(crate) async fn wait_for_service(&self, id: ServiceId, index: u64) {
-        let selection = SnapshotQuery { services: Selector::Named(vec![id.to_string()]), ..SnapshotQuery::default() };
-        self.wait_for(selection, index, |snapshot| snapshot.services.first().map(|service| service.object.index)).await;
+        let selection = SnapshotQuery {
+            services: Selector::Named(vec![id.to_string()]),
+            ..SnapshotQuery::default()
+        };
+        self.wait_for(selection, index, |snapshot| {
+            snapshot
+                .services
+                .first()
+                .map(|service| service.object.index)
+        })
+        .await;
     }
 
     /// Waits likewise for a write that leaves the index of a service as it is.
-    pub(crate) async fn wait_until_service(&self, id: ServiceId, has_arrived: impl Fn(&ServiceObject) -> bool) {
-        let selection = SnapshotQuery { services: Selector::Named(vec![id.to_string()]), ..SnapshotQuery::default() };
-        self.wait_until(selection, |snapshot| snapshot.services.iter().all(|service| has_arrived(&service.object)))
-            .await;
+    pub(crate) async fn wait_until_service(
+        &self,
+        id: ServiceId,
+        has_arrived: impl Fn(&ServiceObject) -> bool,
+    ) {
+        let selection = SnapshotQuery {
+            services: Selector::Named(vec![id.to_string()]),
+            ..SnapshotQuery::default()
+        };
+        self.wait_until(selection, |snapshot| {
+            snapshot
+                .services
+                .iter()
+                .all(|service| has_arrived(&service.object))
+        })
+        .await;
     }
 
     /// Waits for a write of a node, as [`Self::wait_for_service`] does.
     pub(crate) async fn wait_for_node(&self, id: NodeId, index: u64) {
-        let selection = SnapshotQuery { nodes: Selector::Named(vec![id.to_string()]), ..SnapshotQuery::default() };
-        self.wait_for(selection, index, |snapshot| snapshot.nodes.first().map(|node| node.object.index)).await;
+        let selection = SnapshotQuery {
+            nodes: Selector::Named(vec![id.to_string()]),
+            ..SnapshotQuery::default()
+        };
+        self.wait_for(selection, index, |snapshot| {
+            snapshot.nodes.first().map(|node| node.object.index)
+        })
+        .await;
     }
 
     /// Waits for a write of a secret, config or network, as [`Self::wait_for_service`] does.
     pub(crate) async fn wait_for_object(&self, kind: Kind, id: ObjectId, index: u64) {
-        let selection =
-            SnapshotQuery { objects: Some((kind, Selector::Named(vec![id.to_string()]))), ..SnapshotQuery::default() };
-        self.wait_for(selection, index, |snapshot| snapshot.objects.first().map(|object| object.head.index)).await;
+        let selection = SnapshotQuery {
+            objects: Some((kind, Selector::Named(vec![id.to_string()]))),
+            ..SnapshotQuery::default()
+        };
+        self.wait_for(selection, index, |snapshot| {
+            snapshot.objects.first().map(|object| object.head.index)
+        })
+        .await;
     }
 
-    async fn wait_for(&self, selection: SnapshotQuery, index: u64, index_of: impl Fn(&Snapshot) -> Option<u64>) {
+    async fn wait_for(
+        &self,
+        selection: SnapshotQuery,
+        index: u64,
+        index_of: impl Fn(&Snapshot) -> Option<u64>,
+    ) {
         let has_arrived = move |snapshot: &Snapshot| match index_of(snapshot) {
             Some(stored) => index > 0 && stored >= index,
             None => index == 0,
@@ -51,7 +88,9 @@ impl Api {
     }
 
     async fn wait_until(&self, selection: SnapshotQuery, has_arrived: impl Fn(&Snapshot) -> bool) {
-        let Ok(mut changes) = self.backend.watch_changes().await else { return };
+        let Ok(mut changes) = self.backend.watch_changes().await else {
+            return;
+        };
         let arrives = async {
             while let Ok(snapshot) = self.backend.snapshot(selection.clone()).await {
                 if has_arrived(&snapshot) || changes.changed().await.is_err() {

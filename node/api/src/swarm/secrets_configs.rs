@@ -39,12 +39,19 @@ pub(super) fn routes(kind: Kind) -> Router<Api> {
     let path = |rest: &str| format!("/{}s{rest}", kind.name());
     Router::new()
         .route(&path(""), get(move |api, query| list(kind, api, query)))
-        .route(&path("/create"), post(move |api, body| create(kind, api, body)))
+        .route(
+            &path("/create"),
+            post(move |api, body| create(kind, api, body)),
+        )
         .route(
             &path("/{id}"),
-            get(move |api, name| inspect(kind, api, name)).delete(move |api, name| remove(kind, api, name)),
+            get(move |api, name| inspect(kind, api, name))
+                .delete(move |api, name| remove(kind, api, name)),
         )
-        .route(&path("/{id}/update"), post(move |api, name, query, body| update(kind, api, name, query, body)))
+        .route(
+            &path("/{id}/update"),
+            post(move |api, name, query, body| update(kind, api, name, query, body)),
+        )
 }
 
 async fn list(
@@ -55,10 +62,20 @@ async fn list(
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
     let snapshot = api
         .backend
-        .snapshot(SnapshotQuery { objects: Some((kind, Selector::All)), ..SnapshotQuery::default() })
+        .snapshot(SnapshotQuery {
+            objects: Some((kind, Selector::All)),
+            ..SnapshotQuery::default()
+        })
         .await?;
-    let files = snapshot.objects.iter().filter(|object| matches_filters(object, &filters));
-    Ok(Json(files.map(|object| render::secret_or_config(kind, object)).collect()))
+    let files = snapshot
+        .objects
+        .iter()
+        .filter(|object| matches_filters(object, &filters));
+    Ok(Json(
+        files
+            .map(|object| render::secret_or_config(kind, object))
+            .collect(),
+    ))
 }
 
 fn matches_filters(object: &ObjectView, filters: &Filters) -> bool {
@@ -74,10 +91,17 @@ async fn inspect(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<Json<impl serde::Serialize>, ApiError> {
-    Ok(Json(render::secret_or_config(kind, &api.object(kind, &name).await?)))
+    Ok(Json(render::secret_or_config(
+        kind,
+        &api.object(kind, &name).await?,
+    )))
 }
 
-async fn create(kind: Kind, State(api): State<Api>, body: String) -> Result<(StatusCode, Json<Created>), ApiError> {
+async fn create(
+    kind: Kind,
+    State(api): State<Api>,
+    body: String,
+) -> Result<(StatusCode, Json<Created>), ApiError> {
     let (spec, data) = split_data(&body)?;
     let id = ObjectId(rand::random());
     let data = data.unwrap_or_default();
@@ -95,9 +119,24 @@ async fn create(kind: Kind, State(api): State<Api>, body: String) -> Result<(Sta
         }
         Kind::Config | Kind::Network => (0, data.to_vec()),
     };
-    let written = api.backend.write(Write::CreateObject { kind, id, spec, data, key_generation }).await?;
+    let written = api
+        .backend
+        .write(Write::CreateObject {
+            kind,
+            id,
+            spec,
+            data,
+            key_generation,
+        })
+        .await?;
     api.wait_for_object(kind, id, written.index).await;
-    Ok((StatusCode::CREATED, Json(Created { id: id.to_string(), warnings: Vec::new() })))
+    Ok((
+        StatusCode::CREATED,
+        Json(Created {
+            id: id.to_string(),
+            warnings: Vec::new(),
+        }),
+    ))
 }
 
 async fn update(
@@ -120,14 +159,31 @@ async fn update(
         return Err(WriteError::Invalid(KnownError::ImmutableData.to_string()).into());
     }
     let spec = FileSpec::parse(kind, &spec)?.to_json();
-    let written = api.backend.write(Write::UpdateObject { kind, id: object.id, version, spec }).await?;
+    let written = api
+        .backend
+        .write(Write::UpdateObject {
+            kind,
+            id: object.id,
+            version,
+            spec,
+        })
+        .await?;
     api.wait_for_object(kind, object.id, written.index).await;
     Ok(StatusCode::OK)
 }
 
-async fn remove(kind: Kind, State(api): State<Api>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
+async fn remove(
+    kind: Kind,
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<StatusCode, ApiError> {
     let object = api.object(kind, &name).await?;
-    api.backend.write(Write::RemoveObject { kind, id: object.id }).await?;
+    api.backend
+        .write(Write::RemoveObject {
+            kind,
+            id: object.id,
+        })
+        .await?;
     api.wait_for_object(kind, object.id, 0).await;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -139,7 +195,9 @@ type Data = Zeroizing<Vec<u8>>;
 fn split_data(body: &str) -> Result<(String, Option<Data>), ApiError> {
     let malformed = |reason: &str| ApiError::invalid(format!("invalid JSON: {reason}"));
     let spec: Value = serde_json::from_str(body).map_err(|error| malformed(&error.to_string()))?;
-    let Value::Object(mut members) = spec else { return Err(malformed("expected an object")) };
+    let Value::Object(mut members) = spec else {
+        return Err(malformed("expected an object"));
+    };
     let data = match json::take(&mut members, "Data") {
         None => None,
         Some(Value::String(text)) => Some(decode(&Zeroizing::new(text))?),
@@ -151,12 +209,21 @@ fn split_data(body: &str) -> Result<(String, Option<Data>), ApiError> {
 /// Decodes base64. An error gives the position of the first invalid byte, in Go's words. Source: Go, `encoding/base64`,
 /// which skips line breaks.
 fn decode(text: &str) -> Result<Data, ApiError> {
-    let text = Zeroizing::new(text.bytes().filter(|byte| !b"\r\n".contains(byte)).collect::<Vec<u8>>());
-    STANDARD.decode(&*text).map(Zeroizing::new).map_err(|error| {
-        let byte = match error {
-            DecodeError::InvalidByte(byte, _) | DecodeError::InvalidLastSymbol(byte, _) => byte,
-            DecodeError::InvalidLength(_) | DecodeError::InvalidPadding => text.len() - text.len() % 4,
-        };
-        ApiError::invalid(format!("illegal base64 data at input byte {byte}"))
-    })
+    let text = Zeroizing::new(
+        text.bytes()
+            .filter(|byte| !b"\r\n".contains(byte))
+            .collect::<Vec<u8>>(),
+    );
+    STANDARD
+        .decode(&*text)
+        .map(Zeroizing::new)
+        .map_err(|error| {
+            let byte = match error {
+                DecodeError::InvalidByte(byte, _) | DecodeError::InvalidLastSymbol(byte, _) => byte,
+                DecodeError::InvalidLength(_) | DecodeError::InvalidPadding => {
+                    text.len() - text.len() % 4
+                }
+            };
+            ApiError::invalid(format!("illegal base64 data at input byte {byte}"))
+        })
 }

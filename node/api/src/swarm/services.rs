@@ -62,14 +62,32 @@ pub(crate) struct UpdateQuery {
 }
 
 /// `GET /services`.
-pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Response, ApiError> {
+pub(crate) async fn list(
+    State(api): State<Api>,
+    Query(query): Query<ListQuery>,
+) -> Result<Response, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
     let status = query::is_true(query.status.as_deref());
-    let selection = SnapshotQuery { services: Selector::All, counts: status, ..SnapshotQuery::default() };
+    let selection = SnapshotQuery {
+        services: Selector::All,
+        counts: status,
+        ..SnapshotQuery::default()
+    };
     let snapshot = api.backend.snapshot(selection).await?;
-    let extras = Extras { status, defaults: false, resolved_images: query::is_true(query.resolved_images.as_deref()) };
-    let services = snapshot.services.iter().filter(|service| matches_filters(service, &filters));
-    render::listing(&services.map(|service| render::service(service, extras)).collect::<Vec<_>>())
+    let extras = Extras {
+        status,
+        defaults: false,
+        resolved_images: query::is_true(query.resolved_images.as_deref()),
+    };
+    let services = snapshot
+        .services
+        .iter()
+        .filter(|service| matches_filters(service, &filters));
+    render::listing(
+        &services
+            .map(|service| render::service(service, extras))
+            .collect::<Vec<_>>(),
+    )
 }
 
 fn matches_filters(service: &ServiceView, filters: &Filters) -> bool {
@@ -89,7 +107,11 @@ pub(crate) async fn inspect(
 ) -> Result<Json<impl serde::Serialize>, ApiError> {
     let status = query::is_true(query.status.as_deref());
     let (_, service) = api.service(&name, status).await?;
-    let extras = Extras { status, defaults: query::is_true(query.insert_defaults.as_deref()), resolved_images: false };
+    let extras = Extras {
+        status,
+        defaults: query::is_true(query.insert_defaults.as_deref()),
+        resolved_images: false,
+    };
     Ok(Json(render::service(&service, extras)))
 }
 
@@ -106,16 +128,36 @@ pub(crate) async fn create(
         spec.name = name_generator::generate(id.0);
     }
     let mut spec = api.validate_spec(spec, None).await?;
-    let image_warning = api.resolve_image(id, &mut spec, None, None, login.auth.as_ref()).await?;
+    let image_warning = api
+        .resolve_image(id, &mut spec, None, None, login.auth.as_ref())
+        .await?;
     let spec = spec.to_json();
     let credentials = match login.auth {
         Some(auth) => api.seal_credentials(id, &auth).await?,
         None => None,
     };
-    let written = api.backend.write(Write::CreateService { id, spec, credentials }).await?;
+    let written = api
+        .backend
+        .write(Write::CreateService {
+            id,
+            spec,
+            credentials,
+        })
+        .await?;
     api.wait_for_service(id, written.index).await;
-    let warnings = login.warning.into_iter().chain(image_warning).chain(written.warnings).collect();
-    Ok((StatusCode::CREATED, Json(Created { id: id.to_string(), warnings })))
+    let warnings = login
+        .warning
+        .into_iter()
+        .chain(image_warning)
+        .chain(written.warnings)
+        .collect();
+    Ok((
+        StatusCode::CREATED,
+        Json(Created {
+            id: id.to_string(),
+            warnings,
+        }),
+    ))
 }
 
 /// `POST /services/{id}/update`.
@@ -131,45 +173,87 @@ pub(crate) async fn update(
     let rollback = match query.rollback.as_deref().unwrap_or_default() {
         "" | "none" => false, // Docker's client sends "none" with each update since version 29
         "previous" => true,
-        other => return Err(ApiError::invalid(format!("unrecognized rollback option {other}"))),
+        other => {
+            return Err(ApiError::invalid(format!(
+                "unrecognized rollback option {other}"
+            )));
+        }
     };
     let mut spec: ServiceSpec = query::json_body(&body)?;
     let (_, service) = api.service(&name, false).await?;
-    let kept = extensions::keep_omitted(&mut spec, &service.spec, &headers, &body).filter(|_| !rollback);
+    let kept =
+        extensions::keep_omitted(&mut spec, &service.spec, &headers, &body).filter(|_| !rollback);
     let (spec, image_warning) = if rollback {
         Default::default() // the lease holder uses the previous spec
     } else {
         let mut spec = api.validate_spec(spec, Some(&service.spec)).await?;
-        let requested = query.resolve_image.as_deref().map(|text| query::is_true(Some(text)));
-        let image_warning =
-            api.resolve_image(service.id, &mut spec, Some(&service.spec), requested, login.auth.as_ref()).await?;
+        let requested = query
+            .resolve_image
+            .as_deref()
+            .map(|text| query::is_true(Some(text)));
+        let image_warning = api
+            .resolve_image(
+                service.id,
+                &mut spec,
+                Some(&service.spec),
+                requested,
+                login.auth.as_ref(),
+            )
+            .await?;
         (spec.to_json(), image_warning)
     };
-    let credentials = match (login.auth, query.registry_auth_from.as_deref().unwrap_or_default()) {
+    let credentials = match (
+        login.auth,
+        query.registry_auth_from.as_deref().unwrap_or_default(),
+    ) {
         (Some(auth), _) => CredentialsChange::Set(api.seal_credentials(service.id, &auth).await?),
         (None, "" | "spec") => CredentialsChange::Keep,
         (None, "previous-spec") => CredentialsChange::Previous,
         (None, _) => return Err(ApiError::invalid("unsupported registryAuthFrom value")),
     };
-    let write = Write::UpdateService { id: service.id, version, spec, rollback, credentials };
+    let write = Write::UpdateService {
+        id: service.id,
+        version,
+        spec,
+        rollback,
+        credentials,
+    };
     let written = api.backend.write(write).await?;
     api.wait_for_service(service.id, written.index).await;
-    let warnings: Vec<_> = login.warning.into_iter().chain(kept).chain(image_warning).chain(written.warnings).collect();
-    Ok(Json(Updated { warnings: Some(warnings).filter(|warnings| !warnings.is_empty()) }))
+    let warnings: Vec<_> = login
+        .warning
+        .into_iter()
+        .chain(kept)
+        .chain(image_warning)
+        .chain(written.warnings)
+        .collect();
+    Ok(Json(Updated {
+        warnings: Some(warnings).filter(|warnings| !warnings.is_empty()),
+    }))
 }
 
 /// `DELETE /services/{id}`.
-pub(crate) async fn remove(State(api): State<Api>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
+pub(crate) async fn remove(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<StatusCode, ApiError> {
     let (_, service) = api.service(&name, false).await?;
-    api.backend.write(Write::RemoveService { id: service.id }).await?;
+    api.backend
+        .write(Write::RemoveService { id: service.id })
+        .await?;
     api.wait_for_service(service.id, 0).await;
     Ok(StatusCode::OK)
 }
 
 impl Api {
     /// Checks a client's spec, and returns it with the identifiers of its networks.
-    async fn validate_spec(&self, spec: ServiceSpec, before: Option<&ServiceSpec>) -> Result<ServiceSpec, ApiError> {
-        let is_shared = |spec: &ServiceSpec| volume_sharing::label_value(&spec.labels) == Some(SHARED);
+    async fn validate_spec(
+        &self,
+        spec: ServiceSpec,
+        before: Option<&ServiceSpec>,
+    ) -> Result<ServiceSpec, ApiError> {
+        let is_shared =
+            |spec: &ServiceSpec| volume_sharing::label_value(&spec.labels) == Some(SHARED);
         if is_shared(&spec) && !before.is_some_and(is_shared) {
             let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
             require_level(level, Level::DATA_RULES, "a volume that replicas share")?;

@@ -26,7 +26,10 @@ pub(super) fn routes() -> Router<Api> {
         .route("/tasks", get(list))
         .route("/tasks/{id}", get(inspect))
         .route("/tasks/{id}/logs", get(logs::task_logs))
-        .route("/tasks/{id}/exec", post(exec::create).layer(DefaultBodyLimit::max(local::exec::BODY_BYTES_MAX)))
+        .route(
+            "/tasks/{id}/exec",
+            post(exec::create).layer(DefaultBodyLimit::max(local::exec::BODY_BYTES_MAX)),
+        )
         .route("/tasks/{id}/exec/{exec}/start", post(exec::start))
         .route("/tasks/{id}/exec/{exec}/resize", post(exec::resize))
         .route("/tasks/{id}/exec/{exec}/json", get(exec::inspect))
@@ -36,7 +39,16 @@ pub(super) fn routes() -> Router<Api> {
 }
 
 /// The supported filter keys of listings. Docker's clients use `_up-to-date` while they wait for an update.
-const FILTERS: [&str; 8] = ["_up-to-date", "desired-state", "id", "label", "name", "node", "runtime", "service"];
+const FILTERS: [&str; 8] = [
+    "_up-to-date",
+    "desired-state",
+    "id",
+    "label",
+    "name",
+    "node",
+    "runtime",
+    "service",
+];
 
 #[derive(Debug, Deserialize)]
 pub(super) struct ListQuery {
@@ -44,26 +56,54 @@ pub(super) struct ListQuery {
 }
 
 /// `GET /tasks`.
-pub(super) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Response, ApiError> {
+pub(super) async fn list(
+    State(api): State<Api>,
+    Query(query): Query<ListQuery>,
+) -> Result<Response, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
     let states = filters.values("desired-state");
-    if let Some(state) = states.iter().find(|state| !matches!(state.as_str(), "running" | "shutdown" | "accepted")) {
-        return Err(ApiError::invalid(format!("invalid filter 'desired-state={state}'")));
+    if let Some(state) = states
+        .iter()
+        .find(|state| !matches!(state.as_str(), "running" | "shutdown" | "accepted"))
+    {
+        return Err(ApiError::invalid(format!(
+            "invalid filter 'desired-state={state}'"
+        )));
     }
-    let tasks = TaskSelector::Filtered { services: filters.values("service"), nodes: filters.values("node") };
-    let snapshot = api.backend.snapshot(SnapshotQuery { tasks, ..SnapshotQuery::default() }).await?;
-    let services: BTreeMap<ServiceId, &ServiceView> =
-        snapshot.services.iter().map(|service| (service.id, service)).collect();
+    let tasks = TaskSelector::Filtered {
+        services: filters.values("service"),
+        nodes: filters.values("node"),
+    };
+    let snapshot = api
+        .backend
+        .snapshot(SnapshotQuery {
+            tasks,
+            ..SnapshotQuery::default()
+        })
+        .await?;
+    let services: BTreeMap<ServiceId, &ServiceView> = snapshot
+        .services
+        .iter()
+        .map(|service| (service.id, service))
+        .collect();
     let wants_current = filters.any("_up-to-date", |value| is_true(Some(value)));
     let checks_current = !filters.values("_up-to-date").is_empty();
     // The planner replaces the tasks that do not match.
     let desired = services.values().filter(|_| checks_current);
-    let desired: BTreeMap<ServiceId, Desired> =
-        desired.filter_map(|service| Some((service.id, Desired::parse(&service.object, None).ok()?))).collect();
-    let is_current = |task: &TaskView| desired.get(&task.service).is_some_and(|desired| desired.matches(&task.task));
+    let desired: BTreeMap<ServiceId, Desired> = desired
+        .filter_map(|service| Some((service.id, Desired::parse(&service.object, None).ok()?)))
+        .collect();
+    let is_current = |task: &TaskView| {
+        desired
+            .get(&task.service)
+            .is_some_and(|desired| desired.matches(&task.task))
+    };
     let matching = snapshot.tasks.iter().filter(|task| {
-        let Some(service) = services.get(&task.service) else { return false };
-        matches_filters(task, service, &filters) && (!checks_current || is_current(task) == wants_current)
+        let Some(service) = services.get(&task.service) else {
+            return false;
+        };
+        matches_filters(task, service, &filters)
+            && (!checks_current || is_current(task) == wants_current)
     });
     render::listing(&render::tasks(matching))
 }

@@ -24,14 +24,18 @@ pub(super) async fn ping(State(api): State<Api>) -> (HeaderMap, &'static str) {
     };
     let mut headers = HeaderMap::new();
     headers.insert("swarm", HeaderValue::from_static(swarm));
-    headers.insert("cache-control", HeaderValue::from_static("no-cache, no-store, must-revalidate"));
+    headers.insert(
+        "cache-control",
+        HeaderValue::from_static("no-cache, no-store, must-revalidate"),
+    );
     // The engine is asked here, so that the middleware can announce the right version from the client's first request
     // on.
     let engine_version = match api.backend.engine() {
         Some(engine) => engine.version().await,
         None => None,
     };
-    if let Some(builder) = engine_version.and_then(|engine_version| HeaderValue::from_str(&engine_version.builder).ok())
+    if let Some(builder) = engine_version
+        .and_then(|engine_version| HeaderValue::from_str(&engine_version.builder).ok())
     {
         headers.insert("builder-version", builder);
     }
@@ -46,49 +50,86 @@ pub(super) async fn version(State(api): State<Api>) -> Json<Value> {
     };
     let engine_version = engine.version().await;
     let from_engine = engine.get_json("/version").await.ok();
-    let version = max_version(engine_version.as_ref().map(|engine_version| engine_version.version.as_str()));
+    let version = max_version(
+        engine_version
+            .as_ref()
+            .map(|engine_version| engine_version.version.as_str()),
+    );
     Json(render::version(&node, version, from_engine.as_ref()))
 }
 
 /// `GET /info`.
 pub(crate) async fn info(State(api): State<Api>) -> Json<Value> {
-    let snapshot = api.backend.snapshot(SnapshotQuery { nodes: Selector::All, ..SnapshotQuery::default() }).await.ok();
+    let snapshot = api
+        .backend
+        .snapshot(SnapshotQuery {
+            nodes: Selector::All,
+            ..SnapshotQuery::default()
+        })
+        .await
+        .ok();
     // In a cluster, the node's status contains measured values.
     let measured = snapshot.as_ref().and_then(|snapshot| {
-        snapshot.nodes.iter().find(|node| node.id == snapshot.me).and_then(|node| node.status.clone())
+        snapshot
+            .nodes
+            .iter()
+            .find(|node| node.id == snapshot.me)
+            .and_then(|node| node.status.clone())
     });
     let inactive_state = match (api.backend.is_locked(), api.backend.waiting_for()) {
         (true, _) => (LocalNodeState::Locked, LOCKED.to_owned()),
         (false, Some(missing)) => (LocalNodeState::Pending, missing),
         (false, None) => (LocalNodeState::Inactive, String::new()),
     };
-    let daemon =
-        render::info(&measured.unwrap_or_else(|| api.backend.node_status()), snapshot.as_ref(), inactive_state);
+    let daemon = render::info(
+        &measured.unwrap_or_else(|| api.backend.node_status()),
+        snapshot.as_ref(),
+        inactive_state,
+    );
     Json(match api.backend.engine() {
-        Some(engine) => render::info_with_engine(daemon, engine.get_json("/info").await.map_err(|error| error.message)),
+        Some(engine) => render::info_with_engine(
+            daemon,
+            engine
+                .get_json("/info")
+                .await
+                .map_err(|error| error.message),
+        ),
         None => with_inventory(&api, daemon).await,
     })
 }
 
 /// Adds the fields that a Docker Engine would report: counts of containers and images, kernel and plugins.
 async fn with_inventory(api: &Api, mut info: Value) -> Value {
-    let Ok(inventory) = api.backend.inventory().await else { return info };
+    let Ok(inventory) = api.backend.inventory().await else {
+        return info;
+    };
     let containers = inventory.containers(false).await.unwrap_or_else(|error| {
         let mut warnings = info["Warnings"].as_array().cloned().unwrap_or_default();
         warnings.push(format!("WARNING: containers are not counted: {error}").into());
         info["Warnings"] = warnings.into();
         Vec::new()
     });
-    let paused = containers.iter().filter(|container| container.is_paused).count();
-    let running =
-        containers.iter().filter(|container| matches!(container.state, ContainerState::Running { .. })).count();
+    let paused = containers
+        .iter()
+        .filter(|container| container.is_paused)
+        .count();
+    let running = containers
+        .iter()
+        .filter(|container| matches!(container.state, ContainerState::Running { .. }))
+        .count();
     for (name, value) in [
         ("Containers", json!(containers.len())),
         ("ContainersRunning", json!(running - paused)),
         ("ContainersPaused", json!(paused)),
         ("ContainersStopped", json!(containers.len() - running)),
-        ("Images", json!(api.backend.images().await.map_or(0, |images| images.len()))),
-        ("KernelVersion", json!(rustix::system::uname().release().to_string_lossy())),
+        (
+            "Images",
+            json!(api.backend.images().await.map_or(0, |images| images.len())),
+        ),
+        (
+            "KernelVersion",
+            json!(rustix::system::uname().release().to_string_lossy()),
+        ),
         ("LoggingDriver", json!("json-file")),
     ] {
         info[name] = value;

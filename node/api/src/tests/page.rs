@@ -22,12 +22,19 @@ fn between<'a>(text: &'a str, begin: &str, end: &str) -> &'a str {
 
 #[tokio::test]
 async fn the_page_shows_the_cluster() {
-    let fake = FakeBackend { other_state: NodeState::Down, ..FakeBackend::new() };
+    let fake = FakeBackend {
+        other_state: NodeState::Down,
+        ..FakeBackend::new()
+    };
     fake.events.publish(Event {
         kind: "service",
         action: "update",
         id: "x".to_owned(),
-        attributes: [("name".to_owned(), "web".to_owned()), ("replicas.new".to_owned(), "3".to_owned())].into(),
+        attributes: [
+            ("name".to_owned(), "web".to_owned()),
+            ("replicas.new".to_owned(), "3".to_owned()),
+        ]
+        .into(),
         scope: Scope::Swarm,
         time: WallTime(NOW.0 - 5_000_000_000),
     });
@@ -56,13 +63,22 @@ async fn the_page_shows_the_cluster() {
     }
     // Tasks that do not run are listed first.
     let place = |name: &str| text.find(&format!(">{name}<")).unwrap();
-    assert!(place("web.2") < place("web.1") && place("web.3") < place("web.1"), "{text}");
+    assert!(
+        place("web.2") < place("web.1") && place("web.3") < place("web.1"),
+        "{text}"
+    );
     assert!(place("web") < place("Leases"), "{text}");
     let (_, contents) = page(&server, "/v1.41/shoal/page").await;
-    assert!(contents.starts_with("<ul class=\"warnings\">") && text.contains(&contents), "{contents}");
+    assert!(
+        contents.starts_with("<ul class=\"warnings\">") && text.contains(&contents),
+        "{contents}"
+    );
     let (status, body) = server.send(Method::HEAD, "/", "").await;
     assert_eq!((status, body.len()), (StatusCode::OK, 0));
-    assert_eq!(server.send(Method::POST, "/", "").await.0, StatusCode::NOT_FOUND);
+    assert_eq!(
+        server.send(Method::POST, "/", "").await.0,
+        StatusCode::NOT_FOUND
+    );
 }
 
 #[tokio::test]
@@ -73,20 +89,40 @@ async fn user_input_is_escaped() {
         let spec = json!({"Name": INJECTION, "Labels": {INJECTION: INJECTION}, "TaskTemplate": {"ContainerSpec": {"Image": INJECTION}},
             "Mode": {"Global": {}}, "EndpointSpec": {"Ports": [{"Protocol": INJECTION, "TargetPort": 1, "PublishedPort": 2}]}});
         service(&mut store, ServiceId(11), &spec.to_string(), 1);
-        slot(&mut store, ServiceId(11), 1, Some(OTHER), Some(TaskState::Failed));
+        slot(
+            &mut store,
+            ServiceId(11),
+            1,
+            Some(OTHER),
+            Some(TaskState::Failed),
+        );
         let mut status = status_of(INJECTION);
         status.engine = INJECTION.to_owned();
-        put(&mut store, Key::NodeStatus(OTHER), &value::Value::NodeStatus(status));
-        let spec = json!({"Labels": {INJECTION: INJECTION}, "Role": "worker", "Availability": "drain"}).to_string();
-        let object = NodeObject { index: 4, created: WallTime(1), updated: WallTime(2), spec };
+        put(
+            &mut store,
+            Key::NodeStatus(OTHER),
+            &value::Value::NodeStatus(status),
+        );
+        let spec =
+            json!({"Labels": {INJECTION: INJECTION}, "Role": "worker", "Availability": "drain"})
+                .to_string();
+        let object = NodeObject {
+            index: 4,
+            created: WallTime(1),
+            updated: WallTime(2),
+            spec,
+        };
         put(&mut store, Key::Node(OTHER), &value::Value::Node(object));
     }
     fake.events.publish(Event {
         kind: "service",
         action: "create",
         id: INJECTION.to_owned(),
-        attributes: [("name".to_owned(), INJECTION.to_owned()), (format!("{INJECTION}.new"), INJECTION.to_owned())]
-            .into(),
+        attributes: [
+            ("name".to_owned(), INJECTION.to_owned()),
+            (format!("{INJECTION}.new"), INJECTION.to_owned()),
+        ]
+        .into(),
         scope: Scope::Swarm,
         time: NOW,
     });
@@ -99,14 +135,24 @@ async fn user_input_is_escaped() {
     assert!(text.matches(escaped).count() >= 13, "{text}");
     // The content security policy would block injected markup as well: it allows only this style and this script.
     let policy = parts.headers["content-security-policy"].to_str().unwrap();
-    for (kind, part) in
-        [("style", between(&text, "<style>", "</style>")), ("script", between(&text, "<script>", "</script>"))]
-    {
+    for (kind, part) in [
+        ("style", between(&text, "<style>", "</style>")),
+        ("script", between(&text, "<script>", "</script>")),
+    ] {
         let hash = STANDARD.encode(Sha256::digest(part));
-        assert!(policy.contains(&format!("{kind}-src 'sha256-{hash}';")), "{policy}");
+        assert!(
+            policy.contains(&format!("{kind}-src 'sha256-{hash}';")),
+            "{policy}"
+        );
     }
-    assert!(policy.starts_with("default-src 'none';") && !policy.contains("unsafe"), "{policy}");
-    assert!(policy.contains("frame-ancestors 'none'") && parts.headers["x-content-type-options"] == "nosniff");
+    assert!(
+        policy.starts_with("default-src 'none';") && !policy.contains("unsafe"),
+        "{policy}"
+    );
+    assert!(
+        policy.contains("frame-ancestors 'none'")
+            && parts.headers["x-content-type-options"] == "nosniff"
+    );
     assert!(
         !text.contains("http://") && !text.contains("https://") && !text.contains("//cdn"),
         "nothing from elsewhere"
@@ -138,9 +184,19 @@ async fn the_page_is_bounded() {
         let mut store = fake.store.lock();
         for number in 0..1000 {
             let id = ServiceId(100 + number);
-            service(&mut store, id, &SPEC.replace("\"web\"", &format!("\"web-{number}\"")), 1);
+            service(
+                &mut store,
+                id,
+                &SPEC.replace("\"web\"", &format!("\"web-{number}\"")),
+                1,
+            );
             slot(&mut store, id, 1, Some(OTHER), Some(TaskState::Running));
-            node(&mut store, NodeId(100 + number), &format!("m{number}"), "worker");
+            node(
+                &mut store,
+                NodeId(100 + number),
+                &format!("m{number}"),
+                "worker",
+            );
         }
     }
     let server = Server::start(fake);
@@ -155,18 +211,32 @@ async fn the_page_is_bounded() {
     assert!(text.contains("<h2>Tasks<small>1003</small>") && text.contains(">1002</dd>"));
     assert!(text.len() < 1 << 20, "{} bytes", text.len());
     let place = |name: &str| text.find(&format!("\">{name}<")).unwrap();
-    assert!(place("m2") < place("m10") && place("web-2") < place("web-10"), "{text}");
+    assert!(
+        place("m2") < place("m10") && place("web-2") < place("web-10"),
+        "{text}"
+    );
 }
 
 #[tokio::test]
 async fn the_page_reports_a_missing_cluster_and_refreshes() {
-    let server = Server::start(FakeBackend { in_cluster: false, ..FakeBackend::new() });
+    let server = Server::start(FakeBackend {
+        in_cluster: false,
+        ..FakeBackend::new()
+    });
     let (parts, text) = page(&server, "/").await;
     assert_eq!(parts.status, StatusCode::SERVICE_UNAVAILABLE);
-    assert!(text.contains("&quot;docker swarm init&quot;") && text.contains("<title>n1</title>"), "{text}");
+    assert!(
+        text.contains("&quot;docker swarm init&quot;") && text.contains("<title>n1</title>"),
+        "{text}"
+    );
     let server = Server::start(FakeBackend::new());
     assert!(!page(&server, "/shoal/page").await.1.contains("newcomer"));
-    service(&mut server.fake.store.lock(), ServiceId(12), &SPEC.replace("\"web\"", "\"newcomer\""), 1);
+    service(
+        &mut server.fake.store.lock(),
+        ServiceId(12),
+        &SPEC.replace("\"web\"", "\"newcomer\""),
+        1,
+    );
     let started = Instant::now();
     while !page(&server, "/shoal/page").await.1.contains("newcomer") {
         assert!(started.elapsed().as_secs() < 20, "the page stays as it was");

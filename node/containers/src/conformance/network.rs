@@ -13,10 +13,16 @@ impl Suite<'_> {
         let expected = BTreeSet::from(["eth0".to_owned(), "lo".to_owned()]);
         ensure!(inside.is_superset(&expected), "on the bridge: {inside:?}");
         let none = self.interfaces(NodeNetwork::None).await?;
-        ensure!(none.contains("lo") && !none.contains("eth0"), "without a network: {none:?}");
+        ensure!(
+            none.contains("lo") && !none.contains("eth0"),
+            "without a network: {none:?}"
+        );
         // Both drivers have a bridge on the host, which no container sees.
         let host = self.interfaces(NodeNetwork::Host).await?;
-        ensure!(host.difference(&inside).next().is_some(), "of the host: {host:?}, in a container: {inside:?}");
+        ensure!(
+            host.difference(&inside).next().is_some(),
+            "of the host: {host:?}, in a container: {inside:?}"
+        );
         Ok(())
     }
 
@@ -25,6 +31,10 @@ impl Suite<'_> {
         let mut plan = self.plan("cat /proc/net/dev");
         plan.network = network;
         let lines = self.run_to_end(&plan).await?;
-        Ok(lines.iter().filter_map(|line| line.split_once(':')).map(|(name, _)| name.trim().to_owned()).collect())
+        Ok(lines
+            .iter()
+            .filter_map(|line| line.split_once(':'))
+            .map(|(name, _)| name.trim().to_owned())
+            .collect())
     }
 }

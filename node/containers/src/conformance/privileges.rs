@@ -29,11 +29,19 @@ impl Suite<'_> {
         fs::create_dir_all(host.path("bus/1"))?;
         for (name, minor) in [("a", 0), ("b", 1), ("bus/1/c", 2)] {
             let mode = Mode::from_raw_mode(0o660);
-            mknodat(CWD, host.path(name), FileType::CharacterDevice, mode, makedev(UNUSED_MAJOR, minor))?;
+            mknodat(
+                CWD,
+                host.path(name),
+                FileType::CharacterDevice,
+                mode,
+                makedev(UNUSED_MAJOR, minor),
+            )?;
         }
         symlink("a", host.path("link"))?;
         self.devices(&host).await.context("devices")?;
-        self.missing_device(&host).await.context("a missing device")?;
+        self.missing_device(&host)
+            .await
+            .context("a missing device")?;
         self.privileged(&host).await.context("privileged")?;
         self.security_options().await.context("security options")
     }
@@ -45,11 +53,18 @@ impl Suite<'_> {
         ]);
         let create = format!("busybox mknod /dev/new c {UNUSED_MAJOR} 1; access /dev/new");
         let script = format!("access /dev/a /dev/usb/1/c /dev/b; {create}");
-        self.expect_output(json!({"Devices": devices}), &script, "r- rw none --").await?;
-        self.expect_output(json!({"CapabilityAdd": ["SYS_ADMIN", "MKNOD"]}), &create, "--").await?;
+        self.expect_output(json!({"Devices": devices}), &script, "r- rw none --")
+            .await?;
+        self.expect_output(
+            json!({"CapabilityAdd": ["SYS_ADMIN", "MKNOD"]}),
+            &create,
+            "--",
+        )
+        .await?;
         // A bind mount shows a device, but grants no access.
         let mounts = json!([{"Type": "bind", "Source": host.path("a"), "Target": "/dev/a", "ReadOnly": true}]);
-        self.expect_output(json!({"Mounts": mounts}), "access /dev/a", "--").await
+        self.expect_output(json!({"Mounts": mounts}), "access /dev/a", "--")
+            .await
     }
 
     async fn missing_device(&self, host: &HostDirectory) -> anyhow::Result<()> {
@@ -67,14 +82,18 @@ impl Suite<'_> {
              grep -q ' /proc/sys ' /proc/mounts || echo unmasked; grep -q ' /sys sysfs rw' /proc/mounts && echo sysfs; \
              access /dev/a /dev/net/1/c"
         );
-        self.expect_output(json!({}), &script, "0 2 none none").await?;
+        self.expect_output(json!({}), &script, "0 2 none none")
+            .await?;
         let settings = json!({
             "Privileged": true,
             "CapabilityDrop": ["ALL"],
             "Devices": [{"PathOnHost": host.path("a"), "PathInContainer": "/dev/a", "CgroupPermissions": "r"}],
             "Mounts": [{"Type": "bind", "Source": host.path("bus"), "Target": "/dev/net"}],
         });
-        match self.expect_output(settings, &script, "0 0 mounts devices unmasked sysfs rw rw").await {
+        match self
+            .expect_output(settings, &script, "0 0 mounts devices unmasked sysfs rw rw")
+            .await
+        {
             // Docker Engine 20.10 asks for every capability, also on a machine that lacks one.
             Err(error)
                 if self.driver.engine().starts_with("docker 20.")
@@ -88,19 +107,35 @@ impl Suite<'_> {
     }
 
     async fn security_options(&self) -> anyhow::Result<()> {
-        self.expect_output(json!({"Privileges": {"NoNewPrivileges": true}}), STATUS, "1 2").await?;
+        self.expect_output(
+            json!({"Privileges": {"NoNewPrivileges": true}}),
+            STATUS,
+            "1 2",
+        )
+        .await?;
         let unconfined = json!({
             "Seccomp": {"Mode": "unconfined"}, "AppArmor": {"Mode": "disabled"}, "SELinuxContext": {"Disable": true},
         });
         let script = format!("{STATUS}; grep enforce /proc/self/attr/current");
-        self.expect_output(json!({"Privileges": unconfined}), &script, "0 0").await
+        self.expect_output(json!({"Privileges": unconfined}), &script, "0 0")
+            .await
     }
 
     /// Runs a script in a container with these settings, and compares its lines with the words of `want`.
     async fn expect_output(&self, settings: Value, script: &str, want: &str) -> anyhow::Result<()> {
         let mut plan = self.plan(&format!("{ACCESS}; {script}"));
-        let ContainerSpec { image, command, labels, .. } = plan.spec;
-        plan.spec = ContainerSpec { image, command, labels, ..serde_json::from_value(settings.clone())? };
+        let ContainerSpec {
+            image,
+            command,
+            labels,
+            ..
+        } = plan.spec;
+        plan.spec = ContainerSpec {
+            image,
+            command,
+            labels,
+            ..serde_json::from_value(settings.clone())?
+        };
         let lines = self.run_to_end(&plan).await;
         self.remove(&plan).await?;
         let got = lines?.join(" ");

@@ -13,19 +13,35 @@ const PROBES: [(&str, &str, &str); 7] = [
     ("open files", "busybox readlink /dev/fd", "/proc/self/fd"),
     ("new terminals", "busybox readlink /dev/ptmx", "pts/ptmx"),
     // Not every kernel has this file.
-    ("memory", "[ -e /proc/kcore ] && busybox readlink /dev/core || echo /proc/kcore", "/proc/kcore"),
+    (
+        "memory",
+        "[ -e /proc/kcore ] && busybox readlink /dev/core || echo /proc/kcore",
+        "/proc/kcore",
+    ),
     ("the mask of new files", "umask", "0022"),
-    ("set-user-ID programs", "grep NoNewPrivs /proc/self/status | busybox tr -d '\\t '", "NoNewPrivs:0"),
-    ("the control group of systemd", "grep -c '=systemd:/$' /proc/self/cgroup", "0"),
+    (
+        "set-user-ID programs",
+        "grep NoNewPrivs /proc/self/status | busybox tr -d '\\t '",
+        "NoNewPrivs:0",
+    ),
+    (
+        "the control group of systemd",
+        "grep -c '=systemd:/$' /proc/self/cgroup",
+        "0",
+    ),
     ("the home directory", "echo $HOME", "/"),
 ];
 
 impl Suite<'_> {
     pub(super) async fn process_environment(&self) -> anyhow::Result<()> {
         for user in ["", "65534", "1234:5678"] {
-            self.streams(user).await.with_context(|| format!("streams of user {user:?}"))?;
+            self.streams(user)
+                .await
+                .with_context(|| format!("streams of user {user:?}"))?;
         }
-        self.program_lookup().await.context("a program that does not exist")?;
+        self.program_lookup()
+            .await
+            .context("a program that does not exist")?;
         let commands: Vec<&str> = PROBES.iter().map(|(_, command, _)| *command).collect();
         let outputs = self.run_to_end(&self.plan(&commands.join("; "))).await?;
         ensure!(outputs.len() == PROBES.len(), "{outputs:?}");
@@ -40,14 +56,25 @@ impl Suite<'_> {
         for (command, want) in [
             ("sh", None),
             ("/bin/sh", None),
-            ("nosuch", Some("exec: \"nosuch\": executable file not found in $PATH")),
-            ("/no/such", Some("exec: \"/no/such\": stat /no/such: no such file or directory")),
+            (
+                "nosuch",
+                Some("exec: \"nosuch\": executable file not found in $PATH"),
+            ),
+            (
+                "/no/such",
+                Some("exec: \"/no/such\": stat /no/such: no such file or directory"),
+            ),
         ] {
             let mut plan = self.plan("");
             plan.spec.command = vec![command.to_owned()];
-            with_timeout(self.driver.prepare(&plan)).await.context("prepare")?;
+            with_timeout(self.driver.prepare(&plan))
+                .await
+                .context("prepare")?;
             let found = with_timeout(self.driver.find_program(plan.task, &[])).await;
-            ensure!(found.as_ref().err().map(ToString::to_string).as_deref() == want, "{command}: {found:?}");
+            ensure!(
+                found.as_ref().err().map(ToString::to_string).as_deref() == want,
+                "{command}: {found:?}"
+            );
             self.remove(&plan).await?;
         }
         Ok(())
@@ -60,14 +87,20 @@ impl Suite<'_> {
         self.start(&plan).await?;
         with_timeout(self.driver.wait(plan.task)).await?;
         let lines = self.lines(&plan, LogQuery::default()).await?;
-        ensure!(text(&lines, LogStream::Stdout) == ["1", "2", "3"], "{lines:?}");
+        ensure!(
+            text(&lines, LogStream::Stdout) == ["1", "2", "3"],
+            "{lines:?}"
+        );
         ensure!(text(&lines, LogStream::Stderr) == ["4"], "{lines:?}");
         self.remove(&plan).await?;
 
         let mut plan = self.plan_with_healthcheck("sleep 1000", &["CMD-SHELL", WRITE], 1);
         plan.spec.user = user.to_owned();
         self.start(&plan).await?;
-        let report = self.next_health(&plan, Some(Starting)).await?.context("it has a check")?;
+        let report = self
+            .next_health(&plan, Some(Starting))
+            .await?
+            .context("it has a check")?;
         ensure!(report.status == Healthy, "{report:?}");
         self.remove(&plan).await
     }

@@ -29,14 +29,18 @@ fn file(kind: Kind, id: u128, path: &str, (uid, gid, mode): (u32, u32, u32)) -> 
 impl Suite<'_> {
     pub(super) async fn files(&self) -> anyhow::Result<()> {
         let contents = [(1, "hidden\n"), (2, "conf=1\n"), (3, "deep\n")];
-        let contents: BTreeMap<_, _> = contents.map(|(id, text)| (ObjectId(id), text.as_bytes().to_vec())).into();
+        let contents: BTreeMap<_, _> = contents
+            .map(|(id, text)| (ObjectId(id), text.as_bytes().to_vec()))
+            .into();
         let files = TaskFiles::new(self.node.id, Arc::new(StaticFiles(contents)));
         // Runs in the container after its start, when the files outside of it are removed.
         let look = "cat /run/secrets/one /two /etc/app/three; \
                     busybox stat -c '%a %u %g' /run/secrets/one /two /etc/app/three; \
                     echo more 2> /dev/null >> /two || echo read-only; busybox rm -f /two 2> /dev/null || echo stays; \
                     busybox stat -f -c %T /run/secrets/one; exit 0";
-        let mut plan = self.plan(&format!("look() {{ {look}; }}; trap look TERM; echo up; {SLEEP}"));
+        let mut plan = self.plan(&format!(
+            "look() {{ {look}; }}; trap look TERM; echo up; {SLEEP}"
+        ));
         plan.stop_grace = CALL_TIMEOUT;
         plan.files = vec![
             file(Kind::Secret, 1, "/run/secrets/one", (33, 34, 0o400)),
@@ -60,7 +64,18 @@ impl Suite<'_> {
         with_timeout(self.driver.stop(plan.task)).await?;
         let lines = self.lines(&plan, LogQuery::default()).await?;
         self.remove(&plan).await?;
-        let want = ["up", "hidden", "conf=1", "deep", "400 33 34", "644 0 0", "440 0 7", "read-only", "stays", "tmpfs"];
+        let want = [
+            "up",
+            "hidden",
+            "conf=1",
+            "deep",
+            "400 33 34",
+            "644 0 0",
+            "440 0 7",
+            "read-only",
+            "stays",
+            "tmpfs",
+        ];
         ensure!(text(&lines, LogStream::Stdout) == want, "{lines:?}");
 
         // A user who is not the owner may read what the mode allows.
@@ -77,13 +92,19 @@ impl Suite<'_> {
         let lines = self.lines(&plan, LogQuery::default()).await?;
         self.remove(&plan).await?;
         files.remove(plan.task);
-        ensure!(text(&lines, LogStream::Stdout) == ["denied", "conf=1"], "{lines:?}");
+        ensure!(
+            text(&lines, LogStream::Stdout) == ["denied", "conf=1"],
+            "{lines:?}"
+        );
         Ok(())
     }
 
     /// Returns the directories outside of its container in which a task has files.
     fn host_directories(&self, task: &str) -> Vec<PathBuf> {
         let roots = directories(&self.node.id.to_string()).into_iter();
-        roots.map(|root| root.join(task)).filter(|directory| directory.exists()).collect()
+        roots
+            .map(|root| root.join(task))
+            .filter(|directory| directory.exists())
+            .collect()
     }
 }

@@ -31,23 +31,53 @@ impl Suite<'_> {
             .into();
         settings.capability_add = vec!["CAP_NET_ADMIN".to_owned()];
         settings.capability_drop = vec!["CAP_CHOWN".to_owned()];
-        settings.ulimits = vec![Ulimit { name: "nofile".to_owned(), soft: 100, hard: 200 }];
+        settings.ulimits = vec![Ulimit {
+            name: "nofile".to_owned(),
+            soft: 100,
+            hard: 200,
+        }];
         settings.oom_score_adj = 7;
         let lines = self.run_to_end(&plan).await?;
-        let has = |want: &str| lines.iter().any(|line| line.split_whitespace().eq(want.split(' ')));
-        for want in ["nameserver 10.9.9.9", "search example.test", "options ndots:3", "77", "4321", "7", "100", "200"] {
+        let has = |want: &str| {
+            lines
+                .iter()
+                .any(|line| line.split_whitespace().eq(want.split(' ')))
+        };
+        for want in [
+            "nameserver 10.9.9.9",
+            "search example.test",
+            "options ndots:3",
+            "77",
+            "4321",
+            "7",
+            "100",
+            "200",
+        ] {
             ensure!(has(want), "no {want:?} in {lines:#?}");
         }
-        ensure!(lines[0].split(' ').any(|group| group == "1234"), "groups: {lines:#?}");
+        ensure!(
+            lines[0].split(' ').any(|group| group == "1234"),
+            "groups: {lines:#?}"
+        );
         for name in ["other", "alias"] {
             let entry = lines.iter().find(|line| line.starts_with("10.1.2.3"));
-            ensure!(lines.iter().any(|line| line.starts_with("10.1.2.3") && line.contains(name)), "{name}: {entry:?}");
+            ensure!(
+                lines
+                    .iter()
+                    .any(|line| line.starts_with("10.1.2.3") && line.contains(name)),
+                "{name}: {entry:?}"
+            );
         }
         for set in ["CapBnd", "CapEff"] {
-            let line =
-                lines.iter().find_map(|line| line.strip_prefix(&format!("{set}:"))).context("no capabilities")?;
+            let line = lines
+                .iter()
+                .find_map(|line| line.strip_prefix(&format!("{set}:")))
+                .context("no capabilities")?;
             let bits = u64::from_str_radix(line.trim(), 16)?;
-            ensure!(bits & CHOWN == 0 && bits & NET_ADMIN != 0, "{set} is {bits:x}");
+            ensure!(
+                bits & CHOWN == 0 && bits & NET_ADMIN != 0,
+                "{set} is {bits:x}"
+            );
         }
         self.init().await.context("init")?;
         self.terminal().await.context("terminal")?;
@@ -61,7 +91,10 @@ impl Suite<'_> {
         let exit = with_timeout(self.driver.wait(plan.task)).await?;
         ensure!(exit.code == 9, "{exit:?}");
         let lines = self.lines(&plan, LogQuery::default()).await?;
-        ensure!(text(&lines, LogStream::Stdout) == ["docker-init"], "{lines:?}");
+        ensure!(
+            text(&lines, LogStream::Stdout) == ["docker-init"],
+            "{lines:?}"
+        );
         self.remove(&plan).await
     }
 
@@ -77,13 +110,24 @@ impl Suite<'_> {
     async fn log_drivers(&self) -> anyhow::Result<()> {
         let mut plan = self.plan("echo heard");
         let driver = |name: &str, options: &[(&str, &str)]| {
-            let options = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-            Some(LogDriver { name: name.to_owned(), options })
+            let options = options
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+                .collect();
+            Some(LogDriver {
+                name: name.to_owned(),
+                options,
+            })
         };
         plan.log_driver = driver("json-file", &[("max-size", "1m"), ("max-file", "2")]);
         ensure!(self.run_to_end(&plan).await? == ["heard"]);
 
-        let storage = [("max-size", "1m"), ("max-file", "2"), ("compress", "true"), ("mode", "non-blocking")];
+        let storage = [
+            ("max-size", "1m"),
+            ("max-file", "2"),
+            ("compress", "true"),
+            ("mode", "non-blocking"),
+        ];
         let details = [("tag", "{{.Name}}"), ("labels", "a"), ("env", "A")];
         for (name, options) in [("local", &storage[..]), ("json-file", &details)] {
             let mut plan = self.plan("echo stored");
@@ -96,17 +140,36 @@ impl Suite<'_> {
         self.start(&plan).await?;
         with_timeout(self.driver.wait(plan.task)).await?;
         let lines = self.lines(&plan, LogQuery::default()).await;
-        let message = lines.as_ref().err().map(|error| format!("{error:#}")).unwrap_or_default();
-        ensure!(message.contains("configured logging driver does not support reading"), "{lines:?}");
+        let message = lines
+            .as_ref()
+            .err()
+            .map(|error| format!("{error:#}"))
+            .unwrap_or_default();
+        ensure!(
+            message.contains("configured logging driver does not support reading"),
+            "{lines:?}"
+        );
         self.remove(&plan).await?;
 
         let mut plan = self.plan("echo lost");
         plan.log_driver = driver("no-such-driver", &[]);
         let prepared = with_timeout(self.driver.prepare(&plan)).await;
-        let started =
-            if prepared.is_ok() { with_timeout(self.driver.start(plan.task)).await.map(drop) } else { Ok(()) };
-        let message = prepared.map(drop).and(started).err().map(|error| format!("{:#}", anyhow::Error::from(error)));
-        ensure!(message.as_ref().is_some_and(|message| message.contains("no-such-driver")), "{message:?}");
+        let started = if prepared.is_ok() {
+            with_timeout(self.driver.start(plan.task)).await.map(drop)
+        } else {
+            Ok(())
+        };
+        let message = prepared
+            .map(drop)
+            .and(started)
+            .err()
+            .map(|error| format!("{:#}", anyhow::Error::from(error)));
+        ensure!(
+            message
+                .as_ref()
+                .is_some_and(|message| message.contains("no-such-driver")),
+            "{message:?}"
+        );
         self.remove(&plan).await
     }
 }

@@ -16,19 +16,48 @@ impl Suite<'_> {
         let running = self.start(&plan).await?;
         self.wait_for_line(&plan, "up").await?;
         let first = with_timeout(self.driver.stats(plan.task)).await?;
-        ensure!(first.id == running.container_id && !first.read.is_empty(), "{first:?}");
+        ensure!(
+            first.id == running.container_id && !first.read.is_empty(),
+            "{first:?}"
+        );
         let memory = &first.memory_stats;
-        ensure!(memory.limit == Some(64 << 20) && memory.used().is_some_and(|used| used > 0), "{memory:?}");
-        ensure!(first.pids_stats.current == Some(1), "{:?}", first.pids_stats);
-        ensure!(first.networks.as_ref().is_some_and(|networks| !networks.is_empty()), "{:?}", first.networks);
+        ensure!(
+            memory.limit == Some(64 << 20) && memory.used().is_some_and(|used| used > 0),
+            "{memory:?}"
+        );
+        ensure!(
+            first.pids_stats.current == Some(1),
+            "{:?}",
+            first.pids_stats
+        );
+        ensure!(
+            first
+                .networks
+                .as_ref()
+                .is_some_and(|networks| !networks.is_empty()),
+            "{:?}",
+            first.networks
+        );
         let total = first.cpu_stats.cpu_usage.total_usage;
         let started = Instant::now();
-        while with_timeout(self.driver.stats(plan.task)).await?.cpu_stats.cpu_usage.total_usage <= total {
-            ensure!(started.elapsed() < CALL_TIMEOUT, "it works, and no processor time passes: {total}");
+        while with_timeout(self.driver.stats(plan.task))
+            .await?
+            .cpu_stats
+            .cpu_usage
+            .total_usage
+            <= total
+        {
+            ensure!(
+                started.elapsed() < CALL_TIMEOUT,
+                "it works, and no processor time passes: {total}"
+            );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         self.remove(&plan).await?;
         let nothing = with_timeout(self.driver.stats(plan.task)).await;
-        nothing.err().context("what was removed uses something").map(drop)
+        nothing
+            .err()
+            .context("what was removed uses something")
+            .map(drop)
     }
 }

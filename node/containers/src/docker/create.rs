@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use bollard::models::{
     ContainerCreateBody, DeviceMapping, HostConfig, HostConfigLogConfig, Mount, MountBindOptions,
-    MountBindOptionsPropagationEnum, MountTmpfsOptions, MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig,
-    PortBinding, ResourcesUlimits,
+    MountBindOptionsPropagationEnum, MountTmpfsOptions, MountType, MountVolumeOptions,
+    MountVolumeOptionsDriverConfig, PortBinding, ResourcesUlimits,
 };
 use shoal_control::task::ContainerPlan;
 use shoal_network::resolv_conf::ResolvConf;
@@ -29,7 +29,11 @@ pub(super) fn body(plan: &ContainerPlan, leaves_bridge: bool) -> ContainerCreate
         .iter()
         .map(|port| {
             // Without a number the engine chooses one.
-            let published = if port.published_port == 0 { String::new() } else { port.published_port.to_string() };
+            let published = if port.published_port == 0 {
+                String::new()
+            } else {
+                port.published_port.to_string()
+            };
             (format!("{}/{}", port.target_port, port.protocol), published)
         })
         .collect();
@@ -46,10 +50,20 @@ pub(super) fn body(plan: &ContainerPlan, leaves_bridge: bool) -> ContainerCreate
         env: Some(plan.spec.env.clone()),
         cmd: non_empty_list(&plan.spec.args),
         // Unlike an empty word, an empty list keeps the image's command.
-        entrypoint: if plan.spec.command == [""] { Some(Vec::new()) } else { non_empty_list(&plan.spec.command) },
+        entrypoint: if plan.spec.command == [""] {
+            Some(Vec::new())
+        } else {
+            non_empty_list(&plan.spec.command)
+        },
         image: Some(plan.spec.image.clone()),
         working_dir: non_empty(&plan.spec.dir),
-        labels: Some(plan.spec.labels.iter().map(|(key, value)| (key.clone(), value.clone())).collect()),
+        labels: Some(
+            plan.spec
+                .labels
+                .iter()
+                .map(|(key, value)| (key.clone(), value.clone()))
+                .collect(),
+        ),
         tty: Some(plan.spec.tty),
         stop_signal: non_empty(&plan.spec.stop_signal),
         stop_timeout: Some(i64::try_from(grace_secs(plan)).unwrap_or(i64::MAX)),
@@ -60,11 +74,22 @@ pub(super) fn body(plan: &ContainerPlan, leaves_bridge: bool) -> ContainerCreate
     }
 }
 
-fn host_config(plan: &ContainerPlan, ports: &[(String, String)], leaves_bridge: bool) -> HostConfig {
+fn host_config(
+    plan: &ContainerPlan,
+    ports: &[(String, String)],
+    leaves_bridge: bool,
+) -> HostConfig {
     let mut bindings: HashMap<String, Option<Vec<PortBinding>>> = HashMap::new();
     for (target, published) in ports {
-        let binding = PortBinding { host_ip: None, host_port: Some(published.clone()) };
-        bindings.entry(target.clone()).or_default().get_or_insert_default().push(binding);
+        let binding = PortBinding {
+            host_ip: None,
+            host_port: Some(published.clone()),
+        };
+        bindings
+            .entry(target.clone())
+            .or_default()
+            .get_or_insert_default()
+            .push(binding);
     }
     let settings = &plan.spec;
     let dns = dns(plan);
@@ -74,10 +99,24 @@ fn host_config(plan: &ContainerPlan, ports: &[(String, String)], leaves_bridge: 
         pids_limit: limit(plan.limits.pids),
         readonly_rootfs: Some(plan.spec.read_only),
         port_bindings: Some(bindings),
-        mounts: Some(settings.mounts.iter().filter(|mount| tmpfs_with_options(mount).is_none()).map(mount).collect()),
-        tmpfs: Some(settings.mounts.iter().filter_map(tmpfs_with_options).collect()),
+        mounts: Some(
+            settings
+                .mounts
+                .iter()
+                .filter(|mount| tmpfs_with_options(mount).is_none())
+                .map(mount)
+                .collect(),
+        ),
+        tmpfs: Some(
+            settings
+                .mounts
+                .iter()
+                .filter_map(tmpfs_with_options)
+                .collect(),
+        ),
         privileged: Some(settings.privileged),
-        devices: (!settings.devices.is_empty()).then(|| settings.devices.iter().map(device).collect()),
+        devices: (!settings.devices.is_empty())
+            .then(|| settings.devices.iter().map(device).collect()),
         network_mode: Some(plan.network.name().to_owned()),
         security_opt: non_empty_list(&security_options(&plan.spec)),
         log_config: Some(log_config(plan.log_driver.as_ref())),
@@ -104,25 +143,36 @@ fn host_config(plan: &ContainerPlan, ports: &[(String, String)], leaves_bridge: 
 /// Returns the settings by which a container resolves names.
 fn dns(plan: &ContainerPlan) -> Dns {
     let configured: &Dns = &plan.spec.dns;
-    let Some(attachment) = plan.attachments.first() else { return configured.clone() };
+    let Some(attachment) = plan.attachments.first() else {
+        return configured.clone();
+    };
     let networks = plan.attachments.iter().map(|attachment| &*attachment.name);
     // The engine asks the network's gateway for names that it does not know. The gateway asks the container's own
     // servers.
     let nameservers = vec![attachment.gateway.to_string()];
-    Dns { nameservers, ..ResolvConf::from_host_upstream().prefer_services_in_docker(configured, networks) }
+    Dns {
+        nameservers,
+        ..ResolvConf::from_host_upstream().prefer_services_in_docker(configured, networks)
+    }
 }
 
 /// Returns the security options of a container in the engine's format.
 fn security_options(spec: &ContainerSpec) -> Vec<String> {
     let privileges = spec.privileges.unwrap_or_default();
-    let has_no_label = privileges.selinux_context.is_some_and(|context| context.disable);
+    let has_no_label = privileges
+        .selinux_context
+        .is_some_and(|context| context.disable);
     let options = [
         (privileges.no_new_privileges, "no-new-privileges=true"),
         (has_no_label, "label=disable"),
         (privileges.is_seccomp_unconfined(), "seccomp=unconfined"),
         (privileges.is_app_armor_disabled(), "apparmor=unconfined"),
     ];
-    options.into_iter().filter(|(is_set, _)| *is_set).map(|(_, text)| text.to_owned()).collect()
+    options
+        .into_iter()
+        .filter(|(is_set, _)| *is_set)
+        .map(|(_, text)| text.to_owned())
+        .collect()
 }
 
 /// Converts the settings for logging. Options without a driver's name are for the default driver.
@@ -130,12 +180,17 @@ fn log_config(driver: Option<&LogDriver>) -> HostConfigLogConfig {
     let named = driver.filter(|driver| !driver.name.is_empty());
     let mut options: HashMap<String, String> = HashMap::new();
     if named.is_none() {
-        options
-            .extend([("max-size", LOG_FILE_SIZE), ("max-file", LOG_FILES)].map(|(k, v)| (k.to_owned(), v.to_owned())));
+        options.extend(
+            [("max-size", LOG_FILE_SIZE), ("max-file", LOG_FILES)]
+                .map(|(k, v)| (k.to_owned(), v.to_owned())),
+        );
     }
     options.extend(driver.iter().flat_map(|driver| driver.options.clone()));
     let name = named.map_or("json-file", |driver| &driver.name);
-    HostConfigLogConfig { typ: Some(name.to_owned()), config: Some(options) }
+    HostConfigLogConfig {
+        typ: Some(name.to_owned()),
+        config: Some(options),
+    }
 }
 
 /// Returns `NAME:ADDRESS` for the container itself, because databases announce the first address that they find for
@@ -143,7 +198,10 @@ fn log_config(driver: Option<&LogDriver>) -> HostConfigLogConfig {
 /// enough, and `hostname -i` would print the address twice.
 fn hostname_entry(plan: &ContainerPlan, leaves_bridge: bool) -> Option<String> {
     let name = non_empty(&plan.spec.hostname).unwrap_or_else(|| plan.task.short());
-    let first = plan.attachments.first().filter(|_| !leaves_bridge || plan.attachments.len() > 1)?;
+    let first = plan
+        .attachments
+        .first()
+        .filter(|_| !leaves_bridge || plan.attachments.len() > 1)?;
     Some(format!("{name}:{}", first.address))
 }
 
@@ -164,21 +222,44 @@ fn device(device: &spec::DeviceMapping) -> DeviceMapping {
 
 /// Returns a tmpfs with further options as an entry of `HostConfig.Tmpfs`. `Mounts` has no options before API 1.46.
 fn tmpfs_with_options(mount: &mount::Mount) -> Option<(String, String)> {
-    let tmpfs = mount.tmpfs_options.as_ref().filter(|tmpfs| !tmpfs.options.is_empty())?;
+    let tmpfs = mount
+        .tmpfs_options
+        .as_ref()
+        .filter(|tmpfs| !tmpfs.options.is_empty())?;
     let access = if mount.read_only { "ro" } else { "rw" };
-    Some((mount.target.clone(), format!("{access},{}", tmpfs.mount_options().join(","))))
+    Some((
+        mount.target.clone(),
+        format!("{access},{}", tmpfs.mount_options().join(",")),
+    ))
 }
 
 fn ulimit(limit: &Ulimit) -> ResourcesUlimits {
-    ResourcesUlimits { name: Some(limit.name.clone()), soft: Some(limit.soft), hard: Some(limit.hard) }
+    ResourcesUlimits {
+        name: Some(limit.name.clone()),
+        soft: Some(limit.soft),
+        hard: Some(limit.hard),
+    }
 }
 
 /// Refuses mounts of a part of a volume if the engine's API is too old. Such an engine would ignore that and mount the
 /// whole volume.
-pub(super) fn check_mounts(plan: &ContainerPlan, version: (usize, usize)) -> Result<(), DriverError> {
-    let options = plan.spec.mounts.iter().filter_map(|mount| mount.volume_options.as_ref());
-    if version < SUBPATH_SINCE && options.into_iter().any(|options| !options.subpath.is_empty()) {
-        return Err(DriverError::Refused("mounting a volume subpath needs Docker Engine 26 or later".to_owned()));
+pub(super) fn check_mounts(
+    plan: &ContainerPlan,
+    version: (usize, usize),
+) -> Result<(), DriverError> {
+    let options = plan
+        .spec
+        .mounts
+        .iter()
+        .filter_map(|mount| mount.volume_options.as_ref());
+    if version < SUBPATH_SINCE
+        && options
+            .into_iter()
+            .any(|options| !options.subpath.is_empty())
+    {
+        return Err(DriverError::Refused(
+            "mounting a volume subpath needs Docker Engine 26 or later".to_owned(),
+        ));
     }
     Ok(())
 }
@@ -186,9 +267,14 @@ pub(super) fn check_mounts(plan: &ContainerPlan, version: (usize, usize)) -> Res
 /// Returns true if this engine version does not forward DNS queries of containers that are only in internal networks,
 /// so that they cannot resolve services. Source: moby, pull request 47538, fixed by 47821 in version 26.1.3.
 pub(super) fn breaks_internal_dns(engine: &str) -> bool {
-    let mut numbers = engine.split(['.', '-']).map(|number| number.parse().unwrap_or(0u32));
+    let mut numbers = engine
+        .split(['.', '-'])
+        .map(|number| number.parse().unwrap_or(0u32));
     let mut next = || numbers.next().unwrap_or(0);
-    matches!((next(), next(), next()), (23, 0, 11..) | (25, 0, 5..) | (26, 0, _) | (26, 1, ..=2))
+    matches!(
+        (next(), next(), next()),
+        (23, 0, 11..) | (25, 0, 5..) | (26, 0, _) | (26, 1, ..=2)
+    )
 }
 
 /// Converts a mount. The engine refuses the kinds that it does not know.
@@ -213,20 +299,28 @@ fn mount(mount: &mount::Mount) -> Mount {
             create_mountpoint: Some(options.create_mountpoint),
             ..MountBindOptions::default()
         }),
-        volume_options: mount.volume_options.as_ref().map(|options| MountVolumeOptions {
-            no_copy: Some(options.no_copy),
-            labels: Some(options.labels.clone().into_iter().collect()),
-            driver_config: options.driver_config.as_ref().map(|driver| MountVolumeOptionsDriverConfig {
-                name: non_empty(&driver.name),
-                options: Some(driver.options.clone().into_iter().collect()),
+        volume_options: mount
+            .volume_options
+            .as_ref()
+            .map(|options| MountVolumeOptions {
+                no_copy: Some(options.no_copy),
+                labels: Some(options.labels.clone().into_iter().collect()),
+                driver_config: options.driver_config.as_ref().map(|driver| {
+                    MountVolumeOptionsDriverConfig {
+                        name: non_empty(&driver.name),
+                        options: Some(driver.options.clone().into_iter().collect()),
+                    }
+                }),
+                subpath: non_empty(&options.subpath),
             }),
-            subpath: non_empty(&options.subpath),
-        }),
-        tmpfs_options: mount.tmpfs_options.as_ref().map(|options| MountTmpfsOptions {
-            size_bytes: limit(options.size_bytes),
-            mode: limit(u64::from(options.mode)),
-            options: None,
-        }),
+        tmpfs_options: mount
+            .tmpfs_options
+            .as_ref()
+            .map(|options| MountTmpfsOptions {
+                size_bytes: limit(options.size_bytes),
+                mode: limit(u64::from(options.mode)),
+                options: None,
+            }),
         ..Mount::default()
     }
 }
@@ -281,12 +375,24 @@ mod tests {
         assert_eq!(extra_hosts("10.0.0.1  a b"), ["a:10.0.0.1", "b:10.0.0.1"]);
         let config = |name: &str, option: &str| {
             let options = [(option.to_owned(), "1".to_owned())].into();
-            let config = log_config(Some(&LogDriver { name: name.to_owned(), options }));
+            let config = log_config(Some(&LogDriver {
+                name: name.to_owned(),
+                options,
+            }));
             let mut options: Vec<_> = config.config.unwrap_or_default().into_iter().collect();
             options.sort();
-            (config.typ.unwrap_or_default(), options.into_iter().map(|(k, v)| format!("{k}={v}")).collect::<Vec<_>>())
+            (
+                config.typ.unwrap_or_default(),
+                options
+                    .into_iter()
+                    .map(|(k, v)| format!("{k}={v}"))
+                    .collect::<Vec<_>>(),
+            )
         };
-        assert_eq!(config("syslog", "tag"), ("syslog".to_owned(), vec!["tag=1".to_owned()]));
+        assert_eq!(
+            config("syslog", "tag"),
+            ("syslog".to_owned(), vec!["tag=1".to_owned()])
+        );
         let want = vec!["max-file=1".to_owned(), format!("max-size={LOG_FILE_SIZE}")];
         assert_eq!(config("", "max-file"), ("json-file".to_owned(), want));
     }

@@ -54,22 +54,35 @@ impl NodeBridge {
 impl DockerDriver {
     /// Returns the node's bridge, which is made for the first container that needs it.
     pub(super) async fn node_bridge(&self) -> Result<&NodeBridge, DriverError> {
-        self.node_bridge.get_or_try_init(|| self.open_node_bridge()).await
+        self.node_bridge
+            .get_or_try_init(|| self.open_node_bridge())
+            .await
     }
 
     async fn open_node_bridge(&self) -> Result<NodeBridge, DriverError> {
         let config = &self.config;
-        let network = Network::open(&config.data_dir, config.node, config.container_pool, false).await;
-        let network = Arc::new(network.map_err(|error| io_failed("failed to create the containers' network", error))?);
+        let network =
+            Network::open(&config.data_dir, config.node, config.container_pool, false).await;
+        let network = Arc::new(
+            network
+                .map_err(|error| io_failed("failed to create the containers' network", error))?,
+        );
         Network::spawn_rule_repair(&network);
-        let labels = self.summaries(None).await?.into_iter().filter_map(|summary| summary.labels);
+        let labels = self
+            .summaries(None)
+            .await?
+            .into_iter()
+            .filter_map(|summary| summary.labels);
         let tasks = labels.filter_map(|labels| {
             let (outside, _) = parse_label(labels.get(LABEL_EGRESS)?)?;
             Some((labels.get(LABEL_TASK)?.parse().ok()?, outside))
         });
         let tasks: BTreeMap<TaskId, Ipv4Addr> = tasks.collect();
         let addresses = AddressPool::new(network.subnet(), tasks.values().copied().collect());
-        Ok(NodeBridge { network, allocations: Mutex::new(Allocations { addresses, tasks }) })
+        Ok(NodeBridge {
+            network,
+            allocations: Mutex::new(Allocations { addresses, tasks }),
+        })
     }
 
     /// Removes the node's bridge, also if an earlier daemon has made it.
@@ -89,10 +102,15 @@ impl DockerDriver {
         networks: &[EngineNetwork],
     ) -> Result<Option<Egress>, DriverError> {
         let attachments = plan.attachments.iter().zip(networks);
-        let is_legacy = attachments.clone().any(|(attachment, network)| !attachment.is_internal && !network.has_egress);
+        let is_legacy = attachments
+            .clone()
+            .any(|(attachment, network)| !attachment.is_internal && !network.has_egress);
         // The engine routes through the network whose name sorts first.
-        let routed = attachments.filter(|(_, network)| network.has_egress).min_by_key(|(_, network)| &network.name);
-        let Some((attachment, _)) = routed.filter(|_| !is_legacy && plan.host_ports.is_empty()) else {
+        let routed = attachments
+            .filter(|(_, network)| network.has_egress)
+            .min_by_key(|(_, network)| &network.name);
+        let Some((attachment, _)) = routed.filter(|_| !is_legacy && plan.host_ports.is_empty())
+        else {
             return Ok(None);
         };
         let bridge = self.node_bridge().await?;
@@ -113,24 +131,41 @@ impl DockerDriver {
         &self,
         container: &ContainerInspectResponse,
     ) -> Result<Option<Egress>, DriverError> {
-        let Some((outside, inside)) = addresses(container) else { return Ok(None) };
-        Ok(Some(self.node_bridge().await?.network.egress(outside, inside)))
+        let Some((outside, inside)) = addresses(container) else {
+            return Ok(None);
+        };
+        Ok(Some(
+            self.node_bridge().await?.network.egress(outside, inside),
+        ))
     }
 }
 
 fn io_failed(what: &str, error: io::Error) -> DriverError {
-    DriverError::Failed { what: what.to_owned(), source: error.into() }
+    DriverError::Failed {
+        what: what.to_owned(),
+        source: error.into(),
+    }
 }
 
 /// Returns the label that stores a container's egress addresses.
 pub(super) fn label(egress: &Egress) -> (String, String) {
-    (LABEL_EGRESS.to_owned(), format!("{}={}", egress.outside, egress.inside))
+    (
+        LABEL_EGRESS.to_owned(),
+        format!("{}={}", egress.outside, egress.inside),
+    )
 }
 
 /// Returns the addresses of a container on the node's bridge and in its egress network; `None` if it has no egress
 /// through the router.
 pub(super) fn addresses(container: &ContainerInspectResponse) -> Option<(Ipv4Addr, Ipv4Addr)> {
-    parse_label(container.config.as_ref()?.labels.as_ref()?.get(LABEL_EGRESS)?)
+    parse_label(
+        container
+            .config
+            .as_ref()?
+            .labels
+            .as_ref()?
+            .get(LABEL_EGRESS)?,
+    )
 }
 
 fn parse_label(label: &str) -> Option<(Ipv4Addr, Ipv4Addr)> {

@@ -34,5 +34,8 @@ pub fn is_port_conflict(error: &Error) -> bool {
 }
 
 pub fn failed(what: &str, error: Error) -> DriverError {
-    DriverError::Failed { what: what.to_owned(), source: Box::new(error) }
+    DriverError::Failed {
+        what: what.to_owned(),
+        source: Box::new(error),
+    }
 }

@@ -12,20 +12,39 @@ use crate::driver::{DriverError, path_lookup};
 impl DockerDriver {
     /// Fails if the program of a created container is at none of its candidate paths. `volumes` are not mounted yet,
     /// and what is in them is unknown.
-    pub(super) async fn check_program_exists(&self, task: TaskId, volumes: &[Mount]) -> Result<(), DriverError> {
+    pub(super) async fn check_program_exists(
+        &self,
+        task: TaskId,
+        volumes: &[Mount],
+    ) -> Result<(), DriverError> {
         let id = self.container(task).await?;
         let inspected = self.inspect(task, &id).await?;
         let config = inspected.config.unwrap_or_default();
-        let Some(program) = inspected.path.filter(|path| !path.is_empty()) else { return Ok(()) };
+        let Some(program) = inspected.path.filter(|path| !path.is_empty()) else {
+            return Ok(());
+        };
         let env = config.env.unwrap_or_default();
-        let search =
-            env.iter().find_map(|variable| variable.strip_prefix("PATH=")).unwrap_or(path_lookup::PATH_DEFAULT);
-        for place in path_lookup::candidates(&program, &config.working_dir.unwrap_or_default(), search) {
-            if volumes.iter().any(|volume| Path::new(&place).starts_with(&volume.target)) {
+        let search = env
+            .iter()
+            .find_map(|variable| variable.strip_prefix("PATH="))
+            .unwrap_or(path_lookup::PATH_DEFAULT);
+        for place in
+            path_lookup::candidates(&program, &config.working_dir.unwrap_or_default(), search)
+        {
+            if volumes
+                .iter()
+                .any(|volume| Path::new(&place).starts_with(&volume.target))
+            {
                 return Ok(());
             }
-            let options = ContainerArchiveInfoOptionsBuilder::default().path(&place).build();
-            match self.docker.get_container_archive_info(&id, Some(options)).await {
+            let options = ContainerArchiveInfoOptionsBuilder::default()
+                .path(&place)
+                .build();
+            match self
+                .docker
+                .get_container_archive_info(&id, Some(options))
+                .await
+            {
                 Err(error) if status(&error) == Some(404) => {}
                 Ok(_) => return Ok(()),
                 Err(error) => {
@@ -35,6 +54,8 @@ impl DockerDriver {
                 }
             }
         }
-        Err(DriverError::Invalid(path_lookup::not_found_message(&program)))
+        Err(DriverError::Invalid(path_lookup::not_found_message(
+            &program,
+        )))
     }
 }

@@ -33,19 +33,33 @@ impl DockerDriver {
     ) -> Result<Option<HealthReport>, DriverError> {
         let id = self.container(task).await?;
         loop {
-            let filters = HashMap::from([("container", vec![id.clone()]), ("event", vec!["health_status".to_owned()])]);
-            let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+            let filters = HashMap::from([
+                ("container", vec![id.clone()]),
+                ("event", vec!["health_status".to_owned()]),
+            ]);
+            let wall = SystemTime::now()
+                .duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_secs();
             let since = wall.saturating_sub(OVERLAP_SECS).to_string();
-            let options = EventsOptionsBuilder::default().since(&since).filters(&filters).build();
+            let options = EventsOptionsBuilder::default()
+                .since(&since)
+                .filters(&filters)
+                .build();
             let mut events = Box::pin(self.long_timeout.events(Some(options)));
             loop {
                 let report = report(&self.inspect(task, &id).await?);
-                if report.as_ref().is_none_or(|report| Some(report.status) != known) {
+                if report
+                    .as_ref()
+                    .is_none_or(|report| Some(report.status) != known)
+                {
                     return Ok(report);
                 }
                 match tokio::time::timeout(POLL_INTERVAL, events.next()).await {
                     Ok(Some(Ok(_))) | Err(_) => {}
-                    Ok(Some(Err(error))) => return Err(self.task_error(task, "failed to watch health events", error)),
+                    Ok(Some(Err(error))) => {
+                        return Err(self.task_error(task, "failed to watch health events", error));
+                    }
                     Ok(None) => break, // the engine ended the answer
                 }
             }
@@ -56,7 +70,13 @@ impl DockerDriver {
     pub(super) fn check_health_plan(&self, plan: &ContainerPlan) -> Result<(), DriverError> {
         let version = self.docker.client_version();
         let is_old = (version.major_version, version.minor_version) < START_INTERVAL_SINCE;
-        if is_old && plan.spec.healthcheck.as_ref().is_some_and(|check| check.start_interval > 0) {
+        if is_old
+            && plan
+                .spec
+                .healthcheck
+                .as_ref()
+                .is_some_and(|check| check.start_interval > 0)
+        {
             let (major, minor) = START_INTERVAL_SINCE;
             return Err(DriverError::Refused(format!(
                 "can't set healthcheck.start_interval: it needs Docker Engine 25 (API {major}.{minor}), here is {} (API {version})",
@@ -90,5 +110,10 @@ pub(super) fn report(inspected: &ContainerInspectResponse) -> Option<HealthRepor
         HealthStatusEnum::UNHEALTHY => HealthStatus::Unhealthy,
     };
     let last = health.log.iter().flatten().next_back();
-    Some(HealthReport { status, output: last.and_then(|last| last.output.clone()).unwrap_or_default() })
+    Some(HealthReport {
+        status,
+        output: last
+            .and_then(|last| last.output.clone())
+            .unwrap_or_default(),
+    })
 }

@@ -7,7 +7,8 @@ use bollard::Docker;
 use bollard::auth::DockerCredentials;
 use bollard::errors::Error;
 use bollard::query_parameters::{
-    CreateImageOptionsBuilder, ImportImageOptionsBuilder, ListImagesOptions, RemoveImageOptionsBuilder,
+    CreateImageOptionsBuilder, ImportImageOptionsBuilder, ListImagesOptions,
+    RemoveImageOptionsBuilder,
 };
 use bytes::{Bytes, BytesMut};
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -42,38 +43,57 @@ pub(super) async fn pull(
     hostname: &str,
     arrived: &PullProgress,
 ) -> Result<(), DriverError> {
-    let missing = |reason| DriverError::NotPulled { image: image.to_owned(), node: hostname.to_owned(), reason };
+    let missing = |reason| DriverError::NotPulled {
+        image: image.to_owned(),
+        node: hostname.to_owned(),
+        reason,
+    };
     let (name, tag) = create::name_and_tag(image);
-    let options = CreateImageOptionsBuilder::new().from_image(name).tag(tag).build();
+    let options = CreateImageOptionsBuilder::new()
+        .from_image(name)
+        .tag(tag)
+        .build();
     let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-    let registry = Reference::parse(image).map(|reference| reference.registry().to_owned()).unwrap_or_default();
-    let credentials = auth.filter(|auth| auth.is_for(&registry)).map(|auth| DockerCredentials {
-        username: non_empty(&auth.username),
-        password: non_empty(&auth.password),
-        serveraddress: non_empty(&auth.serveraddress),
-        identitytoken: non_empty(&auth.identitytoken),
-        registrytoken: non_empty(&auth.registrytoken),
-        ..DockerCredentials::default()
-    });
+    let registry = Reference::parse(image)
+        .map(|reference| reference.registry().to_owned())
+        .unwrap_or_default();
+    let credentials = auth
+        .filter(|auth| auth.is_for(&registry))
+        .map(|auth| DockerCredentials {
+            username: non_empty(&auth.username),
+            password: non_empty(&auth.password),
+            serveraddress: non_empty(&auth.serveraddress),
+            identitytoken: non_empty(&auth.identitytoken),
+            registrytoken: non_empty(&auth.registrytoken),
+            ..DockerCredentials::default()
+        });
     // The engine tells the size of a layer only once that begins to arrive.
     let mut layers: BTreeMap<String, (u64, u64)> = BTreeMap::new();
-    let pull = docker.create_image(Some(options), None, credentials).try_for_each(|line| {
-        let bytes = |count: Option<i64>| count.and_then(|count| count.try_into().ok()).unwrap_or(0);
-        match (line.status.as_deref(), line.id, line.progress_detail) {
-            (Some("Downloading"), Some(id), Some(step)) => {
-                *layers.entry(id).or_default() = (bytes(step.current), bytes(step.total));
+    let pull = docker
+        .create_image(Some(options), None, credentials)
+        .try_for_each(|line| {
+            let bytes =
+                |count: Option<i64>| count.and_then(|count| count.try_into().ok()).unwrap_or(0);
+            match (line.status.as_deref(), line.id, line.progress_detail) {
+                (Some("Downloading"), Some(id), Some(step)) => {
+                    *layers.entry(id).or_default() = (bytes(step.current), bytes(step.total));
+                }
+                (Some("Download complete"), Some(id), _) => {
+                    drop(layers.entry(id).and_modify(|layer| layer.0 = layer.1))
+                }
+                _ => {}
             }
-            (Some("Download complete"), Some(id), _) => drop(layers.entry(id).and_modify(|layer| layer.0 = layer.1)),
-            _ => {}
-        }
-        arrived.send_replace(sum_progress(layers.values().copied()));
-        std::future::ready(Ok(()))
-    });
+            arrived.send_replace(sum_progress(layers.values().copied()));
+            std::future::ready(Ok(()))
+        });
     match tokio::time::timeout(PULL_TIMEOUT, pull).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(Error::DockerStreamError { error })) => Err(missing(error)),
         Ok(Err(error)) => Err(missing(message(error))),
-        Err(_) => Err(missing(format!("the engine's pull timed out after {} minutes", PULL_TIMEOUT.as_secs() / 60))),
+        Err(_) => Err(missing(format!(
+            "the engine's pull timed out after {} minutes",
+            PULL_TIMEOUT.as_secs() / 60
+        ))),
     }
 }
 
@@ -88,7 +108,10 @@ pub(super) async fn load(
 }
 
 /// Reads the archive to its end, or until the receiver is gone.
-async fn pump(archive: &mut (dyn AsyncRead + Send + Unpin), chunks: mpsc::Sender<io::Result<Bytes>>) {
+async fn pump(
+    archive: &mut (dyn AsyncRead + Send + Unpin),
+    chunks: mpsc::Sender<io::Result<Bytes>>,
+) {
     loop {
         let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
         let chunk = match archive.read_buf(&mut chunk).await {
@@ -103,14 +126,24 @@ async fn pump(archive: &mut (dyn AsyncRead + Send + Unpin), chunks: mpsc::Sender
     }
 }
 
-async fn send(docker: &Docker, chunks: mpsc::Receiver<io::Result<Bytes>>) -> Result<Vec<String>, DriverError> {
-    let body = stream::unfold(chunks, |mut chunks| async move { chunks.recv().await.map(|chunk| (chunk, chunks)) });
+async fn send(
+    docker: &Docker,
+    chunks: mpsc::Receiver<io::Result<Bytes>>,
+) -> Result<Vec<String>, DriverError> {
+    let body = stream::unfold(chunks, |mut chunks| async move {
+        chunks.recv().await.map(|chunk| (chunk, chunks))
+    });
     let options = ImportImageOptionsBuilder::new().quiet(true).build();
     let mut responses = Box::pin(docker.import_image_stream(options, body, None));
     let mut references = Vec::new();
     while let Some(response) = responses.next().await {
         match response {
-            Ok(info) => references.extend(info.stream.as_deref().and_then(loaded_reference).map(str::to_owned)),
+            Ok(info) => references.extend(
+                info.stream
+                    .as_deref()
+                    .and_then(loaded_reference)
+                    .map(str::to_owned),
+            ),
             Err(Error::DockerStreamError { error }) => return Err(DriverError::Invalid(error)),
             Err(error) => match status(&error) {
                 Some(_) => return Err(DriverError::Invalid(message(error))),
@@ -119,7 +152,9 @@ async fn send(docker: &Docker, chunks: mpsc::Receiver<io::Result<Bytes>>) -> Res
         }
     }
     if references.is_empty() {
-        return Err(DriverError::Invalid("the archive holds no image".to_owned()));
+        return Err(DriverError::Invalid(
+            "the archive holds no image".to_owned(),
+        ));
     }
     Ok(references)
 }
@@ -128,18 +163,33 @@ async fn send(docker: &Docker, chunks: mpsc::Receiver<io::Result<Bytes>>) -> Res
 /// a name.
 fn loaded_reference(text: &str) -> Option<&str> {
     let text = text.trim();
-    text.strip_prefix("Loaded image: ").or_else(|| text.strip_prefix("Loaded image ID: "))
+    text.strip_prefix("Loaded image: ")
+        .or_else(|| text.strip_prefix("Loaded image ID: "))
 }
 
 pub(super) async fn list(docker: &Docker) -> Result<Vec<ImageInfo>, DriverError> {
-    let images =
-        docker.list_images(None::<ListImagesOptions>).await.map_err(|error| failed("failed to list images", error))?;
+    let images = docker
+        .list_images(None::<ListImagesOptions>)
+        .await
+        .map_err(|error| failed("failed to list images", error))?;
     let images = images.into_iter().map(|image| ImageInfo {
         id: image.id,
-        tags: image.repo_tags.into_iter().filter(|tag| tag != "<none>:<none>").collect(),
-        digests: image.repo_digests.into_iter().filter(|digest| digest != "<none>@<none>").collect(),
+        tags: image
+            .repo_tags
+            .into_iter()
+            .filter(|tag| tag != "<none>:<none>")
+            .collect(),
+        digests: image
+            .repo_digests
+            .into_iter()
+            .filter(|digest| digest != "<none>@<none>")
+            .collect(),
         size: u64::try_from(image.size).unwrap_or_default(),
-        created: WallTime(u64::try_from(image.created).unwrap_or_default().saturating_mul(1_000_000_000)),
+        created: WallTime(
+            u64::try_from(image.created)
+                .unwrap_or_default()
+                .saturating_mul(1_000_000_000),
+        ),
     });
     Ok(images.collect())
 }
@@ -153,11 +203,17 @@ pub(super) async fn remove(
     let options = RemoveImageOptionsBuilder::new().force(force).build();
     match docker.remove_image(image, Some(options), None).await {
         Ok(items) => Ok(RemovedImage {
-            untagged: items.iter().filter_map(|item| item.untagged.clone()).collect(),
+            untagged: items
+                .iter()
+                .filter_map(|item| item.untagged.clone())
+                .collect(),
             deleted: items.into_iter().find_map(|item| item.deleted),
         }),
         Err(error) => Err(match status(&error) {
-            Some(404) => DriverError::NoSuchImage { image: image.to_owned(), node: hostname.to_owned() },
+            Some(404) => DriverError::NoSuchImage {
+                image: image.to_owned(),
+                node: hostname.to_owned(),
+            },
             Some(409) => DriverError::Refused(message(error)), // a container uses it
             Some(_) | None => failed("failed to remove image", error),
         }),
@@ -171,7 +227,10 @@ mod tests {
     #[test]
     fn references_are_read_from_the_answer() {
         for (text, want) in [
-            ("Loaded image: shoal/whoami:latest\n", Some("shoal/whoami:latest")),
+            (
+                "Loaded image: shoal/whoami:latest\n",
+                Some("shoal/whoami:latest"),
+            ),
             ("Loaded image ID: sha256:ab\n", Some("sha256:ab")),
             ("Loading layer", None),
         ] {

@@ -12,12 +12,18 @@ use crate::driver::persistent_data::keeps_data;
 
 pub(super) fn running(id: &str, inspected: &ContainerInspectResponse) -> Running {
     let state = inspected.state.as_ref();
-    let pid = state.and_then(|state| state.pid).and_then(|pid| u32::try_from(pid).ok()).unwrap_or_default();
+    let pid = state
+        .and_then(|state| state.pid)
+        .and_then(|pid| u32::try_from(pid).ok())
+        .unwrap_or_default();
     Running {
         container_id: id.to_owned(),
         pid,
         address: address(inspected),
-        started: state.and_then(|state| state.started_at.as_deref()).and_then(WallTime::parse).unwrap_or_default(),
+        started: state
+            .and_then(|state| state.started_at.as_deref())
+            .and_then(WallTime::parse)
+            .unwrap_or_default(),
         health: health::report(inspected).map(|report| report.status),
         keeps_data: keeps_data(pid, &anonymous_volumes(inspected)),
     }
@@ -25,9 +31,20 @@ pub(super) fn running(id: &str, inspected: &ContainerInspectResponse) -> Running
 
 /// Returns the volumes that the engine has made for this container alone. The next task gets new ones on any node.
 fn anonymous_volumes(inspected: &ContainerInspectResponse) -> Vec<String> {
-    let requested = || inspected.host_config.iter().flat_map(|host| host.mounts.iter().flatten());
-    let names = inspected.mounts.iter().flatten().filter_map(|mount| mount.name.clone());
-    names.filter(|name| !requested().any(|mount| mount.source.as_ref() == Some(name))).collect()
+    let requested = || {
+        inspected
+            .host_config
+            .iter()
+            .flat_map(|host| host.mounts.iter().flatten())
+    };
+    let names = inspected
+        .mounts
+        .iter()
+        .flatten()
+        .filter_map(|mount| mount.name.clone());
+    names
+        .filter(|name| !requested().any(|mount| mount.source.as_ref() == Some(name)))
+        .collect()
 }
 
 /// Returns the address at which a container is reached: that on the node's bridge or the engine's default one, else its
@@ -36,15 +53,31 @@ fn address(inspected: &ContainerInspectResponse) -> Option<IpAddr> {
     if let Some((outside, _)) = egress::addresses(inspected) {
         return Some(outside.into());
     }
-    let networks = inspected.network_settings.as_ref().and_then(|settings| settings.networks.as_ref());
+    let networks = inspected
+        .network_settings
+        .as_ref()
+        .and_then(|settings| settings.networks.as_ref());
     let addresses = |network: &EndpointSettings| {
-        let texts = [network.ip_address.clone(), network.global_ipv6_address.clone()];
-        texts.into_iter().flatten().filter_map(|text| text.parse().ok()).collect::<Vec<IpAddr>>()
+        let texts = [
+            network.ip_address.clone(),
+            network.global_ipv6_address.clone(),
+        ];
+        texts
+            .into_iter()
+            .flatten()
+            .filter_map(|text| text.parse().ok())
+            .collect::<Vec<IpAddr>>()
     };
     let bridge = networks
         .and_then(|networks| networks.get(NodeNetwork::Bridge.name()))
         .and_then(|bridge| addresses(bridge).into_iter().min());
-    bridge.or_else(|| networks.into_iter().flatten().flat_map(|(_, network)| addresses(network)).min())
+    bridge.or_else(|| {
+        networks
+            .into_iter()
+            .flatten()
+            .flat_map(|(_, network)| addresses(network))
+            .min()
+    })
 }
 
 #[cfg(test)]
@@ -54,20 +87,42 @@ mod tests {
     #[test]
     fn the_address_of_a_container_is_of_either_family() {
         for (name, networks, want) in [
-            ("IPv4", r#"{"bridge": {"IPAddress": "172.17.0.2", "GlobalIPv6Address": ""}}"#, Some("172.17.0.2")),
-            ("both", r#"{"bridge": {"IPAddress": "172.17.0.2", "GlobalIPv6Address": "fd00::2"}}"#, Some("172.17.0.2")),
-            ("IPv6", r#"{"bridge": {"IPAddress": "", "GlobalIPv6Address": "fd00::2"}}"#, Some("fd00::2")),
+            (
+                "IPv4",
+                r#"{"bridge": {"IPAddress": "172.17.0.2", "GlobalIPv6Address": ""}}"#,
+                Some("172.17.0.2"),
+            ),
+            (
+                "both",
+                r#"{"bridge": {"IPAddress": "172.17.0.2", "GlobalIPv6Address": "fd00::2"}}"#,
+                Some("172.17.0.2"),
+            ),
+            (
+                "IPv6",
+                r#"{"bridge": {"IPAddress": "", "GlobalIPv6Address": "fd00::2"}}"#,
+                Some("fd00::2"),
+            ),
             (
                 "several networks",
                 r#"{"a": {"GlobalIPv6Address": "fd00::2"}, "b": {"IPAddress": "10.0.0.3"}, "c": {"IPAddress": "10.0.0.2"}}"#,
                 Some("10.0.0.2"),
             ),
-            ("none", r#"{"none": {"IPAddress": "", "GlobalIPv6Address": ""}}"#, None),
+            (
+                "none",
+                r#"{"none": {"IPAddress": "", "GlobalIPv6Address": ""}}"#,
+                None,
+            ),
             ("no network", "{}", None),
         ] {
             let text = format!(r#"{{"NetworkSettings": {{"Networks": {networks}}}}}"#);
             let inspected = serde_json::from_str(&text).unwrap();
-            assert_eq!(address(&inspected).map(|address| address.to_string()).as_deref(), want, "{name}");
+            assert_eq!(
+                address(&inspected)
+                    .map(|address| address.to_string())
+                    .as_deref(),
+                want,
+                "{name}"
+            );
         }
     }
 }

@@ -20,21 +20,42 @@ pub(super) async fn isolate(container: &File) -> io::Result<()> {
     let (connection, handle, _) = rtnetlink::new_connection()?;
     let connection = tokio::spawn(connection);
     let isolated = async {
-        let links: Vec<LinkMessage> = handle.link().get().execute().try_collect().await.map_err(io::Error::other)?;
+        let links: Vec<LinkMessage> = handle
+            .link()
+            .get()
+            .execute()
+            .try_collect()
+            .await
+            .map_err(io::Error::other)?;
         // Comes after the list, as the kernel gives namespaces their numbers when it lists interfaces that lead there.
-        let Some(namespace) = namespace_id(&handle, container).await? else { return Ok(()) };
+        let Some(namespace) = namespace_id(&handle, container).await? else {
+            return Ok(());
+        };
         let is_foreign = |index: u32| {
-            let name = links.iter().find(|link| link.header.index == index).and_then(name_of_link);
+            let name = links
+                .iter()
+                .find(|link| link.header.index == index)
+                .and_then(name_of_link);
             name.is_some_and(|name| !name.starts_with(bridge::NAME_PREFIX))
         };
-        for link in links.iter().filter(|link| link.attributes.contains(&LinkAttribute::LinkNetNsId(namespace))) {
+        for link in links.iter().filter(|link| {
+            link.attributes
+                .contains(&LinkAttribute::LinkNetNsId(namespace))
+        }) {
             let is_on_bridge = link
                 .attributes
                 .iter()
                 .any(|attribute| matches!(attribute, LinkAttribute::Controller(index) if is_foreign(*index)));
             if is_on_bridge {
-                let port = LinkBridgePort::new(link.header.index).isolated(true).build();
-                handle.link().set_port(port).execute().await.map_err(io::Error::other)?;
+                let port = LinkBridgePort::new(link.header.index)
+                    .isolated(true)
+                    .build();
+                handle
+                    .link()
+                    .set_port(port)
+                    .execute()
+                    .await
+                    .map_err(io::Error::other)?;
             }
         }
         Ok(())

@@ -11,14 +11,20 @@ use super::failed;
 use crate::driver::{DriverError, LogLine, LogQuery, LogStream};
 
 /// Streams the lines that a query asks for.
-pub(super) fn lines(docker: Docker, id: String, query: LogQuery) -> BoxStream<'static, Result<LogLine, DriverError>> {
+pub(super) fn lines(
+    docker: Docker,
+    id: String,
+    query: LogQuery,
+) -> BoxStream<'static, Result<LogLine, DriverError>> {
     if query.tail == Some(0) && !query.follow {
         return stream::empty().boxed();
     }
     let since = query.since.unwrap_or_default();
     // Fractions of a second are compared below.
     let since_secs = i32::try_from(since.0 / 1_000_000_000).unwrap_or(i32::MAX);
-    let tail = query.tail.map_or_else(|| "all".to_owned(), |tail| tail.to_string());
+    let tail = query
+        .tail
+        .map_or_else(|| "all".to_owned(), |tail| tail.to_string());
     let options = LogsOptionsBuilder::new()
         .stdout(true)
         .stderr(true)
@@ -41,17 +47,25 @@ pub(super) fn lines(docker: Docker, id: String, query: LogQuery) -> BoxStream<'s
 /// Splits a frame into a timestamp and the line.
 fn line(frame: LogOutput) -> Option<LogLine> {
     let (stream, message) = match frame {
-        LogOutput::StdOut { message } | LogOutput::Console { message } => (LogStream::Stdout, message),
+        LogOutput::StdOut { message } | LogOutput::Console { message } => {
+            (LogStream::Stdout, message)
+        }
         LogOutput::StdErr { message } => (LogStream::Stderr, message),
         LogOutput::StdIn { .. } => return None,
     };
     let space = message.iter().position(|byte| *byte == b' ');
-    let stamp = space.and_then(|space| std::str::from_utf8(&message[..space]).ok()).and_then(WallTime::parse);
+    let stamp = space
+        .and_then(|space| std::str::from_utf8(&message[..space]).ok())
+        .and_then(WallTime::parse);
     let (time, bytes): (_, Bytes) = match (stamp, space) {
         (Some(time), Some(space)) => (time, message.slice(space + 1..)),
         (None, _) | (_, None) => (Default::default(), message),
     };
-    Some(LogLine { stream, time, bytes })
+    Some(LogLine {
+        stream,
+        time,
+        bytes,
+    })
 }
 
 #[cfg(test)]
@@ -68,7 +82,10 @@ mod tests {
             bytes: Bytes::from_static(b"hello world\n"),
         };
         assert_eq!(got, want);
-        let got = line(LogOutput::StdOut { message: Bytes::from_static(b"no stamp") }).unwrap();
+        let got = line(LogOutput::StdOut {
+            message: Bytes::from_static(b"no stamp"),
+        })
+        .unwrap();
         assert_eq!((got.time, &got.bytes[..]), (WallTime(0), &b"no stamp"[..]));
     }
 }

@@ -11,10 +11,21 @@ use crate::driver::DriverError;
 /// Requests a single sample from the engine.
 pub(super) async fn sample(docker: &Docker, id: &str) -> Result<ContainerStats, DriverError> {
     let what = "failed to read the container's resource usage";
-    let options = StatsOptionsBuilder::new().stream(false).one_shot(true).build();
+    let options = StatsOptionsBuilder::new()
+        .stream(false)
+        .one_shot(true)
+        .build();
     let response = std::pin::pin!(docker.stats(id, Some(options))).next().await;
-    let no_response = || DriverError::Failed { what: what.to_owned(), source: "the engine sent no response".into() };
-    let stats = response.ok_or_else(no_response)?.map_err(|error| failed(what, error))?;
+    let no_response = || DriverError::Failed {
+        what: what.to_owned(),
+        source: "the engine sent no response".into(),
+    };
+    let stats = response
+        .ok_or_else(no_response)?
+        .map_err(|error| failed(what, error))?;
     let stats = serde_json::to_value(stats).and_then(serde_json::from_value);
-    stats.map_err(|error| DriverError::Failed { what: what.to_owned(), source: error.into() })
+    stats.map_err(|error| DriverError::Failed {
+        what: what.to_owned(),
+        source: error.into(),
+    })
 }

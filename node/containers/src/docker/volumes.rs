@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use async_trait::async_trait;
 use bollard::Docker;
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum, Volume, VolumeCreateRequest};
-use bollard::query_parameters::{ListContainersOptionsBuilder, ListVolumesOptions, RemoveVolumeOptionsBuilder};
+use bollard::query_parameters::{
+    ListContainersOptionsBuilder, ListVolumesOptions, RemoveVolumeOptionsBuilder,
+};
 use shoal_control::task::plan::LABEL_TASK;
 use shoal_protocol::WallTime;
 
@@ -23,20 +25,30 @@ pub(super) struct EngineVolumes(pub(super) Docker);
 impl Volumes for EngineVolumes {
     async fn volumes(&self, sizes: bool) -> Result<Vec<VolumeInfo>, DriverError> {
         let listed = self.0.list_volumes(None::<ListVolumesOptions>).await;
-        let listed = listed.map_err(|error| failed("failed to list volumes", error))?.volumes.unwrap_or_default();
+        let listed = listed
+            .map_err(|error| failed("failed to list volumes", error))?
+            .volumes
+            .unwrap_or_default();
         let mut volumes: Vec<VolumeInfo> = listed.into_iter().filter(is_named).map(info).collect();
         volumes.sort_by(|one, other| one.name.cmp(&other.name));
         if sizes {
             let count = move || volumes.into_iter().map(with_size).collect();
-            volumes = tokio::task::spawn_blocking(count).await.map_err(|error| DriverError::Failed {
-                what: "failed to add up the sizes of volumes".to_owned(),
-                source: error.into(),
-            })?;
+            volumes =
+                tokio::task::spawn_blocking(count)
+                    .await
+                    .map_err(|error| DriverError::Failed {
+                        what: "failed to add up the sizes of volumes".to_owned(),
+                        source: error.into(),
+                    })?;
         }
         Ok(volumes)
     }
 
-    async fn create_volume(&self, name: &str, settings: &VolumeSettings) -> Result<VolumeInfo, DriverError> {
+    async fn create_volume(
+        &self,
+        name: &str,
+        settings: &VolumeSettings,
+    ) -> Result<VolumeInfo, DriverError> {
         let request = VolumeCreateRequest {
             name: Some(name.to_owned()),
             labels: Some(settings.labels.clone().into_iter().collect()),
@@ -57,8 +69,14 @@ impl Volumes for EngineVolumes {
             Err(error) => match status(&error) {
                 Some(404) => Ok(VolumeRemoval::Missing),
                 Some(409) => {
-                    let users = self.volume_users().await?.into_iter().filter(|user| user.volumes.contains(name));
-                    Ok(VolumeRemoval::InUse(users.map(|user| user.container).collect()))
+                    let users = self
+                        .volume_users()
+                        .await?
+                        .into_iter()
+                        .filter(|user| user.volumes.contains(name));
+                    Ok(VolumeRemoval::InUse(
+                        users.map(|user| user.container).collect(),
+                    ))
                 }
                 Some(_) | None => Err(failed("failed to remove the volume", error)),
             },
@@ -68,35 +86,63 @@ impl Volumes for EngineVolumes {
     async fn volume_users(&self) -> Result<Vec<VolumeUser>, DriverError> {
         let options = ListContainersOptionsBuilder::new().all(true).build();
         let containers = self.0.list_containers(Some(options)).await;
-        let users = containers.map_err(|error| failed("failed to list containers", error))?.into_iter().map(user);
+        let users = containers
+            .map_err(|error| failed("failed to list containers", error))?
+            .into_iter()
+            .map(user);
         Ok(users.filter(|user| !user.volumes.is_empty()).collect())
     }
 
     // The engine's own pause has no deadline, and would need the engine for the thaw.
     async fn writer_cgroups(&self, volumes: &BTreeSet<String>) -> Result<Vec<String>, DriverError> {
-        let containers = self.0.list_containers(Some(ListContainersOptionsBuilder::new().build())).await;
+        let containers = self
+            .0
+            .list_containers(Some(ListContainersOptionsBuilder::new().build()))
+            .await;
         let writes = |container: &ContainerSummary| {
-            let mut writable = container.mounts.iter().flatten().filter(|mount| mount.rw != Some(false));
+            let mut writable = container
+                .mounts
+                .iter()
+                .flatten()
+                .filter(|mount| mount.rw != Some(false));
             container.state == Some(ContainerSummaryStateEnum::RUNNING)
-                && writable.any(|mount| mount.name.as_ref().is_some_and(|name| volumes.contains(name)))
+                && writable.any(|mount| {
+                    mount
+                        .name
+                        .as_ref()
+                        .is_some_and(|name| volumes.contains(name))
+                })
         };
         let find = |id: String| {
-            let text = || format!("container {id} has just ended, or shoald does not see the cgroups of the engine");
+            let text = || {
+                format!(
+                    "container {id} has just ended, or shoald does not see the cgroups of the engine"
+                )
+            };
             cgroup::find_by_name(&id).ok_or_else(|| DriverError::Refused(text()))
         };
         let containers = containers.map_err(|error| failed("failed to list containers", error))?;
-        containers.into_iter().filter(writes).filter_map(|container| container.id).map(find).collect()
+        containers
+            .into_iter()
+            .filter(writes)
+            .filter_map(|container| container.id)
+            .map(find)
+            .collect()
     }
 }
 
 /// Returns true if a user has named the volume. Others are removed with their container.
 fn is_named(volume: &Volume) -> bool {
-    volume.name.len() != ANONYMOUS_NAME_CHARS || !volume.name.bytes().all(|byte| byte.is_ascii_hexdigit())
+    volume.name.len() != ANONYMOUS_NAME_CHARS
+        || !volume.name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 fn info(volume: Volume) -> VolumeInfo {
     VolumeInfo {
-        created: volume.created_at.and_then(|time| WallTime::parse(&time.to_string())).unwrap_or(WallTime(0)),
+        created: volume
+            .created_at
+            .and_then(|time| WallTime::parse(&time.to_string()))
+            .unwrap_or(WallTime(0)),
         name: volume.name,
         settings: VolumeSettings {
             labels: volume.labels.into_iter().collect(),
@@ -115,9 +161,18 @@ fn with_size(volume: VolumeInfo) -> VolumeInfo {
 
 fn user(container: ContainerSummary) -> VolumeUser {
     let labels = container.labels.unwrap_or_default();
-    let named = container.mounts.into_iter().flatten().filter(|mount| mount.typ.as_deref() == Some("volume"));
+    let named = container
+        .mounts
+        .into_iter()
+        .flatten()
+        .filter(|mount| mount.typ.as_deref() == Some("volume"));
     let volumes: BTreeSet<String> = named.filter_map(|mount| mount.name).collect();
-    let name = container.names.into_iter().flatten().next().unwrap_or_default();
+    let name = container
+        .names
+        .into_iter()
+        .flatten()
+        .next()
+        .unwrap_or_default();
     VolumeUser {
         container: container.id.unwrap_or_default(),
         task: labels.get(LABEL_TASK).and_then(|task| task.parse().ok()),
@@ -139,15 +194,32 @@ pub(super) async fn check_options(
     docker: &bollard::Docker,
     plan: &shoal_control::task::ContainerPlan,
 ) -> Result<(), DriverError> {
-    for mount in plan.spec.mounts.iter().filter(|mount| mount.is_named_volume() && !mount.needs_engine()) {
-        let driver = mount.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());
-        let Some(wanted) = driver.map(|driver| &driver.options).filter(|options| !options.is_empty()) else { continue };
+    for mount in plan
+        .spec
+        .mounts
+        .iter()
+        .filter(|mount| mount.is_named_volume() && !mount.needs_engine())
+    {
+        let driver = mount
+            .volume_options
+            .as_ref()
+            .and_then(|options| options.driver_config.as_ref());
+        let Some(wanted) = driver
+            .map(|driver| &driver.options)
+            .filter(|options| !options.is_empty())
+        else {
+            continue;
+        };
         let present = match docker.inspect_volume(&mount.source).await {
             Ok(volume) => volume.options,
             Err(error) if super::status(&error) == Some(404) => continue,
             Err(error) => return Err(super::failed("failed to inspect a volume", error)),
         };
-        if present.len() != wanted.len() || wanted.iter().any(|(name, value)| present.get(name) != Some(value)) {
+        if present.len() != wanted.len()
+            || wanted
+                .iter()
+                .any(|(name, value)| present.get(name) != Some(value))
+        {
             let name = &mount.source;
             return Err(DriverError::Refused(format!(
                 "volume {name} exists with other options; give the new one another name, or remove it with 'shoal volume rm {name}'"

@@ -17,7 +17,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use shoal_control::overlay::Attachment;
 use shoal_protocol::object::network::{Block, NetworkRequest};
-use shoal_protocol::spec::{ContainerSpec, Limits, LogDriver, NodeNetwork, PublishedPort, Transport};
+use shoal_protocol::spec::{
+    ContainerSpec, Limits, LogDriver, NodeNetwork, PublishedPort, Transport,
+};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{ObjectId, TaskId, WallTime};
 
@@ -125,14 +127,24 @@ impl StandaloneRecord {
             _ if self.is_stopped => false,
             Restart::Never => false,
             Restart::Always | Restart::UnlessStopped => true,
-            Restart::OnFailure(retries_max) => code != 0 && (retries_max == 0 || self.restarts < retries_max),
+            Restart::OnFailure(retries_max) => {
+                code != 0 && (retries_max == 0 || self.restarts < retries_max)
+            }
         }
     }
 
     /// Returns the port bindings, each with the host port that it got at the last start.
     pub fn published(&self) -> impl Iterator<Item = (&PortRequest, PublishedPort)> {
         let ports = self.settings.ports.iter().zip(&self.numbers);
-        ports.map(|(port, number)| (port, PublishedPort { transport: port.transport, number: *number }))
+        ports.map(|(port, number)| {
+            (
+                port,
+                PublishedPort {
+                    transport: port.transport,
+                    number: *number,
+                },
+            )
+        })
     }
 }
 
@@ -173,7 +185,8 @@ pub enum NetworkChange {
 }
 
 /// Edits the current limits and settings of a container, or returns why the update is invalid.
-pub type Update = Box<dyn FnOnce(&mut Limits, &mut StandaloneSettings) -> Result<(), String> + Send>;
+pub type Update =
+    Box<dyn FnOnce(&mut Limits, &mut StandaloneSettings) -> Result<(), String> + Send>;
 
 /// What a client waits for. Source: Docker Engine API v1.50, `ContainerWait`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -264,7 +277,11 @@ pub trait ContainerManager: Send + Sync {
     async fn rename(&self, task: TaskId, name: &str) -> Result<(), DriverError>;
 
     /// Returns a future that waits for a condition. It sees every exit after this call.
-    fn wait(&self, task: TaskId, condition: WaitCondition) -> Result<BoxFuture<'static, Exit>, DriverError>;
+    fn wait(
+        &self,
+        task: TaskId,
+        condition: WaitCondition,
+    ) -> Result<BoxFuture<'static, Exit>, DriverError>;
 
     /// Attaches to a container: now if it runs, or else at its next start. The future resolves to `None` if that start
     /// fails or the container is removed.
@@ -275,12 +292,17 @@ pub trait ContainerManager: Send + Sync {
     ) -> Result<BoxFuture<'static, Option<Attached>>, DriverError>;
 
     /// Changes the networks of a container, also while it runs.
-    async fn update_networks(&self, task: TaskId, change: NetworkChange) -> Result<(), DriverError>;
+    async fn update_networks(&self, task: TaskId, change: NetworkChange)
+    -> Result<(), DriverError>;
 
     fn networks(&self) -> Vec<LocalNetwork>;
 
     /// Creates a local network. It gets no addresses of `taken`, which are those of the cluster's networks.
-    async fn create_network(&self, request: NetworkRequest, taken: Vec<Subnet>) -> Result<ObjectId, DriverError>;
+    async fn create_network(
+        &self,
+        request: NetworkRequest,
+        taken: Vec<Subnet>,
+    ) -> Result<ObjectId, DriverError>;
 
     /// Removes a local network. Fails while containers run in it.
     async fn remove_network(&self, network: ObjectId) -> Result<(), DriverError>;
@@ -302,9 +324,21 @@ mod tests {
             (Restart::OnFailure(2), false, 1, 1, true),
             (Restart::OnFailure(2), false, 2, 1, false),
         ] {
-            let settings = StandaloneSettings { restart, ..StandaloneSettings::default() };
-            let record = StandaloneRecord { settings, is_stopped, restarts, ..StandaloneRecord::default() };
-            assert_eq!(record.restarts_after(code), want, "{restart:?} {is_stopped} {restarts} {code}");
+            let settings = StandaloneSettings {
+                restart,
+                ..StandaloneSettings::default()
+            };
+            let record = StandaloneRecord {
+                settings,
+                is_stopped,
+                restarts,
+                ..StandaloneRecord::default()
+            };
+            assert_eq!(
+                record.restarts_after(code),
+                want,
+                "{restart:?} {is_stopped} {restarts} {code}"
+            );
         }
     }
 }

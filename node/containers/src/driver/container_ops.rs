@@ -94,7 +94,12 @@ pub trait ContainerOps: Send + Sync {
     async fn pause(&self, task: TaskId, is_paused: bool) -> Result<(), DriverError>;
 
     /// Stops a container with a signal, and with SIGKILL after a timeout. `None` means the service's setting.
-    async fn stop(&self, task: TaskId, signal: Option<&str>, timeout: Option<Duration>) -> Result<(), DriverError>;
+    async fn stop(
+        &self,
+        task: TaskId,
+        signal: Option<&str>,
+        timeout: Option<Duration>,
+    ) -> Result<(), DriverError>;
 
     /// Removes a standalone container while the node is in no cluster, and so runs no watchers. With `volumes`, also
     /// removes its anonymous volumes.

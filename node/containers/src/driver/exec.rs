@@ -46,7 +46,12 @@ pub struct TerminalSize {
 impl TerminalSize {
     /// Resizes a terminal. The kernel notifies its programs by SIGWINCH.
     pub fn apply_to(self, terminal: &impl AsFd) -> io::Result<()> {
-        let size = Winsize { ws_row: self.rows, ws_col: self.columns, ws_xpixel: 0, ws_ypixel: 0 };
+        let size = Winsize {
+            ws_row: self.rows,
+            ws_col: self.columns,
+            ws_xpixel: 0,
+            ws_ypixel: 0,
+        };
         Ok(tcsetwinsize(terminal, size)?)
     }
 }
@@ -114,13 +119,17 @@ impl StdioStream {
         };
         // Reading from a terminal fails once the container has closed it. The last output may still be there, so try
         // once more.
-        read.or_else(|| rustix::io::read(self.0.get_ref(), buffer).ok()).unwrap_or(0)
+        read.or_else(|| rustix::io::read(self.0.get_ref(), buffer).ok())
+            .unwrap_or(0)
     }
 
     /// Writes all bytes, as fast as the program reads them.
     pub async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let written = self.0.async_io(Interest::WRITABLE, |end| Ok(rustix::io::write(end, bytes)?)).await?;
+            let written = self
+                .0
+                .async_io(Interest::WRITABLE, |end| Ok(rustix::io::write(end, bytes)?))
+                .await?;
             bytes = &bytes[written..];
         }
         Ok(())

@@ -7,8 +7,12 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use shoal_control::images::GcPolicy;
 pub use shoal_images::archive::TarStream;
-pub use shoal_images::registry::{Descriptor, InsecureRegistry, PlatformName, RegistryError, Resolved};
-pub use shoal_images::{LayerPeers, LayerStage, LayerState, NewImage, PullState, PushStep, platform_architecture};
+pub use shoal_images::registry::{
+    Descriptor, InsecureRegistry, PlatformName, RegistryError, Resolved,
+};
+pub use shoal_images::{
+    LayerPeers, LayerStage, LayerState, NewImage, PullState, PushStep, platform_architecture,
+};
 use shoal_protocol::image::Reference;
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::{NodeId, TaskId};
@@ -29,7 +33,11 @@ pub struct Pull {
 pub trait Images: Send + Sync {
     /// Removes the images that nothing needs any more, as the rules say. `wanted` are references of images that
     /// services need. Pulls and new containers go on meanwhile.
-    async fn remove_unused(&self, wanted: BTreeSet<String>, rules: GcPolicy) -> Result<(), DriverError>;
+    async fn remove_unused(
+        &self,
+        wanted: BTreeSet<String>,
+        rules: GcPolicy,
+    ) -> Result<(), DriverError>;
 
     /// Waits until a pull has left less free space than the rules demand, or has filled the disk.
     async fn await_low_disk_space(&self, rules: GcPolicy);
@@ -38,7 +46,11 @@ pub trait Images: Send + Sync {
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError>;
 
     /// Asks a registry for the tags of a repository. Takes a bounded time.
-    async fn tags(&self, name: &Reference, auth: Option<&RegistryAuth>) -> Result<Vec<Reference>, RegistryError>;
+    async fn tags(
+        &self,
+        name: &Reference,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<Vec<Reference>, RegistryError>;
 
     /// Begins to push an image, or all tags of a repository. The push ends early if the stream is dropped.
     async fn push(

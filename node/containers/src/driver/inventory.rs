@@ -35,7 +35,11 @@ pub trait Inventory: Volumes + Images + ContainerOps {
 
     /// Asks a registry which digest and platforms a reference has, with the user's credentials if there are any. Takes
     /// a bounded time.
-    async fn resolve(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Resolved, RegistryError>;
+    async fn resolve(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<Resolved, RegistryError>;
 }
 
 /// A container as the driver reports it.

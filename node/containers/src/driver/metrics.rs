@@ -26,15 +26,21 @@ use super::inventory::Inventory;
 use super::standalone::StandaloneContainers;
 use super::volumes::Volumes;
 use super::{
-    Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, Processes, PullProgress,
-    RemovedImage,
+    Capacity, Driver, DriverError, Exit, HealthReport, ImageInfo, LogLine, LogQuery, Processes,
+    PullProgress, RemovedImage,
 };
 
 /// Bounds in seconds: starting a container takes milliseconds, pulling a large image up to half an hour.
-const BUCKETS: [f64; 10] = [0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0, 300.0, 1800.0];
+const BUCKETS: [f64; 10] = [
+    0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0, 300.0, 1800.0,
+];
 
 /// The calls that Docker Engine measures too, each with its name there.
-const ACTIONS: [(&str, &str); 3] = [("prepare", "create"), ("start", "start"), ("remove", "delete")];
+const ACTIONS: [(&str, &str); 3] = [
+    ("prepare", "create"),
+    ("start", "start"),
+    ("remove", "delete"),
+];
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct CallLabels {
@@ -64,13 +70,22 @@ impl DriverMetrics {
         let empty: fn() -> Histogram = || Histogram::new(BUCKETS);
         let seconds = Family::new_with_constructor(empty);
         let actions = Family::new_with_constructor(empty);
-        let metrics = Self { calls: Family::default(), seconds, actions };
+        let metrics = Self {
+            calls: Family::default(),
+            seconds,
+            actions,
+        };
         let help = "Finished calls of the container driver, by call and outcome";
         registry.register("shoal_driver_calls", help, metrics.calls.clone());
-        let help = "Duration of container driver calls, without those that last as long as a container";
+        let help =
+            "Duration of container driver calls, without those that last as long as a container";
         registry.register("shoal_driver_call_seconds", help, metrics.seconds.clone());
         let help = "Time to create, start and delete the containers of tasks";
-        registry.register("engine_daemon_container_actions_seconds", help, metrics.actions.clone());
+        registry.register(
+            "engine_daemon_container_actions_seconds",
+            help,
+            metrics.actions.clone(),
+        );
         metrics
     }
 }
@@ -90,11 +105,17 @@ struct Call {
 
 impl Call {
     const fn short(name: &'static str) -> Self {
-        Self { name, is_long_running: false }
+        Self {
+            name,
+            is_long_running: false,
+        }
     }
 
     const fn long_running(name: &'static str) -> Self {
-        Self { name, is_long_running: true }
+        Self {
+            name,
+            is_long_running: true,
+        }
     }
 }
 
@@ -113,12 +134,21 @@ impl Drop for Pending<'_> {
         let call = self.call.name;
         let outcome = if is_left { "left" } else { self.outcome };
         let seconds = self.started.elapsed().as_secs_f64();
-        self.metrics.calls.get_or_create(&OutcomeLabels { call, outcome }).inc();
+        self.metrics
+            .calls
+            .get_or_create(&OutcomeLabels { call, outcome })
+            .inc();
         if !self.call.is_long_running {
-            self.metrics.seconds.get_or_create(&CallLabels { call }).observe(seconds);
+            self.metrics
+                .seconds
+                .get_or_create(&CallLabels { call })
+                .observe(seconds);
         }
         if let Some((_, action)) = ACTIONS.iter().find(|(name, _)| *name == call) {
-            self.metrics.actions.get_or_create(&[("action", action)]).observe(seconds);
+            self.metrics
+                .actions
+                .get_or_create(&[("action", action)])
+                .observe(seconds);
         }
         tracing::debug!(outcome, seconds, "driver call ended");
     }
@@ -152,9 +182,19 @@ impl InstrumentedDriver {
         image: Option<&str>,
         running: impl Future<Output = Result<T, DriverError>>,
     ) -> Result<T, DriverError> {
-        let span = tracing::info_span!("driver", call = call.name, task = task.map(field::display), image);
+        let span = tracing::info_span!(
+            "driver",
+            call = call.name,
+            task = task.map(field::display),
+            image
+        );
         let measured = async {
-            let mut pending = Pending { metrics: &self.metrics, call, started: Instant::now(), outcome: ABANDONED };
+            let mut pending = Pending {
+                metrics: &self.metrics,
+                call,
+                started: Instant::now(),
+                outcome: ABANDONED,
+            };
             let result = running.await;
             pending.outcome = result.as_ref().map_or_else(outcome, |_| "ok");
             result
@@ -198,47 +238,112 @@ impl Driver for InstrumentedDriver {
     }
 
     async fn capacity(&self) -> Result<Capacity, DriverError> {
-        self.measure(Call::short("capacity"), None, None, self.driver.capacity()).await
+        self.measure(Call::short("capacity"), None, None, self.driver.capacity())
+            .await
     }
 
     async fn has_image(&self, image: &str) -> Result<bool, DriverError> {
-        self.measure(Call::short("has_image"), None, Some(image), self.driver.has_image(image)).await
+        self.measure(
+            Call::short("has_image"),
+            None,
+            Some(image),
+            self.driver.has_image(image),
+        )
+        .await
     }
 
-    async fn pull(&self, image: &str, auth: Option<&RegistryAuth>, arrived: &PullProgress) -> Result<(), DriverError> {
-        self.measure(Call::short("pull"), None, Some(image), self.driver.pull(image, auth, arrived)).await
+    async fn pull(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+        arrived: &PullProgress,
+    ) -> Result<(), DriverError> {
+        self.measure(
+            Call::short("pull"),
+            None,
+            Some(image),
+            self.driver.pull(image, auth, arrived),
+        )
+        .await
     }
 
     async fn prepare(&self, plan: &ContainerPlan) -> Result<String, DriverError> {
-        self.measure(Call::short("prepare"), Some(plan.task), Some(&plan.spec.image), self.driver.prepare(plan)).await
+        self.measure(
+            Call::short("prepare"),
+            Some(plan.task),
+            Some(&plan.spec.image),
+            self.driver.prepare(plan),
+        )
+        .await
     }
 
     async fn find_program(&self, task: TaskId, volumes: &[Mount]) -> Result<(), DriverError> {
-        self.measure(Call::short("find program"), Some(task), None, self.driver.find_program(task, volumes)).await
+        self.measure(
+            Call::short("find program"),
+            Some(task),
+            None,
+            self.driver.find_program(task, volumes),
+        )
+        .await
     }
 
     async fn start(&self, task: TaskId) -> Result<Running, DriverError> {
-        self.measure(Call::short("start"), Some(task), None, self.driver.start(task)).await
+        self.measure(
+            Call::short("start"),
+            Some(task),
+            None,
+            self.driver.start(task),
+        )
+        .await
     }
 
     async fn wait(&self, task: TaskId) -> Result<Exit, DriverError> {
-        self.measure(Call::long_running("wait"), Some(task), None, self.driver.wait(task)).await
+        self.measure(
+            Call::long_running("wait"),
+            Some(task),
+            None,
+            self.driver.wait(task),
+        )
+        .await
     }
 
-    async fn health(&self, task: TaskId, known: Option<HealthStatus>) -> Result<Option<HealthReport>, DriverError> {
-        self.measure(Call::long_running("health"), Some(task), None, self.driver.health(task, known)).await
+    async fn health(
+        &self,
+        task: TaskId,
+        known: Option<HealthStatus>,
+    ) -> Result<Option<HealthReport>, DriverError> {
+        self.measure(
+            Call::long_running("health"),
+            Some(task),
+            None,
+            self.driver.health(task, known),
+        )
+        .await
     }
 
     async fn stop(&self, task: TaskId) -> Result<(), DriverError> {
-        self.measure(Call::short("stop"), Some(task), None, self.driver.stop(task)).await
+        self.measure(
+            Call::short("stop"),
+            Some(task),
+            None,
+            self.driver.stop(task),
+        )
+        .await
     }
 
     async fn remove(&self, task: TaskId) -> Result<(), DriverError> {
-        self.measure(Call::short("remove"), Some(task), None, self.driver.remove(task)).await
+        self.measure(
+            Call::short("remove"),
+            Some(task),
+            None,
+            self.driver.remove(task),
+        )
+        .await
     }
 
     async fn list(&self) -> Result<Vec<FoundContainer>, DriverError> {
-        self.measure(Call::short("list"), None, None, self.driver.list()).await
+        self.measure(Call::short("list"), None, None, self.driver.list())
+            .await
     }
 
     async fn logs(
@@ -246,35 +351,76 @@ impl Driver for InstrumentedDriver {
         task: TaskId,
         query: LogQuery,
     ) -> Result<BoxStream<'static, Result<LogLine, DriverError>>, DriverError> {
-        self.measure(Call::short("logs"), Some(task), None, self.driver.logs(task, query)).await
+        self.measure(
+            Call::short("logs"),
+            Some(task),
+            None,
+            self.driver.logs(task, query),
+        )
+        .await
     }
 
     async fn execute(&self, task: TaskId, program: &Program) -> Result<ExecProcess, DriverError> {
-        self.measure(Call::short("execute"), Some(task), None, self.driver.execute(task, program)).await
+        self.measure(
+            Call::short("execute"),
+            Some(task),
+            None,
+            self.driver.execute(task, program),
+        )
+        .await
     }
 
     async fn stats(&self, task: TaskId) -> Result<ContainerStats, DriverError> {
-        self.measure(Call::short("stats"), Some(task), None, self.driver.stats(task)).await
+        self.measure(
+            Call::short("stats"),
+            Some(task),
+            None,
+            self.driver.stats(task),
+        )
+        .await
     }
 
     async fn processes(&self, task: TaskId, ps_args: &str) -> Result<Processes, DriverError> {
-        self.measure(Call::short("processes"), Some(task), None, self.driver.processes(task, ps_args)).await
+        self.measure(
+            Call::short("processes"),
+            Some(task),
+            None,
+            self.driver.processes(task, ps_args),
+        )
+        .await
     }
 
-    async fn load_image(&self, archive: &mut (dyn AsyncRead + Send + Unpin)) -> Result<Vec<String>, DriverError> {
-        self.measure(Call::short("load_image"), None, None, self.driver.load_image(archive)).await
+    async fn load_image(
+        &self,
+        archive: &mut (dyn AsyncRead + Send + Unpin),
+    ) -> Result<Vec<String>, DriverError> {
+        self.measure(
+            Call::short("load_image"),
+            None,
+            None,
+            self.driver.load_image(archive),
+        )
+        .await
     }
 
     async fn images(&self) -> Result<Vec<ImageInfo>, DriverError> {
-        self.measure(Call::short("images"), None, None, self.driver.images()).await
+        self.measure(Call::short("images"), None, None, self.driver.images())
+            .await
     }
 
     async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {
-        self.measure(Call::short("remove_image"), None, Some(image), self.driver.remove_image(image, force)).await
+        self.measure(
+            Call::short("remove_image"),
+            None,
+            Some(image),
+            self.driver.remove_image(image, force),
+        )
+        .await
     }
 
     async fn close(&self) -> Result<(), DriverError> {
-        self.measure(Call::short("close"), None, None, self.driver.close()).await
+        self.measure(Call::short("close"), None, None, self.driver.close())
+            .await
     }
 
     fn inventory(self: Arc<Self>) -> Option<Arc<dyn Inventory>> {
@@ -317,16 +463,29 @@ mod tests {
     }
 
     fn measured() -> (Arc<FakeDriver>, Arc<dyn Driver>, Registry) {
-        let capacity = Capacity { nano_cpus: 1, memory_bytes: 1 };
+        let capacity = Capacity {
+            nano_cpus: 1,
+            memory_bytes: 1,
+        };
         let fake = Arc::new(FakeDriver::new("n1", capacity));
         let mut registry = Registry::default();
         let metrics = DriverMetrics::register(&mut registry);
-        (fake.clone(), InstrumentedDriver::wrap(fake, metrics), registry)
+        (
+            fake.clone(),
+            InstrumentedDriver::wrap(fake, metrics),
+            registry,
+        )
     }
 
     fn plan(image: &str) -> ContainerPlan {
-        let container_spec = ContainerSpec { image: image.to_owned(), ..ContainerSpec::default() };
-        let template = TaskTemplate { container_spec, ..TaskTemplate::default() };
+        let container_spec = ContainerSpec {
+            image: image.to_owned(),
+            ..ContainerSpec::default()
+        };
+        let template = TaskTemplate {
+            container_spec,
+            ..TaskTemplate::default()
+        };
         let node = NodeIdentity::new(NodeId(1), ClusterId(1), &NodeStatus::default());
         plan_of(ServiceId(1), TaskId(7), &template, &node)
     }
@@ -337,7 +496,10 @@ mod tests {
         driver.prepare(&plan("fake/app")).await.unwrap();
         driver.start(TaskId(7)).await.unwrap();
         driver.prepare(&plan("fake/invalid")).await.unwrap_err();
-        driver.pull("fake/missing", None, &PullProgress::default()).await.unwrap_err();
+        driver
+            .pull("fake/missing", None, &PullProgress::default())
+            .await
+            .unwrap_err();
         driver.start(TaskId(8)).await.unwrap_err();
         fake.fail_next(FakeCall::Stop, 1);
         driver.stop(TaskId(7)).await.unwrap_err();
@@ -358,7 +520,10 @@ mod tests {
         ] {
             assert!(text.contains(line), "{line}: {text}");
         }
-        assert!(!text.contains("seconds_count{call=\"wait\"}"), "how long containers last is no measure of the driver");
+        assert!(
+            !text.contains("seconds_count{call=\"wait\"}"),
+            "how long containers last is no measure of the driver"
+        );
     }
 
     #[tokio::test]
@@ -381,7 +546,13 @@ mod tests {
         assert!(line["fields"]["seconds"].as_f64().is_some());
         let span = &line["span"];
         let task = TaskId(7).to_string();
-        assert_eq!((&span["name"], &span["call"]), (&"driver".into(), &"prepare".into()));
-        assert_eq!((&span["task"], &span["image"]), (&task.into(), &"fake/app".into()));
+        assert_eq!(
+            (&span["name"], &span["call"]),
+            (&"driver".into(), &"prepare".into())
+        );
+        assert_eq!(
+            (&span["task"], &span["image"]),
+            (&task.into(), &"fake/app".into())
+        );
     }
 }

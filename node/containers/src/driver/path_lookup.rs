@@ -6,10 +6,19 @@ pub const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bi
 /// Returns the candidate paths of a program in search order. `directory` is the working directory, `search` the value
 /// of `PATH`.
 pub fn candidates(name: &str, directory: &str, search: &str) -> Vec<String> {
-    let within = |path: &str| if path.starts_with('/') { path.to_owned() } else { format!("{directory}/{path}") };
+    let within = |path: &str| {
+        if path.starts_with('/') {
+            path.to_owned()
+        } else {
+            format!("{directory}/{path}")
+        }
+    };
     match name.contains('/') {
         true => vec![within(name)],
-        false => search.split(':').map(|part| format!("{}/{name}", within(part))).collect(),
+        false => search
+            .split(':')
+            .map(|part| format!("{}/{name}", within(part)))
+            .collect(),
     }
 }
 
@@ -27,8 +36,11 @@ mod tests {
 
     #[test]
     fn a_program_is_looked_for_as_by_a_shell() {
-        for (name, want) in [("/bin/a", &["/bin/a"][..]), ("./a", &["/work/./a"]), ("a", &["/bin/a", "/work/tools/a"])]
-        {
+        for (name, want) in [
+            ("/bin/a", &["/bin/a"][..]),
+            ("./a", &["/work/./a"]),
+            ("a", &["/bin/a", "/work/tools/a"]),
+        ] {
             assert_eq!(candidates(name, "/work", "/bin:tools"), want, "{name}");
         }
     }

@@ -17,31 +17,41 @@ const WITHOUT_DEVICE: [&str; 2] = ["overlay", "zfs"];
 /// mount. `pid` is any process of the container. Volumes in a directory with a name in `ephemeral` end with the
 /// container. If the mounts cannot be read, returns false.
 pub fn keeps_data(pid: u32, ephemeral: &[String]) -> bool {
-    let (Ok(mounts), Ok(kinds)) =
-        (fs::read_to_string(format!("/proc/{pid}/mountinfo")), fs::read_to_string("/proc/filesystems"))
-    else {
+    let (Ok(mounts), Ok(kinds)) = (
+        fs::read_to_string(format!("/proc/{pid}/mountinfo")),
+        fs::read_to_string("/proc/filesystems"),
+    ) else {
         return false;
     };
     let is_directory = |point: &PathBuf| {
         let point = point.strip_prefix("/").unwrap_or(point);
-        fs::symlink_metadata(PathBuf::from(format!("/proc/{pid}/root")).join(point)).is_ok_and(|status| status.is_dir())
+        fs::symlink_metadata(PathBuf::from(format!("/proc/{pid}/root")).join(point))
+            .is_ok_and(|status| status.is_dir())
     };
-    writable(&mounts, &kinds, ephemeral).iter().any(is_directory)
+    writable(&mounts, &kinds, ephemeral)
+        .iter()
+        .any(is_directory)
 }
 
 /// Returns the mount points of a container at which it can write to this machine's disks, except its root. Source:
 /// proc(5), `mountinfo` and `filesystems`.
 fn writable(mounts: &str, kinds: &str, ephemeral: &[String]) -> Vec<PathBuf> {
-    let local: BTreeSet<&str> =
-        kinds.lines().filter_map(|line| line.strip_prefix('\t')).chain(WITHOUT_DEVICE).collect();
+    let local: BTreeSet<&str> = kinds
+        .lines()
+        .filter_map(|line| line.strip_prefix('\t'))
+        .chain(WITHOUT_DEVICE)
+        .collect();
     let point = |line: &str| {
         let (mount, filesystem) = line.split_once(" - ")?;
         let mount: Vec<&str> = mount.split(' ').collect();
         let filesystem: Vec<&str> = filesystem.split(' ').collect();
         let is_writable = |options: &str| options.split(',').any(|option| option == "rw");
-        let is_persistent =
-            local.contains(filesystem.first()?) && is_writable(mount.get(5)?) && is_writable(filesystem.get(2)?);
-        let is_ephemeral = ephemeral.iter().any(|ephemeral| mount[3].split('/').any(|name| name == ephemeral));
+        let is_persistent = local.contains(filesystem.first()?)
+            && is_writable(mount.get(5)?)
+            && is_writable(filesystem.get(2)?);
+        let is_ephemeral = ephemeral
+            .iter()
+            .any(|ephemeral| mount[3].split('/').any(|name| name == ephemeral));
         let point = *mount.get(4)?;
         (is_persistent && !is_ephemeral && point != "/").then(|| PathBuf::from(unescape(point)))
     };
@@ -53,7 +63,10 @@ fn unescape(text: &str) -> OsString {
     let mut parts = text.split('\\');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
     for part in parts {
-        match part.get(..3).and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
+        match part
+            .get(..3)
+            .and_then(|digits| u8::from_str_radix(digits, 8).ok())
+        {
             Some(byte) => {
                 bytes.push(byte);
                 bytes.extend(&part.as_bytes()[3..]);
@@ -78,7 +91,10 @@ mod tests {
                 Some("/var/lib/my data"),
             ),
             ("2 1 0:6 /v /data rw - overlay overlay rw", Some("/data")),
-            ("2 1 254:0 /containers/task/volumes/0/_data /data rw - ext4 /dev/vda rw", None),
+            (
+                "2 1 254:0 /containers/task/volumes/0/_data /data rw - ext4 /dev/vda rw",
+                None,
+            ),
             ("2 1 254:0 /v /data ro,noatime - ext4 /dev/vda rw", None),
             ("2 1 254:0 /v /data rw - ext4 /dev/vda ro", None),
             ("2 1 0:7 /x /run/secrets/key ro - tmpfs tmpfs rw", None),
@@ -86,7 +102,11 @@ mod tests {
             ("2 1 0:9 / /proc rw - proc proc rw", None),
             ("not a mount", None),
         ] {
-            assert_eq!(writable(line, kinds, &["task".to_owned()]).pop(), want.map(PathBuf::from), "{line}");
+            assert_eq!(
+                writable(line, kinds, &["task".to_owned()]).pop(),
+                want.map(PathBuf::from),
+                "{line}"
+            );
         }
     }
 }

@@ -68,8 +68,15 @@ pub struct StaticFiles(pub BTreeMap<ObjectId, Vec<u8>>);
 #[async_trait]
 impl FileSource for StaticFiles {
     async fn content(&self, _: TaskId, file: &PlannedFile) -> Result<FileContent, AccessError> {
-        let bytes = self.0.get(&file.id).cloned().ok_or_else(|| AccessError::Refused("it is not known".to_owned()))?;
-        Ok(FileContent { is_template: bytes.starts_with(b"{{"), bytes: Zeroizing::new(bytes) })
+        let bytes = self
+            .0
+            .get(&file.id)
+            .cloned()
+            .ok_or_else(|| AccessError::Refused("it is not known".to_owned()))?;
+        Ok(FileContent {
+            is_template: bytes.starts_with(b"{{"),
+            bytes: Zeroizing::new(bytes),
+        })
     }
 
     async fn credentials(&self, _: TaskId) -> Result<Option<RegistryAuth>, AccessError> {
@@ -105,7 +112,10 @@ const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 /// Redirects mounts of Docker's socket to the node's own API socket.
 pub(crate) fn replace_docker_socket(socket: Option<&Path>, mounts: &mut [Mount]) {
     let Some(socket) = socket else { return };
-    for mount in mounts.iter_mut().filter(|mount| ENGINE_SOCKETS.contains(&mount.source.as_str())) {
+    for mount in mounts
+        .iter_mut()
+        .filter(|mount| ENGINE_SOCKETS.contains(&mount.source.as_str()))
+    {
         mount.source = socket.to_string_lossy().into_owned();
     }
 }
@@ -113,10 +123,23 @@ pub(crate) fn replace_docker_socket(socket: Option<&Path>, mounts: &mut [Mount])
 /// Lists the directories in memory that daemons of this node, present or past, have created for their tasks.
 pub fn directories(node: &str) -> Vec<PathBuf> {
     let own = rustix::process::geteuid().as_raw();
-    let entries = TMPFS_DIRECTORIES.into_iter().filter_map(|memory| fs::read_dir(memory).ok()).flatten().flatten();
-    let named = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&format!("shoal-{node}")));
+    let entries = TMPFS_DIRECTORIES
+        .into_iter()
+        .filter_map(|memory| fs::read_dir(memory).ok())
+        .flatten()
+        .flatten();
+    let named = entries.filter(|entry| {
+        entry
+            .file_name()
+            .to_string_lossy()
+            .starts_with(&format!("shoal-{node}"))
+    });
     // Other users may have created entries with such names.
-    let of_node = named.filter(|entry| entry.metadata().is_ok_and(|status| status.is_dir() && status.uid() == own));
+    let of_node = named.filter(|entry| {
+        entry
+            .metadata()
+            .is_ok_and(|status| status.is_dir() && status.uid() == own)
+    });
     of_node.map(|entry| entry.path()).collect()
 }
 
@@ -137,7 +160,13 @@ impl TaskFiles {
     /// Creates the files of a node, of which there are none yet.
     pub fn new(node: NodeId, source: Arc<dyn FileSource>) -> Self {
         let fetches = Semaphore::new(CONCURRENT_FETCHES_MAX);
-        Self { source, node, fetches, directory: Mutex::default(), socket: None }
+        Self {
+            source,
+            node,
+            fetches,
+            directory: Mutex::default(),
+            socket: None,
+        }
     }
 
     /// Sets the node's own API socket. Tasks that mount Docker's socket get this one, because Docker Engine does not
@@ -158,7 +187,11 @@ impl TaskFiles {
         let _permit = self.fetches.acquire().await; // the semaphore is never closed
         let mut contents = Vec::new();
         for file in &plan.files {
-            let content = self.source.content(plan.task, file).await.map_err(|error| with_file_name(file, error))?;
+            let content = self
+                .source
+                .content(plan.task, file)
+                .await
+                .map_err(|error| with_file_name(file, error))?;
             contents.push(content);
         }
         let mounts = self.write(&plan, &expand_templates(&plan, contents)?)?;
@@ -190,19 +223,29 @@ impl TaskFiles {
         }
     }
 
-    fn write(&self, plan: &ContainerPlan, contents: &[Zeroizing<Vec<u8>>]) -> Result<Vec<Mount>, DriverError> {
+    fn write(
+        &self,
+        plan: &ContainerPlan,
+        contents: &[Zeroizing<Vec<u8>>],
+    ) -> Result<Vec<Mount>, DriverError> {
         let mut path = self.directory.lock();
         let root = match &*path {
             Some(directory) if directory.exists() => directory,
             Some(_) | None => path.insert(create_directory(self.node)?),
         };
         let failed = |error: io::Error| {
-            DriverError::Failed { what: format!("failed to store files in {}", root.display()), source: error.into() }
-                .or_full(root)
+            DriverError::Failed {
+                what: format!("failed to store files in {}", root.display()),
+                source: error.into(),
+            }
+            .or_full(root)
         };
         let directory = root.join(plan.task.to_string());
         remove_tree(&directory).map_err(failed)?;
-        fs::DirBuilder::new().mode(0o700).create(&directory).map_err(failed)?;
+        fs::DirBuilder::new()
+            .mode(0o700)
+            .create(&directory)
+            .map_err(failed)?;
         let mut mounts = Vec::new();
         for (number, (file, content)) in plan.files.iter().zip(contents).enumerate() {
             let path = directory.join(number.to_string());
@@ -220,14 +263,28 @@ impl TaskFiles {
 }
 
 /// Expands the contents that are templates. As with Swarm, a template sees the other files unexpanded.
-fn expand_templates(plan: &ContainerPlan, contents: Vec<FileContent>) -> Result<Vec<Zeroizing<Vec<u8>>>, AccessError> {
+fn expand_templates(
+    plan: &ContainerPlan,
+    contents: Vec<FileContent>,
+) -> Result<Vec<Zeroizing<Vec<u8>>>, AccessError> {
     let of = |kind| {
-        let files = plan.files.iter().zip(&contents).filter(move |(file, _)| file.kind == kind);
-        files.map(|(file, content)| (file.target.as_str(), content.bytes.as_slice())).collect::<Vec<_>>()
+        let files = plan
+            .files
+            .iter()
+            .zip(&contents)
+            .filter(move |(file, _)| file.kind == kind);
+        files
+            .map(|(file, content)| (file.target.as_str(), content.bytes.as_slice()))
+            .collect::<Vec<_>>()
     };
     let secrets = of(Kind::Secret);
     let configs = of(Kind::Config);
-    let context = PayloadContext { task: &plan.context, env: &plan.spec.env, secrets: &secrets, configs: &configs };
+    let context = PayloadContext {
+        task: &plan.context,
+        env: &plan.spec.env,
+        secrets: &secrets,
+        configs: &configs,
+    };
     let mut expanded = Vec::new();
     for (file, content) in plan.files.iter().zip(&contents) {
         expanded.push(if content.is_template {
@@ -251,13 +308,15 @@ fn with_file_name(file: &PlannedFile, error: AccessError) -> AccessError {
 
 /// Creates a directory in memory that only this user can access.
 fn create_directory(node: NodeId) -> Result<PathBuf, DriverError> {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     let mut reasons = Vec::new();
     // If this fails, the next directory is tried.
     let _ = create_runtime_dir();
     for memory in TMPFS_DIRECTORIES.map(Path::new) {
-        let is_in_memory =
-            statfs(memory).is_ok_and(|status| [TMPFS_MAGIC, RAMFS_MAGIC].contains(&(status.f_type as u64)));
+        let is_in_memory = statfs(memory)
+            .is_ok_and(|status| [TMPFS_MAGIC, RAMFS_MAGIC].contains(&(status.f_type as u64)));
         if !is_in_memory {
             reasons.push(format!("{} is not in memory", memory.display()));
             continue;
@@ -276,7 +335,11 @@ fn create_directory(node: NodeId) -> Result<PathBuf, DriverError> {
 }
 
 fn write_file(path: &Path, file: &PlannedFile, content: &[u8]) -> io::Result<()> {
-    let mut handle = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let mut handle = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)?;
     handle.write_all(content)?;
     chown(path, Some(file.uid), Some(file.gid))?;
     fs::set_permissions(path, fs::Permissions::from_mode(file.mode))

@@ -22,7 +22,11 @@ pub trait Volumes: Send + Sync + 'static {
     async fn volumes(&self, sizes: bool) -> Result<Vec<VolumeInfo>, DriverError>;
 
     /// Creates an empty volume and returns it. If there is one of that name, returns that unchanged.
-    async fn create_volume(&self, name: &str, settings: &VolumeSettings) -> Result<VolumeInfo, DriverError>;
+    async fn create_volume(
+        &self,
+        name: &str,
+        settings: &VolumeSettings,
+    ) -> Result<VolumeInfo, DriverError>;
 
     /// Removes a volume with its data, unless a container uses it. Exited containers count, too.
     async fn remove_volume(&self, name: &str) -> Result<VolumeRemoval, DriverError>;
@@ -31,8 +35,13 @@ pub trait Volumes: Send + Sync + 'static {
     async fn volume_users(&self) -> Result<Vec<VolumeUser>, DriverError>;
 
     /// Returns the cgroups of the running containers that can write to any of these volumes, for the freezer.
-    async fn writer_cgroups(&self, _volumes: &BTreeSet<String>) -> Result<Vec<String>, DriverError> {
-        Err(DriverError::Refused("this driver cannot freeze containers".to_owned()))
+    async fn writer_cgroups(
+        &self,
+        _volumes: &BTreeSet<String>,
+    ) -> Result<Vec<String>, DriverError> {
+        Err(DriverError::Refused(
+            "this driver cannot freeze containers".to_owned(),
+        ))
     }
 }
 
@@ -54,7 +63,11 @@ impl VolumeInfo {
     /// Returns the volume with the size of its files and the time of their latest change.
     pub fn measured(self) -> io::Result<Self> {
         let DiskUsage { bytes, written } = measure(&self.path)?;
-        Ok(Self { bytes: Some(bytes), written, ..self })
+        Ok(Self {
+            bytes: Some(bytes),
+            written,
+            ..self
+        })
     }
 }
 
@@ -108,14 +121,24 @@ pub fn tree_bytes(directory: &Path) -> io::Result<u64> {
 
 fn measure(directory: &Path) -> io::Result<DiskUsage> {
     const BLOCK_BYTES: u64 = 512; // the unit of `blocks` on every file system
-    let DiskUsage { mut bytes, mut written } = DiskUsage::default();
+    let DiskUsage {
+        mut bytes,
+        mut written,
+    } = DiskUsage::default();
     let mut shared = BTreeSet::new();
     let mut pending: Vec<PathBuf> = vec![directory.to_owned()];
     while let Some(path) = pending.pop() {
         let entries = match fs::read_dir(&path) {
             Ok(entries) => entries,
             // Directories that are nested too deep for a path are skipped, so that the others still count.
-            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidFilename) => continue,
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::NotFound | io::ErrorKind::InvalidFilename
+                ) =>
+            {
+                continue;
+            }
             Err(error) => return Err(error),
         };
         for entry in entries {
@@ -125,8 +148,13 @@ fn measure(directory: &Path) -> io::Result<DiskUsage> {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
             };
-            let changed = status.modified().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-            written = written.max(changed.and_then(|changed| Some(WallTime(u64::try_from(changed.as_nanos()).ok()?))));
+            let changed = status
+                .modified()
+                .ok()
+                .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+            written = written.max(
+                changed.and_then(|changed| Some(WallTime(u64::try_from(changed.as_nanos()).ok()?))),
+            );
             if status.is_dir() {
                 pending.push(entry.path());
             } else if status.nlink() > 1 && !shared.insert((status.dev(), status.ino())) {
@@ -156,8 +184,14 @@ mod tests {
         assert_eq!(tree_bytes(directory.path()).unwrap(), before);
 
         let later = UNIX_EPOCH + std::time::Duration::from_secs(4_000_000_000);
-        fs::File::open(path("below/file")).unwrap().set_modified(later).unwrap();
-        assert_eq!(measure(directory.path()).unwrap().written, Some(WallTime(4_000_000_000_000_000_000)));
+        fs::File::open(path("below/file"))
+            .unwrap()
+            .set_modified(later)
+            .unwrap();
+        assert_eq!(
+            measure(directory.path()).unwrap().written,
+            Some(WallTime(4_000_000_000_000_000_000))
+        );
         let empty = tempfile::tempdir().unwrap();
         assert_eq!(measure(empty.path()).unwrap(), DiskUsage::default());
     }

@@ -111,10 +111,18 @@ pub fn store(containers: &Path, bundle: &Bundle) -> io::Result<()> {
     fs::create_dir(&partial)?;
     // Unlike a task's container, a standalone one is not recreated after a power loss.
     let is_durable = bundle.standalone.is_some();
-    let write = if is_durable { write_json_durably } else { write_json };
+    let write = if is_durable {
+        write_json_durably
+    } else {
+        write_json
+    };
     write(&partial.join("bundle.json"), bundle)?;
     fs::rename(&partial, containers.join(bundle.plan.task.to_string()))?;
-    if is_durable { File::open(containers)?.sync_all() } else { Ok(()) }
+    if is_durable {
+        File::open(containers)?.sync_all()
+    } else {
+        Ok(())
+    }
 }
 
 /// The processes of a container that was started.
@@ -233,10 +241,17 @@ impl BundleDir {
     pub fn bundle(&self) -> io::Result<Bundle> {
         let path = self.path("bundle.json");
         let stored: Value = read_json(&path)?.ok_or_else(|| {
-            io::Error::new(io::ErrorKind::NotFound, format!("{} has no bundle.json", self.0.display()))
+            io::Error::new(
+                io::ErrorKind::NotFound,
+                format!("{} has no bundle.json", self.0.display()),
+            )
         })?;
-        serde_json::from_value(upgrade_format(stored))
-            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display())))
+        serde_json::from_value(upgrade_format(stored)).map_err(|error| {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("{}: {error}", path.display()),
+            )
+        })
     }
 
     /// Reads the processes; `None` if the container was never started.
@@ -260,7 +275,13 @@ impl BundleDir {
     /// Reads a file of the supervisor. One that a power loss has left empty counts as missing.
     fn read_run_file<T: DeserializeOwned>(&self, name: &str) -> io::Result<Option<T>> {
         let path = self.path(name);
-        read_json(&path).or_else(|error| if path.metadata()?.len() == 0 { Ok(None) } else { Err(error) })
+        read_json(&path).or_else(|error| {
+            if path.metadata()?.len() == 0 {
+                Ok(None)
+            } else {
+                Err(error)
+            }
+        })
     }
 
     /// Removes the records of the last run, so that the container can start again. Its writable layer and its logs
@@ -287,7 +308,11 @@ impl BundleDir {
 
     /// Records how the container exited.
     pub fn write_exit(&self, code: i32, error: &str) -> io::Result<ExitRecord> {
-        let record = ExitRecord { code, error: error.to_owned(), ended: wall_now() };
+        let record = ExitRecord {
+            code,
+            error: error.to_owned(),
+            ended: wall_now(),
+        };
         write_json(&self.path("exit.json"), &record)?;
         Ok(record)
     }
@@ -302,9 +327,17 @@ impl Bundle {
     /// Returns the container's address on the node's bridge, or else one in an overlay network. Without an address it
     /// gets no traffic.
     fn reachable_address(&self) -> Option<IpAddr> {
-        let in_networks = self.plan.attachments.iter().map(|attachment| attachment.address).min();
+        let in_networks = self
+            .plan
+            .attachments
+            .iter()
+            .map(|attachment| attachment.address)
+            .min();
         let is_outside = self.is_on_bridge() || self.default_route().is_some();
-        Some(self.address).filter(|_| is_outside).or(in_networks).map(IpAddr::V4)
+        Some(self.address)
+            .filter(|_| is_outside)
+            .or(in_networks)
+            .map(IpAddr::V4)
     }
 
     /// Returns true if the container itself is connected to the node's bridge. One that has only internal networks is
@@ -316,7 +349,10 @@ impl Bundle {
     /// Returns the attachment with the container's default route, if its egress goes through the router.
     pub fn default_route(&self) -> Option<&Attachment> {
         let attachments = &self.plan.attachments;
-        let external = attachments.iter().find(|attachment| !attachment.is_internal).or(attachments.first());
+        let external = attachments
+            .iter()
+            .find(|attachment| !attachment.is_internal)
+            .or(attachments.first());
         external.filter(|_| self.is_behind_router && !self.plan.is_isolated)
     }
 
@@ -324,11 +360,16 @@ impl Bundle {
     pub fn interfaces(&self) -> Vec<(String, Attachment)> {
         let first = usize::from(!self.is_behind_router);
         let number = |index: usize| {
-            let endpoint = self.standalone.as_ref().and_then(|record| record.endpoints.get(index));
+            let endpoint = self
+                .standalone
+                .as_ref()
+                .and_then(|record| record.endpoints.get(index));
             endpoint.map_or(first + index, |endpoint| endpoint.interface)
         };
         let attachments = self.plan.attachments.iter().enumerate();
-        attachments.map(|(index, attachment)| (format!("eth{}", number(index)), attachment.clone())).collect()
+        attachments
+            .map(|(index, attachment)| (format!("eth{}", number(index)), attachment.clone()))
+            .collect()
     }
 
     /// Returns the limits of the container's cgroup.
@@ -338,7 +379,11 @@ impl Bundle {
 
     /// Returns the running container as the agent sees it.
     pub fn running(&self, directory: &BundleDir, state: &ProcessState) -> io::Result<Running> {
-        let health = self.health.as_ref().map(|_| directory.health()).transpose()?;
+        let health = self
+            .health
+            .as_ref()
+            .map(|_| directory.health())
+            .transpose()?;
         Ok(Running {
             container_id: self.container_id.clone(),
             pid: state.container.pid,
@@ -372,13 +417,20 @@ fn upgrade_format(mut bundle: Value) -> Value {
     {
         spec.insert("Privileged".to_owned(), true.into());
     }
-    let plan = bundle.get_mut("plan").and_then(Value::as_object_mut).filter(|plan| !plan.contains_key("spec"));
+    let plan = bundle
+        .get_mut("plan")
+        .and_then(Value::as_object_mut)
+        .filter(|plan| !plan.contains_key("spec"));
     let Some(plan) = plan else { return bundle };
     let mut spec = match plan.remove("settings") {
         Some(Value::Object(settings)) => settings,
         Some(_) | None => Map::new(),
     };
-    spec.extend(NAMES.iter().filter_map(|(old, new)| Some(((*new).to_owned(), plan.remove(*old)?))));
+    spec.extend(
+        NAMES
+            .iter()
+            .filter_map(|(old, new)| Some(((*new).to_owned(), plan.remove(*old)?))),
+    );
     plan.insert("spec".to_owned(), Value::Object(spec));
     bundle
 }
@@ -393,14 +445,26 @@ pub fn list(containers: &Path) -> io::Result<Vec<(BundleDir, Bundle)>> {
 
 /// Lists the containers for a caller that deletes what none of them uses. Fails if one has a damaged bundle.
 pub fn list_all(containers: &Path) -> io::Result<Vec<(BundleDir, Bundle)>> {
-    list_with(containers, |error| Err(io::Error::other(format!("{error}; restart shoald to set that container aside"))))
+    list_with(containers, |error| {
+        Err(io::Error::other(format!(
+            "{error}; restart shoald to set that container aside"
+        )))
+    })
 }
 
-fn list_with(containers: &Path, on_damage: fn(io::Error) -> io::Result<()>) -> io::Result<Vec<(BundleDir, Bundle)>> {
+fn list_with(
+    containers: &Path,
+    on_damage: fn(io::Error) -> io::Result<()>,
+) -> io::Result<Vec<(BundleDir, Bundle)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(containers)? {
         let entry = entry?;
-        if entry.file_name().to_string_lossy().parse::<TaskId>().is_err() {
+        if entry
+            .file_name()
+            .to_string_lossy()
+            .parse::<TaskId>()
+            .is_err()
+        {
             continue;
         }
         let directory = BundleDir(entry.path());
@@ -428,7 +492,10 @@ mod tests {
     impl Bundle {
         /// Returns the bundle of a task with these settings.
         pub(crate) fn for_test(spec: ContainerSpec) -> Self {
-            let template = TaskTemplate { container_spec: spec, ..TaskTemplate::default() };
+            let template = TaskTemplate {
+                container_spec: spec,
+                ..TaskTemplate::default()
+            };
             let plan = plan_of(ServiceId(1), TaskId(7), &template, &test_node());
             Self {
                 plan,
@@ -466,7 +533,10 @@ mod tests {
         for name in ["state.json", "health.json", "exit.json"] {
             fs::write(directory.path(name), "").unwrap();
         }
-        assert_eq!((directory.state().unwrap(), directory.exit().unwrap()), (None, None));
+        assert_eq!(
+            (directory.state().unwrap(), directory.exit().unwrap()),
+            (None, None)
+        );
         assert_eq!(directory.health().unwrap(), HealthRecord::starting());
         fs::write(directory.path("exit.json"), "{").unwrap();
         assert!(directory.exit().is_err());
@@ -474,8 +544,10 @@ mod tests {
 
     #[test]
     fn the_standalone_record_keeps_its_stored_name() {
-        let bundle =
-            Bundle { standalone: Some(StandaloneRecord::default()), ..Bundle::for_test(ContainerSpec::default()) };
+        let bundle = Bundle {
+            standalone: Some(StandaloneRecord::default()),
+            ..Bundle::for_test(ContainerSpec::default())
+        };
         assert!(serde_json::to_value(bundle).unwrap()["standing"].is_object());
     }
 
@@ -485,13 +557,24 @@ mod tests {
             "settings": {"Init": null, "TTY": true, "DNSConfig": {"Search": ["x"]}}}, "cgroup": "g"});
         let new = upgrade_format(old);
         let spec: ContainerSpec = serde_json::from_value(new["plan"]["spec"].clone()).unwrap();
-        assert_eq!((&*spec.image, &*spec.env[0], spec.tty, spec.read_only), ("a", "A=1", true, true));
         assert_eq!(
-            (&new["plan"]["name"], &new["cgroup"], new["plan"].get("image")),
+            (&*spec.image, &*spec.env[0], spec.tty, spec.read_only),
+            ("a", "A=1", true, true)
+        );
+        assert_eq!(
+            (
+                &new["plan"]["name"],
+                &new["cgroup"],
+                new["plan"].get("image")
+            ),
             (&json!("web.1.x"), &json!("g"), None)
         );
         assert_eq!(upgrade_format(new.clone()), new);
-        let privileged = json!({"plan": {"spec": {}}, "standing": {"settings": {"is_privileged": true}}});
-        assert_eq!(upgrade_format(privileged)["plan"]["spec"]["Privileged"], true);
+        let privileged =
+            json!({"plan": {"spec": {}}, "standing": {"settings": {"is_privileged": true}}});
+        assert_eq!(
+            upgrade_format(privileged)["plan"]["spec"]["Privileged"],
+            true
+        );
     }
 }

@@ -35,7 +35,9 @@ fn hierarchies() -> io::Result<Vec<PathBuf>> {
         .filter_map(|line| {
             let (mount, source) = line.split_once(" - ")?;
             let kind = source.split(' ').next()?;
-            (kind == "cgroup" || kind == "cgroup2").then(|| mount.split(' ').nth(4).map(PathBuf::from)).flatten()
+            (kind == "cgroup" || kind == "cgroup2")
+                .then(|| mount.split(' ').nth(4).map(PathBuf::from))
+                .flatten()
         })
         .collect();
     found.dedup();
@@ -64,19 +66,26 @@ const GROUPS_MAX: usize = 1000;
 /// Reads a file of a group, from the first hierarchy that has it.
 pub fn read(group: &str, file: &str) -> Option<String> {
     let hierarchies = hierarchies().ok()?;
-    hierarchies.into_iter().find_map(|root| fs::read_to_string(root.join(group).join(file)).ok())
+    hierarchies
+        .into_iter()
+        .find_map(|root| fs::read_to_string(root.join(group).join(file)).ok())
 }
 
 /// Returns the process IDs of a group and of those below it.
 pub fn processes(group: &str) -> io::Result<BTreeSet<u32>> {
-    let own = hierarchies()?.into_iter().map(|root| root.join(group)).find(|path| path.exists());
+    let own = hierarchies()?
+        .into_iter()
+        .map(|root| root.join(group))
+        .find(|path| path.exists());
     let mut pending = vec![own.ok_or(io::ErrorKind::NotFound)?];
     let mut processes = BTreeSet::new();
     let mut seen = 0;
     while let Some(group) = pending.pop() {
         seen += 1;
         if seen > GROUPS_MAX {
-            return Err(io::Error::other(format!("it has more than {GROUPS_MAX} control groups")));
+            return Err(io::Error::other(format!(
+                "it has more than {GROUPS_MAX} control groups"
+            )));
         }
         let listed = fs::read_to_string(group.join("cgroup.procs"))?;
         processes.extend(listed.lines().filter_map(|pid| pid.parse::<u32>().ok()));
@@ -91,7 +100,9 @@ pub fn out_of_memory_kills(group: &str) -> u64 {
     let texts = hierarchies()
         .unwrap_or_default()
         .into_iter()
-        .flat_map(|root| files.map(|file| fs::read_to_string(root.join(group).join(file)).unwrap_or_default()));
+        .flat_map(|root| {
+            files.map(|file| fs::read_to_string(root.join(group).join(file)).unwrap_or_default())
+        });
     texts.map(|text| parse_oom_kills(&text)).max().unwrap_or(0)
 }
 
@@ -104,10 +115,21 @@ fn parse_oom_kills(text: &str) -> u64 {
 
 /// Opens a group in every hierarchy that has it. A process joins the group by writing `0` to these files.
 pub fn open_procs_files(group: &str) -> io::Result<Vec<File>> {
-    let groups = hierarchies()?.into_iter().map(|root| root.join(group)).filter(|path| path.exists());
-    let files = groups.map(|path| OpenOptions::new().write(true).open(path.join("cgroup.procs")));
+    let groups = hierarchies()?
+        .into_iter()
+        .map(|root| root.join(group))
+        .filter(|path| path.exists());
+    let files = groups.map(|path| {
+        OpenOptions::new()
+            .write(true)
+            .open(path.join("cgroup.procs"))
+    });
     let files: Vec<File> = files.collect::<io::Result<_>>()?;
-    if files.is_empty() { Err(io::ErrorKind::NotFound.into()) } else { Ok(files) }
+    if files.is_empty() {
+        Err(io::ErrorKind::NotFound.into())
+    } else {
+        Ok(files)
+    }
 }
 
 /// A guard that keeps this process in a container's cgroup, in the hierarchies without controllers. Dropping it moves
@@ -123,14 +145,20 @@ impl TemporaryMembership {
         let mut membership = Self(Vec::new());
         if is_unified() {
             // libcontainer fails if another container creates one of them at the same moment.
-            Path::new("/sys/fs/cgroup").join(group).parent().map_or(Ok(()), fs::create_dir_all)?;
+            Path::new("/sys/fs/cgroup")
+                .join(group)
+                .parent()
+                .map_or(Ok(()), fs::create_dir_all)?;
             return Ok(membership);
         }
         let mounts = fs::read_to_string("/proc/self/mountinfo")?;
         let own = fs::read_to_string("/proc/self/cgroup")?;
         for (root, own) in without_controllers(&mounts, &own) {
             // If the original cgroup is not visible, this process could not return to it.
-            let Ok(original) = OpenOptions::new().write(true).open(root.join(own).join("cgroup.procs")) else {
+            let Ok(original) = OpenOptions::new()
+                .write(true)
+                .open(root.join(own).join("cgroup.procs"))
+            else {
                 continue;
             };
             let path = root.join(group);
@@ -166,7 +194,14 @@ fn without_controllers<'a>(mounts: &'a str, groups: &'a str) -> Vec<(&'a Path, &
         let kind = source.split(' ').next()?;
         let options = source.rsplit(' ').next()?;
         match kind {
-            "cgroup" => Some((root, group_in(options.split(',').find(|option| option.starts_with("name="))?)?)),
+            "cgroup" => Some((
+                root,
+                group_in(
+                    options
+                        .split(',')
+                        .find(|option| option.starts_with("name="))?,
+                )?,
+            )),
             "cgroup2" => Some((root, group_in("")?)),
             _ => None,
         }
@@ -177,7 +212,9 @@ fn without_controllers<'a>(mounts: &'a str, groups: &'a str) -> Vec<(&'a Path, &
 /// Kills every process of a group. Unlike the parent-death signal, a process cannot opt out of this.
 pub fn kill(group: &str) -> io::Result<()> {
     let groups = hierarchies()?.into_iter().map(|root| root.join(group));
-    groups.filter(|path| path.exists()).try_for_each(|path| kill_all(&path))
+    groups
+        .filter(|path| path.exists())
+        .try_for_each(|path| kill_all(&path))
 }
 
 /// Kills every process of a group, and removes the group from every hierarchy. Blocks. Succeeds if there is no such
@@ -191,7 +228,10 @@ pub fn remove(group: &str) -> io::Result<()> {
                 Ok(()) => break,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => break,
                 Err(error) if Instant::now() >= deadline => {
-                    return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display())));
+                    return Err(io::Error::new(
+                        error.kind(),
+                        format!("{}: {error}", path.display()),
+                    ));
                 }
                 Err(_) => {
                     // A privileged container may have created groups. The next round reports what is left.
@@ -220,7 +260,9 @@ fn descendants(group: &Path) -> Vec<PathBuf> {
 
 fn children(group: &Path) -> impl Iterator<Item = PathBuf> {
     let entries = fs::read_dir(group).into_iter().flatten().flatten();
-    entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
+    entries
+        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
+        .map(|entry| entry.path())
 }
 
 /// Removes the parents of a node's groups if they are empty. Those that other nodes of this machine use stay.
@@ -244,7 +286,11 @@ fn kill_all(path: &Path) -> io::Result<()> {
         return Ok(());
     }
     let processes = fs::read_to_string(path.join("cgroup.procs")).unwrap_or_default();
-    for pid in processes.lines().filter_map(|line| line.parse().ok()).filter_map(Pid::from_raw) {
+    for pid in processes
+        .lines()
+        .filter_map(|line| line.parse().ok())
+        .filter_map(Pid::from_raw)
+    {
         match kill_process(pid, Signal::KILL) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => {}
             Err(error) => return Err(error.into()),
@@ -257,7 +303,10 @@ fn kill_all(path: &Path) -> io::Result<()> {
 
 /// Writes to an existing file of the kernel.
 fn write(path: &Path, text: &str) -> io::Result<()> {
-    OpenOptions::new().write(true).open(path)?.write_all(text.as_bytes())
+    OpenOptions::new()
+        .write(true)
+        .open(path)?
+        .write_all(text.as_bytes())
 }
 
 #[cfg(test)]
@@ -281,15 +330,24 @@ mod tests {
                       42 32 0:39 / /sys/fs/cgroup/unified rw,relatime - cgroup2 cgroup2 rw\n\
                       43 32 0:40 / /tmp rw - tmpfs tmpfs rw\n";
         let groups = "9:name=systemd:/system.slice/a:b.service\n1:cpu,cpuacct:/x\n0::/\n";
-        let want = [("/sys/fs/cgroup/systemd", "system.slice/a:b.service"), ("/sys/fs/cgroup/unified", "")]
-            .map(|(root, group)| (Path::new(root), group));
+        let want = [
+            ("/sys/fs/cgroup/systemd", "system.slice/a:b.service"),
+            ("/sys/fs/cgroup/unified", ""),
+        ]
+        .map(|(root, group)| (Path::new(root), group));
         assert_eq!(without_controllers(mounts, groups), want);
     }
 
     #[test]
     fn kills_are_counted_in_both_formats() {
-        assert_eq!(parse_oom_kills("oom_kill_disable 0\nunder_oom 0\noom_kill 2\n"), 2);
-        assert_eq!(parse_oom_kills("low 0\nhigh 0\nmax 3\noom 1\noom_kill 1\noom_group_kill 0\n"), 1);
+        assert_eq!(
+            parse_oom_kills("oom_kill_disable 0\nunder_oom 0\noom_kill 2\n"),
+            2
+        );
+        assert_eq!(
+            parse_oom_kills("low 0\nhigh 0\nmax 3\noom 1\noom_kill 1\noom_group_kill 0\n"),
+            1
+        );
         assert_eq!(parse_oom_kills(""), 0);
     }
 }

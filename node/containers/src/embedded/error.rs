@@ -5,9 +5,14 @@ use std::io;
 use crate::driver::DriverError;
 
 /// Returns a function for `map_err`. `what` begins the message, such as `failed to remove container`.
-pub(super) fn failed<E: Into<Box<dyn std::error::Error + Send + Sync>>>(what: &str) -> impl FnOnce(E) -> DriverError {
+pub(super) fn failed<E: Into<Box<dyn std::error::Error + Send + Sync>>>(
+    what: &str,
+) -> impl FnOnce(E) -> DriverError {
     let what = what.to_owned();
-    move |error| DriverError::Failed { what, source: error.into() }
+    move |error| DriverError::Failed {
+        what,
+        source: error.into(),
+    }
 }
 
 /// Runs I/O on a blocking thread. `what` begins its error message.
@@ -15,5 +20,8 @@ pub(super) async fn blocking<T: Send + 'static>(
     what: &str,
     call: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, DriverError> {
-    tokio::task::spawn_blocking(call).await.map_err(failed(what))?.map_err(failed(what))
+    tokio::task::spawn_blocking(call)
+        .await
+        .map_err(failed(what))?
+        .map_err(failed(what))
 }

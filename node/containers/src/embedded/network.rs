@@ -25,7 +25,8 @@ use sha2::{Digest, Sha256};
 use shoal_images::fs::{read_json, write_json};
 use shoal_network::interfaces::disable_ipv6;
 use shoal_network::kernel::{
-    EEXIST, ENODEV, RUNTIME_DIR, create_runtime_dir, delete_link, ignore_errno, link_index, name_of_link,
+    EEXIST, ENODEV, RUNTIME_DIR, create_runtime_dir, delete_link, ignore_errno, link_index,
+    name_of_link,
 };
 use shoal_network::overlay::{Egress, Overlay};
 use shoal_protocol::subnet::Subnet;
@@ -75,7 +76,12 @@ impl Drop for Network {
 impl Network {
     /// Creates the bridge, or takes over the one of an earlier daemon of this node. `has_host_ports` is true if the
     /// ingress serves the ports in host mode, for which it needs transparent proxying.
-    pub async fn open(data_dir: &Path, node: NodeId, pool: Subnet, has_host_ports: bool) -> io::Result<Self> {
+    pub async fn open(
+        data_dir: &Path,
+        node: NodeId,
+        pool: Subnet,
+        has_host_ports: bool,
+    ) -> io::Result<Self> {
         let (connection, handle, _) = rtnetlink::new_connection()?;
         let connection = tokio::spawn(connection);
         let mut network = Self {
@@ -100,8 +106,11 @@ impl Network {
             let taken = network.used_subnets(own_index).await?;
             let seed = Sha256::digest(node.to_string());
             let seed = u32::from_le_bytes([seed[0], seed[1], seed[2], seed[3]]);
-            network.subnet = choose(pool, before, seed, &taken)
-                .ok_or_else(|| io::Error::other(format!("no free /{NODE_PREFIX} in the container pool {pool}")))?;
+            network.subnet = choose(pool, before, seed, &taken).ok_or_else(|| {
+                io::Error::other(format!(
+                    "no free /{NODE_PREFIX} in the container pool {pool}"
+                ))
+            })?;
             network.create_bridge(own_index).await?;
         }
         write_json(&path, &network.subnet)?;
@@ -115,7 +124,9 @@ impl Network {
 
     /// Returns whether a node has its bridge on this machine.
     pub fn exists(node: NodeId) -> bool {
-        Path::new("/proc/sys/net/ipv4/conf").join(bridge_name(node)).exists()
+        Path::new("/proc/sys/net/ipv4/conf")
+            .join(bridge_name(node))
+            .exists()
     }
 
     /// Returns the node's block of addresses for containers.
@@ -125,7 +136,9 @@ impl Network {
 
     /// Returns the containers' subnet if transparent proxying to it works: see [`nat`].
     pub fn transparent_subnet(&self) -> Option<Subnet> {
-        self.is_transparent.load(Ordering::Relaxed).then_some(self.subnet)
+        self.is_transparent
+            .load(Ordering::Relaxed)
+            .then_some(self.subnet)
     }
 
     /// Returns the reason why containers cannot reach other networks; `None` if they can.
@@ -141,12 +154,24 @@ impl Network {
     /// address in the network that has its default route.
     pub fn egress(&self, outside: Ipv4Addr, inside: Ipv4Addr) -> Egress {
         let machine = self.subnet.host(AddressPool::GATEWAY);
-        Egress { bridge: bridge_name(self.node), gateway: machine, outside, inside }
+        Egress {
+            bridge: bridge_name(self.node),
+            gateway: machine,
+            outside,
+            inside,
+        }
     }
 
     /// Connects a container to its networks, and through them to this machine.
-    pub async fn connect_networks(&self, overlay: &Overlay, bundle: &Bundle, pid: u32) -> io::Result<()> {
-        overlay.connect(bundle.plan.task, pid, bundle.interfaces()).await?;
+    pub async fn connect_networks(
+        &self,
+        overlay: &Overlay,
+        bundle: &Bundle,
+        pid: u32,
+    ) -> io::Result<()> {
+        overlay
+            .connect(bundle.plan.task, pid, bundle.interfaces())
+            .await?;
         self.add_egress(overlay, bundle).await
     }
 
@@ -160,13 +185,17 @@ impl Network {
     }
 
     async fn add_egress(&self, overlay: &Overlay, bundle: &Bundle) -> io::Result<()> {
-        let Some(egress) = self.egress_of(bundle) else { return Ok(()) };
+        let Some(egress) = self.egress_of(bundle) else {
+            return Ok(());
+        };
         overlay.add_egress(bundle.plan.task, egress).await
     }
 
     /// Returns a container's egress, if that goes through the router.
     pub fn egress_of(&self, bundle: &Bundle) -> Option<Egress> {
-        bundle.default_route().map(|inside| self.egress(bundle.address, inside.address))
+        bundle
+            .default_route()
+            .map(|inside| self.egress(bundle.address, inside.address))
     }
 
     /// Creates a veth pair between the bridge and the network namespace of a process.
@@ -174,7 +203,10 @@ impl Network {
     /// The MAC address is derived from the IP address, so that ARP caches stay valid when the address is reused.
     pub async fn connect(&self, task: TaskId, address: Ipv4Addr, pid: u32) -> io::Result<()> {
         let [a, b, c, d] = address.octets();
-        let peer = LinkUnspec::new_with_name(INTERFACE).address(vec![0x02, 0x42, a, b, c, d]).setns_by_pid(pid).build();
+        let peer = LinkUnspec::new_with_name(INTERFACE)
+            .address(vec![0x02, 0x42, a, b, c, d])
+            .setns_by_pid(pid)
+            .build();
         let name = link_name(self.node, task);
         let message = LinkVeth::new(&name, INTERFACE)
             .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
@@ -192,17 +224,28 @@ impl Network {
         disable_ipv6(&name)?;
         self.isolate(&name).await?;
         let up = LinkUnspec::new_with_name(&name).up().build();
-        self.handle.link().set(up).execute().await.map_err(io::Error::other)
+        self.handle
+            .link()
+            .set(up)
+            .execute()
+            .await
+            .map_err(io::Error::other)
     }
 
     /// Keeps a container's interface from reaching those of other containers. They share the bridge of their node, but
     /// not always a network.
     async fn isolate(&self, name: &str) -> io::Result<()> {
-        let Some(index) = link_index(&self.handle, name).await? else { return Ok(()) };
+        let Some(index) = link_index(&self.handle, name).await? else {
+            return Ok(());
+        };
         // The interface vanishes when its container ends, which may be now.
         ignore_errno(
             ENODEV,
-            self.handle.link().set_port(LinkBridgePort::new(index).isolated(true).build()).execute().await,
+            self.handle
+                .link()
+                .set_port(LinkBridgePort::new(index).isolated(true).build())
+                .execute()
+                .await,
         )
     }
 
@@ -219,7 +262,13 @@ impl Network {
         {
             tracing::warn!(%error, "failed to remove packet rules");
         }
-        if !self.links().await?.iter().filter_map(name_of_link).any(|name| is_other_bridge(name, self.node)) {
+        if !self
+            .links()
+            .await?
+            .iter()
+            .filter_map(name_of_link)
+            .any(|name| is_other_bridge(name, self.node))
+        {
             self.remove_return_route().await;
         }
         delete_link(&self.handle, &bridge_name(self.node)).await
@@ -232,10 +281,15 @@ impl Network {
             // Without a fixed MAC address, the bridge takes that of a port, and changes it when containers come and go.
             let mut mac = Sha256::digest(&name)[..6].to_vec();
             mac[0] = 0x02;
-            links.add(LinkBridge::new(&name).address(mac).build()).execute().await.map_err(io::Error::other)?;
+            links
+                .add(LinkBridge::new(&name).address(mac).build())
+                .execute()
+                .await
+                .map_err(io::Error::other)?;
         }
-        self.bridge =
-            link_index(&self.handle, &name).await?.ok_or_else(|| io::Error::other(format!("{name} is gone")))?;
+        self.bridge = link_index(&self.handle, &name)
+            .await?
+            .ok_or_else(|| io::Error::other(format!("{name} is gone")))?;
         // An earlier version may have left IPv6 enabled on the bridge, and on interfaces of containers that still run.
         disable_ipv6(&name)?;
         for port in self.ports().await? {
@@ -243,20 +297,37 @@ impl Network {
             self.isolate(&port).await?;
         }
         let address = self.subnet.host(AddressPool::GATEWAY);
-        let address = self.handle.address().add(self.bridge, address.into(), NODE_PREFIX).replace();
+        let address = self
+            .handle
+            .address()
+            .add(self.bridge, address.into(), NODE_PREFIX)
+            .replace();
         address.execute().await.map_err(io::Error::other)?;
-        links.set(LinkUnspec::new_with_index(self.bridge).up().build()).execute().await.map_err(io::Error::other)
+        links
+            .set(LinkUnspec::new_with_index(self.bridge).up().build())
+            .execute()
+            .await
+            .map_err(io::Error::other)
     }
 
     /// Lists the host's ends of the containers' interfaces.
     async fn ports(&self) -> io::Result<Vec<String>> {
         let links = self.links().await?;
-        let ports = links.iter().filter(|link| link.attributes.contains(&LinkAttribute::Controller(self.bridge)));
+        let ports = links.iter().filter(|link| {
+            link.attributes
+                .contains(&LinkAttribute::Controller(self.bridge))
+        });
         Ok(ports.filter_map(name_of_link).map(str::to_owned).collect())
     }
 
     async fn links(&self) -> io::Result<Vec<LinkMessage>> {
-        self.handle.link().get().execute().try_collect().await.map_err(io::Error::other)
+        self.handle
+            .link()
+            .get()
+            .execute()
+            .try_collect()
+            .await
+            .map_err(io::Error::other)
     }
 
     /// Lists the ranges that interfaces and routes of this machine use, except the interface `own_index`.
@@ -272,17 +343,26 @@ impl Network {
                 }
             }
         }
-        let mut routes = self.handle.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute();
+        let mut routes = self
+            .handle
+            .route()
+            .get(RouteMessageBuilder::<Ipv4Addr>::new().build())
+            .execute();
         while let Some(message) = routes.try_next().await.map_err(io::Error::other)? {
-            let is_own =
-                message.attributes.iter().any(|a| matches!(a, RouteAttribute::Oif(index) if Some(*index) == own_index));
+            let is_own = message
+                .attributes
+                .iter()
+                .any(|a| matches!(a, RouteAttribute::Oif(index) if Some(*index) == own_index));
             for attribute in &message.attributes {
                 if let RouteAttribute::Destination(RouteAddress::Inet(address)) = attribute
                     && message.header.address_family == AddressFamily::Inet
                     && message.header.destination_prefix_length > 0
                     && !is_own
                 {
-                    taken.push(Subnet::new(*address, message.header.destination_prefix_length));
+                    taken.push(Subnet::new(
+                        *address,
+                        message.header.destination_prefix_length,
+                    ));
                 }
             }
         }
@@ -306,7 +386,10 @@ fn table_name(node: NodeId) -> String {
 /// Returns the name of a container's interface on the host. Such names have at most 15 characters, too few for either
 /// identifier.
 fn link_name(node: NodeId, task: TaskId) -> String {
-    format!("shv{}", &hex::encode(Sha256::digest(format!("{node} {task}")))[..12])
+    format!(
+        "shv{}",
+        &hex::encode(Sha256::digest(format!("{node} {task}")))[..12]
+    )
 }
 
 /// Locks the address pool against other nodes of this host. The kernel releases the lock when the process exits.
@@ -319,7 +402,9 @@ async fn lock_pool() -> io::Result<File> {
     let deadline = Instant::now() + POOL_LOCK_TIMEOUT;
     loop {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Err(Errno::WOULDBLOCK) if Instant::now() < deadline => sleep(Duration::from_millis(10)).await,
+            Err(Errno::WOULDBLOCK) if Instant::now() < deadline => {
+                sleep(Duration::from_millis(10)).await
+            }
             Err(error) => return Err(error.into()),
             Ok(()) => return Ok(file),
         }
@@ -336,7 +421,15 @@ mod tests {
     #[ignore = "needs root"]
     async fn only_root_can_take_the_pool_lock() {
         let lock = lock_pool().await.unwrap();
-        assert_eq!(lock.metadata().unwrap().mode() & 0o077, 0, "others can open and lock it");
-        assert_eq!(std::fs::metadata(RUNTIME_DIR).unwrap().mode() & 0o022, 0, "others can put something in its way");
+        assert_eq!(
+            lock.metadata().unwrap().mode() & 0o077,
+            0,
+            "others can open and lock it"
+        );
+        assert_eq!(
+            std::fs::metadata(RUNTIME_DIR).unwrap().mode() & 0o022,
+            0,
+            "others can put something in its way"
+        );
     }
 }

@@ -29,12 +29,18 @@ pub struct ProcessId {
 impl ProcessId {
     /// Identifies the process that has this ID now.
     pub fn from_pid(pid: u32) -> io::Result<Self> {
-        Ok(Self { pid, start_ticks: start_ticks(pid)?, boot: boot_id()? })
+        Ok(Self {
+            pid,
+            start_ticks: start_ticks(pid)?,
+            boot: boot_id()?,
+        })
     }
 
     /// Opens the process; `None` if it has exited.
     pub fn open(&self) -> io::Result<Option<OwnedFd>> {
-        let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) else { return Ok(None) };
+        let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) else {
+            return Ok(None);
+        };
         let handle = match pidfd_open(pid, PidfdFlags::empty()) {
             Ok(handle) => handle,
             // The ID may be a thread's by now, for which older kernels answer EINVAL and newer ones ENOENT.
@@ -42,7 +48,8 @@ impl ProcessId {
             Err(error) => return Err(error.into()),
         };
         // Checked after opening: if the right process has the ID now, it is also the one that was opened.
-        let same = boot_id()? == self.boot && start_ticks(self.pid).is_ok_and(|ticks| ticks == self.start_ticks);
+        let same = boot_id()? == self.boot
+            && start_ticks(self.pid).is_ok_and(|ticks| ticks == self.start_ticks);
         Ok(same.then_some(handle))
     }
 
@@ -53,7 +60,9 @@ impl ProcessId {
 
     /// Sends a signal. Returns false if the process has exited.
     pub fn signal(&self, signal: Signal) -> io::Result<bool> {
-        let Some(handle) = self.open()? else { return Ok(false) };
+        let Some(handle) = self.open()? else {
+            return Ok(false);
+        };
         match pidfd_send_signal(&handle, signal) {
             Ok(()) => Ok(true),
             Err(Errno::SRCH) => Ok(false),
@@ -63,9 +72,12 @@ impl ProcessId {
 
     /// Waits until the process has exited.
     pub async fn exited(&self) -> io::Result<()> {
-        let Some(handle) = self.open()? else { return Ok(()) };
+        let Some(handle) = self.open()? else {
+            return Ok(());
+        };
         // SAFETY: the descriptor is owned, so it stays open and the same for as long as it is registered.
-        let handle = unsafe { AsyncFd::register_with_interest(handle, Interest::READABLE) }.map_err(io::Error::from)?;
+        let handle = unsafe { AsyncFd::register_with_interest(handle, Interest::READABLE) }
+            .map_err(io::Error::from)?;
         loop {
             let mut guard = handle.ready(Interest::READABLE).await?;
             if guard.ready().is_readable() {
@@ -105,7 +117,9 @@ fn is_zombie(pid: u32) -> bool {
 }
 
 fn boot_id() -> io::Result<String> {
-    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?
+        .trim()
+        .to_owned())
 }
 
 /// Parses a signal as Docker does: `SIGTERM`, `term`, `15`, `RTMIN+3`.
@@ -151,11 +165,28 @@ pub fn parse_signal(text: &str) -> Option<i32> {
     let number = if let Ok(number) = name.parse::<i32>() {
         Some(number)
     } else if let Some(rest) = name.strip_prefix("RTMIN") {
-        if rest.is_empty() { Some(RTMIN) } else { rest.strip_prefix('+')?.parse::<i32>().ok().map(|n| RTMIN + n) }
+        if rest.is_empty() {
+            Some(RTMIN)
+        } else {
+            rest.strip_prefix('+')?
+                .parse::<i32>()
+                .ok()
+                .map(|n| RTMIN + n)
+        }
     } else if let Some(rest) = name.strip_prefix("RTMAX") {
-        if rest.is_empty() { Some(RTMAX) } else { rest.strip_prefix('-')?.parse::<i32>().ok().map(|n| RTMAX - n) }
+        if rest.is_empty() {
+            Some(RTMAX)
+        } else {
+            rest.strip_prefix('-')?
+                .parse::<i32>()
+                .ok()
+                .map(|n| RTMAX - n)
+        }
     } else {
-        NAMES.iter().find(|(known, _)| *known == name).map(|(_, number)| *number)
+        NAMES
+            .iter()
+            .find(|(known, _)| *known == name)
+            .map(|(_, number)| *number)
     };
     number.filter(|number| (1..=31).contains(number) || (RTMIN..=RTMAX).contains(number))
 }
@@ -165,7 +196,13 @@ pub fn signal(number: i32) -> Signal {
     Signal::from_named_raw(number).unwrap_or_else(|| {
         // SAFETY: pidfd_send_signal only passes the signal on to the kernel, which checks the number. `parse_signal`
         // refuses the numbers that the C library reserves for itself.
-        unsafe { Signal::from_raw_unchecked(if (34..=64).contains(&number) { number } else { 15 }) }
+        unsafe {
+            Signal::from_raw_unchecked(if (34..=64).contains(&number) {
+                number
+            } else {
+                15
+            })
+        }
     })
 }
 
@@ -197,19 +234,38 @@ mod tests {
     fn a_reused_pid_is_another_process() {
         let me = ProcessId::from_pid(std::process::id()).unwrap();
         assert!(me.is_alive().unwrap());
-        let other_start = ProcessId { start_ticks: me.start_ticks + 1, ..me.clone() };
-        let other_boot = ProcessId { boot: "another".to_owned(), ..me };
+        let other_start = ProcessId {
+            start_ticks: me.start_ticks + 1,
+            ..me.clone()
+        };
+        let other_boot = ProcessId {
+            boot: "another".to_owned(),
+            ..me
+        };
         assert!(!other_start.is_alive().unwrap());
         assert!(!other_boot.is_alive().unwrap());
     }
 
     #[tokio::test]
     async fn the_end_of_a_process_is_seen() {
-        let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        let mut child = std::process::Command::new("sleep")
+            .arg("60")
+            .spawn()
+            .unwrap();
         let identity = ProcessId::from_pid(child.id()).unwrap();
-        assert!(!identity.exits_within(Duration::from_millis(20)).await.unwrap());
+        assert!(
+            !identity
+                .exits_within(Duration::from_millis(20))
+                .await
+                .unwrap()
+        );
         assert!(identity.signal(Signal::KILL).unwrap());
-        assert!(identity.exits_within(Duration::from_secs(10)).await.unwrap());
+        assert!(
+            identity
+                .exits_within(Duration::from_secs(10))
+                .await
+                .unwrap()
+        );
         child.wait().unwrap();
         assert!(!identity.signal(Signal::KILL).unwrap());
     }
@@ -217,8 +273,16 @@ mod tests {
     #[test]
     fn a_process_whose_id_belongs_to_a_thread_now_has_ended() {
         let of_thread = || {
-            let pid = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();
-            ProcessId { pid, start_ticks: 1, boot: "an earlier one".to_owned() }.is_alive()
+            let pid = rustix::thread::gettid()
+                .as_raw_nonzero()
+                .get()
+                .unsigned_abs();
+            ProcessId {
+                pid,
+                start_ticks: 1,
+                boot: "an earlier one".to_owned(),
+            }
+            .is_alive()
         };
         assert!(!std::thread::spawn(of_thread).join().unwrap().unwrap());
     }

@@ -33,13 +33,21 @@ pub(super) async fn recover(
         let directory = BundleDir(entry.path());
         let task = entry.file_name().to_string_lossy().parse::<TaskId>().ok();
         let result = match task.map(|task| (task, directory.bundle())) {
-            Some((_, Ok(bundle))) if bundle.standalone.is_some() || config.owns(&bundle) => continue,
+            Some((_, Ok(bundle))) if bundle.standalone.is_some() || config.owns(&bundle) => {
+                continue;
+            }
             // It is incomplete, half removed, or a task of a former cluster.
-            Some((_, Ok(_))) | None => remove_container(&directory, network, pending_deletes).await.map(drop),
-            Some((task, Err(error))) if is_corrupt(&error) || error.kind() == io::ErrorKind::NotFound => {
+            Some((_, Ok(_))) | None => remove_container(&directory, network, pending_deletes)
+                .await
+                .map(drop),
+            Some((task, Err(error)))
+                if is_corrupt(&error) || error.kind() == io::ErrorKind::NotFound =>
+            {
                 match kill_without_bundle(task, config, network).await {
                     Ok(()) if is_blank(&directory) => {
-                        remove_container(&directory, network, pending_deletes).await.map(drop)
+                        remove_container(&directory, network, pending_deletes)
+                            .await
+                            .map(drop)
                     }
                     Ok(()) => set_aside(&directory, task, &config.data_dir, &error),
                     // The directory stays, because it is the only trace of processes that may still run.
@@ -60,42 +68,67 @@ pub(super) fn damage_warnings(data_dir: &Path) -> Vec<String> {
     let directory = data_dir.join(DAMAGED);
     let warning = |entry: fs::DirEntry| {
         let path = entry.path().display().to_string();
-        format!("a container of this node was damaged; what it wrote is in {path}/upper: save that, then remove {path}")
+        format!(
+            "a container of this node was damaged; what it wrote is in {path}/upper: save that, then remove {path}"
+        )
     };
-    match fs::read_dir(&directory).and_then(|entries| entries.map(|entry| entry.map(warning)).collect()) {
+    match fs::read_dir(&directory)
+        .and_then(|entries| entries.map(|entry| entry.map(warning)).collect())
+    {
         Ok(warnings) => warnings,
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         Err(error) => {
             let path = directory.display();
-            vec![format!("failed to list the damaged containers of this node: {error}; check {path} for files to save")]
+            vec![format!(
+                "failed to list the damaged containers of this node: {error}; check {path} for files to save"
+            )]
         }
     }
 }
 
 /// Kills the processes of a container without its bundle. Its cgroup is below that of the node and has the task's name.
-async fn kill_without_bundle(task: TaskId, config: &EmbeddedConfig, network: &Network) -> Result<(), DriverError> {
+async fn kill_without_bundle(
+    task: TaskId,
+    config: &EmbeddedConfig,
+    network: &Network,
+) -> Result<(), DriverError> {
     let what = "failed to kill a container with an unreadable bundle";
     network.disconnect(task).await.map_err(failed(what))?;
     let group = format!("{}/{task}", node_group(config.node));
-    let removed = tokio::task::spawn_blocking(move || cgroup::kill(&group).and_then(|()| cgroup::remove(&group)));
+    let removed = tokio::task::spawn_blocking(move || {
+        cgroup::kill(&group).and_then(|()| cgroup::remove(&group))
+    });
     removed.await.map_err(failed(what))?.map_err(failed(what))
 }
 
 /// Returns true if a container has no bundle and has written nothing, as after a power loss right after its creation.
 fn is_blank(directory: &BundleDir) -> bool {
-    let or_missing = |found: io::Result<bool>| found.unwrap_or_else(|error| error.kind() == io::ErrorKind::NotFound);
-    let is_empty =
-        |name: &str| or_missing(fs::read_dir(directory.path(name)).map(|mut entries| entries.next().is_none()));
+    let or_missing = |found: io::Result<bool>| {
+        found.unwrap_or_else(|error| error.kind() == io::ErrorKind::NotFound)
+    };
+    let is_empty = |name: &str| {
+        or_missing(fs::read_dir(directory.path(name)).map(|mut entries| entries.next().is_none()))
+    };
     or_missing(fs::metadata(directory.path("bundle.json")).map(|file| file.len() == 0))
         && is_empty("upper")
         && is_empty(super::volumes::DIRECTORY)
 }
 
-fn set_aside(directory: &BundleDir, task: TaskId, data_dir: &Path, error: &io::Error) -> Result<(), DriverError> {
+fn set_aside(
+    directory: &BundleDir,
+    task: TaskId,
+    data_dir: &Path,
+    error: &io::Error,
+) -> Result<(), DriverError> {
     let target = data_dir.join(DAMAGED).join(task.to_string());
     tracing::error!(%error, place = %target.display(), "a container is damaged: it was killed, and is set aside with its files");
-    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir.join(DAMAGED));
-    created.and_then(|()| fs::rename(&directory.0, target)).map_err(failed("failed to set a damaged container aside"))
+    let created = fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(data_dir.join(DAMAGED));
+    created
+        .and_then(|()| fs::rename(&directory.0, target))
+        .map_err(failed("failed to set a damaged container aside"))
 }
 
 #[cfg(test)]
@@ -110,10 +143,14 @@ mod tests {
 
         // Unlike missing permissions, this stops root too.
         fs::write(&directory, "").unwrap();
-        assert!(matches!(&damage_warnings(data_dir.path())[..], [warning] if warning.starts_with("failed to list")));
+        assert!(
+            matches!(&damage_warnings(data_dir.path())[..], [warning] if warning.starts_with("failed to list"))
+        );
 
         fs::remove_file(&directory).unwrap();
         fs::create_dir_all(directory.join("task")).unwrap();
-        assert!(matches!(&damage_warnings(data_dir.path())[..], [warning] if warning.contains("damaged/task/upper")));
+        assert!(
+            matches!(&damage_warnings(data_dir.path())[..], [warning] if warning.contains("damaged/task/upper"))
+        );
     }
 }

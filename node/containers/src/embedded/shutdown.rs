@@ -28,16 +28,29 @@ pub async fn stop_all(data_dir: &Path) -> Result<usize, DriverError> {
             running.push((directory, bundle, state));
         }
     }
-    let results =
-        join_all(running.iter().map(|(directory, bundle, state)| stop_for_shutdown(directory, bundle, state))).await;
-    results.into_iter().collect::<Result<Vec<()>, _>>().map(|results| results.len())
+    let results = join_all(
+        running
+            .iter()
+            .map(|(directory, bundle, state)| stop_for_shutdown(directory, bundle, state)),
+    )
+    .await;
+    results
+        .into_iter()
+        .collect::<Result<Vec<()>, _>>()
+        .map(|results| results.len())
 }
 
-async fn stop_for_shutdown(directory: &BundleDir, bundle: &Bundle, state: &ProcessState) -> Result<(), DriverError> {
+async fn stop_for_shutdown(
+    directory: &BundleDir,
+    bundle: &Bundle,
+    state: &ProcessState,
+) -> Result<(), DriverError> {
     stop(bundle, state).await?;
     let what = "failed to record the exit of a container";
     if let Some(exit) = directory.exit().map_err(failed(what))? {
-        directory.write_shutdown_exit(exit.code).map_err(failed(what))?;
+        directory
+            .write_shutdown_exit(exit.code)
+            .map_err(failed(what))?;
     }
     Ok(())
 }

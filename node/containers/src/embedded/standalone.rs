@@ -92,14 +92,21 @@ impl Container {
     fn new(directory: BundleDir, bundle: Bundle, run: &RunState) -> Arc<Self> {
         let bundle = Mutex::new(Arc::new(bundle));
         let machine = watch::Sender::new(Machine::new(state_of(run)));
-        Arc::new(Self { directory, bundle, lock: Default::default(), machine, wake_watcher: Notify::new() })
+        Arc::new(Self {
+            directory,
+            bundle,
+            lock: Default::default(),
+            machine,
+            wake_watcher: Notify::new(),
+        })
     }
 
     /// Advances the state machine atomically. The actions have to be performed under the container's lock.
     fn step(&self, event: Event) -> Vec<Action> {
         let record = self.record();
         let mut actions = Vec::new();
-        self.machine.send_modify(|machine| actions = state_machine::step(machine, &record, event));
+        self.machine
+            .send_modify(|machine| actions = state_machine::step(machine, &record, event));
         actions
     }
 
@@ -135,20 +142,33 @@ impl Container {
         if self.is_removed() {
             return Err(DriverError::NoSuchTask(self.bundle().plan.task));
         }
-        Ok(Locked { container: self, pending_attaches, processes: None })
+        Ok(Locked {
+            container: self,
+            pending_attaches,
+            processes: None,
+        })
     }
 
     /// Changes the bundle on disk and then in memory. The caller holds the container's lock.
-    async fn update_bundle(&self, change: impl FnOnce(&mut Bundle, &mut StandaloneRecord)) -> Result<(), DriverError> {
+    async fn update_bundle(
+        &self,
+        change: impl FnOnce(&mut Bundle, &mut StandaloneRecord),
+    ) -> Result<(), DriverError> {
         let before = self.bundle();
         let mut bundle = Bundle::clone(&before);
         let mut record = bundle.standalone.take().unwrap_or_default();
         change(&mut bundle, &mut record);
-        let bundle = Arc::new(Bundle { standalone: Some(record), ..bundle });
+        let bundle = Arc::new(Bundle {
+            standalone: Some(record),
+            ..bundle
+        });
         if bundle != before {
             let path = self.directory.path("bundle.json");
             let stored = bundle.clone();
-            let written = blocking("failed to store the container", move || write_json_durably(&path, &*stored)).await;
+            let written = blocking("failed to store the container", move || {
+                write_json_durably(&path, &*stored)
+            })
+            .await;
             written.map_err(|error| error.or_full(&self.directory.0))?;
             *self.bundle.lock() = bundle;
         }
@@ -160,18 +180,28 @@ fn state_of(run: &RunState) -> State {
     match run {
         RunState::Created => State::Created,
         RunState::Running(_) => State::Running,
-        RunState::Exited(exit) => State::Exited(Exit { code: exit.code, error: exit.error.clone() }),
+        RunState::Exited(exit) => State::Exited(Exit {
+            code: exit.code,
+            error: exit.error.clone(),
+        }),
     }
 }
 
 impl StandaloneStore {
     /// Loads the containers and networks. Containers from a previous cluster are stopped, and lose its overlay
     /// networks.
-    pub(super) async fn open(config: &EmbeddedConfig, directory: &Path) -> Result<Self, DriverError> {
+    pub(super) async fn open(
+        config: &EmbeddedConfig,
+        directory: &Path,
+    ) -> Result<Self, DriverError> {
         let mut containers = BTreeMap::new();
         let bundles = bundle::list(directory).map_err(failed("failed to list containers"))?;
-        for (directory, bundle) in bundles.into_iter().filter(|(_, bundle)| bundle.standalone.is_some()) {
-            let read = || read_state(&directory).map_err(failed("failed to read the container's state"));
+        for (directory, bundle) in bundles
+            .into_iter()
+            .filter(|(_, bundle)| bundle.standalone.is_some())
+        {
+            let read =
+                || read_state(&directory).map_err(failed("failed to read the container's state"));
             let task = bundle.plan.task;
             let is_foreign = !config.owns(&bundle);
             if let RunState::Running(state) = read()?
@@ -208,13 +238,20 @@ impl StandaloneStore {
     pub(super) async fn close(&self) -> Result<(), DriverError> {
         self.closed.cancel();
         let stop = |container: Arc<Container>| async move {
-            let Ok(_locked) = container.lock().await else { return Ok(()) };
-            let RunState::Running(state) = container.run_state()? else { return Ok(()) };
+            let Ok(_locked) = container.lock().await else {
+                return Ok(());
+            };
+            let RunState::Running(state) = container.run_state()? else {
+                return Ok(());
+            };
             let mut bundle = Bundle::clone(&container.bundle());
             bundle.plan.stop_grace = bundle.plan.stop_grace.min(CLOSE_GRACE_MAX);
             lifecycle::stop(&bundle, &state).await
         };
-        join_all(self.all().into_iter().map(stop)).await.into_iter().collect()
+        join_all(self.all().into_iter().map(stop))
+            .await
+            .into_iter()
+            .collect()
     }
 
     pub(super) fn is_running(&self, task: TaskId) -> bool {
@@ -222,7 +259,11 @@ impl StandaloneStore {
     }
 
     fn get(&self, task: TaskId) -> Result<Arc<Container>, DriverError> {
-        self.containers.lock().get(&task).cloned().ok_or(DriverError::NoSuchTask(task))
+        self.containers
+            .lock()
+            .get(&task)
+            .cloned()
+            .ok_or(DriverError::NoSuchTask(task))
     }
 
     fn all(&self) -> Vec<Arc<Container>> {
@@ -231,17 +272,28 @@ impl StandaloneStore {
 
     /// Returns the bundles of the containers that run.
     fn running(&self) -> Vec<Arc<Bundle>> {
-        self.all().iter().filter(|container| container.is_running()).map(|container| container.bundle()).collect()
+        self.all()
+            .iter()
+            .filter(|container| container.is_running())
+            .map(|container| container.bundle())
+            .collect()
     }
 
     fn hooks(&self) -> Result<Arc<DaemonHooks>, DriverError> {
-        let hooks = self.hooks.lock().clone().filter(|_| !self.closed.is_cancelled());
+        let hooks = self
+            .hooks
+            .lock()
+            .clone()
+            .filter(|_| !self.closed.is_cancelled());
         hooks.ok_or_else(|| DriverError::Refused(CLOSING.to_owned()))
     }
 
     /// Prevents the named volumes of these mounts from moving to another node until the result is dropped.
     async fn admit(&self, mounts: &[Mount]) -> Result<Box<dyn Send>, DriverError> {
-        let volumes = mounts.iter().filter(|mount| mount.is_named_volume()).map(|mount| mount.source.clone());
+        let volumes = mounts
+            .iter()
+            .filter(|mount| mount.is_named_volume())
+            .map(|mount| mount.source.clone());
         let admitting = (self.hooks()?.admit_volumes)(volumes.collect());
         admitting.await.map_err(DriverError::Refused)
     }
@@ -249,7 +301,10 @@ impl StandaloneStore {
     /// Publishes the names and addresses of the containers to the router and the cluster.
     fn publish(&self) {
         // The channel's lock keeps an older plan from overwriting a newer one.
-        self.changed.send_modify(|()| self.overlay.apply_local(endpoints::local_plan(&self.running())));
+        self.changed.send_modify(|()| {
+            self.overlay
+                .apply_local(endpoints::local_plan(&self.running()))
+        });
     }
 
     fn emit(&self, event: LocalEvent) {
@@ -263,8 +318,21 @@ impl StandaloneStore {
         let bundle = container.bundle();
         let mut attributes = bundle.plan.spec.labels.clone();
         attributes.remove(STDIN_ONCE);
-        let names = [("image", bundle.plan.spec.image.clone()), ("name", bundle.plan.name.clone())];
-        attributes.extend(names.iter().chain(extra).map(|(name, value)| ((*name).to_owned(), value.clone())));
-        self.emit(LocalEvent { kind: "container", action, id: bundle.container_id.clone(), attributes });
+        let names = [
+            ("image", bundle.plan.spec.image.clone()),
+            ("name", bundle.plan.name.clone()),
+        ];
+        attributes.extend(
+            names
+                .iter()
+                .chain(extra)
+                .map(|(name, value)| ((*name).to_owned(), value.clone())),
+        );
+        self.emit(LocalEvent {
+            kind: "container",
+            action,
+            id: bundle.container_id.clone(),
+            attributes,
+        });
     }
 }

@@ -79,7 +79,9 @@ impl LazyStorage {
     pub async fn get(&self) -> Result<Arc<Storage>, DriverError> {
         let open = async || {
             let storage = Storage::open(&self.data_dir, &self.hostname, self.insecure.clone())?;
-            self.neighbours.iter().for_each(|neighbours| storage.puller.peer_exchange().set_peers(neighbours.clone()));
+            self.neighbours.iter().for_each(|neighbours| {
+                storage.puller.peer_exchange().set_peers(neighbours.clone())
+            });
             Ok(Arc::new(storage))
         };
         self.opened.get_or_try_init(open).await.cloned()
@@ -89,7 +91,11 @@ impl LazyStorage {
 impl Storage {
     /// Opens the storage in the data directory, and removes what a crash left incomplete. Registries in `insecure` need
     /// neither a valid certificate nor TLS.
-    pub fn open(data_dir: &Path, hostname: &str, insecure: Vec<InsecureRegistry>) -> Result<Self, DriverError> {
+    pub fn open(
+        data_dir: &Path,
+        hostname: &str,
+        insecure: Vec<InsecureRegistry>,
+    ) -> Result<Self, DriverError> {
         if !rustix::process::geteuid().is_root() {
             return Err(DriverError::Refused(
                 "the embedded driver needs root: run shoald as root, or let a Docker engine run containers (--driver docker)"
@@ -98,16 +104,24 @@ impl Storage {
         }
         // Images contain set-user-ID programs, and output may contain secrets. So other users of this machine have no
         // access.
-        for private in ["containers", "images", "layers", super::volumes::DIRECTORY].map(|name| data_dir.join(name)) {
+        for private in ["containers", "images", "layers", super::volumes::DIRECTORY]
+            .map(|name| data_dir.join(name))
+        {
             fs::create_dir_all(&private)
                 .and_then(|()| fs::set_permissions(&private, fs::Permissions::from_mode(0o700)))
                 .map_err(failed(&format!("failed to create {}", private.display())))?;
         }
-        let data_dir = data_dir.canonicalize().map_err(failed("failed to find the data directory"))?;
+        let data_dir = data_dir
+            .canonicalize()
+            .map_err(failed("failed to find the data directory"))?;
         let containers = data_dir.join("containers");
         let bundles = bundle::list(&containers).map_err(failed("failed to list containers"))?;
-        let used = bundles.into_iter().flat_map(|(_, bundle)| bundle.layers).collect();
-        let images = ImageStore::open(&data_dir, &used).map_err(|error| DriverError::from_image(error, hostname))?;
+        let used = bundles
+            .into_iter()
+            .flat_map(|(_, bundle)| bundle.layers)
+            .collect();
+        let images = ImageStore::open(&data_dir, &used)
+            .map_err(|error| DriverError::from_image(error, hostname))?;
         let images = Arc::new(images);
         let puller = Puller::new(images.clone(), insecure);
         Ok(Self {
@@ -127,7 +141,9 @@ impl Storage {
         let directory = BundleDir(self.containers.join(task.to_string()));
         match directory.bundle() {
             Ok(bundle) => Ok((directory, bundle)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(DriverError::NoSuchTask(task)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Err(DriverError::NoSuchTask(task))
+            }
             Err(error) => Err(failed("failed to read container")(error)),
         }
     }
@@ -138,7 +154,11 @@ impl Storage {
 
     /// Removes an image. Fails if a running container was created from it and, unless `force` is set, if any container
     /// was.
-    pub async fn remove_image(&self, image: &str, force: bool) -> Result<RemovedImage, DriverError> {
+    pub async fn remove_image(
+        &self,
+        image: &str,
+        force: bool,
+    ) -> Result<RemovedImage, DriverError> {
         // The store's lock comes first: unpacking may hold it for minutes, which must not block the creation of
         // containers.
         let store_guard = self.images.lock_changes().await;
@@ -146,8 +166,11 @@ impl Storage {
         let usage = self.usage().map_err(failed("failed to list containers"))?;
         let images = Arc::clone(&self.images);
         let image = image.to_owned();
-        let removed = tokio::task::spawn_blocking(move || images.remove(&image, &usage, force, &store_guard));
-        let removed = removed.await.map_err(failed("failed to remove the image"))?;
+        let removed =
+            tokio::task::spawn_blocking(move || images.remove(&image, &usage, force, &store_guard));
+        let removed = removed
+            .await
+            .map_err(failed("failed to remove the image"))?;
         let (removed, unused_layers) = removed.map_err(|error| self.image_error(error))?;
         drop(usage_guard);
         tokio::task::spawn_blocking(|| unused_layers.delete())
@@ -161,7 +184,10 @@ impl Storage {
         let mut usage = ContainerUsage::default();
         for (directory, bundle) in bundle::list_all(&self.containers)? {
             // A container with an unreadable state counts as running.
-            let runs = !matches!(read_state(&directory), Ok(RunState::Created | RunState::Exited(_)));
+            let runs = !matches!(
+                read_state(&directory),
+                Ok(RunState::Created | RunState::Exited(_))
+            );
             *usage.images.entry(bundle.image_id).or_default() |= runs;
             usage.layers.extend(bundle.layers);
         }
@@ -169,17 +195,32 @@ impl Storage {
     }
 
     /// Stores the images of an archive. Returns their references.
-    pub async fn load_image(&self, archive: &mut (dyn AsyncRead + Send + Unpin)) -> Result<Vec<String>, DriverError> {
-        self.store_archive(archive).await.map_err(|error| error.or_full(&self.data_dir))
+    pub async fn load_image(
+        &self,
+        archive: &mut (dyn AsyncRead + Send + Unpin),
+    ) -> Result<Vec<String>, DriverError> {
+        self.store_archive(archive)
+            .await
+            .map_err(|error| error.or_full(&self.data_dir))
     }
 
-    async fn store_archive(&self, archive: &mut (dyn AsyncRead + Send + Unpin)) -> Result<Vec<String>, DriverError> {
-        let incoming = self.images.temp_file().map_err(|error| self.image_error(error))?;
+    async fn store_archive(
+        &self,
+        archive: &mut (dyn AsyncRead + Send + Unpin),
+    ) -> Result<Vec<String>, DriverError> {
+        let incoming = self
+            .images
+            .temp_file()
+            .map_err(|error| self.image_error(error))?;
         let what = "failed to store the archive";
         let mut file = tokio::fs::File::from_std(incoming.file.try_clone().map_err(failed(what))?);
-        let bytes = tokio::io::copy(&mut archive.take(ARCHIVE_BYTES_MAX + 1), &mut file).await.map_err(failed(what))?;
+        let bytes = tokio::io::copy(&mut archive.take(ARCHIVE_BYTES_MAX + 1), &mut file)
+            .await
+            .map_err(failed(what))?;
         if bytes > ARCHIVE_BYTES_MAX {
-            return Err(DriverError::Invalid(format!("archive exceeds {ARCHIVE_BYTES_MAX} bytes")));
+            return Err(DriverError::Invalid(format!(
+                "archive exceeds {ARCHIVE_BYTES_MAX} bytes"
+            )));
         }
         file.flush().await.map_err(failed(what))?;
         drop(file);
@@ -189,7 +230,10 @@ impl Storage {
                 .map_err(|error| ImageError::io("failed to read the archive", error))?;
             images.load(incoming)
         });
-        loaded.await.map_err(failed("failed to load the image"))?.map_err(|error| self.image_error(error))
+        loaded
+            .await
+            .map_err(failed("failed to load the image"))?
+            .map_err(|error| self.image_error(error))
     }
 
     /// Pulls an image for a task. If the disk is full, retries once after garbage collection.
@@ -200,7 +244,10 @@ impl Storage {
         arrived: &PullProgress,
     ) -> Result<(), DriverError> {
         let pull = async || {
-            let (mut state, mut end) = self.puller.start(image, auth).map_err(self.pull_errors(image))?;
+            let (mut state, mut end) = self
+                .puller
+                .start(image, auth)
+                .map_err(self.pull_errors(image))?;
             loop {
                 tokio::select! {
                     ended = &mut end => return ended.map_err(self.pull_errors(image)),
@@ -212,7 +259,10 @@ impl Storage {
         if let Err(DriverError::Full { .. }) = pulled {
             self.needs_space.send_replace(true);
             let mut needs_space = self.needs_space.subscribe();
-            if tokio::time::timeout(GC_TIMEOUT, needs_space.wait_for(|needs| !needs)).await.is_err() {
+            if tokio::time::timeout(GC_TIMEOUT, needs_space.wait_for(|needs| !needs))
+                .await
+                .is_err()
+            {
                 self.needs_space.send_replace(false);
             }
             pulled = pull().await;
@@ -228,14 +278,20 @@ impl Storage {
         let node = self.hostname.clone();
         let data_dir = self.data_dir.clone();
         move |error| match error {
-            PullError::Registry(_) | PullError::TimedOut => {
-                DriverError::NotPulled { image: image.clone(), node: node.clone(), reason: error.to_string() }
-            }
+            PullError::Registry(_) | PullError::TimedOut => DriverError::NotPulled {
+                image: image.clone(),
+                node: node.clone(),
+                reason: error.to_string(),
+            },
             PullError::Store(error) => match &*error {
                 ImageError::Invalid(text) => DriverError::Invalid(format!("{image}: {text}")),
                 ImageError::Missing(_) | ImageError::InUse(_) | ImageError::Io { .. } => {
                     let what = format!("failed to store the image {image}");
-                    DriverError::Failed { what, source: error.into() }.or_full(&data_dir)
+                    DriverError::Failed {
+                        what,
+                        source: error.into(),
+                    }
+                    .or_full(&data_dir)
                 }
             },
         }

@@ -37,7 +37,8 @@ use self::security::{capabilities, seccomp};
 use self::stdio::{output, setup};
 use self::termination::Termination;
 use super::bundle::{
-    Bundle, BundleDir, CONNECTED, KILLED_CODE, OUT_OF_MEMORY, ProcessState, Progress, SIGSYS_CODE, SIGSYS_MESSAGE,
+    Bundle, BundleDir, CONNECTED, KILLED_CODE, OUT_OF_MEMORY, ProcessState, Progress, SIGSYS_CODE,
+    SIGSYS_MESSAGE,
 };
 use super::clock::wall_now;
 use super::process::sealed_exe::{self, SealedExe};
@@ -106,8 +107,9 @@ fn send_progress(progress: &Progress) {
 fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
     isolate_process()?;
     let _lock = lock(directory, || Ok(directory.state()?.is_some()))?;
-    let bundle =
-        directory.bundle().map_err(|error| SuperviseError::io("failed to read the container's bundle", error))?;
+    let bundle = directory
+        .bundle()
+        .map_err(|error| SuperviseError::io("failed to read the container's bundle", error))?;
     let mut termination = Termination::new(&bundle)
         .map_err(|error| SuperviseError::io("failed to install the handler for SIGTERM", error))?;
     let started = start(directory, &bundle);
@@ -120,38 +122,58 @@ fn supervise(directory: &BundleDir) -> Result<(), SuperviseError> {
     };
     send_progress(&Progress::Started);
     close_daemon_pipes();
-    let health = bundle.health.as_ref().map(|policy| health::Monitor::new(directory, &bundle.cgroup, policy));
+    let health = bundle
+        .health
+        .as_ref()
+        .map(|policy| health::Monitor::new(directory, &bundle.cgroup, policy));
     let recorded = match wait(pid, streams, &mut termination, health) {
-        Ok(code) if cgroup::out_of_memory_kills(&bundle.cgroup) > 0 => directory.write_exit(code, OUT_OF_MEMORY),
+        Ok(code) if cgroup::out_of_memory_kills(&bundle.cgroup) > 0 => {
+            directory.write_exit(code, OUT_OF_MEMORY)
+        }
         Ok(code) if termination.has_begun() => directory.write_shutdown_exit(code),
         Ok(code @ SIGSYS_CODE) => directory.write_exit(code, SIGSYS_MESSAGE),
-        Ok(KILLED_CODE) => directory.write_exit(KILLED_CODE, &directory.reason_for_kill().unwrap_or_default()),
+        Ok(KILLED_CODE) => directory.write_exit(
+            KILLED_CODE,
+            &directory.reason_for_kill().unwrap_or_default(),
+        ),
         Ok(code) => directory.write_exit(code, ""),
-        Err(error) => directory.write_exit(255, &format!("failed to wait for the container: {error}")),
+        Err(error) => {
+            directory.write_exit(255, &format!("failed to wait for the container: {error}"))
+        }
     };
     recorded.map_err(|error| SuperviseError::io("failed to record the exit status", error))?;
-    cgroup::remove(&bundle.cgroup).map_err(|error| SuperviseError::io("failed to remove the control group", error))
+    cgroup::remove(&bundle.cgroup)
+        .map_err(|error| SuperviseError::io("failed to remove the control group", error))
 }
 
 /// Prepares this process for starting processes in containers.
 fn isolate_process() -> Result<(), SuperviseError> {
     // A container could change a program that is not a sealed copy.
-    SealedExe::current().map_err(|error| SuperviseError::io("refused to enter a container", error))?;
+    SealedExe::current()
+        .map_err(|error| SuperviseError::io("refused to enter a container", error))?;
     let _ = set_name(sealed_exe::COMMAND);
     // This only fails if the process leads a session already, and then it is not needed.
     let _ = setsid();
     umask(Mode::from_raw_mode(0o022));
     // If the container's user has no supplementary groups, the runtime keeps those of this process.
-    set_thread_groups(&[])
-        .map_err(|error| SuperviseError::io("failed to drop the daemon's supplementary groups", error))
+    set_thread_groups(&[]).map_err(|error| {
+        SuperviseError::io("failed to drop the daemon's supplementary groups", error)
+    })
 }
 
 /// Ensures that a container has only one supervisor, and that nobody else has mounted its writable layer. The kernel
 /// releases the lock when the process ends.
-fn lock(directory: &BundleDir, is_started: impl Fn() -> io::Result<bool>) -> Result<File, SuperviseError> {
+fn lock(
+    directory: &BundleDir,
+    is_started: impl Fn() -> io::Result<bool>,
+) -> Result<File, SuperviseError> {
     let failed = |error: io::Error| SuperviseError::io("failed to lock the container", error);
-    let file =
-        OpenOptions::new().create(true).truncate(false).write(true).open(directory.path("lock")).map_err(failed)?;
+    let file = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(directory.path("lock"))
+        .map_err(failed)?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
@@ -160,7 +182,9 @@ fn lock(directory: &BundleDir, is_started: impl Fn() -> io::Result<bool>) -> Res
         }
         match locked {
             Ok(()) => return Ok(file),
-            Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => thread::sleep(Duration::from_millis(5)),
+            Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => {
+                thread::sleep(Duration::from_millis(5))
+            }
             Err(error) => return Err(failed(error.into())),
         }
     }
@@ -172,12 +196,19 @@ fn start(directory: &BundleDir, bundle: &Bundle) -> Result<(Pid, output::Streams
         NodeNetwork::Bridge | NodeNetwork::None => UnshareFlags::NEWNS | UnshareFlags::NEWNET,
     };
     // SAFETY: file descriptor tables stay shared: only mounts and networks are separated, in a process with one thread.
-    unsafe { unshare_unsafe(namespaces) }.map_err(|error| SuperviseError::io("failed to create namespaces", error))?;
-    rootfs::detach_mounts().map_err(|error| SuperviseError::io("failed to detach the host's mounts", error))?;
+    unsafe { unshare_unsafe(namespaces) }
+        .map_err(|error| SuperviseError::io("failed to create namespaces", error))?;
+    rootfs::detach_mounts()
+        .map_err(|error| SuperviseError::io("failed to detach the host's mounts", error))?;
     send_progress(&Progress::Waiting);
     let prepared = prepare(directory, bundle)?;
     let what = format!("exec {}", prepared.program);
-    let Created { mut container, pid, streams, error_pipe } = create(directory, prepared)?;
+    let Created {
+        mut container,
+        pid,
+        streams,
+        error_pipe,
+    } = create(directory, prepared)?;
     send_progress(&Progress::Listening);
     await_connection()?;
     network::configure(bundle)?;
@@ -193,7 +224,9 @@ fn start(directory: &BundleDir, bundle: &Bundle) -> Result<(Pid, output::Streams
     };
     write_json(&directory.path("state.json"), &state)
         .map_err(|error| SuperviseError::io("failed to record the container's processes", error))?;
-    let result = container.start().map_err(|error| SuperviseError::Failed(error_chain(&error)));
+    let result = container
+        .start()
+        .map_err(|error| SuperviseError::Failed(error_chain(&error)));
     let result = result.and_then(|()| match executor::await_exec(error_pipe) {
         Ok(()) => Ok((pid, streams)),
         Err(error) => Err(SuperviseError::invalid(&what, &error)),
@@ -218,40 +251,79 @@ struct Prepared {
 /// Mounts the file systems, resolves what depends on the image's files, and writes the runtime specification.
 fn prepare(directory: &BundleDir, bundle: &Bundle) -> Result<Prepared, SuperviseError> {
     let failed = |what: &'static str| move |error: io::Error| SuperviseError::io(what, error);
-    rootfs::mount_layers(&directory.0, &bundle.layers, devices::are_controlled(&bundle.plan.spec))
-        .map_err(failed("failed to mount the layers of the image"))?;
-    let root = rootfs::Root::open(&directory.0).map_err(failed("failed to open the root file system"))?;
+    rootfs::mount_layers(
+        &directory.0,
+        &bundle.layers,
+        devices::are_controlled(&bundle.plan.spec),
+    )
+    .map_err(failed("failed to mount the layers of the image"))?;
+    let root =
+        rootfs::Root::open(&directory.0).map_err(failed("failed to open the root file system"))?;
     root.create_dir_all(&bundle.dir).map_err(|error| {
-        SuperviseError::invalid(&format!("failed to create working directory {}", bundle.dir), &error)
+        SuperviseError::invalid(
+            &format!("failed to create working directory {}", bundle.dir),
+            &error,
+        )
     })?;
     let mounted = mounts::mount_all(directory, bundle, &root)?;
     let user = root.user(&bundle.user, &bundle.plan.spec.groups)?;
     let mut bundle = bundle.clone();
-    if !bundle.env.iter().any(|variable| variable.starts_with("HOME=")) {
+    if !bundle
+        .env
+        .iter()
+        .any(|variable| variable.starts_with("HOME="))
+    {
         bundle.env.push(format!("HOME={}", user.home));
     }
     let mut program = find_program(&root, &bundle)?;
     if bundle.init.is_some() {
         program = runtime_spec::INIT.to_owned();
-        bundle.args.splice(0..0, [runtime_spec::INIT, "--"].map(str::to_owned));
+        bundle
+            .args
+            .splice(0..0, [runtime_spec::INIT, "--"].map(str::to_owned));
     }
-    let devices = Devices::find(&bundle.plan.spec).map_err(|error| SuperviseError::Failed(error.to_string()))?;
-    let spec = runtime_spec::build(&bundle, &directory.0, &user, &mounted, &devices, cgroup::is_unified())
-        .map_err(|error| SuperviseError::Failed(format!("failed to build the specification: {error}")))?;
-    write_json(&directory.path(runtime_spec::FILE), &spec).map_err(failed("failed to write the specification"))?;
-    Ok(Prepared { program, bundle, uid: user.uid, spec, devices })
+    let devices = Devices::find(&bundle.plan.spec)
+        .map_err(|error| SuperviseError::Failed(error.to_string()))?;
+    let spec = runtime_spec::build(
+        &bundle,
+        &directory.0,
+        &user,
+        &mounted,
+        &devices,
+        cgroup::is_unified(),
+    )
+    .map_err(|error| {
+        SuperviseError::Failed(format!("failed to build the specification: {error}"))
+    })?;
+    write_json(&directory.path(runtime_spec::FILE), &spec)
+        .map_err(failed("failed to write the specification"))?;
+    Ok(Prepared {
+        program,
+        bundle,
+        uid: user.uid,
+        spec,
+        devices,
+    })
 }
 
 /// Returns the path by which a container's program is executed.
 fn find_program(root: &rootfs::Root, bundle: &Bundle) -> Result<String, SuperviseError> {
-    let search = bundle.env.iter().find_map(|variable| variable.strip_prefix("PATH=")).unwrap_or_default();
+    let search = bundle
+        .env
+        .iter()
+        .find_map(|variable| variable.strip_prefix("PATH="))
+        .unwrap_or_default();
     root.program(&bundle.args[0], &bundle.dir, search)
 }
 
 /// Compiles a container's seccomp filters.
 fn filters(bundle: &Bundle) -> Result<seccomp::Filters, seccompiler::BackendError> {
     let spec = &bundle.plan.spec;
-    if spec.privileged || spec.privileges.is_some_and(|privileges| privileges.is_seccomp_unconfined()) {
+    if spec.privileged
+        || spec
+            .privileges
+            .is_some_and(|privileges| privileges.is_seccomp_unconfined())
+    {
         return Ok(seccomp::Filters::default());
     }
     seccomp::Filters::compile(&capabilities::granted(spec, devices::are_controlled(spec)))
@@ -263,8 +335,11 @@ fn filter_devices(bundle: &Bundle, devices: &Devices) -> Result<(), SuperviseErr
     if !cgroup::is_unified() || !devices::are_requested(spec) || spec.privileged {
         return Ok(());
     }
-    cgroup::device_filter::attach(&Path::new(runtime_spec::CGROUP_ROOT).join(&bundle.cgroup), &devices.rules)
-        .map_err(|error| SuperviseError::io("failed to limit the container's devices with eBPF", error))
+    cgroup::device_filter::attach(
+        &Path::new(runtime_spec::CGROUP_ROOT).join(&bundle.cgroup),
+        &devices.rules,
+    )
+    .map_err(|error| SuperviseError::io("failed to limit the container's devices with eBPF", error))
 }
 
 /// A container whose first process waits for the command to execute its program.
@@ -276,15 +351,19 @@ struct Created {
 }
 
 fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, SuperviseError> {
-    let failed = |error: io::Error| SuperviseError::io("failed to open the container's streams", error);
-    let filters = filters(&prepared.bundle)
-        .map_err(|error| SuperviseError::Failed(format!("failed to compile the seccomp filter: {error}")))?;
+    let failed =
+        |error: io::Error| SuperviseError::io("failed to open the container's streams", error);
+    let filters = filters(&prepared.bundle).map_err(|error| {
+        SuperviseError::Failed(format!("failed to compile the seccomp filter: {error}"))
+    })?;
     let (error_pipe, error_writer) = pipe().map_err(failed)?;
     let bundle = prepared.bundle;
     let (container_ends, supervisor_ends) = setup::open(&bundle, prepared.uid).map_err(failed)?;
     let [stdin, stdout, stderr] = container_ends.streams;
-    let (spec, capabilities) = runtime_spec::without_capabilities(prepared.spec)
-        .ok_or_else(|| SuperviseError::Failed("the specification has no capabilities".to_owned()))?;
+    let (spec, capabilities) =
+        runtime_spec::without_capabilities(prepared.spec).ok_or_else(|| {
+            SuperviseError::Failed("the specification has no capabilities".to_owned())
+        })?;
     let executor = executor::FilteringExecutor {
         program: prepared.program,
         args: bundle.args.clone(),
@@ -296,7 +375,9 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
     };
     // An earlier attempt may have left files.
     let runtime = directory.path("runtime");
-    remove_tree(&runtime).and_then(|()| fs::create_dir(&runtime)).map_err(failed)?;
+    remove_tree(&runtime)
+        .and_then(|()| fs::create_dir(&runtime))
+        .map_err(failed)?;
     write_json(&runtime.join(runtime_spec::FILE), &spec).map_err(failed)?;
     let build = || {
         ContainerBuilder::new(CONTAINER_NAME.to_owned(), SyscallType::default())
@@ -312,8 +393,9 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
             .build()
     };
     let oom_score = fs::read_to_string(OOM_SCORE);
-    let membership = cgroup::TemporaryMembership::join(&bundle.cgroup)
-        .map_err(|error| SuperviseError::io("failed to enter the container's control group", error))?;
+    let membership = cgroup::TemporaryMembership::join(&bundle.cgroup).map_err(|error| {
+        SuperviseError::io("failed to enter the container's control group", error)
+    })?;
     let container = build().map_err(|error| SuperviseError::Failed(error_chain(&error)))?;
     drop(membership);
     filter_devices(&bundle, &prepared.devices)?;
@@ -326,8 +408,15 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
         .pid()
         .and_then(|pid| Pid::from_raw(pid.as_raw()))
         .ok_or_else(|| SuperviseError::Failed("the runtime reported no process ID".to_owned()))?;
-    let streams = supervisor_ends.serve(&directory.0, &bundle).map_err(failed)?;
-    Ok(Created { container, pid, streams, error_pipe })
+    let streams = supervisor_ends
+        .serve(&directory.0, &bundle)
+        .map_err(failed)?;
+    Ok(Created {
+        container,
+        pid,
+        streams,
+        error_pipe,
+    })
 }
 
 /// Waits for the driver's message that the container's interface exists.
@@ -335,7 +424,9 @@ fn await_connection() -> Result<(), SuperviseError> {
     let mut line = String::new();
     match io::stdin().lock().read_line(&mut line) {
         Ok(_) if line.trim_end() == CONNECTED => Ok(()),
-        Ok(_) => Err(SuperviseError::Failed("the daemon ended while the container was being started".to_owned())),
+        Ok(_) => Err(SuperviseError::Failed(
+            "the daemon ended while the container was being started".to_owned(),
+        )),
         Err(error) => Err(SuperviseError::io("failed to read from the daemon", error)),
     }
 }

@@ -78,23 +78,39 @@ impl VolumeDir {
         options: &BTreeMap<String, String>,
     ) -> io::Result<(VolumeRecord, File)> {
         fs::create_dir_all(&self.0)?;
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(self.0.join("lock"))?;
+        let lock = OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(self.0.join("lock"))?;
         flock(&lock, FlockOperation::LockExclusive)?;
         match self.record() {
             Ok(Some(record)) => return Ok((record, lock)),
             Ok(None) => {}
             // The volume may be on other storage, for which an empty directory must not stand in.
             Err(error) if is_corrupt(&error) && !options.is_empty() => {}
-            Err(error) => return Err(io::Error::other(format!("{error}; remove the volume and create it again"))),
+            Err(error) => {
+                return Err(io::Error::other(format!(
+                    "{error}; remove the volume and create it again"
+                )));
+            }
         }
         fs::create_dir_all(self.data())?;
-        let record = VolumeRecord { labels: labels.clone(), created: wall_now(), options: options.clone() };
+        let record = VolumeRecord {
+            labels: labels.clone(),
+            created: wall_now(),
+            options: options.clone(),
+        };
         write_json_durably(&self.0.join(RECORD), &record)?;
         Ok((record, lock))
     }
 
     /// Replaces the volume's options by those of a mount. Fails if that would hide local files.
-    pub fn update_options(&self, record: VolumeRecord, options: &BTreeMap<String, String>) -> io::Result<VolumeRecord> {
+    pub fn update_options(
+        &self,
+        record: VolumeRecord,
+        options: &BTreeMap<String, String>,
+    ) -> io::Result<VolumeRecord> {
         if options.is_empty() || record.options == *options {
             return Ok(record);
         }
@@ -102,7 +118,10 @@ impl VolumeDir {
             let text = "the volume has files on this node, which its new options would hide; use another name for it";
             return Err(io::Error::other(text));
         }
-        let record = VolumeRecord { options: options.clone(), ..record };
+        let record = VolumeRecord {
+            options: options.clone(),
+            ..record
+        };
         write_json_durably(&self.0.join(RECORD), &record).map(|()| record)
     }
 
@@ -111,14 +130,23 @@ impl VolumeDir {
     pub(super) fn record(&self) -> io::Result<Option<VolumeRecord>> {
         match read_json(&self.0.join(RECORD)) {
             Ok(None) if self.has_files()? => Ok(Some(VolumeRecord::default())),
-            Err(error) if is_corrupt(&error) && self.has_files()? => Ok(Some(VolumeRecord::default())),
+            Err(error) if is_corrupt(&error) && self.has_files()? => {
+                Ok(Some(VolumeRecord::default()))
+            }
             record => record,
         }
     }
 
     fn has_files(&self) -> io::Result<bool> {
         match fs::read_dir(self.data()) {
-            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(false),
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+                ) =>
+            {
+                Ok(false)
+            }
             entries => Ok(entries?.next().transpose()?.is_some()),
         }
     }
@@ -126,7 +154,9 @@ impl VolumeDir {
 
 /// Returns the directories of a container's volumes, by mount target. `container` is the container's own directory.
 pub fn resolve(mounts: &[Mount], data_dir: &Path, container: &Path) -> BTreeMap<String, VolumeDir> {
-    let volumes = mounts.iter().filter(|mount| mount.kind == MountKind::Volume);
+    let volumes = mounts
+        .iter()
+        .filter(|mount| mount.kind == MountKind::Volume);
     volumes
         .enumerate()
         .map(|(number, mount)| {
@@ -143,9 +173,15 @@ pub fn resolve(mounts: &[Mount], data_dir: &Path, container: &Path) -> BTreeMap<
 pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
     create_bind_sources(plan)?;
     for mount in &plan.spec.mounts {
-        let driver = mount.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());
-        let device = driver.map(|driver| Device::parse(&driver.options)).transpose();
-        device.map_err(|error| DriverError::Invalid(format!("create {}: {error}", mount.source)))?;
+        let driver = mount
+            .volume_options
+            .as_ref()
+            .and_then(|options| options.driver_config.as_ref());
+        let device = driver
+            .map(|driver| Device::parse(&driver.options))
+            .transpose();
+        device
+            .map_err(|error| DriverError::Invalid(format!("create {}: {error}", mount.source)))?;
     }
     Ok(())
 }
@@ -160,8 +196,16 @@ mod tests {
         let volume = VolumeDir(temporary.path().to_owned());
         let options = |device: &str| BTreeMap::from([("device".to_owned(), device.to_owned())]);
         let (plain, _) = volume.provide(&BTreeMap::new(), &BTreeMap::new()).unwrap();
-        let first = volume.update_options(plain.clone(), &options(":/a")).unwrap();
-        assert_eq!(volume.update_options(first, &options(":/b")).unwrap().options, options(":/b"));
+        let first = volume
+            .update_options(plain.clone(), &options(":/a"))
+            .unwrap();
+        assert_eq!(
+            volume
+                .update_options(first, &options(":/b"))
+                .unwrap()
+                .options,
+            options(":/b")
+        );
         fs::write(volume.data().join("table"), "orders").unwrap();
         assert!(volume.update_options(plain, &options(":/a")).is_err());
     }
@@ -176,8 +220,10 @@ mod tests {
         };
         let mounts = [volume("", "/a"), volume("shared", "/b"), volume("", "/c")];
         let directories = resolve(&mounts, Path::new("/data"), Path::new("/data/containers/1"));
-        let directories: Vec<_> =
-            directories.iter().map(|(target, directory)| (target.as_str(), directory.0.to_str().unwrap())).collect();
+        let directories: Vec<_> = directories
+            .iter()
+            .map(|(target, directory)| (target.as_str(), directory.0.to_str().unwrap()))
+            .collect();
         let want = [
             ("/a", "/data/containers/1/volumes/0"),
             ("/b", "/data/volumes/shared"),

@@ -24,8 +24,11 @@ struct ManifestEntry {
 
 /// Lists the images of an archive, compressed or not.
 pub(super) fn list_images(bytes: &[u8]) -> io::Result<Vec<ImageInfo>> {
-    let reader: Box<dyn Read + '_> =
-        if bytes.starts_with(&[0x1f, 0x8b]) { Box::new(GzDecoder::new(bytes)) } else { Box::new(bytes) };
+    let reader: Box<dyn Read + '_> = if bytes.starts_with(&[0x1f, 0x8b]) {
+        Box::new(GzDecoder::new(bytes))
+    } else {
+        Box::new(bytes)
+    };
     let mut sizes = BTreeMap::new();
     let mut manifest = None;
     read_entries(
@@ -45,12 +48,21 @@ pub(super) fn list_images(bytes: &[u8]) -> io::Result<Vec<ImageInfo>> {
     let manifest = manifest.ok_or_else(|| io::Error::other("the archive has no manifest.json"))?;
     let entries: Vec<ManifestEntry> = serde_json::from_str(&manifest)?;
     let images = entries.into_iter().map(|entry| {
-        let digest = entry.config.rsplit('/').next().unwrap_or_default().trim_end_matches(".json");
+        let digest = entry
+            .config
+            .rsplit('/')
+            .next()
+            .unwrap_or_default()
+            .trim_end_matches(".json");
         ImageInfo {
             id: format!("sha256:{digest}"),
             tags: entry.repo_tags,
             digests: Vec::new(),
-            size: entry.layers.iter().filter_map(|layer| sizes.get(layer)).sum(),
+            size: entry
+                .layers
+                .iter()
+                .filter_map(|layer| sizes.get(layer))
+                .sum(),
             created: WallTime(0),
         }
     });

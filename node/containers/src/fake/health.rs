@@ -16,7 +16,10 @@ pub(super) fn start(container: &Container, policy: Policy) {
     let health = container.health.clone();
     let mut exit = container.exit.subscribe();
     let forced_health = Arc::clone(&container.forced_health);
-    health.send_replace(Some(HealthReport { status: HealthStatus::Starting, output: String::new() }));
+    health.send_replace(Some(HealthReport {
+        status: HealthStatus::Starting,
+        output: String::new(),
+    }));
     tokio::spawn(async move {
         let started = Instant::now();
         let now = || Time(u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX));
@@ -53,6 +56,9 @@ async fn check(policy: &Policy, forced_health: &Mutex<Option<bool>>) -> (bool, S
     let run = Process::new(&line, Vec::new(), received).run(|_, text| output.push_str(&text));
     match tokio::time::timeout(policy.timeout, run).await {
         Ok(code) => (code == 0, output),
-        Err(_) => (false, format!("Health check exceeded timeout ({:?})", policy.timeout)),
+        Err(_) => (
+            false,
+            format!("Health check exceeded timeout ({:?})", policy.timeout),
+        ),
     }
 }

@@ -32,7 +32,11 @@ pub(super) fn append(output: &Mutex<Output>, stream: LogStream, text: String) {
         output.lines.pop_front();
         output.dropped += 1;
     }
-    output.lines.push_back(LogLine { stream, time: wall_now(), bytes: Bytes::from(text + "\n") });
+    output.lines.push_back(LogLine {
+        stream,
+        time: wall_now(),
+        bytes: Bytes::from(text + "\n"),
+    });
 }
 
 /// Streams the lines that a query asks for.
@@ -44,7 +48,11 @@ pub(super) fn stream(
     let since = query.since.unwrap_or_default();
     let (first, end) = {
         let output = output.lock();
-        let fitting = output.lines.iter().filter(|line| line.time >= since).count();
+        let fitting = output
+            .lines
+            .iter()
+            .filter(|line| line.time >= since)
+            .count();
         let wanted = query.tail.map_or(fitting, |tail| tail.min(fitting));
         let end = output.dropped + output.lines.len();
         (end - wanted, end)
@@ -58,7 +66,10 @@ pub(super) fn stream(
                 let is_last = exit.borrow().is_some();
                 let line = {
                     let output = output.lock();
-                    output.lines.get(next.saturating_sub(output.dropped)).cloned()
+                    output
+                        .lines
+                        .get(next.saturating_sub(output.dropped))
+                        .cloned()
                 };
                 match line {
                     Some(line) if query.follow || next < end => return Some((Ok(line), next + 1)),

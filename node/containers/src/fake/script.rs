@@ -30,8 +30,16 @@ pub(super) struct Process {
 
 /// Returns the script that the container of a plan runs.
 pub(super) fn from_plan(plan: &ContainerPlan) -> String {
-    let words: Vec<&str> = plan.spec.command.iter().chain(&plan.spec.args).map(String::as_str).collect();
-    shell_script(&words).unwrap_or("trap 'exit 0' TERM; sleep infinity & wait").to_owned()
+    let words: Vec<&str> = plan
+        .spec
+        .command
+        .iter()
+        .chain(&plan.spec.args)
+        .map(String::as_str)
+        .collect();
+    shell_script(&words)
+        .unwrap_or("trap 'exit 0' TERM; sleep infinity & wait")
+        .to_owned()
 }
 
 /// Returns the script of a command `sh -c SCRIPT`; `None` for other commands.
@@ -54,7 +62,12 @@ pub(super) fn signal_name(text: &str) -> String {
 
 impl Process {
     pub(super) fn new(script: &str, env: Vec<String>, signals: mpsc::Receiver<Signal>) -> Self {
-        Self { commands: split(script), env, signals, traps: BTreeMap::new() }
+        Self {
+            commands: split(script),
+            env,
+            signals,
+            traps: BTreeMap::new(),
+        }
     }
 
     /// Runs the script to its end and returns the exit code.
@@ -67,18 +80,26 @@ impl Process {
         0
     }
 
-    async fn execute(&mut self, command: &str, write: &mut impl FnMut(LogStream, String)) -> Option<i32> {
+    async fn execute(
+        &mut self,
+        command: &str,
+        write: &mut impl FnMut(LogStream, String),
+    ) -> Option<i32> {
         let (word, rest) = command.split_once(' ').unwrap_or((command, ""));
         match word {
             "sleep" => {
                 let secs = rest.split(' ').next().unwrap_or_default().parse::<f64>();
                 // The only other argument is `infinity`.
-                let length =
-                    secs.map_or(Duration::MAX, |secs| Duration::try_from_secs_f64(secs).unwrap_or(Duration::MAX));
+                let length = secs.map_or(Duration::MAX, |secs| {
+                    Duration::try_from_secs_f64(secs).unwrap_or(Duration::MAX)
+                });
                 self.sleep(length, write).await
             }
             "trap" => {
-                let (action, signal) = rest.trim_start_matches('\'').split_once("' ").unwrap_or_default();
+                let (action, signal) = rest
+                    .trim_start_matches('\'')
+                    .split_once("' ")
+                    .unwrap_or_default();
                 self.traps.insert(signal.to_owned(), action.to_owned());
                 None
             }
@@ -86,7 +107,11 @@ impl Process {
         }
     }
 
-    async fn sleep(&mut self, length: Duration, write: &mut impl FnMut(LogStream, String)) -> Option<i32> {
+    async fn sleep(
+        &mut self,
+        length: Duration,
+        write: &mut impl FnMut(LogStream, String),
+    ) -> Option<i32> {
         let end = tokio::time::sleep(length.min(Duration::from_secs(365 * 86_400)));
         tokio::pin!(end);
         loop {
@@ -112,7 +137,11 @@ impl Process {
     }
 }
 
-fn run_builtin(command: &str, env: &[String], write: &mut impl FnMut(LogStream, String)) -> Option<i32> {
+fn run_builtin(
+    command: &str,
+    env: &[String],
+    write: &mut impl FnMut(LogStream, String),
+) -> Option<i32> {
     let (word, rest) = command.split_once(' ').unwrap_or((command, ""));
     match word {
         "exit" => Some(rest.parse().unwrap_or(2)),
@@ -124,7 +153,8 @@ fn run_builtin(command: &str, env: &[String], write: &mut impl FnMut(LogStream, 
             None
         }
         "env" => {
-            env.iter().for_each(|variable| write(LogStream::Stdout, variable.clone()));
+            env.iter()
+                .for_each(|variable| write(LogStream::Stdout, variable.clone()));
             None
         }
         _ => {
@@ -146,5 +176,9 @@ fn split(script: &str) -> Vec<String> {
             (_, None) => {}
         }
     }
-    commands.into_iter().map(|command| command.trim().to_owned()).filter(|command| !command.is_empty()).collect()
+    commands
+        .into_iter()
+        .map(|command| command.trim().to_owned())
+        .filter(|command| !command.is_empty())
+        .collect()
 }

@@ -45,23 +45,34 @@ impl State {
     /// Returns whether a volume is being copied for a backup, for which no container may change it.
     fn is_being_backed_up(&self, volume: &str, me: NodeId) -> bool {
         let now = Instant::now();
-        self.offers
-            .values()
-            .any(|offer| offer.volume == volume && offer.to == me && offer.leaving_time_left(now).is_some())
+        self.offers.values().any(|offer| {
+            offer.volume == volume && offer.to == me && offer.leaving_time_left(now).is_some()
+        })
     }
 
     /// Fails if one of a task's volumes is being moved or copied, or failed to arrive. A move to this node learns that
     /// a task waits for it.
-    pub(super) fn check_moves(&mut self, volumes: &BTreeSet<String>, me: NodeId) -> Result<(), AccessError> {
-        self.failed.retain(|_, (since, _)| since.elapsed() < FAILED_MOVE_TTL);
+    pub(super) fn check_moves(
+        &mut self,
+        volumes: &BTreeSet<String>,
+        me: NodeId,
+    ) -> Result<(), AccessError> {
+        self.failed
+            .retain(|_, (since, _)| since.elapsed() < FAILED_MOVE_TTL);
         for volume in volumes {
             if let Some((_, reason)) = self.failed.get(volume) {
-                return Err(AccessError::Refused(format!("volume {volume} could not be moved to this node: {reason}")));
+                return Err(AccessError::Refused(format!(
+                    "volume {volume} could not be moved to this node: {reason}"
+                )));
             }
             if self.is_being_backed_up(volume, me) {
-                return Err(AccessError::NotYet(format!("volume {volume} is being copied for a backup")));
+                return Err(AccessError::NotYet(format!(
+                    "volume {volume} is being copied for a backup"
+                )));
             }
-            let Some((ticket, record)) = self.hiding_record(volume) else { continue };
+            let Some((ticket, record)) = self.hiding_record(volume) else {
+                continue;
+            };
             let other = record.other;
             let reason = match record.stage {
                 Stage::Receiving | Stage::Complete => {
@@ -71,7 +82,9 @@ impl State {
                     format!("volume {volume} is on its way from node {other}")
                 }
                 Stage::HandedOver => {
-                    format!("volume {volume} was given to node {other}, which has not confirmed that yet")
+                    format!(
+                        "volume {volume} was given to node {other}, which has not confirmed that yet"
+                    )
                 }
                 Stage::Owned | Stage::Obsolete => continue,
             };
@@ -85,16 +98,27 @@ impl Moves {
     /// Waits until all `volumes` of a task can be used here, for `ADMIT_TIMEOUT` at most. Fails with
     /// [`AccessError::NotYet`] if the task has to try again, and with [`AccessError::Refused`] if one of them failed to
     /// arrive.
-    pub async fn admit(self: &Arc<Self>, volumes: BTreeSet<String>) -> Result<Admission, AccessError> {
+    pub async fn admit(
+        self: &Arc<Self>,
+        volumes: BTreeSet<String>,
+    ) -> Result<Admission, AccessError> {
         let deadline = tokio::time::Instant::now() + ADMIT_TIMEOUT;
         let mut changes = self.changed.subscribe();
         loop {
             let reason = match self.try_admit(&volumes) {
-                Ok(()) => return Ok(Admission { moves: self.clone(), volumes }),
+                Ok(()) => {
+                    return Ok(Admission {
+                        moves: self.clone(),
+                        volumes,
+                    });
+                }
                 Err(AccessError::NotYet(reason)) => reason,
                 Err(refused) => return Err(refused),
             };
-            if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
+            if tokio::time::timeout_at(deadline, changes.changed())
+                .await
+                .is_err()
+            {
                 return Err(AccessError::NotYet(reason));
             }
         }
@@ -105,16 +129,26 @@ impl Moves {
     pub fn refuse(&self, volumes: BTreeSet<String>, reason: &str) {
         let mut state = self.lock();
         let is_incoming = |volume: &String| {
-            state.records.values().any(|record| record.volume == *volume && record.stage == Stage::Receiving)
+            state
+                .records
+                .values()
+                .any(|record| record.volume == *volume && record.stage == Stage::Receiving)
         };
         let incoming: Vec<String> = volumes.into_iter().filter(is_incoming).collect();
-        state.failed.extend(incoming.into_iter().map(|volume| (volume, (Instant::now(), reason.to_owned()))));
+        state.failed.extend(
+            incoming
+                .into_iter()
+                .map(|volume| (volume, (Instant::now(), reason.to_owned()))),
+        );
     }
 
     /// Fails if the volume of a move was refused since the move began.
     pub(super) fn check_not_refused(&self, ticket: &str) -> Result<(), MoveError> {
         let state = self.lock();
-        let refused = state.records.get(ticket).and_then(|record| state.failed.get(&record.volume));
+        let refused = state
+            .records
+            .get(ticket)
+            .and_then(|record| state.failed.get(&record.volume));
         refused.map_or(Ok(()), |(_, reason)| Err(MoveError::Failed(reason.clone())))
     }
 
@@ -124,8 +158,13 @@ impl Moves {
         self.reuse_emptied(volumes);
         let mut state = self.lock();
         state.check_moves(volumes, self.me)?;
-        if let Some(volume) = volumes.iter().find(|volume| state.hiding_record(volume).is_some()) {
-            return Err(AccessError::NotYet(format!("old files of volume {volume} on this node are being removed")));
+        if let Some(volume) = volumes
+            .iter()
+            .find(|volume| state.hiding_record(volume).is_some())
+        {
+            return Err(AccessError::NotYet(format!(
+                "old files of volume {volume} on this node are being removed"
+            )));
         }
         for volume in volumes {
             *state.preparing.entry(volume.clone()).or_default() += 1;

@@ -34,9 +34,13 @@ impl Moves {
     /// Starts to copy a volume within this node for a backup. The tasks that use the volume end for the last changes
     /// only. Returns the progress, which ends with the name under which [`Moves::archive`] finds the copy. The copy is
     /// given up if the progress is dropped before.
-    pub async fn copy(self: &Arc<Self>, name: &str) -> Result<watch::Receiver<MoveProgress>, MoveError> {
+    pub async fn copy(
+        self: &Arc<Self>,
+        name: &str,
+    ) -> Result<watch::Receiver<MoveProgress>, MoveError> {
         let users = self.volumes.volume_users().await?.into_iter();
-        let others = users.filter(|user| user.task.is_none() && !user.has_ended && user.volumes.contains(name));
+        let others = users
+            .filter(|user| user.task.is_none() && !user.has_ended && user.volumes.contains(name));
         let others: Vec<String> = others.map(|user| user.name).collect();
         if !others.is_empty() {
             let others = others.join(", ");
@@ -50,13 +54,21 @@ impl Moves {
         let moves = self.clone();
         let name = name.to_owned();
         tokio::spawn(async move {
-            moves.shutdown.run_until_cancelled(moves.back_up(&name, &ticket, progress)).await;
+            moves
+                .shutdown
+                .run_until_cancelled(moves.back_up(&name, &ticket, progress))
+                .await;
         });
         Ok(receiver)
     }
 
     /// Copies an offered volume, and keeps the copy until it was read or [`READ_TIMEOUT`] has passed.
-    async fn back_up(self: &Arc<Self>, name: &str, ticket: &Ticket, progress: watch::Sender<MoveProgress>) {
+    async fn back_up(
+        self: &Arc<Self>,
+        name: &str,
+        ticket: &Ticket,
+        progress: watch::Sender<MoveProgress>,
+    ) {
         let copied = self.copy_offered(name, ticket, progress.clone()).await;
         // Ends the offer, so that the volume's tasks begin again. It was not handed over, so there is nothing to
         // record.
@@ -93,11 +105,21 @@ impl Moves {
     ) -> Result<PathBuf, MoveError> {
         let copy = format!("{COPY_PREFIX}{ticket}");
         self.store_record(ticket, Record::new(&copy, NO_PEER, Stage::Receiving))?;
-        let path = self.volumes.create_volume(&copy, &VolumeSettings::default()).await?.path;
+        let path = self
+            .volumes
+            .create_volume(&copy, &VolumeSettings::default())
+            .await?
+            .path;
         check_disk_space(name, self.find(name).await?.path, path.clone()).await?;
         let moves = self.clone();
         let ticket = ticket.clone();
-        let copier = Copier { moves, ticket, from: self.me, path: path.clone(), progress };
+        let copier = Copier {
+            moves,
+            ticket,
+            from: self.me,
+            path: path.clone(),
+            progress,
+        };
         let base_copy = copier.precopy().await?;
         copier.final_copy(base_copy, false).await?;
         // Files may be missing if the volume was moved or removed meanwhile.
@@ -109,7 +131,9 @@ impl Moves {
     /// `name` is that of a copy which [`Moves::copy`] made. That copy is removed once it was read, or when the archive
     /// is dropped.
     pub async fn archive(self: &Arc<Self>, name: &str) -> Result<TarStream, MoveError> {
-        let copy = name.strip_prefix(COPY_PREFIX).and_then(|ticket| self.lock().copies.remove_entry(ticket));
+        let copy = name
+            .strip_prefix(COPY_PREFIX)
+            .and_then(|ticket| self.lock().copies.remove_entry(ticket));
         let Some((ticket, path)) = copy else {
             let volume = self.find(name).await?;
             return Ok(stream_from_writer(move |out| pack(&volume.path, out)));
@@ -123,16 +147,27 @@ impl Moves {
     }
 
     /// Creates a volume from a tar archive. Fails if there is a volume of that name.
-    pub async fn restore(self: &Arc<Self>, name: &str, archive: TarStream) -> Result<(), MoveError> {
+    pub async fn restore(
+        self: &Arc<Self>,
+        name: &str,
+        archive: TarStream,
+    ) -> Result<(), MoveError> {
         // The end has to be recorded even if the client disconnects and nobody waits for the result any more.
         let moves = self.clone();
         let name = name.to_owned();
-        tokio::spawn(async move { moves.run_restore(&name, archive).await }).await.map_err(io::Error::other)?
+        tokio::spawn(async move { moves.run_restore(&name, archive).await })
+            .await
+            .map_err(io::Error::other)?
     }
 
     async fn run_restore(&self, name: &str, archive: TarStream) -> Result<(), MoveError> {
         let clearing = self.clearing.lock().await;
-        let existing = self.volumes.volumes(false).await?.into_iter().find(|volume| volume.name == name);
+        let existing = self
+            .volumes
+            .volumes(false)
+            .await?
+            .into_iter()
+            .find(|volume| volume.name == name);
         // After a move, an empty volume remains hidden here for as long as ended containers refer to it.
         let is_leftover = self.hidden().contains(name);
         self.reuse_emptied(&[name.to_owned()].into());
@@ -151,8 +186,16 @@ impl Moves {
         self.store_record(&ticket, Record::new(name, NO_PEER, Stage::Receiving))?;
         drop(clearing);
         let restored = async {
-            let path = self.volumes.create_volume(name, &VolumeSettings::default()).await?.path;
-            let mut archive = Box::pin(archive.try_filter(|chunk| ready(!chunk.is_empty())).peekable());
+            let path = self
+                .volumes
+                .create_volume(name, &VolumeSettings::default())
+                .await?
+                .path;
+            let mut archive = Box::pin(
+                archive
+                    .try_filter(|chunk| ready(!chunk.is_empty()))
+                    .peekable(),
+            );
             // Otherwise a service would start with an empty volume in the place of its data.
             if archive.as_mut().peek().await.is_none() {
                 let text = "the archive is empty, so no volume was made: did the backup fail?";
@@ -175,9 +218,15 @@ impl Moves {
 async fn check_disk_space(name: &str, volume: PathBuf, copy: PathBuf) -> Result<(), MoveError> {
     let measure = move || {
         let space = rustix::fs::statvfs(&copy)?;
-        Ok::<_, io::Error>((tree_bytes(&volume)?, space.f_bavail.saturating_mul(space.f_frsize), copy))
+        Ok::<_, io::Error>((
+            tree_bytes(&volume)?,
+            space.f_bavail.saturating_mul(space.f_frsize),
+            copy,
+        ))
     };
-    let (size, free, copy) = tokio::task::spawn_blocking(measure).await.map_err(io::Error::other)??;
+    let (size, free, copy) = tokio::task::spawn_blocking(measure)
+        .await
+        .map_err(io::Error::other)??;
     if fits(size, free) {
         return Ok(());
     }
@@ -201,9 +250,13 @@ mod tests {
     #[test]
     fn a_copy_leaves_room_for_what_tasks_write() {
         const GB: u64 = 1_000_000_000;
-        for (size, free, want) in
-            [(0, GB, true), (0, 0, false), (10 * GB, 12 * GB, true), (10 * GB, 11 * GB, false), (10 * GB, GB, false)]
-        {
+        for (size, free, want) in [
+            (0, GB, true),
+            (0, 0, false),
+            (10 * GB, 12 * GB, true),
+            (10 * GB, 11 * GB, false),
+            (10 * GB, GB, false),
+        ] {
             assert_eq!(fits(size, free), want, "{size} of {free}");
         }
     }

@@ -19,10 +19,22 @@ impl Moves {
     pub(super) fn reuse_emptied(&self, volumes: &BTreeSet<String>) {
         let reused: Vec<Ticket> = {
             let mut state = self.lock();
-            let State { records, emptied, clearing, is_clearing_awaited, .. } = &mut *state;
-            let is_wanted =
-                |ticket: &Ticket| records.get(ticket).is_some_and(|record| volumes.contains(&record.volume));
-            if clearing.as_ref().is_some_and(|volume| volumes.contains(volume)) {
+            let State {
+                records,
+                emptied,
+                clearing,
+                is_clearing_awaited,
+                ..
+            } = &mut *state;
+            let is_wanted = |ticket: &Ticket| {
+                records
+                    .get(ticket)
+                    .is_some_and(|record| volumes.contains(&record.volume))
+            };
+            if clearing
+                .as_ref()
+                .is_some_and(|volume| volumes.contains(volume))
+            {
                 *is_clearing_awaited = true;
                 return;
             }
@@ -44,8 +56,12 @@ impl Moves {
     pub(super) async fn sweep(&self) {
         let gone: Vec<(Ticket, Record)> = {
             let state = self.lock();
-            let gone = state.records.iter().filter(|(_, record)| record.stage == Stage::Obsolete);
-            gone.map(|(ticket, record)| (ticket.clone(), record.clone())).collect()
+            let gone = state
+                .records
+                .iter()
+                .filter(|(_, record)| record.stage == Stage::Obsolete);
+            gone.map(|(ticket, record)| (ticket.clone(), record.clone()))
+                .collect()
         };
         for (ticket, record) in gone {
             let volume = record.volume.clone();
@@ -64,7 +80,14 @@ impl Moves {
                 Ok(false) if is_emptied => Ok(()),
                 Ok(false) => {
                     self.lock().emptied.insert(ticket.clone(), false);
-                    self.store_record(&ticket, Record { is_emptied: true, ..record }).map_err(MoveError::from)
+                    self.store_record(
+                        &ticket,
+                        Record {
+                            is_emptied: true,
+                            ..record
+                        },
+                    )
+                    .map_err(MoveError::from)
                 }
                 Err(error) => Err(error),
             };
@@ -85,7 +108,12 @@ impl Moves {
     /// Empties a volume and removes it. Returns false if it is empty but remains, because ended containers still refer
     /// to it. Files are removed only once: those in a volume that was emptied before are new data.
     async fn clear(&self, name: &str, is_emptied: bool) -> Result<bool, MoveError> {
-        let found = self.volumes.volumes(false).await?.into_iter().find(|volume| volume.name == name);
+        let found = self
+            .volumes
+            .volumes(false)
+            .await?
+            .into_iter()
+            .find(|volume| volume.name == name);
         let Some(volume) = found else { return Ok(true) };
         if is_emptied {
             if fs::read_dir(&volume.path)?.next().is_some() {
@@ -96,10 +124,17 @@ impl Moves {
             let empty = move || {
                 marker::remove(&volume.path)?;
                 let children = fs::read_dir(&volume.path)?;
-                children.into_iter().try_for_each(|child| remove_tree(&child?.path()))
+                children
+                    .into_iter()
+                    .try_for_each(|child| remove_tree(&child?.path()))
             };
-            tokio::task::spawn_blocking(empty).await.map_err(io::Error::other)??;
+            tokio::task::spawn_blocking(empty)
+                .await
+                .map_err(io::Error::other)??;
         }
-        Ok(!matches!(self.volumes.remove_volume(name).await?, VolumeRemoval::InUse(_)))
+        Ok(!matches!(
+            self.volumes.remove_volume(name).await?,
+            VolumeRemoval::InUse(_)
+        ))
     }
 }

@@ -39,7 +39,8 @@ pub(super) struct Copier {
 
 impl Copier {
     pub(super) fn report(&self, stage: &str) {
-        self.progress.send_modify(|progress| stage.clone_into(&mut progress.stage));
+        self.progress
+            .send_modify(|progress| stage.clone_into(&mut progress.stage));
     }
 
     /// Copies the volume while its containers run, until little is left. Returns the number of the latest copy.
@@ -62,7 +63,9 @@ impl Copier {
         let deadline = Instant::now() + QUIESCE_TIMEOUT;
         loop {
             match self.copy_once(base_copy, true, durably).await {
-                Err(MoveError::InUse(_)) if Instant::now() < deadline && !self.progress.is_closed() => {
+                Err(MoveError::InUse(_))
+                    if Instant::now() < deadline && !self.progress.is_closed() =>
+                {
                     self.moves.check_not_refused(&self.ticket)?;
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
@@ -71,10 +74,24 @@ impl Copier {
         }
     }
 
-    async fn copy_once(&self, base_copy: u64, is_final: bool, durably: bool) -> Result<u64, MoveError> {
+    async fn copy_once(
+        &self,
+        base_copy: u64,
+        is_final: bool,
+        durably: bool,
+    ) -> Result<u64, MoveError> {
         let (copy, files) = match self.from == self.moves.me {
-            true => self.moves.files(&self.ticket, self.from, base_copy, is_final).await?,
-            false => self.moves.sources.files(self.from, &self.ticket, base_copy, is_final).await?,
+            true => {
+                self.moves
+                    .files(&self.ticket, self.from, base_copy, is_final)
+                    .await?
+            }
+            false => {
+                self.moves
+                    .sources
+                    .files(self.from, &self.ticket, base_copy, is_final)
+                    .await?
+            }
         };
         if is_final {
             self.report("finishing");
@@ -84,7 +101,9 @@ impl Copier {
             if progress.is_closed() {
                 return Err(io::Error::other("the client of the copy has disconnected"));
             }
-            chunk.inspect(|chunk| progress.send_modify(|progress| progress.bytes += chunk.len() as u64))
+            chunk.inspect(|chunk| {
+                progress.send_modify(|progress| progress.bytes += chunk.len() as u64)
+            })
         });
         unpack(files.boxed(), self.path.clone(), durably).await?;
         Ok(copy)
@@ -95,7 +114,9 @@ impl Copier {
 pub(super) async fn unpack(files: TarStream, to: PathBuf, durably: bool) -> Result<(), MoveError> {
     let files = blocking_reader(files);
     let unpack = move || unpack_volume(files, &to, durably);
-    let unpacked = tokio::task::spawn_blocking(unpack).await.map_err(io::Error::other)?;
+    let unpacked = tokio::task::spawn_blocking(unpack)
+        .await
+        .map_err(io::Error::other)?;
     unpacked.map_err(|error| MoveError::Failed(describe(&error)))
 }
 

@@ -70,19 +70,33 @@ impl Moves {
         from: NodeId,
         (ticket, mut with): (Ticket, BTreeSet<Ticket>),
     ) -> Result<watch::Receiver<MoveProgress>, MoveError> {
-        if self.volumes(false).await?.iter().any(|volume| volume.name == name) {
-            return Err(MoveError::Failed(format!("the node has a volume {name} already, which stays as it is")));
+        if self
+            .volumes(false)
+            .await?
+            .iter()
+            .any(|volume| volume.name == name)
+        {
+            return Err(MoveError::Failed(format!(
+                "the node has a volume {name} already, which stays as it is"
+            )));
         }
         with.remove(&ticket);
-        let record = Record { with, ..Record::new(name, from, Stage::Receiving) };
+        let record = Record {
+            with,
+            ..Record::new(name, from, Stage::Receiving)
+        };
         let _clearing = self.clearing.lock().await;
         let previous = {
             let mut state = self.lock();
-            let previous = state.hiding_record(name).map(|(ticket, record)| (ticket.clone(), record.stage));
+            let previous = state
+                .hiding_record(name)
+                .map(|(ticket, record)| (ticket.clone(), record.stage));
             if let Some((_, stage)) = &previous
                 && *stage != Stage::Obsolete
             {
-                return Err(MoveError::Failed(format!("volume {name} is being moved already")));
+                return Err(MoveError::Failed(format!(
+                    "volume {name} is being moved already"
+                )));
             }
             state.failed.remove(name);
             // The new record comes before the old one is deleted below. Otherwise the old files would be visible in
@@ -92,12 +106,19 @@ impl Moves {
         };
         if let Err(error) = self.store_record(&ticket, record.clone()) {
             self.delete_record(&ticket)?; // otherwise it would block every later move
-            return Err(MoveError::Failed(format!("{}: {error}", self.directory.display())));
+            return Err(MoveError::Failed(format!(
+                "{}: {error}",
+                self.directory.display()
+            )));
         }
         if let Some((previous, _)) = previous {
             self.delete_record(&previous)?;
         }
-        let path = match self.volumes.create_volume(name, &VolumeSettings::default()).await {
+        let path = match self
+            .volumes
+            .create_volume(name, &VolumeSettings::default())
+            .await
+        {
             Ok(created) => created.path,
             Err(error) => {
                 self.discard(&ticket); // otherwise it would block every later move
@@ -111,7 +132,11 @@ impl Moves {
 
     /// Continues the move of a volume that an earlier daemon had copied completely. The job has to be spawned.
     pub(super) fn resume(self: &Arc<Self>, ticket: Ticket, record: Record) -> ReceiveJob {
-        let step = if record.stage == Stage::Owned { Step::Owned } else { Step::Complete };
+        let step = if record.stage == Stage::Owned {
+            Step::Owned
+        } else {
+            Step::Complete
+        };
         self.new_job(ticket, record, PathBuf::new(), step).0
     }
 
@@ -122,13 +147,34 @@ impl Moves {
         path: PathBuf,
         step: Step,
     ) -> (ReceiveJob, watch::Receiver<MoveProgress>) {
-        let stage = if step == Step::Copying { "copying" } else { "finishing" };
+        let stage = if step == Step::Copying {
+            "copying"
+        } else {
+            "finishing"
+        };
         let wanted = Arc::new(Notify::new());
         let (progress, receiver) = watch::channel(progress(&record.volume, stage));
-        let incoming = IncomingMove { wanted: wanted.clone(), progress: receiver.clone(), step };
+        let incoming = IncomingMove {
+            wanted: wanted.clone(),
+            progress: receiver.clone(),
+            step,
+        };
         self.lock().incoming.insert(ticket.clone(), incoming);
-        let copier = Copier { moves: self.clone(), ticket, from: record.other, path, progress };
-        (ReceiveJob { copier, record, wanted }, receiver)
+        let copier = Copier {
+            moves: self.clone(),
+            ticket,
+            from: record.other,
+            path,
+            progress,
+        };
+        (
+            ReceiveJob {
+                copier,
+                record,
+                wanted,
+            },
+            receiver,
+        )
     }
 
     /// Tells a copied volume's job to complete the move without waiting for a task that needs the volume. Returns the
@@ -165,11 +211,16 @@ impl Moves {
         let moves = self.clone();
         tokio::spawn(async move {
             let decline = async {
-                while let Err(MoveError::Unreachable(_)) = moves.sources.decline(other, &ticket).await {
+                while let Err(MoveError::Unreachable(_)) =
+                    moves.sources.decline(other, &ticket).await
+                {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
-            let _ = moves.shutdown.run_until_cancelled(tokio::time::timeout(LEAVING_TIMEOUT, decline)).await;
+            let _ = moves
+                .shutdown
+                .run_until_cancelled(tokio::time::timeout(LEAVING_TIMEOUT, decline))
+                .await;
         });
     }
 
@@ -209,14 +260,22 @@ impl ReceiveJob {
                 }
                 self.barrier(Step::Owned).await
             };
-            let Some(result) = shutdown.run_until_cancelled(work).await else { return };
+            let Some(result) = shutdown.run_until_cancelled(work).await else {
+                return;
+            };
             self.complete(result);
         });
     }
 
     /// Copies the volume until this node has all of it and no container can have changed it since.
     async fn copy(&self) -> Result<(), MoveError> {
-        let Copier { moves, ticket, path, progress, .. } = &self.copier;
+        let Copier {
+            moves,
+            ticket,
+            path,
+            progress,
+            ..
+        } = &self.copier;
         self.copier.seed(&self.record.volume).await?;
         let mut base_copy = self.copier.precopy().await?;
         // This waits for all writes to the file system, also those of other programs. So it is done while the
@@ -224,29 +283,46 @@ impl ReceiveJob {
         sync(path.clone()).await?;
         self.copier.report("copied");
         self.advance(Step::Copied);
-        while tokio::time::timeout(DEMAND_TIMEOUT, self.wanted.notified()).await.is_err() {
+        while tokio::time::timeout(DEMAND_TIMEOUT, self.wanted.notified())
+            .await
+            .is_err()
+        {
             // One receiver is in `IncomingMove`. A second one is a manager that still waits for other volumes of the
             // same tasks.
             if progress.receiver_count() < 2 {
-                return Err(MoveError::Failed("no task needed the volume on this node in time".to_owned()));
+                return Err(MoveError::Failed(
+                    "no task needed the volume on this node in time".to_owned(),
+                ));
             }
         }
         // A task that needs one of the volumes needs all, even if the manager that directs the move has died.
         {
             let state = moves.lock();
-            let others = self.record.with.iter().filter_map(|other| state.incoming.get(other));
+            let others = self
+                .record
+                .with
+                .iter()
+                .filter_map(|other| state.incoming.get(other));
             others.for_each(|other| other.wanted.notify_one());
         }
         self.barrier(Step::Copied).await?;
         loop {
             base_copy = self.copier.final_copy(base_copy, true).await?;
-            if let Ok(reached) = tokio::time::timeout(RECOPY_INTERVAL, self.barrier(Step::Quiesced)).await {
+            if let Ok(reached) =
+                tokio::time::timeout(RECOPY_INTERVAL, self.barrier(Step::Quiesced)).await
+            {
                 reached?;
                 break;
             }
         }
         self.copier.copy_identity().await?;
-        Ok(moves.store_record(ticket, Record { stage: Stage::Complete, ..self.record.clone() })?)
+        Ok(moves.store_record(
+            ticket,
+            Record {
+                stage: Stage::Complete,
+                ..self.record.clone()
+            },
+        )?)
     }
 
     /// Asks the other node to hand the volume over, and retries until that node has answered and this one has recorded
@@ -265,7 +341,13 @@ impl ReceiveJob {
         }
         self.barrier(Step::HandedOver).await?;
         while !is_source_removed() {
-            match moves.store_record(ticket, Record { stage: Stage::Owned, ..self.record.clone() }) {
+            match moves.store_record(
+                ticket,
+                Record {
+                    stage: Stage::Owned,
+                    ..self.record.clone()
+                },
+            ) {
                 Ok(()) => break,
                 Err(error) => self.wait_to_retry(&record_error(&error).to_string()).await,
             }
@@ -274,7 +356,11 @@ impl ReceiveJob {
     }
 
     async fn wait_to_retry(&self, reason: &str) {
-        tracing::debug!(volume = self.record.volume, reason, "failed to take a volume over; will be retried");
+        tracing::debug!(
+            volume = self.record.volume,
+            reason,
+            "failed to take a volume over; will be retried"
+        );
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 
@@ -296,14 +382,24 @@ impl ReceiveJob {
             let mut is_reached = true;
             {
                 let state = moves.lock();
-                for other in self.record.with.iter().filter(|_| state.records.contains_key(ticket)) {
-                    match (state.incoming.get(other), state.records.get(other).map(|record| record.stage)) {
+                for other in self
+                    .record
+                    .with
+                    .iter()
+                    .filter(|_| state.records.contains_key(ticket))
+                {
+                    match (
+                        state.incoming.get(other),
+                        state.records.get(other).map(|record| record.stage),
+                    ) {
                         (Some(incoming), _) => is_reached &= incoming.step >= step,
                         (None, Some(Stage::Owned)) => {}
                         // Once this node owns the volume, it owns the others too; their records may be deleted already.
                         (None, _) if step == Step::Owned => {}
                         // The manager may not have told this node of it yet.
-                        (None, None) if step == Step::Copied && started.elapsed() < DEMAND_TIMEOUT => {
+                        (None, None)
+                            if step == Step::Copied && started.elapsed() < DEMAND_TIMEOUT =>
+                        {
                             is_reached = false
                         }
                         (None, _) => {
@@ -321,7 +417,17 @@ impl ReceiveJob {
     }
 
     fn complete(self, result: Result<(), MoveError>) {
-        let Self { copier: Copier { moves, ticket, progress, .. }, record, .. } = self;
+        let Self {
+            copier:
+                Copier {
+                    moves,
+                    ticket,
+                    progress,
+                    ..
+                },
+            record,
+            ..
+        } = self;
         match &result {
             Ok(()) => {
                 tracing::info!(volume = record.volume, from = %record.other, "volume was moved to this node");
@@ -331,7 +437,9 @@ impl ReceiveJob {
                 tracing::warn!(volume = record.volume, from = %record.other, %error, "failed to move a volume to this node");
                 let stage = {
                     let mut state = moves.lock();
-                    state.failed.insert(record.volume, (Instant::now(), error.to_string()));
+                    state
+                        .failed
+                        .insert(record.volume, (Instant::now(), error.to_string()));
                     state.records.get(&ticket).map(|record| record.stage)
                 };
                 if stage == Some(Stage::Complete) {
@@ -356,9 +464,15 @@ impl ReceiveJob {
 /// Waits until all data written to the volume's file system is on its disk.
 pub(super) async fn sync(path: PathBuf) -> Result<(), MoveError> {
     let sync = move || {
-        let directory =
-            openat(CWD, Path::new(&path), OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+        let directory = openat(
+            CWD,
+            Path::new(&path),
+            OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?;
         Ok::<_, io::Error>(syncfs(directory)?)
     };
-    Ok(tokio::task::spawn_blocking(sync).await.map_err(io::Error::other)??)
+    Ok(tokio::task::spawn_blocking(sync)
+        .await
+        .map_err(io::Error::other)??)
 }

@@ -46,8 +46,14 @@ impl Offer {
     /// Returns the time for which the volume still counts as leaving if the other node sends no more requests; `None`
     /// if it is not leaving. The scheduler places the tasks of a leaving volume on the node to which it goes.
     pub(super) fn leaving_time_left(&self, now: Instant) -> Option<Duration> {
-        let idle = if self.is_sending { Duration::ZERO } else { now.duration_since(self.last_request) };
-        LEAVING_TIMEOUT.checked_sub(idle).filter(|left| self.is_leaving && !left.is_zero())
+        let idle = if self.is_sending {
+            Duration::ZERO
+        } else {
+            now.duration_since(self.last_request)
+        };
+        LEAVING_TIMEOUT
+            .checked_sub(idle)
+            .filter(|left| self.is_leaving && !left.is_zero())
     }
 }
 
@@ -59,12 +65,21 @@ impl Moves {
         let ticket = format!("{:032x}", rand::random::<u128>());
         let mut state = self.lock();
         let now = Instant::now();
-        let number = state.offers.values().map(|offer| offer.number + 1).max().unwrap_or_default();
+        let number = state
+            .offers
+            .values()
+            .map(|offer| offer.number + 1)
+            .max()
+            .unwrap_or_default();
         if state.offers.len() >= OFFERS_MAX {
             let idle = state.offers.iter().filter(|(_, offer)| offer.is_idle(now));
-            let Some(oldest) = idle.min_by_key(|(_, offer)| offer.number).map(|(ticket, _)| ticket.clone()) else {
-                let error =
-                    format!("{OFFERS_MAX} volumes of this node are being copied; try again when one has arrived");
+            let Some(oldest) = idle
+                .min_by_key(|(_, offer)| offer.number)
+                .map(|(ticket, _)| ticket.clone())
+            else {
+                let error = format!(
+                    "{OFFERS_MAX} volumes of this node are being copied; try again when one has arrived"
+                );
                 return Err(MoveError::Failed(error));
             };
             state.offers.remove(&oldest);
@@ -86,12 +101,17 @@ impl Moves {
 
     /// Returns a volume of this node. Fails if there is none, or if it is a mount of other storage.
     pub(super) async fn find(&self, name: &str) -> Result<VolumeInfo, MoveError> {
-        let found = self.volumes(false).await?.into_iter().find(|volume| volume.name == name);
-        let found = found.ok_or_else(|| MoveError::Failed(format!("get {name}: no such volume")))?;
+        let found = self
+            .volumes(false)
+            .await?
+            .into_iter()
+            .find(|volume| volume.name == name);
+        let found =
+            found.ok_or_else(|| MoveError::Failed(format!("get {name}: no such volume")))?;
         match found.settings.options.get("device") {
-            Some(device) => {
-                Err(MoveError::Failed(format!("volume {name} is a mount of {device}: it has no files on this node")))
-            }
+            Some(device) => Err(MoveError::Failed(format!(
+                "volume {name} is a mount of {device}: it has no files on this node"
+            ))),
             None => Ok(found),
         }
     }
@@ -99,8 +119,13 @@ impl Moves {
     /// Returns the name of the offered volume. Fails if the offer does not exist or is not for `requester`.
     pub(super) fn offered(&self, ticket: &str, requester: NodeId) -> Result<String, MoveError> {
         let state = self.lock();
-        let offer = state.offers.get(ticket).filter(|offer| offer.to == requester);
-        offer.map(|offer| offer.volume.clone()).ok_or(MoveError::Unknown)
+        let offer = state
+            .offers
+            .get(ticket)
+            .filter(|offer| offer.to == requester);
+        offer
+            .map(|offer| offer.volume.clone())
+            .ok_or(MoveError::Unknown)
     }
 
     /// Fails while a container uses a volume or is being created with it.
@@ -110,9 +135,15 @@ impl Moves {
             return Err(MoveError::InUse("a task that is about to start".to_owned()));
         }
         let users = self.volumes.volume_users().await?;
-        let users = users.into_iter().filter(|user| !user.has_ended && user.volumes.contains(name));
+        let users = users
+            .into_iter()
+            .filter(|user| !user.has_ended && user.volumes.contains(name));
         let users: Vec<String> = users.map(|user| user.name).collect();
-        if users.is_empty() { Ok(()) } else { Err(MoveError::InUse(users.join(", "))) }
+        if users.is_empty() {
+            Ok(())
+        } else {
+            Err(MoveError::InUse(users.join(", ")))
+        }
     }
 
     /// Returns the number of a new copy and the files that changed since the copy numbered `base_copy`; all files if
@@ -139,7 +170,11 @@ impl Moves {
             self.check_unused(&volume.name).await?;
         }
         let (copy, snapshot) = self.with_offer(ticket, |offer| {
-            let snapshot = if offer.copy == base_copy { offer.snapshot.clone() } else { Arc::default() };
+            let snapshot = if offer.copy == base_copy {
+                offer.snapshot.clone()
+            } else {
+                Arc::default()
+            };
             offer.copy += 1;
             offer.is_sending = true;
             (offer.copy, snapshot)
@@ -148,8 +183,10 @@ impl Moves {
         let ticket = ticket.to_owned();
         let files = stream_from_writer(move |out| {
             let packed = pack_changes_unbounded(&volume.path, &snapshot, out);
-            let (snapshot, result) =
-                packed.map_or_else(|error| (None, Err(error)), |snapshot| (Some(snapshot), Ok(())));
+            let (snapshot, result) = packed.map_or_else(
+                |error| (None, Err(error)),
+                |snapshot| (Some(snapshot), Ok(())),
+            );
             // If the offer has ended or a newer copy has begun, the result of this copy is ignored.
             let _ = moves.with_offer(&ticket, |offer| {
                 if offer.copy == copy {
@@ -162,20 +199,31 @@ impl Moves {
         Ok((copy, files))
     }
 
-    pub(super) fn with_offer<T>(&self, ticket: &str, update: impl FnOnce(&mut Offer) -> T) -> Result<T, MoveError> {
-        self.lock().offers.get_mut(ticket).map(update).ok_or(MoveError::Unknown)
+    pub(super) fn with_offer<T>(
+        &self,
+        ticket: &str,
+        update: impl FnOnce(&mut Offer) -> T,
+    ) -> Result<T, MoveError> {
+        self.lock()
+            .offers
+            .get_mut(ticket)
+            .map(update)
+            .ok_or(MoveError::Unknown)
     }
 
     /// Hands an offered volume over to the node `requester`, which owns it from then on. Fails if a container uses the
     /// volume or was created with it since the final copy. Idempotent.
     pub async fn hand_over(&self, ticket: &str, requester: NodeId) -> Result<(), MoveError> {
-        let is_given =
-            |record: &&Record| record.other == requester && matches!(record.stage, Stage::HandedOver | Stage::Obsolete);
+        let is_given = |record: &&Record| {
+            record.other == requester && matches!(record.stage, Stage::HandedOver | Stage::Obsolete)
+        };
         let given = self.lock().records.get(ticket).filter(is_given).cloned();
         if let Some(record) = given {
             // An earlier attempt may have failed to write the record, so it is written again before this node confirms
             // it.
-            return self.store_record(&ticket.to_owned(), record).map_err(|error| record_error(&error));
+            return self
+                .store_record(&ticket.to_owned(), record)
+                .map_err(|error| record_error(&error));
         }
         let volume = self.offered(ticket, requester)?;
         self.check_unused(&volume).await?;
@@ -184,9 +232,16 @@ impl Moves {
             // The record in memory makes tasks that need the volume wait, so that none starts while the record is
             // written to the disk.
             let mut state = self.lock();
-            if !state.offers.get(ticket).ok_or(MoveError::Unknown)?.is_quiesced || state.preparing.contains_key(&volume)
+            if !state
+                .offers
+                .get(ticket)
+                .ok_or(MoveError::Unknown)?
+                .is_quiesced
+                || state.preparing.contains_key(&volume)
             {
-                return Err(MoveError::InUse("a task that started during the move".to_owned()));
+                return Err(MoveError::InUse(
+                    "a task that started during the move".to_owned(),
+                ));
             }
             state.records.insert(ticket.to_owned(), record.clone());
             state.offers.remove(ticket);
@@ -203,10 +258,21 @@ impl Moves {
 
     /// Handles the other node's confirmation that it owns a volume: the files here can be removed.
     pub fn handle_confirm(&self, ticket: &str, requester: NodeId) -> Result<(), MoveError> {
-        let record = self.lock().records.get(ticket).filter(|record| record.other == requester).cloned();
+        let record = self
+            .lock()
+            .records
+            .get(ticket)
+            .filter(|record| record.other == requester)
+            .cloned();
         match record {
             Some(record) if record.stage == Stage::HandedOver => self
-                .store_record(&ticket.to_owned(), Record { stage: Stage::Obsolete, ..record })
+                .store_record(
+                    &ticket.to_owned(),
+                    Record {
+                        stage: Stage::Obsolete,
+                        ..record
+                    },
+                )
                 .map_err(|error| record_error(&error)),
             Some(_) | None => Ok(()),
         }
@@ -216,14 +282,21 @@ impl Moves {
     /// cannot be recorded. The other node keeps its copy until this has succeeded.
     pub fn handle_decline(&self, ticket: &str, requester: NodeId) -> Result<(), MoveError> {
         let mut state = self.lock();
-        state.offers.retain(|other, offer| other != ticket || offer.to != requester);
+        state
+            .offers
+            .retain(|other, offer| other != ticket || offer.to != requester);
         let is_given = state
             .records
             .get(ticket)
             .is_some_and(|record| record.other == requester && record.stage == Stage::HandedOver);
         drop(state);
         self.changed.send_replace(());
-        if is_given { self.delete_record(ticket).map_err(|error| record_error(&error)) } else { Ok(()) }
+        if is_given {
+            self.delete_record(ticket)
+                .map_err(|error| record_error(&error))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -254,11 +327,19 @@ mod tests {
         for (is_leaving, is_sending, later, want) in [
             (false, true, Duration::ZERO, None),
             (true, false, Duration::ZERO, Some(LEAVING_TIMEOUT)),
-            (true, false, Duration::from_secs(1), Some(LEAVING_TIMEOUT - Duration::from_secs(1))),
+            (
+                true,
+                false,
+                Duration::from_secs(1),
+                Some(LEAVING_TIMEOUT - Duration::from_secs(1)),
+            ),
             (true, false, LEAVING_TIMEOUT, None),
             (true, true, LEAVING_TIMEOUT, Some(LEAVING_TIMEOUT)),
         ] {
-            assert_eq!(offer(is_leaving, is_sending).leaving_time_left(now + later), want);
+            assert_eq!(
+                offer(is_leaving, is_sending).leaving_time_left(now + later),
+                want
+            );
         }
     }
 }

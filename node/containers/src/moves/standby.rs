@@ -62,7 +62,11 @@ pub(super) struct Standby {
 impl Moves {
     /// Replaces the plan for standby copies.
     pub fn set_standby_plan(&self, plan: &Plan) {
-        let is_sent = |name: &String| plan.records.get(name).is_some_and(|record| record.primary == self.me);
+        let is_sent = |name: &String| {
+            plan.records
+                .get(name)
+                .is_some_and(|record| record.primary == self.me)
+        };
         self.standby.bases.lock().retain(|name, _| is_sent(name));
         *self.standby.plan.lock() = Some(Arc::new(plan.clone()));
         self.refresh();
@@ -74,13 +78,23 @@ impl Moves {
     }
 
     /// Lists the whole copies of this node, each under the name with which it is mounted.
-    pub async fn standby_copies(&self, sizes: bool) -> Result<Vec<(VolumeInfo, StandbyCopy)>, MoveError> {
+    pub async fn standby_copies(
+        &self,
+        sizes: bool,
+    ) -> Result<Vec<(VolumeInfo, StandbyCopy)>, MoveError> {
         let volumes = self.volumes.volumes(false).await?;
         let describe = move |volume: VolumeInfo| {
             let name = format!("{}{COPY_SUFFIX}", original_of(&volume)?);
             let copy = marker::read(&volume.path).ok()?.copy?;
             let volume = VolumeInfo { name, ..volume };
-            Some((if sizes { volume.clone().measured().unwrap_or(volume) } else { volume }, copy))
+            Some((
+                if sizes {
+                    volume.clone().measured().unwrap_or(volume)
+                } else {
+                    volume
+                },
+                copy,
+            ))
         };
         blocking(move || Ok(volumes.into_iter().filter_map(describe).collect())).await
     }
@@ -91,7 +105,13 @@ impl Moves {
 
     /// Returns the directory of a volume, hidden or not.
     async fn path_of(&self, name: &str) -> Result<Option<PathBuf>, MoveError> {
-        Ok(self.volumes.volumes(false).await?.into_iter().find(|volume| volume.name == name).map(|volume| volume.path))
+        Ok(self
+            .volumes
+            .volumes(false)
+            .await?
+            .into_iter()
+            .find(|volume| volume.name == name)
+            .map(|volume| volume.path))
     }
 }
 
@@ -102,9 +122,17 @@ pub fn copy_name(name: &str) -> String {
 
 /// Returns the name of the original if a volume holds a standby copy.
 pub(super) fn original_of(volume: &VolumeInfo) -> Option<&String> {
-    volume.settings.labels.get(LABEL_COPY).filter(|name| volume.name == copy_name(name))
+    volume
+        .settings
+        .labels
+        .get(LABEL_COPY)
+        .filter(|name| volume.name == copy_name(name))
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, MoveError> {
-    Ok(tokio::task::spawn_blocking(work).await.map_err(io::Error::other)??)
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, MoveError> {
+    Ok(tokio::task::spawn_blocking(work)
+        .await
+        .map_err(io::Error::other)??)
 }

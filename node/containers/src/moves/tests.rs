@@ -34,7 +34,9 @@ impl Volumes for FakeVolumes {
     async fn volumes(&self, _: bool) -> Result<Vec<VolumeInfo>, DriverError> {
         self.requests.fetch_add(1, Ordering::SeqCst);
         drop(self.is_slow.lock().await);
-        let entries = fs::read_dir(self.directory.path()).unwrap().map(|entry| entry.unwrap());
+        let entries = fs::read_dir(self.directory.path())
+            .unwrap()
+            .map(|entry| entry.unwrap());
         let entries = entries.filter(|entry| entry.file_name() != DIRECTORY);
         let info = |entry: fs::DirEntry| VolumeInfo {
             name: entry.file_name().into_string().unwrap(),
@@ -47,13 +49,27 @@ impl Volumes for FakeVolumes {
         Ok(entries.map(info).collect())
     }
 
-    async fn create_volume(&self, name: &str, _: &VolumeSettings) -> Result<VolumeInfo, DriverError> {
+    async fn create_volume(
+        &self,
+        name: &str,
+        _: &VolumeSettings,
+    ) -> Result<VolumeInfo, DriverError> {
         fs::create_dir_all(self.directory.path().join(name)).unwrap();
-        Ok(self.volumes(false).await?.into_iter().find(|volume| volume.name == name).unwrap())
+        Ok(self
+            .volumes(false)
+            .await?
+            .into_iter()
+            .find(|volume| volume.name == name)
+            .unwrap())
     }
 
     async fn remove_volume(&self, name: &str) -> Result<VolumeRemoval, DriverError> {
-        if self.users.lock().iter().any(|user| user.volumes.contains(name)) {
+        if self
+            .users
+            .lock()
+            .iter()
+            .any(|user| user.volumes.contains(name))
+        {
             return Ok(VolumeRemoval::InUse(vec!["c1".to_owned()]));
         }
         remove_tree(&self.directory.path().join(name)).unwrap();
@@ -150,13 +166,19 @@ impl Pair {
         self.tick();
         let receiver = self.on(node);
         let sender = self.on(if node == A { B } else { A });
-        sender.and(receiver).ok_or_else(|| MoveError::Unreachable("it is dead".to_owned()))
+        sender
+            .and(receiver)
+            .ok_or_else(|| MoveError::Unreachable("it is dead".to_owned()))
     }
 
     fn deliver_response<T>(&self, response: T) -> Result<T, MoveError> {
         self.tick();
         let are_alive = self.moves.lock().iter().all(Option::is_some);
-        if are_alive { Ok(response) } else { Err(MoveError::Unreachable("it has died".to_owned())) }
+        if are_alive {
+            Ok(response)
+        } else {
+            Err(MoveError::Unreachable("it has died".to_owned()))
+        }
     }
 
     async fn has(&self, node: NodeId) -> bool {
@@ -165,11 +187,21 @@ impl Pair {
 
     /// Returns the names of the volumes that a node says it has.
     async fn lists(&self, node: NodeId) -> BTreeSet<String> {
-        self.on(node).unwrap().volumes(false).await.unwrap().into_iter().map(|volume| volume.name).collect()
+        self.on(node)
+            .unwrap()
+            .volumes(false)
+            .await
+            .unwrap()
+            .into_iter()
+            .map(|volume| volume.name)
+            .collect()
     }
 
     fn path(&self, node: NodeId, volume: &str) -> PathBuf {
-        self.drivers[usize::from(node == B)].directory.path().join(volume)
+        self.drivers[usize::from(node == B)]
+            .directory
+            .path()
+            .join(volume)
     }
 }
 
@@ -190,38 +222,73 @@ impl SourceClient for Link {
         base_copy: u64,
         is_final: bool,
     ) -> Result<(u64, TarStream), MoveError> {
-        let (copy, files) = self.0.deliver_request(node)?.files(ticket, self.1, base_copy, is_final).await?;
-        let whole: BytesMut = files.map(|chunk| chunk.unwrap()).collect::<Vec<_>>().await.concat().as_slice().into();
+        let (copy, files) = self
+            .0
+            .deliver_request(node)?
+            .files(ticket, self.1, base_copy, is_final)
+            .await?;
+        let whole: BytesMut = files
+            .map(|chunk| chunk.unwrap())
+            .collect::<Vec<_>>()
+            .await
+            .concat()
+            .as_slice()
+            .into();
         let whole = self.0.deliver_response(whole.freeze())?;
         Ok((copy, stream::iter([Ok(whole)]).boxed()))
     }
 
     async fn hand_over(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
-        self.0.deliver_request(node)?.hand_over(ticket, self.1).await?;
+        self.0
+            .deliver_request(node)?
+            .hand_over(ticket, self.1)
+            .await?;
         self.0.deliver_response(())
     }
 
     async fn confirm(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
-        self.0.deliver_request(node)?.handle_confirm(ticket, self.1)?;
+        self.0
+            .deliver_request(node)?
+            .handle_confirm(ticket, self.1)?;
         self.0.deliver_response(())
     }
 
     async fn decline(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
-        self.0.deliver_request(node)?.handle_decline(ticket, self.1)?;
+        self.0
+            .deliver_request(node)?
+            .handle_decline(ticket, self.1)?;
         self.0.deliver_response(())
     }
 
-    async fn set_base(&self, node: NodeId, ticket: &str, snapshot: TarStream) -> Result<(), MoveError> {
-        self.0.deliver_request(node)?.set_move_base(ticket, self.1, snapshot).await?;
+    async fn set_base(
+        &self,
+        node: NodeId,
+        ticket: &str,
+        snapshot: TarStream,
+    ) -> Result<(), MoveError> {
+        self.0
+            .deliver_request(node)?
+            .set_move_base(ticket, self.1, snapshot)
+            .await?;
         self.0.deliver_response(())
     }
 
     async fn identity(&self, node: NodeId, ticket: &str) -> Result<Option<Identity>, MoveError> {
-        self.0.deliver_response(self.0.deliver_request(node)?.offered_identity(ticket, self.1).await?)
+        self.0.deliver_response(
+            self.0
+                .deliver_request(node)?
+                .offered_identity(ticket, self.1)
+                .await?,
+        )
     }
 
     async fn round(&self, node: NodeId, request: TarStream) -> Result<TarStream, MoveError> {
-        self.0.deliver_response(self.0.deliver_request(node)?.send_round(self.1, request).await?)
+        self.0.deliver_response(
+            self.0
+                .deliver_request(node)?
+                .send_round(self.1, request)
+                .await?,
+        )
     }
 }
 
@@ -231,7 +298,9 @@ async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), wait).await.unwrap_or_else(|_| panic!("never: {what}"));
+    tokio::time::timeout(Duration::from_secs(60), wait)
+        .await
+        .unwrap_or_else(|_| panic!("never: {what}"));
 }
 
 /// Adds a container that uses the volume of the first node. `task` is `None` if a user runs it outside of the cluster.
@@ -252,7 +321,13 @@ fn write(pair: &Pair, text: &str) {
 }
 
 fn read(pair: &Pair, node: NodeId) -> String {
-    fs::read_to_string(pair.drivers[usize::from(node == B)].directory.path().join("db/rows")).unwrap()
+    fs::read_to_string(
+        pair.drivers[usize::from(node == B)]
+            .directory
+            .path()
+            .join("db/rows"),
+    )
+    .unwrap()
 }
 
 #[tokio::test]
@@ -264,23 +339,50 @@ async fn a_volume_moves_once_its_containers_have_ended() {
     let to = pair.on(B).unwrap();
     let reported = Moves::watch(Some(&from), ReportedVolumes::new());
     let ticket = from.offer("db", B).await.unwrap();
-    let mut progress = to.receive_volume("db", A, single_ticket(&ticket)).await.unwrap();
-    progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
-    assert!(pair.has(A).await && !pair.has(B).await, "what is on its way is nobody's");
+    let mut progress = to
+        .receive_volume("db", A, single_ticket(&ticket))
+        .await
+        .unwrap();
+    progress
+        .wait_for(|progress| progress.stage == "copied")
+        .await
+        .unwrap();
+    assert!(
+        pair.has(A).await && !pair.has(B).await,
+        "what is on its way is nobody's"
+    );
 
     let waiting = to.admit(["db".to_owned()].into());
     tokio::pin!(waiting);
-    assert!(futures::poll!(&mut waiting).is_pending(), "a task waits for its volume");
-    wait_until("everybody is told where it goes", async || reported.borrow().get("db") == Some(&Some(B))).await;
+    assert!(
+        futures::poll!(&mut waiting).is_pending(),
+        "a task waits for its volume"
+    );
+    wait_until("everybody is told where it goes", async || {
+        reported.borrow().get("db") == Some(&Some(B))
+    })
+    .await;
     write(&pair, "one and two");
     pair.drivers[0].users.lock()[0].has_ended = true;
     assert!(waiting.await.is_ok());
     progress.wait_for(MoveProgress::is_finished).await.unwrap();
-    assert_eq!((pair.has(A).await, pair.has(B).await, read(&pair, B)), (false, true, "one and two".to_owned()));
+    assert_eq!(
+        (pair.has(A).await, pair.has(B).await, read(&pair, B)),
+        (false, true, "one and two".to_owned())
+    );
     let left = pair.drivers[0].directory.path().join("db");
-    wait_until("the files of the other node are removed", async || fs::read_dir(&left).unwrap().next().is_none()).await;
-    assert!(!pair.has(A).await, "an empty volume that a container had is none");
-    assert!(from.admit(["db".to_owned()].into()).await.is_ok(), "a task begins with it all the same");
+    wait_until("the files of the other node are removed", async || {
+        fs::read_dir(&left).unwrap().next().is_none()
+    })
+    .await;
+    assert!(
+        !pair.has(A).await,
+        "an empty volume that a container had is none"
+    );
+    assert!(
+        from.admit(["db".to_owned()].into()).await.is_ok(),
+        "a task begins with it all the same"
+    );
     assert!(pair.has(A).await);
 }
 
@@ -293,14 +395,33 @@ async fn a_volume_stays_if_its_task_cannot_start_on_the_other_node() {
     let to = pair.on(B).unwrap();
     let reported = Moves::watch(Some(&from), ReportedVolumes::new());
     let ticket = from.offer("db", B).await.unwrap();
-    let mut progress = to.receive_volume("db", A, single_ticket(&ticket)).await.unwrap();
-    progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
+    let mut progress = to
+        .receive_volume("db", A, single_ticket(&ticket))
+        .await
+        .unwrap();
+    progress
+        .wait_for(|progress| progress.stage == "copied")
+        .await
+        .unwrap();
     to.finish(&ticket).unwrap();
-    wait_until("everybody is told where it goes", async || reported.borrow().get("db") == Some(&Some(B))).await;
+    wait_until("everybody is told where it goes", async || {
+        reported.borrow().get("db") == Some(&Some(B))
+    })
+    .await;
     to.refuse(["db".to_owned()].into(), "No such image");
-    let end = progress.wait_for(MoveProgress::is_finished).await.unwrap().clone();
-    assert_eq!((end.stage.as_str(), end.error.as_str()), ("failed", "No such image"));
-    wait_until("it goes nowhere any more", async || reported.borrow().get("db") == Some(&None)).await;
+    let end = progress
+        .wait_for(MoveProgress::is_finished)
+        .await
+        .unwrap()
+        .clone();
+    assert_eq!(
+        (end.stage.as_str(), end.error.as_str()),
+        ("failed", "No such image")
+    );
+    wait_until("it goes nowhere any more", async || {
+        reported.borrow().get("db") == Some(&None)
+    })
+    .await;
     assert!(pair.has(A).await && !pair.has(B).await);
 }
 
@@ -310,7 +431,10 @@ async fn volumes_are_not_missed_while_a_restarted_node_still_lists_them() {
     let before = ReportedVolumes::from([("db".to_owned(), None)]);
     let reported = Moves::watch(pair.on(A).as_ref(), before.clone());
     assert_eq!(*reported.borrow(), before);
-    wait_until("the volumes are listed", async || reported.borrow().is_empty()).await;
+    wait_until("the volumes are listed", async || {
+        reported.borrow().is_empty()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -318,19 +442,36 @@ async fn a_task_is_refused_if_its_volume_failed_to_arrive() {
     let pair = Pair::running();
     write(&pair, "one");
     let ticket = pair.on(A).unwrap().offer("db", B).await.unwrap();
-    let mut progress = pair.on(B).unwrap().receive_volume("db", A, single_ticket(&ticket)).await.unwrap();
-    progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
+    let mut progress = pair
+        .on(B)
+        .unwrap()
+        .receive_volume("db", A, single_ticket(&ticket))
+        .await
+        .unwrap();
+    progress
+        .wait_for(|progress| progress.stage == "copied")
+        .await
+        .unwrap();
     let from = pair.on(A).unwrap();
     let (_, files) = from.files(&ticket, B, 0, true).await.unwrap();
     files.for_each(|_| std::future::ready(())).await;
-    assert_eq!(from.with_destinations(from.volumes(false).await.unwrap()), [("db".to_owned(), Some(B))].into());
+    assert_eq!(
+        from.with_destinations(from.volumes(false).await.unwrap()),
+        [("db".to_owned(), Some(B))].into()
+    );
     pair.kill(1);
     pair.start(1);
-    wait_until("its tasks are sent back", async || from.lock().offers.is_empty()).await;
+    wait_until("its tasks are sent back", async || {
+        from.lock().offers.is_empty()
+    })
+    .await;
     let to = pair.on(B).unwrap();
     let wanted = || to.admit(["db".to_owned()].into());
     let _reported = Moves::watch(Some(&to), ReportedVolumes::new());
-    wait_until("what had come of it is removed", async || !pair.drivers[1].directory.path().join("db").exists()).await;
+    wait_until("what had come of it is removed", async || {
+        !pair.drivers[1].directory.path().join("db").exists()
+    })
+    .await;
     for _ in 0..2 {
         // Each attempt is refused, because the task would start without its data.
         assert!(
@@ -346,18 +487,40 @@ async fn a_refused_task_leaves_no_empty_volume() {
     write(&pair, "one");
     // The volume was on the second node before, where a container that has ended still refers to it.
     use_volume(&pair, Some(TaskId(1)));
-    let ended = VolumeUser { has_ended: true, ..pair.drivers[0].users.lock()[0].clone() };
+    let ended = VolumeUser {
+        has_ended: true,
+        ..pair.drivers[0].users.lock()[0].clone()
+    };
     pair.drivers[1].users.lock().push(ended);
     let ticket = pair.on(A).unwrap().offer("db", B).await.unwrap();
-    let mut progress = pair.on(B).unwrap().receive_volume("db", A, single_ticket(&ticket)).await.unwrap();
-    progress.wait_for(|progress| progress.stage == "copied").await.unwrap();
+    let mut progress = pair
+        .on(B)
+        .unwrap()
+        .receive_volume("db", A, single_ticket(&ticket))
+        .await
+        .unwrap();
+    progress
+        .wait_for(|progress| progress.stage == "copied")
+        .await
+        .unwrap();
     pair.kill(1);
     pair.start(1);
     let to = pair.on(B).unwrap();
     let _reported = Moves::watch(Some(&to), ReportedVolumes::new());
-    let is_emptied = || to.lock().records.get(&ticket).is_some_and(|record| record.is_emptied);
-    wait_until("the copy is emptied, and remains", async || is_emptied() && to.lock().clearing.is_none()).await;
-    assert!(matches!(to.admit(["db".to_owned()].into()).await, Err(AccessError::Refused(_))));
+    let is_emptied = || {
+        to.lock()
+            .records
+            .get(&ticket)
+            .is_some_and(|record| record.is_emptied)
+    };
+    wait_until("the copy is emptied, and remains", async || {
+        is_emptied() && to.lock().clearing.is_none()
+    })
+    .await;
+    assert!(matches!(
+        to.admit(["db".to_owned()].into()).await,
+        Err(AccessError::Refused(_))
+    ));
     assert_eq!((pair.has(A).await, pair.has(B).await), (true, false));
 }
 
@@ -369,7 +532,11 @@ async fn a_volume_handed_over_to_a_removed_node_is_reclaimed() {
     let ticket = from.offer("db", B).await.unwrap();
     let (_, files) = from.files(&ticket, B, 0, true).await.unwrap();
     files.for_each(|_| std::future::ready(())).await;
-    assert_eq!(from.hand_over(&ticket, A).await, Err(MoveError::Unknown), "it is for one node alone");
+    assert_eq!(
+        from.hand_over(&ticket, A).await,
+        Err(MoveError::Unknown),
+        "it is for one node alone"
+    );
     from.hand_over(&ticket, B).await.unwrap();
     assert!(!pair.has(A).await);
     pair.kill(0);
@@ -402,10 +569,16 @@ fn records_keep_their_format() {
     let text = serde_json::to_string(&record).unwrap();
     assert_eq!(
         text,
-        format!("{{\"volume\":\"db\",\"other\":{},\"stage\":\"Given\"}}", serde_json::to_string(&B).unwrap())
+        format!(
+            "{{\"volume\":\"db\",\"other\":{},\"stage\":\"Given\"}}",
+            serde_json::to_string(&B).unwrap()
+        )
     );
     for stage in ["Coming", "Whole", "Taken", "Given", "Gone"] {
-        assert!(serde_json::from_str::<Stage>(&format!("{stage:?}")).is_ok(), "{stage}");
+        assert!(
+            serde_json::from_str::<Stage>(&format!("{stage:?}")).is_ok(),
+            "{stage}"
+        );
     }
 }
 
@@ -415,11 +588,21 @@ async fn a_volume_that_was_used_since_the_last_copy_stays() {
     write(&pair, "one");
     let from = pair.on(A).unwrap();
     let ticket = from.offer("db", B).await.unwrap();
-    assert!(from.hand_over(&ticket, B).await.is_err(), "it was never copied as a whole");
+    assert!(
+        from.hand_over(&ticket, B).await.is_err(),
+        "it was never copied as a whole"
+    );
     let (_, files) = from.files(&ticket, B, 0, true).await.unwrap();
     files.for_each(|_| std::future::ready(())).await;
-    drop(from.admit(["db".to_owned()].into()).await.unwrap_or_else(|_| panic!("it is there")));
-    assert!(matches!(from.hand_over(&ticket, B).await, Err(MoveError::InUse(_))));
+    drop(
+        from.admit(["db".to_owned()].into())
+            .await
+            .unwrap_or_else(|_| panic!("it is there")),
+    );
+    assert!(matches!(
+        from.hand_over(&ticket, B).await,
+        Err(MoveError::InUse(_))
+    ));
 }
 
 /// One node crashes at any point of the move and comes back. Afterwards exactly one node has the complete volume, and
@@ -427,16 +610,24 @@ async fn a_volume_that_was_used_since_the_last_copy_stays() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_volume_is_whole_on_exactly_one_node() {
     for (after, number, is_gone) in (0..48).map(|case| (case / 4, case % 2, case / 2 % 2 == 1)) {
-        let case = format!("node {number} crashed after {after} messages; a node was removed: {is_gone}");
+        let case =
+            format!("node {number} crashed after {after} messages; a node was removed: {is_gone}");
         let pair = Pair::running();
         write(&pair, "one");
         *pair.crash_at.lock() = Some((after, number));
         let ticket = pair.on(A).unwrap().offer("db", B).await.unwrap();
         let to = pair.on(B).unwrap();
-        let mut progress = to.receive_volume("db", A, single_ticket(&ticket)).await.unwrap();
+        let mut progress = to
+            .receive_volume("db", A, single_ticket(&ticket))
+            .await
+            .unwrap();
         let _ = to.finish(&ticket);
         // A node that crashed reports no end of the move, so this does not wait for long.
-        let _ = tokio::time::timeout(Duration::from_millis(50), progress.wait_for(MoveProgress::is_finished)).await;
+        let _ = tokio::time::timeout(
+            Duration::from_millis(50),
+            progress.wait_for(MoveProgress::is_finished),
+        )
+        .await;
         pair.crash_at.lock().take();
         for node in 0..2 {
             pair.kill(node);
@@ -446,12 +637,24 @@ async fn a_volume_is_whole_on_exactly_one_node() {
         let (holder, other) = if pair.has(A).await { (A, B) } else { (B, A) };
         assert_eq!(read(&pair, holder), "one", "{case}");
         if is_gone {
-            pair.on(holder).unwrap().handle_removed_nodes(&[other].into());
+            pair.on(holder)
+                .unwrap()
+                .handle_removed_nodes(&[other].into());
             assert!(pair.has(holder).await, "{case}");
             continue;
         }
-        let waits = |node| pair.on(node).unwrap().lock().records.values().any(|record| record.stage != Stage::Obsolete);
-        wait_until(&format!("{case}: both know where it is"), async || !waits(A) && !waits(B)).await;
+        let waits = |node| {
+            pair.on(node)
+                .unwrap()
+                .lock()
+                .records
+                .values()
+                .any(|record| record.stage != Stage::Obsolete)
+        };
+        wait_until(&format!("{case}: both know where it is"), async || {
+            !waits(A) && !waits(B)
+        })
+        .await;
     }
 }
 
@@ -460,23 +663,35 @@ const BOTH: [&str; 2] = ["db", "wal"];
 
 /// Moves both volumes together, as a manager does. Returns at their arrival, or soon after a crash.
 async fn move_both(pair: &Pair, from: NodeId, to: NodeId) {
-    let (Some(source), Some(destination)) = (pair.on(from), pair.on(to)) else { return };
+    let (Some(source), Some(destination)) = (pair.on(from), pair.on(to)) else {
+        return;
+    };
     let mut tickets = Vec::new();
     for volume in BOTH {
-        let Ok(ticket) = source.offer(volume, to).await else { return };
+        let Ok(ticket) = source.offer(volume, to).await else {
+            return;
+        };
         tickets.push(ticket);
     }
     let with: BTreeSet<Ticket> = tickets.iter().cloned().collect();
     let mut reported = Vec::new();
     for (volume, ticket) in BOTH.iter().zip(&tickets) {
-        reported.extend(destination.receive_volume(volume, from, (ticket.clone(), with.clone())).await);
+        reported.extend(
+            destination
+                .receive_volume(volume, from, (ticket.clone(), with.clone()))
+                .await,
+        );
     }
     for ticket in &tickets {
         let _ = destination.finish(ticket);
     }
     for progress in &mut reported {
         // A node that crashed reports no end of the move, so this does not wait for long.
-        let _ = tokio::time::timeout(Duration::from_millis(100), progress.wait_for(MoveProgress::is_finished)).await;
+        let _ = tokio::time::timeout(
+            Duration::from_millis(100),
+            progress.wait_for(MoveProgress::is_finished),
+        )
+        .await;
     }
 }
 
@@ -485,17 +700,33 @@ async fn settled(pair: &Arc<Pair>, case: &str) -> NodeId {
     pair.crash_at.lock().take();
     (0..2).for_each(|node| pair.kill(node));
     let is_gone = |killed: &Weak<Moves>| killed.strong_count() == 0;
-    wait_until("nothing of the dead daemons goes on", async || pair.killed.lock().iter().all(is_gone)).await;
+    wait_until("nothing of the dead daemons goes on", async || {
+        pair.killed.lock().iter().all(is_gone)
+    })
+    .await;
     for node in 0..2 {
         pair.start(node);
-        drop(Moves::watch(pair.on([A, B][node]).as_ref(), ReportedVolumes::new()));
+        drop(Moves::watch(
+            pair.on([A, B][node]).as_ref(),
+            ReportedVolumes::new(),
+        ));
     }
     let both: BTreeSet<String> = BOTH.map(str::to_owned).into();
-    let waits = |node| pair.on(node).unwrap().lock().records.values().any(|record| record.stage != Stage::Obsolete);
+    let waits = |node| {
+        pair.on(node)
+            .unwrap()
+            .lock()
+            .records
+            .values()
+            .any(|record| record.stage != Stage::Obsolete)
+    };
     wait_until(case, async || !waits(A) && !waits(B)).await;
     let on_a = pair.lists(A).await;
     let on_b = pair.lists(B).await;
-    assert!(on_a.is_disjoint(&on_b) && (on_a == both || on_b == both), "{case}: {on_a:?} and {on_b:?}");
+    assert!(
+        on_a.is_disjoint(&on_b) && (on_a == both || on_b == both),
+        "{case}: {on_a:?} and {on_b:?}"
+    );
     if on_a == both { A } else { B }
 }
 
@@ -516,10 +747,17 @@ async fn volumes_of_the_same_tasks_arrive_together_or_not_at_all() {
         let holder = settled(&pair, &case).await;
         *(if holder == A { &mut stayed } else { &mut moved }) += 1;
         for volume in BOTH {
-            assert_eq!(fs::read_to_string(pair.path(holder, volume).join("rows")).unwrap(), volume, "{case}");
+            assert_eq!(
+                fs::read_to_string(pair.path(holder, volume).join("rows")).unwrap(),
+                volume,
+                "{case}"
+            );
         }
     }
-    assert!(stayed > 0 && moved > 0, "{stayed} stayed and {moved} moved: the crashes came at one side of the handover");
+    assert!(
+        stayed > 0 && moved > 0,
+        "{stayed} stayed and {moved} moved: the crashes came at one side of the handover"
+    );
 }
 
 /// Tasks restart repeatedly while their volumes move back and forth between two crashing nodes, and cleanup runs at any
@@ -529,7 +767,8 @@ async fn a_task_finds_all_that_the_one_before_it_wrote() {
     for seed in 0..8 {
         let mut random = StdRng::seed_from_u64(seed);
         let pair = Pair::running();
-        BOTH.iter().for_each(|volume| fs::create_dir_all(pair.path(A, volume)).unwrap());
+        BOTH.iter()
+            .for_each(|volume| fs::create_dir_all(pair.path(A, volume)).unwrap());
         let mut holder = A;
         let mut written = String::new();
         for step in 0..8 {
@@ -537,10 +776,17 @@ async fn a_task_finds_all_that_the_one_before_it_wrote() {
             let both: BTreeSet<String> = BOTH.map(str::to_owned).into();
             let moves = pair.on(holder).unwrap();
             wait_until(&case, async || moves.admit(both.clone()).await.is_ok()).await;
-            let admitted = moves.admit(both).await.unwrap_or_else(|_| panic!("{case}: it was admitted just now"));
+            let admitted = moves
+                .admit(both)
+                .await
+                .unwrap_or_else(|_| panic!("{case}: it was admitted just now"));
             for volume in BOTH {
                 let rows = pair.path(holder, volume).join("rows");
-                assert_eq!(fs::read_to_string(&rows).unwrap_or_default(), written, "{case}: {volume}");
+                assert_eq!(
+                    fs::read_to_string(&rows).unwrap_or_default(),
+                    written,
+                    "{case}: {volume}"
+                );
                 fs::write(rows, format!("{written}{step}")).unwrap();
             }
             written = format!("{written}{step}");
@@ -570,10 +816,16 @@ async fn leave_an_empty_volume(pair: &Pair) -> tokio::sync::watch::Receiver<Repo
     let to = pair.on(B).unwrap();
     let reported = Moves::watch(Some(&from), ReportedVolumes::new());
     let ticket = from.offer("db", B).await.unwrap();
-    let mut progress = to.receive_volume("db", A, single_ticket(&ticket)).await.unwrap();
+    let mut progress = to
+        .receive_volume("db", A, single_ticket(&ticket))
+        .await
+        .unwrap();
     to.finish(&ticket).unwrap();
     progress.wait_for(MoveProgress::is_finished).await.unwrap();
-    wait_until("the volume is emptied, and remains", async || from.lock().emptied.contains_key(&ticket)).await;
+    wait_until("the volume is emptied, and remains", async || {
+        from.lock().emptied.contains_key(&ticket)
+    })
+    .await;
     reported
 }
 
@@ -584,9 +836,16 @@ async fn a_backup_is_restored_on_the_node_that_the_volume_has_left() {
     let from = pair.on(A).unwrap();
     let to = pair.on(B).unwrap();
 
-    from.restore("db", to.archive("db").await.unwrap()).await.unwrap();
+    from.restore("db", to.archive("db").await.unwrap())
+        .await
+        .unwrap();
     assert_eq!(read(&pair, A), "one");
-    assert!(from.restore("db", to.archive("db").await.unwrap()).await.is_err(), "now it has data");
+    assert!(
+        from.restore("db", to.archive("db").await.unwrap())
+            .await
+            .is_err(),
+        "now it has data"
+    );
 }
 
 #[tokio::test]
@@ -599,9 +858,15 @@ async fn a_late_cleaner_leaves_the_files_of_a_task_alone() {
     let slow = pair.drivers[0].is_slow.lock().await;
     let before = pair.drivers[0].requests.load(Ordering::SeqCst);
     from.refresh();
-    wait_until("both listings wait", async || pair.drivers[0].requests.load(Ordering::SeqCst) >= before + 2).await;
+    wait_until("both listings wait", async || {
+        pair.drivers[0].requests.load(Ordering::SeqCst) >= before + 2
+    })
+    .await;
     let begins = async {
-        let admitted = from.admit(["db".to_owned()].into()).await.unwrap_or_else(|_| panic!("the volume is free"));
+        let admitted = from
+            .admit(["db".to_owned()].into())
+            .await
+            .unwrap_or_else(|_| panic!("the volume is free"));
         write(&pair, "two");
         admitted
     };
@@ -614,15 +879,23 @@ async fn a_late_cleaner_leaves_the_files_of_a_task_alone() {
     };
     let before = pair.drivers[0].requests.load(Ordering::SeqCst);
     from.refresh();
-    wait_until("the cleaner is done", async || pair.drivers[0].requests.load(Ordering::SeqCst) > before).await;
+    wait_until("the cleaner is done", async || {
+        pair.drivers[0].requests.load(Ordering::SeqCst) > before
+    })
+    .await;
     drop(from.clearing.lock().await);
     assert_eq!(read(&pair, A), "two");
 }
 
 /// Returns the names of all volumes on the first node, with those that are hidden.
 fn all_volumes(pair: &Pair) -> Vec<String> {
-    let entries = fs::read_dir(pair.drivers[0].directory.path()).unwrap().map(|entry| entry.unwrap().file_name());
-    entries.map(|name| name.into_string().unwrap()).filter(|name| name != DIRECTORY).collect()
+    let entries = fs::read_dir(pair.drivers[0].directory.path())
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name());
+    entries
+        .map(|name| name.into_string().unwrap())
+        .filter(|name| name != DIRECTORY)
+        .collect()
 }
 
 #[tokio::test]
@@ -639,9 +912,16 @@ async fn a_copy_that_filled_the_disk_is_removed() {
         Err::<Bytes, _>(io::Error::from(io::ErrorKind::StorageFull))
     });
     assert!(moves.restore("db", filling.boxed()).await.is_err());
-    let refused = moves.restore("db", stream::iter([Ok(Bytes::new())]).boxed()).await.unwrap_err().to_string();
+    let refused = moves
+        .restore("db", stream::iter([Ok(Bytes::new())]).boxed())
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(refused.contains("the archive is empty"), "{refused}");
-    wait_until("its files are removed", async || all_volumes(&pair).is_empty()).await;
+    wait_until("its files are removed", async || {
+        all_volumes(&pair).is_empty()
+    })
+    .await;
     wait_until("another may come", async || moves.lock().records.is_empty()).await;
 }
 

@@ -15,19 +15,32 @@ const WINDOW: Duration = Duration::from_secs(15 * 60);
 /// Returns a problem for each service that has a slot in a crash loop.
 pub fn crash_loops(store: &Store, now: WallTime) -> impl Iterator<Item = Problem> {
     store.services().filter_map(move |(id, _, spec)| {
-        let failed = store.slots(id).find_map(|(_, slot)| last_crash(slot, now))?;
-        let message = format!("tasks of {} keep failing: {}", spec.name, one_line(&failed.note));
-        Some(Problem { key: format!("service/{id}"), message })
+        let failed = store
+            .slots(id)
+            .find_map(|(_, slot)| last_crash(slot, now))?;
+        let message = format!(
+            "tasks of {} keep failing: {}",
+            spec.name,
+            one_line(&failed.note)
+        );
+        Some(Problem {
+            key: format!("service/{id}"),
+            message,
+        })
     })
 }
 
 /// Returns the last failed task of a crash loop. The loop is over once a task outlives the two before it together.
 fn last_crash(slot: &Slot, now: WallTime) -> Option<&SlotTask> {
     let (current, past) = slot.tasks.get(..=FAILURES_MIN)?.split_first()?;
-    let has_failed = |task: &SlotTask| task.last_seen == Some(TaskState::Failed) && task.template == current.template;
+    let has_failed = |task: &SlotTask| {
+        task.last_seen == Some(TaskState::Failed) && task.template == current.template
+    };
     let span = current.created.since(past[FAILURES_MIN - 2].created);
-    let is_recent = span < WINDOW && now.since(current.created).max(current.created.since(now)) <= span;
-    (current.desired <= TaskState::Running && past.iter().all(has_failed) && is_recent).then(|| &past[0])
+    let is_recent =
+        span < WINDOW && now.since(current.created).max(current.created.since(now)) <= span;
+    (current.desired <= TaskState::Running && past.iter().all(has_failed) && is_recent)
+        .then(|| &past[0])
 }
 
 #[cfg(test)]
@@ -44,12 +57,28 @@ mod tests {
             ("once an hour", &[180, 120, 60, 0], 180, false),
         ];
         for (name, created, now, want) in cases {
-            let failed =
-                SlotTask { desired: TaskState::Shutdown, last_seen: Some(TaskState::Failed), ..SlotTask::default() };
-            let mut tasks: Vec<_> =
-                created.iter().map(|minute| SlotTask { created: at(*minute), ..failed.clone() }).collect();
-            tasks[0] = SlotTask { created: tasks[0].created, desired: TaskState::Running, ..SlotTask::default() };
-            assert_eq!(last_crash(&Slot { tasks }, at(now)).is_some(), want, "{name}");
+            let failed = SlotTask {
+                desired: TaskState::Shutdown,
+                last_seen: Some(TaskState::Failed),
+                ..SlotTask::default()
+            };
+            let mut tasks: Vec<_> = created
+                .iter()
+                .map(|minute| SlotTask {
+                    created: at(*minute),
+                    ..failed.clone()
+                })
+                .collect();
+            tasks[0] = SlotTask {
+                created: tasks[0].created,
+                desired: TaskState::Running,
+                ..SlotTask::default()
+            };
+            assert_eq!(
+                last_crash(&Slot { tasks }, at(now)).is_some(),
+                want,
+                "{name}"
+            );
         }
     }
 }

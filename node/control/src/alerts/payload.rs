@@ -5,20 +5,27 @@ use serde_json::json;
 /// Returns the content type and the body that carry `text` to a URL with this path.
 pub fn encode(path: &str, text: &str) -> (&'static str, String) {
     const JSON: &str = "application/json";
-    let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
+    let segments: Vec<&str> = path
+        .split('/')
+        .filter(|segment| !segment.is_empty())
+        .collect();
     // A task's error is part of the text, so nothing in it may count as a mention.
     match segments[..] {
         // Slack's incoming webhooks, and those of Mattermost.
         ["services" | "hooks", _, ..] | [_, .., "slack"] => {
-            let escaped = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+            let escaped = text
+                .replace('&', "&amp;")
+                .replace('<', "&lt;")
+                .replace('>', "&gt;");
             // Mattermost takes a plain `@channel`; a zero-width space breaks that.
             let escaped = escaped.replace('@', "@\u{200b}");
             (JSON, json!({"text": escaped}).to_string())
         }
         // Discord's "Execute Webhook", with or without the API's version.
-        ["api", .., "webhooks", _, _] => {
-            (JSON, json!({"content": text, "allowed_mentions": {"parse": []}}).to_string())
-        }
+        ["api", .., "webhooks", _, _] => (
+            JSON,
+            json!({"content": text, "allowed_mentions": {"parse": []}}).to_string(),
+        ),
         // ntfy publishes the body of a request to a topic.
         _ => ("text/plain; charset=utf-8", text.to_owned()),
     }

@@ -12,7 +12,9 @@ use shoal_protocol::subnet::Subnet;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BlockError {
     /// A requested block overlaps with another network.
-    #[error("invalid pool request: Pool overlaps with other one on this address space: {wanted} and {taken}")]
+    #[error(
+        "invalid pool request: Pool overlaps with other one on this address space: {wanted} and {taken}"
+    )]
     Overlap {
         /// Block that was requested.
         wanted: Subnet,
@@ -41,10 +43,17 @@ pub fn allocate_blocks(
     if !wanted.is_empty() {
         return Ok(wanted.to_vec());
     }
-    let used: BTreeSet<Subnet> = in_use.iter().map(|address| Subnet::new(*address, prefix)).collect();
+    let used: BTreeSet<Subnet> = in_use
+        .iter()
+        .map(|address| Subnet::new(*address, prefix))
+        .collect();
     let taken: Vec<Subnet> = taken.iter().copied().chain(used).collect();
-    let mut free = pools.iter().filter_map(|pool| first_free(*pool, prefix, &taken));
-    let free = free.next().ok_or_else(|| BlockError::Exhausted { pools: pools.to_vec() })?;
+    let mut free = pools
+        .iter()
+        .filter_map(|pool| first_free(*pool, prefix, &taken));
+    let free = free.next().ok_or_else(|| BlockError::Exhausted {
+        pools: pools.to_vec(),
+    })?;
     Ok(vec![Block::new(free)])
 }
 
@@ -71,7 +80,10 @@ fn first_free(pool: Subnet, prefix: u8, taken: &[Subnet]) -> Option<Subnet> {
 pub fn check_blocks(wanted: &[Block], taken: &[Subnet]) -> Result<(), BlockError> {
     for block in wanted {
         if let Some(taken) = taken.iter().find(|taken| taken.overlaps(block.subnet)) {
-            return Err(BlockError::Overlap { wanted: block.subnet, taken: *taken });
+            return Err(BlockError::Overlap {
+                wanted: block.subnet,
+                taken: *taken,
+            });
         }
     }
     Ok(())
@@ -89,11 +101,27 @@ mod tests {
     fn networks_do_not_share_addresses() {
         for (wanted, taken, want) in [
             (vec![], vec!["10.0.0.0/24"], Ok("10.0.1.0/24")),
-            (vec![], vec!["10.0.0.0/24", "10.0.2.0/24"], Ok("10.0.1.0/24")),
-            (vec![], vec!["10.0.0.0/23", "10.0.2.128/25"], Ok("10.0.3.0/24")),
+            (
+                vec![],
+                vec!["10.0.0.0/24", "10.0.2.0/24"],
+                Ok("10.0.1.0/24"),
+            ),
+            (
+                vec![],
+                vec!["10.0.0.0/23", "10.0.2.128/25"],
+                Ok("10.0.3.0/24"),
+            ),
             (vec![], vec!["10.0.0.0/9"], Ok("10.128.0.0/24")),
-            (vec![], vec!["10.0.0.0/8"], Err("no block of addresses is free in 10.0.0.0/8")),
-            (vec!["10.50.0.0/24"], vec!["10.0.0.0/24"], Ok("10.50.0.0/24")),
+            (
+                vec![],
+                vec!["10.0.0.0/8"],
+                Err("no block of addresses is free in 10.0.0.0/8"),
+            ),
+            (
+                vec!["10.50.0.0/24"],
+                vec!["10.0.0.0/24"],
+                Ok("10.50.0.0/24"),
+            ),
             (
                 vec!["10.0.0.0/16"],
                 vec!["10.0.7.0/24"],
@@ -102,10 +130,21 @@ mod tests {
                 ),
             ),
         ] {
-            let wanted: Vec<Block> = wanted.into_iter().map(|text| Block::new(subnet(text))).collect();
+            let wanted: Vec<Block> = wanted
+                .into_iter()
+                .map(|text| Block::new(subnet(text)))
+                .collect();
             let taken: Vec<Subnet> = taken.into_iter().map(subnet).collect();
-            let got = allocate_blocks(&wanted, &[subnet("10.0.0.0/8")], 24, &taken, &BTreeSet::new());
-            let got = got.map(|blocks| blocks[0].subnet.to_string()).map_err(|error| error.to_string());
+            let got = allocate_blocks(
+                &wanted,
+                &[subnet("10.0.0.0/8")],
+                24,
+                &taken,
+                &BTreeSet::new(),
+            );
+            let got = got
+                .map(|blocks| blocks[0].subnet.to_string())
+                .map_err(|error| error.to_string());
             assert_eq!(got, want.map(str::to_owned).map_err(str::to_owned));
         }
     }
@@ -116,8 +155,14 @@ mod tests {
         for (taken, want) in [
             (vec![], Ok("172.20.0.0/30")),
             (vec!["172.20.0.0/30"], Ok("255.255.255.0/30")),
-            (vec!["172.20.0.0/16", "255.255.255.0/25"], Ok("255.255.255.128/30")),
-            (vec!["172.0.0.0/8", "255.255.255.0/25", "255.255.255.192/26"], Ok("255.255.255.128/30")),
+            (
+                vec!["172.20.0.0/16", "255.255.255.0/25"],
+                Ok("255.255.255.128/30"),
+            ),
+            (
+                vec!["172.0.0.0/8", "255.255.255.0/25", "255.255.255.192/26"],
+                Ok("255.255.255.128/30"),
+            ),
             (
                 vec!["172.0.0.0/8", "255.255.0.0/16"],
                 Err("no block of addresses is free in 172.20.0.0/30, 255.255.255.0/24"),
@@ -125,7 +170,9 @@ mod tests {
         ] {
             let taken: Vec<Subnet> = taken.into_iter().map(subnet).collect();
             let got = allocate_blocks(&[], &pools, 30, &taken, &BTreeSet::new());
-            let got = got.map(|blocks| blocks[0].subnet.to_string()).map_err(|error| error.to_string());
+            let got = got
+                .map(|blocks| blocks[0].subnet.to_string())
+                .map_err(|error| error.to_string());
             assert_eq!(got, want.map(str::to_owned).map_err(str::to_owned));
         }
     }
@@ -133,11 +180,19 @@ mod tests {
     #[test]
     fn a_block_is_free_when_the_last_task_of_its_network_has_ended() {
         let taken = [subnet("10.0.0.0/24")];
-        for (in_use, want) in [(vec![], "10.0.1.0/24"), (vec![[10, 0, 1, 3], [10, 0, 2, 2]], "10.0.3.0/24")] {
+        for (in_use, want) in [
+            (vec![], "10.0.1.0/24"),
+            (vec![[10, 0, 1, 3], [10, 0, 2, 2]], "10.0.3.0/24"),
+        ] {
             let in_use = in_use.into_iter().map(Ipv4Addr::from).collect();
-            let free = |wanted: &[Block]| allocate_blocks(wanted, &[subnet("10.0.0.0/8")], 24, &taken, &in_use);
+            let free = |wanted: &[Block]| {
+                allocate_blocks(wanted, &[subnet("10.0.0.0/8")], 24, &taken, &in_use)
+            };
             assert_eq!(free(&[]).unwrap()[0].subnet, subnet(want));
-            assert!(free(&[Block::new(subnet("10.0.1.0/24"))]).is_ok(), "a user may ask for it");
+            assert!(
+                free(&[Block::new(subnet("10.0.1.0/24"))]).is_ok(),
+                "a user may ask for it"
+            );
         }
     }
 }

@@ -31,19 +31,34 @@ pub struct Need {
 /// Returns the next assignment of addresses, all from `block`. `nodes` has to list all nodes of the cluster, and
 /// `services` all services that need an address: addresses of any others become free. When no addresses are left, some
 /// nodes or services get fewer than they need.
-pub fn allocate(block: &Block, now: &Shares, nodes: &BTreeMap<NodeId, Need>, services: &BTreeSet<ServiceId>) -> Shares {
+pub fn allocate(
+    block: &Block,
+    now: &Shares,
+    nodes: &BTreeMap<NodeId, Need>,
+    services: &BTreeSet<ServiceId>,
+) -> Shares {
     let mut next = Shares::default();
     for (node, shares) in &now.nodes {
-        let Some(need) = nodes.get(node) else { continue };
-        let is_kept = |share: &&Share| share.subnet().is_within(block.subnet) && !need.returned.contains(share);
+        let Some(need) = nodes.get(node) else {
+            continue;
+        };
+        let is_kept = |share: &&Share| {
+            share.subnet().is_within(block.subnet) && !need.returned.contains(share)
+        };
         let kept: Vec<Share> = shares.iter().filter(is_kept).copied().collect();
         if !kept.is_empty() {
             next.nodes.insert(*node, kept);
         }
     }
-    let is_kept =
-        |(service, address): &(&ServiceId, &Ipv4Addr)| services.contains(service) && block.subnet.contains(**address);
-    next.services = now.services.iter().filter(is_kept).map(|(service, address)| (*service, *address)).collect();
+    let is_kept = |(service, address): &(&ServiceId, &Ipv4Addr)| {
+        services.contains(service) && block.subnet.contains(**address)
+    };
+    next.services = now
+        .services
+        .iter()
+        .filter(is_kept)
+        .map(|(service, address)| (*service, *address))
+        .collect();
     let mut free = FreeRanges::new(block, &next);
     for service in services {
         if !next.services.contains_key(service)
@@ -53,7 +68,9 @@ pub fn allocate(block: &Block, now: &Shares, nodes: &BTreeMap<NodeId, Need>, ser
         }
     }
     for (node, need) in nodes {
-        let mut missing = need.addresses.saturating_sub(next.of_node(*node).iter().map(|share| share.count()).sum());
+        let mut missing = need
+            .addresses
+            .saturating_sub(next.of_node(*node).iter().map(|share| share.count()).sum());
         while missing > 0
             && let Some(share) = free.allocate(missing)
         {
@@ -74,7 +91,10 @@ pub fn is_nearly_full(block: &Block, shares: &Shares) -> bool {
 /// Returns the number of free addresses in a block and the number of all that can be assigned.
 pub fn count_free(block: &Block, shares: &Shares) -> (u64, u64) {
     let count = |free: &FreeRanges| free.ranges.iter().map(|(from, to)| to - from).sum();
-    (count(&FreeRanges::new(block, shares)), count(&FreeRanges::new(block, &Shares::default())))
+    (
+        count(&FreeRanges::new(block, shares)),
+        count(&FreeRanges::new(block, &Shares::default())),
+    )
 }
 
 /// The addresses that are not assigned.
@@ -88,10 +108,27 @@ struct FreeRanges {
 
 impl FreeRanges {
     fn new(block: &Block, shares: &Shares) -> Self {
-        let one = |address: Ipv4Addr| (u64::from(address.to_bits()), u64::from(address.to_bits()) + 1);
-        let mut taken: Vec<(u64, u64)> = shares.nodes.values().flatten().map(|share| bounds(share.subnet())).collect();
+        let one = |address: Ipv4Addr| {
+            (
+                u64::from(address.to_bits()),
+                u64::from(address.to_bits()) + 1,
+            )
+        };
+        let mut taken: Vec<(u64, u64)> = shares
+            .nodes
+            .values()
+            .flatten()
+            .map(|share| bounds(share.subnet()))
+            .collect();
         taken.extend(shares.services.values().copied().map(one));
-        taken.extend([block.subnet.host(0), block.gateway, block.subnet.host(u32::MAX)].map(one));
+        taken.extend(
+            [
+                block.subnet.host(0),
+                block.gateway,
+                block.subnet.host(u32::MAX),
+            ]
+            .map(one),
+        );
         taken.sort_unstable();
         let (mut at, end) = bounds(block.range.unwrap_or(block.subnet));
         let share_size_min = ((end - at) / SHARES_MAX).max(1);
@@ -105,7 +142,10 @@ impl FreeRanges {
         if at < end {
             ranges.push((at, end));
         }
-        Self { ranges, share_size_min }
+        Self {
+            ranges,
+            share_size_min,
+        }
     }
 
     /// Takes the highest free address.
@@ -124,12 +164,18 @@ impl FreeRanges {
     fn allocate(&mut self, wanted: u64) -> Option<Share> {
         let mut size = 1 << wanted.max(self.share_size_min).ilog2();
         loop {
-            let index = self.ranges.iter().position(|(from, to)| from.next_multiple_of(size) + size <= *to);
+            let index = self
+                .ranges
+                .iter()
+                .position(|(from, to)| from.next_multiple_of(size) + size <= *to);
             if let Some(index) = index {
                 let (from, to) = self.ranges[index];
                 let first = from.next_multiple_of(size);
                 let rest = [(from, first), (first + size, to)];
-                self.ranges.splice(index..=index, rest.into_iter().filter(|(from, to)| from < to));
+                self.ranges.splice(
+                    index..=index,
+                    rest.into_iter().filter(|(from, to)| from < to),
+                );
                 return Some(Share {
                     first: Ipv4Addr::from_bits(u32::try_from(first).ok()?),
                     prefix: 32 - size.ilog2() as u8,
@@ -162,7 +208,13 @@ mod tests {
 
     fn needs(counts: &[u64]) -> BTreeMap<NodeId, Need> {
         let need = |(node, addresses): (usize, &u64)| {
-            (NodeId(node as u128), Need { addresses: *addresses, ..Need::default() })
+            (
+                NodeId(node as u128),
+                Need {
+                    addresses: *addresses,
+                    ..Need::default()
+                },
+            )
         };
         counts.iter().enumerate().map(need).collect()
     }
@@ -171,7 +223,12 @@ mod tests {
         shares
             .nodes
             .values()
-            .map(|of| of.iter().map(|share| share.subnet().to_string()).collect::<Vec<_>>().join(" "))
+            .map(|of| {
+                of.iter()
+                    .map(|share| share.subnet().to_string())
+                    .collect::<Vec<_>>()
+                    .join(" ")
+            })
             .collect()
     }
 
@@ -181,16 +238,43 @@ mod tests {
         let block = network("10.0.1.0/24");
         let first = allocate(&block, &Shares::default(), &needs(&[1, 4, 0]), &services);
         assert_eq!(shown(&first), ["10.0.1.2/32", "10.0.1.4/30"]);
-        assert_eq!(first.services.values().map(ToString::to_string).collect::<Vec<_>>(), ["10.0.1.254", "10.0.1.253"]);
-        let second = allocate(&block, &first, &needs(&[2, 2, 9]), &BTreeSet::from([ServiceId(2), ServiceId(3)]));
-        assert_eq!(shown(&second), ["10.0.1.2/32 10.0.1.3/32", "10.0.1.4/30", "10.0.1.8/29 10.0.1.16/32"]);
-        assert_eq!(second.services[&ServiceId(3)], Ipv4Addr::new(10, 0, 1, 254), "that of a service that is gone");
+        assert_eq!(
+            first
+                .services
+                .values()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>(),
+            ["10.0.1.254", "10.0.1.253"]
+        );
+        let second = allocate(
+            &block,
+            &first,
+            &needs(&[2, 2, 9]),
+            &BTreeSet::from([ServiceId(2), ServiceId(3)]),
+        );
+        assert_eq!(
+            shown(&second),
+            [
+                "10.0.1.2/32 10.0.1.3/32",
+                "10.0.1.4/30",
+                "10.0.1.8/29 10.0.1.16/32"
+            ]
+        );
+        assert_eq!(
+            second.services[&ServiceId(3)],
+            Ipv4Addr::new(10, 0, 1, 254),
+            "that of a service that is gone"
+        );
         let returned = vec![second.nodes[&NodeId(2)][0]];
         let mut needs = needs(&[2, 2, 1]);
         needs.get_mut(&NodeId(2)).unwrap().returned = returned;
         needs.remove(&NodeId(0));
         let third = allocate(&block, &second, &needs, &BTreeSet::new());
-        assert_eq!(shown(&third), ["10.0.1.4/30", "10.0.1.16/32"], "a node has left, and one gave a block back");
+        assert_eq!(
+            shown(&third),
+            ["10.0.1.4/30", "10.0.1.16/32"],
+            "a node has left, and one gave a block back"
+        );
     }
 
     #[test]
@@ -200,7 +284,12 @@ mod tests {
             ("200 nodes of one", "10.0.1.0/24", vec![1; 200], 1),
             ("1,000 nodes of 50", "10.1.0.0/16", vec![50; 1000], 1),
         ] {
-            let shares = allocate(&network(subnet), &Shares::default(), &needs(&counts), &BTreeSet::new());
+            let shares = allocate(
+                &network(subnet),
+                &Shares::default(),
+                &needs(&counts),
+                &BTreeSet::new(),
+            );
             for (node, wanted) in counts.iter().enumerate() {
                 let of = shares.of_node(NodeId(node as u128));
                 let have: u64 = of.iter().map(|share| share.count()).sum();
@@ -213,12 +302,24 @@ mod tests {
     fn reserved_addresses_go_to_no_task() {
         let gateway = Ipv4Addr::new(10, 0, 1, 5);
         let range = Some("10.0.1.0/29".parse().unwrap());
-        let block = Block { gateway, range, subnet: "10.0.1.0/24".parse().unwrap() };
+        let block = Block {
+            gateway,
+            range,
+            subnet: "10.0.1.0/24".parse().unwrap(),
+        };
         let shares = allocate(&block, &Shares::default(), &needs(&[99]), &BTreeSet::new());
-        assert_eq!(shown(&shares), ["10.0.1.2/31 10.0.1.6/31 10.0.1.1/32 10.0.1.4/32"]);
+        assert_eq!(
+            shown(&shares),
+            ["10.0.1.2/31 10.0.1.6/31 10.0.1.1/32 10.0.1.4/32"]
+        );
         assert_eq!(count_free(&block, &shares), (0, 6));
         assert_eq!(
-            allocate(&block, &shares, &needs(&[99, 1]), &BTreeSet::from([ServiceId(1)])),
+            allocate(
+                &block,
+                &shares,
+                &needs(&[99, 1]),
+                &BTreeSet::from([ServiceId(1)])
+            ),
             shares,
             "nothing is left"
         );
@@ -227,11 +328,21 @@ mod tests {
     #[test]
     fn addresses_of_another_block_are_replaced() {
         let services = BTreeSet::from([ServiceId(1), ServiceId(2)]);
-        let other =
-            allocate(&network("10.9.0.0/24"), &Shares::default(), &needs(&[2]), &BTreeSet::from([ServiceId(1)]));
+        let other = allocate(
+            &network("10.9.0.0/24"),
+            &Shares::default(),
+            &needs(&[2]),
+            &BTreeSet::from([ServiceId(1)]),
+        );
         let next = allocate(&network("10.0.1.0/24"), &other, &needs(&[2]), &services);
         assert_eq!(shown(&next), ["10.0.1.2/31"]);
-        assert_eq!(next.services.values().map(ToString::to_string).collect::<Vec<_>>(), ["10.0.1.254", "10.0.1.253"]);
+        assert_eq!(
+            next.services
+                .values()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>(),
+            ["10.0.1.254", "10.0.1.253"]
+        );
     }
 
     proptest! {

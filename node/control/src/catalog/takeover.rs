@@ -46,7 +46,10 @@ impl Takeover {
         if let Some((&node, _)) = newest.filter(|(_, report)| report.applied > applied) {
             return TakeoverStep::CatchUp(node);
         }
-        let pending = self.reports.values().filter_map(|report| report.pending.as_ref());
+        let pending = self
+            .reports
+            .values()
+            .filter_map(|report| report.pending.as_ref());
         let on_top = pending.filter(|proposal| proposal.after == applied);
         TakeoverStep::Finish(on_top.max_by_key(|proposal| proposal.ballot).cloned())
     }

@@ -11,7 +11,11 @@ use shoal_protocol::{Key, Level, NodeId, Stamp, WallTime};
 use crate::lease::{Durable, Leases};
 
 /// The stamp of the first records of a cluster.
-const FIRST: Stamp = Stamp { lineage: 0, epoch: 0, seq: 1 };
+const FIRST: Stamp = Stamp {
+    lineage: 0,
+    epoch: 0,
+    seq: 1,
+};
 
 /// Returns the first records and the first voter set of a cluster with `me` as its only member. `availability` tells
 /// whether this node takes tasks.
@@ -29,23 +33,58 @@ pub fn first_records(
         manager(me, availability, now)?,
         record(Key::LEVEL, FIRST, me, &Value::Level(Level::CURRENT))?,
         // Without this record, nodes that join would learn the voters only when they change.
-        record(Key::Voters, voters_stamp(&leases.voters), me, &Value::Voters(leases.voters.clone()))?,
+        record(
+            Key::Voters,
+            voters_stamp(&leases.voters),
+            me,
+            &Value::Voters(leases.voters.clone()),
+        )?,
     ];
     Ok((records, leases))
 }
 
 /// Returns the record of a manager that creates a cluster, or from which a cluster begins again.
-pub(super) fn manager(me: NodeId, availability: Availability, now: WallTime) -> Result<Record, CodecError> {
-    let spec = NodeSpec { role: Role::Manager, availability, ..NodeSpec::default() };
-    let spec = serde_json::to_string(&spec).map_err(|error| CodecError::Malformed { reason: error.to_string() })?;
-    record(Key::Node(me), FIRST, me, &Value::Node(NodeObject { index: 1, created: now, updated: now, spec }))
+pub(super) fn manager(
+    me: NodeId,
+    availability: Availability,
+    now: WallTime,
+) -> Result<Record, CodecError> {
+    let spec = NodeSpec {
+        role: Role::Manager,
+        availability,
+        ..NodeSpec::default()
+    };
+    let spec = serde_json::to_string(&spec).map_err(|error| CodecError::Malformed {
+        reason: error.to_string(),
+    })?;
+    record(
+        Key::Node(me),
+        FIRST,
+        me,
+        &Value::Node(NodeObject {
+            index: 1,
+            created: now,
+            updated: now,
+            spec,
+        }),
+    )
 }
 
 fn record(key: Key, stamp: Stamp, author: NodeId, value: &Value) -> Result<Record, CodecError> {
-    Ok(Record { key, stamp, author, schema: SCHEMA, body: Some(value.encode()?) })
+    Ok(Record {
+        key,
+        stamp,
+        author,
+        schema: SCHEMA,
+        body: Some(value.encode()?),
+    })
 }
 
 /// Returns the stamp of a voter set's record. It is the same on every node that writes the record.
 pub(super) fn voters_stamp(voters: &VoterSet) -> Stamp {
-    Stamp { lineage: voters.lineage(), epoch: voters.version as u64, seq: 0 }
+    Stamp {
+        lineage: voters.lineage(),
+        epoch: voters.version as u64,
+        seq: 0,
+    }
 }

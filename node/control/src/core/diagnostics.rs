@@ -68,7 +68,12 @@ pub(super) struct RefusedValues {
 
 impl RefusedValues {
     /// Notes that a value was refused. Returns a notice if the reason is new.
-    pub(super) fn record_refusal(&mut self, key: Key, reason: String, store: &Store) -> Option<Notice> {
+    pub(super) fn record_refusal(
+        &mut self,
+        key: Key,
+        reason: String,
+        store: &Store,
+    ) -> Option<Notice> {
         if self.reasons.get(&key) == Some(&reason) {
             return None;
         }
@@ -86,7 +91,9 @@ impl RefusedValues {
 
     /// Returns the descriptions for operators.
     pub(super) fn describe(&self, store: &Store) -> impl Iterator<Item = String> {
-        self.reasons.iter().map(|(key, reason)| refusal(key, reason, store))
+        self.reasons
+            .iter()
+            .map(|(key, reason)| refusal(key, reason, store))
     }
 }
 
@@ -98,15 +105,24 @@ pub(super) fn lagging_voter(leases: &Leases) -> Option<String> {
 
 /// Returns warnings about the records that this version cannot decode.
 pub(super) fn unreadable_records(store: &Store) -> impl Iterator<Item = String> {
-    store.quarantined().take(UNREADABLE_MAX).filter_map(|(key, error)| {
-        Some(format!("this node cannot read the record of {}: {}", describe(&key, store), error?))
-    })
+    store
+        .quarantined()
+        .take(UNREADABLE_MAX)
+        .filter_map(|(key, error)| {
+            Some(format!(
+                "this node cannot read the record of {}: {}",
+                describe(&key, store),
+                error?
+            ))
+        })
 }
 
 /// Returns the warning about a node that only other nodes can reach.
 pub(super) fn unreachable_node(node: NodeId, store: &Store) -> String {
     let node = store.hostname_or_id(node);
-    format!("failed to reach node {node}, although other nodes reach it; check the network between the two nodes")
+    format!(
+        "failed to reach node {node}, although other nodes reach it; check the network between the two nodes"
+    )
 }
 
 fn refusal(key: &Key, reason: &str, store: &Store) -> String {
@@ -163,7 +179,15 @@ mod tests {
 
     fn logged(control: &mut Control) -> Vec<String> {
         let notices = control.take_telemetry().notices.into_iter();
-        notices.filter_map(|notice| if let Notice::Warning(warning) = notice { Some(warning) } else { None }).collect()
+        notices
+            .filter_map(|notice| {
+                if let Notice::Warning(warning) = notice {
+                    Some(warning)
+                } else {
+                    None
+                }
+            })
+            .collect()
     }
 
     #[test]
@@ -171,13 +195,19 @@ mod tests {
         let mut control = single_manager(status(600 * 1024));
         let troubles = control.warnings();
         assert_eq!(troubles.len(), 1);
-        assert!(troubles[0].starts_with("failed to write the status of this node: "), "{troubles:?}");
+        assert!(
+            troubles[0].starts_with("failed to write the status of this node: "),
+            "{troubles:?}"
+        );
         assert_eq!(logged(&mut control), troubles, "the log has it as well");
         control.handle_event(Event::Status(Box::new(status(601 * 1024))), Now::default());
         assert_eq!(control.warnings().len(), 1);
         control.handle_event(Event::Status(Box::new(status(10))), Now::default());
         assert!(control.warnings().is_empty());
-        assert_eq!(control.store().node_status(ME).unwrap().engine_labels["big"].len(), 10);
+        assert_eq!(
+            control.store().node_status(ME).unwrap().engine_labels["big"].len(),
+            10
+        );
     }
 
     #[test]
@@ -200,13 +230,26 @@ mod tests {
                 control.handle_event(Event::PersistFailed { token, error }, now);
             }
         }
-        assert_eq!(control.warnings(), ["this node's disk refuses writes: no space left on device: /data/store.redb"]);
+        assert_eq!(
+            control.warnings(),
+            ["this node's disk refuses writes: no space left on device: /data/store.redb"]
+        );
         assert_eq!(troubles.len(), 1, "once: {troubles:?}");
         now.time = now.time + Duration::from_secs(10);
         control.handle_event(Event::Tick, now);
-        let token = std::iter::from_fn(|| control.poll_action())
-            .find_map(|action| if let Action::Persist { token, .. } = action { Some(token) } else { None });
-        control.handle_event(Event::Persisted { token: token.unwrap() }, now);
+        let token = std::iter::from_fn(|| control.poll_action()).find_map(|action| {
+            if let Action::Persist { token, .. } = action {
+                Some(token)
+            } else {
+                None
+            }
+        });
+        control.handle_event(
+            Event::Persisted {
+                token: token.unwrap(),
+            },
+            now,
+        );
         assert!(control.warnings().is_empty());
     }
 }

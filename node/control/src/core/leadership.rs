@@ -83,7 +83,9 @@ impl Leadership {
             lease::Action::Lost { lease, .. } => self.terms.end(lease),
             // Claims of the lineage that the new voters belong to may have been ignored until now.
             lease::Action::VotersChanged(_) => self.mark_all_claims(),
-            lease::Action::Send { .. } | lease::Action::Persist { .. } | lease::Action::CatchUp { .. } => {}
+            lease::Action::Send { .. }
+            | lease::Action::Persist { .. }
+            | lease::Action::CatchUp { .. } => {}
         }
         Some(action)
     }
@@ -130,11 +132,16 @@ impl Leadership {
                 && !(*node == self.me && self.is_leaving)
         };
         let known: BTreeSet<NodeId> = nodes.managers().chain([self.me]).collect();
-        let eligible: Vec<NodeId> =
-            known.into_iter().filter(|node| store.node_spec(*node).is_some()).filter(is_eligible).collect();
-        let is_stable = |node: &NodeId| now.since(nodes.alive_since(*node).unwrap_or(now)) >= STABLE_AFTER;
+        let eligible: Vec<NodeId> = known
+            .into_iter()
+            .filter(|node| store.node_spec(*node).is_some())
+            .filter(is_eligible)
+            .collect();
+        let is_stable =
+            |node: &NodeId| now.since(nodes.alive_since(*node).unwrap_or(now)) >= STABLE_AFTER;
         let settled = eligible.iter().copied().filter(is_stable).collect();
-        self.leases.handle_event(lease::Event::Candidates { eligible, settled }, now);
+        self.leases
+            .handle_event(lease::Event::Candidates { eligible, settled }, now);
         true
     }
 
@@ -142,8 +149,11 @@ impl Leadership {
     /// told.
     pub(super) fn update_voters(&mut self, store: &Store, now: Time) -> bool {
         let is_stale = std::mem::take(&mut self.are_voters_stale);
-        let Some(voters) = store.voters().filter(|_| is_stale).cloned() else { return false };
-        self.leases.handle_event(lease::Event::VotersSeen(voters), now);
+        let Some(voters) = store.voters().filter(|_| is_stale).cloned() else {
+            return false;
+        };
+        self.leases
+            .handle_event(lease::Event::VotersSeen(voters), now);
         true
     }
 
@@ -153,8 +163,15 @@ impl Leadership {
         let lineage = self.leases.voters().lineage();
         let mut has_changed = false;
         for lease in std::mem::take(&mut self.changed_claims) {
-            if let Some((stamp, claim)) = store.claim(lease).filter(|(stamp, _)| stamp.lineage == lineage) {
-                let event = lease::Event::ClaimSeen { lease, holder: claim.holder, epoch: stamp.epoch };
+            if let Some((stamp, claim)) = store
+                .claim(lease)
+                .filter(|(stamp, _)| stamp.lineage == lineage)
+            {
+                let event = lease::Event::ClaimSeen {
+                    lease,
+                    holder: claim.holder,
+                    epoch: stamp.epoch,
+                };
                 self.leases.handle_event(event, now);
                 has_changed = true;
             }
@@ -164,31 +181,56 @@ impl Leadership {
 
     /// Proposes other voters if the managers or their health have changed, as the holder of the catalog lease. If this
     /// node `is_alone`, it has to be the only voter.
-    pub(super) fn propose_voters(&mut self, store: &Store, nodes: &Nodes, is_alone: bool, now: Time) {
+    pub(super) fn propose_voters(
+        &mut self,
+        store: &Store,
+        nodes: &Nodes,
+        is_alone: bool,
+        now: Time,
+    ) {
         if self.writable_epoch(LeaseId::CATALOG, store, now).is_none() {
             return;
         }
         if is_alone {
-            return self.leases.handle_event(lease::Event::ProposeVoters(vec![self.me]), now);
+            return self
+                .leases
+                .handle_event(lease::Event::ProposeVoters(vec![self.me]), now);
         }
-        let managers = store.nodes().filter(|(_, _, spec)| spec.role == Role::Manager).map(|(node, ..)| node);
-        let listed: BTreeSet<NodeId> = managers.filter(|node| nodes.health(*node) != Health::Left).collect();
+        let managers = store
+            .nodes()
+            .filter(|(_, _, spec)| spec.role == Role::Manager)
+            .map(|(node, ..)| node);
+        let listed: BTreeSet<NodeId> = managers
+            .filter(|node| nodes.health(*node) != Health::Left)
+            .collect();
         let roles = Roles::new(store, nodes, self.leases.voters());
-        let alive = listed.iter().copied().filter(|node| roles.is_manager(*node) && nodes.is_alive(*node)).collect();
-        let is_lost =
-            |node: &NodeId| nodes.gone_since(*node).is_some_and(|since| now.since(since) >= self.voter_timeout);
+        let alive = listed
+            .iter()
+            .copied()
+            .filter(|node| roles.is_manager(*node) && nodes.is_alive(*node))
+            .collect();
+        let is_lost = |node: &NodeId| {
+            nodes
+                .gone_since(*node)
+                .is_some_and(|since| now.since(since) >= self.voter_timeout)
+        };
         let lost = listed.iter().copied().filter(is_lost).collect();
         let desired = lease::desired_voters(self.leases.voters(), &alive, &listed, &lost);
         if desired != self.leases.voters().members {
-            self.leases.handle_event(lease::Event::ProposeVoters(desired), now);
+            self.leases
+                .handle_event(lease::Event::ProposeVoters(desired), now);
         }
     }
 
     /// Returns whether a write has to wait because it removes a demoted manager that still votes, or may do so again
     /// while the voters change.
     pub(super) fn delays(&self, write: &Write, store: &Store, nodes: &Nodes) -> bool {
-        let Write::RemoveNode { id, .. } = write else { return false };
-        let is_worker = store.node_spec(*id).is_some_and(|spec| spec.role == Role::Worker);
+        let Write::RemoveNode { id, .. } = write else {
+            return false;
+        };
+        let is_worker = store
+            .node_spec(*id)
+            .is_some_and(|spec| spec.role == Role::Worker);
         let is_voter = || Roles::new(store, nodes, self.leases.voters()).is_voter(*id);
         is_worker && (is_voter() || self.leases.is_changing_voters())
     }
@@ -200,13 +242,17 @@ impl Leadership {
 
     /// Returns the nodes whose state this node has to merge before it can use all of its leases.
     pub(super) fn waiting_for(&self) -> BTreeSet<NodeId> {
-        self.terms.waiting_for(self.me, self.leases.voters().majority(), |lease| self.leases.granters(lease))
+        self.terms
+            .waiting_for(self.me, self.leases.voters().majority(), |lease| {
+                self.leases.granters(lease)
+            })
     }
 
     /// Returns the shard leases that this node may use from now on, with their epochs, because it has just caught up.
     pub(super) fn become_ready(&mut self) -> Vec<(LeaseId, u64)> {
         let majority = self.leases.voters().majority();
-        self.terms.become_ready(self.me, majority, |lease| self.leases.granters(lease))
+        self.terms
+            .become_ready(self.me, majority, |lease| self.leases.granters(lease))
     }
 
     /// Returns whether this node holds a lease that it may not use yet.
@@ -218,8 +264,12 @@ impl Leadership {
     /// takes requests, a first write has to be decided; then comes [`Leadership::set_catalog_ready`].
     pub(super) fn may_propose(&self, store: &Store, now: Time) -> bool {
         let majority = self.leases.voters().majority();
-        let epoch = self.terms.catalog(self.me, majority, &self.leases.granters(LeaseId::CATALOG));
-        epoch.is_some() && self.leases.held(LeaseId::CATALOG, now) == epoch && self.is_same_lineage(store)
+        let epoch = self
+            .terms
+            .catalog(self.me, majority, &self.leases.granters(LeaseId::CATALOG));
+        epoch.is_some()
+            && self.leases.held(LeaseId::CATALOG, now) == epoch
+            && self.is_same_lineage(store)
     }
 
     /// Notes that the first write of this node's term was decided, so that it may use the catalog lease.
@@ -235,7 +285,10 @@ impl Leadership {
 
     /// Returns the epoch of a lease if this node holds it and has caught up, so that it may write under the lease.
     pub(super) fn writable_epoch(&self, lease: LeaseId, store: &Store, now: Time) -> Option<u64> {
-        let epoch = self.terms.ready(lease).filter(|_| self.is_same_lineage(store));
+        let epoch = self
+            .terms
+            .ready(lease)
+            .filter(|_| self.is_same_lineage(store));
         epoch.filter(|epoch| self.leases.held(lease, now) == Some(*epoch))
     }
 
@@ -253,12 +306,20 @@ impl Leadership {
 
     /// Returns the stamp for the next record under a shard lease.
     pub(super) fn next_stamp(&mut self, lease: LeaseId, epoch: u64, store: &Store) -> Stamp {
-        Stamp { lineage: store.lineage_id(), epoch, seq: self.terms.next_seq(lease) }
+        Stamp {
+            lineage: store.lineage_id(),
+            epoch,
+            seq: self.terms.next_seq(lease),
+        }
     }
 
     /// Returns the voter set under which this node is ready to vote; 0 if there is none.
     pub(super) fn ready_voter_set(&self) -> SetVersion {
-        if self.leases.has_caught_up() { self.leases.voters().version } else { 0 }
+        if self.leases.has_caught_up() {
+            self.leases.voters().version
+        } else {
+            0
+        }
     }
 
     /// Releases all leases and acquires no more, because this node is about to stop.

@@ -104,7 +104,11 @@ impl Outbox {
     }
 
     pub(super) fn send(&mut self, to: NodeId, message: PeerMessage) {
-        self.push(Action::Send { to, message, bulk: false });
+        self.push(Action::Send {
+            to,
+            message,
+            bulk: false,
+        });
     }
 
     /// Sends a message to each of these nodes.
@@ -116,7 +120,11 @@ impl Outbox {
     }
 
     pub(super) fn send_bulk(&mut self, to: NodeId, message: PeerMessage) {
-        self.push(Action::Send { to, message, bulk: true });
+        self.push(Action::Send {
+            to,
+            message,
+            bulk: true,
+        });
     }
 
     /// Sends a message of anti-entropy, and counts it.
@@ -173,7 +181,9 @@ impl Outbox {
     pub(super) fn persist(&mut self, mut batch: PersistBatch, after: AfterPersist) {
         // Queued records go into the same transaction. But while the disk refuses writes, leases and slots go alone, so
         // that they do not fail because of other records.
-        if self.retry_at.is_none() || !matches!(after, AfterPersist::Leases(_) | AfterPersist::Slots) {
+        if self.retry_at.is_none()
+            || !matches!(after, AfterPersist::Leases(_) | AfterPersist::Slots)
+        {
             batch.catalog = self.unsaved_report.take();
             let mut waiting = BTreeMap::new();
             if batch.catalog.is_some() {
@@ -181,18 +191,40 @@ impl Outbox {
                 waiting.extend(unconfirmed.map(|record| (record.key, record.clone())));
             }
             let is_urgent = batch.space == SpaceNeeded::Reserve;
-            waiting.extend(self.unsaved.extract_if(.., |key, _| !is_urgent || is_catalog(key)));
+            waiting.extend(
+                self.unsaved
+                    .extract_if(.., |key, _| !is_urgent || is_catalog(key)),
+            );
             batch.records.extend(waiting.into_values());
         }
-        let bytes: usize = batch.records.iter().map(|record| record.body.as_ref().map_or(0, Vec::len)).sum();
+        let bytes: usize = batch
+            .records
+            .iter()
+            .map(|record| record.body.as_ref().map_or(0, Vec::len))
+            .sum();
         if batch.space == SpaceNeeded::Reserve && bytes > RESERVE_BYTES_MAX {
             batch.space = SpaceNeeded::ForRecords;
         }
         self.last_token += 1;
         let keys = batch.records.iter().map(|record| record.key).collect();
-        let catalog = batch.records.iter().filter(|record| is_catalog(&record.key)).cloned().collect();
-        self.in_flight.insert(self.last_token, InFlightBatch { after, keys, catalog });
-        self.push(Action::Persist { token: self.last_token, batch: Box::new(batch) });
+        let catalog = batch
+            .records
+            .iter()
+            .filter(|record| is_catalog(&record.key))
+            .cloned()
+            .collect();
+        self.in_flight.insert(
+            self.last_token,
+            InFlightBatch {
+                after,
+                keys,
+                catalog,
+            },
+        );
+        self.push(Action::Persist {
+            token: self.last_token,
+            batch: Box::new(batch),
+        });
     }
 
     /// Sends queued slots to the reserve of a disk that has refused them. They tell where tasks went while the disk was
@@ -201,13 +233,21 @@ impl Outbox {
         let mut bytes = 0;
         let slots = self.unsaved.extract_if(.., |key, record| {
             let is_slot = matches!(key, Key::Slot(..));
-            bytes += if is_slot { record.body.as_ref().map_or(0, Vec::len) } else { 0 };
+            bytes += if is_slot {
+                record.body.as_ref().map_or(0, Vec::len)
+            } else {
+                0
+            };
             is_slot && bytes <= RESERVE_SLOT_BYTES_MAX
         });
         let records: Vec<Record> = slots.map(|(_, record)| record).collect();
         if !records.is_empty() {
             self.persist(
-                PersistBatch { records, space: SpaceNeeded::Reserve, ..PersistBatch::default() },
+                PersistBatch {
+                    records,
+                    space: SpaceNeeded::Reserve,
+                    ..PersistBatch::default()
+                },
                 AfterPersist::Slots,
             );
         }
@@ -216,7 +256,13 @@ impl Outbox {
     /// Sends all queued records to the disk at once. If only the disk's reserve may be used, it sends the records of
     /// the catalog.
     pub(super) fn persist_now(&mut self, after: AfterPersist, space: SpaceNeeded) {
-        self.persist(PersistBatch { space, ..PersistBatch::default() }, after);
+        self.persist(
+            PersistBatch {
+                space,
+                ..PersistBatch::default()
+            },
+            after,
+        );
     }
 
     /// Notes that a batch is on disk. Returns its continuation.
@@ -239,7 +285,9 @@ impl Outbox {
     ) -> Option<(AfterPersist, BTreeSet<Key>)> {
         // Background writes back off.
         self.retry_at = Some(now + RETRY_AFTER);
-        self.telemetry.notices.extend(self.disk_errors.refused(error));
+        self.telemetry
+            .notices
+            .extend(self.disk_errors.refused(error));
         self.take_batch(token)
     }
 
@@ -248,7 +296,9 @@ impl Outbox {
         if refusal.is_none() {
             self.retry_at = None;
         }
-        self.telemetry.notices.extend(self.disk_errors.set_full(refusal));
+        self.telemetry
+            .notices
+            .extend(self.disk_errors.set_full(refusal));
     }
 
     /// Returns the problems of the disk that are not solved yet.
@@ -270,7 +320,11 @@ impl Outbox {
     pub(super) fn flush(&mut self, peers: &BTreeMap<NodeId, RoleGrant>, now: Time) {
         let deltas = std::mem::take(&mut self.deltas);
         let status_is_due = self.status_due.is_some_and(|due| due <= now);
-        let status = if status_is_due { std::mem::take(&mut self.status) } else { BTreeMap::new() };
+        let status = if status_is_due {
+            std::mem::take(&mut self.status)
+        } else {
+            BTreeMap::new()
+        };
         self.status_due = match (self.status.is_empty(), self.status_due) {
             (true, _) => None,
             (false, Some(due)) if !status_is_due => Some(due),
@@ -278,9 +332,16 @@ impl Outbox {
         };
         if !deltas.is_empty() || !status.is_empty() {
             let with = |role| -> Vec<NodeId> {
-                peers.iter().filter(|(_, granted)| granted.role == role).map(|(node, _)| *node).collect()
+                peers
+                    .iter()
+                    .filter(|(_, granted)| granted.role == role)
+                    .map(|(node, _)| *node)
+                    .collect()
             };
-            let desired = deltas.iter().filter(|record| record.key.status_of().is_none()).cloned();
+            let desired = deltas
+                .iter()
+                .filter(|record| record.key.status_of().is_none())
+                .cloned();
             let for_workers = desired.chain(status.into_values()).collect();
             self.broadcast_records(&with(Role::Manager), deltas);
             self.broadcast_records(&with(Role::Worker), for_workers);
@@ -304,7 +365,9 @@ fn chunks(records: Vec<Record>) -> Vec<Vec<Record>> {
     let mut remaining = 0usize;
     for record in records {
         let bytes = 128 + record.body.as_ref().map_or(0, Vec::len);
-        let full = chunks.last().is_none_or(|chunk| chunk.len() >= RECORDS_MAX || bytes > remaining);
+        let full = chunks
+            .last()
+            .is_none_or(|chunk| chunk.len() >= RECORDS_MAX || bytes > remaining);
         if full {
             chunks.push(Vec::new());
             remaining = DELTA_BYTES_MAX;
@@ -326,7 +389,11 @@ mod tests {
     fn record(service: u128) -> Record {
         Record {
             key: Key::Service(ServiceId(service)),
-            stamp: Stamp { lineage: 0, epoch: 1, seq: 1 },
+            stamp: Stamp {
+                lineage: 0,
+                epoch: 1,
+                seq: 1,
+            },
             author: NodeId(1),
             schema: 1,
             body: Some(vec![1]),
@@ -337,14 +404,19 @@ mod tests {
     fn batches(outbox: &mut Outbox) -> Vec<(u64, usize, bool)> {
         let actions = std::iter::from_fn(|| outbox.pop());
         let batches = actions.filter_map(|action| match action {
-            Action::Persist { token, batch } => Some((token, batch.records.len(), batch.leases.is_some())),
+            Action::Persist { token, batch } => {
+                Some((token, batch.records.len(), batch.leases.is_some()))
+            }
             _ => None,
         });
         batches.collect()
     }
 
     fn leases() -> PersistBatch {
-        PersistBatch { leases: Some(crate::lease::Durable::default()), ..PersistBatch::default() }
+        PersistBatch {
+            leases: Some(crate::lease::Durable::default()),
+            ..PersistBatch::default()
+        }
     }
 
     #[test]
@@ -356,13 +428,24 @@ mod tests {
 
         outbox.queue_for_disk(record(2));
         outbox.flush(&BTreeMap::new(), Time(0));
-        assert_eq!(batches(&mut outbox), [(2, 1, false)], "nothing else goes to the disk: they go alone");
+        assert_eq!(
+            batches(&mut outbox),
+            [(2, 1, false)],
+            "nothing else goes to the disk: they go alone"
+        );
         let refused = outbox.handle_persist_failed(2, "full", Time(0));
-        assert_eq!(refused, Some((AfterPersist::Background, BTreeSet::from([record(2).key]))));
+        assert_eq!(
+            refused,
+            Some((AfterPersist::Background, BTreeSet::from([record(2).key])))
+        );
         outbox.queue_for_disk(record(2));
         outbox.flush(&BTreeMap::new(), Time(10));
         outbox.persist(leases(), AfterPersist::Leases(2));
-        assert_eq!(batches(&mut outbox), [(3, 0, true)], "the leases do not fail with the records");
+        assert_eq!(
+            batches(&mut outbox),
+            [(3, 0, true)],
+            "the leases do not fail with the records"
+        );
 
         outbox.flush(&BTreeMap::new(), Time(RETRY_AFTER.as_millis() as u64));
         assert_eq!(batches(&mut outbox), [(4, 1, false)], "tried again");

@@ -75,14 +75,23 @@ pub(super) fn check_allowed(
     }
     if let Some(node) = incompatible_voter(nodes, leases.voters()) {
         let name = store.hostname_or_id(node);
-        let text = format!("{name} runs a version that this one cannot talk to, and is not lost: upgrade it");
+        let text = format!(
+            "{name} runs a version that this one cannot talk to, and is not lost: upgrade it"
+        );
         return Err(WriteError::Precondition(text));
     }
     let voters = leases.voters();
-    let reachable: Vec<NodeId> =
-        voters.members.iter().copied().filter(|voter| *voter == nodes.me() || answering.contains(voter)).collect();
+    let reachable: Vec<NodeId> = voters
+        .members
+        .iter()
+        .copied()
+        .filter(|voter| *voter == nodes.me() || answering.contains(voter))
+        .collect();
     if reachable.len() >= voters.majority() {
-        let names: Vec<String> = reachable.into_iter().map(|voter| store.hostname_or_id(voter)).collect();
+        let names: Vec<String> = reachable
+            .into_iter()
+            .map(|voter| store.hostname_or_id(voter))
+            .collect();
         return Err(WriteError::Precondition(format!(
             "there is nothing to recover: {} are reachable, a majority of the managers that vote; if there is no \
              quorum in a minute, 'shoal status' tells why",
@@ -94,8 +103,15 @@ pub(super) fn check_allowed(
 
 /// Returns a voter that would complete a majority if it were upgraded.
 fn incompatible_voter(nodes: &Nodes, voters: &VoterSet) -> Option<NodeId> {
-    let with = |health| voters.members.iter().copied().filter(move |node| nodes.health(*node) == health);
-    let is_majority = with(Health::Alive).count() + with(Health::Incompatible).count() >= voters.majority();
+    let with = |health| {
+        voters
+            .members
+            .iter()
+            .copied()
+            .filter(move |node| nodes.health(*node) == health)
+    };
+    let is_majority =
+        with(Health::Alive).count() + with(Health::Incompatible).count() >= voters.majority();
     with(Health::Incompatible).next().filter(|_| is_majority)
 }
 
@@ -108,9 +124,17 @@ pub(super) fn begin_lineage(
     now: Now,
     random: u64,
 ) -> Result<Recovered, WriteError> {
-    let records = replica.store().keys().filter_map(|key| replica.store().record(key));
+    let records = replica
+        .store()
+        .keys()
+        .filter_map(|key| replica.store().record(key));
     let catalog = replica.report().clone();
-    let start = LineageStart { now: now.wall, latest: clocks.latest(now.wall), random, strays };
+    let start = LineageStart {
+        now: now.wall,
+        latest: clocks.latest(now.wall),
+        random,
+        strays,
+    };
     recover(replica.me(), records, leases.durable(), catalog, &start)
         .map_err(|error| WriteError::Storage(format!("failed to rewrite the state: {error}")))
 }
@@ -123,57 +147,110 @@ pub fn recover(
     catalog: HistoryReport,
     start: &LineageStart,
 ) -> Result<Recovered, CodecError> {
-    let mut state: BTreeMap<Key, Record> = records.into_iter().map(|record| (record.key, record)).collect();
+    let mut state: BTreeMap<Key, Record> = records
+        .into_iter()
+        .map(|record| (record.key, record))
+        .collect();
     let HistoryReport { applied, pending } = catalog;
     let pending = pending.map(|proposal| proposal.records).unwrap_or_default();
-    let in_doubt = pending.iter().filter_map(lineage_switch::describe).collect();
+    let in_doubt = pending
+        .iter()
+        .filter_map(lineage_switch::describe)
+        .collect();
     state.extend(pending.into_iter().map(|record| (record.key, record)));
 
     let last = match state.get(&Key::Lineage).map(Value::from_record) {
         Some(Ok(Some(Value::Lineage(lineage)))) => Some(lineage),
         _ => None,
     };
-    let LineageStart { now, latest, random, ref strays } = *start;
+    let LineageStart {
+        now,
+        latest,
+        random,
+        ref strays,
+    } = *start;
     let lineage = Lineage::after(last.as_ref(), applied.index, me, (now, latest), random);
-    let lineage = if strays.is_empty() { lineage } else { lineage.rejecting(strays) };
+    let lineage = if strays.is_empty() {
+        lineage
+    } else {
+        lineage.rejecting(strays)
+    };
     // These are the upper bits of `random`; the lower ones are in the lineage.
     let index = applied.index + INDEX_GAP + (random >> 24);
-    let mut epochs: BTreeMap<LeaseId, u64> =
-        leases.grants.iter().map(|(lease, granted)| (*lease, granted.epoch)).collect();
+    let mut epochs: BTreeMap<LeaseId, u64> = leases
+        .grants
+        .iter()
+        .map(|(lease, granted)| (*lease, granted.epoch))
+        .collect();
     for record in state.values_mut().filter(|record| has_lineage(&record.key)) {
-        let lease = if let Key::Claim(lease) = record.key { Some(lease) } else { lease_of(&record.key) };
+        let lease = if let Key::Claim(lease) = record.key {
+            Some(lease)
+        } else {
+            lease_of(&record.key)
+        };
         if let Some(lease) = lease {
             let epoch = epochs.entry(lease).or_default();
             *epoch = record.stamp.epoch.max(*epoch);
         }
         record.stamp.lineage = lineage.id;
         // With the new index, the record counts more than any certificate that the lost part of the cluster issued.
-        if let (Key::Node(_), Ok(Some(Value::Node(mut node)))) = (record.key, Value::from_record(record)) {
+        if let (Key::Node(_), Ok(Some(Value::Node(mut node)))) =
+            (record.key, Value::from_record(record))
+        {
             node.index = index;
             record.body = Some(Value::Node(node).encode()?);
         }
     }
     let voters = VoterSet::recovered(lineage.id, me);
-    let stamp = Stamp { lineage: lineage.id, epoch: 0, seq: 1 };
+    let stamp = Stamp {
+        lineage: lineage.id,
+        epoch: 0,
+        seq: 1,
+    };
     for (key, stamp, value) in [
-        (Key::Voters, voters_stamp(&voters), Value::Voters(voters.clone())),
+        (
+            Key::Voters,
+            voters_stamp(&voters),
+            Value::Voters(voters.clone()),
+        ),
         (Key::Lineage, stamp, Value::Lineage(lineage)),
     ] {
-        state.insert(key, Record { key, stamp, author: me, schema: SCHEMA, body: Some(value.encode()?) });
+        state.insert(
+            key,
+            Record {
+                key,
+                stamp,
+                author: me,
+                schema: SCHEMA,
+                body: Some(value.encode()?),
+            },
+        );
     }
-    let granted = |epoch| Granted { epoch, holder: Holder::default() };
+    let granted = |epoch| Granted {
+        epoch,
+        holder: Holder::default(),
+    };
     let leases = Durable {
         incarnation: leases.incarnation,
-        grants: epochs.into_iter().map(|(lease, epoch)| (lease, granted(epoch))).collect(),
+        grants: epochs
+            .into_iter()
+            .map(|(lease, epoch)| (lease, granted(epoch)))
+            .collect(),
         ready: voters.version,
         voters,
         ..Durable::default()
     };
-    let applied = Position { stamp: Stamp { seq: 0, ..stamp }, index };
+    let applied = Position {
+        stamp: Stamp { seq: 0, ..stamp },
+        index,
+    };
     Ok(Recovered {
         records: state.into_values().collect(),
         leases,
-        catalog: HistoryReport { applied, pending: None },
+        catalog: HistoryReport {
+            applied,
+            pending: None,
+        },
         in_doubt,
     })
 }
@@ -187,7 +264,9 @@ pub fn with_manager(
 ) -> Result<Vec<Record>, CodecError> {
     let mut records = records;
     for record in &mut records {
-        if let (Key::Cluster, Ok(Some(Value::Cluster(mut cluster)))) = (record.key, Value::from_record(record)) {
+        if let (Key::Cluster, Ok(Some(Value::Cluster(mut cluster)))) =
+            (record.key, Value::from_record(record))
+        {
             cluster.keys.insert(me, Vec::new());
             record.body = Some(Value::Cluster(cluster).encode()?);
         }

@@ -26,37 +26,61 @@ pub enum AccessError {
 /// task has to be wanted, and its spec has to name the object.
 ///
 /// The caller has to know `node` from an authenticated connection.
-pub fn authorize(store: &Store, node: NodeId, task: TaskId, kind: Kind, id: ObjectId) -> Result<(), AccessError> {
+pub fn authorize(
+    store: &Store,
+    node: NodeId,
+    task: TaskId,
+    kind: Kind,
+    id: ObjectId,
+) -> Result<(), AccessError> {
     let what = kind.name();
     let (service, wanted) = wanted(store, node, task, || format!("{what} {id}"))?;
     let template = store.template(service, wanted);
-    let template =
-        template.ok_or_else(|| AccessError::NotYet(format!("the template of task {task} has not arrived yet")))?;
+    let template = template.ok_or_else(|| {
+        AccessError::NotYet(format!("the template of task {task} has not arrived yet"))
+    })?;
     let template = plan::read(template).map_err(AccessError::Refused)?;
-    let names_it = template.container_spec.files().any(|file| file.kind == kind && file.id.parse() == Ok(id));
+    let names_it = template
+        .container_spec
+        .files()
+        .any(|file| file.kind == kind && file.id.parse() == Ok(id));
     if !names_it {
-        return Err(AccessError::Refused(format!("task {task} does not use {what} {id}")));
+        return Err(AccessError::Refused(format!(
+            "task {task} does not use {what} {id}"
+        )));
     }
     let key = Key::Object(kind, id);
     match store.object(kind, id) {
         Some(_) => Ok(()),
-        None if store.is_removed(&key) => Err(AccessError::Refused(format!("{what} {id} was removed"))),
-        None => Err(AccessError::NotYet(format!("{what} {id} has not arrived yet"))),
+        None if store.is_removed(&key) => {
+            Err(AccessError::Refused(format!("{what} {id} was removed")))
+        }
+        None => Err(AccessError::NotYet(format!(
+            "{what} {id} has not arrived yet"
+        ))),
     }
 }
 
 /// Returns the encrypted registry credentials with which `node` may pull the image of `task`, or `None` if its service
 /// has none. They belong to the spec from which the task was created. The caller has to know `node` from an
 /// authenticated connection.
-pub fn credentials_for(store: &Store, node: NodeId, task: TaskId) -> Result<Option<(ServiceId, Sealed)>, AccessError> {
+pub fn credentials_for(
+    store: &Store,
+    node: NodeId,
+    task: TaskId,
+) -> Result<Option<(ServiceId, Sealed)>, AccessError> {
     let (service, wanted) = wanted(store, node, task, || "registry credentials".to_owned())?;
-    let object = store
-        .service(service)
-        .ok_or_else(|| AccessError::NotYet(format!("service {service} has not arrived yet, or is gone")))?;
+    let object = store.service(service).ok_or_else(|| {
+        AccessError::NotYet(format!("service {service} has not arrived yet, or is gone"))
+    })?;
     if !object.covers(wanted.index) {
-        return Err(AccessError::NotYet(format!("the spec of task {task} has not arrived yet")));
+        return Err(AccessError::NotYet(format!(
+            "the spec of task {task} has not arrived yet"
+        )));
     }
-    Ok(object.credentials_at(wanted.index).map(|sealed| (service, sealed.clone())))
+    Ok(object
+        .credentials_at(wanted.index)
+        .map(|sealed| (service, sealed.clone())))
 }
 
 /// Returns a task that should run on a node, with its service.
@@ -67,7 +91,10 @@ fn wanted(
     what: impl FnOnce() -> String,
 ) -> Result<(ServiceId, &SlotTask), AccessError> {
     let Some((service, _, wanted)) = find(store, node, task) else {
-        return Err(AccessError::NotYet(format!("no task {task} on node {node} is known to use {}", what())));
+        return Err(AccessError::NotYet(format!(
+            "no task {task} on node {node} is known to use {}",
+            what()
+        )));
     };
     if wanted.desired > TaskState::Running {
         return Err(AccessError::NotYet(format!("task {task} is shutting down")));
@@ -76,7 +103,9 @@ fn wanted(
 }
 
 fn find(store: &Store, node: NodeId, task: TaskId) -> Option<(ServiceId, SlotName, &SlotTask)> {
-    store.slots_on(node).find(|(_, _, wanted)| wanted.id == task)
+    store
+        .slots_on(node)
+        .find(|(_, _, wanted)| wanted.id == task)
 }
 
 #[cfg(test)]
@@ -91,7 +120,18 @@ mod tests {
     const SECRET: ObjectId = ObjectId(5);
 
     fn put(store: &mut Store, seq: u64, key: Key, value: Option<&Value>) {
-        store.put(key, Stamp { lineage: 0, epoch: 1, seq }, NodeId(9), value).unwrap();
+        store
+            .put(
+                key,
+                Stamp {
+                    lineage: 0,
+                    epoch: 1,
+                    seq,
+                },
+                NodeId(9),
+                value,
+            )
+            .unwrap();
     }
 
     /// Returns a state with these tasks: task 10 on node 1 uses secret 5 and config 6, task 11 used them but is to end,
@@ -103,7 +143,9 @@ mod tests {
         };
         let secret = file("Secret", 5);
         let config = file("Config", 6);
-        let uses = format!(r#"{{"ContainerSpec":{{"Image":"x","Secrets":[{secret}],"Configs":[{config}]}}}}"#);
+        let uses = format!(
+            r#"{{"ContainerSpec":{{"Image":"x","Secrets":[{secret}],"Configs":[{config}]}}}}"#
+        );
         let task = |id, node, desired, template: &str| SlotTask {
             id: TaskId(id),
             node: Some(NodeId(node)),
@@ -114,19 +156,40 @@ mod tests {
         let tasks = vec![
             task(10, 1, TaskState::Running, &uses),
             task(11, 1, TaskState::Shutdown, &uses),
-            task(12, 1, TaskState::Running, r#"{"ContainerSpec":{"Image":"x"}}"#),
+            task(
+                12,
+                1,
+                TaskState::Running,
+                r#"{"ContainerSpec":{"Image":"x"}}"#,
+            ),
             task(20, 2, TaskState::Running, &uses),
         ];
         let mut store = Store::new();
-        put(&mut store, 1, Key::Slot(ServiceId(1), SlotName::Replica(1)), Some(&Value::Slot(Slot { tasks })));
+        put(
+            &mut store,
+            1,
+            Key::Slot(ServiceId(1), SlotName::Replica(1)),
+            Some(&Value::Slot(Slot { tasks })),
+        );
         let created = WallTime(1);
         let updated = WallTime(1);
-        let head =
-            ObjectHead { index: 1, created, updated, key_generation: 1, name: "x".to_owned(), spec: "{}".to_owned() };
-        let object = Value::Object(Object { head, data: vec![1] });
-        for (seq, kind, id) in
-            [(2, Kind::Secret, SECRET), (3, Kind::Config, ObjectId(6)), (4, Kind::Secret, ObjectId(7))]
-        {
+        let head = ObjectHead {
+            index: 1,
+            created,
+            updated,
+            key_generation: 1,
+            name: "x".to_owned(),
+            spec: "{}".to_owned(),
+        };
+        let object = Value::Object(Object {
+            head,
+            data: vec![1],
+        });
+        for (seq, kind, id) in [
+            (2, Kind::Secret, SECRET),
+            (3, Kind::Config, ObjectId(6)),
+            (4, Kind::Secret, ObjectId(7)),
+        ] {
             put(&mut store, seq, Key::Object(kind, id), Some(&object));
         }
         store
@@ -138,14 +201,42 @@ mod tests {
         for (name, node, task, kind, id, want) in [
             ("its task uses it", 1, 10, Kind::Secret, 5, "given"),
             ("its task uses the config", 1, 10, Kind::Config, 6, "given"),
-            ("the same task on its own node", 2, 20, Kind::Secret, 5, "given"),
+            (
+                "the same task on its own node",
+                2,
+                20,
+                Kind::Secret,
+                5,
+                "given",
+            ),
             ("another node's task", 1, 20, Kind::Secret, 5, "not yet"),
-            ("a task of this node asked for by another", 2, 10, Kind::Secret, 5, "not yet"),
+            (
+                "a task of this node asked for by another",
+                2,
+                10,
+                Kind::Secret,
+                5,
+                "not yet",
+            ),
             ("a node without tasks", 3, 10, Kind::Secret, 5, "not yet"),
             ("no such task", 1, 99, Kind::Secret, 5, "not yet"),
             ("a task that is to end", 1, 11, Kind::Secret, 5, "not yet"),
-            ("a task that does not name it", 1, 12, Kind::Secret, 5, "refused"),
-            ("a secret that the task does not name", 1, 10, Kind::Secret, 7, "refused"),
+            (
+                "a task that does not name it",
+                1,
+                12,
+                Kind::Secret,
+                5,
+                "refused",
+            ),
+            (
+                "a secret that the task does not name",
+                1,
+                10,
+                Kind::Secret,
+                7,
+                "refused",
+            ),
             ("of the wrong kind", 1, 10, Kind::Config, 5, "refused"),
         ] {
             let got = match authorize(&store, NodeId(node), TaskId(task), kind, ObjectId(id)) {
@@ -163,18 +254,39 @@ mod tests {
         let key = Key::Object(Kind::Secret, SECRET);
         put(&mut store, 9, key, None);
         let got = authorize(&store, NODE, TaskId(10), Kind::Secret, SECRET);
-        assert_eq!(got, Err(AccessError::Refused(format!("secret {SECRET} was removed"))));
-        store.put_collected(key, Stamp { lineage: 0, epoch: 1, seq: 10 }, NodeId(9)).unwrap();
+        assert_eq!(
+            got,
+            Err(AccessError::Refused(format!("secret {SECRET} was removed")))
+        );
+        store
+            .put_collected(
+                key,
+                Stamp {
+                    lineage: 0,
+                    epoch: 1,
+                    seq: 10,
+                },
+                NodeId(9),
+            )
+            .unwrap();
         store.collect();
         store.collect();
         let got = authorize(&store, NODE, TaskId(10), Kind::Secret, SECRET);
-        assert_eq!(got, Err(AccessError::NotYet(format!("secret {SECRET} has not arrived yet"))));
+        assert_eq!(
+            got,
+            Err(AccessError::NotYet(format!(
+                "secret {SECRET} has not arrived yet"
+            )))
+        );
     }
 
     #[test]
     fn only_a_wanted_task_gets_the_credentials_of_its_service() {
         let mut store = store();
-        let sealed = Sealed { key_generation: 1, data: vec![7] };
+        let sealed = Sealed {
+            key_generation: 1,
+            data: vec![7],
+        };
         let spec = r#"{"Name":"a","TaskTemplate":{"ContainerSpec":{"Image":"x"}}}"#.to_owned();
         let service = shoal_protocol::value::ServiceObject {
             index: 0, // as that of the tasks
@@ -191,16 +303,43 @@ mod tests {
             rebalance: None,
         };
         let ask = |store: &Store, node, task| credentials_for(store, NodeId(node), TaskId(task));
-        assert!(matches!(ask(&store, 1, 10), Err(AccessError::NotYet(_))), "its service has not arrived");
-        put(&mut store, 5, Key::Service(ServiceId(1)), Some(&Value::Service(service.clone())));
+        assert!(
+            matches!(ask(&store, 1, 10), Err(AccessError::NotYet(_))),
+            "its service has not arrived"
+        );
+        put(
+            &mut store,
+            5,
+            Key::Service(ServiceId(1)),
+            Some(&Value::Service(service.clone())),
+        );
         for (node, task) in [(1, 10), (1, 12), (2, 20)] {
-            assert_eq!(ask(&store, node, task), Ok(Some((ServiceId(1), sealed.clone()))), "{node} {task}");
+            assert_eq!(
+                ask(&store, node, task),
+                Ok(Some((ServiceId(1), sealed.clone()))),
+                "{node} {task}"
+            );
         }
-        for (name, node, task) in [("another's", 2, 10), ("one that is to end", 1, 11), ("none", 1, 99)] {
-            assert!(matches!(ask(&store, node, task), Err(AccessError::NotYet(_))), "{name}");
+        for (name, node, task) in [
+            ("another's", 2, 10),
+            ("one that is to end", 1, 11),
+            ("none", 1, 99),
+        ] {
+            assert!(
+                matches!(ask(&store, node, task), Err(AccessError::NotYet(_))),
+                "{name}"
+            );
         }
-        let later = shoal_protocol::value::ServiceObject { index: 1, ..service };
-        put(&mut store, 6, Key::Service(ServiceId(1)), Some(&Value::Service(later)));
+        let later = shoal_protocol::value::ServiceObject {
+            index: 1,
+            ..service
+        };
+        put(
+            &mut store,
+            6,
+            Key::Service(ServiceId(1)),
+            Some(&Value::Service(later)),
+        );
         assert_eq!(ask(&store, 1, 10), Ok(None), "the spec before came without");
     }
 }

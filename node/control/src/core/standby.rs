@@ -26,12 +26,21 @@ pub(crate) struct StandbyTracker {
 impl StandbyTracker {
     /// Notes that a record has changed.
     pub(crate) fn mark(&mut self, key: Key) {
-        self.is_stale |= matches!(key, Key::Service(_) | Key::LEVEL | Key::Other { tag: VOLUME_TAG, .. })
-            || matches!(key, Key::Node(_) | Key::NodeStatus(_)) && self.is_in_use();
+        self.is_stale |= matches!(
+            key,
+            Key::Service(_)
+                | Key::LEVEL
+                | Key::Other {
+                    tag: VOLUME_TAG,
+                    ..
+                }
+        ) || matches!(key, Key::Node(_) | Key::NodeStatus(_)) && self.is_in_use();
     }
 
     fn is_in_use(&self) -> bool {
-        self.plan.as_ref().is_some_and(|plan| !plan.records.is_empty() || !plan.groups.is_empty())
+        self.plan
+            .as_ref()
+            .is_some_and(|plan| !plan.records.is_empty() || !plan.groups.is_empty())
     }
 
     /// Returns the plan of node `me` if it has changed.
@@ -49,13 +58,22 @@ impl StandbyTracker {
             return Vec::new();
         }
         self.next_review = now.time + REVIEW_INTERVAL;
-        let due = with_facts(store, nodes, now.time, |facts| records::reconcile(facts, now.wall));
-        due.into_iter().map(|changes| Write::UpdateVolumes { changes }).collect()
+        let due = with_facts(store, nodes, now.time, |facts| {
+            records::reconcile(facts, now.wall)
+        });
+        due.into_iter()
+            .map(|changes| Write::UpdateVolumes { changes })
+            .collect()
     }
 }
 
 /// Makes a decision about standby copies with this node's view of the others.
-pub fn with_facts<T>(store: &Store, nodes: &Nodes, now: Time, decide: impl FnOnce(Facts<'_>) -> T) -> T {
+pub fn with_facts<T>(
+    store: &Store,
+    nodes: &Nodes,
+    now: Time,
+    decide: impl FnOnce(Facts<'_>) -> T,
+) -> T {
     let down = |node| Liveness::Down(now.since(nodes.gone_since(node).unwrap_or(now)));
     let liveness = |node| match nodes.health(node) {
         _ if !store.is_listed(node) => down(node),
@@ -65,5 +83,8 @@ pub fn with_facts<T>(store: &Store, nodes: &Nodes, now: Time, decide: impl FnOnc
         Health::Alive | Health::Suspect => Liveness::Up,
         Health::Unknown | Health::Restarting { .. } | Health::Incompatible => Liveness::Unknown,
     };
-    decide(Facts { store, liveness: &liveness })
+    decide(Facts {
+        store,
+        liveness: &liveness,
+    })
 }

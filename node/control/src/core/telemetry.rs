@@ -109,7 +109,12 @@ impl ChangeFeed {
     pub(super) fn record(&mut self, key: Key, me: NodeId) {
         match key {
             Key::Other { tag: TLS_TAG, .. } => {}
-            Key::Slot(..) | Key::Requests(_) | Key::Lineage | Key::Shares(_) | Key::Demand(_) | Key::Other { .. } => {
+            Key::Slot(..)
+            | Key::Requests(_)
+            | Key::Lineage
+            | Key::Shares(_)
+            | Key::Demand(_)
+            | Key::Other { .. } => {
                 return;
             }
             Key::TaskStatus(node, _) if node != me => return,
@@ -154,14 +159,26 @@ mod tests {
         let mut control = single_manager(NodeStatus::default());
         let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 5_000);
-        control.handle_event(Event::PeerUp { node: PEER, granted: RoleGrant::first(Role::Manager) }, at(5_000));
+        control.handle_event(
+            Event::PeerUp {
+                node: PEER,
+                granted: RoleGrant::first(Role::Manager),
+            },
+            at(5_000),
+        );
         while control.poll_action().is_some() {}
         control.take_telemetry();
         (control, disk)
     }
 
     fn receive(control: &mut Control, message: PeerMessage, ms: u64) {
-        control.handle_event(Event::Message { from: PEER, message }, at(ms));
+        control.handle_event(
+            Event::Message {
+                from: PEER,
+                message,
+            },
+            at(ms),
+        );
     }
 
     #[test]
@@ -169,22 +186,49 @@ mod tests {
         let mut control = single_manager(NodeStatus::default());
         let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 5_000);
-        let TelemetryBatch { notices, counts, .. } = control.take_telemetry();
-        let acquired = notices.iter().filter(|notice| matches!(notice, Notice::LeaseAcquired { epoch: 1, .. })).count();
+        let TelemetryBatch {
+            notices, counts, ..
+        } = control.take_telemetry();
+        let acquired = notices
+            .iter()
+            .filter(|notice| matches!(notice, Notice::LeaseAcquired { epoch: 1, .. }))
+            .count();
         assert_eq!(acquired, 17);
-        assert!(counts.renewals.asked > 17 && counts.renewals.missed == 0, "{counts:?}");
+        assert!(
+            counts.renewals.asked > 17 && counts.renewals.missed == 0,
+            "{counts:?}"
+        );
         assert_eq!(counts.services_planned, 0);
-        assert_eq!(control.take_telemetry().counts, Counts::default(), "nothing is counted twice");
-        let spec =
-            r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"a"}},"Mode":{"Replicated":{"Replicas":2}}}"#;
-        let write = Write::CreateService { id: ServiceId(7), spec: spec.to_owned(), credentials: None };
+        assert_eq!(
+            control.take_telemetry().counts,
+            Counts::default(),
+            "nothing is counted twice"
+        );
+        let spec = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"a"}},"Mode":{"Replicated":{"Replicas":2}}}"#;
+        let write = Write::CreateService {
+            id: ServiceId(7),
+            spec: spec.to_owned(),
+            credentials: None,
+        };
         control.handle_event(Event::Request { request: 1, write }, at(5_000));
         let answers = run(&mut control, &mut disk, 5_000, 500);
-        assert!(answers.iter().all(|(_, result)| result.is_ok()), "{answers:?}");
-        let TelemetryBatch { notices, counts, .. } = control.take_telemetry();
-        assert!(counts.services_planned >= 1 && counts.plan_writes >= 2, "{counts:?}");
+        assert!(
+            answers.iter().all(|(_, result)| result.is_ok()),
+            "{answers:?}"
+        );
+        let TelemetryBatch {
+            notices, counts, ..
+        } = control.take_telemetry();
+        assert!(
+            counts.services_planned >= 1 && counts.plan_writes >= 2,
+            "{counts:?}"
+        );
         let writes = notices.iter().filter_map(|notice| match notice {
-            Notice::Planned { service: ServiceId(7), epoch: 1, writes } => Some(*writes as u64),
+            Notice::Planned {
+                service: ServiceId(7),
+                epoch: 1,
+                writes,
+            } => Some(*writes as u64),
             _ => None,
         });
         assert_eq!(writes.sum::<u64>(), counts.plan_writes);
@@ -197,7 +241,10 @@ mod tests {
         run(&mut control, &mut disk, 0, 5_000);
         control.handle_event(Event::Leave { restarting: true }, at(5_000));
         let notices = control.take_telemetry().notices;
-        let lost = notices.iter().filter(|notice| matches!(notice, Notice::LeaseLost { expired: false, .. })).count();
+        let lost = notices
+            .iter()
+            .filter(|notice| matches!(notice, Notice::LeaseLost { expired: false, .. }))
+            .count();
         assert_eq!(lost, 17, "given back, not run out");
     }
 
@@ -207,17 +254,35 @@ mod tests {
         let digest = control.store().digest();
         assert_eq!(control.diverged_for(at(5_000).time), Duration::ZERO);
         receive(&mut control, PeerMessage::Pong { digest }, 5_000);
-        receive(&mut control, PeerMessage::Ping { digest: !digest, clock: WallTime(0) }, 5_100);
+        receive(
+            &mut control,
+            PeerMessage::Ping {
+                digest: !digest,
+                clock: WallTime(0),
+            },
+            5_100,
+        );
         let counts = control.take_telemetry().counts;
         assert_eq!((counts.digests_equal, counts.digests_different), (1, 1));
         assert_eq!(control.diverged_for(at(7_100).time), Duration::from_secs(2));
-        let stamp = Stamp { lineage: 0, epoch: 1, seq: 1 };
+        let stamp = Stamp {
+            lineage: 0,
+            epoch: 1,
+            seq: 1,
+        };
         let status = Value::NodeStatus(NodeStatus::default());
         let record = Store::seal(Key::NodeStatus(PEER), stamp, PEER, Some(&status)).unwrap();
-        let exchange = SyncMessage::Exchange { records: vec![record.clone(), record], wanted: vec![Key::Cluster] };
+        let exchange = SyncMessage::Exchange {
+            records: vec![record.clone(), record],
+            wanted: vec![Key::Cluster],
+        };
         receive(&mut control, PeerMessage::Sync(exchange), 7_200);
         let counts = control.take_telemetry().counts;
-        assert_eq!((counts.repair_records_received, counts.repair_records_new), (2, 1), "{counts:?}");
+        assert_eq!(
+            (counts.repair_records_received, counts.repair_records_new),
+            (2, 1),
+            "{counts:?}"
+        );
         assert_eq!(counts.repair_records_sent, 1);
         let digest = control.store().digest();
         receive(&mut control, PeerMessage::Pong { digest }, 7_300);

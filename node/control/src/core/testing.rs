@@ -23,7 +23,8 @@ pub(super) fn single_manager(status: NodeStatus) -> Control {
 /// Returns the state with which the only manager of a new cluster starts.
 pub(super) fn boot(status: NodeStatus) -> Boot {
     let cluster = ClusterObject::first(ClusterId(1), ME, String::new(), Vec::new(), WallTime(0));
-    let (records, leases) = bootstrap::first_records(ME, Availability::Active, cluster, WallTime(0)).unwrap();
+    let (records, leases) =
+        bootstrap::first_records(ME, Availability::Active, cluster, WallTime(0)).unwrap();
     Boot {
         me: ME,
         cluster: ClusterId(1),
@@ -46,7 +47,10 @@ pub(super) fn boot(status: NodeStatus) -> Boot {
 
 /// Returns the moment `ms` milliseconds after the start.
 pub(super) fn at(ms: u64) -> Now {
-    Now { time: Time(ms), wall: WallTime(0) }
+    Now {
+        time: Time(ms),
+        wall: WallTime(0),
+    }
 }
 
 /// A disk that may refuse records, but never leases.
@@ -59,15 +63,24 @@ pub(super) struct Disk {
 impl Disk {
     pub(super) fn write(&mut self, token: u64, batch: PersistBatch) -> Event {
         if self.is_full && batch.space.is_refused_when_full(!batch.records.is_empty()) {
-            return Event::PersistFailed { token, error: "full".to_owned() };
+            return Event::PersistFailed {
+                token,
+                error: "full".to_owned(),
+            };
         }
-        self.keys.extend(batch.records.iter().map(|record| record.key));
+        self.keys
+            .extend(batch.records.iter().map(|record| record.key));
         Event::Persisted { token }
     }
 }
 
 /// Lets `ms` milliseconds pass. Returns the answers to users, and all other actions except writes to the disk.
-pub(super) fn run_with_actions(control: &mut Control, disk: &mut Disk, from: u64, ms: u64) -> (Answers, Vec<Action>) {
+pub(super) fn run_with_actions(
+    control: &mut Control,
+    disk: &mut Disk,
+    from: u64,
+    ms: u64,
+) -> (Answers, Vec<Action>) {
     let mut answers = Vec::new();
     let mut others = Vec::new();
     for time in from..from + ms {

@@ -25,7 +25,10 @@ fn an_idle_node_wakes_once_for_pings_and_leases() {
             control.handle_event(Event::Tick, at(due.max(last_activity) + 1));
             wakes += usize::from(due >= 20_000);
         }
-        assert!((19..=20).contains(&wakes), "{wakes} times in 10 s, after an event at {last_activity} ms");
+        assert!(
+            (19..=20).contains(&wakes),
+            "{wakes} times in 10 s, after an event at {last_activity} ms"
+        );
     }
 }
 
@@ -34,9 +37,18 @@ fn a_peer_that_connects_during_shutdown_gets_the_departure() {
     let mut control = single_manager(NodeStatus::default());
     let mut disk = Disk::default();
     let mut connect = |control: &mut Control, node, time| {
-        control.handle_event(Event::PeerUp { node, granted: RoleGrant::first(Role::Worker) }, at(time));
+        control.handle_event(
+            Event::PeerUp {
+                node,
+                granted: RoleGrant::first(Role::Worker),
+            },
+            at(time),
+        );
         let is_departure = |action: &Action| matches!(action, Action::Send { to, message: PeerMessage::Departure { restarting: true }, .. } if *to == node);
-        run_with_actions(control, &mut disk, time, 10).1.iter().any(is_departure)
+        run_with_actions(control, &mut disk, time, 10)
+            .1
+            .iter()
+            .any(is_departure)
     };
     assert!(!connect(&mut control, NodeId(2), 0));
     control.handle_event(Event::Leave { restarting: true }, at(100));

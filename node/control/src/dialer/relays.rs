@@ -41,7 +41,9 @@ impl Dialer {
 
     /// Returns whether a member's last link was relayed, so that a relay is tried without waiting for a direct attempt.
     pub fn was_relayed(&self, node: NodeId) -> bool {
-        self.targets.get(&node).is_some_and(|target| target.is_relayed && !target.is_linked)
+        self.targets
+            .get(&node)
+            .is_some_and(|target| target.is_relayed && !target.is_linked)
     }
 
     /// Records that a relay did not lead to a member.

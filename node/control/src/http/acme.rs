@@ -73,7 +73,9 @@ impl Acme {
     /// Returns the next step.
     pub fn next_step(&mut self, store: &Store, now: Time) -> Step {
         if !self.changes.is_empty() {
-            return Step::Write(Write::UpdateTls { changes: std::mem::take(&mut self.changes) });
+            return Step::Write(Write::UpdateTls {
+                changes: std::mem::take(&mut self.changes),
+            });
         }
         if let Some((call, true)) = self.follow_up.take() {
             return self.start(call, store);
@@ -87,13 +89,21 @@ impl Acme {
         }
         let settings = &declared.settings.acme;
         let mut account = account(settings, store);
-        if self.settings.replace(settings.clone()).is_some_and(|before| before != *settings) {
+        if self
+            .settings
+            .replace(settings.clone())
+            .is_some_and(|before| before != *settings)
+        {
             // The user may have removed the cause of a failure.
             account.backoff.until = WallTime(0);
-            *self = Self { changes: Vec::from_iter(store.tls_change(account)), ..Self::default() };
+            *self = Self {
+                changes: Vec::from_iter(store.tls_change(account)),
+                ..Self::default()
+            };
             return self.next_step(store, now);
         }
-        self.timers.retain(|key, timer| now < timer.until || store.tls_version(*key).is_some());
+        self.timers
+            .retain(|key, timer| now < timer.until || store.tls_version(*key).is_some());
         let (wait, call) = self.earliest_call(&declared, &account, store, now);
         if !wait.is_zero() {
             return Step::Wait(wait.min(HOUR));
@@ -101,7 +111,9 @@ impl Acme {
         if let (Operation::Register, Some(time)) = (&call.operation, self.ca_time(now)) {
             limits::record(&mut account.registered, time);
             self.follow_up = Some((call, false));
-            return Step::Write(Write::UpdateTls { changes: Vec::from_iter(store.tls_change(account)) });
+            return Step::Write(Write::UpdateTls {
+                changes: Vec::from_iter(store.tls_change(account)),
+            });
         }
         self.start(call, store)
     }
@@ -114,7 +126,13 @@ impl Acme {
     }
 
     /// Takes the result of the last [`Step::Call`]. It is dropped if the record has changed meanwhile.
-    pub fn handle_reply(&mut self, call: Call, reply: Result<Reply, Failure>, store: &Store, now: Time) {
+    pub fn handle_reply(
+        &mut self,
+        call: Call,
+        reply: Result<Reply, Failure>,
+        store: &Store,
+        now: Time,
+    ) {
         if store.tls_version(call.record) != self.version {
             return;
         }
@@ -126,24 +144,41 @@ impl Acme {
         let account = account(&call.settings, store);
         let new_site = || Site::new(call.host.clone(), Issuer::Acme(account.directory.clone()));
         let site = store.site(call.record).cloned().unwrap_or_else(new_site);
-        let mut transition = Transition { account, site, store, now: time, polls: timer.polls };
+        let mut transition = Transition {
+            account,
+            site,
+            store,
+            now: time,
+            polls: timer.polls,
+        };
         let next = transition.apply(&call.operation, reply);
         self.changes.extend(store.tls_change(transition.account));
         if !call.host.is_empty() {
             self.changes.extend(store.tls_change(transition.site));
         }
         match next {
-            Next::Continue => *timer = Timer { until: now, ..Timer::default() },
-            Next::Call(operation) => self.follow_up = Some((Call { operation, ..call }, self.changes.is_empty())),
+            Next::Continue => {
+                *timer = Timer {
+                    until: now,
+                    ..Timer::default()
+                }
+            }
+            Next::Call(operation) => {
+                self.follow_up = Some((Call { operation, ..call }, self.changes.is_empty()))
+            }
             Next::Poll(at_least) => {
-                timer.until = now + backoff::exponential(POLL_MIN, POLL_MAX, timer.polls).max(at_least);
+                timer.until =
+                    now + backoff::exponential(POLL_MIN, POLL_MAX, timer.polls).max(at_least);
                 timer.polls = timer.polls.saturating_add(1);
             }
             Next::AskAgain(after) => timer.ask_again_at = now + after,
             Next::Reconnect(after) => {
                 // The fault may lie with this one site, so the others get their turn first.
                 timer.until = now + after * 2;
-                self.timers.entry(Account::key_of(call.settings.directory())).or_default().until = now + after;
+                self.timers
+                    .entry(Account::key_of(call.settings.directory()))
+                    .or_default()
+                    .until = now + after;
                 self.clock = None;
             }
         }
@@ -159,22 +194,47 @@ impl Acme {
     }
 
     /// Returns the call that is due first, and the time until then.
-    fn earliest_call(&self, declared: &Declared, account: &Account, store: &Store, now: Time) -> (Duration, Call) {
+    fn earliest_call(
+        &self,
+        declared: &Declared,
+        account: &Account,
+        store: &Store,
+        now: Time,
+    ) -> (Duration, Call) {
         let timer = |key| self.timers.get(&key).copied().unwrap_or_default();
         let settings = &declared.settings.acme;
         let record = Account::key_of(&account.directory);
         let call = |operation| {
             let registration = account.registration.clone();
-            Call { settings: settings.clone(), registration, record, host: String::new(), operation }
+            Call {
+                settings: settings.clone(),
+                registration,
+                record,
+                host: String::new(),
+                operation,
+            }
         };
-        let is_fresh = self.clock.is_some_and(|(_, read_at)| now.since(read_at) < CLOCK_MAX_AGE);
+        let is_fresh = self
+            .clock
+            .is_some_and(|(_, read_at)| now.since(read_at) < CLOCK_MAX_AGE);
         let Some(time) = self.ca_time(now).filter(|_| is_fresh) else {
             return (timer(record).until.since(now), call(Operation::ReadClock));
         };
-        let paused = account.backoff.until.max(account.backoff.retry_after).since(time);
+        let paused = account
+            .backoff
+            .until
+            .max(account.backoff.retry_after)
+            .since(time);
         let is_bound = |eab_id: &str| settings.eab_id.is_empty() || settings.eab_id == eab_id;
-        let Some(registration) = account.registration.as_ref().filter(|it| is_bound(&it.eab_id)) else {
-            return (paused.max(limits::next_registration(account).since(time)), call(Operation::Register));
+        let Some(registration) = account
+            .registration
+            .as_ref()
+            .filter(|it| is_bound(&it.eab_id))
+        else {
+            return (
+                paused.max(limits::next_registration(account).since(time)),
+                call(Operation::Register),
+            );
         };
         if registration.email != settings.email && timer(record).ask_again_at <= now {
             return (paused, call(Operation::UpdateContact));
@@ -182,36 +242,82 @@ impl Acme {
         let usage = Usage::new(store, &account.directory);
         let candidates = declared.sites(store).map(|(key, site)| {
             let timer = timer(key);
-            let (wait, operation) = next_operation(&site, &usage, timer.ask_again_at.since(now), time);
-            let wait = wait.max(site.backoff.retry_after.since(time)).max(timer.until.since(now));
+            let (wait, operation) =
+                next_operation(&site, &usage, timer.ask_again_at.since(now), time);
+            let wait = wait
+                .max(site.backoff.retry_after.since(time))
+                .max(timer.until.since(now));
             // Open orders go first, then what is due. Among equals, the site that has waited longest does.
-            ((wait, site.order.is_none(), time < site.renew_at, timer.until), key, site, operation)
+            (
+                (
+                    wait,
+                    site.order.is_none(),
+                    time < site.renew_at,
+                    timer.until,
+                ),
+                key,
+                site,
+                operation,
+            )
         });
-        let ((wait, ..), record, site, operation) =
-            candidates.min_by_key(|(rank, ..)| *rank).expect("the caller found a site");
-        (wait.max(paused), Call { record, host: site.host.clone(), ..call(operation) })
+        let ((wait, ..), record, site, operation) = candidates
+            .min_by_key(|(rank, ..)| *rank)
+            .expect("the caller found a site");
+        (
+            wait.max(paused),
+            Call {
+                record,
+                host: site.host.clone(),
+                ..call(operation)
+            },
+        )
     }
 }
 
 fn account(settings: &AcmeSettings, store: &Store) -> Account {
-    let new = || Account { directory: settings.directory().to_owned(), ..Account::default() };
-    store.acme_account(settings.directory()).cloned().unwrap_or_else(new)
+    let new = || Account {
+        directory: settings.directory().to_owned(),
+        ..Account::default()
+    };
+    store
+        .acme_account(settings.directory())
+        .cloned()
+        .unwrap_or_else(new)
 }
 
 /// Returns a site's next operation, and the time until it is due.
-fn next_operation(site: &Site, usage: &Usage<'_>, renewal_info_in: Duration, now: WallTime) -> (Duration, Operation) {
+fn next_operation(
+    site: &Site,
+    usage: &Usage<'_>,
+    renewal_info_in: Duration,
+    now: WallTime,
+) -> (Duration, Operation) {
     if let Some(order) = &site.order {
         return (Duration::ZERO, Operation::Poll(order.clone()));
     }
     if let Some(certificate) = &site.certificate {
-        if let Some(chain) = site.revoke.as_ref().filter(|chain| **chain != certificate.chain) {
+        if let Some(chain) = site
+            .revoke
+            .as_ref()
+            .filter(|chain| **chain != certificate.chain)
+        {
             return (Duration::ZERO, Operation::Revoke(chain.clone()));
         }
         if renewal_info_in < site.renew_at.since(now) {
-            return (renewal_info_in, Operation::RenewalInfo(certificate.chain.clone()));
+            return (
+                renewal_info_in,
+                Operation::RenewalInfo(certificate.chain.clone()),
+            );
         }
     }
     // An unreachable name is checked during its backoff too, to notice at once when it is corrected.
-    let allowed_at = if site.unreachable.is_some() { now } else { site.backoff.until.max(usage.next_order(site).0) };
-    (site.renew_at.max(allowed_at).since(now), Operation::SelfCheck)
+    let allowed_at = if site.unreachable.is_some() {
+        now
+    } else {
+        site.backoff.until.max(usage.next_order(site).0)
+    };
+    (
+        site.renew_at.max(allowed_at).since(now),
+        Operation::SelfCheck,
+    )
 }

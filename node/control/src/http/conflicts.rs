@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::http::{FRONT_DOOR_LABEL, HTTP_PORT, HTTPS_PORT, HttpRoute, TlsMode, labels};
 use shoal_protocol::object::network::NetworkSpec;
-use shoal_protocol::spec::{NetworkAttachment, NodeNetwork, NodeSpec, PortConfig, PublishMode, ServiceSpec, Transport};
+use shoal_protocol::spec::{
+    NetworkAttachment, NodeNetwork, NodeSpec, PortConfig, PublishMode, ServiceSpec, Transport,
+};
 use shoal_protocol::write::WriteError;
 use shoal_protocol::{Kind, Level, NodeId, ServiceId};
 
@@ -24,12 +26,18 @@ struct Candidate<'a> {
 }
 
 /// Checks the routes and the published ports of a service that is created or updated. Returns warnings.
-pub fn check_service(id: ServiceId, spec: &ServiceSpec, store: &Store) -> Result<Vec<String>, WriteError> {
+pub fn check_service(
+    id: ServiceId,
+    spec: &ServiceSpec,
+    store: &Store,
+) -> Result<Vec<String>, WriteError> {
     // An earlier version stored any label, and such a service can still be scaled and updated.
-    let with_same_labels =
-        store.service_spec(id).filter(|before| labels::of_routes(&before.labels).eq(labels::of_routes(&spec.labels)));
+    let with_same_labels = store
+        .service_spec(id)
+        .filter(|before| labels::of_routes(&before.labels).eq(labels::of_routes(&spec.labels)));
     let is_unchanged = with_same_labels.is_some_and(|before| {
-        before.endpoint_spec.ports == spec.endpoint_spec.ports && before.networks() == spec.networks()
+        before.endpoint_spec.ports == spec.endpoint_spec.ports
+            && before.networks() == spec.networks()
     });
     if is_unchanged || store.level() < Level::HTTP_ROUTES {
         return Ok(Vec::new());
@@ -43,39 +51,67 @@ pub fn check_service(id: ServiceId, spec: &ServiceSpec, store: &Store) -> Result
     }
     let mut others = Declared::new(store).routes;
     others.retain(|(service, _)| *service != id);
-    let candidate = Candidate { id, spec, routes, others, store };
-    candidate.check_ports(PublishMode::Ingress).map_err(WriteError::Conflict)?;
+    let candidate = Candidate {
+        id,
+        spec,
+        routes,
+        others,
+        store,
+    };
+    candidate
+        .check_ports(PublishMode::Ingress)
+        .map_err(WriteError::Conflict)?;
     // A port in host mode only displaces the front doors of its own nodes, which may be none.
     let mut warnings = Vec::from_iter(candidate.check_ports(PublishMode::Host).err());
     if !candidate.routes.is_empty() {
         candidate.check_unique().map_err(WriteError::Conflict)?;
-        check_networks(spec, store).and_then(|()| check_secrets(spec, store)).map_err(WriteError::Invalid)?;
+        check_networks(spec, store)
+            .and_then(|()| check_secrets(spec, store))
+            .map_err(WriteError::Invalid)?;
         let acme = declared::settings(store).acme;
-        let mut by_acme = candidate.routes.iter().filter(|route| route.options.tls == TlsMode::Auto);
-        warnings.extend(by_acme.find_map(|route| declared::check_orderable(&route.host, acme.directory()).err()));
+        let mut by_acme = candidate
+            .routes
+            .iter()
+            .filter(|route| route.options.tls == TlsMode::Auto);
+        warnings.extend(
+            by_acme
+                .find_map(|route| declared::check_orderable(&route.host, acme.directory()).err()),
+        );
     }
     Ok(warnings)
 }
 
 /// Refuses a new value of the front door label that is neither `true` nor `false`.
 pub fn check_node(id: NodeId, spec: &NodeSpec, store: &Store) -> Result<(), WriteError> {
-    let before = store.node_spec(id).and_then(|before| before.labels.get(FRONT_DOOR_LABEL));
+    let before = store
+        .node_spec(id)
+        .and_then(|before| before.labels.get(FRONT_DOOR_LABEL));
     match spec.labels.get(FRONT_DOOR_LABEL) {
         Some(value) if Some(value) != before && value.parse::<bool>().is_err() => {
-            Err(WriteError::Invalid(format!("label {FRONT_DOOR_LABEL}: expected true or false, not '{value}'")))
+            Err(WriteError::Invalid(format!(
+                "label {FRONT_DOOR_LABEL}: expected true or false, not '{value}'"
+            )))
         }
         _ => Ok(()),
     }
 }
 
 /// Returns the services that publish port 80 or 443 in this mode.
-pub(super) fn port_owners(store: &Store, mode: PublishMode) -> impl Iterator<Item = (u16, ServiceId)> {
-    store.services().flat_map(move |(id, object, _)| web_ports(&object.ports, mode).map(move |port| (port, id)))
+pub(super) fn port_owners(
+    store: &Store,
+    mode: PublishMode,
+) -> impl Iterator<Item = (u16, ServiceId)> {
+    store
+        .services()
+        .flat_map(move |(id, object, _)| web_ports(&object.ports, mode).map(move |port| (port, id)))
 }
 
 /// Returns the services whose tasks publish port 80 or 443 on one node. A slot keeps the port between two of its tasks,
 /// so that the front door does not take it during a restart.
-pub(super) fn port_owners_on(store: &Store, node: NodeId) -> impl Iterator<Item = (u16, ServiceId)> {
+pub(super) fn port_owners_on(
+    store: &Store,
+    node: NodeId,
+) -> impl Iterator<Item = (u16, ServiceId)> {
     store.slots_on(node).flat_map(move |(service, slot, task)| {
         let newest = move || Some(store.slot(service, slot)?.tasks.first()?.id);
         web_ports(&task.ports, PublishMode::Host)
@@ -85,8 +121,12 @@ pub(super) fn port_owners_on(store: &Store, node: NodeId) -> impl Iterator<Item 
 }
 
 fn web_ports(ports: &[PortConfig], mode: PublishMode) -> impl Iterator<Item = u16> {
-    let ports = ports.iter().filter(move |port| port.publish_mode == mode && port.protocol == Transport::Tcp);
-    ports.map(|port| port.published_port).filter(|port| [HTTP_PORT, HTTPS_PORT].contains(port))
+    let ports = ports
+        .iter()
+        .filter(move |port| port.publish_mode == mode && port.protocol == Transport::Tcp);
+    ports
+        .map(|port| port.published_port)
+        .filter(|port| [HTTP_PORT, HTTPS_PORT].contains(port))
 }
 
 impl Candidate<'_> {
@@ -98,15 +138,24 @@ impl Candidate<'_> {
         let conflict = |route: &HttpRoute, port, owner| {
             let HttpRoute { host, path, .. } = route;
             let owner = self.name_of(owner);
-            Err(format!("route {host}{path} needs port {port}, which service {owner} publishes; {remedy}"))
+            Err(format!(
+                "route {host}{path} needs port {port}, which service {owner} publishes; {remedy}"
+            ))
         };
         for (port, owner) in port_owners(self.store, mode).filter(|(_, owner)| *owner != self.id) {
-            if let Some(route) = self.routes.iter().find(|route| ports_of(route).contains(&port)) {
+            if let Some(route) = self
+                .routes
+                .iter()
+                .find(|route| ports_of(route).contains(&port))
+            {
                 return conflict(route, port, owner);
             }
         }
         for port in web_ports(&self.spec.endpoint_spec.ports, mode) {
-            let mut all = self.routes.iter().chain(self.others.iter().map(|(_, route)| route));
+            let mut all = self
+                .routes
+                .iter()
+                .chain(self.others.iter().map(|(_, route)| route));
             if let Some(route) = all.find(|route| ports_of(route).contains(&port)) {
                 return conflict(route, port, self.id);
             }
@@ -116,44 +165,86 @@ impl Candidate<'_> {
 
     fn check_unique(&self) -> Result<(), String> {
         if self.routes.len() + self.others.len() > ROUTES_MAX {
-            return Err(format!("a cluster has at most {ROUTES_MAX} routes; remove some, or use a wildcard"));
+            return Err(format!(
+                "a cluster has at most {ROUTES_MAX} routes; remove some, or use a wildcard"
+            ));
         }
-        let owners: BTreeMap<_, _> = self.others.iter().map(|(owner, it)| ((&it.host, &it.path), *owner)).collect();
-        let former = self.store.service_spec(self.id).map(|before| declared::routes_of(before, self.store));
-        let former_hosts: BTreeSet<String> = former.into_iter().flatten().map(|route| route.host).collect();
+        let owners: BTreeMap<_, _> = self
+            .others
+            .iter()
+            .map(|(owner, it)| ((&it.host, &it.path), *owner))
+            .collect();
+        let former = self
+            .store
+            .service_spec(self.id)
+            .map(|before| declared::routes_of(before, self.store));
+        let former_hosts: BTreeSet<String> = former
+            .into_iter()
+            .flatten()
+            .map(|route| route.host)
+            .collect();
         // Services that share a name can only change its issuer one after the other.
-        let binding = self.others.iter().filter(|(_, route)| !former_hosts.contains(&route.host));
-        let mut modes: BTreeMap<_, _> = binding.map(|(owner, it)| (&it.host, (&it.options.tls, *owner))).collect();
-        for HttpRoute { host, path, options, .. } in &self.routes {
+        let binding = self
+            .others
+            .iter()
+            .filter(|(_, route)| !former_hosts.contains(&route.host));
+        let mut modes: BTreeMap<_, _> = binding
+            .map(|(owner, it)| (&it.host, (&it.options.tls, *owner)))
+            .collect();
+        for HttpRoute {
+            host,
+            path,
+            options,
+            ..
+        } in &self.routes
+        {
             if let Some(owner) = owners.get(&(host, path)) {
                 let owner = self.name_of(*owner);
-                return Err(format!("route {host}{path} is in use by service {owner}; remove it there, or add a path"));
+                return Err(format!(
+                    "route {host}{path} is in use by service {owner}; remove it there, or add a path"
+                ));
             }
             let (tls, owner) = *modes.entry(host).or_insert((&options.tls, self.id));
             if *tls != options.tls {
                 let owner = self.name_of(owner);
-                return Err(format!("{host} has tls={tls} in service {owner}; set the same for all routes of a name"));
+                return Err(format!(
+                    "{host} has tls={tls} in service {owner}; set the same for all routes of a name"
+                ));
             }
         }
         Ok(())
     }
 
     fn name_of(&self, service: ServiceId) -> String {
-        if service == self.id { self.spec.name.clone() } else { service_name(service, self.store) }
+        if service == self.id {
+            self.spec.name.clone()
+        } else {
+            service_name(service, self.store)
+        }
     }
 }
 
 /// Refuses networks in which a node cannot reach the tasks.
 fn check_networks(spec: &ServiceSpec, store: &Store) -> Result<(), String> {
     let is_internal = |network: &NetworkAttachment| {
-        let head = network.target.parse().ok().and_then(|id| store.object(Kind::Network, id));
+        let head = network
+            .target
+            .parse()
+            .ok()
+            .and_then(|id| store.object(Kind::Network, id));
         head.is_some_and(|head| NetworkSpec::parse(&head.spec).is_ok_and(|spec| spec.internal))
     };
     let networks = spec.networks();
     let network = NodeNetwork::from_attachments(networks);
     if network != NodeNetwork::Bridge {
-        Err(format!("routes cannot reach tasks in the network {}; remove that network", network.name()))
-    } else if !networks.is_empty() && networks.iter().all(is_internal) && spec.endpoint_spec.ports.is_empty() {
+        Err(format!(
+            "routes cannot reach tasks in the network {}; remove that network",
+            network.name()
+        ))
+    } else if !networks.is_empty()
+        && networks.iter().all(is_internal)
+        && spec.endpoint_spec.ports.is_empty()
+    {
         Err("routes cannot reach tasks that have only internal networks; add one that is not internal".to_owned())
     } else {
         Ok(())
@@ -163,5 +254,9 @@ fn check_networks(spec: &ServiceSpec, store: &Store) -> Result<(), String> {
 fn check_secrets(spec: &ServiceSpec, store: &Store) -> Result<(), String> {
     let secrets = declared::secret_ids(store);
     let missing = labels::secrets(&spec.labels).find(|name| !secrets.contains_key(name));
-    missing.map_or(Ok(()), |name| Err(format!("secret not found: {name}; create it from the certificate and its key")))
+    missing.map_or(Ok(()), |name| {
+        Err(format!(
+            "secret not found: {name}; create it from the certificate and its key"
+        ))
+    })
 }

@@ -13,8 +13,18 @@ use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, ServiceId};
 use crate::store::Store;
 
 /// Top-level domains that are reserved or in common private use, and the domains for examples (RFC 2606).
-const PRIVATE_TLDS: [&str; 10] =
-    ["arpa", "corp", "example", "home", "internal", "invalid", "lan", "local", "localhost", "test"];
+const PRIVATE_TLDS: [&str; 10] = [
+    "arpa",
+    "corp",
+    "example",
+    "home",
+    "internal",
+    "invalid",
+    "lan",
+    "local",
+    "localhost",
+    "test",
+];
 const EXAMPLE_DOMAINS: [&str; 3] = ["example.com", "example.net", "example.org"];
 
 /// The routes of the cluster.
@@ -32,7 +42,11 @@ impl Declared {
     /// Reads the routes of all services. Labels that an earlier version stored were never checked: malformed ones count
     /// as absent, and of two services with one route the lower ID gets it.
     pub fn new(store: &Store) -> Self {
-        let of_service = |(id, _, spec)| routes_of(spec, store).into_iter().map(move |route| (id, route));
+        let of_service = |(id, _, spec)| {
+            routes_of(spec, store)
+                .into_iter()
+                .map(move |route| (id, route))
+        };
         let mut routes: Vec<_> = store.services().flat_map(of_service).collect();
         // Without the cluster's record the directory is unknown, and the default must not stand in for it.
         if routes.is_empty() || store.cluster().is_none() {
@@ -44,20 +58,35 @@ impl Declared {
         let secrets = secret_ids(store);
         let issuer = |tls: &TlsMode| match tls {
             TlsMode::Auto => Some(Issuer::Acme(settings.acme.directory().to_owned())),
-            TlsMode::Internal => Some(Issuer::Internal(store.private_root().map_or(0, |root| root.id))),
+            TlsMode::Internal => Some(Issuer::Internal(
+                store.private_root().map_or(0, |root| root.id),
+            )),
             TlsMode::Secret(name) => secrets.get(name.as_str()).copied().map(Issuer::Secret),
             TlsMode::Off => None,
         };
         // While the routes of a name differ, the one with the first path decides.
-        let issuers = routes.iter().rev().filter_map(|(_, it)| Some((it.host.clone(), issuer(&it.options.tls)?)));
-        Self { issuers: issuers.collect(), routes, settings }
+        let issuers = routes
+            .iter()
+            .rev()
+            .filter_map(|(_, it)| Some((it.host.clone(), issuer(&it.options.tls)?)));
+        Self {
+            issuers: issuers.collect(),
+            routes,
+            settings,
+        }
     }
 
     /// Returns the site of each host name at its issuer: the stored one, or a new one.
     pub fn sites<'a>(&'a self, store: &'a Store) -> impl Iterator<Item = (Key, Cow<'a, Site>)> {
         self.issuers.iter().map(|(host, issuer)| {
             let key = Site::key_of(host, issuer);
-            (key, store.site(key).map_or_else(|| Cow::Owned(Site::new(host.clone(), issuer.clone())), Cow::Borrowed))
+            (
+                key,
+                store.site(key).map_or_else(
+                    || Cow::Owned(Site::new(host.clone(), issuer.clone())),
+                    Cow::Borrowed,
+                ),
+            )
         })
     }
 
@@ -65,11 +94,14 @@ impl Declared {
     /// that is the former issuer's, until the new one has delivered.
     pub fn served<'a>(&self, host: &str, store: &'a Store) -> Option<(Key, &'a Certificate)> {
         let issuer = self.issuers.get(host)?;
-        let candidates = store.tls_records(Site::keys_of(host)).filter_map(|(key, record)| {
-            let site = record.site()?;
-            Some((site.issuer == *issuer, key, site.certificate.as_ref()?))
-        });
-        let best = candidates.max_by_key(|(is_wanted, _, certificate)| (*is_wanted, certificate.not_before));
+        let candidates = store
+            .tls_records(Site::keys_of(host))
+            .filter_map(|(key, record)| {
+                let site = record.site()?;
+                Some((site.issuer == *issuer, key, site.certificate.as_ref()?))
+            });
+        let best = candidates
+            .max_by_key(|(is_wanted, _, certificate)| (*is_wanted, certificate.not_before));
         best.map(|(_, key, certificate)| (key, certificate))
     }
 }
@@ -77,46 +109,74 @@ impl Declared {
 /// Returns the routes of a stored service that are in effect.
 pub fn routes_of(spec: &ServiceSpec, store: &Store) -> Vec<HttpRoute> {
     let routes = labels::parse(&spec.labels).unwrap_or_default();
-    if routes.is_empty() || store.level() >= Level::HTTP_ROUTES { routes } else { Vec::new() }
+    if routes.is_empty() || store.level() >= Level::HTTP_ROUTES {
+        routes
+    } else {
+        Vec::new()
+    }
 }
 
 /// Returns the nodes that serve routes: those with the label set to `true`, or, if there are none, all that lack it.
 pub fn front_doors(store: &Store) -> BTreeSet<NodeId> {
     let with = |value: Option<&str>| -> BTreeSet<NodeId> {
-        let nodes = store.nodes().filter(|(_, _, spec)| spec.labels.get(FRONT_DOOR_LABEL).map(String::as_str) == value);
+        let nodes = store
+            .nodes()
+            .filter(|(_, _, spec)| spec.labels.get(FRONT_DOOR_LABEL).map(String::as_str) == value);
         nodes.map(|(node, ..)| node).collect()
     };
     let chosen = with(Some("true"));
-    if chosen.is_empty() { with(None) } else { chosen }
+    if chosen.is_empty() {
+        with(None)
+    } else {
+        chosen
+    }
 }
 
 /// Fails if a directory is known to refuse a name. It is then not contacted for that name.
 pub(super) fn check_orderable(host: &str, directory: &str) -> Result<(), String> {
-    let is_private = host.rsplit_once('.').is_none_or(|(_, last)| PRIVATE_TLDS.contains(&last));
+    let is_private = host
+        .rsplit_once('.')
+        .is_none_or(|(_, last)| PRIVATE_TLDS.contains(&last));
     if directory == LETS_ENCRYPT && (is_private || EXAMPLE_DOMAINS.contains(&domain(host))) {
-        return Err(format!("Let's Encrypt does not issue for {host}; use a public name of your own, or tls=internal"));
+        return Err(format!(
+            "Let's Encrypt does not issue for {host}; use a public name of your own, or tls=internal"
+        ));
     }
     Ok(())
 }
 
 /// Returns the last two labels of a name.
 pub(super) fn domain(host: &str) -> &str {
-    host.rmatch_indices('.').nth(1).map_or(host, |(dot, _)| &host[dot + 1..])
+    host.rmatch_indices('.')
+        .nth(1)
+        .map_or(host, |(dot, _)| &host[dot + 1..])
 }
 
 /// Returns the ports that front doors open for a route.
 pub(super) fn ports_of(route: &HttpRoute) -> &'static [u16] {
-    if route.options.tls == TlsMode::Off { &[HTTP_PORT] } else { &[HTTP_PORT, HTTPS_PORT] }
+    if route.options.tls == TlsMode::Off {
+        &[HTTP_PORT]
+    } else {
+        &[HTTP_PORT, HTTPS_PORT]
+    }
 }
 
 pub(super) fn settings(store: &Store) -> HttpSettings {
-    store.cluster().and_then(|cluster| cluster.shown().http).unwrap_or_default()
+    store
+        .cluster()
+        .and_then(|cluster| cluster.shown().http)
+        .unwrap_or_default()
 }
 
 pub(super) fn secret_ids(store: &Store) -> BTreeMap<&str, ObjectId> {
-    store.objects(Kind::Secret).map(|(id, head, _)| (head.name.as_str(), id)).collect()
+    store
+        .objects(Kind::Secret)
+        .map(|(id, head, _)| (head.name.as_str(), id))
+        .collect()
 }
 
 pub(super) fn service_name(service: ServiceId, store: &Store) -> String {
-    store.service_spec(service).map_or_else(|| service.to_string(), |spec| spec.name.clone())
+    store
+        .service_spec(service)
+        .map_or_else(|| service.to_string(), |spec| spec.name.clone())
 }

@@ -34,26 +34,57 @@ pub enum Work {
 pub fn plan(store: &Store, now: WallTime) -> Vec<(Key, Option<Stamp>, Work)> {
     let declared = Declared::new(store);
     let generation = store.cluster().map_or(0, |cluster| cluster.key_generation);
-    let is_outdated = |record: &TlsRecord| record.sealed().any(|sealed| sealed.key_generation < generation);
-    let outdated = store.tls_records(tls::KEYS).filter(|(_, record)| is_outdated(record));
-    let mut batch: Vec<_> = outdated.map(|(key, record)| (key, Work::Reseal(record.clone()))).take(BATCH_MAX).collect();
+    let is_outdated = |record: &TlsRecord| {
+        record
+            .sealed()
+            .any(|sealed| sealed.key_generation < generation)
+    };
+    let outdated = store
+        .tls_records(tls::KEYS)
+        .filter(|(_, record)| is_outdated(record));
+    let mut batch: Vec<_> = outdated
+        .map(|(key, record)| (key, Work::Reseal(record.clone())))
+        .take(BATCH_MAX)
+        .collect();
     if batch.is_empty() {
-        let needs_root = declared.issuers.values().any(|issuer| *issuer == Issuer::Internal(0));
+        let needs_root = declared
+            .issuers
+            .values()
+            .any(|issuer| *issuer == Issuer::Internal(0));
         let root = needs_root.then_some((TlsRecord::ROOT, Work::CreateRoot));
-        let sites = declared.sites(store).filter_map(|(key, site)| Some((key, work_for(&site, store, now)?)));
-        let removals = unused(&declared, store, now).into_iter().map(|key| (key, Work::Remove));
-        batch.extend(root.into_iter().chain(sites).chain(removals).take(BATCH_MAX));
+        let sites = declared
+            .sites(store)
+            .filter_map(|(key, site)| Some((key, work_for(&site, store, now)?)));
+        let removals = unused(&declared, store, now)
+            .into_iter()
+            .map(|key| (key, Work::Remove));
+        batch.extend(
+            root.into_iter()
+                .chain(sites)
+                .chain(removals)
+                .take(BATCH_MAX),
+        );
     }
-    batch.into_iter().map(|(key, work)| (key, store.tls_version(key), work)).collect()
+    batch
+        .into_iter()
+        .map(|(key, work)| (key, store.tls_version(key), work))
+        .collect()
 }
 
 fn work_for(site: &Site, store: &Store, now: WallTime) -> Option<Work> {
     // A certificate from the future was signed while the clocks were wrong.
-    let is_due = site.renew_at <= now || site.certificate.as_ref().is_some_and(|it| now < it.not_before);
+    let is_due = site.renew_at <= now
+        || site
+            .certificate
+            .as_ref()
+            .is_some_and(|it| now < it.not_before);
     // Secrets never change, so one attempt is enough.
     let is_untried = site.certificate.is_none() && site.backoff.error.is_empty();
     match site.issuer {
-        Issuer::Internal(_) if is_due => Some(Work::Sign(Box::new(site.clone()), store.private_root()?.clone())),
+        Issuer::Internal(_) if is_due => Some(Work::Sign(
+            Box::new(site.clone()),
+            store.private_root()?.clone(),
+        )),
         Issuer::Secret(id) if is_untried => Some(Work::Import(Box::new(site.clone()), id)),
         Issuer::Acme(_) | Issuer::Internal(_) | Issuer::Secret(_) => None,
     }
@@ -64,11 +95,17 @@ fn work_for(site: &Site, store: &Store, now: WallTime) -> Option<Work> {
 fn unused(declared: &Declared, store: &Store, now: WallTime) -> Vec<Key> {
     let is_used = |key: Key, site: &Site| {
         declared.issuers.get(&site.host) == Some(&site.issuer)
-            || declared.served(&site.host, store).is_some_and(|(served, _)| served == key)
+            || declared
+                .served(&site.host, store)
+                .is_some_and(|(served, _)| served == key)
     };
     let kept_until = |site: &Site| {
         let counted_until = *site.ordered.last()? + WEEK;
-        Some(site.certificate.as_ref().map_or(counted_until, |it| it.not_after.max(counted_until)))
+        Some(
+            site.certificate
+                .as_ref()
+                .map_or(counted_until, |it| it.not_after.max(counted_until)),
+        )
     };
     let sites = store.sites().filter(|(key, site)| !is_used(*key, site));
     let mut sites: Vec<_> = sites.map(|(key, site)| (kept_until(site), key)).collect();
@@ -77,11 +114,18 @@ fn unused(declared: &Declared, store: &Store, now: WallTime) -> Vec<Key> {
     sites.truncate(expired.max(sites.len().saturating_sub(UNUSED_MAX)));
     // An account is worth keeping if it exists at the CA, since a key for external binding may work only once.
     let is_abandoned = |account: &Account| {
-        account.registered.is_empty() && account.directory != declared::settings(store).acme.directory()
+        account.registered.is_empty()
+            && account.directory != declared::settings(store).acme.directory()
     };
     let records = store.tls_records(tls::KEYS);
-    let accounts = records.filter(|(_, record)| matches!(record, TlsRecord::Account(account) if is_abandoned(account)));
-    sites.into_iter().map(|(_, key)| key).chain(accounts.map(|(key, _)| key)).collect()
+    let accounts = records.filter(
+        |(_, record)| matches!(record, TlsRecord::Account(account) if is_abandoned(account)),
+    );
+    sites
+        .into_iter()
+        .map(|(_, key)| key)
+        .chain(accounts.map(|(key, _)| key))
+        .collect()
 }
 
 /// Returns the write that makes keys due at a user's request; `None` if they are due already. The limits on orders and
@@ -92,32 +136,51 @@ pub fn renew(request: &RenewRequest, store: &Store) -> Result<Option<Write>, Wri
         let (host, _) = labels::parse_name(&request.host).map_err(WriteError::Invalid)?;
         let declared = Declared::new(store);
         let Some((_, site)) = declared.sites(store).find(|(_, site)| site.host == host) else {
-            return Err(WriteError::NotFound(format!("no route serves {host} by HTTPS; see 'shoal route ls'")));
+            return Err(WriteError::NotFound(format!(
+                "no route serves {host} by HTTPS; see 'shoal route ls'"
+            )));
         };
         changes.extend(store.tls_change(made_due(site.into_owned(), request.revoke)?));
     }
-    if let Some(mut account) = store.acme_account(declared::settings(store).acme.directory()).cloned() {
+    if let Some(mut account) = store
+        .acme_account(declared::settings(store).acme.directory())
+        .cloned()
+    {
         account.backoff.until = WallTime(0);
         account.registration.take_if(|_| request.new_account);
         changes.extend(store.tls_change(account));
     }
     if request.new_root && store.private_root().is_some() {
-        changes.push(TlsChange { key: TlsRecord::ROOT, expected: store.tls_version(TlsRecord::ROOT), record: None });
+        changes.push(TlsChange {
+            key: TlsRecord::ROOT,
+            expected: store.tls_version(TlsRecord::ROOT),
+            record: None,
+        });
     }
     Ok((!changes.is_empty()).then_some(Write::UpdateTls { changes }))
 }
 
 fn made_due(mut site: Site, revoke: bool) -> Result<Site, WriteError> {
-    let refuse = |source| Err(WriteError::Invalid(format!("the certificate of {} comes from {source}", site.host)));
+    let refuse = |source| {
+        Err(WriteError::Invalid(format!(
+            "the certificate of {} comes from {source}",
+            site.host
+        )))
+    };
     match site.issuer {
         Issuer::Secret(_) => return refuse("a secret; deploy the service with a new one"),
-        Issuer::Internal(_) if revoke => return refuse("the private CA, which cannot revoke; use --new-root"),
+        Issuer::Internal(_) if revoke => {
+            return refuse("the private CA, which cannot revoke; use --new-root");
+        }
         Issuer::Internal(_) | Issuer::Acme(_) => {}
     }
     site.renew_at = WallTime(0);
     site.backoff.until = WallTime(0);
     if revoke && site.revoke.is_none() {
-        site.revoke = site.certificate.as_ref().map(|certificate| certificate.chain.clone());
+        site.revoke = site
+            .certificate
+            .as_ref()
+            .map(|certificate| certificate.chain.clone());
     }
     Ok(site)
 }

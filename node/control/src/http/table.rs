@@ -55,25 +55,54 @@ pub struct Upstream {
 /// Returns the table of the node `me`.
 pub fn http_table(store: &Store, me: NodeId, health: impl Fn(NodeId) -> Health) -> HttpTable {
     let declared = Declared::new(store);
-    let routes = with_upstreams(&declared, store, &health).map(|(_, route, upstream)| (route.clone(), upstream));
+    let routes = with_upstreams(&declared, store, &health)
+        .map(|(_, route, upstream)| (route.clone(), upstream));
     let routes: Vec<_> = routes.collect();
     if routes.is_empty() || !front_doors(store).contains(&me) {
-        return HttpTable { routes, ..HttpTable::default() };
+        return HttpTable {
+            routes,
+            ..HttpTable::default()
+        };
     }
-    let mut ports: BTreeSet<u16> = routes.iter().flat_map(|(route, _)| ports_of(route)).copied().collect();
+    let mut ports: BTreeSet<u16> = routes
+        .iter()
+        .flat_map(|(route, _)| ports_of(route))
+        .copied()
+        .collect();
     for (port, _) in port_owners(store, PublishMode::Ingress).chain(port_owners_on(store, me)) {
         ports.remove(&port);
     }
-    let served = |host: &String| declared.served(host, store).map(|(key, it)| (host.clone(), (key, it.id)));
+    let served = |host: &String| {
+        declared
+            .served(host, store)
+            .map(|(key, it)| (host.clone(), (key, it.id)))
+    };
     let keys = SiteKeys {
         wanted: declared.issuers.keys().filter_map(served).collect(),
-        are_cached: store.node_spec(me).is_some_and(|spec| spec.role == Role::Worker)
-            && store.cluster().is_some_and(|cluster| !cluster.settings.auto_lock),
+        are_cached: store
+            .node_spec(me)
+            .is_some_and(|spec| spec.role == Role::Worker)
+            && store
+                .cluster()
+                .is_some_and(|cluster| !cluster.settings.auto_lock),
     };
-    let account = store.acme_account(declared.settings.acme.directory()).and_then(|it| it.registration.as_ref());
-    let by_acme = declared.issuers.iter().filter(|(_, issuer)| matches!(issuer, Issuer::Acme(_)));
-    let challenges = by_acme.filter_map(|(host, _)| Some((host.clone(), account?.thumbprint.clone()))).collect();
-    HttpTable { routes, ports, keys, challenges, settings: declared.settings }
+    let account = store
+        .acme_account(declared.settings.acme.directory())
+        .and_then(|it| it.registration.as_ref());
+    let by_acme = declared
+        .issuers
+        .iter()
+        .filter(|(_, issuer)| matches!(issuer, Issuer::Acme(_)));
+    let challenges = by_acme
+        .filter_map(|(host, _)| Some((host.clone(), account?.thumbprint.clone())))
+        .collect();
+    HttpTable {
+        routes,
+        ports,
+        keys,
+        challenges,
+        settings: declared.settings,
+    }
 }
 
 /// Returns a certificate if `node` may have its private key. Only front doors get keys, and only those of sites
@@ -86,10 +115,20 @@ pub fn authorize_key<'a>(
     id: u128,
 ) -> Result<&'a Certificate, String> {
     if !front_doors(store).contains(&node) {
-        return Err(format!("node {} is no front door", store.hostname_or_id(node)));
+        return Err(format!(
+            "node {} is no front door",
+            store.hostname_or_id(node)
+        ));
     }
-    let site = store.site(site).filter(|site| table.routes.binary_search_by(|(it, _)| it.host.cmp(&site.host)).is_ok());
-    let certificate = site.and_then(|site| site.certificate.as_ref()).filter(|it| it.id == id);
+    let site = store.site(site).filter(|site| {
+        table
+            .routes
+            .binary_search_by(|(it, _)| it.host.cmp(&site.host))
+            .is_ok()
+    });
+    let certificate = site
+        .and_then(|site| site.certificate.as_ref())
+        .filter(|it| it.id == id);
     certificate.ok_or_else(|| "the certificate has not arrived yet, or was replaced".to_owned())
 }
 
@@ -102,24 +141,58 @@ pub(super) fn with_upstreams<'a>(
     let mut upstreams = BTreeMap::new();
     declared.routes.iter().map(move |(service, route)| {
         let new = || Arc::new(upstream(*service, route, store, health).unwrap_or_default());
-        (*service, route, upstreams.entry((*service, route.port)).or_insert_with(new).clone())
+        (
+            *service,
+            route,
+            upstreams
+                .entry((*service, route.port))
+                .or_insert_with(new)
+                .clone(),
+        )
     })
 }
 
-fn upstream(id: ServiceId, route: &HttpRoute, store: &Store, health: &impl Fn(NodeId) -> Health) -> Option<Upstream> {
+fn upstream(
+    id: ServiceId,
+    route: &HttpRoute,
+    store: &Store,
+    health: &impl Fn(NodeId) -> Health,
+) -> Option<Upstream> {
     let spec = store.service_spec(id)?;
     let on_loss = OnNodeLoss::effective(&spec.labels, false);
-    let mut upstream = Upstream { service: spec.name.clone(), ..Upstream::default() };
+    let mut upstream = Upstream {
+        service: spec.name.clone(),
+        ..Upstream::default()
+    };
     let mut ports_by_index = BTreeMap::new();
     for (number, slot) in store.slots(id) {
         upstream.expects_backends |= expects_backend(slot, on_loss, store, health);
-        for task in slot.tasks.iter().filter(|task| task.desired == TaskState::Running) {
-            let Some((node, report, suspect)) = reachable(task, store, health) else { continue };
-            let Some(address) = report.address else { continue };
-            let former = ports_by_index.entry(task.index).or_insert_with(|| former_port(id, task, route, store));
+        for task in slot
+            .tasks
+            .iter()
+            .filter(|task| task.desired == TaskState::Running)
+        {
+            let Some((node, report, suspect)) = reachable(task, store, health) else {
+                continue;
+            };
+            let Some(address) = report.address else {
+                continue;
+            };
+            let former = ports_by_index
+                .entry(task.index)
+                .or_insert_with(|| former_port(id, task, route, store));
             let name = format!("{}.{number}", spec.name).into();
             let port = former.unwrap_or(route.port);
-            upstream.backends.insert(task.id, Backend { name, node, address, port, suspect });
+            upstream.backends.insert(
+                task.id,
+                Backend {
+                    name,
+                    node,
+                    address,
+                    port,
+                    suspect,
+                },
+            );
         }
     }
     Some(upstream)
@@ -128,9 +201,15 @@ fn upstream(id: ServiceId, route: &HttpRoute, store: &Store, health: &impl Fn(No
 /// Returns the port that the route had in the previous spec, if the task does not run the present one yet. So an update
 /// can change the image and its port together.
 fn former_port(id: ServiceId, task: &SlotTask, route: &HttpRoute, store: &Store) -> Option<u16> {
-    let object = store.service(id).filter(|object| task.index < object.update_index())?;
+    let object = store
+        .service(id)
+        .filter(|object| task.index < object.update_index())?;
     let previous = ServiceSpec::read(object.previous_spec.as_ref()?).ok()?;
-    let former = routes_of(&previous, store).into_iter().find(|it| it.host == route.host && it.path == route.path)?;
-    let container = validate::read_template(store.template(id, task)?).ok()?.container_spec;
+    let former = routes_of(&previous, store)
+        .into_iter()
+        .find(|it| it.host == route.host && it.path == route.path)?;
+    let container = validate::read_template(store.template(id, task)?)
+        .ok()?
+        .container_spec;
     (container != store.service_spec(id)?.task_template.container_spec).then_some(former.port)
 }

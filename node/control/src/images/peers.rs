@@ -16,19 +16,33 @@ use crate::view::Health;
 const FANOUT: usize = 3;
 
 /// Returns the nodes that `me` asks for the layers of an image, the best one first.
-pub fn peers_for(store: &Store, me: NodeId, image: &str, health: impl Fn(NodeId) -> Health) -> Vec<NodeId> {
+pub fn peers_for(
+    store: &Store,
+    me: NodeId,
+    image: &str,
+    health: impl Fn(NodeId) -> Health,
+) -> Vec<NodeId> {
     let mut holders = BTreeSet::new();
     let mut pulling = BTreeSet::new();
     for (service, _, spec) in store.services() {
         let named = spec.task_template.container_spec.image_to_pull();
-        if Reference::parse(named).is_none_or(|named| named.with_default_tag().to_string() != image) {
+        if Reference::parse(named).is_none_or(|named| named.with_default_tag().to_string() != image)
+        {
             continue;
         }
         let quoted = format!("\"{named}\"");
         for task in store.slots(service).flat_map(|(_, slot)| &slot.tasks) {
-            let Some(node) = task.node.filter(|node| *node != me && health(*node) == Health::Alive) else { continue };
+            let Some(node) = task
+                .node
+                .filter(|node| *node != me && health(*node) == Health::Alive)
+            else {
+                continue;
+            };
             // During an update, tasks have the image of an earlier spec.
-            if !store.template(service, task).is_some_and(|template| template.contains(&quoted)) {
+            if !store
+                .template(service, task)
+                .is_some_and(|template| template.contains(&quoted))
+            {
                 continue;
             }
             match store.report(node, task.id) {
@@ -49,7 +63,12 @@ fn choose(me: NodeId, holders: &BTreeSet<NodeId>, pulling: &BTreeSet<NodeId>) ->
     let before: Vec<NodeId> = pulling.range(..me).copied().collect();
     let position = before.len().saturating_sub(usize::from(order.is_empty()));
     order.extend(before);
-    let mut chosen: Vec<NodeId> = order.get(position / FANOUT).into_iter().chain(order.first()).copied().collect();
+    let mut chosen: Vec<NodeId> = order
+        .get(position / FANOUT)
+        .into_iter()
+        .chain(order.first())
+        .copied()
+        .collect();
     chosen.dedup();
     chosen
 }
@@ -63,19 +82,38 @@ mod tests {
     fn parents(holders: u128, pulling: u128) -> BTreeMap<NodeId, Option<NodeId>> {
         let holders = (1..=holders).map(NodeId).collect();
         let pulling = (100..100 + pulling).map(NodeId).collect::<BTreeSet<_>>();
-        let parent = |me: &NodeId| (*me, choose(*me, &holders, &(&pulling - &[*me].into())).first().copied());
+        let parent = |me: &NodeId| {
+            (
+                *me,
+                choose(*me, &holders, &(&pulling - &[*me].into()))
+                    .first()
+                    .copied(),
+            )
+        };
         pulling.iter().map(parent).collect()
     }
 
     #[test]
     fn peers_form_a_tree_with_one_root_and_fanout_three() {
-        for (holders, pulling, want_roots) in [(0, 1, 1), (0, 2, 1), (0, 40, 1), (1, 1, 0), (1, 40, 0)] {
+        for (holders, pulling, want_roots) in
+            [(0, 1, 1), (0, 2, 1), (0, 40, 1), (1, 1, 0), (1, 40, 0)]
+        {
             let parents = parents(holders, pulling);
-            assert_eq!(parents.values().filter(|parent| parent.is_none()).count(), want_roots, "{holders} {pulling}");
+            assert_eq!(
+                parents.values().filter(|parent| parent.is_none()).count(),
+                want_roots,
+                "{holders} {pulling}"
+            );
             for (node, parent) in &parents {
-                assert!(parent.is_none() || parents.values().filter(|other| *other == parent).count() <= FANOUT);
+                assert!(
+                    parent.is_none()
+                        || parents.values().filter(|other| *other == parent).count() <= FANOUT
+                );
                 let way = std::iter::successors(Some(*node), |node| *parents.get(node)?);
-                assert!(way.take(10).count() <= 5, "{holders} {pulling}: a circle, or a long way");
+                assert!(
+                    way.take(10).count() <= 5,
+                    "{holders} {pulling}: a circle, or a long way"
+                );
             }
         }
     }

@@ -9,8 +9,8 @@ use shoal_protocol::{NodeId, Time};
 use super::rank::{preferred_holder, rank};
 use super::voter::valid_until;
 use super::{
-    ACQUIRE_TIMEOUT, ACQUIRE_TIMEOUT_MAX, Action, DiskTrust, HOLD_DURATION, Leases, QUORUM_WINDOW, RANK_DELAY,
-    RENEW_EVERY,
+    ACQUIRE_TIMEOUT, ACQUIRE_TIMEOUT_MAX, Action, DiskTrust, HOLD_DURATION, Leases, QUORUM_WINDOW,
+    RANK_DELAY, RENEW_EVERY,
 };
 
 /// Number of rounds whose answers are still counted. Answers to older rounds arrive too late to matter.
@@ -82,7 +82,10 @@ pub(super) struct Candidate {
 
 impl Candidate {
     pub(super) fn new(now: Time) -> Self {
-        Self { next_round: now, ..Self::default() }
+        Self {
+            next_round: now,
+            ..Self::default()
+        }
     }
 
     /// Sets the managers that may hold leases.
@@ -91,14 +94,18 @@ impl Candidate {
         eligible.dedup();
         if eligible != self.eligible {
             let position = |lease| u32::try_from(rank(lease, me, &eligible)).unwrap_or(u32::MAX);
-            self.ranks = LeaseId::all().map(|lease| (lease, position(lease))).collect();
+            self.ranks = LeaseId::all()
+                .map(|lease| (lease, position(lease)))
+                .collect();
             self.eligible = eligible;
         }
     }
 
     /// Returns the time for which this node leaves a free lease to the managers that rank before it.
     fn delay(&self, lease: LeaseId) -> Duration {
-        self.ranks.get(&lease).map_or(Duration::ZERO, |rank| RANK_DELAY * *rank)
+        self.ranks
+            .get(&lease)
+            .map_or(Duration::ZERO, |rank| RANK_DELAY * *rank)
     }
 
     pub(super) fn observe_epoch(&mut self, lease: LeaseId, epoch: u64) {
@@ -132,23 +139,35 @@ impl Candidate {
     }
 
     pub(super) fn granters(&self, lease: LeaseId) -> Vec<NodeId> {
-        self.claims.get(&lease).map(|claim| claim.granted.keys().copied().collect()).unwrap_or_default()
+        self.claims
+            .get(&lease)
+            .map(|claim| claim.granted.keys().copied().collect())
+            .unwrap_or_default()
     }
 }
 
 impl Leases {
     /// Returns the voters that answered recently.
     pub fn answering(&self, now: Time) -> impl Iterator<Item = NodeId> {
-        self.candidate.answered.keys().copied().filter(move |&voter| self.is_answering(voter, now))
+        self.candidate
+            .answered
+            .keys()
+            .copied()
+            .filter(move |&voter| self.is_answering(voter, now))
     }
 
     fn is_answering(&self, voter: NodeId, now: Time) -> bool {
-        self.candidate.answered.get(&voter).is_some_and(|&at| now.since(at) <= QUORUM_WINDOW)
+        self.candidate
+            .answered
+            .get(&voter)
+            .is_some_and(|&at| now.since(at) <= QUORUM_WINDOW)
     }
 
     fn may_hold(&self) -> bool {
         let knows_epochs = matches!(self.disk_trust, DiskTrust::Trusted | DiskTrust::RolledBack);
-        knows_epochs && !self.candidate.leaving && self.candidate.eligible.binary_search(&self.me).is_ok()
+        knows_epochs
+            && !self.candidate.leaving
+            && self.candidate.eligible.binary_search(&self.me).is_ok()
     }
 
     /// Returns the time at which to ask for a lease, or `None` if this node has a claim on it or should not ask.
@@ -161,7 +180,11 @@ impl Leases {
         if !self.may_hold() || !self.journal.started || candidate.claims.contains_key(&lease) {
             return None;
         }
-        let not_before = candidate.not_before.get(&lease).copied().unwrap_or_default();
+        let not_before = candidate
+            .not_before
+            .get(&lease)
+            .copied()
+            .unwrap_or_default();
         if candidate.invited.contains(&lease) {
             return Some(not_before);
         }
@@ -189,7 +212,11 @@ impl Leases {
             None => claim.since + timeout <= now,
         };
         let claims = &self.candidate.claims;
-        let over: Vec<LeaseId> = claims.iter().filter(|(_, claim)| is_over(claim)).map(|(&lease, _)| lease).collect();
+        let over: Vec<LeaseId> = claims
+            .iter()
+            .filter(|(_, claim)| is_over(claim))
+            .map(|(&lease, _)| lease)
+            .collect();
         for lease in over {
             self.release(lease, true, now);
         }
@@ -210,16 +237,23 @@ impl Leases {
         for lease in LeaseId::all() {
             if self.next_request_at(lease, now).is_some_and(|at| at <= now) {
                 asks.push(self.begin_claim(lease, now));
-            } else if let Some(claim) = self.candidate.claims.get(&lease).filter(|_| is_full_round) {
-                asks.push(LeaseRequest { lease, epoch: claim.epoch });
+            } else if let Some(claim) = self.candidate.claims.get(&lease).filter(|_| is_full_round)
+            {
+                asks.push(LeaseRequest {
+                    lease,
+                    epoch: claim.epoch,
+                });
                 if let Some(until) = claim.held_until {
                     self.candidate.renewals.asked += 1;
                     // If the last renewal had been granted, more than this would be left.
-                    self.candidate.renewals.missed += u64::from(until.since(now) < HOLD_DURATION - RENEW_EVERY * 3 / 2);
+                    self.candidate.renewals.missed +=
+                        u64::from(until.since(now) < HOLD_DURATION - RENEW_EVERY * 3 / 2);
                 }
             }
         }
-        let probes = is_full_round && self.journal.started && (self.may_hold() || self.voters().contains(self.me));
+        let probes = is_full_round
+            && self.journal.started
+            && (self.may_hold() || self.voters().contains(self.me));
         if asks.is_empty() && self.candidate.releases.is_empty() && !probes {
             return;
         }
@@ -228,13 +262,27 @@ impl Leases {
 
     fn begin_claim(&mut self, lease: LeaseId, now: Time) -> LeaseRequest {
         let candidate = &mut self.candidate;
-        let epoch = candidate.epochs.get(&lease).copied().unwrap_or(0).saturating_add(1);
+        let epoch = candidate
+            .epochs
+            .get(&lease)
+            .copied()
+            .unwrap_or(0)
+            .saturating_add(1);
         candidate.observe_epoch(lease, epoch);
         candidate.invited.remove(&lease);
         candidate.not_before.remove(&lease);
         let granted = BTreeMap::new();
         let refused = BTreeSet::new();
-        candidate.claims.insert(lease, Claim { epoch, granted, refused, since: now, held_until: None });
+        candidate.claims.insert(
+            lease,
+            Claim {
+                epoch,
+                granted,
+                refused,
+                since: now,
+                held_until: None,
+            },
+        );
         LeaseRequest { lease, epoch }
     }
 
@@ -266,21 +314,40 @@ impl Leases {
         ending: &[ExpiringLease],
         now: Time,
     ) {
-        let Some(&(_, asked)) = self.candidate.rounds.iter().find(|(known, _)| *known == round) else { return };
+        let Some(&(_, asked)) = self
+            .candidate
+            .rounds
+            .iter()
+            .find(|(known, _)| *known == round)
+        else {
+            return;
+        };
         self.candidate.answered.insert(from, now);
         let mut open = BTreeMap::new();
         for ending in ending.iter().filter(|ending| ending.lease.is_valid()) {
             self.candidate.observe_epoch(ending.lease, ending.epoch);
-            open.insert(ending.lease, now + Duration::from_millis(ending.remaining_ms));
+            open.insert(
+                ending.lease,
+                now + Duration::from_millis(ending.remaining_ms),
+            );
         }
         self.candidate.free_at.insert(from, open);
         for answer in answers {
             match *answer {
                 Answer::Granted(ask) => self.on_granted(from, ask, asked, now),
-                Answer::Refused { ask, epoch, remaining_ms, .. } if ask.lease.is_valid() => {
+                Answer::Refused {
+                    ask,
+                    epoch,
+                    remaining_ms,
+                    ..
+                } if ask.lease.is_valid() => {
                     self.candidate.observe_epoch(ask.lease, epoch);
                     let free_at = now + Duration::from_millis(remaining_ms);
-                    self.candidate.free_at.entry(from).or_default().insert(ask.lease, free_at);
+                    self.candidate
+                        .free_at
+                        .entry(from)
+                        .or_default()
+                        .insert(ask.lease, free_at);
                     self.on_refused(from, ask, now);
                 }
                 Answer::Refused { .. } => {}
@@ -297,7 +364,12 @@ impl Leases {
 
     fn on_granted(&mut self, from: NodeId, ask: LeaseRequest, asked: Time, now: Time) {
         let majority = self.voters().majority();
-        let Some(claim) = self.candidate.claims.get_mut(&ask.lease).filter(|claim| claim.epoch == ask.epoch) else {
+        let Some(claim) = self
+            .candidate
+            .claims
+            .get_mut(&ask.lease)
+            .filter(|claim| claim.epoch == ask.epoch)
+        else {
             self.candidate.grant_latency = now.since(asked); // the attempt was given up before
             return;
         };
@@ -307,25 +379,38 @@ impl Leases {
         claim.refused.remove(&from);
         let last = claim.granted.entry(from).or_default();
         *last = asked.max(*last);
-        let Some(until) = valid_until(&claim.granted, majority).filter(|&until| now < until) else { return };
+        let Some(until) = valid_until(&claim.granted, majority).filter(|&until| now < until) else {
+            return;
+        };
         let was_held = claim.held_until.is_some();
         claim.held_until = claim.held_until.max(Some(until));
         if !was_held {
-            self.candidate.holders.insert(ask.lease, (self.me, ask.epoch));
-            self.push_action(Action::Acquired { lease: ask.lease, epoch: ask.epoch });
+            self.candidate
+                .holders
+                .insert(ask.lease, (self.me, ask.epoch));
+            self.push_action(Action::Acquired {
+                lease: ask.lease,
+                epoch: ask.epoch,
+            });
         }
     }
 
     fn on_refused(&mut self, from: NodeId, ask: LeaseRequest, now: Time) {
         let voters = self.voters().clone();
-        let Some(claim) = self.candidate.claims.get_mut(&ask.lease).filter(|claim| claim.epoch == ask.epoch) else {
+        let Some(claim) = self
+            .candidate
+            .claims
+            .get_mut(&ask.lease)
+            .filter(|claim| claim.epoch == ask.epoch)
+        else {
             return;
         };
         claim.granted.remove(&from);
         claim.refused.insert(from);
         let is_attempt = claim.held_until.is_none();
         let refused = claim.refused.clone();
-        let may_grant = |voter: &&NodeId| !refused.contains(*voter) && self.is_answering(**voter, now);
+        let may_grant =
+            |voter: &&NodeId| !refused.contains(*voter) && self.is_answering(**voter, now);
         if is_attempt && voters.members.iter().filter(may_grant).count() < voters.majority() {
             self.release(ask.lease, false, now);
         }
@@ -333,12 +418,24 @@ impl Leases {
 
     /// Gives a claim up and returns it to the voters, so that other nodes need not wait for the grants to expire.
     fn release(&mut self, lease: LeaseId, expired: bool, now: Time) {
-        let Some(claim) = self.candidate.claims.remove(&lease) else { return };
+        let Some(claim) = self.candidate.claims.remove(&lease) else {
+            return;
+        };
         let used = claim.held_until.is_some();
-        self.candidate.releases.push(Release { lease, epoch: claim.epoch, used });
-        self.candidate.not_before.insert(lease, now + self.candidate.delay(lease) + RANK_DELAY);
+        self.candidate.releases.push(Release {
+            lease,
+            epoch: claim.epoch,
+            used,
+        });
+        self.candidate
+            .not_before
+            .insert(lease, now + self.candidate.delay(lease) + RANK_DELAY);
         if used {
-            self.push_action(Action::Lost { lease, epoch: claim.epoch, expired });
+            self.push_action(Action::Lost {
+                lease,
+                epoch: claim.epoch,
+                expired,
+            });
         }
     }
 
@@ -359,13 +456,21 @@ impl Leases {
     /// Gives all leases back, and invites for each one the node that should hold it next.
     pub(super) fn release_all(&mut self, now: Time) {
         for lease in LeaseId::all() {
-            let Some(claim) = self.candidate.claims.get(&lease) else { continue };
+            let Some(claim) = self.candidate.claims.get(&lease) else {
+                continue;
+            };
             let epoch = claim.epoch;
             let held = claim.held_until.is_some();
             self.release(lease, false, now);
-            let others = self.candidate.eligible.iter().copied().filter(|&node| node != self.me);
+            let others = self
+                .candidate
+                .eligible
+                .iter()
+                .copied()
+                .filter(|&node| node != self.me);
             if let Some(successor) = preferred_holder(lease, others).filter(|_| held) {
-                self.handovers.push((successor, LeaseMessage::Handover { lease, epoch }));
+                self.handovers
+                    .push((successor, LeaseMessage::Handover { lease, epoch }));
             }
         }
     }
@@ -374,26 +479,44 @@ impl Leases {
     /// per round, so that most work goes on. The catalog lease stays: moving it would delay writes and spread no work.
     fn hand_over_one(&mut self, now: Time) {
         let candidate = &self.candidate;
-        let settled = candidate.settled.iter().copied().filter(|node| candidate.eligible.contains(node));
+        let settled = candidate
+            .settled
+            .iter()
+            .copied()
+            .filter(|node| candidate.eligible.contains(node));
         let settled: Vec<NodeId> = settled.chain([self.me]).collect();
-        let is_cooled_down =
-            |lease: &LeaseId| candidate.handed_over.get(lease).is_none_or(|&at| now.since(at) >= HANDOVER_REPEAT);
-        let shards = candidate.claims.iter().filter(|(lease, _)| **lease != LeaseId::CATALOG);
+        let is_cooled_down = |lease: &LeaseId| {
+            candidate
+                .handed_over
+                .get(lease)
+                .is_none_or(|&at| now.since(at) >= HANDOVER_REPEAT)
+        };
+        let shards = candidate
+            .claims
+            .iter()
+            .filter(|(lease, _)| **lease != LeaseId::CATALOG);
         let held = shards.filter(|(_, claim)| claim.held_until.is_some());
-        let wanted = held.map(|(&lease, claim)| (lease, claim.epoch)).filter(|(lease, _)| is_cooled_down(lease));
+        let wanted = held
+            .map(|(&lease, claim)| (lease, claim.epoch))
+            .filter(|(lease, _)| is_cooled_down(lease));
         let mut moves = wanted.filter_map(|(lease, epoch)| {
             preferred_holder(lease, settled.iter().copied())
                 .filter(|&successor| successor != self.me)
                 .map(|successor| (lease, epoch, successor))
         });
-        let Some((lease, epoch, successor)) = moves.next() else { return };
+        let Some((lease, epoch, successor)) = moves.next() else {
+            return;
+        };
         if !self.has_quorum(now) {
             return;
         }
         self.release(lease, false, now);
-        self.candidate.not_before.insert(lease, now + HANDOVER_COOLDOWN);
+        self.candidate
+            .not_before
+            .insert(lease, now + HANDOVER_COOLDOWN);
         self.candidate.handed_over.insert(lease, now);
-        self.handovers.push((successor, LeaseMessage::Handover { lease, epoch }));
+        self.handovers
+            .push((successor, LeaseMessage::Handover { lease, epoch }));
     }
 
     /// Prepares to ask at once for a lease that its holder gave back for this node.
@@ -411,7 +534,11 @@ impl Leases {
             return;
         }
         self.candidate.observe_epoch(lease, epoch);
-        let known = self.candidate.holders.entry(lease).or_insert((holder, epoch));
+        let known = self
+            .candidate
+            .holders
+            .entry(lease)
+            .or_insert((holder, epoch));
         if epoch > known.1 {
             *known = (holder, epoch);
             for leases in self.candidate.free_at.values_mut() {

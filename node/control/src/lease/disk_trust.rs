@@ -35,7 +35,9 @@ impl Leases {
     /// Starts a ballot for a new voter set with the same members, if this node is a voter whose disk was rolled back.
     pub(super) fn renew_voters(&mut self, now: Time) {
         if self.disk_trust == DiskTrust::RolledBack && self.voters().contains(self.me) {
-            let value = self.voters().successor(self.voters().members.iter().copied());
+            let value = self
+                .voters()
+                .successor(self.voters().members.iter().copied());
             self.start_ballot(value, true, now, now);
         }
     }

@@ -93,7 +93,11 @@ impl Journal {
     }
 
     /// Returns the message if the current state is on disk. Otherwise keeps it until then and returns `None`.
-    pub(super) fn hold_until_durable(&mut self, to: NodeId, message: LeaseMessage) -> Option<LeaseMessage> {
+    pub(super) fn hold_until_durable(
+        &mut self,
+        to: NodeId,
+        message: LeaseMessage,
+    ) -> Option<LeaseMessage> {
         let token = match self.writing {
             _ if self.is_dirty => self.next,
             Some((token, _)) => token,
@@ -120,17 +124,28 @@ impl Journal {
 
     /// Notes that a write is on disk, and returns the messages that waited for it.
     pub(super) fn written(&mut self, token: u64) -> Vec<(NodeId, LeaseMessage)> {
-        let Some((_, ready)) = self.writing.take_if(|(writing, _)| *writing == token) else { return Vec::new() };
+        let Some((_, ready)) = self.writing.take_if(|(writing, _)| *writing == token) else {
+            return Vec::new();
+        };
         self.ready = ready;
         self.started = true;
         self.unsaved.retain(|_, wanted| *wanted > token);
-        let released = self.waiting.partition_point(|(wanted, _, _)| *wanted <= token);
-        self.waiting.drain(..released).map(|(_, to, message)| (to, message)).collect()
+        let released = self
+            .waiting
+            .partition_point(|(wanted, _, _)| *wanted <= token);
+        self.waiting
+            .drain(..released)
+            .map(|(_, to, message)| (to, message))
+            .collect()
     }
 
     /// Notes that a write failed. The next write contains the same changes and later ones.
     pub(super) fn failed(&mut self, token: u64) {
-        if self.writing.take_if(|(writing, _)| *writing == token).is_some() {
+        if self
+            .writing
+            .take_if(|(writing, _)| *writing == token)
+            .is_some()
+        {
             (self.is_dirty, self.has_failed) = (true, true);
         }
     }

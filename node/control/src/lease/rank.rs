@@ -8,12 +8,20 @@ use shoal_protocol::lease::{LeaseId, VOTERS_MAX, VoterSet};
 /// Returns the number of `nodes` that should hold `lease` rather than `me`.
 pub(super) fn rank(lease: LeaseId, me: NodeId, nodes: &[NodeId]) -> usize {
     let mine = (lease.weight(me), me);
-    nodes.iter().filter(|&&node| (lease.weight(node), node) > mine).count()
+    nodes
+        .iter()
+        .filter(|&&node| (lease.weight(node), node) > mine)
+        .count()
 }
 
 /// Returns the node among `nodes` that should hold `lease`. The greater ID wins a tie.
-pub(super) fn preferred_holder(lease: LeaseId, nodes: impl IntoIterator<Item = NodeId>) -> Option<NodeId> {
-    nodes.into_iter().max_by_key(|&node| (lease.weight(node), node))
+pub(super) fn preferred_holder(
+    lease: LeaseId,
+    nodes: impl IntoIterator<Item = NodeId>,
+) -> Option<NodeId> {
+    nodes
+        .into_iter()
+        .max_by_key(|&node| (lease.weight(node), node))
 }
 
 /// Returns the managers among `listed` that should vote: an odd number that depends on the number of managers, at most
@@ -38,12 +46,25 @@ pub fn desired_voters(
     let size_min = current.members.len().min(3).min(voter_count(listed.len()));
     let target = voter_count(listed.difference(lost).count()).max(size_min);
     let is_alive = |node: &NodeId| alive.contains(node);
-    let (gone, mut members): (Vec<NodeId>, Vec<NodeId>) =
-        current.members.iter().copied().filter(|node| listed.contains(node)).partition(|node| lost.contains(node));
+    let (gone, mut members): (Vec<NodeId>, Vec<NodeId>) = current
+        .members
+        .iter()
+        .copied()
+        .filter(|node| listed.contains(node))
+        .partition(|node| lost.contains(node));
     members.sort_by_key(|node| (!is_alive(node), *node));
-    let others = || listed.iter().copied().filter(|&node| !current.contains(node));
-    let mut members: Vec<NodeId> =
-        members.into_iter().chain(others().filter(is_alive)).chain(gone).take(target).collect();
+    let others = || {
+        listed
+            .iter()
+            .copied()
+            .filter(|&node| !current.contains(node))
+    };
+    let mut members: Vec<NodeId> = members
+        .into_iter()
+        .chain(others().filter(is_alive))
+        .chain(gone)
+        .take(target)
+        .collect();
     if members.is_empty() {
         return current.members.clone();
     }

@@ -82,7 +82,10 @@ pub(super) struct Reconfiguration {
 impl Reconfiguration {
     /// Abandons any change in progress. The highest round is kept for later ballots.
     pub(super) fn abandon(&mut self) {
-        *self = Self { round: self.round, ..Self::default() };
+        *self = Self {
+            round: self.round,
+            ..Self::default()
+        };
     }
 }
 
@@ -120,26 +123,56 @@ impl Leases {
 
     pub(super) fn start_ballot(&mut self, value: VoterSet, renews: bool, began: Time, now: Time) {
         self.change.round = self.change.round.saturating_add(1);
-        let ballot = Ballot { round: self.change.round, node: self.me };
+        let ballot = Ballot {
+            round: self.change.round,
+            node: self.me,
+        };
         let phase = Phase::Preparing(BTreeMap::new());
-        self.change.proposal = Some(Proposal { ballot, value, phase, began, retry_at: now + BALLOT_TIMEOUT, renews });
+        self.change.proposal = Some(Proposal {
+            ballot,
+            value,
+            phase,
+            began,
+            retry_at: now + BALLOT_TIMEOUT,
+            renews,
+        });
         self.send_proposal();
     }
 
     /// Sends the message of the current phase to every voter that has not answered it.
     fn send_proposal(&mut self) {
-        let Some(proposal) = &self.change.proposal else { return };
+        let Some(proposal) = &self.change.proposal else {
+            return;
+        };
         let version = self.voters().version;
         let ballot = proposal.ballot;
         let (message, missing): (_, Vec<NodeId>) = match &proposal.phase {
             Phase::Preparing(promises) => {
-                let missing = self.voters().members.iter().filter(|voter| !promises.contains_key(voter));
-                (LeaseMessage::Prepare { version, ballot }, missing.copied().collect())
+                let missing = self
+                    .voters()
+                    .members
+                    .iter()
+                    .filter(|voter| !promises.contains_key(voter));
+                (
+                    LeaseMessage::Prepare { version, ballot },
+                    missing.copied().collect(),
+                )
             }
             Phase::Accepting(accepted) => {
-                let missing = self.voters().members.iter().filter(|voter| !accepted.contains(voter));
+                let missing = self
+                    .voters()
+                    .members
+                    .iter()
+                    .filter(|voter| !accepted.contains(voter));
                 let next = proposal.value.clone();
-                (LeaseMessage::Accept { version, ballot, next }, missing.copied().collect())
+                (
+                    LeaseMessage::Accept {
+                        version,
+                        ballot,
+                        next,
+                    },
+                    missing.copied().collect(),
+                )
             }
         };
         for voter in missing {
@@ -169,10 +202,21 @@ impl Leases {
     }
 
     fn complete_if_stuck(&mut self, now: Time) {
-        let Some((_, value)) = self.journal.state.accepted.clone() else { return };
-        let position = self.voters().members.iter().position(|&voter| voter == self.me).unwrap_or_default();
+        let Some((_, value)) = self.journal.state.accepted.clone() else {
+            return;
+        };
+        let position = self
+            .voters()
+            .members
+            .iter()
+            .position(|&voter| voter == self.me)
+            .unwrap_or_default();
         let timeout = STUCK_AFTER * u32::try_from(position + 1).unwrap_or(u32::MAX);
-        if self.change.sealed_since.is_some_and(|since| now.since(since) >= timeout) {
+        if self
+            .change
+            .sealed_since
+            .is_some_and(|since| now.since(since) >= timeout)
+        {
             self.start_ballot(value, false, now, now);
         }
     }
@@ -192,7 +236,13 @@ impl Leases {
         if ballot >= promised {
             return false;
         }
-        self.send_durably(from, LeaseMessage::Outbid { version, ballot: promised });
+        self.send_durably(
+            from,
+            LeaseMessage::Outbid {
+                version,
+                ballot: promised,
+            },
+        );
         true
     }
 
@@ -202,12 +252,29 @@ impl Leases {
         }
         self.promise_ballot(ballot);
         let accepted = self.journal.state.accepted.clone();
-        self.send_durably(from, LeaseMessage::Promise { version, ballot, accepted });
+        self.send_durably(
+            from,
+            LeaseMessage::Promise {
+                version,
+                ballot,
+                accepted,
+            },
+        );
     }
 
-    pub(super) fn on_accept(&mut self, from: NodeId, version: SetVersion, ballot: Ballot, next: VoterSet, now: Time) {
+    pub(super) fn on_accept(
+        &mut self,
+        from: NodeId,
+        version: SetVersion,
+        ballot: Ballot,
+        next: VoterSet,
+        now: Time,
+    ) {
         let is_successor = next.is_valid() && next.version == version.saturating_add(1);
-        if !self.is_acceptor(from, version) || !is_successor || next.previous != self.voters().members {
+        if !self.is_acceptor(from, version)
+            || !is_successor
+            || next.previous != self.voters().members
+        {
             return;
         }
         if self.reject_if_outbid(from, version, ballot) {
@@ -240,19 +307,33 @@ impl Leases {
         now: Time,
     ) {
         let voters = &self.journal.state.voters;
-        let is_valid =
-            accepted.as_ref().is_none_or(|(_, set)| set.is_valid() && set.version == version.saturating_add(1));
+        let is_valid = accepted
+            .as_ref()
+            .is_none_or(|(_, set)| set.is_valid() && set.version == version.saturating_add(1));
         if version != voters.version || !voters.contains(from) || !is_valid {
             return;
         }
-        let Some(proposal) = self.change.proposal.as_mut().filter(|proposal| proposal.ballot == ballot) else { return };
-        let Phase::Preparing(promises) = &mut proposal.phase else { return };
+        let Some(proposal) = self
+            .change
+            .proposal
+            .as_mut()
+            .filter(|proposal| proposal.ballot == ballot)
+        else {
+            return;
+        };
+        let Phase::Preparing(promises) = &mut proposal.phase else {
+            return;
+        };
         promises.insert(from, accepted);
         if promises.len() < voters.majority() {
             return;
         }
         // The voters may already have chosen an earlier value, so that value has to be proposed again.
-        if let Some((_, value)) = promises.values().flatten().max_by_key(|(ballot, _)| *ballot) {
+        if let Some((_, value)) = promises
+            .values()
+            .flatten()
+            .max_by_key(|(ballot, _)| *ballot)
+        {
             (proposal.value, proposal.renews) = (value.clone(), false);
         }
         proposal.phase = Phase::Accepting(BTreeSet::new());
@@ -260,21 +341,41 @@ impl Leases {
         self.send_proposal();
     }
 
-    pub(super) fn on_accepted(&mut self, from: NodeId, version: SetVersion, ballot: Ballot, now: Time) {
+    pub(super) fn on_accepted(
+        &mut self,
+        from: NodeId,
+        version: SetVersion,
+        ballot: Ballot,
+        now: Time,
+    ) {
         let voters = &self.journal.state.voters;
         if version != voters.version || !voters.contains(from) {
             return;
         }
-        let Some(proposal) = self.change.proposal.as_mut().filter(|proposal| proposal.ballot == ballot) else { return };
-        let Phase::Accepting(accepted) = &mut proposal.phase else { return };
+        let Some(proposal) = self
+            .change
+            .proposal
+            .as_mut()
+            .filter(|proposal| proposal.ballot == ballot)
+        else {
+            return;
+        };
+        let Phase::Accepting(accepted) = &mut proposal.phase else {
+            return;
+        };
         accepted.insert(from);
         if accepted.len() < voters.majority() {
             return;
         }
         let decided = proposal.value.clone();
         let renews = proposal.renews;
-        let concerned: BTreeSet<NodeId> =
-            decided.members.iter().chain(&decided.previous).chain(&self.candidate.eligible).copied().collect();
+        let concerned: BTreeSet<NodeId> = decided
+            .members
+            .iter()
+            .chain(&decided.previous)
+            .chain(&self.candidate.eligible)
+            .copied()
+            .collect();
         if renews && self.disk_trust == DiskTrust::RolledBack {
             self.disk_trust = DiskTrust::Trusted;
         }
@@ -290,9 +391,19 @@ impl Leases {
             return;
         }
         self.change.round = self.change.round.max(ballot.round);
-        let position = self.candidate.eligible.iter().position(|&node| node == self.me).unwrap_or_default();
+        let position = self
+            .candidate
+            .eligible
+            .iter()
+            .position(|&node| node == self.me)
+            .unwrap_or_default();
         let backoff = OUTBID_BACKOFF * u32::try_from(position + 1).unwrap_or(u32::MAX);
-        if let Some(proposal) = self.change.proposal.as_mut().filter(|proposal| proposal.ballot < ballot) {
+        if let Some(proposal) = self
+            .change
+            .proposal
+            .as_mut()
+            .filter(|proposal| proposal.ballot < ballot)
+        {
             proposal.retry_at = proposal.retry_at.min(now + backoff);
         }
     }
@@ -326,10 +437,15 @@ impl Leases {
         state.voters = set.clone();
         (state.promised, state.accepted) = (Ballot::default(), None);
         self.journal.mark_dirty();
-        self.change = Reconfiguration { round: 0, ..Reconfiguration::default() };
+        self.change = Reconfiguration {
+            round: 0,
+            ..Reconfiguration::default()
+        };
         self.candidate.voters_changed(now);
         self.push_action(Action::VotersChanged(set.clone()));
-        if set.contains(self.me) && matches!(self.disk_trust, DiskTrust::Trusted | DiskTrust::Unverified) {
+        if set.contains(self.me)
+            && matches!(self.disk_trust, DiskTrust::Trusted | DiskTrust::Unverified)
+        {
             self.join(now);
         }
     }
@@ -348,17 +464,30 @@ impl Leases {
     }
 
     fn request_grants(&mut self, now: Time) {
-        let Some(joining) = &mut self.change.joining else { return };
+        let Some(joining) = &mut self.change.joining else {
+            return;
+        };
         let is_over = |at: Time| now.since(at) >= CATCH_UP_REPEAT;
         if joining.sponsor.is_some() && joining.asked_to_catch_up.is_some_and(is_over) {
             // The sponsor may be gone, so ask all nodes again, including the sponsor. The grants adopted from it stay
             // valid.
-            *joining = Joining { is_adopted: joining.is_adopted, ..Joining::default() };
+            *joining = Joining {
+                is_adopted: joining.is_adopted,
+                ..Joining::default()
+            };
         }
-        let Some(joining) = &self.change.joining else { return };
+        let Some(joining) = &self.change.joining else {
+            return;
+        };
         let voters = self.voters();
-        let known: BTreeSet<NodeId> = voters.previous.iter().chain(&voters.members).copied().collect();
-        let missing = |node: &NodeId| joining.sponsor.is_none() && !joining.reports.contains_key(node);
+        let known: BTreeSet<NodeId> = voters
+            .previous
+            .iter()
+            .chain(&voters.members)
+            .copied()
+            .collect();
+        let missing =
+            |node: &NodeId| joining.sponsor.is_none() && !joining.reports.contains_key(node);
         for node in known.into_iter().filter(missing).collect::<Vec<_>>() {
             self.request_grants_from(node);
         }
@@ -367,7 +496,8 @@ impl Leases {
 
     fn request_grants_from(&mut self, node: NodeId) {
         let voters = self.voters();
-        let may_know = voters.previous.contains(&node) || (voters.contains(node) && node != self.me);
+        let may_know =
+            voters.previous.contains(&node) || (voters.contains(node) && node != self.me);
         if self.change.joining.is_some() && may_know {
             let version = voters.version - 1;
             self.send(node, LeaseMessage::GrantsRequest { version });
@@ -381,9 +511,20 @@ impl Leases {
         if current < version || (current == version && !self.is_sealed()) {
             self.send_voters(from);
         } else if self.disk_trust == DiskTrust::Trusted && self.journal.ready() >= version {
-            let grants = self.slots.iter().filter_map(|(&lease, slot)| slot.report(lease, now)).collect();
+            let grants = self
+                .slots
+                .iter()
+                .filter_map(|(&lease, slot)| slot.report(lease, now))
+                .collect();
             let is_complete = self.journal.ready() > version;
-            self.send_durably(from, LeaseMessage::Grants { version, is_complete, grants });
+            self.send_durably(
+                from,
+                LeaseMessage::Grants {
+                    version,
+                    is_complete,
+                    grants,
+                },
+            );
         }
     }
 
@@ -400,7 +541,14 @@ impl Leases {
         if version.saturating_add(1) != voters.version || !may_know {
             return;
         }
-        let Some(joining) = self.change.joining.as_mut().filter(|joining| joining.sponsor.is_none()) else { return };
+        let Some(joining) = self
+            .change
+            .joining
+            .as_mut()
+            .filter(|joining| joining.sponsor.is_none())
+        else {
+            return;
+        };
         if is_complete {
             // Grants that the sponsor gave under the new set do not matter here: they have a majority without this
             // node.
@@ -417,7 +565,11 @@ impl Leases {
         joining.is_adopted = true;
         let reports: Vec<Grant> = joining.reports.values().flatten().copied().collect();
         for lease in LeaseId::all() {
-            let of_lease: Vec<Grant> = reports.iter().filter(|grant| grant.lease == lease).copied().collect();
+            let of_lease: Vec<Grant> = reports
+                .iter()
+                .filter(|grant| grant.lease == lease)
+                .copied()
+                .collect();
             let slot = self.slots.entry(lease).or_default();
             slot.adopt(&of_lease, now);
             if let Some(granted) = slot.granted() {
@@ -435,29 +587,57 @@ impl Leases {
         let majority = self.voters().previous_majority();
         let me = self.me;
         let version = self.voters().version;
-        let Some(joining) = self.change.joining.as_mut().filter(|joining| joining.is_adopted) else { return };
-        if joining.asked_to_catch_up.is_some_and(|at| now.since(at) < CATCH_UP_REPEAT) {
+        let Some(joining) = self
+            .change
+            .joining
+            .as_mut()
+            .filter(|joining| joining.is_adopted)
+        else {
+            return;
+        };
+        if joining
+            .asked_to_catch_up
+            .is_some_and(|at| now.since(at) < CATCH_UP_REPEAT)
+        {
             return;
         }
         if joining.reports.is_empty() {
             return; // no answer has arrived yet
         }
         joining.asked_to_catch_up = Some(now);
-        let reported = || joining.reports.keys().copied().filter(|&node| node != me).collect();
+        let reported = || {
+            joining
+                .reports
+                .keys()
+                .copied()
+                .filter(|&node| node != me)
+                .collect()
+        };
         let (from, need) = match joining.sponsor {
             Some(sponsor) => (vec![sponsor], 1),
-            None => (reported(), majority - usize::from(joining.reports.contains_key(&me))),
+            None => (
+                reported(),
+                majority - usize::from(joining.reports.contains_key(&me)),
+            ),
         };
         if need == 0 {
             self.on_caught_up(version);
         } else {
-            self.push_action(Action::CatchUp { version, from, need });
+            self.push_action(Action::CatchUp {
+                version,
+                from,
+                need,
+            });
         }
     }
 
     /// Makes this node a full voter, which takes effect once it is on disk.
     pub(super) fn on_caught_up(&mut self, version: SetVersion) {
-        let is_adopted = self.change.joining.as_ref().is_some_and(|joining| joining.is_adopted);
+        let is_adopted = self
+            .change
+            .joining
+            .as_ref()
+            .is_some_and(|joining| joining.is_adopted);
         if is_adopted && version == self.voters().version {
             self.change.joining = None;
             self.journal.state.ready = version;

@@ -13,7 +13,9 @@ use shoal_protocol::{NodeId, Time};
 use super::{GRANT_DURATION, HOLD_DURATION};
 
 /// One start of one node. A lease that was granted to an earlier start of the node does not belong to a later one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct Holder {
     /// The node's ID; zero if no node may use the grant.
     pub node: NodeId,
@@ -36,7 +38,10 @@ pub(super) enum Vote {
     /// The lease is granted. If `is_new_epoch` is true, the grant has to be on disk before the answer is sent.
     Granted { is_new_epoch: bool },
     /// The lease is not granted, because of an earlier grant.
-    Refused { granted: Granted, remaining: Duration },
+    Refused {
+        granted: Granted,
+        remaining: Duration,
+    },
 }
 
 /// One lease as one voter sees it.
@@ -52,7 +57,15 @@ pub(super) struct GrantState {
 impl GrantState {
     /// Restores a grant from disk. The voter cannot know when it was made, so a `locked` grant counts as made just now.
     pub(super) fn restarted(granted: Granted, locked: bool, now: Time) -> Self {
-        Self { granted: Some(granted), until: if locked { now + GRANT_DURATION } else { Time(0) }, before: None }
+        Self {
+            granted: Some(granted),
+            until: if locked {
+                now + GRANT_DURATION
+            } else {
+                Time(0)
+            },
+            before: None,
+        }
     }
 
     pub(super) fn granted(&self) -> Option<Granted> {
@@ -73,10 +86,15 @@ impl GrantState {
     /// The node that has the last grant need not wait for its end, even after a restart: it knows that it no longer
     /// uses that grant.
     pub(super) fn vote(&mut self, requester: Holder, epoch: u64, now: Time) -> Vote {
-        let wanted = Granted { epoch, holder: requester };
+        let wanted = Granted {
+            epoch,
+            holder: requester,
+        };
         if self.granted == Some(wanted) {
             self.until = now + GRANT_DURATION;
-            return Vote::Granted { is_new_epoch: false };
+            return Vote::Granted {
+                is_new_epoch: false,
+            };
         }
         let remaining = self.remaining(now);
         if let Some(granted) = self.granted {
@@ -88,7 +106,11 @@ impl GrantState {
                 return Vote::Refused { granted, remaining };
             }
         }
-        *self = Self { granted: Some(wanted), until: now + GRANT_DURATION, before: Some(self.granted) };
+        *self = Self {
+            granted: Some(wanted),
+            until: now + GRANT_DURATION,
+            before: Some(self.granted),
+        };
         Vote::Granted { is_new_epoch: true }
     }
 
@@ -97,7 +119,12 @@ impl GrantState {
     /// An epoch under which no node ever held the lease is forgotten. Otherwise it would block renewals by the real
     /// holder, whose epoch may be lower.
     pub(super) fn release(&mut self, requester: Holder, epoch: u64, used: bool) -> bool {
-        if self.granted != Some(Granted { epoch, holder: requester }) {
+        if self.granted
+            != Some(Granted {
+                epoch,
+                holder: requester,
+            })
+        {
             return false;
         }
         self.until = Time(0);
@@ -130,16 +157,36 @@ impl GrantState {
     pub(super) fn adopt(&mut self, reports: &[Grant], now: Time) {
         let as_granted = |grant: &Grant| Granted {
             epoch: grant.epoch,
-            holder: Holder { node: grant.holder, incarnation: grant.incarnation },
+            holder: Holder {
+                node: grant.holder,
+                incarnation: grant.incarnation,
+            },
         };
         let known = || reports.iter().map(as_granted).chain(self.granted);
         let Some(highest) = known().max() else { return };
-        let live = || reports.iter().filter(|grant| grant.remaining_ms > 0).map(as_granted);
+        let live = || {
+            reports
+                .iter()
+                .filter(|grant| grant.remaining_ms > 0)
+                .map(as_granted)
+        };
         let agreed = known().all(|other| other == highest || other.epoch < highest.epoch)
             && live().all(|other| other == highest);
-        let holder = if agreed { highest.holder } else { Holder::default() };
-        let until = if live().next().is_some() { now + GRANT_DURATION } else { Time(0) };
-        *self = Self { granted: Some(Granted { holder, ..highest }), until, before: None };
+        let holder = if agreed {
+            highest.holder
+        } else {
+            Holder::default()
+        };
+        let until = if live().next().is_some() {
+            now + GRANT_DURATION
+        } else {
+            Time(0)
+        };
+        *self = Self {
+            granted: Some(Granted { holder, ..highest }),
+            until,
+            before: None,
+        };
     }
 }
 
@@ -149,5 +196,7 @@ impl GrantState {
 pub(super) fn valid_until(asked: &BTreeMap<NodeId, Time>, majority: usize) -> Option<Time> {
     let mut times: Vec<Time> = asked.values().copied().collect();
     times.sort_unstable_by(|a, b| b.cmp(a));
-    times.get(majority.checked_sub(1)?).map(|&time| time + HOLD_DURATION)
+    times
+        .get(majority.checked_sub(1)?)
+        .map(|&time| time + HOLD_DURATION)
 }

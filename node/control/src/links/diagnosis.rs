@@ -18,7 +18,8 @@ const LOSSY: f64 = 0.01;
 const NAMED_MAX: usize = 8;
 
 pub(super) fn is_slow(link: &PeerLink) -> bool {
-    link.round_trip_ms.is_some_and(|round_trip| round_trip >= SLOW_MS)
+    link.round_trip_ms
+        .is_some_and(|round_trip| round_trip >= SLOW_MS)
 }
 
 pub(super) fn is_lossy(link: &PeerLink) -> bool {
@@ -26,7 +27,10 @@ pub(super) fn is_lossy(link: &PeerLink) -> bool {
 }
 
 pub(super) fn is_troubled(link: &PeerLink) -> bool {
-    link.path != LinkPath::Direct || link.packet_bytes_max.is_some() || is_slow(link) || is_lossy(link)
+    link.path != LinkPath::Direct
+        || link.packet_bytes_max.is_some()
+        || is_slow(link)
+        || is_lossy(link)
 }
 
 impl Links {
@@ -35,7 +39,11 @@ impl Links {
         let own = self.own();
         let troubled = self.troubled(&own, now);
         let pairs = |has: fn(&PeerLink) -> bool| -> BTreeMap<[NodeId; 2], &PeerLink> {
-            troubled.iter().filter(|(_, link)| has(link)).copied().collect()
+            troubled
+                .iter()
+                .filter(|(_, link)| has(link))
+                .copied()
+                .collect()
         };
         let names = |pair: [NodeId; 2]| {
             let mut names = pair.map(&name);
@@ -43,30 +51,58 @@ impl Links {
             names.join(" and ")
         };
         let mut findings = Findings::default();
-        for pair in pairs(|link| link.path == LinkPath::None).into_keys().take(NAMED_MAX) {
-            let remedy = "open the TCP port of one to the other, or upgrade both and a node that they reach";
-            let message = format!("no path between {}, neither direct nor relayed; {remedy}", names(pair));
+        for pair in pairs(|link| link.path == LinkPath::None)
+            .into_keys()
+            .take(NAMED_MAX)
+        {
+            let remedy =
+                "open the TCP port of one to the other, or upgrade both and a node that they reach";
+            let message = format!(
+                "no path between {}, neither direct nor relayed; {remedy}",
+                names(pair)
+            );
             findings.problem(format!("link/{}/{}", pair[0], pair[1]), message);
         }
-        for (pair, link) in pairs(|link| link.packet_bytes_max.is_some()).into_iter().take(NAMED_MAX) {
+        for (pair, link) in pairs(|link| link.packet_bytes_max.is_some())
+            .into_iter()
+            .take(NAMED_MAX)
+        {
             let bytes = link.packet_bytes_max.unwrap_or_default();
             let remedy = format!("let ICMP pass, or set the MTU of their interfaces to {bytes}");
-            let message = format!("packets above {bytes} bytes vanish between {}; {remedy}", names(pair));
+            let message = format!(
+                "packets above {bytes} bytes vanish between {}; {remedy}",
+                names(pair)
+            );
             findings.problem(format!("mtu/{}/{}", pair[0], pair[1]), message);
         }
-        let mut note = |kind: &str, has: fn(&PeerLink) -> bool, detail: &dyn Fn(&PeerLink) -> String| {
-            let pairs = pairs(has);
-            let named = pairs.iter().take(NAMED_MAX).map(|(pair, link)| format!("{} ({})", names(*pair), detail(link)));
-            let mut named: Vec<String> = named.collect();
-            named.sort();
-            named.extend((pairs.len() > NAMED_MAX).then(|| format!("{} more", pairs.len() - NAMED_MAX)));
-            if !named.is_empty() {
-                findings.note(format!("{kind} links: {}; see 'shoal node links'", named.join(", ")));
-            }
-        };
-        note("relayed", |link| link.relay.is_some(), &|link| format!("via {}", name(link.relay.unwrap_or_default())));
-        note("slow", is_slow, &|link| format!("{:.0} ms", link.round_trip_ms.unwrap_or_default()));
-        note("lossy", is_lossy, &|link| format!("{:.1}%", link.loss.unwrap_or_default() * 100.0));
+        let mut note =
+            |kind: &str, has: fn(&PeerLink) -> bool, detail: &dyn Fn(&PeerLink) -> String| {
+                let pairs = pairs(has);
+                let named = pairs
+                    .iter()
+                    .take(NAMED_MAX)
+                    .map(|(pair, link)| format!("{} ({})", names(*pair), detail(link)));
+                let mut named: Vec<String> = named.collect();
+                named.sort();
+                named.extend(
+                    (pairs.len() > NAMED_MAX).then(|| format!("{} more", pairs.len() - NAMED_MAX)),
+                );
+                if !named.is_empty() {
+                    findings.note(format!(
+                        "{kind} links: {}; see 'shoal node links'",
+                        named.join(", ")
+                    ));
+                }
+            };
+        note("relayed", |link| link.relay.is_some(), &|link| {
+            format!("via {}", name(link.relay.unwrap_or_default()))
+        });
+        note("slow", is_slow, &|link| {
+            format!("{:.0} ms", link.round_trip_ms.unwrap_or_default())
+        });
+        note("lossy", is_lossy, &|link| {
+            format!("{:.1}%", link.loss.unwrap_or_default() * 100.0)
+        });
         findings
     }
 
@@ -76,14 +112,24 @@ impl Links {
         let counts = |node: NodeId, link: &PeerLink| match link.path {
             // A node that has just come back is still missing in reports. The failure detector names those that this
             // node misses itself.
-            LinkPath::None => alive_since(node).is_some_and(|since| now.since(since) >= CONNECT_GRACE),
+            LinkPath::None => {
+                alive_since(node).is_some_and(|since| now.since(since) >= CONNECT_GRACE)
+            }
             LinkPath::Relayed | LinkPath::Direct => node == self.me || alive_since(node).is_some(),
         };
-        let reports =
-            self.peers.iter().filter(|_| self.gets_reports()).map(|(node, peer)| (*node, peer.report.as_slice()));
-        let links =
-            reports.chain([(self.me, own)]).flat_map(|(from, links)| links.iter().map(move |link| (from, link)));
-        let links = links.filter(|(from, link)| is_troubled(link) && counts(*from, link) && counts(link.id, link));
-        links.map(|(from, link)| ([from.min(link.id), from.max(link.id)], link)).collect()
+        let reports = self
+            .peers
+            .iter()
+            .filter(|_| self.gets_reports())
+            .map(|(node, peer)| (*node, peer.report.as_slice()));
+        let links = reports
+            .chain([(self.me, own)])
+            .flat_map(|(from, links)| links.iter().map(move |link| (from, link)));
+        let links = links.filter(|(from, link)| {
+            is_troubled(link) && counts(*from, link) && counts(link.id, link)
+        });
+        links
+            .map(|(from, link)| ([from.min(link.id), from.max(link.id)], link))
+            .collect()
     }
 }

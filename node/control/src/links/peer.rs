@@ -78,19 +78,29 @@ pub(super) struct Peer {
 
 impl Peer {
     pub(super) fn record(&mut self, sample: PeerSample, now: Time) {
-        let same = self.sample.link.zip(sample.link).filter(|(old, new)| old.serial == new.serial);
+        let same = self
+            .sample
+            .link
+            .zip(sample.link)
+            .filter(|(old, new)| old.serial == new.serial);
         let decay = 0.5f64.powf(now.since(self.sampled_at).div_duration_f64(LOSS_HALF_LIFE));
         self.sent *= decay;
         self.lost *= decay;
         // Retransmissions to a silent node are an outage, not loss. Counters that have wrapped are skipped.
-        if let Some((old, new)) = same.filter(|(old, new)| sample.is_alive && old.segments.sent <= new.segments.sent) {
+        if let Some((old, new)) =
+            same.filter(|(old, new)| sample.is_alive && old.segments.sent <= new.segments.sent)
+        {
             self.sent += f64::from(new.segments.sent - old.segments.sent);
-            self.lost = (self.lost + f64::from(new.segments.lost) - f64::from(old.segments.lost)).clamp(0.0, self.sent);
+            self.lost = (self.lost + f64::from(new.segments.lost) - f64::from(old.segments.lost))
+                .clamp(0.0, self.sent);
         }
         self.is_new_link = sample.link.is_some() && same.is_none();
         self.needs_report = self.is_new_link || sample.is_manager != self.sample.is_manager;
         self.alive_since = sample.is_alive.then(|| self.alive_since.unwrap_or(now));
-        self.missing_since = sample.link.is_none().then(|| self.missing_since.unwrap_or(now));
+        self.missing_since = sample
+            .link
+            .is_none()
+            .then(|| self.missing_since.unwrap_or(now));
         self.sample = sample;
         self.sampled_at = now;
     }
@@ -108,7 +118,11 @@ impl Peer {
     }
 
     pub(super) fn describe(&self, id: NodeId) -> PeerLink {
-        let loss = if self.lost < LOST_MIN { 0.0 } else { (self.lost / self.sent * 1e4).round() / 1e4 };
+        let loss = if self.lost < LOST_MIN {
+            0.0
+        } else {
+            (self.lost / self.sent * 1e4).round() / 1e4
+        };
         PeerLink {
             id,
             path: self.path(),

@@ -33,7 +33,11 @@ impl Links {
         // The addresses of a node that no node observes any more stay, as it may come back there.
         let mut has_changed = false;
         for (node, addresses) in self.observations() {
-            if let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.observed != addresses) {
+            if let Some(peer) = self
+                .peers
+                .get_mut(&node)
+                .filter(|peer| peer.observed != addresses)
+            {
                 peer.observed = addresses;
                 has_changed = true;
             }
@@ -42,7 +46,11 @@ impl Links {
     }
 
     fn rank_relays(&self) -> Relays {
-        let direct = || self.peers.iter().filter(|(_, peer)| peer.path() == LinkPath::Direct);
+        let direct = || {
+            self.peers
+                .iter()
+                .filter(|(_, peer)| peer.path() == LinkPath::Direct)
+        };
         let mut candidates = Vec::new();
         // Reports in a star lack the good links.
         for (relay, peer) in direct().filter(|_| !self.is_star) {
@@ -54,18 +62,38 @@ impl Links {
         }
         candidates.sort_unstable();
         let by_node = candidates.chunk_by(|one, other| one.0 == other.0);
-        let ranked = by_node.map(|all| (all[0].0, all.iter().take(RELAYS_MAX).map(|(.., relay)| *relay).collect()));
-        let managers = direct().filter(|(_, peer)| peer.sample.is_manager).map(|(node, _)| *node);
-        Relays { ranked: ranked.collect(), managers: managers.collect() }
+        let ranked = by_node.map(|all| {
+            (
+                all[0].0,
+                all.iter()
+                    .take(RELAYS_MAX)
+                    .map(|(.., relay)| *relay)
+                    .collect(),
+            )
+        });
+        let managers = direct()
+            .filter(|(_, peer)| peer.sample.is_manager)
+            .map(|(node, _)| *node);
+        Relays {
+            ranked: ranked.collect(),
+            managers: managers.collect(),
+        }
     }
 
     /// Returns the addresses at which nodes are observed now, those that this node sees first.
     fn observations(&self) -> BTreeMap<NodeId, Vec<SocketAddr>> {
-        let own = self.peers.iter().filter_map(|(node, peer)| Some((*node, peer.sample.link?.address?)));
-        let witnesses = self.peers.values().filter(|peer| self.gets_reports() && peer.sample.link.is_some());
+        let own = self
+            .peers
+            .iter()
+            .filter_map(|(node, peer)| Some((*node, peer.sample.link?.address?)));
+        let witnesses = self
+            .peers
+            .values()
+            .filter(|peer| self.gets_reports() && peer.sample.link.is_some());
         let reported = witnesses.flat_map(|peer| self.direct_links_of(peer));
         let mut observed: BTreeMap<NodeId, Vec<SocketAddr>> = BTreeMap::new();
-        for (node, address) in own.chain(reported.filter_map(|link| Some((link.id, link.address?)))) {
+        for (node, address) in own.chain(reported.filter_map(|link| Some((link.id, link.address?))))
+        {
             if is_dialable(address) && !address.ip().is_loopback() {
                 let addresses = observed.entry(node).or_default();
                 if addresses.len() < OBSERVED_MAX && !addresses.contains(&address) {
@@ -77,7 +105,9 @@ impl Links {
     }
 
     fn direct_links_of<'a>(&'a self, peer: &'a Peer) -> impl Iterator<Item = &'a PeerLink> {
-        peer.report.iter().filter(|link| link.path == LinkPath::Direct && self.peers.contains_key(&link.id))
+        peer.report
+            .iter()
+            .filter(|link| link.path == LinkPath::Direct && self.peers.contains_key(&link.id))
     }
 }
 

@@ -22,13 +22,21 @@ fn route(backends: &[(u128, u128, bool)]) -> Route {
     Route {
         service: ServiceId(9),
         settings: Default::default(),
-        backends: backends.iter().map(|&(task, node, suspect)| (TaskId(task), backend(node, suspect))).collect(),
+        backends: backends
+            .iter()
+            .map(|&(task, node, suspect)| (TaskId(task), backend(node, suspect)))
+            .collect(),
         expects_backends: false,
     }
 }
 
 /// Counts how often each task is chosen in 1,000 draws.
-fn shares(balancer: &Balancer, route: &Route, tried: &BTreeSet<TaskId>, now: Time) -> BTreeMap<TaskId, u32> {
+fn shares(
+    balancer: &Balancer,
+    route: &Route,
+    tried: &BTreeSet<TaskId>,
+    now: Time,
+) -> BTreeMap<TaskId, u32> {
     let mut rng = StdRng::seed_from_u64(7);
     let mut shares = BTreeMap::new();
     for _ in 0..1000 {
@@ -41,7 +49,12 @@ fn shares(balancer: &Balancer, route: &Route, tried: &BTreeSet<TaskId>, now: Tim
 
 #[test]
 fn an_idle_port_prefers_local_and_uses_remote() {
-    let shares = shares(&Balancer::default(), &route(&[(1, 1, false), (2, 2, false)]), &NONE, Time(0));
+    let shares = shares(
+        &Balancer::default(),
+        &route(&[(1, 1, false), (2, 2, false)]),
+        &NONE,
+        Time(0),
+    );
     assert!(shares[&TaskId(1)] > 650, "{shares:?}");
     assert!(shares[&TaskId(2)] > 150, "{shares:?}");
 }
@@ -50,7 +63,10 @@ fn an_idle_port_prefers_local_and_uses_remote() {
 fn equal_backends_get_equal_load() {
     let backends: Vec<_> = (1..=10).map(|task| (task, 2, false)).collect();
     let shares = shares(&Balancer::default(), &route(&backends), &NONE, Time(0));
-    assert!(shares.len() == 10 && shares.values().all(|share| (60..140).contains(share)), "{shares:?}");
+    assert!(
+        shares.len() == 10 && shares.values().all(|share| (60..140).contains(share)),
+        "{shares:?}"
+    );
 }
 
 #[test]
@@ -69,11 +85,22 @@ fn healthy_backends_come_before_ejected_and_suspect_ones() {
     balancer.failed(TaskId(2), Time(0));
     let chosen = |balancer: &Balancer, tried: &[u128]| {
         let tried = tried.iter().copied().map(TaskId).collect();
-        shares(balancer, &route, &tried, Time(500)).into_keys().map(|task| task.0).collect::<Vec<_>>()
+        shares(balancer, &route, &tried, Time(500))
+            .into_keys()
+            .map(|task| task.0)
+            .collect::<Vec<_>>()
     };
     assert_eq!(chosen(&balancer, &[]), [3]);
-    assert_eq!(chosen(&balancer, &[3]), [2], "a resting backend comes before a suspect one");
-    assert_eq!(chosen(&balancer, &[2, 3]), [1], "a suspect backend is used when no other is left");
+    assert_eq!(
+        chosen(&balancer, &[3]),
+        [2],
+        "a resting backend comes before a suspect one"
+    );
+    assert_eq!(
+        chosen(&balancer, &[2, 3]),
+        [1],
+        "a suspect backend is used when no other is left"
+    );
     assert_eq!(chosen(&balancer, &[1, 2, 3]), [] as [u128; 0]);
 }
 
@@ -83,14 +110,20 @@ fn ejection_time_grows_until_a_success() {
     let mut now = Time(0);
     for seconds in [1, 2, 4, 8, 10, 10] {
         assert!(balancer.failed(TaskId(1), now));
-        assert!(!balancer.failed(TaskId(1), now), "failures during a rest change nothing");
+        assert!(
+            !balancer.failed(TaskId(1), now),
+            "failures during a rest change nothing"
+        );
         let until = balancer.backends[&TaskId(1)].ejected_until;
         assert_eq!(until, Some(now + Duration::from_secs(seconds)));
         now = now + Duration::from_secs(seconds);
     }
     balancer.connected(TaskId(1));
     assert!(balancer.failed(TaskId(1), now));
-    assert_eq!(balancer.backends[&TaskId(1)].ejected_until, Some(now + EJECTION_MIN));
+    assert_eq!(
+        balancer.backends[&TaskId(1)].ejected_until,
+        Some(now + EJECTION_MIN)
+    );
 }
 
 #[test]

@@ -61,7 +61,10 @@ impl Observations {
 
     /// Returns the times at which tasks of a slot were restarted, counting only tasks made for `index`.
     pub(super) fn restarts(&self, name: SlotName, index: u64) -> &[Time] {
-        self.restarts.get(&name).filter(|(of, _)| *of == index).map_or(&[], |(_, times)| times)
+        self.restarts
+            .get(&name)
+            .filter(|(of, _)| *of == index)
+            .map_or(&[], |(_, times)| times)
     }
 
     pub(super) fn note_restart(&mut self, name: SlotName, index: u64, now: Time) {
@@ -108,15 +111,32 @@ impl Observations {
     /// Returns the nodes that should be used only as a last resort.
     pub(super) fn nodes_to_avoid(&self, now: Time) -> BTreeSet<NodeId> {
         let failed = self.failures.iter().filter(|(_, times)| {
-            times.len() >= FAILURES_MAX && times.first().is_some_and(|first| now.since(*first) < FAILURES_WINDOW)
+            times.len() >= FAILURES_MAX
+                && times
+                    .first()
+                    .is_some_and(|first| now.since(*first) < FAILURES_WINDOW)
         });
-        let rejected = self.rejected.iter().filter(|(_, time)| now.since(**time) < REJECTION_WINDOW);
-        failed.map(|(&node, _)| node).chain(rejected.map(|(&node, _)| node)).collect()
+        let rejected = self
+            .rejected
+            .iter()
+            .filter(|(_, time)| now.since(**time) < REJECTION_WINDOW);
+        failed
+            .map(|(&node, _)| node)
+            .chain(rejected.map(|(&node, _)| node))
+            .collect()
     }
 
     /// Drops observations of tasks, slots and nodes that no longer exist.
-    pub(super) fn prune(&mut self, slots: &BTreeMap<SlotName, Slot>, is_node: impl Fn(NodeId) -> bool) {
-        let tasks: BTreeSet<TaskId> = slots.values().flat_map(|slot| slot.tasks.iter()).map(|task| task.id).collect();
+    pub(super) fn prune(
+        &mut self,
+        slots: &BTreeMap<SlotName, Slot>,
+        is_node: impl Fn(NodeId) -> bool,
+    ) {
+        let tasks: BTreeSet<TaskId> = slots
+            .values()
+            .flat_map(|slot| slot.tasks.iter())
+            .map(|task| task.id)
+            .collect();
         self.running.retain(|task, _| tasks.contains(task));
         self.ended.retain(|task, _| tasks.contains(task));
         self.restarts.retain(|name, _| slots.contains_key(name));

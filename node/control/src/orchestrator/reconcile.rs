@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::{
-    Availability, GenericResources, ModeKind, OnNodeLoss, Reservations, RestartCondition, UpdateConfig, UpdateOrder,
+    Availability, GenericResources, ModeKind, OnNodeLoss, Reservations, RestartCondition,
+    UpdateConfig, UpdateOrder,
 };
 use shoal_protocol::value::{Progress, Slot, SlotTask, UpdateState};
 use shoal_protocol::{NodeId, TaskId, TaskState, Time};
@@ -67,9 +68,14 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         ids: &'w mut dyn FnMut() -> TaskId,
     ) -> Self {
         let request = Request::new(input.service, &desired.spec.task_template, &desired.ports);
-        let policy = if desired.rolled_back { desired.spec.rollback_policy() } else { desired.spec.update_policy() };
+        let policy = if desired.rolled_back {
+            desired.spec.rollback_policy()
+        } else {
+            desired.spec.update_policy()
+        };
         let requested_node = locality::find_node(desired.spec.requested_node(), cluster);
-        let starts_first = !desired.spec.mode.is_job() && desired.spec.update_policy().order == UpdateOrder::StartFirst;
+        let starts_first = !desired.spec.mode.is_job()
+            && desired.spec.update_policy().order == UpdateOrder::StartFirst;
         Self {
             input,
             desired,
@@ -114,16 +120,24 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         match self.mode {
             ModeKind::Replicated { replicas } => replicas::scale(self, replicas),
             ModeKind::Global => global::ensure_per_node(self),
-            ModeKind::ReplicatedJob { completions, concurrent } => self.run_replicated_job(completions, concurrent),
+            ModeKind::ReplicatedJob {
+                completions,
+                concurrent,
+            } => self.run_replicated_job(completions, concurrent),
             ModeKind::GlobalJob => {
                 self.observations.track_job_run(self.desired.index);
                 global::ensure_per_node(self);
                 self.stop_obsolete_job_tasks();
             }
         }
-        let is_wanted = |(name, slot): &(&SlotName, &Slot)| self.fillable.contains(name) || slot::is_live(slot);
-        let mut names: Vec<(bool, SlotName)> =
-            self.slots.iter().filter(is_wanted).map(|(name, slot)| (slot::is_pending(slot), *name)).collect();
+        let is_wanted =
+            |(name, slot): &(&SlotName, &Slot)| self.fillable.contains(name) || slot::is_live(slot);
+        let mut names: Vec<(bool, SlotName)> = self
+            .slots
+            .iter()
+            .filter(is_wanted)
+            .map(|(name, slot)| (slot::is_pending(slot), *name))
+            .collect();
         // Slots without a pending task come first: the resources of a task that was just stopped go to its own
         // successor, not to a slot that was already waiting for resources.
         names.sort_unstable();
@@ -136,23 +150,48 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     }
 
     /// Tells a task to end. If its node has not reported the task yet, its resources are free at once.
-    fn shut_down(&mut self, slot: &mut Slot, position: usize, last_seen: Option<TaskState>, note: &str) {
+    fn shut_down(
+        &mut self,
+        slot: &mut Slot,
+        position: usize,
+        last_seen: Option<TaskState>,
+        note: &str,
+    ) {
         self.release_resources(slot, &slot.tasks[position]);
         shut_down(&mut slot.tasks[position], last_seen, note);
     }
 
     /// Removes a task that is about to end from its node's account, if the node has not reported the task yet.
     fn release_resources(&mut self, slot: &Slot, task: &SlotTask) {
-        let Some(node) = task.node.filter(|_| should_run(task) && self.state(task).is_none()) else { return };
+        let Some(node) = task
+            .node
+            .filter(|_| should_run(task) && self.state(task).is_none())
+        else {
+            return;
+        };
         let reservations = |task: &SlotTask| {
-            template_of(task).map(|template| Reservations::clone(&template.resources.reservations)).unwrap_or_default()
+            template_of(task)
+                .map(|template| Reservations::clone(&template.resources.reservations))
+                .unwrap_or_default()
         };
         let own = reservations(task);
-        let resources = TaskResources { reservations: &own, ports: &task.ports, generic: &task.generic };
-        match if is_held_back(task) { self.colocated_task(slot, task) } else { None } {
+        let resources = TaskResources {
+            reservations: &own,
+            ports: &task.ports,
+            generic: &task.generic,
+        };
+        match if is_held_back(task) {
+            self.colocated_task(slot, task)
+        } else {
+            None
+        } {
             Some(other) => {
                 let own = reservations(other);
-                let others = TaskResources { reservations: &own, ports: &other.ports, generic: &other.generic };
+                let others = TaskResources {
+                    reservations: &own,
+                    ports: &other.ports,
+                    generic: &other.generic,
+                };
                 self.cluster.vacate_extra(node, resources, others);
             }
             None => self.cluster.vacate(node, self.input.service, resources),
@@ -177,7 +216,11 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     fn node_takes_no_tasks(&self, name: SlotName) -> bool {
         match name {
             SlotName::Replica(_) => false,
-            SlotName::Node(id) => !self.cluster.nodes.get(&id).is_some_and(|node| self.takes_tasks(id, node)),
+            SlotName::Node(id) => !self
+                .cluster
+                .nodes
+                .get(&id)
+                .is_some_and(|node| self.takes_tasks(id, node)),
         }
     }
 
@@ -197,10 +240,21 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         let now = self.input.now.time;
         let is_updating = self.input.progress.is_some_and(|progress| {
             progress.index == self.desired.update
-                && matches!(progress.state, UpdateState::Updating | UpdateState::RollbackStarted)
+                && matches!(
+                    progress.state,
+                    UpdateState::Updating | UpdateState::RollbackStarted
+                )
         });
-        for task in self.input.slots.values().flat_map(|slot| slot.tasks.iter()).filter(|task| should_run(task)) {
-            let (Some(node), Some(state)) = (task.node, reported_state(task, &self.input)) else { continue };
+        for task in self
+            .input
+            .slots
+            .values()
+            .flat_map(|slot| slot.tasks.iter())
+            .filter(|task| should_run(task))
+        {
+            let (Some(node), Some(state)) = (task.node, reported_state(task, &self.input)) else {
+                continue;
+            };
             if state == TaskState::Running {
                 self.observations.running.entry(task.id).or_insert(now);
             }
@@ -214,11 +268,17 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                 _ => {}
             }
             let monitor = Duration::from_nanos(self.policy.monitor);
-            let ran_long = self.observations.running.get(&task.id).is_some_and(|since| now.since(*since) >= monitor);
+            let ran_long = self
+                .observations
+                .running
+                .get(&task.id)
+                .is_some_and(|since| now.since(*since) >= monitor);
             // A one-off task that completed is not a failure: a rollback would make the old version do its work again.
-            let is_done = state == TaskState::Complete && self.restart_policy().condition != RestartCondition::Any;
+            let is_done = state == TaskState::Complete
+                && self.restart_policy().condition != RestartCondition::Any;
             if is_updating && self.desired.is_updated(task) && !ran_long && !is_done {
-                self.observations.note_update_failure(self.desired.update, task.id);
+                self.observations
+                    .note_update_failure(self.desired.update, task.id);
             }
         }
     }
@@ -231,12 +291,15 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         }
         match head(slot) {
             None => {
-                let may_fill = !matches!(self.mode, ModeKind::ReplicatedJob { .. }) || self.fillable.contains(&name);
+                let may_fill = !matches!(self.mode, ModeKind::ReplicatedJob { .. })
+                    || self.fillable.contains(&name);
                 if may_fill && !self.is_finished(slot) && !self.is_stopping(slot) {
                     self.add_task(name, slot, !self.starts_first);
                 }
             }
-            Some(position) if slot.tasks[position].node.is_none() => self.reconcile_pending(name, slot, position),
+            Some(position) if slot.tasks[position].node.is_none() => {
+                self.reconcile_pending(name, slot, position)
+            }
             Some(position) => self.reconcile_placed(name, slot, position),
         }
     }
@@ -247,7 +310,10 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             return self.is_job_finished(slot);
         }
         slot.tasks.first().is_some_and(|task| {
-            let ended = matches!(task.last_seen, Some(TaskState::Complete | TaskState::Shutdown | TaskState::Failed));
+            let ended = matches!(
+                task.last_seen,
+                Some(TaskState::Complete | TaskState::Shutdown | TaskState::Failed)
+            );
             ended && task.desired == TaskState::Shutdown && self.desired.matches(task)
         })
     }
@@ -261,7 +327,10 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     }
 
     fn reconcile_pending(&mut self, name: SlotName, slot: &mut Slot, position: usize) {
-        let predecessor = slot.tasks[position + 1..].iter().find(|task| should_run(task)).cloned();
+        let predecessor = slot.tasks[position + 1..]
+            .iter()
+            .find(|task| should_run(task))
+            .cloned();
         if let Some(predecessor) = predecessor
             && !self.is_abandoned(&predecessor)
             && self.eviction_reason(&predecessor).is_none()
@@ -296,9 +365,11 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                 slot.tasks[position].node = Some(placed.node);
                 slot.tasks[position].generic = placed.generic;
                 slot.tasks[position].note.clear();
-                slot.tasks[position].desired = self.initial_desired_state(slot, position, stops_first);
+                slot.tasks[position].desired =
+                    self.initial_desired_state(slot, position, stops_first);
                 self.stop_predecessors(slot, position, |reconciler, task| {
-                    reconciler.is_abandoned(task) || reconciler.state(task).is_some_and(TaskState::is_terminal)
+                    reconciler.is_abandoned(task)
+                        || reconciler.state(task).is_some_and(TaskState::is_terminal)
                 });
             }
             Err(note) => {
@@ -324,8 +395,11 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                     self.reconcile_held_back(slot, position);
                 } else if self.is_abandoned(task) {
                     if matches!(name, SlotName::Replica(_)) {
-                        let until =
-                            if self.eviction_reason(task).is_some() { KeepUntil::Now } else { KeepUntil::Placed };
+                        let until = if self.eviction_reason(task).is_some() {
+                            KeepUntil::Now
+                        } else {
+                            KeepUntil::Placed
+                        };
                         self.replace(name, slot, "its node failed", until);
                     }
                 } else if let Some(reason) = self.eviction_reason(task) {
@@ -346,8 +420,12 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     }
 
     fn error_of(&self, task: &SlotTask) -> String {
-        let report = task.node.and_then(|node| (self.input.report)(node, task.id));
-        report.map(|report| report.error.clone()).unwrap_or_default()
+        let report = task
+            .node
+            .and_then(|node| (self.input.report)(node, task.id));
+        report
+            .map(|report| report.error.clone())
+            .unwrap_or_default()
     }
 
     fn restart_policy(&self) -> &'a shoal_protocol::spec::RestartPolicy {
@@ -403,7 +481,12 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         let mut slots = Vec::new();
         let mut kept = BTreeMap::new();
         for (name, mut slot) in std::mem::take(&mut self.slots) {
-            slot::trim(&mut slot, self.input.history, self.desired.kept_task, |task| self.runs_nowhere(task));
+            slot::trim(
+                &mut slot,
+                self.input.history,
+                self.desired.kept_task,
+                |task| self.runs_nowhere(task),
+            );
             let before = self.input.slots.get(&name);
             if slot.tasks.is_empty() {
                 if before.is_some() {
@@ -417,8 +500,13 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             kept.insert(name, slot);
         }
         let cluster = &self.cluster;
-        self.observations.prune(&kept, |node| cluster.nodes.contains_key(&node));
+        self.observations
+            .prune(&kept, |node| cluster.nodes.contains_key(&node));
         let is_same = self.progress.as_ref() == self.input.progress;
-        Plan { slots, progress: (!is_same).then_some(self.progress), wake: self.wake }
+        Plan {
+            slots,
+            progress: (!is_same).then_some(self.progress),
+            wake: self.wake,
+        }
     }
 }

@@ -35,7 +35,9 @@ pub(super) fn head(slot: &Slot) -> Option<usize> {
 
 /// Returns the positions of the tasks that should run, starting at `first`.
 pub(super) fn current_positions(slot: &Slot, first: usize) -> Vec<usize> {
-    (first..slot.tasks.len()).filter(|position| should_run(&slot.tasks[*position])).collect()
+    (first..slot.tasks.len())
+        .filter(|position| should_run(&slot.tasks[*position]))
+        .collect()
 }
 
 /// Returns whether the newest task that should run has no node yet.
@@ -45,7 +47,9 @@ pub(super) fn is_pending(slot: &Slot) -> bool {
 
 /// Returns whether a slot is in use, rather than about to be removed.
 pub(super) fn is_live(slot: &Slot) -> bool {
-    slot.tasks.iter().any(|task| task.desired != TaskState::Remove)
+    slot.tasks
+        .iter()
+        .any(|task| task.desired != TaskState::Remove)
 }
 
 /// Tells a task to end; it stays in the slot as history.
@@ -71,8 +75,14 @@ const STOPPING_MAX: u64 = TASK_HISTORY_MAX;
 
 /// Drops removed tasks that are gone, and the oldest tasks if the history is longer than `limit` or too large. Tasks
 /// that still take up resources on their node are kept longer, and the task `kept` is not dropped for its age.
-pub(super) fn trim(slot: &mut Slot, limit: u64, kept: Option<TaskId>, runs_nowhere: impl Fn(&SlotTask) -> bool) {
-    slot.tasks.retain(|task| task.desired != TaskState::Remove || !runs_nowhere(task));
+pub(super) fn trim(
+    slot: &mut Slot,
+    limit: u64,
+    kept: Option<TaskId>,
+    runs_nowhere: impl Fn(&SlotTask) -> bool,
+) {
+    slot.tasks
+        .retain(|task| task.desired != TaskState::Remove || !runs_nowhere(task));
     let mut bytes: usize = slot.current().map(estimated_bytes).sum();
     let has_successor = slot.current().count() > 1;
     let mut history = 0;
@@ -82,10 +92,15 @@ pub(super) fn trim(slot: &mut Slot, limit: u64, kept: Option<TaskId>, runs_nowhe
         }
         history += 1;
         bytes = bytes.saturating_add(estimated_bytes(task));
-        let limit = if runs_nowhere(task) { limit.min(TASK_HISTORY_MAX) } else { STOPPING_MAX };
+        let limit = if runs_nowhere(task) {
+            limit.min(TASK_HISTORY_MAX)
+        } else {
+            STOPPING_MAX
+        };
         // The newest past task is kept, since an update is judged by what it replaced. A record has room for two tasks
         // of the largest size.
-        (history <= 1 && !has_successor) || ((history <= limit || kept == Some(task.id)) && bytes <= SLOT_BYTES_MAX)
+        (history <= 1 && !has_successor)
+            || ((history <= limit || kept == Some(task.id)) && bytes <= SLOT_BYTES_MAX)
     });
 }
 
@@ -93,7 +108,12 @@ pub(super) fn trim(slot: &mut Slot, limit: u64, kept: Option<TaskId>, runs_nowhe
 fn estimated_bytes(task: &SlotTask) -> usize {
     const PORT_BYTES: usize = 64;
     const OTHER_BYTES: usize = 128;
-    let names = task.generic.variables().iter().map(String::len).sum::<usize>();
+    let names = task
+        .generic
+        .variables()
+        .iter()
+        .map(String::len)
+        .sum::<usize>();
     let template = task.template.json().map_or(0, str::len);
     template + task.note.len() + task.ports.len() * PORT_BYTES + names + OTHER_BYTES
 }

@@ -17,8 +17,11 @@ pub struct TaskView {
 /// Returns the state of a task to show. A task that has not ended on a failed node is shown as orphaned; this state is
 /// never stored.
 pub fn effective(task: &SlotTask, report: Option<&TaskReport>, node_failed: bool) -> TaskView {
-    let view =
-        |state, message: &str, error: &str| TaskView { state, message: message.to_owned(), error: error.to_owned() };
+    let view = |state, message: &str, error: &str| TaskView {
+        state,
+        message: message.to_owned(),
+        error: error.to_owned(),
+    };
     let ended = report.filter(|report| report.state.is_terminal());
     if let Some(report) = ended.or(if node_failed { None } else { report }) {
         return view(report.state, &report.message, &report.error);
@@ -29,8 +32,14 @@ pub fn effective(task: &SlotTask, report: Option<&TaskReport>, node_failed: bool
     match task.last_seen.filter(|state| state.is_terminal()) {
         Some(state) => view(state, "ended", &task.note),
         None if node_failed => view(TaskState::Orphaned, "node is down", &task.note),
-        None if task.desired > TaskState::Running => view(TaskState::Shutdown, "shutdown", &task.note),
-        None => view(TaskState::Assigned, "scheduler assigned task to node", &task.note),
+        None if task.desired > TaskState::Running => {
+            view(TaskState::Shutdown, "shutdown", &task.note)
+        }
+        None => view(
+            TaskState::Assigned,
+            "scheduler assigned task to node",
+            &task.note,
+        ),
     }
 }
 

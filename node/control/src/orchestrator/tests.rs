@@ -54,7 +54,11 @@ struct World {
 
 impl World {
     fn new(nodes: u128, spec: &str) -> Self {
-        let node = |n| Node { hostname: format!("n{n}"), memory_bytes: 1 << 30, ..Node::default() };
+        let node = |n| Node {
+            hostname: format!("n{n}"),
+            memory_bytes: 1 << 30,
+            ..Node::default()
+        };
         let mut world = Self {
             desired: None,
             slots: BTreeMap::new(),
@@ -62,7 +66,10 @@ impl World {
             cluster: Cluster::new((1..=nodes).map(|n| (NodeId(n), node(n))).collect()),
             memory: Observations::default(),
             progress: None,
-            now: Now { time: Time(1_000), wall: WallTime(1_000_000_000) },
+            now: Now {
+                time: Time(1_000),
+                wall: WallTime(1_000_000_000),
+            },
             ids: 0,
             wake: None,
             history: TASK_HISTORY_DEFAULT,
@@ -82,7 +89,11 @@ impl World {
 
     /// Stores the spec, given as JSON, as the next version of the service.
     fn set(&mut self, spec: &str) {
-        let index = self.desired.as_ref().map_or(0, |desired| desired.index.max(desired.update)) + 1;
+        let index = self
+            .desired
+            .as_ref()
+            .map_or(0, |desired| desired.index.max(desired.update))
+            + 1;
         self.desired = Some(Desired::parse(&self.object(spec, index), None).unwrap());
     }
 
@@ -109,7 +120,10 @@ impl World {
         let before = self.slots.clone();
         self.apply(&plan);
         let again = self.reconcile();
-        assert!(again.is_empty(), "planned {plan:?} from {before:?} and then {again:?}");
+        assert!(
+            again.is_empty(),
+            "planned {plan:?} from {before:?} and then {again:?}"
+        );
         plan
     }
 
@@ -148,7 +162,11 @@ impl World {
         }
         if let Some(progress) = &plan.progress {
             self.progress.clone_from(progress);
-            self.told.extend(progress.as_ref().map(|progress| (progress.state, progress.message.clone())));
+            self.told.extend(
+                progress
+                    .as_ref()
+                    .map(|progress| (progress.state, progress.message.clone())),
+            );
         }
         let tasks = self.slots.values().flat_map(|slot| slot.tasks.iter());
         let to_run = tasks.filter(|task| task.node.is_some() && task.desired == TaskState::Running);
@@ -162,8 +180,9 @@ impl World {
         self.cluster = Cluster::new(std::mem::take(&mut self.cluster.nodes));
         for slot in self.slots.values() {
             let report = |node, task| self.reports.get(&(node, task));
-            let reservations =
-                |task: &SlotTask| Reservations::clone(&template_of(task).unwrap().resources.reservations);
+            let reservations = |task: &SlotTask| {
+                Reservations::clone(&template_of(task).unwrap().resources.reservations)
+            };
             occupy(&mut self.cluster, SERVICE, slot, report, reservations);
         }
     }
@@ -177,7 +196,10 @@ impl World {
             if self.cluster.nodes.get(&node).is_none_or(|node| !node.ready) {
                 continue;
             }
-            let old = self.reports.get(&(node, task.id)).map(|report| report.state);
+            let old = self
+                .reports
+                .get(&(node, task.id))
+                .map(|report| report.state);
             let image = template_of(task).unwrap().container_spec.image;
             let cannot_get = self.missing.contains(image.as_str()) || self.cut_off == Some(node);
             let is_missing = old != Some(TaskState::Running) && cannot_get;
@@ -190,12 +212,28 @@ impl World {
                 (Some(TaskState::Running), false) if self.is_slow => TaskState::Running,
                 (_, false) => TaskState::Shutdown,
             };
-            let error = if state == TaskState::Rejected { format!("No such image: {image}") } else { String::new() };
+            let error = if state == TaskState::Rejected {
+                format!("No such image: {image}")
+            } else {
+                String::new()
+            };
             let keeps_data = self.keeps_data && state != TaskState::Ready;
-            self.reports.insert((node, task.id), TaskReport { keeps_data, ..report(state, &error) });
+            self.reports.insert(
+                (node, task.id),
+                TaskReport {
+                    keeps_data,
+                    ..report(state, &error)
+                },
+            );
         }
-        self.reports
-            .retain(|key, _| named.contains(key) || self.cluster.nodes.get(&key.0).is_some_and(|node| !node.ready));
+        self.reports.retain(|key, _| {
+            named.contains(key)
+                || self
+                    .cluster
+                    .nodes
+                    .get(&key.0)
+                    .is_some_and(|node| !node.ready)
+        });
     }
 
     /// Plans and lets the agents act until nothing changes at this moment.
@@ -221,7 +259,10 @@ impl World {
         for _ in 0..count {
             self.settle();
             let Some(wake) = self.wake else { return };
-            assert!(wake > self.now.time, "a wake that lies behind keeps the loop busy");
+            assert!(
+                wake > self.now.time,
+                "a wake that lies behind keeps the loop busy"
+            );
             self.pass(wake.since(self.now.time));
         }
     }
@@ -233,34 +274,61 @@ impl World {
     }
 
     fn set_availability(&mut self, node: u128, availability: Availability) {
-        self.cluster.nodes.get_mut(&NodeId(node)).unwrap().availability = availability;
+        self.cluster
+            .nodes
+            .get_mut(&NodeId(node))
+            .unwrap()
+            .availability = availability;
     }
 
     fn current(&self) -> Vec<(SlotName, &SlotTask)> {
-        self.slots.iter().flat_map(|(&name, slot)| slot.current().map(move |task| (name, task))).collect()
+        self.slots
+            .iter()
+            .flat_map(|(&name, slot)| slot.current().map(move |task| (name, task)))
+            .collect()
     }
 
     fn nodes_used(&self) -> Vec<u128> {
-        let mut nodes: Vec<u128> = self.current().iter().filter_map(|(_, task)| task.node).map(|node| node.0).collect();
+        let mut nodes: Vec<u128> = self
+            .current()
+            .iter()
+            .filter_map(|(_, task)| task.node)
+            .map(|node| node.0)
+            .collect();
         nodes.sort_unstable();
         nodes
     }
 
     fn numbers(&self) -> Vec<u32> {
-        let number = |name: &SlotName| if let SlotName::Replica(number) = name { *number } else { 0 };
-        self.current().iter().map(|(name, _)| number(name)).collect()
+        let number = |name: &SlotName| {
+            if let SlotName::Replica(number) = name {
+                *number
+            } else {
+                0
+            }
+        };
+        self.current()
+            .iter()
+            .map(|(name, _)| number(name))
+            .collect()
     }
 
     /// Makes the task of a slot end by itself.
     fn end(&mut self, number: u32, state: TaskState, error: &str) {
         let slot = &self.slots[&SlotName::Replica(number)];
         let task = slot.current().find(|task| task.node.is_some()).unwrap();
-        let ended = TaskReport { keeps_data: self.keeps_data, ..report(state, error) };
+        let ended = TaskReport {
+            keeps_data: self.keeps_data,
+            ..report(state, error)
+        };
         self.reports.insert((task.node.unwrap(), task.id), ended);
     }
 
     fn images(&self) -> Vec<String> {
-        self.current().iter().map(|(_, task)| template_of(task).unwrap().container_spec.image).collect()
+        self.current()
+            .iter()
+            .map(|(_, task)| template_of(task).unwrap().container_spec.image)
+            .collect()
     }
 
     fn update_state(&self) -> Option<UpdateState> {
@@ -291,7 +359,8 @@ fn spec(replicas: u32, image: &str, more: &str) -> String {
     )
 }
 
-const GLOBAL: &str = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"a"}},"Mode":{"Global":{}}}"#;
+const GLOBAL: &str =
+    r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"a"}},"Mode":{"Global":{}}}"#;
 
 #[test]
 fn replicas_are_spread_and_scaled() {
@@ -301,8 +370,16 @@ fn replicas_are_spread_and_scaled() {
     world.set(&spec(2, "a", ""));
     world.settle();
     assert_eq!(world.nodes_used().len(), 2);
-    assert_ne!(world.nodes_used()[0], world.nodes_used()[1], "scaling down keeps the spread");
-    assert_eq!(world.slots.len(), 2, "slots that were scaled away are removed");
+    assert_ne!(
+        world.nodes_used()[0],
+        world.nodes_used()[1],
+        "scaling down keeps the spread"
+    );
+    assert_eq!(
+        world.slots.len(),
+        2,
+        "slots that were scaled away are removed"
+    );
     assert_eq!(world.progress, None, "scaling is no update");
     world.set(&spec(4, "a", ""));
     world.settle();
@@ -322,7 +399,11 @@ fn scaling_down_removes_slots_that_do_not_run_first() {
     assert_eq!(world.numbers(), [2, 3]);
     world.set(&spec(3, "a", ""));
     world.settle();
-    assert_eq!(world.numbers(), [1, 2, 3], "the lowest free number is used again");
+    assert_eq!(
+        world.numbers(),
+        [1, 2, 3],
+        "the lowest free number is used again"
+    );
 }
 
 #[test]
@@ -331,14 +412,21 @@ fn a_task_that_waits_says_why_and_is_placed_when_it_can_be() {
     let mut world = World::new(1, &spec(2, "a", memory));
     world.settle();
     let waiting = world.slots[&SlotName::Replica(2)].tasks[0].clone();
-    assert_eq!(waiting.note, "no suitable node (insufficient resources on 1 node)");
+    assert_eq!(
+        waiting.note,
+        "no suitable node (insufficient resources on 1 node)"
+    );
     let view = effective(&waiting, None, false);
     assert_eq!((view.state, view.error), (TaskState::Pending, waiting.note));
     let node = world.cluster.nodes[&NodeId(1)].clone();
     world.cluster.nodes.insert(NodeId(2), node);
     world.settle();
     assert_eq!(world.nodes_used(), [1, 2]);
-    assert_eq!(world.slots[&SlotName::Replica(2)].tasks.len(), 1, "it is the same task");
+    assert_eq!(
+        world.slots[&SlotName::Replica(2)].tasks.len(),
+        1,
+        "it is the same task"
+    );
 }
 
 #[test]
@@ -360,9 +448,19 @@ fn a_global_service_covers_the_nodes() {
     world.set_availability(2, Availability::Active);
     world.set_availability(3, Availability::Pause);
     let node = world.cluster.nodes[&NodeId(1)].clone();
-    world.cluster.nodes.insert(NodeId(4), Node { availability: Availability::Pause, ..node });
+    world.cluster.nodes.insert(
+        NodeId(4),
+        Node {
+            availability: Availability::Pause,
+            ..node
+        },
+    );
     world.settle();
-    assert_eq!(world.nodes_used(), [1, 2, 3], "a paused node keeps its task and gets none");
+    assert_eq!(
+        world.nodes_used(),
+        [1, 2, 3],
+        "a paused node keeps its task and gets none"
+    );
     world.cluster.nodes.remove(&NodeId(1));
     world.settle();
     assert_eq!(world.nodes_used(), [2, 3]);
@@ -376,8 +474,16 @@ fn a_removed_service_leaves_no_records() {
     world.set_failed(3, true);
     world.desired = None;
     let plan = world.plan();
-    assert_eq!(plan.slots.iter().filter(|(_, slot)| slot.is_none()).count(), 1, "nobody waits for a failed node");
-    assert!(world.slots.values().all(|slot| slot.tasks.iter().all(|task| task.desired == TaskState::Remove)));
+    assert_eq!(
+        plan.slots.iter().filter(|(_, slot)| slot.is_none()).count(),
+        1,
+        "nobody waits for a failed node"
+    );
+    assert!(world.slots.values().all(|slot| {
+        slot.tasks
+            .iter()
+            .all(|task| task.desired == TaskState::Remove)
+    }));
     world.settle();
     assert!(world.slots.is_empty());
 }
@@ -393,16 +499,62 @@ fn the_shown_state_of_a_task_follows_from_slot_and_report() {
     };
     for (name, task, said, failed, want) in [
         ("no node", task(None, Running, None), None, false, Pending),
-        ("not heard of", task(Some(1), Running, None), None, false, Assigned),
-        ("as reported", task(Some(1), Running, None), Some(Running), false, Running),
-        ("on a failed node", task(Some(1), Running, None), Some(Running), true, Orphaned),
-        ("replaced there", task(Some(1), Shutdown, Some(Running)), None, true, Orphaned),
-        ("ended before", task(Some(1), Running, None), Some(Complete), true, Complete),
-        ("ended and forgotten", task(Some(1), Shutdown, Some(Failed)), None, false, Failed),
-        ("never started", task(Some(1), Shutdown, None), None, false, Shutdown),
+        (
+            "not heard of",
+            task(Some(1), Running, None),
+            None,
+            false,
+            Assigned,
+        ),
+        (
+            "as reported",
+            task(Some(1), Running, None),
+            Some(Running),
+            false,
+            Running,
+        ),
+        (
+            "on a failed node",
+            task(Some(1), Running, None),
+            Some(Running),
+            true,
+            Orphaned,
+        ),
+        (
+            "replaced there",
+            task(Some(1), Shutdown, Some(Running)),
+            None,
+            true,
+            Orphaned,
+        ),
+        (
+            "ended before",
+            task(Some(1), Running, None),
+            Some(Complete),
+            true,
+            Complete,
+        ),
+        (
+            "ended and forgotten",
+            task(Some(1), Shutdown, Some(Failed)),
+            None,
+            false,
+            Failed,
+        ),
+        (
+            "never started",
+            task(Some(1), Shutdown, None),
+            None,
+            false,
+            Shutdown,
+        ),
     ] {
         let said = said.map(|state| report(state, ""));
-        assert_eq!(effective(&task, said.as_ref(), failed).state, want, "{name}");
+        assert_eq!(
+            effective(&task, said.as_ref(), failed).state,
+            want,
+            "{name}"
+        );
     }
 }
 
@@ -421,8 +573,16 @@ enum Step {
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
-    let availability = prop_oneof![Just(Availability::Active), Just(Availability::Pause), Just(Availability::Drain)];
-    let end = prop_oneof![Just(TaskState::Complete), Just(TaskState::Failed), Just(TaskState::Rejected)];
+    let availability = prop_oneof![
+        Just(Availability::Active),
+        Just(Availability::Pause),
+        Just(Availability::Drain)
+    ];
+    let end = prop_oneof![
+        Just(TaskState::Complete),
+        Just(TaskState::Failed),
+        Just(TaskState::Rejected)
+    ];
     prop_oneof![
         2 => (1u128..5).prop_map(Step::Fail),
         2 => (1u128..5).prop_map(Step::Return),
@@ -503,8 +663,11 @@ fn converges(steps: Vec<Step>, global: bool) -> Result<(), TestCaseError> {
     let mut image = "a";
     let mut order = "stop-first";
     let text = |replicas: u32, image: &str, order: &str| {
-        let mode =
-            if global { r#""Global":{}"#.to_owned() } else { format!(r#""Replicated":{{"Replicas":{replicas}}}"#) };
+        let mode = if global {
+            r#""Global":{}"#.to_owned()
+        } else {
+            format!(r#""Replicated":{{"Replicas":{replicas}}}"#)
+        };
         format!(
             r#"{{"Name":"web","TaskTemplate":{{"ContainerSpec":{{"Image":"{image}"}},"Resources":{{"Reservations":{{"MemoryBytes":300000000}}}}}},"Mode":{{{mode}}},"UpdateConfig":{{"Parallelism":1,"FailureAction":"continue","Order":"{order}"}}}}"#
         )
@@ -519,9 +682,15 @@ fn converges(steps: Vec<Step>, global: bool) -> Result<(), TestCaseError> {
             Step::Image(new) => image = if new { "b" } else { "a" },
             Step::StartFirst(first) => order = if first { "start-first" } else { "stop-first" },
             Step::End(position, state) => {
-                let task = world.current().get(position).and_then(|(_, task)| Some((task.node?, task.id)));
+                let task = world
+                    .current()
+                    .get(position)
+                    .and_then(|(_, task)| Some((task.node?, task.id)));
                 if let Some(key) = task
-                    && world.reports.get(&key).is_some_and(|old| !old.state.is_terminal())
+                    && world
+                        .reports
+                        .get(&key)
+                        .is_some_and(|old| !old.state.is_terminal())
                 {
                     world.reports.insert(key, report(state, ""));
                 }
@@ -536,7 +705,11 @@ fn converges(steps: Vec<Step>, global: bool) -> Result<(), TestCaseError> {
         }
         world.plan();
         // At most one task that serves, one on a lost node, and one that waits for a node.
-        prop_assert!(world.slots.values().all(|slot| slot.current().count() <= 3), "{:?}", world.slots);
+        prop_assert!(
+            world.slots.values().all(|slot| slot.current().count() <= 3),
+            "{:?}",
+            world.slots
+        );
         for node in world.cluster.nodes.values() {
             prop_assert!(node.usage.memory_bytes <= node.memory_bytes);
         }
@@ -548,10 +721,18 @@ fn converges(steps: Vec<Step>, global: bool) -> Result<(), TestCaseError> {
     world.settle_and_wait(60);
     let want = if global { 4 } else { replicas as usize };
     prop_assert_eq!(world.current().len(), want, "{:?}", world.slots);
-    let running = world.reports.values().filter(|report| report.state == TaskState::Running).count();
+    let running = world
+        .reports
+        .values()
+        .filter(|report| report.state == TaskState::Running)
+        .count();
     prop_assert_eq!(running, want, "{:?}", world.slots);
     prop_assert!(world.images().iter().all(|used| used == image));
-    prop_assert!(world.progress.is_none_or(|progress| progress.state == UpdateState::Completed));
+    prop_assert!(
+        world
+            .progress
+            .is_none_or(|progress| progress.state == UpdateState::Completed)
+    );
     prop_assert!(world.slots.values().all(|slot| slot.tasks.len() <= 6));
     Ok(())
 }
@@ -560,28 +741,88 @@ fn converges(steps: Vec<Step>, global: bool) -> Result<(), TestCaseError> {
 fn a_service_scaled_to_zero_during_node_loss_scales_up_again() {
     use Step::{Agents, Fail, Scale, StartFirst};
     let drain = Step::Availability(2, Availability::Drain);
-    let steps = vec![Fail(1), Agents, drain, Fail(3), Scale(2), Agents, StartFirst(true), Scale(0), Scale(2)];
+    let steps = vec![
+        Fail(1),
+        Agents,
+        drain,
+        Fail(3),
+        Scale(2),
+        Agents,
+        StartFirst(true),
+        Scale(0),
+        Scale(2),
+    ];
     converges(steps, false).unwrap();
 }
 
 #[test]
 fn a_successor_takes_the_place_of_one_running_task_only() {
     use Step::{Agents, Fail, Image, Scale, StartFirst};
-    let two_run = [Fail(1), Scale(2), Fail(3), StartFirst(true), Agents, Image(true), Scale(3), Fail(4), Agents];
-    converges([&two_run[..], &[StartFirst(false), Image(false)]].concat(), false).unwrap();
+    let two_run = [
+        Fail(1),
+        Scale(2),
+        Fail(3),
+        StartFirst(true),
+        Agents,
+        Image(true),
+        Scale(3),
+        Fail(4),
+        Agents,
+    ];
+    converges(
+        [&two_run[..], &[StartFirst(false), Image(false)]].concat(),
+        false,
+    )
+    .unwrap();
 }
 
 #[test]
 fn a_successor_takes_the_place_of_a_task_that_still_ends_on_a_returned_node() {
     use Step::{Agents, Fail, Return, StartFirst};
     let drain = |node| Step::Availability(node, Availability::Drain);
-    converges(vec![drain(2), Agents, Fail(3), Agents, drain(4), drain(1), StartFirst(true), Return(3)], false).unwrap();
+    converges(
+        vec![
+            drain(2),
+            Agents,
+            Fail(3),
+            Agents,
+            drain(4),
+            drain(1),
+            StartFirst(true),
+            Return(3),
+        ],
+        false,
+    )
+    .unwrap();
 }
 
 #[test]
 fn a_successor_that_is_cancelled_in_its_first_plan_frees_no_memory_of_its_predecessor() {
     use Step::{Agents, End, Fail, Image, Return, Scale, StartFirst};
-    let update = [Image(true), Fail(1), Scale(6), Fail(2), StartFirst(true), Agents, Image(false)];
-    let loss = [End(2, TaskState::Complete), Agents, Fail(4), Scale(4), Return(4)];
-    converges([&update[..], &loss, &[StartFirst(false), Image(true), Fail(4)]].concat(), false).unwrap();
+    let update = [
+        Image(true),
+        Fail(1),
+        Scale(6),
+        Fail(2),
+        StartFirst(true),
+        Agents,
+        Image(false),
+    ];
+    let loss = [
+        End(2, TaskState::Complete),
+        Agents,
+        Fail(4),
+        Scale(4),
+        Return(4),
+    ];
+    converges(
+        [
+            &update[..],
+            &loss,
+            &[StartFirst(false), Image(true), Fail(4)],
+        ]
+        .concat(),
+        false,
+    )
+    .unwrap();
 }

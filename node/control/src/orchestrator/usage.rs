@@ -21,21 +21,42 @@ pub fn occupy<'a>(
     // A cancelled successor never started, but its node may still reserve resources for it.
     let has_not_started = |task: &&SlotTask| {
         slot::is_held_back(task)
-            || !slot::should_run(task) && report(task).is_some_and(|report| report.state <= TaskState::Ready)
+            || !slot::should_run(task)
+                && report(task).is_some_and(|report| report.state <= TaskState::Ready)
     };
-    let held = slot.tasks.iter().position(|task| has_not_started(&task) && uses_resources(&task));
+    let held = slot
+        .tasks
+        .iter()
+        .position(|task| has_not_started(&task) && uses_resources(&task));
     let mut has_predecessor = false;
-    for (position, task) in slot.tasks.iter().enumerate().filter(|(_, task)| uses_resources(task)) {
+    for (position, task) in slot
+        .tasks
+        .iter()
+        .enumerate()
+        .filter(|(_, task)| uses_resources(task))
+    {
         let Some(node) = task.node else { continue };
         let own = reservations(task);
-        let resources = TaskResources { reservations: &own, ports: &task.ports, generic: &task.generic };
+        let resources = TaskResources {
+            reservations: &own,
+            ports: &task.ports,
+            generic: &task.generic,
+        };
         // It takes over only from older tasks, and from at most one started task, as started tasks run side by side.
-        let next = held.filter(|held| *held < position).map(|held| &slot.tasks[held]);
+        let next = held
+            .filter(|held| *held < position)
+            .map(|held| &slot.tasks[held]);
         let next = next.filter(|next| next.node == task.node);
-        match next.filter(|_| has_not_started(&task) || !std::mem::replace(&mut has_predecessor, true)) {
+        match next
+            .filter(|_| has_not_started(&task) || !std::mem::replace(&mut has_predecessor, true))
+        {
             Some(next) => {
                 let wanted = reservations(next);
-                let next = TaskResources { reservations: &wanted, ports: &next.ports, generic: &next.generic };
+                let next = TaskResources {
+                    reservations: &wanted,
+                    ports: &next.ports,
+                    generic: &next.generic,
+                };
                 cluster.occupy_extra(node, resources, next);
             }
             None => cluster.occupy(node, service, resources),

@@ -27,20 +27,34 @@ pub struct VolumeSharers {
 impl VolumeSharers {
     /// Looks up the sharers of a service.
     pub fn find(service: ServiceId, store: &Store, cluster: &Cluster) -> Self {
-        let mut sharers = Self { pin: Pin::find(service, store, cluster), ..Self::default() };
-        let (Some(own), Some(spec)) = (store.service(service), store.service_spec(service)) else { return sharers };
+        let mut sharers = Self {
+            pin: Pin::find(service, store, cluster),
+            ..Self::default()
+        };
+        let (Some(own), Some(spec)) = (store.service(service), store.service_spec(service)) else {
+            return sharers;
+        };
         if !spec.shares_volumes() || spec.common_mounts().next().is_none() {
             return sharers;
         }
-        for (id, object, other) in
-            store.services().filter(|(id, _, other)| *id != service && shares_volume(spec, other))
+        for (id, object, other) in store
+            .services()
+            .filter(|(id, _, other)| *id != service && shares_volume(spec, other))
         {
-            let mut is_planned =
-                object.is_idle() || store.slots(id).next().is_some() || other.tasks_at_once() == Some(0);
-            for node in store.slots(id).flat_map(|(_, slot)| slot.current()).filter_map(|task| task.node) {
+            let mut is_planned = object.is_idle()
+                || store.slots(id).next().is_some()
+                || other.tasks_at_once() == Some(0);
+            for node in store
+                .slots(id)
+                .flat_map(|(_, slot)| slot.current())
+                .filter_map(|task| task.node)
+            {
                 match cluster.nodes.get(&node) {
-                    Some(known) if !known.failed => drop(sharers.nodes.insert(node, other.name.clone())),
-                    Some(known) if known.failed_since.is_some() && waits_indefinitely(other, store) => {}
+                    Some(known) if !known.failed => {
+                        drop(sharers.nodes.insert(node, other.name.clone()))
+                    }
+                    Some(known)
+                        if known.failed_since.is_some() && waits_indefinitely(other, store) => {}
                     Some(_) | None => is_planned = false,
                 }
             }
@@ -53,11 +67,15 @@ impl VolumeSharers {
 }
 
 fn shares_volume(spec: &ServiceSpec, other: &ServiceSpec) -> bool {
-    other.common_mounts().any(|theirs| spec.common_mounts().any(|own| own.source == theirs.source))
+    other
+        .common_mounts()
+        .any(|theirs| spec.common_mounts().any(|own| own.source == theirs.source))
         && other.shares_volumes()
 }
 
 /// Returns true if a service waits for a lost node without a limit.
 fn waits_indefinitely(spec: &ServiceSpec, store: &Store) -> bool {
-    OnNodeLoss::effective(&spec.labels, store.waits_for_data()).timeout(true).is_none()
+    OnNodeLoss::effective(&spec.labels, store.waits_for_data())
+        .timeout(true)
+        .is_none()
 }

@@ -22,7 +22,9 @@ impl AssignedAddresses {
 
     /// Releases the addresses of tasks for which `has_container` returns false.
     pub fn retain(&mut self, has_container: impl Fn(TaskId) -> bool) {
-        self.0.values_mut().for_each(|assigned| assigned.retain(|_, task| has_container(*task)));
+        self.0
+            .values_mut()
+            .for_each(|assigned| assigned.retain(|_, task| has_container(*task)));
         self.0.retain(|_, assigned| !assigned.is_empty());
     }
 
@@ -40,14 +42,19 @@ impl AssignedAddresses {
             return Some(*address);
         }
         let all = shares.iter().flat_map(|share| share.addresses());
-        let address = all.into_iter().find(|address| !assigned.contains_key(address) && is_allowed(*address))?;
+        let address = all
+            .into_iter()
+            .find(|address| !assigned.contains_key(address) && is_allowed(*address))?;
         assigned.insert(address, task);
         Some(address)
     }
 
     /// Returns whether an address belongs to this container.
     pub fn is_owner(&self, task: TaskId, network: ObjectId, address: Ipv4Addr) -> bool {
-        self.0.get(&network).and_then(|assigned| assigned.get(&address)) == Some(&task)
+        self.0
+            .get(&network)
+            .and_then(|assigned| assigned.get(&address))
+            == Some(&task)
     }
 
     /// Returns the containers in a network by address, or `None` if there are none.
@@ -62,7 +69,10 @@ impl AssignedAddresses {
 
     /// Returns the networks that have containers.
     pub fn networks(&self) -> impl Iterator<Item = ObjectId> {
-        self.0.iter().filter(|(_, assigned)| !assigned.is_empty()).map(|(network, _)| *network)
+        self.0
+            .iter()
+            .filter(|(_, assigned)| !assigned.is_empty())
+            .map(|(network, _)| *network)
     }
 
     /// Returns the shares that can be given back while keeping at least `wanted` addresses. No container uses an
@@ -70,7 +80,9 @@ impl AssignedAddresses {
     pub fn unused_shares(&self, network: ObjectId, shares: &[Share], wanted: u64) -> Vec<Share> {
         let is_used = |share: &&Share| {
             let assigned = self.0.get(&network).into_iter().flat_map(BTreeMap::keys);
-            assigned.into_iter().any(|address| share.subnet().contains(*address))
+            assigned
+                .into_iter()
+                .any(|address| share.subnet().contains(*address))
         };
         let mut have: u64 = shares.iter().map(|share| share.count()).sum();
         let mut spare = Vec::new();
@@ -87,7 +99,9 @@ impl AssignedAddresses {
 /// Returns whether an address is in a node's shares of a network. Other addresses in its reports are ignored, so that
 /// no node can receive or reset the connections of another.
 pub(super) fn node_owns(store: &Store, node: NodeId, network: ObjectId, address: Ipv4Addr) -> bool {
-    store.shares(network).is_some_and(|shares| shares.is_owner(node, address))
+    store
+        .shares(network)
+        .is_some_and(|shares| shares.is_owner(node, address))
 }
 
 #[cfg(test)]
@@ -102,20 +116,52 @@ mod tests {
 
     #[test]
     fn addresses_are_stable_until_released_and_then_reused() {
-        let shares = [Share { first: address(2), prefix: 32 }, Share { first: address(4), prefix: 31 }];
+        let shares = [
+            Share {
+                first: address(2),
+                prefix: 32,
+            },
+            Share {
+                first: address(4),
+                prefix: 31,
+            },
+        ];
         let mut assigned = AssignedAddresses::default();
         assigned.adopt(TaskId(1), &BTreeMap::from([(NETWORK, address(4))]));
-        for (task, want) in [(2, Some(2)), (3, Some(5)), (1, Some(4)), (2, Some(2)), (4, None)] {
-            assert_eq!(assigned.assign(NETWORK, TaskId(task), &shares, |_| true), want.map(address), "task {task}");
+        for (task, want) in [
+            (2, Some(2)),
+            (3, Some(5)),
+            (1, Some(4)),
+            (2, Some(2)),
+            (4, None),
+        ] {
+            assert_eq!(
+                assigned.assign(NETWORK, TaskId(task), &shares, |_| true),
+                want.map(address),
+                "task {task}"
+            );
         }
-        assert_eq!(assigned.unused_shares(NETWORK, &shares, 0), [], "all are in use");
+        assert_eq!(
+            assigned.unused_shares(NETWORK, &shares, 0),
+            [],
+            "all are in use"
+        );
         assigned.retain(|task| task != TaskId(2));
         assert_eq!(assigned.unused_shares(NETWORK, &shares, 2), shares[..1]);
         assert_eq!(assigned.unused_shares(NETWORK, &shares, 3), []);
-        assert_eq!(assigned.assign(NETWORK, TaskId(4), &shares, |free| free != address(2)), None);
-        assert_eq!(assigned.assign(NETWORK, TaskId(4), &shares, |_| true), Some(address(2)));
+        assert_eq!(
+            assigned.assign(NETWORK, TaskId(4), &shares, |free| free != address(2)),
+            None
+        );
+        assert_eq!(
+            assigned.assign(NETWORK, TaskId(4), &shares, |_| true),
+            Some(address(2))
+        );
         assert_eq!(assigned.in_network(NETWORK).unwrap().len(), 3);
         assigned.retain(|_| false);
-        assert_eq!((assigned.networks().count(), assigned.in_network(NETWORK)), (0, None));
+        assert_eq!(
+            (assigned.networks().count(), assigned.in_network(NETWORK)),
+            (0, None)
+        );
     }
 }

@@ -25,8 +25,14 @@ impl Backlog {
     /// Returns whether a packet may join the queue, in which the last `waiting` admitted ones still are.
     pub fn admit(&mut self, bytes: usize, waiting: usize, now: Time) -> bool {
         self.0.drain(..self.0.len().saturating_sub(waiting));
-        let is_late = self.0.front().is_some_and(|(since, _)| now.since(*since) > DELAY_MAX);
-        if is_late && bytes > SMALL_BYTES && self.0.iter().map(|(_, bytes)| bytes).sum::<usize>() > BYTES_MIN {
+        let is_late = self
+            .0
+            .front()
+            .is_some_and(|(since, _)| now.since(*since) > DELAY_MAX);
+        if is_late
+            && bytes > SMALL_BYTES
+            && self.0.iter().map(|(_, bytes)| bytes).sum::<usize>() > BYTES_MIN
+        {
             return false;
         }
         self.0.push_back((now, bytes));

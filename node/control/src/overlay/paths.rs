@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use shoal_protocol::overlay_path::{Listener, Obstacle, Obstacles, Offer, PathKey, PathKind, Signal};
+use shoal_protocol::overlay_path::{
+    Listener, Obstacle, Obstacles, Offer, PathKey, PathKind, Signal,
+};
 use shoal_protocol::{NodeId, Time};
 
 use crate::backoff;
@@ -97,7 +99,14 @@ struct Peer {
 
 impl Peer {
     fn new(now: Time) -> Self {
-        Self { since: now, paths: BTreeMap::new(), mtu: None, is_answered: false, offers: 0, next_offer: now }
+        Self {
+            since: now,
+            paths: BTreeMap::new(),
+            mtu: None,
+            is_answered: false,
+            offers: 0,
+            next_offer: now,
+        }
     }
 
     fn offer_again(&mut self, now: Time) {
@@ -108,7 +117,8 @@ impl Peer {
 
     /// Offers go on while a path is down, because each answer brings the peer's current key and addresses.
     fn offer_due(&self) -> Option<Time> {
-        (!self.is_answered || self.paths.values().any(|path| !path.config.is_up)).then_some(self.next_offer)
+        (!self.is_answered || self.paths.values().any(|path| !path.config.is_up))
+            .then_some(self.next_offer)
     }
 }
 
@@ -133,20 +143,29 @@ impl Paths {
             Event::Device(kind, device) => self.set_device(kind, device, now),
             Event::Found(config) => {
                 if let Some(peer) = self.open(config.node, now) {
-                    peer.paths.entry(config.kind).or_insert_with(|| Path::new(config, now));
+                    peer.paths
+                        .entry(config.kind)
+                        .or_insert_with(|| Path::new(config, now));
                 }
             }
-            Event::Signal(node, signal, candidates) => self.handle_signal(node, signal, &candidates, now),
+            Event::Signal(node, signal, candidates) => {
+                self.handle_signal(node, signal, &candidates, now)
+            }
             Event::Traffic(node) => {
                 self.open(node, now);
             }
             Event::Connections(active) => {
                 if self.plan.is_on_demand {
-                    self.close(|node, peer| !active.contains(&node) && now.since(peer.since) >= IDLE_INTERVAL);
+                    self.close(|node, peer| {
+                        !active.contains(&node) && now.since(peer.since) >= IDLE_INTERVAL
+                    });
                 }
             }
             Event::Reply(address, bytes) => {
-                let mut paths = self.peers.values_mut().flat_map(|peer| peer.paths.values_mut());
+                let mut paths = self
+                    .peers
+                    .values_mut()
+                    .flat_map(|peer| peer.paths.values_mut());
                 if let Some(path) = paths.find(|path| path.config.router_address() == address) {
                     path.handle_reply(bytes, now);
                 }
@@ -163,8 +182,12 @@ impl Paths {
     /// Returns when [`Event::Tick`] is due.
     pub fn poll_timeout(&self) -> Time {
         let offers = self.peers.values().filter_map(Peer::offer_due);
-        let idle_check = (self.plan.is_on_demand && !self.peers.is_empty()).then_some(self.idle_check_due);
-        offers.chain(self.paths().map(Path::probe_due)).chain(idle_check).fold(self.key_due, Time::min)
+        let idle_check =
+            (self.plan.is_on_demand && !self.peers.is_empty()).then_some(self.idle_check_due);
+        offers
+            .chain(self.paths().map(Path::probe_due))
+            .chain(idle_check)
+            .fold(self.key_due, Time::min)
     }
 
     /// Returns the paths that the kernel has to know, whether they are up or not.
@@ -174,18 +197,26 @@ impl Paths {
 
     /// Returns the path for one network's packets to a node; `None` for the stream.
     pub fn best(&self, node: NodeId, is_encrypted: bool) -> Option<PathConfig> {
-        let mut configs = self.peers.get(&node)?.paths.values().map(|path| path.config);
+        let mut configs = self
+            .peers
+            .get(&node)?
+            .paths
+            .values()
+            .map(|path| path.config);
         configs.find(|config| config.is_up && config.may_carry(is_encrypted))
     }
 
     /// Returns what an operator could change to make packets faster.
     pub fn obstacles(&self) -> Obstacles {
         let devices = self.devices.iter().filter(|_| !self.plan.peers.is_empty());
-        let mut obstacles: Obstacles =
-            devices.filter_map(|(kind, device)| Some(((*kind, device.err()?), None))).collect();
+        let mut obstacles: Obstacles = devices
+            .filter_map(|(kind, device)| Some(((*kind, device.err()?), None)))
+            .collect();
         for path in self.paths() {
             if let Some(obstacle) = path.obstacle() {
-                obstacles.entry((path.config.kind, obstacle)).or_insert(Some(path.config.node));
+                obstacles
+                    .entry((path.config.kind, obstacle))
+                    .or_insert(Some(path.config.node));
             }
         }
         obstacles
@@ -213,7 +244,12 @@ impl Paths {
         self.plan = plan;
     }
 
-    fn set_device(&mut self, kind: PathKind, device: Option<Result<Listener, Obstacle>>, now: Time) {
+    fn set_device(
+        &mut self,
+        kind: PathKind,
+        device: Option<Result<Listener, Obstacle>>,
+        now: Time,
+    ) {
         let earlier = match device {
             Some(device) => self.devices.insert(kind, device),
             None => self.devices.remove(&kind),
@@ -233,11 +269,17 @@ impl Paths {
 
     /// Returns a peer, which is added if the plan allows it.
     fn open(&mut self, node: NodeId, now: Time) -> Option<&mut Peer> {
-        self.plan.peers.contains_key(&node).then(|| self.peers.entry(node).or_insert_with(|| Peer::new(now)))
+        self.plan
+            .peers
+            .contains_key(&node)
+            .then(|| self.peers.entry(node).or_insert_with(|| Peer::new(now)))
     }
 
     fn close(&mut self, is_unwanted: impl Fn(NodeId, &Peer) -> bool) {
-        for (node, peer) in self.peers.extract_if(.., |node, peer| is_unwanted(*node, peer)) {
+        for (node, peer) in self
+            .peers
+            .extract_if(.., |node, peer| is_unwanted(*node, peer))
+        {
             if !peer.paths.is_empty() {
                 self.actions.push_back(Action::Send(node, Signal::Close));
             }
@@ -245,7 +287,9 @@ impl Paths {
     }
 
     fn handle_signal(&mut self, node: NodeId, signal: Signal, candidates: &[Candidate], now: Time) {
-        let Some(peer) = self.open(node, now) else { return };
+        let Some(peer) = self.open(node, now) else {
+            return;
+        };
         peer.mtu = candidates.first().map(|candidate| candidate.mtu);
         match signal {
             Signal::Offer(offer) => {
@@ -254,7 +298,8 @@ impl Paths {
                     peer.next_offer = peer.next_offer.min(now + OFFER_DELAY_MIN);
                 }
                 self.accept(node, &offer, candidates, now);
-                self.actions.push_back(Action::Send(node, Signal::Answer(self.offer_to(node))));
+                self.actions
+                    .push_back(Action::Send(node, Signal::Answer(self.offer_to(node))));
             }
             Signal::Answer(offer) => {
                 // Without addresses there is no path to set up. A later link may bring some.
@@ -275,21 +320,38 @@ impl Paths {
         let own = self.offer_to(node);
         let first_probe = now + FIRST_PROBE_DELAY * if self.me < node { 1 } else { 3 };
         for kind in PathKind::ALL {
-            let is_usable =
-                |listener: &&Listener| own.listeners.contains_key(&kind) && self.is_free(node, kind, listener);
+            let is_usable = |listener: &&Listener| {
+                own.listeners.contains_key(&kind) && self.is_free(node, kind, listener)
+            };
             let listener = offer.listeners.get(&kind).filter(is_usable);
-            let (Some(peer), Some(planned)) = (self.peers.get_mut(&node), self.plan.peers.get(&node)) else { return };
+            let (Some(peer), Some(planned)) =
+                (self.peers.get_mut(&node), self.plan.peers.get(&node))
+            else {
+                return;
+            };
             let earlier = peer.paths.remove(&kind);
             let Some(listener) = listener else { continue };
             let new = || {
                 peer.offers = 0;
                 peer.next_offer = peer.next_offer.min(now + OFFER_DELAY_MIN);
                 let endpoint = (candidates.first()?.address, listener.port).into();
-                let config =
-                    PathConfig { node, kind, key: listener.key, endpoint, attempt: 0, mtu: planned.mtu, is_up: false };
+                let config = PathConfig {
+                    node,
+                    kind,
+                    key: listener.key,
+                    endpoint,
+                    attempt: 0,
+                    mtu: planned.mtu,
+                    is_up: false,
+                };
                 Some(Path::new(config, first_probe))
             };
-            let Some(mut path) = earlier.filter(|path| path.config.key == listener.key).or_else(new) else { continue };
+            let Some(mut path) = earlier
+                .filter(|path| path.config.key == listener.key)
+                .or_else(new)
+            else {
+                continue;
+            };
             path.handle_offer(listener.port, candidates, now);
             path.fit_mtu(planned.mtu, offer.mtu, candidates);
             peer.paths.insert(kind, path);
@@ -298,21 +360,36 @@ impl Paths {
 
     /// Returns false for a key by which a node would replace another one's entry in the device.
     fn is_free(&self, node: NodeId, kind: PathKind, listener: &Listener) -> bool {
-        let is_canonical = kind != PathKind::Vxlan || PathKey::from_mac(listener.key.mac()) == listener.key;
-        is_canonical && !self.paths().any(|path| path.config.key == listener.key && path.config.node != node)
+        let is_canonical =
+            kind != PathKind::Vxlan || PathKey::from_mac(listener.key.mac()) == listener.key;
+        is_canonical
+            && !self
+                .paths()
+                .any(|path| path.config.key == listener.key && path.config.node != node)
     }
 
     fn offer_to(&self, node: NodeId) -> Offer {
-        let is_wanted = |kind: &PathKind| self.plan.peers.get(&node).is_some_and(|planned| planned.wants(*kind));
-        let listeners = PathKind::ALL.into_iter().filter(is_wanted).filter_map(|kind| {
-            let Listener { port, key } = self.devices.get(&kind)?.ok()?;
-            let key = match kind {
-                PathKind::Vxlan => PathKey::from_mac(key.mac_for(node)),
-                PathKind::WireGuard => key,
-            };
-            Some((kind, Listener { port, key }))
-        });
-        Offer { listeners: listeners.collect(), mtu: self.peers.get(&node).and_then(|peer| peer.mtu) }
+        let is_wanted = |kind: &PathKind| {
+            self.plan
+                .peers
+                .get(&node)
+                .is_some_and(|planned| planned.wants(*kind))
+        };
+        let listeners = PathKind::ALL
+            .into_iter()
+            .filter(is_wanted)
+            .filter_map(|kind| {
+                let Listener { port, key } = self.devices.get(&kind)?.ok()?;
+                let key = match kind {
+                    PathKind::Vxlan => PathKey::from_mac(key.mac_for(node)),
+                    PathKind::WireGuard => key,
+                };
+                Some((kind, Listener { port, key }))
+            });
+        Offer {
+            listeners: listeners.collect(),
+            mtu: self.peers.get(&node).and_then(|peer| peer.mtu),
+        }
     }
 
     fn tick(&mut self, now: Time) {
@@ -330,22 +407,29 @@ impl Paths {
         let mut offered = Vec::new();
         for (node, peer) in &mut self.peers {
             let mut has_failed = false;
-            for path in peer.paths.values_mut().filter(|path| path.probe_due() <= now) {
+            for path in peer
+                .paths
+                .values_mut()
+                .filter(|path| path.probe_due() <= now)
+            {
                 let was_up = path.config.is_up;
-                self.actions.push_back(Action::Probe(path.config.router_address(), path.probe(now)));
+                self.actions
+                    .push_back(Action::Probe(path.config.router_address(), path.probe(now)));
                 has_failed |= was_up && !path.config.is_up;
             }
             if has_failed {
                 peer.offer_again(now);
             }
             if peer.offer_due().is_some_and(|due| due <= now) {
-                peer.next_offer = now + backoff::exponential(OFFER_DELAY_MIN, OFFER_DELAY_MAX, peer.offers);
+                peer.next_offer =
+                    now + backoff::exponential(OFFER_DELAY_MIN, OFFER_DELAY_MAX, peer.offers);
                 peer.offers = peer.offers.saturating_add(1);
                 offered.push(*node);
             }
         }
         for node in offered {
-            self.actions.push_back(Action::Send(node, Signal::Offer(self.offer_to(node))));
+            self.actions
+                .push_back(Action::Send(node, Signal::Offer(self.offer_to(node))));
         }
     }
 }

@@ -8,7 +8,9 @@ use shoal_protocol::object::network::{NetworkRequest, NetworkState};
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::LABEL_STACK;
 use shoal_protocol::spec::templates::{self, TaskContext};
-use shoal_protocol::spec::{ContainerSpec, EndpointMode, NetworkAttachment, PublishMode, ServiceSpec, TaskTemplate};
+use shoal_protocol::spec::{
+    ContainerSpec, EndpointMode, NetworkAttachment, PublishMode, ServiceSpec, TaskTemplate,
+};
 use shoal_protocol::value::{ServiceObject, SlotTask, TaskReport, Value};
 use shoal_protocol::{Key, Kind, Level, NodeId, ObjectId, Record, ServiceId, TaskId, TaskState};
 
@@ -24,9 +26,19 @@ pub type Templates = BTreeMap<TaskId, Result<Arc<TaskTemplate>, String>>;
 
 /// Returns the plan that a starting daemon uses until it has loaded its state and can call [`plan`].
 pub fn initial(records: &[Record]) -> Plan {
-    let level = records.iter().find(|record| record.key == Key::LEVEL).map(Value::from_record);
-    let level = if let Some(Ok(Some(Value::Level(level)))) = level { level } else { Level::FIRST };
-    Plan { may_downgrade: may_downgrade(level), ..Plan::default() }
+    let level = records
+        .iter()
+        .find(|record| record.key == Key::LEVEL)
+        .map(Value::from_record);
+    let level = if let Some(Ok(Some(Value::Level(level)))) = level {
+        level
+    } else {
+        Level::FIRST
+    };
+    Plan {
+        may_downgrade: may_downgrade(level),
+        ..Plan::default()
+    }
 }
 
 fn may_downgrade(level: Level) -> bool {
@@ -43,16 +55,29 @@ pub fn plan(
     standalones: &Standalones,
     health: impl Fn(NodeId) -> Health,
 ) -> Plan {
-    let mut plan = Plan { may_downgrade: may_downgrade(store.level()), ..Plan::default() };
+    let mut plan = Plan {
+        may_downgrade: may_downgrade(store.level()),
+        ..Plan::default()
+    };
     let mut attachable = Vec::new();
     for id in assigned.networks() {
         let block = store.network(id).and_then(NetworkState::block_in_use);
-        let (Some(head), Some(block)) = (store.object(Kind::Network, id), block) else { continue };
+        let (Some(head), Some(block)) = (store.object(Kind::Network, id), block) else {
+            continue;
+        };
         let spec = NetworkRequest::read(&head.spec);
-        attachable.extend(spec.as_ref().is_ok_and(|spec| spec.attachable).then_some(id));
+        attachable.extend(
+            spec.as_ref()
+                .is_ok_and(|spec| spec.attachable)
+                .then_some(id),
+        );
         let network = PlannedNetwork {
             ipv6: spec.as_ref().ok().and_then(|spec| spec.ipv6(id)),
-            mtu: spec.as_ref().ok().and_then(NetworkRequest::mtu).unwrap_or(MTU_DEFAULT),
+            mtu: spec
+                .as_ref()
+                .ok()
+                .and_then(NetworkRequest::mtu)
+                .unwrap_or(MTU_DEFAULT),
             is_internal: spec.as_ref().is_ok_and(|spec| spec.internal),
             is_encrypted: !spec.as_ref().is_ok_and(NetworkRequest::is_plain),
             stack: spec.map_or_else(|_| String::new(), |spec| stack(&spec.labels)),
@@ -60,22 +85,33 @@ pub fn plan(
             ..PlannedNetwork::new(head.name.clone(), block.subnet, block.gateway)
         };
         plan.networks.insert(id, network);
-        let shares = store.shares(id).into_iter().flat_map(|shares| &shares.nodes);
+        let shares = store
+            .shares(id)
+            .into_iter()
+            .flat_map(|shares| &shares.nodes);
         let others = shares.filter(|(node, _)| **node != me);
-        plan.remote_shares.extend(others.flat_map(|(node, shares)| shares.iter().map(|share| (*share, *node))));
+        plan.remote_shares
+            .extend(others.flat_map(|(node, shares)| shares.iter().map(|share| (*share, *node))));
     }
     if plan.networks.is_empty() {
         return plan;
     }
     for (service, _, spec) in store.services() {
         for attachment in spec.networks() {
-            let network = attachment.target.parse().ok().and_then(|id| Some((id, plan.networks.get_mut(&id)?)));
+            let network = attachment
+                .target
+                .parse()
+                .ok()
+                .and_then(|id| Some((id, plan.networks.get_mut(&id)?)));
             if let Some((id, network)) = network {
                 add_service(network, service, spec, id, attachment, store, &health);
             }
         }
     }
-    let nodes: Vec<NodeId> = store.listed().filter(|node| !health(*node).is_gone()).collect();
+    let nodes: Vec<NodeId> = store
+        .listed()
+        .filter(|node| !health(*node).is_gone())
+        .collect();
     for id in attachable {
         if let Some(network) = plan.networks.get_mut(&id) {
             standalone::add_names(network, id, &nodes, store);
@@ -83,19 +119,33 @@ pub fn plan(
     }
     plan.gone = released_addresses(store, &plan, &health);
     plan.servers.extend(standalones.servers());
-    let here: BTreeSet<TaskId> =
-        plan.networks.values().flat_map(|network| network.local_containers.values().copied()).collect();
-    for (service, _, task) in store.slots_on(me).filter(|(_, _, task)| here.contains(&task.id)) {
-        let stack = store.service_spec(service).map_or_else(String::new, |spec| stack(&spec.labels));
+    let here: BTreeSet<TaskId> = plan
+        .networks
+        .values()
+        .flat_map(|network| network.local_containers.values().copied())
+        .collect();
+    for (service, _, task) in store
+        .slots_on(me)
+        .filter(|(_, _, task)| here.contains(&task.id))
+    {
+        let stack = store
+            .service_spec(service)
+            .map_or_else(String::new, |spec| stack(&spec.labels));
         if !stack.is_empty() {
             plan.stacks.insert(task.id, stack);
         }
-        let template = templates.get(&task.id).and_then(|template| template.as_deref().ok());
+        let template = templates
+            .get(&task.id)
+            .and_then(|template| template.as_deref().ok());
         if let Some(template) = template {
             add_routes_to_self(&mut plan, service, task.id, template, store);
         }
-        let mut networks =
-            plan.networks.values().filter(|network| network.local_containers.values().any(|here| *here == task.id));
+        let mut networks = plan.networks.values().filter(|network| {
+            network
+                .local_containers
+                .values()
+                .any(|here| *here == task.id)
+        });
         let servers = template.map_or(&[][..], |template| &template.container_spec.dns.nameservers);
         if networks.all(|network| network.is_internal) && task.ports.is_empty() {
             plan.servers.insert(task.id, Vec::new());
@@ -107,38 +157,77 @@ pub fn plan(
 }
 
 /// Lets a task of this node reach itself by the names of its service, although it may not be healthy.
-fn add_routes_to_self(plan: &mut Plan, service: ServiceId, task: TaskId, template: &TaskTemplate, store: &Store) {
+fn add_routes_to_self(
+    plan: &mut Plan,
+    service: ServiceId,
+    task: TaskId,
+    template: &TaskTemplate,
+    store: &Store,
+) {
     let check = template.container_spec.healthcheck.as_ref();
     for attachment in &template.networks {
-        let Ok(id) = attachment.target.parse() else { continue };
-        let Some(network) = plan.networks.get_mut(&id) else { continue };
-        let Some((&address, _)) = network.local_containers.iter().find(|(_, owner)| **owner == task) else { continue };
-        if let Some(virtual_address) = store.shares(id).and_then(|shares| shares.services.get(&service)) {
+        let Ok(id) = attachment.target.parse() else {
+            continue;
+        };
+        let Some(network) = plan.networks.get_mut(&id) else {
+            continue;
+        };
+        let Some((&address, _)) = network
+            .local_containers
+            .iter()
+            .find(|(_, owner)| **owner == task)
+        else {
+            continue;
+        };
+        if let Some(virtual_address) = store
+            .shares(id)
+            .and_then(|shares| shares.services.get(&service))
+        {
             network.hairpins.insert(address, *virtual_address);
         }
-        let names = attachment.aliases.iter().chain(store.service_spec(service).map(|spec| &spec.name));
+        let names = attachment
+            .aliases
+            .iter()
+            .chain(store.service_spec(service).map(|spec| &spec.name));
         for name in names.filter(|name| check.is_some_and(|check| check.calls_host(name))) {
-            network.checked_names.entry(task).or_default().insert(name.to_ascii_lowercase(), [address].into());
+            network
+                .checked_names
+                .entry(task)
+                .or_default()
+                .insert(name.to_ascii_lowercase(), [address].into());
         }
     }
 }
 
 /// Returns the addresses of containers that have ended or were lost, unless another container has the address now.
 /// A task on a failed node is lost only once it is replaced: until then its connections may outlast the outage.
-fn released_addresses(store: &Store, plan: &Plan, health: &impl Fn(NodeId) -> Health) -> BTreeSet<Ipv4Addr> {
+fn released_addresses(
+    store: &Store,
+    plan: &Plan,
+    health: &impl Fn(NodeId) -> Health,
+) -> BTreeSet<Ipv4Addr> {
     let mut gone = BTreeSet::new();
     let mut in_use = BTreeSet::new();
     for node in store.listed() {
         let is_lost = health(node).is_gone();
-        let standalone = plan.networks.keys().flat_map(|network| standalone::running(store, node, *network));
-        if is_lost { &mut gone } else { &mut in_use }.extend(standalone.map(|(address, _)| address));
-        for (id, report) in store.reports_of(node).filter(|(_, report)| !report.networks.is_empty()) {
+        let standalone = plan
+            .networks
+            .keys()
+            .flat_map(|network| standalone::running(store, node, *network));
+        if is_lost { &mut gone } else { &mut in_use }
+            .extend(standalone.map(|(address, _)| address));
+        for (id, report) in store
+            .reports_of(node)
+            .filter(|(_, report)| !report.networks.is_empty())
+        {
             let of_task = report.networks.iter().filter(|(network, address)| {
                 plan.networks.contains_key(network) && node_owns(store, node, **network, **address)
             });
-            let is_awaited = || health(node) == Health::Failed && is_newest_replica(store, id, report);
+            let is_awaited =
+                || health(node) == Health::Failed && is_newest_replica(store, id, report);
             let is_gone = is_lost && !is_awaited() || report.state.is_terminal();
-            if is_gone { &mut gone } else { &mut in_use }.extend(of_task.map(|(_, address)| *address));
+            if is_gone { &mut gone } else { &mut in_use }
+                .extend(of_task.map(|(_, address)| *address));
         }
     }
     &gone - &in_use
@@ -147,7 +236,9 @@ fn released_addresses(store: &Store, plan: &Plan, health: &impl Fn(NodeId) -> He
 /// Returns whether a task should run and has no successor. False for a global service, whose tasks never get one on
 /// another node: its clients have to turn to the remaining tasks.
 fn is_newest_replica(store: &Store, id: TaskId, report: &TaskReport) -> bool {
-    let newest = store.slot(report.service, report.slot).and_then(|slot| slot.tasks.first());
+    let newest = store
+        .slot(report.service, report.slot)
+        .and_then(|slot| slot.tasks.first());
     matches!(report.slot, SlotName::Replica(_))
         && newest.is_some_and(|task| task.id == id && task.desired <= TaskState::Running)
 }
@@ -164,24 +255,47 @@ fn add_service(
     let mut healthy = BTreeSet::new();
     let mut suspect = BTreeSet::new();
     for (slot, content) in store.slots(service) {
-        for task in content.tasks.iter().filter(|task| task.desired == TaskState::Running) {
-            let Some((address, container, is_suspect)) = address(task, id, store, health) else { continue };
+        for task in content
+            .tasks
+            .iter()
+            .filter(|task| task.desired == TaskState::Running)
+        {
+            let Some((address, container, is_suspect)) = address(task, id, store, health) else {
+                continue;
+            };
             let name = format!("{}.{slot}.{}", spec.name, task.id);
             add_name(network, &name, [address]);
             for host in host_names(service, spec, slot, task, store).chain(short_id(container)) {
-                network.hosts.entry(host.to_ascii_lowercase()).or_default().insert(address);
+                network
+                    .hosts
+                    .entry(host.to_ascii_lowercase())
+                    .or_default()
+                    .insert(address);
             }
             network.tasks.insert(address, name);
-            if is_suspect { &mut suspect } else { &mut healthy }.insert(address);
+            if is_suspect {
+                &mut suspect
+            } else {
+                &mut healthy
+            }
+            .insert(address);
         }
     }
     let tasks = if healthy.is_empty() { suspect } else { healthy };
-    let virtual_address = store.shares(id).and_then(|shares| shares.services.get(&service)).copied();
+    let virtual_address = store
+        .shares(id)
+        .and_then(|shares| shares.services.get(&service))
+        .copied();
     let virtual_address = virtual_address.filter(|_| spec.endpoint_spec.mode == EndpointMode::Vip);
-    let resolved = virtual_address.map_or_else(|| tasks.clone(), |address| BTreeSet::from([address]));
+    let resolved =
+        virtual_address.map_or_else(|| tasks.clone(), |address| BTreeSet::from([address]));
     for name in attachment.aliases.iter().chain([&spec.name]) {
         add_name(network, name, resolved.iter().copied());
-        add_name(network, &format!("{TASKS_PREFIX}{name}"), tasks.iter().copied());
+        add_name(
+            network,
+            &format!("{TASKS_PREFIX}{name}"),
+            tasks.iter().copied(),
+        );
     }
     if let Some(address) = virtual_address {
         network.services.insert(address, tasks);
@@ -220,21 +334,40 @@ fn host_names(
             task_name: format!("{}.{slot}.{}", spec.name, task.id),
             slot: slot.to_string(),
         };
-        let alone = ContainerSpec { hostname: hostname.clone(), ..ContainerSpec::default() };
-        templates::expand(&alone, &context).ok().map(|expanded| expanded.hostname)
+        let alone = ContainerSpec {
+            hostname: hostname.clone(),
+            ..ContainerSpec::default()
+        };
+        templates::expand(&alone, &context)
+            .ok()
+            .map(|expanded| expanded.hostname)
     };
-    [Some(task.id.short()), from_spec()].into_iter().flatten().filter(|name| !name.is_empty())
+    [Some(task.id.short()), from_spec()]
+        .into_iter()
+        .flatten()
+        .filter(|name| !name.is_empty())
 }
 
 /// Returns the first 12 digits of the ID that an engine gave a container, as clients show it.
 fn short_id(container: &str) -> Option<String> {
     let short = container.get(..12)?;
-    short.bytes().all(|byte| byte.is_ascii_hexdigit()).then(|| short.to_owned())
+    short
+        .bytes()
+        .all(|byte| byte.is_ascii_hexdigit())
+        .then(|| short.to_owned())
 }
 
 /// Adds addresses to a name. Several services may share an alias, which then resolves to all of them.
-fn add_name(network: &mut PlannedNetwork, name: &str, addresses: impl IntoIterator<Item = Ipv4Addr>) {
-    network.names.entry(name.to_ascii_lowercase()).or_default().extend(addresses);
+fn add_name(
+    network: &mut PlannedNetwork,
+    name: &str,
+    addresses: impl IntoIterator<Item = Ipv4Addr>,
+) {
+    network
+        .names
+        .entry(name.to_ascii_lowercase())
+        .or_default()
+        .extend(addresses);
 }
 
 /// Returns the address of a task that serves, the ID of its container, and whether its node is suspect.
@@ -250,19 +383,36 @@ fn address<'a>(
 }
 
 /// Returns the networks in which a service has a virtual address: its own, and `ingress` if it publishes ports there.
-pub fn virtual_networks(store: &Store, object: &ServiceObject, spec: &ServiceSpec) -> Vec<ObjectId> {
+pub fn virtual_networks(
+    store: &Store,
+    object: &ServiceObject,
+    spec: &ServiceSpec,
+) -> Vec<ObjectId> {
     if spec.endpoint_spec.mode != EndpointMode::Vip {
         return Vec::new();
     }
-    let is_published = object.ports.iter().any(|port| port.publish_mode == PublishMode::Ingress);
-    let networks = spec.networks().iter().filter_map(|network| network.target.parse().ok());
-    networks.chain(is_published.then(|| store.ingress()).flatten()).collect()
+    let is_published = object
+        .ports
+        .iter()
+        .any(|port| port.publish_mode == PublishMode::Ingress);
+    let networks = spec
+        .networks()
+        .iter()
+        .filter_map(|network| network.target.parse().ok());
+    networks
+        .chain(is_published.then(|| store.ingress()).flatten())
+        .collect()
 }
 
 /// Returns the virtual address of a service in each of its networks, as shown to users. Quarantined addresses in
 /// networks that it has left are not included.
 pub fn virtual_addresses(store: &Store, service: ServiceId) -> BTreeMap<ObjectId, Ipv4Addr> {
     let found = store.service(service).zip(store.service_spec(service));
-    let networks = found.map(|(object, spec)| virtual_networks(store, object, spec)).unwrap_or_default();
-    networks.into_iter().filter_map(|id| Some((id, *store.shares(id)?.services.get(&service)?))).collect()
+    let networks = found
+        .map(|(object, spec)| virtual_networks(store, object, spec))
+        .unwrap_or_default();
+    networks
+        .into_iter()
+        .filter_map(|id| Some((id, *store.shares(id)?.services.get(&service)?)))
+        .collect()
 }

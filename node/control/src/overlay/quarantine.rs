@@ -31,38 +31,68 @@ pub struct Quarantine {
 impl Quarantine {
     /// Quarantines the addresses that were released since the last [`Quarantine::record`], and frees those whose time
     /// is over. Networks for which `has_capacity` returns false have no quarantine.
-    pub fn update(&mut self, assigned: &AssignedAddresses, has_capacity: impl Fn(ObjectId) -> bool, now: Time) {
+    pub fn update(
+        &mut self,
+        assigned: &AssignedAddresses,
+        has_capacity: impl Fn(ObjectId) -> bool,
+        now: Time,
+    ) {
         for (network, owners) in std::mem::take(&mut self.last) {
             let quarantined = self.quarantined.entry(network).or_default();
-            quarantined
-                .extend(owners.into_iter().map(|(address, service)| (address, (service, now + QUARANTINE_PERIOD))));
+            quarantined.extend(
+                owners
+                    .into_iter()
+                    .map(|(address, service)| (address, (service, now + QUARANTINE_PERIOD))),
+            );
         }
         for (network, quarantined) in &mut self.quarantined {
             let assigned = assigned.in_network(*network);
-            let is_assigned = |address: &Ipv4Addr| assigned.is_some_and(|assigned| assigned.contains_key(address));
+            let is_assigned = |address: &Ipv4Addr| {
+                assigned.is_some_and(|assigned| assigned.contains_key(address))
+            };
             quarantined.retain(|address, (_, until)| now < *until && !is_assigned(address));
             while quarantined.len() > QUARANTINED_MAX
-                && let Some(first) =
-                    quarantined.iter().min_by_key(|(_, (_, until))| *until).map(|(address, _)| *address)
+                && let Some(first) = quarantined
+                    .iter()
+                    .min_by_key(|(_, (_, until))| *until)
+                    .map(|(address, _)| *address)
             {
                 quarantined.remove(&first);
             }
         }
-        self.quarantined.retain(|network, quarantined| !quarantined.is_empty() && has_capacity(*network));
+        self.quarantined
+            .retain(|network, quarantined| !quarantined.is_empty() && has_capacity(*network));
     }
 
     /// Notes the addresses of containers until the next call of [`Quarantine::update`], and their services.
-    pub fn record(&mut self, assigned: &AssignedAddresses, service: impl Fn(TaskId) -> Option<ServiceId>) {
+    pub fn record(
+        &mut self,
+        assigned: &AssignedAddresses,
+        service: impl Fn(TaskId) -> Option<ServiceId>,
+    ) {
         let owners = |network| -> Owners {
             let assigned = assigned.in_network(network).into_iter().flatten();
-            assigned.map(|(address, task)| (*address, service(*task))).collect()
+            assigned
+                .map(|(address, task)| (*address, service(*task)))
+                .collect()
         };
-        self.last = assigned.networks().map(|network| (network, owners(network))).collect();
+        self.last = assigned
+            .networks()
+            .map(|network| (network, owners(network)))
+            .collect();
     }
 
     /// Returns whether a container of a service may have an address.
-    pub fn is_free(&self, network: ObjectId, address: Ipv4Addr, service: Option<ServiceId>) -> bool {
-        let entry = self.quarantined.get(&network).and_then(|quarantined| quarantined.get(&address));
+    pub fn is_free(
+        &self,
+        network: ObjectId,
+        address: Ipv4Addr,
+        service: Option<ServiceId>,
+    ) -> bool {
+        let entry = self
+            .quarantined
+            .get(&network)
+            .and_then(|quarantined| quarantined.get(&address));
         entry.is_none_or(|(last, _)| last.is_some() && *last == service)
     }
 
@@ -86,7 +116,10 @@ mod tests {
     fn run(quarantined: &mut Quarantine, tasks: &[u8], secs: u64) {
         let mut assigned = AssignedAddresses::default();
         for task in tasks {
-            assigned.adopt(TaskId(u128::from(*task)), &BTreeMap::from([(NETWORK, address(*task))]));
+            assigned.adopt(
+                TaskId(u128::from(*task)),
+                &BTreeMap::from([(NETWORK, address(*task))]),
+            );
         }
         quarantined.update(&assigned, |_| true, Time(secs * 1000));
         quarantined.record(&assigned, |task| Some(ServiceId(task.0 % 10)));
@@ -98,8 +131,13 @@ mod tests {
         run(&mut quarantined, &[12, 13], 0);
         assert_eq!(quarantined.count(NETWORK), 0);
         run(&mut quarantined, &[13], 1);
-        let free = |quarantined: &Quarantine, service| quarantined.is_free(NETWORK, address(12), service);
-        for (service, want) in [(Some(ServiceId(2)), true), (Some(ServiceId(3)), false), (None, false)] {
+        let free =
+            |quarantined: &Quarantine, service| quarantined.is_free(NETWORK, address(12), service);
+        for (service, want) in [
+            (Some(ServiceId(2)), true),
+            (Some(ServiceId(3)), false),
+            (None, false),
+        ] {
             assert_eq!(free(&quarantined, service), want, "{service:?}");
         }
         run(&mut quarantined, &[13], 60);
@@ -120,6 +158,9 @@ mod tests {
         run(&mut quarantined, &tasks[1..], 1);
         run(&mut quarantined, &[], 2);
         assert_eq!(quarantined.count(NETWORK), QUARANTINED_MAX);
-        assert!(quarantined.is_free(NETWORK, address(2), None), "the first one that ended");
+        assert!(
+            quarantined.is_free(NETWORK, address(2), None),
+            "the first one that ended"
+        );
     }
 }

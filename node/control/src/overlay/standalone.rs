@@ -56,21 +56,32 @@ pub struct Standalones {
 
 impl Standalones {
     /// Replaces the list of the engine's containers. Addresses that were reserved for one of them now belong to it.
-    pub fn set_containers(&mut self, containers: BTreeMap<TaskId, Standalone>, assigned: &mut AssignedAddresses) {
+    pub fn set_containers(
+        &mut self,
+        containers: BTreeMap<TaskId, Standalone>,
+        assigned: &mut AssignedAddresses,
+    ) {
         assigned.retain(|id| !self.containers.contains_key(&id));
         for (id, container) in &containers {
             assigned.adopt(
                 *id,
-                &container.endpoints.iter().map(|(network, endpoint)| (*network, endpoint.address)).collect(),
+                &container
+                    .endpoints
+                    .iter()
+                    .map(|(network, endpoint)| (*network, endpoint.address))
+                    .collect(),
             );
         }
         self.containers = containers;
-        let is_kept = |id, attachment: &Attachment| assigned.is_owner(id, attachment.network, attachment.address);
+        let is_kept = |id, attachment: &Attachment| {
+            assigned.is_owner(id, attachment.network, attachment.address)
+        };
         self.reserved.retain(|id, reserved| {
-            reserved
-                .attachments
-                .as_ref()
-                .map_or(true, |attachments| attachments.iter().all(|attachment| is_kept(*id, attachment)))
+            reserved.attachments.as_ref().map_or(true, |attachments| {
+                attachments
+                    .iter()
+                    .all(|attachment| is_kept(*id, attachment))
+            })
         });
     }
 
@@ -79,7 +90,14 @@ impl Standalones {
         self.reserved.remove(&id);
         if !networks.is_empty() {
             let attachments = Err("waiting for an address".to_owned());
-            self.reserved.insert(id, Reservation { networks, until: now + RESERVED_FOR, attachments });
+            self.reserved.insert(
+                id,
+                Reservation {
+                    networks,
+                    until: now + RESERVED_FOR,
+                    attachments,
+                },
+            );
         }
     }
 
@@ -92,8 +110,15 @@ impl Standalones {
 
     /// Calls `choose` to get an attachment in each reserved network, as long as the node stays within
     /// [`STANDALONE_MAX`].
-    pub fn assign_reserved(&mut self, mut choose: impl FnMut(TaskId, ObjectId) -> Result<Attachment, String>) {
-        let mut count: usize = self.containers.values().map(|container| container.endpoints.len()).sum();
+    pub fn assign_reserved(
+        &mut self,
+        mut choose: impl FnMut(TaskId, ObjectId) -> Result<Attachment, String>,
+    ) {
+        let mut count: usize = self
+            .containers
+            .values()
+            .map(|container| container.endpoints.len())
+            .sum();
         for (id, reserved) in &mut self.reserved {
             count += reserved.networks.len();
             if reserved.attachments.is_ok() {
@@ -105,7 +130,11 @@ impl Standalones {
                 ))
             } else {
                 // All networks are tried even after one failed, so that all missing addresses are requested at once.
-                let attachments: Vec<_> = reserved.networks.iter().map(|network| choose(*id, *network)).collect();
+                let attachments: Vec<_> = reserved
+                    .networks
+                    .iter()
+                    .map(|network| choose(*id, *network))
+                    .collect();
                 attachments.into_iter().collect()
             };
         }
@@ -124,51 +153,97 @@ impl Standalones {
 
     /// Returns the DNS servers of the containers that do not use those of the machine.
     pub fn servers(&self) -> impl Iterator<Item = (TaskId, Vec<String>)> {
-        self.containers.iter().filter_map(|(id, container)| Some((*id, container.servers.clone()?)))
+        self.containers
+            .iter()
+            .filter_map(|(id, container)| Some((*id, container.servers.clone()?)))
     }
 
     /// Returns one address of a running container for each network that has any.
     pub fn running(&self) -> impl Iterator<Item = (ObjectId, Ipv4Addr)> {
-        let endpoints = self.containers.values().flat_map(|container| &container.endpoints);
+        let endpoints = self
+            .containers
+            .values()
+            .flat_map(|container| &container.endpoints);
         let running = endpoints.filter(|(_, endpoint)| !endpoint.names.is_empty());
-        running.map(|(network, endpoint)| (*network, endpoint.address)).collect::<BTreeMap<_, _>>().into_iter()
+        running
+            .map(|(network, endpoint)| (*network, endpoint.address))
+            .collect::<BTreeMap<_, _>>()
+            .into_iter()
     }
 
     /// Returns the running containers in a network with their names, limited to what other nodes accept.
     pub fn in_network(&self, network: ObjectId) -> BTreeMap<Ipv4Addr, Vec<String>> {
-        let endpoints = self.containers.values().filter_map(|container| container.endpoints.get(&network));
+        let endpoints = self
+            .containers
+            .values()
+            .filter_map(|container| container.endpoints.get(&network));
         let with_names = |endpoint: &StandaloneEndpoint| {
-            let names = endpoint.names.iter().filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
-            (endpoint.address, names.take(NAMES_MAX).cloned().collect::<Vec<_>>())
+            let names = endpoint
+                .names
+                .iter()
+                .filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
+            (
+                endpoint.address,
+                names.take(NAMES_MAX).cloned().collect::<Vec<_>>(),
+            )
         };
-        endpoints.map(with_names).filter(|(_, names)| !names.is_empty()).take(STANDALONE_MAX).collect()
+        endpoints
+            .map(with_names)
+            .filter(|(_, names)| !names.is_empty())
+            .take(STANDALONE_MAX)
+            .collect()
     }
 }
 
 /// Returns the number of addresses that managers grant a node for standalone containers in a network.
 pub fn address_limit(store: &Store, network: ObjectId) -> usize {
-    let spec = store.object(Kind::Network, network).map(|head| NetworkRequest::read(&head.spec));
-    if matches!(spec, Some(Ok(spec)) if spec.attachable) { STANDALONE_MAX } else { 0 }
+    let spec = store
+        .object(Kind::Network, network)
+        .map(|head| NetworkRequest::read(&head.spec));
+    if matches!(spec, Some(Ok(spec)) if spec.attachable) {
+        STANDALONE_MAX
+    } else {
+        0
+    }
 }
 
 /// Returns the running standalone containers of a node in a network, with their names. The node's report is trusted
 /// only for addresses in the node's own shares.
-pub fn running(store: &Store, node: NodeId, network: ObjectId) -> impl Iterator<Item = (Ipv4Addr, &[String])> {
-    let reported = store.demand(node).and_then(|demand| demand.networks.get(&network));
-    let reported = reported.into_iter().flat_map(|demand| &demand.standalone).take(STANDALONE_MAX);
+pub fn running(
+    store: &Store,
+    node: NodeId,
+    network: ObjectId,
+) -> impl Iterator<Item = (Ipv4Addr, &[String])> {
+    let reported = store
+        .demand(node)
+        .and_then(|demand| demand.networks.get(&network));
+    let reported = reported
+        .into_iter()
+        .flat_map(|demand| &demand.standalone)
+        .take(STANDALONE_MAX);
     let own = reported.filter(move |(address, _)| node_owns(store, node, network, **address));
     own.map(|(address, names)| (*address, &names[..names.len().min(NAMES_MAX)]))
 }
 
 /// Adds the names of the standalone containers on `nodes` to a network. If a service has the same name, the name
 /// resolves to the service only.
-pub(super) fn add_names(network: &mut PlannedNetwork, id: ObjectId, nodes: &[NodeId], store: &Store) {
+pub(super) fn add_names(
+    network: &mut PlannedNetwork,
+    id: ObjectId,
+    nodes: &[NodeId],
+    store: &Store,
+) {
     let mut found: BTreeMap<String, BTreeSet<Ipv4Addr>> = BTreeMap::new();
     for (address, names) in nodes.iter().flat_map(|node| running(store, *node, id)) {
         for name in names {
-            found.entry(name.to_ascii_lowercase()).or_default().insert(address);
+            found
+                .entry(name.to_ascii_lowercase())
+                .or_default()
+                .insert(address);
         }
-        network.tasks.extend(names.first().map(|name| (address, name.clone())));
+        network
+            .tasks
+            .extend(names.first().map(|name| (address, name.clone())));
     }
     for (name, addresses) in found {
         network.names.entry(name).or_insert(addresses);
@@ -201,13 +276,25 @@ mod tests {
 
     fn put(store: &mut Store, key: Key, value: &Value) {
         let author = key.status_of().unwrap_or(ME);
-        store.put(key, Stamp { lineage: 0, epoch: 1, seq: 1 }, author, Some(value)).unwrap();
+        store
+            .put(
+                key,
+                Stamp {
+                    lineage: 0,
+                    epoch: 1,
+                    seq: 1,
+                },
+                author,
+                Some(value),
+            )
+            .unwrap();
     }
 
     /// Returns a cluster with a network, a service in it, and the standalone containers that three nodes report.
     fn store(attachable: bool) -> Store {
         let mut store = Store::new();
-        let cluster = ClusterObject::first(ClusterId(1), ME, String::new(), Vec::new(), WallTime(7));
+        let cluster =
+            ClusterObject::first(ClusterId(1), ME, String::new(), Vec::new(), WallTime(7));
         put(&mut store, Key::Cluster, &Value::Cluster(cluster));
         let network = format!(r#"{{"Name":"ov","Driver":"overlay","Attachable":{attachable}}}"#);
         let service = format!(
@@ -221,32 +308,67 @@ mod tests {
                 data: Vec::new(),
                 key_generation: 0,
             },
-            Write::CreateService { id: WEB, spec: service, credentials: None },
+            Write::CreateService {
+                id: WEB,
+                spec: service,
+                credentials: None,
+            },
         ] {
-            let at = WriteVersion { index: store.last_index() + 1, wall: WallTime(7) };
+            let at = WriteVersion {
+                index: store.last_index() + 1,
+                wall: WallTime(7),
+            };
             for (key, value) in plan_write(&write, &store, |_| false, at).unwrap().changes {
                 put(&mut store, key, &value.unwrap());
             }
         }
         let reported = [
             (ME, 4, vec![]),
-            (OTHER, 8, vec![(8, vec!["shop", "web"]), (40, vec!["stolen"])]),
+            (
+                OTHER,
+                8,
+                vec![(8, vec!["shop", "web"]), (40, vec!["stolen"])],
+            ),
             (LOST, 16, vec![(16, vec!["old"])]),
         ];
-        let mut shares = Shares { services: BTreeMap::from([(WEB, address(254))]), ..Shares::default() };
+        let mut shares = Shares {
+            services: BTreeMap::from([(WEB, address(254))]),
+            ..Shares::default()
+        };
         for (node, first, containers) in reported {
             let spec = r#"{"Role":"worker","Availability":"active"}"#.to_owned();
-            let object = NodeObject { index: 1, created: WallTime(1), updated: WallTime(1), spec };
+            let object = NodeObject {
+                index: 1,
+                created: WallTime(1),
+                updated: WallTime(1),
+                spec,
+            };
             put(&mut store, Key::Node(node), &Value::Node(object));
-            shares.nodes.insert(node, vec![Share { first: address(first), prefix: 30 }]);
+            shares.nodes.insert(
+                node,
+                vec![Share {
+                    first: address(first),
+                    prefix: 30,
+                }],
+            );
             let named = containers
                 .into_iter()
-                .map(|(last, names): (u8, Vec<&str>)| (address(last), names.into_iter().map(str::to_owned).collect()));
-            let demand = NetworkDemand { standalone: named.collect(), ..NetworkDemand::default() };
+                .map(|(last, names): (u8, Vec<&str>)| {
+                    (
+                        address(last),
+                        names.into_iter().map(str::to_owned).collect(),
+                    )
+                });
+            let demand = NetworkDemand {
+                standalone: named.collect(),
+                ..NetworkDemand::default()
+            };
             put(
                 &mut store,
                 Key::Demand(node),
-                &Value::Demand(Demand { networks: BTreeMap::from([(NETWORK, demand)]) }),
+                &Value::Demand(Demand {
+                    networks: BTreeMap::from([(NETWORK, demand)]),
+                }),
             );
         }
         put(&mut store, Key::Shares(NETWORK), &Value::Shares(shares));
@@ -256,8 +378,21 @@ mod tests {
     fn planned(store: &Store) -> Plan {
         let mut assigned = AssignedAddresses::default();
         assigned.adopt(TaskId(70), &BTreeMap::from([(NETWORK, address(4))]));
-        let health = |node| if node == LOST { Health::Failed } else { Health::Alive };
-        plan(store, ME, &assigned, &BTreeMap::new(), &Standalones::default(), health)
+        let health = |node| {
+            if node == LOST {
+                Health::Failed
+            } else {
+                Health::Alive
+            }
+        };
+        plan(
+            store,
+            ME,
+            &assigned,
+            &BTreeMap::new(),
+            &Standalones::default(),
+            health,
+        )
     }
 
     #[test]
@@ -269,7 +404,11 @@ mod tests {
             ("stolen", true, Lookup::Unknown), // the address is not in the node's shares
             ("old", true, Lookup::Unknown),   // its node is lost
         ] {
-            assert_eq!(planned(&store(attachable)).resolve(TaskId(70), name), want, "{name} {attachable}");
+            assert_eq!(
+                planned(&store(attachable)).resolve(TaskId(70), name),
+                want,
+                "{name} {attachable}"
+            );
         }
     }
 
@@ -292,9 +431,24 @@ mod tests {
                 networks: BTreeMap::from([(NETWORK, address(*last))]),
                 keeps_data: false,
             };
-            put(store, Key::TaskStatus(OTHER, task), &Value::TaskReport(report));
-            let assigned = SlotTask { id: task, node: Some(OTHER), desired: TaskState::Running, ..SlotTask::default() };
-            put(store, Key::Slot(WEB, slot), &Value::Slot(Slot { tasks: vec![assigned] }));
+            put(
+                store,
+                Key::TaskStatus(OTHER, task),
+                &Value::TaskReport(report),
+            );
+            let assigned = SlotTask {
+                id: task,
+                node: Some(OTHER),
+                desired: TaskState::Running,
+                ..SlotTask::default()
+            };
+            put(
+                store,
+                Key::Slot(WEB, slot),
+                &Value::Slot(Slot {
+                    tasks: vec![assigned],
+                }),
+            );
         }
     }
 
@@ -303,30 +457,91 @@ mod tests {
         let mut store = store(true);
         report(&mut store, TaskState::Shutdown, &[8, 9, 5]);
         let want = BTreeSet::from([address(9), address(16)]);
-        assert_eq!(planned(&store).gone, want, "the last one was never an address of that node");
+        assert_eq!(
+            planned(&store).gone,
+            want,
+            "the last one was never an address of that node"
+        );
     }
 
     #[test]
     fn connections_to_a_task_on_a_failed_node_are_reset_once_it_is_replaced() {
-        let task = |id, desired| SlotTask { id: TaskId(id), node: Some(OTHER), desired, ..SlotTask::default() };
+        let task = |id, desired| SlotTask {
+            id: TaskId(id),
+            node: Some(OTHER),
+            desired,
+            ..SlotTask::default()
+        };
         let old = || task(9, TaskState::Running);
         let replica = SlotName::Replica(9);
         for (name, health, slot, tasks, want) in [
             ("waited for", Health::Failed, replica, vec![old()], false),
-            ("replaced", Health::Failed, replica, vec![task(10, TaskState::Running), old()], true),
-            ("shut down", Health::Failed, replica, vec![task(9, TaskState::Shutdown)], true),
-            ("global", Health::Failed, SlotName::Node(OTHER), vec![old()], true),
-            ("its node has left", Health::Left, replica, vec![old()], true),
+            (
+                "replaced",
+                Health::Failed,
+                replica,
+                vec![task(10, TaskState::Running), old()],
+                true,
+            ),
+            (
+                "shut down",
+                Health::Failed,
+                replica,
+                vec![task(9, TaskState::Shutdown)],
+                true,
+            ),
+            (
+                "global",
+                Health::Failed,
+                SlotName::Node(OTHER),
+                vec![old()],
+                true,
+            ),
+            (
+                "its node has left",
+                Health::Left,
+                replica,
+                vec![old()],
+                true,
+            ),
         ] {
             let mut store = store(true);
             report(&mut store, TaskState::Running, &[9]);
-            let report = TaskReport { slot, ..store.report(OTHER, TaskId(9)).unwrap().clone() };
-            let later = Stamp { lineage: 0, epoch: 9, seq: 9 };
-            store.put(Key::TaskStatus(OTHER, TaskId(9)), later, OTHER, Some(&Value::TaskReport(report))).unwrap();
-            store.put(Key::Slot(WEB, slot), later, ME, Some(&Value::Slot(Slot { tasks }))).unwrap();
+            let report = TaskReport {
+                slot,
+                ..store.report(OTHER, TaskId(9)).unwrap().clone()
+            };
+            let later = Stamp {
+                lineage: 0,
+                epoch: 9,
+                seq: 9,
+            };
+            store
+                .put(
+                    Key::TaskStatus(OTHER, TaskId(9)),
+                    later,
+                    OTHER,
+                    Some(&Value::TaskReport(report)),
+                )
+                .unwrap();
+            store
+                .put(
+                    Key::Slot(WEB, slot),
+                    later,
+                    ME,
+                    Some(&Value::Slot(Slot { tasks })),
+                )
+                .unwrap();
             let mut assigned = AssignedAddresses::default();
             assigned.adopt(TaskId(70), &BTreeMap::from([(NETWORK, address(4))]));
-            let plan = plan(&store, ME, &assigned, &BTreeMap::new(), &Standalones::default(), |_| health);
+            let plan = plan(
+                &store,
+                ME,
+                &assigned,
+                &BTreeMap::new(),
+                &Standalones::default(),
+                |_| health,
+            );
             assert_eq!(plan.gone.contains(&address(9)), want, "{name}");
         }
     }
@@ -336,9 +551,19 @@ mod tests {
         let mut store = store(true);
         report(&mut store, TaskState::Running, &[9, 5, 40, 254]);
         let plan = planned(&store);
-        assert_eq!(plan.networks[&NETWORK].services[&address(254)], BTreeSet::from([address(9)]));
-        assert_eq!(plan.resolve(TaskId(70), "tasks.web"), Lookup::Addresses(vec![address(9)]));
+        assert_eq!(
+            plan.networks[&NETWORK].services[&address(254)],
+            BTreeSet::from([address(9)])
+        );
+        assert_eq!(
+            plan.resolve(TaskId(70), "tasks.web"),
+            Lookup::Addresses(vec![address(9)])
+        );
         let by_short_id = plan.resolve(TaskId(70), &"09".repeat(6));
-        assert_eq!(by_short_id, Lookup::Addresses(vec![address(9)]), "an engine's container has an ID of its own");
+        assert_eq!(
+            by_short_id,
+            Lookup::Addresses(vec![address(9)]),
+            "an engine's container has an ID of its own"
+        );
     }
 }

@@ -19,8 +19,14 @@ const LISTED_MOVES_MAX: usize = 200;
 const LISTED_SERVICES_MAX: usize = 20;
 
 /// Returns the state of a service's rebalancing or, if none is active, the moves that one would make.
-pub(crate) fn status(service: ServiceId, store: &Store, cluster: impl FnOnce() -> Cluster) -> RebalanceStatus {
-    let last = store.service(service).and_then(|object| object.rebalance.as_ref());
+pub(crate) fn status(
+    service: ServiceId,
+    store: &Store,
+    cluster: impl FnOnce() -> Cluster,
+) -> RebalanceStatus {
+    let last = store
+        .service(service)
+        .and_then(|object| object.rebalance.as_ref());
     let active = last.filter(|last| last.is_active());
     let moves = match active {
         Some(active) => Ok(Vec::from_iter(active.moving())),
@@ -47,16 +53,27 @@ pub(crate) fn check(store: &Store, cluster: impl FnOnce() -> Cluster, findings: 
     let mut listed = 0;
     for (id, object, spec) in store.services() {
         let name = &spec.name;
-        if let Some(reason) = object.rebalance.as_ref().and_then(failure).filter(|_| is_automatic(spec)) {
-            findings
-                .note(format!("{name} is no longer rebalanced: {reason}; 'shoal service rebalance {name}' goes on"));
+        if let Some(reason) = object
+            .rebalance
+            .as_ref()
+            .and_then(failure)
+            .filter(|_| is_automatic(spec))
+        {
+            findings.note(format!(
+                "{name} is no longer rebalanced: {reason}; 'shoal service rebalance {name}' goes on"
+            ));
         }
-        let mut nodes = store.slots(id).flat_map(|(_, slot)| slot.current()).filter_map(|task| task.node).peekable();
+        let mut nodes = store
+            .slots(id)
+            .flat_map(|(_, slot)| slot.current())
+            .filter_map(|task| task.node)
+            .peekable();
         if let Some(node) = nodes.next()
             && nodes.peek().is_some()
             && nodes.all(|other| other == node)
             && listed < LISTED_SERVICES_MAX
-            && moves::plan(id, store, &mut cluster, |_| true, 1).is_ok_and(|moves| !moves.is_empty())
+            && moves::plan(id, store, &mut cluster, |_| true, 1)
+                .is_ok_and(|moves| !moves.is_empty())
         {
             listed += 1;
             findings.note(format!(
@@ -69,5 +86,9 @@ pub(crate) fn check(store: &Store, cluster: impl FnOnce() -> Cluster, findings: 
 }
 
 fn failure(rebalance: &Rebalance) -> Option<&str> {
-    if let RebalanceState::Failed(reason) = &rebalance.state { Some(reason) } else { None }
+    if let RebalanceState::Failed(reason) = &rebalance.state {
+        Some(reason)
+    } else {
+        None
+    }
 }

@@ -43,14 +43,22 @@ impl Stability {
     /// Notes that a node has failed, even if it is back before the next observation.
     pub(super) fn note_outage(&mut self, node: NodeId) {
         if let Some(history) = self.0.get_mut(&node) {
-            *history = History { well_since: None, outages: history.outages.saturating_add(1) };
+            *history = History {
+                well_since: None,
+                outages: history.outages.saturating_add(1),
+            };
         }
     }
 
     pub(super) fn is_stable(&self, node: NodeId, now: Time) -> bool {
-        self.0.get(&node).is_some_and(|History { well_since, outages }| {
-            let wait = backoff::exponential(WAIT_MIN, WAIT_MAX, outages.saturating_sub(1));
-            well_since.is_some_and(|since| now.since(since) >= wait)
-        })
+        self.0.get(&node).is_some_and(
+            |History {
+                 well_since,
+                 outages,
+             }| {
+                let wait = backoff::exponential(WAIT_MIN, WAIT_MAX, outages.saturating_sub(1));
+                well_since.is_some_and(|since| now.since(since) >= wait)
+            },
+        )
     }
 }

@@ -35,7 +35,10 @@ pub(super) fn of_run(
 ) -> Outcome {
     let wanted = match mode {
         ModeKind::ReplicatedJob { completions: 0, .. } => {
-            return Outcome::Failed { task: None, reason: "the job was scaled to 0".to_owned() };
+            return Outcome::Failed {
+                task: None,
+                reason: "the job was scaled to 0".to_owned(),
+            };
         }
         ModeKind::ReplicatedJob { completions, .. } => completions,
         ModeKind::GlobalJob | ModeKind::Global | ModeKind::Replicated { .. } => 1,
@@ -45,7 +48,9 @@ pub(super) fn of_run(
     let mut failure = None;
     for (name, slot) in store.slots(service).filter(|(name, _)| is_wanted(name)) {
         let mut tasks = slot.tasks.iter().filter(|task| task.index == index);
-        let Some(newest) = tasks.clone().next() else { continue };
+        let Some(newest) = tasks.clone().next() else {
+            continue;
+        };
         ended += 1;
         if tasks.any(|task| is_complete(task, None, index)) {
             continue;
@@ -53,25 +58,46 @@ pub(super) fn of_run(
         let task = newest.node.map(|_| newest.id);
         let is_given_up = newest.desired == TaskState::Shutdown;
         let reason = match name {
-            _ if is_given_up && matches!(newest.last_seen, Some(TaskState::Failed | TaskState::Shutdown)) => {
+            _ if is_given_up
+                && matches!(
+                    newest.last_seen,
+                    Some(TaskState::Failed | TaskState::Shutdown)
+                ) =>
+            {
                 error_of(newest, store).unwrap_or_else(|| "its task was stopped".to_owned())
             }
             // No other node can do this work, and the next runs on the others must not wait for it.
-            SlotName::Node(node) if is_down(node) => format!("node {} is down", store.hostname_or_id(node)),
-            SlotName::Node(node) if is_given_up => format!("its task had to leave node {}", store.hostname_or_id(node)),
+            SlotName::Node(node) if is_down(node) => {
+                format!("node {} is down", store.hostname_or_id(node))
+            }
+            SlotName::Node(node) if is_given_up => {
+                format!("its task had to leave node {}", store.hostname_or_id(node))
+            }
             SlotName::Node(_) | SlotName::Replica(_) => {
-                return Outcome::InProgress { task, error: error_of(newest, store).unwrap_or_default() };
+                return Outcome::InProgress {
+                    task,
+                    error: error_of(newest, store).unwrap_or_default(),
+                };
             }
         };
         failure.get_or_insert(Outcome::Failed { task, reason });
     }
     if ended < wanted {
-        return Outcome::InProgress { task: None, error: "no node took its tasks".to_owned() };
+        return Outcome::InProgress {
+            task: None,
+            error: "no node took its tasks".to_owned(),
+        };
     }
     failure.unwrap_or(Outcome::Succeeded)
 }
 
 fn error_of(task: &SlotTask, store: &Store) -> Option<String> {
-    let reported = task.node.and_then(|node| store.report(node, task.id)).map_or("", |report| &report.error);
-    [task.note.as_str(), reported].into_iter().find(|text| !text.is_empty()).map(one_line)
+    let reported = task
+        .node
+        .and_then(|node| store.report(node, task.id))
+        .map_or("", |report| &report.error);
+    [task.note.as_str(), reported]
+        .into_iter()
+        .find(|text| !text.is_empty())
+        .map(one_line)
 }

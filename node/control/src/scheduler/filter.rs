@@ -52,7 +52,9 @@ impl Refusals {
 
 impl From<Filter> for Refusals {
     fn from(filter: Filter) -> Self {
-        Self { counts: BTreeMap::from([(filter, 1)]) }
+        Self {
+            counts: BTreeMap::from([(filter, 1)]),
+        }
     }
 }
 
@@ -60,7 +62,11 @@ impl fmt::Display for Refusals {
     /// Explains the refusals in Docker's words, the most frequent reason first. Source: SwarmKit, `Pipeline.Explain`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("no suitable node")?;
-        let mut counts: Vec<(Filter, usize)> = self.counts.iter().map(|(&filter, &count)| (filter, count)).collect();
+        let mut counts: Vec<(Filter, usize)> = self
+            .counts
+            .iter()
+            .map(|(&filter, &count)| (filter, count))
+            .collect();
         counts.sort_by_key(|&(filter, count)| (std::cmp::Reverse(count), filter));
         for (position, (filter, count)) in counts.iter().enumerate() {
             f.write_str(if position == 0 { " (" } else { "; " })?;
@@ -68,22 +74,35 @@ impl fmt::Display for Refusals {
             match filter {
                 Filter::NotReady => write!(f, "{count} {nodes} not ready")?,
                 Filter::NotAvailable => write!(f, "{count} {nodes} not available for new tasks")?,
-                Filter::Constraints => write!(f, "scheduling constraints not satisfied on {count} {nodes}")?,
+                Filter::Constraints => {
+                    write!(f, "scheduling constraints not satisfied on {count} {nodes}")?
+                }
                 Filter::Platform => write!(f, "unsupported platform on {count} {nodes}")?,
                 Filter::Driver => write!(f, "missing plugin on {count} {nodes}")?,
                 Filter::Resources => write!(f, "insufficient resources on {count} {nodes}")?,
                 Filter::HostPorts => write!(f, "host-mode port already in use on {count} {nodes}")?,
-                Filter::MaxReplicas => write!(f, "max replicas per node limit exceed on {count} {nodes}")?,
+                Filter::MaxReplicas => {
+                    write!(f, "max replicas per node limit exceed on {count} {nodes}")?
+                }
             }
         }
-        if self.counts.is_empty() { Ok(()) } else { f.write_str(")") }
+        if self.counts.is_empty() {
+            Ok(())
+        } else {
+            f.write_str(")")
+        }
     }
 }
 
 impl std::error::Error for Refusals {}
 
 /// Returns why a node that already has `service_tasks` tasks of the service may not get another one.
-pub(super) fn refusal(request: &Request<'_>, id: NodeId, node: &Node, service_tasks: u64) -> Option<Filter> {
+pub(super) fn refusal(
+    request: &Request<'_>,
+    id: NodeId,
+    node: &Node,
+    service_tasks: u64,
+) -> Option<Filter> {
     if !node.ready || node.failed {
         return Some(Filter::NotReady);
     }
@@ -101,13 +120,19 @@ pub(super) fn refusal(request: &Request<'_>, id: NodeId, node: &Node, service_ta
 
 /// Returns why a node does not satisfy the service's constraints or platforms, regardless of its health and load.
 pub(super) fn placement_refusal(request: &Request<'_>, id: NodeId, node: &Node) -> Option<Filter> {
-    let all_hold =
-        |constraints: &Vec<Constraint>| constraints.iter().all(|constraint| matches_constraint(constraint, id, node));
+    let all_hold = |constraints: &Vec<Constraint>| {
+        constraints
+            .iter()
+            .all(|constraint| matches_constraint(constraint, id, node))
+    };
     if !request.constraints.as_ref().is_some_and(all_hold) {
         return Some(Filter::Constraints);
     }
-    let fits =
-        request.platforms.is_empty() || request.platforms.iter().any(|platform| matches_platform(platform, node));
+    let fits = request.platforms.is_empty()
+        || request
+            .platforms
+            .iter()
+            .any(|platform| matches_platform(platform, node));
     (!fits).then_some(Filter::Platform)
 }
 
@@ -121,10 +146,16 @@ fn capacity_refusal(request: &Request<'_>, node: &Node, service_tasks: u64) -> O
     {
         return Some(Filter::Resources);
     }
-    if request.ports.iter().filter_map(PortConfig::host_port).any(|port| usage.host_ports.contains_key(&port)) {
+    if request
+        .ports
+        .iter()
+        .filter_map(PortConfig::host_port)
+        .any(|port| usage.host_ports.contains_key(&port))
+    {
         return Some(Filter::HostPorts);
     }
-    (request.max_replicas != 0 && service_tasks >= request.max_replicas).then_some(Filter::MaxReplicas)
+    (request.max_replicas != 0 && service_tasks >= request.max_replicas)
+        .then_some(Filter::MaxReplicas)
 }
 
 fn matches_constraint(constraint: &Constraint, id: NodeId, node: &Node) -> bool {
@@ -138,17 +169,25 @@ fn matches_constraint(constraint: &Constraint, id: NodeId, node: &Node) -> bool 
         }),
         ConstraintKey::Os => constraint.matches(&node.os),
         ConstraintKey::Architecture => constraint.matches(&node.architecture),
-        ConstraintKey::NodeLabel(name) => constraint.matches(node.labels.get(name).map_or("", String::as_str)),
-        ConstraintKey::EngineLabel(name) => constraint.matches(node.engine_labels.get(name).map_or("", String::as_str)),
+        ConstraintKey::NodeLabel(name) => {
+            constraint.matches(node.labels.get(name).map_or("", String::as_str))
+        }
+        ConstraintKey::EngineLabel(name) => {
+            constraint.matches(node.engine_labels.get(name).map_or("", String::as_str))
+        }
     }
 }
 
 /// Returns whether a node matches a platform; an empty value on either side matches anything. Source: SwarmKit,
 /// `PlatformFilter`.
 fn matches_platform(platform: &Platform, node: &Node) -> bool {
-    let same = |wanted: &str, actual: &str| wanted.is_empty() || actual.is_empty() || wanted == actual;
+    let same =
+        |wanted: &str, actual: &str| wanted.is_empty() || actual.is_empty() || wanted == actual;
     same(&platform.os, &node.os)
-        && same(normalize_architecture(&platform.architecture), normalize_architecture(&node.architecture))
+        && same(
+            normalize_architecture(&platform.architecture),
+            normalize_architecture(&node.architecture),
+        )
 }
 
 /// Maps the kernel's name of an architecture to the one that image registries use.

@@ -25,9 +25,9 @@ impl GenericUsage {
             let taken = self.0.entry(kind.clone()).or_default();
             match amount {
                 Amount::Count(count) => taken.count = taken.count.saturating_add(*count),
-                Amount::Names(names) => {
-                    names.iter().for_each(|name| *taken.names.entry(name.clone()).or_default() += 1)
-                }
+                Amount::Names(names) => names
+                    .iter()
+                    .for_each(|name| *taken.names.entry(name.clone()).or_default() += 1),
             }
         }
     }
@@ -35,7 +35,9 @@ impl GenericUsage {
     /// Removes resources that [`GenericUsage::add`] counted.
     pub fn remove(&mut self, assigned: &GenericResources) {
         for (kind, amount) in &assigned.0 {
-            let Some(taken) = self.0.get_mut(kind) else { continue };
+            let Some(taken) = self.0.get_mut(kind) else {
+                continue;
+            };
             match amount {
                 Amount::Count(count) => taken.count = taken.count.saturating_sub(*count),
                 Amount::Names(names) => {
@@ -54,30 +56,56 @@ impl GenericUsage {
     }
 
     /// Returns whether a node that offers `offered` has the wanted number of each kind left.
-    pub fn has_available(&self, wanted: &BTreeMap<String, u64>, offered: &GenericResources) -> bool {
-        wanted.iter().all(|(kind, &count)| count <= self.available(kind, offered))
+    pub fn has_available(
+        &self,
+        wanted: &BTreeMap<String, u64>,
+        offered: &GenericResources,
+    ) -> bool {
+        wanted
+            .iter()
+            .all(|(kind, &count)| count <= self.available(kind, offered))
     }
 
     fn available(&self, kind: &str, offered: &GenericResources) -> u64 {
-        let Some(amount) = offered.0.get(kind) else { return 0 };
-        let Some(taken) = self.0.get(kind) else { return amount.count() };
+        let Some(amount) = offered.0.get(kind) else {
+            return 0;
+        };
+        let Some(taken) = self.0.get(kind) else {
+            return amount.count();
+        };
         // The daemon's configuration may have changed from names to numbers, or may no longer list a name that a task
         // still has. Such units count as taken as well.
         let names = match amount {
-            Amount::Count(_) => taken.names.values().fold(0, |all: u64, tasks| all.saturating_add(*tasks)),
-            Amount::Names(offered) => offered.iter().filter(|name| taken.names.contains_key(*name)).count() as u64,
+            Amount::Count(_) => taken
+                .names
+                .values()
+                .fold(0, |all: u64, tasks| all.saturating_add(*tasks)),
+            Amount::Names(offered) => offered
+                .iter()
+                .filter(|name| taken.names.contains_key(*name))
+                .count() as u64,
         };
-        amount.count().saturating_sub(taken.count).saturating_sub(names)
+        amount
+            .count()
+            .saturating_sub(taken.count)
+            .saturating_sub(names)
     }
 
     /// Chooses the resources for a task; for named units, the first names that are free. The caller has checked with
     /// [`GenericUsage::has_available`] that there are enough.
-    pub fn choose(&self, wanted: &BTreeMap<String, u64>, offered: &GenericResources) -> GenericResources {
+    pub fn choose(
+        &self,
+        wanted: &BTreeMap<String, u64>,
+        offered: &GenericResources,
+    ) -> GenericResources {
         let choose = |(kind, &count): (&String, &u64)| {
             let amount = match offered.0.get(kind) {
                 Some(Amount::Names(names)) => {
-                    let is_free =
-                        |name: &&String| self.0.get(kind).is_none_or(|taken| !taken.names.contains_key(*name));
+                    let is_free = |name: &&String| {
+                        self.0
+                            .get(kind)
+                            .is_none_or(|taken| !taken.names.contains_key(*name))
+                    };
                     let count = usize::try_from(count).unwrap_or(usize::MAX);
                     Amount::Names(names.iter().filter(is_free).take(count).cloned().collect())
                 }
@@ -93,7 +121,9 @@ impl GenericUsage {
 pub fn difference(assigned: &GenericResources, other: &GenericResources) -> GenericResources {
     let rest = |(kind, amount): (&String, &Amount)| {
         let rest = match (amount, other.0.get(kind)) {
-            (Amount::Count(count), Some(Amount::Count(others))) => Amount::Count(count.saturating_sub(*others)),
+            (Amount::Count(count), Some(Amount::Count(others))) => {
+                Amount::Count(count.saturating_sub(*others))
+            }
             (Amount::Names(names), Some(Amount::Names(others))) => Amount::Names(names - others),
             (Amount::Count(_) | Amount::Names(_), _) => amount.clone(),
         };
@@ -111,12 +141,17 @@ pub fn conflict<'a>(
 ) -> Option<(&'a str, Option<&'a str>)> {
     for (kind, amount) in &assigned.0 {
         match amount {
-            Amount::Count(count) if *count > held.available(kind, offered) => return Some((kind, None)),
+            Amount::Count(count) if *count > held.available(kind, offered) => {
+                return Some((kind, None));
+            }
             Amount::Count(_) => {}
             Amount::Names(names) => {
-                let is_offered =
-                    |name: &String| matches!(offered.0.get(kind), Some(Amount::Names(all)) if all.contains(name));
-                let is_held = |name: &String| held.0.get(kind).is_some_and(|taken| taken.names.contains_key(name));
+                let is_offered = |name: &String| matches!(offered.0.get(kind), Some(Amount::Names(all)) if all.contains(name));
+                let is_held = |name: &String| {
+                    held.0
+                        .get(kind)
+                        .is_some_and(|taken| taken.names.contains_key(name))
+                };
                 if let Some(name) = names.iter().find(|name| !is_offered(name) || is_held(name)) {
                     return Some((kind, Some(name)));
                 }
@@ -145,17 +180,29 @@ mod tests {
         let first = usage.choose(&wanted("gpu", 2), &offered);
         assert_eq!(first, resources(&["gpu=a", "gpu=b"]));
         usage.add(&first);
-        assert!(usage.has_available(&wanted("gpu", 1), &offered) && !usage.has_available(&wanted("gpu", 2), &offered));
+        assert!(
+            usage.has_available(&wanted("gpu", 1), &offered)
+                && !usage.has_available(&wanted("gpu", 2), &offered)
+        );
         let second = usage.choose(&wanted("gpu", 1), &offered);
         assert_eq!(second, resources(&["gpu=c"]));
         usage.add(&second);
         assert!(!usage.has_available(&wanted("gpu", 1), &offered));
         usage.remove(&first);
-        assert_eq!(usage.choose(&wanted("gpu", 1), &offered), resources(&["gpu=a"]));
+        assert_eq!(
+            usage.choose(&wanted("gpu", 1), &offered),
+            resources(&["gpu=a"])
+        );
         usage.remove(&second);
         assert_eq!(usage, GenericUsage::default());
-        assert!(usage.has_available(&wanted("ssd", 2), &offered) && !usage.has_available(&wanted("ssd", 3), &offered));
-        assert!(!usage.has_available(&wanted("fpga", 1), &offered), "a kind that the node does not have");
+        assert!(
+            usage.has_available(&wanted("ssd", 2), &offered)
+                && !usage.has_available(&wanted("ssd", 3), &offered)
+        );
+        assert!(
+            !usage.has_available(&wanted("fpga", 1), &offered),
+            "a kind that the node does not have"
+        );
     }
 
     #[test]
@@ -178,7 +225,11 @@ mod tests {
     #[test]
     fn a_successor_needs_only_the_resources_that_its_predecessor_lacks() {
         for (assigned, other, want) in [
-            (&["gpu=a", "gpu=b", "ssd=3"][..], &["gpu=a", "ssd=1"][..], &["gpu=b", "ssd=2"][..]),
+            (
+                &["gpu=a", "gpu=b", "ssd=3"][..],
+                &["gpu=a", "ssd=1"][..],
+                &["gpu=b", "ssd=2"][..],
+            ),
             (&["gpu=a", "ssd=1"], &["gpu=a", "ssd=2"], &[]),
             (&["gpu=a"], &["gpu=1"], &["gpu=a"]),
             (&["gpu=2"], &[], &["gpu=2"]),
@@ -203,7 +254,11 @@ mod tests {
             (&["ssd=2"], Some(("ssd", None))),
             (&["fpga=1"], Some(("fpga", None))),
         ] {
-            assert_eq!(conflict(&resources(assigned), &held, &offered), want, "{assigned:?}");
+            assert_eq!(
+                conflict(&resources(assigned), &held, &offered),
+                want,
+                "{assigned:?}"
+            );
         }
     }
 }

@@ -33,8 +33,13 @@ const NANOS_PER_CORE: u64 = 1_000_000_000;
 /// Returns the rank of a node that already has `service_tasks` tasks of the service.
 pub(super) fn rank(request: &Request<'_>, id: NodeId, node: &Node, service_tasks: u64) -> Rank {
     let usage = &node.usage;
-    let reserved = thousandths(usage.nano_cpus, node.nano_cpus).max(thousandths(usage.memory_bytes, node.memory_bytes));
-    let nano_cpus = if node.nano_cpus == 0 { NANOS_PER_CORE } else { node.nano_cpus };
+    let reserved = thousandths(usage.nano_cpus, node.nano_cpus)
+        .max(thousandths(usage.memory_bytes, node.memory_bytes));
+    let nano_cpus = if node.nano_cpus == 0 {
+        NANOS_PER_CORE
+    } else {
+        node.nano_cpus
+    };
     Rank {
         suspect: node.suspect,
         avoided: request.avoid.contains(&id),

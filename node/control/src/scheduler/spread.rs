@@ -35,7 +35,9 @@ impl<'a> Branches<'a> {
             return Self { tasks };
         }
         for (id, count) in &request.staying {
-            let Some(node) = cluster.nodes.get(id) else { continue };
+            let Some(node) = cluster.nodes.get(id) else {
+                continue;
+            };
             let path = path(&request.spread, node);
             for depth in 1..=path.len() {
                 *tasks.entry(path[..depth].to_vec()).or_default() += count;
@@ -61,7 +63,11 @@ impl<'a> Branches<'a> {
 
 impl SpreadRank {
     fn from_rank(rank: Rank) -> Self {
-        Self { last_resort: (rank.suspect, rank.avoided), tasks: [0; PREFERENCES_MAX], rank }
+        Self {
+            last_resort: (rank.suspect, rank.avoided),
+            tasks: [0; PREFERENCES_MAX],
+            rank,
+        }
     }
 }
 
@@ -71,7 +77,10 @@ pub(super) fn path<'a>(spread: &[SpreadKey], node: &'a Node) -> Vec<&'a str> {
         SpreadKey::NodeLabel(name) => node.labels.get(name),
         SpreadKey::EngineLabel(name) => node.engine_labels.get(name),
     };
-    spread.iter().map(|key| value(key).map_or("", String::as_str)).collect()
+    spread
+        .iter()
+        .map(|key| value(key).map_or("", String::as_str))
+        .collect()
 }
 
 /// The nodes that may get a task, as a tree in which every branch knows its best node. Placing a task changes only one
@@ -79,7 +88,10 @@ pub(super) fn path<'a>(spread: &[SpreadKey], node: &'a Node) -> Vec<&'a str> {
 #[derive(Debug, Clone)]
 pub(super) enum Tree {
     Nodes(BinaryHeap<Reverse<Rank>>),
-    Branches { best: BinaryHeap<Reverse<(SpreadRank, usize)>>, branches: Vec<Branch> },
+    Branches {
+        best: BinaryHeap<Reverse<(SpreadRank, usize)>>,
+        branches: Vec<Branch>,
+    },
 }
 
 #[derive(Debug, Clone)]
@@ -96,7 +108,11 @@ impl Tree {
         }
         let branches = Branches::new(request, cluster);
         let member = |rank: Rank| Some((path(&request.spread, cluster.nodes.get(&rank.id)?), rank));
-        Self::build(&branches, 0, fitting.into_iter().filter_map(member).collect())
+        Self::build(
+            &branches,
+            0,
+            fitting.into_iter().filter_map(member).collect(),
+        )
     }
 
     fn leaf(fitting: Vec<Rank>) -> Self {
@@ -117,18 +133,26 @@ impl Tree {
             return Self::leaf(fitting);
         }
         let branch = |members: Vec<(Vec<&str>, Rank)>| Branch {
-            tasks: members.first().map_or(0, |(path, _)| counts.tasks_in(&path[..=level])),
+            tasks: members
+                .first()
+                .map_or(0, |(path, _)| counts.tasks_in(&path[..=level])),
             tree: Self::build(counts, level + 1, members),
         };
         let branches: Vec<Branch> = by_value.into_values().map(branch).collect();
         let indexed = branches.iter().enumerate();
-        let best = indexed.filter_map(|(index, branch)| Some(Reverse((branch.spread_rank(level)?, index)))).collect();
+        let best = indexed
+            .filter_map(|(index, branch)| Some(Reverse((branch.spread_rank(level)?, index))))
+            .collect();
         Self::Branches { best, branches }
     }
 
     /// Gives a task to the best node. `assign` counts the task there and returns the node's new rank, or `None` if the
     /// node may not get another one.
-    pub(super) fn place(&mut self, level: usize, assign: &mut dyn FnMut(Rank) -> Option<Rank>) -> Option<()> {
+    pub(super) fn place(
+        &mut self,
+        level: usize,
+        assign: &mut dyn FnMut(Rank) -> Option<Rank>,
+    ) -> Option<()> {
         match self {
             Self::Nodes(heap) => {
                 let Reverse(rank) = heap.pop()?;
@@ -139,7 +163,11 @@ impl Tree {
                 let branch = branches.get_mut(index)?;
                 branch.tree.place(level + 1, assign)?;
                 branch.tasks += 1;
-                best.extend(branch.spread_rank(level).map(|spread_rank| Reverse((spread_rank, index))));
+                best.extend(
+                    branch
+                        .spread_rank(level)
+                        .map(|spread_rank| Reverse((spread_rank, index))),
+                );
             }
         }
         Some(())
@@ -147,8 +175,12 @@ impl Tree {
 
     pub(super) fn best(&self) -> Option<SpreadRank> {
         match self {
-            Self::Nodes(heap) => heap.peek().map(|Reverse(rank)| SpreadRank::from_rank(*rank)),
-            Self::Branches { best, .. } => best.peek().map(|Reverse((spread_rank, _))| *spread_rank),
+            Self::Nodes(heap) => heap
+                .peek()
+                .map(|Reverse(rank)| SpreadRank::from_rank(*rank)),
+            Self::Branches { best, .. } => {
+                best.peek().map(|Reverse((spread_rank, _))| *spread_rank)
+            }
         }
     }
 }

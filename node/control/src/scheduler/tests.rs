@@ -19,17 +19,32 @@ fn node(hostname: &str) -> Node {
 }
 
 fn cluster(nodes: impl IntoIterator<Item = Node>) -> Cluster {
-    Cluster::new(nodes.into_iter().enumerate().map(|(n, node)| (NodeId(n as u128 + 1), node)).collect())
+    Cluster::new(
+        nodes
+            .into_iter()
+            .enumerate()
+            .map(|(n, node)| (NodeId(n as u128 + 1), node))
+            .collect(),
+    )
 }
 
 fn host_port(published_port: u16) -> PortConfig {
-    PortConfig { target_port: 80, published_port, publish_mode: PublishMode::Host, ..PortConfig::default() }
+    PortConfig {
+        target_port: 80,
+        published_port,
+        publish_mode: PublishMode::Host,
+        ..PortConfig::default()
+    }
 }
 
 /// Returns the resources of a task without generic resources.
 fn resources<'a>(reservations: &'a Reservations, ports: &'a [PortConfig]) -> TaskResources<'a> {
     static NONE: GenericResources = GenericResources(BTreeMap::new());
-    TaskResources { reservations, ports, generic: &NONE }
+    TaskResources {
+        reservations,
+        ports,
+        generic: &NONE,
+    }
 }
 
 fn template(constraints: &[&str]) -> TaskTemplate {
@@ -47,9 +62,19 @@ fn template(constraints: &[&str]) -> TaskTemplate {
 fn constraints_pick_nodes() {
     let labelled = |name: &str, value: &str| BTreeMap::from([(name.to_owned(), value.to_owned())]);
     let cluster = cluster([
-        Node { role: Role::Manager, ..node("n1") },
-        Node { labels: labelled("zone", "a"), ..node("n2") },
-        Node { engine_labels: labelled("disk", "ssd"), architecture: "aarch64".to_owned(), ..node("n3") },
+        Node {
+            role: Role::Manager,
+            ..node("n1")
+        },
+        Node {
+            labels: labelled("zone", "a"),
+            ..node("n2")
+        },
+        Node {
+            engine_labels: labelled("disk", "ssd"),
+            architecture: "aarch64".to_owned(),
+            ..node("n3")
+        },
     ]);
     for (constraints, want) in [
         (&["node.hostname==n2"] as &[&str], vec![2]),
@@ -62,7 +87,10 @@ fn constraints_pick_nodes() {
         (&["NODE.LABELS.zone==A"], vec![2]),
         (&["node.labels.zone!=a"], vec![1, 3]),
         (&["engine.labels.disk==ssd"], vec![3]),
-        (&["node.platform.os==linux", "node.platform.arch==aarch64"], vec![3]),
+        (
+            &["node.platform.os==linux", "node.platform.arch==aarch64"],
+            vec![3],
+        ),
         (&["node.platform.os==windows"], vec![]),
         (&["node.role==worker", "node.labels.zone!=a"], vec![3]),
         (&["node.id==0000000000000000000000001"], vec![1]),
@@ -81,13 +109,22 @@ fn constraints_pick_nodes() {
 
 #[test]
 fn refusals_explain_themselves() {
-    let full = Usage { memory_bytes: GIB, ..Usage::default() };
-    let taken = Usage { host_ports: BTreeMap::from([(PublishedPort::tcp(8080), 1)]), ..Usage::default() };
+    let full = Usage {
+        memory_bytes: GIB,
+        ..Usage::default()
+    };
+    let taken = Usage {
+        host_ports: BTreeMap::from([(PublishedPort::tcp(8080), 1)]),
+        ..Usage::default()
+    };
     let mut template = template(&["node.hostname!=odd"]);
     template.resources.reservations.memory_bytes = GIB / 2;
     template.placement.max_replicas = 1;
     template.container_spec.tty = true;
-    template.placement.platforms = vec![Platform { architecture: "amd64".to_owned(), os: "linux".to_owned() }];
+    template.placement.platforms = vec![Platform {
+        architecture: "amd64".to_owned(),
+        os: "linux".to_owned(),
+    }];
     let ports = [host_port(8080)];
     let request = Request::new(SERVICE, &template, &ports);
     let odd = || node("odd");
@@ -100,35 +137,65 @@ fn refusals_explain_themselves() {
         ),
         (
             "the most frequent reason comes first",
-            vec![Node { usage: full.clone(), ..node("a") }, odd(), odd()],
+            vec![
+                Node {
+                    usage: full.clone(),
+                    ..node("a")
+                },
+                odd(),
+                odd(),
+            ],
             "no suitable node (scheduling constraints not satisfied on 2 nodes; insufficient resources on 1 node)",
         ),
         (
             "health and availability",
             vec![
-                Node { ready: false, ..node("a") },
-                Node { availability: Availability::Drain, ..node("b") },
-                Node { availability: Availability::Pause, ..node("c") },
+                Node {
+                    ready: false,
+                    ..node("a")
+                },
+                Node {
+                    availability: Availability::Drain,
+                    ..node("b")
+                },
+                Node {
+                    availability: Availability::Pause,
+                    ..node("c")
+                },
             ],
             "no suitable node (2 nodes not available for new tasks; 1 node not ready)",
         ),
         (
             "platform",
-            vec![Node { architecture: "arm64".to_owned(), ..node("a") }],
+            vec![Node {
+                architecture: "arm64".to_owned(),
+                ..node("a")
+            }],
             "no suitable node (unsupported platform on 1 node)",
         ),
         (
             "a terminal on a node of version 0.1 without an engine",
-            vec![Node { has_engine: false, has_terminals: false, ..node("a") }],
+            vec![Node {
+                has_engine: false,
+                has_terminals: false,
+                ..node("a")
+            }],
             "no suitable node (missing plugin on 1 node)",
         ),
         (
             "ports",
-            vec![Node { usage: taken, ..node("a") }],
+            vec![Node {
+                usage: taken,
+                ..node("a")
+            }],
             "no suitable node (host-mode port already in use on 1 node)",
         ),
     ] {
-        assert_eq!(place(&request, &cluster(nodes)).unwrap_err().to_string(), want, "{name}");
+        assert_eq!(
+            place(&request, &cluster(nodes)).unwrap_err().to_string(),
+            want,
+            "{name}"
+        );
     }
     let mut one_each = cluster([node("a")]);
     one_each.occupy(NodeId(1), SERVICE, resources(&Reservations::default(), &[]));
@@ -140,7 +207,10 @@ fn refusals_explain_themselves() {
 fn tasks_spread_over_what_is_free() {
     const OTHER: ServiceId = ServiceId(8);
     let tiny = Reservations::default();
-    let part = |memory_bytes| Reservations { memory_bytes, ..Reservations::default() };
+    let part = |memory_bytes| Reservations {
+        memory_bytes,
+        ..Reservations::default()
+    };
     let half = part(GIB / 2);
     let more = part(GIB / 50);
     let less = part(GIB / 60);
@@ -148,50 +218,114 @@ fn tasks_spread_over_what_is_free() {
     let plain = || vec![node("a"), node("b")];
     for (name, nodes, tasks, avoid, want) in [
         ("ties go to the lowest identifier", plain(), vec![], None, 1),
-        ("fewest tasks of the service", plain(), vec![(1, SERVICE, 1, &tiny), (2, OTHER, 9, &tiny)], None, 2),
-        ("then fewest tasks", plain(), vec![(1, OTHER, 2, &tiny), (2, OTHER, 1, &tiny)], None, 2),
+        (
+            "fewest tasks of the service",
+            plain(),
+            vec![(1, SERVICE, 1, &tiny), (2, OTHER, 9, &tiny)],
+            None,
+            2,
+        ),
+        (
+            "then fewest tasks",
+            plain(),
+            vec![(1, OTHER, 2, &tiny), (2, OTHER, 1, &tiny)],
+            None,
+            2,
+        ),
         (
             "measured by the cores it has",
-            vec![node("a"), Node { nano_cpus: 64_000_000_000, ..node("b") }],
+            vec![
+                node("a"),
+                Node {
+                    nano_cpus: 64_000_000_000,
+                    ..node("b")
+                },
+            ],
             vec![(1, OTHER, 3, &tiny), (2, OTHER, 4, &tiny)],
             None,
             2,
         ),
-        ("then the smaller reserved resources", plain(), vec![(1, OTHER, 1, &more), (2, OTHER, 1, &less)], None, 2),
+        (
+            "then the smaller reserved resources",
+            plain(),
+            vec![(1, OTHER, 1, &more), (2, OTHER, 1, &less)],
+            None,
+            2,
+        ),
         (
             "then the node that has more left",
-            vec![node("a"), Node { memory_bytes: 2 * GIB, ..node("b") }],
+            vec![
+                node("a"),
+                Node {
+                    memory_bytes: 2 * GIB,
+                    ..node("b")
+                },
+            ],
             vec![],
             None,
             2,
         ),
         (
             "but never before tasks of the service",
-            vec![node("a"), Node { memory_bytes: 2 * GIB, ..node("b") }],
+            vec![
+                node("a"),
+                Node {
+                    memory_bytes: 2 * GIB,
+                    ..node("b")
+                },
+            ],
             vec![(2, SERVICE, 1, &tiny)],
             None,
             1,
         ),
-        ("what is reserved counts more", plain(), vec![(1, OTHER, 1, &half), (2, OTHER, 3, &tiny)], None, 2),
+        (
+            "what is reserved counts more",
+            plain(),
+            vec![(1, OTHER, 1, &half), (2, OTHER, 3, &tiny)],
+            None,
+            2,
+        ),
         (
             "a suspect comes last",
-            vec![Node { suspect: true, ..node("a") }, node("b")],
+            vec![
+                Node {
+                    suspect: true,
+                    ..node("a")
+                },
+                node("b"),
+            ],
             vec![(2, SERVICE, 9, &tiny)],
             None,
             2,
         ),
         (
             "but is taken if it must be",
-            vec![Node { suspect: true, ..node("a") }, Node { ready: false, ..node("b") }],
+            vec![
+                Node {
+                    suspect: true,
+                    ..node("a")
+                },
+                Node {
+                    ready: false,
+                    ..node("b")
+                },
+            ],
             vec![],
             None,
             1,
         ),
-        ("a node to avoid as well", plain(), vec![(2, SERVICE, 1, &tiny)], Some(NodeId(1)), 2),
+        (
+            "a node to avoid as well",
+            plain(),
+            vec![(2, SERVICE, 1, &tiny)],
+            Some(NodeId(1)),
+            2,
+        ),
     ] {
         let mut cluster = cluster(nodes);
         for (node, service, count, reservations) in tasks {
-            (0..count).for_each(|_| cluster.occupy(NodeId(node), service, resources(reservations, &[])));
+            (0..count)
+                .for_each(|_| cluster.occupy(NodeId(node), service, resources(reservations, &[])));
         }
         let mut request = Request::new(SERVICE, &template, &[]);
         request.avoid.extend(avoid);
@@ -203,10 +337,17 @@ fn tasks_spread_over_what_is_free() {
 fn removing_a_task_frees_its_resources() {
     let mut cluster = cluster([node("a"), node("b")]);
     let before = cluster.clone();
-    let reservations = Reservations { nano_cpus: 5, memory_bytes: 6, ..Reservations::default() };
+    let reservations = Reservations {
+        nano_cpus: 5,
+        memory_bytes: 6,
+        ..Reservations::default()
+    };
     let generic = GenericResources::parse(["gpu=a", "ssd=2"]).unwrap();
     let ports = [host_port(80), host_port(0)];
-    let all = TaskResources { generic: &generic, ..resources(&reservations, &ports) };
+    let all = TaskResources {
+        generic: &generic,
+        ..resources(&reservations, &ports)
+    };
     cluster.occupy(NodeId(2), SERVICE, all);
     assert_ne!(cluster, before);
     cluster.vacate(NodeId(2), SERVICE, all);
@@ -217,69 +358,136 @@ fn removing_a_task_frees_its_resources() {
 
 /// Returns the labels of a node in a zone and a rack; 0 means no label.
 fn zone_labels(zone: u8, rack: u8) -> BTreeMap<String, String> {
-    let labels = [("zone", zone), ("rack", rack)].into_iter().filter(|(_, value)| *value > 0);
-    labels.map(|(name, value)| (name.to_owned(), value.to_string())).collect()
+    let labels = [("zone", zone), ("rack", rack)]
+        .into_iter()
+        .filter(|(_, value)| *value > 0);
+    labels
+        .map(|(name, value)| (name.to_owned(), value.to_string()))
+        .collect()
 }
 
 fn spread_over(descriptors: &[&str]) -> TaskTemplate {
-    let spread = |descriptor: &&str| Spread { spread_descriptor: (*descriptor).to_owned() };
+    let spread = |descriptor: &&str| Spread {
+        spread_descriptor: (*descriptor).to_owned(),
+    };
     let mut template = TaskTemplate::default();
-    template.placement.preferences =
-        descriptors.iter().map(|descriptor| Preference { spread: Some(spread(descriptor)) }).collect();
+    template.placement.preferences = descriptors
+        .iter()
+        .map(|descriptor| Preference {
+            spread: Some(spread(descriptor)),
+        })
+        .collect();
     template
 }
 
 /// Places `count` tasks and returns their nodes in order.
 fn placed(template: &TaskTemplate, count: usize, cluster: &mut Cluster) -> Vec<u128> {
     let request = Request::new(SERVICE, template, &[]);
-    place_many(&request, count, cluster).into_iter().map(|placed| placed.unwrap().node.0).collect()
+    place_many(&request, count, cluster)
+        .into_iter()
+        .map(|placed| placed.unwrap().node.0)
+        .collect()
 }
 
 #[test]
 fn tasks_are_spread_over_the_values_of_a_label() {
-    let zone = |zone| Node { labels: zone_labels(zone, 0), ..node("x") };
+    let zone = |zone| Node {
+        labels: zone_labels(zone, 0),
+        ..node("x")
+    };
     let by_zone = spread_over(&["node.labels.zone"]);
     for (name, nodes, count, want) in [
-        ("two zones, of which one is larger", vec![zone(1), zone(1), zone(1), zone(2)], 6, vec![1, 1, 1, 3]),
-        ("nodes without the label are a group of their own", vec![zone(1), zone(1), zone(0), zone(0)], 4, vec![1; 4]),
+        (
+            "two zones, of which one is larger",
+            vec![zone(1), zone(1), zone(1), zone(2)],
+            6,
+            vec![1, 1, 1, 3],
+        ),
+        (
+            "nodes without the label are a group of their own",
+            vec![zone(1), zone(1), zone(0), zone(0)],
+            4,
+            vec![1; 4],
+        ),
         (
             "a zone that takes nothing has no part in it",
-            vec![zone(1), zone(2), Node { ready: false, ..zone(3) }],
+            vec![
+                zone(1),
+                zone(2),
+                Node {
+                    ready: false,
+                    ..zone(3)
+                },
+            ],
             4,
             vec![2, 2, 0],
         ),
     ] {
         let mut cluster = cluster(nodes);
         placed(&by_zone, count, &mut cluster);
-        let got: Vec<u64> =
-            cluster.nodes.keys().map(|id| cluster.tasks_of(SERVICE).get(id).copied().unwrap_or(0)).collect();
+        let got: Vec<u64> = cluster
+            .nodes
+            .keys()
+            .map(|id| cluster.tasks_of(SERVICE).get(id).copied().unwrap_or(0))
+            .collect();
         assert_eq!(got, want, "{name}");
     }
-    let engine = |rack: &str| Node { engine_labels: [("rack".to_owned(), rack.to_owned())].into(), ..node("x") };
+    let engine = |rack: &str| Node {
+        engine_labels: [("rack".to_owned(), rack.to_owned())].into(),
+        ..node("x")
+    };
     let mut cluster = cluster([engine("a"), engine("a"), engine("b")]);
-    assert_eq!(placed(&spread_over(&["engine.labels.rack"]), 4, &mut cluster), [1, 3, 2, 3]);
+    assert_eq!(
+        placed(&spread_over(&["engine.labels.rack"]), 4, &mut cluster),
+        [1, 3, 2, 3]
+    );
 }
 
 #[test]
 fn preferences_are_nested() {
-    let place = |zone, rack| Node { labels: zone_labels(zone, rack), ..node("x") };
+    let place = |zone, rack| Node {
+        labels: zone_labels(zone, rack),
+        ..node("x")
+    };
     // Zone 1 has two racks, of which the first has two nodes; zone 2 has one node.
     let mut cluster = cluster([place(1, 1), place(1, 1), place(1, 2), place(2, 1)]);
-    placed(&spread_over(&["node.labels.zone", "node.labels.rack"]), 8, &mut cluster);
+    placed(
+        &spread_over(&["node.labels.zone", "node.labels.rack"]),
+        8,
+        &mut cluster,
+    );
     let counts: Vec<u64> = cluster.tasks_of(SERVICE).values().copied().collect();
     assert_eq!(counts, [1, 1, 2, 4]);
 }
 
 #[test]
 fn a_task_on_an_unavailable_node_still_counts_in_its_group() {
-    let zone = |zone| Node { labels: zone_labels(zone, 0), ..node("x") };
-    let paused = Node { availability: Availability::Pause, ..zone(1) };
-    for (staying, want) in [(BTreeMap::new(), [2, 3, 2]), (BTreeMap::from([(NodeId(1), 2)]), [3, 3, 2])] {
+    let zone = |zone| Node {
+        labels: zone_labels(zone, 0),
+        ..node("x")
+    };
+    let paused = Node {
+        availability: Availability::Pause,
+        ..zone(1)
+    };
+    for (staying, want) in [
+        (BTreeMap::new(), [2, 3, 2]),
+        (BTreeMap::from([(NodeId(1), 2)]), [3, 3, 2]),
+    ] {
         let mut cluster = cluster([paused.clone(), zone(1), zone(2)]);
         let template = spread_over(&["node.labels.zone"]);
-        let request = Request { staying, ..Request::new(SERVICE, &template, &[]) };
+        let request = Request {
+            staying,
+            ..Request::new(SERVICE, &template, &[])
+        };
         let placed = place_many(&request, 3, &mut cluster);
-        assert_eq!(placed.into_iter().map(|placed| placed.unwrap().node.0).collect::<Vec<_>>(), want);
+        assert_eq!(
+            placed
+                .into_iter()
+                .map(|placed| placed.unwrap().node.0)
+                .collect::<Vec<_>>(),
+            want
+        );
     }
 }
 
@@ -287,17 +495,28 @@ fn a_task_on_an_unavailable_node_still_counts_in_its_group() {
 fn generic_resources_are_given_to_one_task_each() {
     let offers = |terms: &[&str]| GenericResources::parse(terms.iter().copied()).unwrap();
     let mut cluster = cluster([
-        Node { generic: offers(&["gpu=a", "gpu=b"]), ..node("n1") },
-        Node { generic: offers(&["gpu=1"]), ..node("n2") },
+        Node {
+            generic: offers(&["gpu=a", "gpu=b"]),
+            ..node("n1")
+        },
+        Node {
+            generic: offers(&["gpu=1"]),
+            ..node("n2")
+        },
         node("n3"),
     ]);
     let mut template = TaskTemplate::default();
     template.resources.reservations.generic_resources = vec![GenericResource::discrete("gpu", 1)];
     let request = Request::new(SERVICE, &template, &[]);
-    let results: Vec<Result<(u128, GenericResources), String>> = place_many(&request, 4, &mut cluster)
-        .into_iter()
-        .map(|result| result.map(|placed| (placed.node.0, placed.generic)).map_err(|refusals| refusals.to_string()))
-        .collect();
+    let results: Vec<Result<(u128, GenericResources), String>> =
+        place_many(&request, 4, &mut cluster)
+            .into_iter()
+            .map(|result| {
+                result
+                    .map(|placed| (placed.node.0, placed.generic))
+                    .map_err(|refusals| refusals.to_string())
+            })
+            .collect();
     let want = [
         Ok((1, offers(&["gpu=a"]))),
         Ok((2, offers(&["gpu=1"]))),
@@ -396,10 +615,16 @@ prop_compose! {
 }
 
 /// Returns the tasks of each branch at `depth` and whether it has room for more.
-fn branches(places: &[(u8, u8, u64)], cluster: &Cluster, depth: usize) -> BTreeMap<(u8, u8), (u64, bool)> {
+fn branches(
+    places: &[(u8, u8, u64)],
+    cluster: &Cluster,
+    depth: usize,
+) -> BTreeMap<(u8, u8), (u64, bool)> {
     let mut branches: BTreeMap<(u8, u8), (u64, bool)> = BTreeMap::new();
     for (&(zone, rack, room), id) in places.iter().zip(cluster.nodes.keys()) {
-        let branch = branches.entry((zone, if depth > 1 { rack } else { 0 })).or_default();
+        let branch = branches
+            .entry((zone, if depth > 1 { rack } else { 0 }))
+            .or_default();
         let tasks = cluster.tasks_of(SERVICE).get(id).copied().unwrap_or(0);
         (branch.0, branch.1) = (branch.0 + tasks, branch.1 || tasks < room);
     }

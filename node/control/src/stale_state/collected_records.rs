@@ -26,7 +26,8 @@ pub(crate) fn is_collected(store: &Store, applied: Position, key: &Key, stamp: S
 /// Returns whether a service that still has slots was removed. `store` is complete up to `applied`.
 pub(crate) fn is_service_gone(store: &Store, applied: Position, service: ServiceId) -> bool {
     let key = Key::Service(service);
-    let is_applied = |(_, slot): (SlotName, &Slot)| slot.tasks.iter().all(|task| task.index <= applied.index);
+    let is_applied =
+        |(_, slot): (SlotName, &Slot)| slot.tasks.iter().all(|task| task.index <= applied.index);
     store.is_removed(&key)
         || store.stamp(&key).is_none()
             && applied.stamp.lineage == store.lineage_id()
@@ -47,12 +48,24 @@ pub(crate) fn collected_by_peer(
         return Vec::new();
     }
     let excess = find_excess(store, buckets, summaries, |_| false);
-    let only_local = excess.into_iter().filter(|(_, (_, theirs))| theirs.is_none()).map(|(key, _)| key);
-    only_local.filter(|key| store.stamp(key).is_some_and(|stamp| is_covered(key, stamp, applied))).collect()
+    let only_local = excess
+        .into_iter()
+        .filter(|(_, (_, theirs))| theirs.is_none())
+        .map(|(key, _)| key);
+    only_local
+        .filter(|key| {
+            store
+                .stamp(key)
+                .is_some_and(|stamp| is_covered(key, stamp, applied))
+        })
+        .collect()
 }
 
 /// Returns whether a state that is complete up to `applied` has this record or something newer, unless that was
 /// collected.
 fn is_covered(key: &Key, stamp: Stamp, applied: Position) -> bool {
-    is_catalog(key) && key.is_collectable() && stamp.lineage == applied.stamp.lineage && stamp <= applied.stamp
+    is_catalog(key)
+        && key.is_collectable()
+        && stamp.lineage == applied.stamp.lineage
+        && stamp <= applied.stamp
 }

@@ -50,8 +50,18 @@ pub(crate) struct DetectedRollback {
 
 impl RollbackDetector {
     /// A node that never ran before has nothing to forget.
-    pub(crate) fn new(me: NodeId, incarnation: u64, restarted: bool, is_disabled: bool, now: Time) -> Self {
-        let trust = if restarted && !is_disabled { DiskTrust::Unverified } else { DiskTrust::Trusted };
+    pub(crate) fn new(
+        me: NodeId,
+        incarnation: u64,
+        restarted: bool,
+        is_disabled: bool,
+        now: Time,
+    ) -> Self {
+        let trust = if restarted && !is_disabled {
+            DiskTrust::Unverified
+        } else {
+            DiskTrust::Trusted
+        };
         Self {
             me,
             trust,
@@ -104,7 +114,9 @@ impl RollbackDetector {
         voters: &VoterSet,
         is_synced: bool,
     ) -> Option<DetectedRollback> {
-        let newer = store.stamp(&Key::NodeStatus(self.me)).filter(|stamp| *stamp > written)?;
+        let newer = store
+            .stamp(&Key::NodeStatus(self.me))
+            .filter(|stamp| *stamp > written)?;
         self.trust = match self.trust {
             _ if self.is_disabled => return None,
             DiskTrust::Cloned => return None,
@@ -112,15 +124,23 @@ impl RollbackDetector {
             _ if voters.members == [self.me] => DiskTrust::Trusted,
             // Another machine answers each higher incarnation of this one with a higher one still.
             _ if self.was_overtaken => DiskTrust::Cloned,
-            DiskTrust::Trusted | DiskTrust::Unverified | DiskTrust::RolledBack => DiskTrust::RolledBack,
+            DiskTrust::Trusted | DiskTrust::Unverified | DiskTrust::RolledBack => {
+                DiskTrust::RolledBack
+            }
         };
         self.was_overtaken |= is_synced;
         if let Some(status) = store.node_status(self.me) {
-            let address = status.address.map(|address| format!(" ({address})")).unwrap_or_default();
+            let address = status
+                .address
+                .map(|address| format!(" ({address})"))
+                .unwrap_or_default();
             self.clone_host = format!("{}{address}", status.hostname);
         }
         let incarnation = (self.trust != DiskTrust::Cloned).then(|| newer.epoch.saturating_add(1));
-        Some(DetectedRollback { trust: self.trust, incarnation })
+        Some(DetectedRollback {
+            trust: self.trust,
+            incarnation,
+        })
     }
 
     /// Returns the incarnation to write to disk now, if any: the `current` one, or periodically the next.
@@ -136,7 +156,10 @@ impl RollbackDetector {
         now: Time,
     ) -> Option<u64> {
         let is_voter = voters.contains(self.me);
-        if self.trust == DiskTrust::RolledBack && is_synced && (leases == DiskTrust::Trusted || !is_voter) {
+        if self.trust == DiskTrust::RolledBack
+            && is_synced
+            && (leases == DiskTrust::Trusted || !is_voter)
+        {
             self.trust = DiskTrust::Trusted;
         }
         let is_old = is_voter && now.since(self.since) >= INCARNATION_INTERVAL;

@@ -22,9 +22,16 @@ pub(crate) fn find_excess(
     summaries: &[Summary],
     is_gone: impl Fn(NodeId) -> bool,
 ) -> BTreeMap<Key, Excess> {
-    let theirs: BTreeMap<Key, &Summary> = summaries.iter().map(|summary| (summary.key, summary)).collect();
+    let theirs: BTreeMap<Key, &Summary> = summaries
+        .iter()
+        .map(|summary| (summary.key, summary))
+        .collect();
     let buckets: BTreeSet<usize> = buckets.iter().map(|bucket| usize::from(*bucket)).collect();
-    let is_relayed = |ours: &Summary| ours.key.status_of().is_none_or(|node| !store.is_listed(node) || is_gone(node));
+    let is_relayed = |ours: &Summary| {
+        ours.key
+            .status_of()
+            .is_none_or(|node| !store.is_listed(node) || is_gone(node))
+    };
     let excess = |ours: Summary| match theirs.get(&ours.key) {
         None => Some((ours.key, (ours.hash, None))),
         Some(theirs) if theirs.hash != ours.hash && ours.stamp >= theirs.stamp => {
@@ -32,5 +39,10 @@ pub(crate) fn find_excess(
         }
         Some(_) => None,
     };
-    buckets.into_iter().flat_map(|bucket| store.summaries(bucket)).filter(is_relayed).filter_map(excess).collect()
+    buckets
+        .into_iter()
+        .flat_map(|bucket| store.summaries(bucket))
+        .filter(is_relayed)
+        .filter_map(excess)
+        .collect()
 }

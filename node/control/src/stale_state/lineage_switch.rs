@@ -47,10 +47,19 @@ impl LostChanges {
         self.noticed.filter(|_| !self.objects.is_empty())?;
         let name = |(key, (name, hash)): (&Key, &(String, Option<u128>))| {
             let kind = kind_of(key).unwrap_or_default();
-            let what = if hash.is_some() { "" } else { "the removal of " };
+            let what = if hash.is_some() {
+                ""
+            } else {
+                "the removal of "
+            };
             format!("{what}{kind} {name}")
         };
-        let mut names: Vec<String> = self.objects.iter().take(LISTED_NAMES_MAX).map(name).collect();
+        let mut names: Vec<String> = self
+            .objects
+            .iter()
+            .take(LISTED_NAMES_MAX)
+            .map(name)
+            .collect();
         if self.objects.len() > LISTED_NAMES_MAX {
             names.push(format!("{} more", self.objects.len() - LISTED_NAMES_MAX));
         }
@@ -95,7 +104,9 @@ pub(crate) fn check(record: &Record, store: &Store) -> LineageCheck {
         return LineageCheck::Accept;
     }
     match Value::from_record(record) {
-        Ok(Some(Value::Lineage(lineage))) if record.key == Key::Lineage && is_newer => LineageCheck::Switch(lineage),
+        Ok(Some(Value::Lineage(lineage))) if record.key == Key::Lineage && is_newer => {
+            LineageCheck::Switch(lineage)
+        }
         _ => LineageCheck::Reject,
     }
 }
@@ -116,24 +127,47 @@ impl LineageSwitch {
     pub(crate) fn begin(&mut self, lineage: &Lineage, store: &Store, pending: Option<&Proposal>) {
         let shared = lineage.last_common_index(store.lineage());
         // What an earlier recovery lost is still lost.
-        let mut objects = self.lost_changes.take().map(|lost| lost.objects).unwrap_or_default();
+        let mut objects = self
+            .lost_changes
+            .take()
+            .map(|lost| lost.objects)
+            .unwrap_or_default();
         objects.extend(written_after(store, pending, shared));
         while objects.len() > LOST_CHANGES_MAX {
             objects.pop_last();
         }
-        let lost = LostChanges { recovered: lineage.since, noticed: None, objects };
+        let lost = LostChanges {
+            recovered: lineage.since,
+            noticed: None,
+            objects,
+        };
         warn!(from = %lineage.from, recovered = %lineage.since, "cluster was recovered from another node's state; switching to that state");
         self.lost_changes = Some(lost);
     }
 
     /// Drops what is left of the former lineage, if this node now has everything that a manager of the new lineage had
     /// up to `applied`. Returns the dropped keys if that ended the switch.
-    pub(crate) fn finish(&mut self, store: &mut Store, applied: Position, now: Now) -> Option<Vec<Key>> {
+    pub(crate) fn finish(
+        &mut self,
+        store: &mut Store,
+        applied: Position,
+        now: Now,
+    ) -> Option<Vec<Key>> {
         let lineage = store.lineage_id();
-        if applied.stamp.lineage != lineage || self.lost_changes.as_ref().is_none_or(|lost| lost.noticed.is_some()) {
+        if applied.stamp.lineage != lineage
+            || self
+                .lost_changes
+                .as_ref()
+                .is_none_or(|lost| lost.noticed.is_some())
+        {
             return None;
         }
-        let is_former = |key: &&Key| has_lineage(key) && store.stamp(key).is_some_and(|stamp| stamp.lineage < lineage);
+        let is_former = |key: &&Key| {
+            has_lineage(key)
+                && store
+                    .stamp(key)
+                    .is_some_and(|stamp| stamp.lineage < lineage)
+        };
         let former: Vec<Key> = store.keys().filter(is_former).copied().collect();
         former.iter().for_each(|key| store.forget(key));
         if let Some(mut lost) = self.lost_changes.take() {
@@ -165,11 +199,19 @@ impl LineageSwitch {
 
     /// Forgets the lost changes after [`WARNING_RETENTION`]. Returns whether it did.
     pub(crate) fn expire(&mut self, now: WallTime) -> bool {
-        let expiry =
-            |at: WallTime| at.0.saturating_add(u64::try_from(WARNING_RETENTION.as_nanos()).unwrap_or(u64::MAX));
-        let is_expired = self.lost_changes.as_ref().and_then(|lost| lost.noticed).is_some_and(|at| expiry(at) <= now.0);
+        let expiry = |at: WallTime| {
+            at.0.saturating_add(u64::try_from(WARNING_RETENTION.as_nanos()).unwrap_or(u64::MAX))
+        };
+        let is_expired = self
+            .lost_changes
+            .as_ref()
+            .and_then(|lost| lost.noticed)
+            .is_some_and(|at| expiry(at) <= now.0);
         if is_expired {
-            self.lost_changes = Some(LostChanges { noticed: Some(now), ..LostChanges::default() });
+            self.lost_changes = Some(LostChanges {
+                noticed: Some(now),
+                ..LostChanges::default()
+            });
         }
         is_expired
     }
@@ -177,26 +219,49 @@ impl LineageSwitch {
 
 /// Returns the objects that were written after an index of the catalog, and all removals. Includes the proposal
 /// that this node stores as a voter, as that may have been acknowledged.
-fn written_after(store: &Store, pending: Option<&Proposal>, index: u64) -> BTreeMap<Key, (String, Option<u128>)> {
+fn written_after(
+    store: &Store,
+    pending: Option<&Proposal>,
+    index: u64,
+) -> BTreeMap<Key, (String, Option<u128>)> {
     let is_newer = |key: &&Key| {
         let index_of = index_and_name(store, key);
         store.is_removed(key) || index_of.is_some_and(|(of, _)| of > index)
     };
-    let pending = pending.into_iter().flat_map(|proposal| &proposal.records).cloned();
-    let records = store.keys().filter(is_newer).filter_map(|key| store.record(key)).chain(pending);
-    let objects = records.filter(|record| kind_of(&record.key).is_some()).take(LOST_CHANGES_MAX).map(|record| {
-        let hash = record.body.is_some().then(|| content_hash(&record));
-        let name = index_and_name(store, &record.key).map(|(_, name)| name).or_else(|| name_in(&record));
-        (record.key, (name.unwrap_or_default(), hash))
-    });
+    let pending = pending
+        .into_iter()
+        .flat_map(|proposal| &proposal.records)
+        .cloned();
+    let records = store
+        .keys()
+        .filter(is_newer)
+        .filter_map(|key| store.record(key))
+        .chain(pending);
+    let objects = records
+        .filter(|record| kind_of(&record.key).is_some())
+        .take(LOST_CHANGES_MAX)
+        .map(|record| {
+            let hash = record.body.is_some().then(|| content_hash(&record));
+            let name = index_and_name(store, &record.key)
+                .map(|(_, name)| name)
+                .or_else(|| name_in(&record));
+            (record.key, (name.unwrap_or_default(), hash))
+        });
     objects.collect()
 }
 
 fn index_and_name(store: &Store, key: &Key) -> Option<(u64, String)> {
     match *key {
-        Key::Service(id) => Some((store.service(id)?.index, store.service_spec(id)?.name.clone())),
-        Key::Object(kind, id) => store.object(kind, id).map(|head| (head.index, head.name.clone())),
-        Key::Cluster => store.cluster().map(|cluster| (cluster.index, "the cluster".to_owned())),
+        Key::Service(id) => Some((
+            store.service(id)?.index,
+            store.service_spec(id)?.name.clone(),
+        )),
+        Key::Object(kind, id) => store
+            .object(kind, id)
+            .map(|head| (head.index, head.name.clone())),
+        Key::Cluster => store
+            .cluster()
+            .map(|cluster| (cluster.index, "the cluster".to_owned())),
         Key::Node(id) => Some((store.node(id)?.index, store.hostname_or_id(id))),
         _ => None,
     }
@@ -236,5 +301,11 @@ fn content_hash(record: &Record) -> u128 {
         Ok(Some(Value::Node(node))) => Value::Node(NodeObject { index: 0, ..node }).encode().ok(),
         _ => record.body.clone(),
     };
-    Record { stamp, author, body, ..record.clone() }.hash()
+    Record {
+        stamp,
+        author,
+        body,
+        ..record.clone()
+    }
+    .hash()
 }

@@ -45,10 +45,18 @@ pub(super) struct QuorumContinuity {
 impl QuorumContinuity {
     /// A node that has just started a lineage for a live majority continues that majority's period.
     pub(super) fn new(me: NodeId, restarted: bool, store: &Store, now: Now) -> Self {
-        let is_successor = !restarted && store.lineage().is_some_and(Lineage::is_started_by_majority);
-        let since = store.node_status(me).filter(|_| is_successor).map(|status| status.quorum_since);
+        let is_successor =
+            !restarted && store.lineage().is_some_and(Lineage::is_started_by_majority);
+        let since = store
+            .node_status(me)
+            .filter(|_| is_successor)
+            .map(|status| status.quorum_since);
         let since = since.unwrap_or_default();
-        Self { since, age_at: (now.time, now.wall.since(since)), ..Self::default() }
+        Self {
+            since,
+            age_at: (now.time, now.wall.since(since)),
+            ..Self::default()
+        }
     }
 
     /// Returns the start time of the current period; 0 if there is no majority.
@@ -92,8 +100,17 @@ impl QuorumContinuity {
     }
 
     /// Updates a worker, which only knows which of the voters are present.
-    pub(super) fn update_worker(&mut self, voters: &VoterSet, is_present: impl Fn(NodeId) -> bool, now: Now) {
-        let present = voters.members.iter().filter(|voter| is_present(**voter)).count();
+    pub(super) fn update_worker(
+        &mut self,
+        voters: &VoterSet,
+        is_present: impl Fn(NodeId) -> bool,
+        now: Now,
+    ) {
+        let present = voters
+            .members
+            .iter()
+            .filter(|voter| is_present(**voter))
+            .count();
         self.tick(present >= voters.majority(), false, &[], now);
     }
 
@@ -107,27 +124,52 @@ impl QuorumContinuity {
         clock_of: impl Fn(NodeId) -> Option<WallTime>,
         now: Now,
     ) {
-        let managers = || store.nodes().filter(|(_, _, spec)| spec.role == Role::Manager).map(|(node, ..)| node);
+        let managers = || {
+            store
+                .nodes()
+                .filter(|(_, _, spec)| spec.role == Role::Manager)
+                .map(|(node, ..)| node)
+        };
         // A manager that is merely alive may follow another lineage. A voter that responds does not.
         let do_most_vote = || answering * 2 > managers().count();
-        let has_majority =
-            has_quorum && (store.lineage().is_none_or(Lineage::is_started_by_majority) || do_most_vote());
-        let reported: Vec<_> =
-            self.reported.iter().filter_map(|(node, since)| Some((*since, clock_of(*node)?))).collect();
+        let has_majority = has_quorum
+            && (store.lineage().is_none_or(Lineage::is_started_by_majority) || do_most_vote());
+        let reported: Vec<_> = self
+            .reported
+            .iter()
+            .filter_map(|(node, since)| Some((*since, clock_of(*node)?)))
+            .collect();
         self.tick(has_quorum, has_majority, &reported, now);
         if self.since != WallTime(0) {
-            let is_member =
-                |node: &NodeId| store.node_status(*node).is_some_and(|status| status.quorum_since == self.since);
+            let is_member = |node: &NodeId| {
+                store
+                    .node_status(*node)
+                    .is_some_and(|status| status.quorum_since == self.since)
+            };
             self.members.extend(managers().filter(is_member));
         }
     }
 
     /// Notes whether the voters have a quorum, and whether it is also a majority of the managers. `reported` has the
     /// start time that each peer reports, with the current time on its clock.
-    fn tick(&mut self, has_quorum: bool, has_majority: bool, reported: &[(WallTime, WallTime)], now: Now) {
+    fn tick(
+        &mut self,
+        has_quorum: bool,
+        has_majority: bool,
+        reported: &[(WallTime, WallTime)],
+        now: Now,
+    ) {
         let start = |at: Option<Time>| if at.is_none() { Some(now.time) } else { at };
-        self.quorum_at = if has_quorum { Some(now.time) } else { start(self.quorum_at) };
-        self.majority_at = if has_majority { Some(now.time) } else { start(self.majority_at) };
+        self.quorum_at = if has_quorum {
+            Some(now.time)
+        } else {
+            start(self.quorum_at)
+        };
+        self.majority_at = if has_majority {
+            Some(now.time)
+        } else {
+            start(self.majority_at)
+        };
         if !self.has_recent_majority(now.time) {
             self.since = WallTime(0);
             self.members = BTreeSet::new();
@@ -136,19 +178,28 @@ impl QuorumContinuity {
             return;
         }
         // The earliest start wins, so that all managers converge on one.
-        let earliest = reported.iter().filter(|(since, _)| *since != WallTime(0)).min();
+        let earliest = reported
+            .iter()
+            .filter(|(since, _)| *since != WallTime(0))
+            .min();
         match earliest {
             Some(&(since, clock)) if self.since == WallTime(0) || since < self.since => {
                 self.begin(since, clock.since(since), now.time);
             }
-            None if self.since == WallTime(0) => self.begin(now.wall.max(WallTime(1)), Duration::ZERO, now.time),
+            None if self.since == WallTime(0) => {
+                self.begin(now.wall.max(WallTime(1)), Duration::ZERO, now.time)
+            }
             Some(_) | None => {}
         }
     }
 
     fn begin(&mut self, since: WallTime, age: Duration, now: Time) {
         let is_found = self.since == WallTime(0);
-        let previous_age = if is_found { Duration::ZERO } else { self.age(now) };
+        let previous_age = if is_found {
+            Duration::ZERO
+        } else {
+            self.age(now)
+        };
         self.found_at = if is_found { now } else { self.found_at };
         self.since = since;
         self.members = BTreeSet::new();

@@ -60,7 +60,8 @@ impl RejectedRecords {
     /// Returns the keys to remove because the manager has no record of them. Keys for which it has had another record
     /// for long are added to `abandoned`.
     fn track(&mut self, buckets: &[u16], excess: &BTreeMap<Key, Excess>, now: Time) -> Vec<Key> {
-        self.watched.retain(|key, _| excess.contains_key(key) || !buckets.contains(&key.bucket()));
+        self.watched
+            .retain(|key, _| excess.contains_key(key) || !buckets.contains(&key.bucket()));
         let mut forgotten = Vec::new();
         for (key, &seen) in excess {
             match self.watched.get(key) {
@@ -102,7 +103,11 @@ mod tests {
     const KEY: Key = Key::Service(ServiceId(7));
 
     fn track(rejected: &mut RejectedRecords, seen: Excess, secs: u64) -> (bool, bool) {
-        let forgotten = rejected.track(&[KEY.bucket()], &BTreeMap::from([(KEY, seen)]), Time(secs * 1000));
+        let forgotten = rejected.track(
+            &[KEY.bucket()],
+            &BTreeMap::from([(KEY, seen)]),
+            Time(secs * 1000),
+        );
         (forgotten == [KEY], rejected.abandoned.contains(&KEY))
     }
 
@@ -111,7 +116,11 @@ mod tests {
         let mut rejected = RejectedRecords::default();
         assert_eq!(track(&mut rejected, (1, Some(2)), 0), (false, false));
         assert_eq!(track(&mut rejected, (1, Some(2)), 9), (false, false));
-        assert_eq!(track(&mut rejected, (1, Some(3)), 10), (false, false), "they have moved on");
+        assert_eq!(
+            track(&mut rejected, (1, Some(3)), 10),
+            (false, false),
+            "they have moved on"
+        );
         assert_eq!(track(&mut rejected, (1, Some(3)), 19), (false, false));
         assert_eq!(track(&mut rejected, (1, Some(3)), 20), (false, true));
     }

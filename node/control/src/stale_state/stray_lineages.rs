@@ -69,7 +69,10 @@ pub(crate) enum LocalRole {
 
 impl StrayLineages {
     pub(crate) fn new(me: NodeId, restarted: bool, store: &Store, now: Now) -> Self {
-        Self { continuity: QuorumContinuity::new(me, restarted, store, now), ..Self::default() }
+        Self {
+            continuity: QuorumContinuity::new(me, restarted, store, now),
+            ..Self::default()
+        }
     }
 
     /// Returns whether a message is dropped because of its sender's lineage. Failure detection is never dropped.
@@ -107,8 +110,17 @@ impl StrayLineages {
     }
 
     /// Tracks the majority on a worker, which stays with most of the voters.
-    pub(crate) fn track_as_worker(&mut self, voters: &VoterSet, is_alive: impl Fn(NodeId) -> bool, now: Now) {
-        self.continuity.update_worker(voters, |voter| is_alive(voter) && !self.ignored.contains_key(&voter), now);
+    pub(crate) fn track_as_worker(
+        &mut self,
+        voters: &VoterSet,
+        is_alive: impl Fn(NodeId) -> bool,
+        now: Now,
+    ) {
+        self.continuity.update_worker(
+            voters,
+            |voter| is_alive(voter) && !self.ignored.contains_key(&voter),
+            now,
+        );
     }
 
     /// Tracks the majority on a manager, to which `answering` voters respond.
@@ -120,8 +132,10 @@ impl StrayLineages {
         answering: usize,
         now: Now,
     ) {
-        let clock_of = |node| (!self.ignored.contains_key(&node)).then(|| clocks.time_of(node, now.wall));
-        self.continuity.update_manager(store, has_quorum, answering, clock_of, now);
+        let clock_of =
+            |node| (!self.ignored.contains_key(&node)).then(|| clocks.time_of(node, now.wall));
+        self.continuity
+            .update_manager(store, has_quorum, answering, clock_of, now);
     }
 
     /// Returns whether this node may soon switch to a later lineage. Until it knows, a daemon that has just started
@@ -149,8 +163,11 @@ impl StrayLineages {
         now: Now,
     ) -> bool {
         let current = store.lineage_id();
-        let is_later = |record: &&Record| record.key == Key::Lineage && record.stamp.lineage > current;
-        let Some(Ok(Some(Value::Lineage(lineage)))) = records.first().filter(is_later).map(Value::from_record) else {
+        let is_later =
+            |record: &&Record| record.key == Key::Lineage && record.stamp.lineage > current;
+        let Some(Ok(Some(Value::Lineage(lineage)))) =
+            records.first().filter(is_later).map(Value::from_record)
+        else {
             return false;
         };
         let decision = self.decide(&lineage, store, clocks, role, now);
@@ -195,11 +212,17 @@ impl StrayLineages {
         // A manager that was away when the majority came together is not a member of its period. Then the time of the
         // recovery decides, by that manager's own clock.
         let clock = clocks.time_of(lineage.from, now.wall);
-        let is_younger = lineage.since <= clock && clock.since(lineage.since) < continuity.age(now.time);
+        let is_younger =
+            lineage.since <= clock && clock.since(lineage.since) < continuity.age(now.time);
         // A single voter has a quorum at once, possibly before other managers have reported their period.
         let is_only_voter = role == LocalRole::OnlyVoter;
-        let of_majority = self.reported.iter().filter(|(node, _)| continuity.had_member(**node));
-        let is_known = of_majority.flat_map(|(_, strays)| strays).any(|stray| *stray == lineage.id);
+        let of_majority = self
+            .reported
+            .iter()
+            .filter(|(node, _)| continuity.had_member(**node));
+        let is_known = of_majority
+            .flat_map(|(_, strays)| strays)
+            .any(|stray| *stray == lineage.id);
         match is_known || continuity.had_member(lineage.from) || is_younger {
             true => LineageDecision::Stay,
             false if is_only_voter && continuity.is_new(now.time) => LineageDecision::Wait,
@@ -256,7 +279,8 @@ impl StrayLineages {
 
     /// Returns the messages for operators about lineages that this node does not follow.
     pub(crate) fn warnings(&self, store: &Store) -> impl Iterator<Item = String> {
-        let lineages: BTreeMap<u64, &Lineage> = self.ignored.values().map(|it| (it.id, it)).collect();
+        let lineages: BTreeMap<u64, &Lineage> =
+            self.ignored.values().map(|it| (it.id, it)).collect();
         lineages.into_values().filter_map(|lineage| {
             if store.node(lineage.from).is_none() {
                 return Some(format!(

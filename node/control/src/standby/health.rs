@@ -18,16 +18,30 @@ pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<St
     let store = facts.store;
     let mut all = Vec::new();
     for group in Group::all(store) {
-        for name in group.volumes.iter().filter(|name| store.volume(name).is_none()) {
+        for name in group
+            .volumes
+            .iter()
+            .filter(|name| store.volume(name).is_none())
+        {
             if holders(store, name).count() > 1 {
-                let text = format!("volume {name} has no standby copy: several nodes have a volume of that name");
-                findings.problem(format!("standby/{name}"), format!("{text}; choose one with 'shoal service move'"));
+                let text = format!(
+                    "volume {name} has no standby copy: several nodes have a volume of that name"
+                );
+                findings.problem(
+                    format!("standby/{name}"),
+                    format!("{text}; choose one with 'shoal service move'"),
+                );
             }
         }
         for record in group.records(store) {
-            let copies = store.listed().filter_map(|node| Some((node, copy_on(store, node, record)?)));
-            let (node, copy) = copies.max_by_key(|(_, copy)| (copy.identity.generation, copy.taken)).unzip();
-            let problem = outage(facts, record).or_else(|| lateness(facts, &group, record, copy, now));
+            let copies = store
+                .listed()
+                .filter_map(|node| Some((node, copy_on(store, node, record)?)));
+            let (node, copy) = copies
+                .max_by_key(|(_, copy)| (copy.identity.generation, copy.taken))
+                .unzip();
+            let problem =
+                outage(facts, record).or_else(|| lateness(facts, &group, record, copy, now));
             if let Some(problem) = &problem {
                 findings.problem(format!("standby/{}", record.name), problem);
             }
@@ -36,7 +50,10 @@ pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<St
                 services: group.service_names(),
                 generation: record.identity.generation,
                 primary: store.hostname_or_id(record.primary),
-                node: node.or(record.standby).map(|node| store.hostname_or_id(node)).unwrap_or_default(),
+                node: node
+                    .or(record.standby)
+                    .map(|node| store.hostname_or_id(node))
+                    .unwrap_or_default(),
                 copied_at: copy.map(|copy| copy.taken.to_string()).unwrap_or_default(),
                 age_seconds: copy.map(|copy| now.since(copy.taken).as_secs()),
                 pause_ms: copy.map_or(0, |copy| copy.pause_ms),
@@ -55,7 +72,10 @@ pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<St
 fn failure(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
     let node = record.standby?;
     let hostname = facts.store.hostname_or_id(node);
-    if let Some(down) = [node, record.primary].into_iter().find(|node| facts.is_down(*node)) {
+    if let Some(down) = [node, record.primary]
+        .into_iter()
+        .find(|node| facts.is_down(*node))
+    {
         return Some(format!("node {} is down", facts.store.hostname_or_id(down)));
     }
     let error = &report(facts.store, node, &record.name)?.error;
@@ -72,26 +92,48 @@ fn lateness(
     let name = &record.name;
     let failure = failure(facts, record);
     // The first round takes as long as the volume is large, so only its failure is a problem.
-    let Some(copy) = copy else { return Some(format!("volume {name} has no standby copy: {}", failure?)) };
+    let Some(copy) = copy else {
+        return Some(format!("volume {name} has no standby copy: {}", failure?));
+    };
     let age = now.since(copy.taken);
     (age > group.policy.late_after()).then(|| {
-        let cause =
-            failure.as_deref().unwrap_or("a round is still under way; raise --standby or shoal.standby.max-rate");
-        format!("the standby copy of volume {name} is {} old: {cause}", age_text(age.as_secs()))
+        let cause = failure
+            .as_deref()
+            .unwrap_or("a round is still under way; raise --standby or shoal.standby.max-rate");
+        format!(
+            "the standby copy of volume {name} is {} old: {cause}",
+            age_text(age.as_secs())
+        )
     })
 }
 
 /// Names the volumes that services write, and that the loss of one machine would destroy.
 fn single_copy_note(store: &Store) -> Option<String> {
     let has_second = |name: &str| {
-        let Some(record) = store.volume(name) else { return false };
-        store.listed().any(|node| node != record.primary && copy_on(store, node, record).is_some())
+        let Some(record) = store.volume(name) else {
+            return false;
+        };
+        store
+            .listed()
+            .any(|node| node != record.primary && copy_on(store, node, record).is_some())
     };
-    let specs = store.services().map(|(_, _, spec)| spec).filter(|spec| spec.shares_volumes());
-    let written = specs.flat_map(|spec| spec.common_mounts()).filter(|mount| !mount.read_only);
-    let names: BTreeSet<&str> = written.map(|mount| mount.source.as_str()).filter(|name| !has_second(name)).collect();
+    let specs = store
+        .services()
+        .map(|(_, _, spec)| spec)
+        .filter(|spec| spec.shares_volumes());
+    let written = specs
+        .flat_map(|spec| spec.common_mounts())
+        .filter(|mount| !mount.read_only);
+    let names: BTreeSet<&str> = written
+        .map(|mount| mount.source.as_str())
+        .filter(|name| !has_second(name))
+        .collect();
     let more = names.len().saturating_sub(LISTED_MAX);
-    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+    let more = if more > 0 {
+        format!(" and {more} more")
+    } else {
+        String::new()
+    };
     let names = Vec::from_iter(names.into_iter().take(LISTED_MAX)).join(", ");
     (!names.is_empty() && store.level() >= Level::STANDBY).then(|| {
         format!(

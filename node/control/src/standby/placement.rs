@@ -8,7 +8,9 @@ use shoal_protocol::spec::mount::COPY_SUFFIX;
 use shoal_protocol::volume::VolumeRecord;
 use shoal_protocol::{NodeId, ServiceId};
 
-use super::{Facts, Liveness, copy_on, holders, is_being_promoted, move_destination, outage, records_of};
+use super::{
+    Facts, Liveness, copy_on, holders, is_being_promoted, move_destination, outage, records_of,
+};
 use crate::scheduler::Cluster;
 use crate::store::Store;
 
@@ -30,58 +32,88 @@ impl Pin {
             Some(node) if !node.failed => Liveness::Unknown,
             Some(_) | None => Liveness::Down(Duration::ZERO),
         };
-        let facts = Facts { store, liveness: &liveness };
+        let facts = Facts {
+            store,
+            liveness: &liveness,
+        };
         let spec = store.service_spec(service)?;
         let mut nodes = Vec::new();
         let mut allowed = BTreeMap::new();
         for record in records_of(store, service, spec) {
-            let destination = move_destination(store, record).filter(|_| facts.is_up(record.primary));
-            nodes.push(outage(facts, record).map_or(Ok(destination.unwrap_or(record.primary)), Err));
+            let destination =
+                move_destination(store, record).filter(|_| facts.is_up(record.primary));
+            nodes
+                .push(outage(facts, record).map_or(Ok(destination.unwrap_or(record.primary)), Err));
             // A copy beside its volume can take over only once the tasks there have ended.
             let stay = destination.into_iter().chain(owners(store, record));
-            allowed.insert(record.name.clone(), stay.filter(|_| !is_being_promoted(store, record)).collect());
+            allowed.insert(
+                record.name.clone(),
+                stay.filter(|_| !is_being_promoted(store, record)).collect(),
+            );
         }
         for name in spec.mounted_copies() {
             nodes.push(node_with_copy(store, name));
             // A promotion waits for the readers of its copy.
-            if store.volume(name).is_some_and(|record| is_being_promoted(store, record)) {
+            if store
+                .volume(name)
+                .is_some_and(|record| is_being_promoted(store, record))
+            {
                 allowed.insert(format!("{name}{COPY_SUFFIX}"), BTreeSet::new());
             }
         }
-        let node = nodes.into_iter().reduce(|one, other| match (one?, other?) {
-            (one, other) if one == other => Ok(one),
-            (one, other) => Err(format!(
-                "its volumes or their copies are on several nodes: {}, {}",
-                store.hostname_or_id(one),
-                store.hostname_or_id(other)
-            )),
-        })?;
-        Some(Self { node: node.and_then(|node| check_other_volumes(store, spec, node)), allowed })
+        let node = nodes
+            .into_iter()
+            .reduce(|one, other| match (one?, other?) {
+                (one, other) if one == other => Ok(one),
+                (one, other) => Err(format!(
+                    "its volumes or their copies are on several nodes: {}, {}",
+                    store.hostname_or_id(one),
+                    store.hostname_or_id(other)
+                )),
+            })?;
+        Some(Self {
+            node: node.and_then(|node| check_other_volumes(store, spec, node)),
+            allowed,
+        })
     }
 }
 
 /// Returns the primary, and a node to which the volume was moved if the record has yet to follow.
 fn owners<'a>(store: &'a Store, record: &'a VolumeRecord) -> impl Iterator<Item = NodeId> + 'a {
     let identity = move |node: NodeId| super::report(store, node, &record.name)?.identity;
-    store.listed().filter(move |node| identity(*node) == Some(record.identity.next())).chain([record.primary])
+    store
+        .listed()
+        .filter(move |node| identity(*node) == Some(record.identity.next()))
+        .chain([record.primary])
 }
 
 fn node_with_copy(store: &Store, name: &str) -> Result<NodeId, String> {
-    let Some((record, node)) = store.volume(name).and_then(|record| Some((record, record.standby?))) else {
-        return Err(format!("waiting for a standby copy of volume {name}; a service that mounts it needs --standby"));
+    let Some((record, node)) = store
+        .volume(name)
+        .and_then(|record| Some((record, record.standby?)))
+    else {
+        return Err(format!(
+            "waiting for a standby copy of volume {name}; a service that mounts it needs --standby"
+        ));
     };
     if copy_on(store, node, record).is_none() || is_being_promoted(store, record) {
-        return Err(format!("waiting for the first copy of volume {name} on node {}", store.hostname_or_id(node)));
+        return Err(format!(
+            "waiting for the first copy of volume {name} on node {}",
+            store.hostname_or_id(node)
+        ));
     }
     Ok(node)
 }
 
 /// Fails if a task on `node` would get an empty volume in the place of one without a standby.
 fn check_other_volumes(store: &Store, spec: &ServiceSpec, node: NodeId) -> Result<NodeId, String> {
-    let mounts = spec.common_mounts().filter(|mount| spec.shares_volumes() && store.volume(&mount.source).is_none());
+    let mounts = spec
+        .common_mounts()
+        .filter(|mount| spec.shares_volumes() && store.volume(&mount.source).is_none());
     for name in mounts.map(|mount| &mount.source) {
         let destination = |holder: NodeId| *store.node_status(holder)?.volumes.get(name)?;
-        let is_there = holders(store, name).any(|holder| destination(holder).unwrap_or(holder) == node);
+        let is_there =
+            holders(store, name).any(|holder| destination(holder).unwrap_or(holder) == node);
         if let Some(holder) = holders(store, name).next().filter(|_| !is_there) {
             return Err(format!(
                 "it has to run on node {}, but its volume {name} is on {}; move that, or create it there",

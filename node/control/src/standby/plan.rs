@@ -82,72 +82,142 @@ impl Step {
 impl Plan {
     /// Extracts the plan of node `me`.
     pub fn new(store: &Store, me: NodeId) -> Self {
-        let records: BTreeMap<_, _> = store.volumes().map(|record| (record.name.clone(), record.clone())).collect();
-        let names = |group: Group<'_>| (group.volumes.into_iter().map(str::to_owned).collect(), group.policy);
+        let records: BTreeMap<_, _> = store
+            .volumes()
+            .map(|record| (record.name.clone(), record.clone()))
+            .collect();
+        let names = |group: Group<'_>| {
+            (
+                group.volumes.into_iter().map(str::to_owned).collect(),
+                group.policy,
+            )
+        };
         let mut bound: BTreeMap<ServiceId, BTreeSet<String>> = BTreeMap::new();
         for (service, _, spec) in store.services().take_while(|_| !records.is_empty()) {
             for record in records_of(store, service, spec) {
-                bound.entry(service).or_default().insert(record.name.clone());
+                bound
+                    .entry(service)
+                    .or_default()
+                    .insert(record.name.clone());
             }
         }
         let is_released = |record: &&VolumeRecord| {
-            let is_current = |node| copy_on(store, node, record).is_some_and(|copy| copy.identity == record.identity);
-            is_on_primary(store, record) && record.standby.is_none_or(|node| node != me && is_current(node))
+            let is_current = |node| {
+                copy_on(store, node, record).is_some_and(|copy| copy.identity == record.identity)
+            };
+            is_on_primary(store, record)
+                && record
+                    .standby
+                    .is_none_or(|node| node != me && is_current(node))
         };
-        let released = store.volumes().filter(is_released).map(|record| record.name.clone()).collect();
-        Self { me, records, groups: Group::all(store).into_iter().map(names).collect(), bound, released }
+        let released = store
+            .volumes()
+            .filter(is_released)
+            .map(|record| record.name.clone())
+            .collect();
+        Self {
+            me,
+            records,
+            groups: Group::all(store).into_iter().map(names).collect(),
+            bound,
+            released,
+        }
     }
 
     /// Returns the policy of a volume; `None` if no service wants a standby for it.
     pub fn policy(&self, name: &str) -> Option<StandbyPolicy> {
-        self.groups.iter().find(|(volumes, _)| volumes.contains(name)).map(|(_, policy)| *policy)
+        self.groups
+            .iter()
+            .find(|(volumes, _)| volumes.contains(name))
+            .map(|(_, policy)| *policy)
     }
 
     /// Returns true if this node's volume with this identity is the data.
     pub fn is_primary(&self, name: &str, identity: Option<Identity>) -> bool {
-        self.records.get(name).is_some_and(|record| record.primary == self.me && Some(record.identity) == identity)
+        self.records
+            .get(name)
+            .is_some_and(|record| record.primary == self.me && Some(record.identity) == identity)
     }
 
     /// Returns true if a task of a service may start with this node's volume, which has this identity or none.
     pub fn admits(&self, service: ServiceId, name: &str, identity: Option<Identity>) -> bool {
-        self.is_primary(name, identity) || !self.bound.get(&service).is_some_and(|volumes| volumes.contains(name))
+        self.is_primary(name, identity)
+            || !self
+                .bound
+                .get(&service)
+                .is_some_and(|volumes| volumes.contains(name))
     }
 
     /// Returns the steps that are due. No two of them are about the same volume.
     pub fn steps(&self, disk: &Inventory) -> Vec<Step> {
         let names: BTreeSet<&String> = disk.volumes.keys().chain(disk.copies.keys()).collect();
-        let step = |name: &String| self.volume_step(name, disk).or_else(|| self.copy_step(name, disk));
+        let step = |name: &String| {
+            self.volume_step(name, disk)
+                .or_else(|| self.copy_step(name, disk))
+        };
         let mut steps: Vec<Step> = names.into_iter().filter_map(step).collect();
         for (volumes, policy) in &self.groups {
-            let records: Vec<&VolumeRecord> = volumes.iter().filter_map(|name| self.records.get(name)).collect();
-            let Some(primary) = records.first().map(|record| record.primary) else { continue };
-            let is_mine = records.iter().all(|record| record.primary == primary && record.standby == Some(self.me));
-            if is_mine && !steps.iter().flat_map(Step::volumes).any(|name| volumes.contains(name)) {
-                let volumes = records.iter().map(|record| (record.name.clone(), record.identity)).collect();
-                steps.push(Step::Replicate(Replication { primary, volumes, policy: *policy }));
+            let records: Vec<&VolumeRecord> = volumes
+                .iter()
+                .filter_map(|name| self.records.get(name))
+                .collect();
+            let Some(primary) = records.first().map(|record| record.primary) else {
+                continue;
+            };
+            let is_mine = records
+                .iter()
+                .all(|record| record.primary == primary && record.standby == Some(self.me));
+            if is_mine
+                && !steps
+                    .iter()
+                    .flat_map(Step::volumes)
+                    .any(|name| volumes.contains(name))
+            {
+                let volumes = records
+                    .iter()
+                    .map(|record| (record.name.clone(), record.identity))
+                    .collect();
+                steps.push(Step::Replicate(Replication {
+                    primary,
+                    volumes,
+                    policy: *policy,
+                }));
             }
         }
-        steps.retain(|step| step.volumes().iter().all(|name| !disk.unreadable.contains_key(*name)));
+        steps.retain(|step| {
+            step.volumes()
+                .iter()
+                .all(|name| !disk.unreadable.contains_key(*name))
+        });
         steps
     }
 
     fn volume_step(&self, name: &str, disk: &Inventory) -> Option<Step> {
         let volume = disk.volumes.get(name).copied();
         let Some(record) = self.records.get(name) else {
-            return (volume == Some(None) && self.policy(name).is_some()).then(|| Step::Identify(name.to_owned()));
+            return (volume == Some(None) && self.policy(name).is_some())
+                .then(|| Step::Identify(name.to_owned()));
         };
         let current = record.identity;
         let own = volume.flatten().filter(|own| own.id == current.id);
         // A later generation has just been moved here, and the record will follow.
-        if self.is_primary(name, own) || own.is_some_and(|own| own.generation > current.generation) {
+        if self.is_primary(name, own) || own.is_some_and(|own| own.generation > current.generation)
+        {
             return None;
         }
-        let copy = disk.copies.get(name).copied().flatten().map(|copy| copy.identity);
-        let has_ancestor = copy.is_some_and(|copy| copy.id == current.id && copy.generation < current.generation);
+        let copy = disk
+            .copies
+            .get(name)
+            .copied()
+            .flatten()
+            .map(|copy| copy.identity);
+        let has_ancestor =
+            copy.is_some_and(|copy| copy.id == current.id && copy.generation < current.generation);
         if record.primary == self.me && record.promoted_from.is_some() && has_ancestor {
             return Some(Step::Promote(name.to_owned(), current));
         }
-        own.filter(|own| own.generation < current.generation).map(|_| Step::SetAside(name.to_owned()))
+        own.filter(|own| own.generation < current.generation)
+            .map(|_| Step::SetAside(name.to_owned()))
     }
 
     fn copy_step(&self, name: &str, disk: &Inventory) -> Option<Step> {

@@ -62,7 +62,10 @@ pub fn check(record: &Record) -> Result<(), RecordError> {
     if let Some(subject) = record.key.status_of()
         && subject != record.author
     {
-        return Err(RecordError::ForeignStatus { subject, author: record.author });
+        return Err(RecordError::ForeignStatus {
+            subject,
+            author: record.author,
+        });
     }
     if record.schema == SCHEMA_COLLECTED && record.body.is_none() && !record.key.is_collectable() {
         return Err(RecordError::NotCollectable);
@@ -72,7 +75,11 @@ pub fn check(record: &Record) -> Result<(), RecordError> {
 
 /// Checks whether `from` may send this record. Managers may send any record, workers only their own statuses.
 pub fn authorize(record: &Record, from: NodeId, from_role: Role) -> Result<(), RecordError> {
-    if is_authorized(&record.key, from, from_role) { Ok(()) } else { Err(RecordError::Unauthorized { from }) }
+    if is_authorized(&record.key, from, from_role) {
+        Ok(())
+    } else {
+        Err(RecordError::Unauthorized { from })
+    }
 }
 
 /// Returns whether records of this key are accepted from `from`.

@@ -22,7 +22,11 @@ struct Marker {
 
 impl Marker {
     fn from_record(record: &Record) -> Self {
-        Self { stamp: record.stamp, author: record.author, hash: record.hash() }
+        Self {
+            stamp: record.stamp,
+            author: record.author,
+            hash: record.hash(),
+        }
     }
 }
 
@@ -54,7 +58,13 @@ impl Register {
     /// Merges a record that [`super::check()`] accepts. The merge is commutative, associative and idempotent.
     pub(super) fn merge(&mut self, record: &Record) -> Change {
         let marker = Marker::from_record(record);
-        let theirs = LWWReg { val: Payload { schema: record.schema, body: record.body.clone() }, marker };
+        let theirs = LWWReg {
+            val: Payload {
+                schema: record.schema,
+                body: record.body.clone(),
+            },
+            marker,
+        };
         let Some(ours) = &mut self.newest else {
             self.newest = Some(theirs);
             return Change::New;
@@ -96,7 +106,10 @@ impl Register {
         let LWWReg { val, .. } = self.newest.as_ref()?;
         match val {
             Payload { body: Some(_), .. } => None,
-            Payload { schema: shoal_protocol::record::SCHEMA_COLLECTED, body: None } => Some(Removed::Collected),
+            Payload {
+                schema: shoal_protocol::record::SCHEMA_COLLECTED,
+                body: None,
+            } => Some(Removed::Collected),
             Payload { body: None, .. } => Some(Removed::Tombstone),
         }
     }
@@ -105,8 +118,18 @@ impl Register {
     pub(super) fn open(&self, key: &Key) -> Decoded {
         match &self.newest {
             None => Decoded::Absent,
-            Some(LWWReg { val: Payload { body: None, .. }, .. }) => Decoded::Absent,
-            Some(LWWReg { val: Payload { schema, body: Some(body) }, .. }) => match Content::read(key, *schema, body) {
+            Some(LWWReg {
+                val: Payload { body: None, .. },
+                ..
+            }) => Decoded::Absent,
+            Some(LWWReg {
+                val:
+                    Payload {
+                        schema,
+                        body: Some(body),
+                    },
+                ..
+            }) => match Content::read(key, *schema, body) {
                 Ok(content) => Decoded::Content(content),
                 Err(error) => Decoded::Unreadable(error),
             },

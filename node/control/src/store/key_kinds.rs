@@ -8,12 +8,20 @@ use shoal_protocol::record::STATUS_TAGS;
 /// own.
 pub(crate) fn lease_of(key: &Key) -> Option<LeaseId> {
     match *key {
-        Key::Cluster | Key::Node(_) | Key::Service(_) | Key::Object(..) | Key::Requests(_) | Key::Shares(_) => {
-            Some(LeaseId::CATALOG)
-        }
+        Key::Cluster
+        | Key::Node(_)
+        | Key::Service(_)
+        | Key::Object(..)
+        | Key::Requests(_)
+        | Key::Shares(_) => Some(LeaseId::CATALOG),
         Key::Progress(service) | Key::Slot(service, _) => Some(LeaseId::of_service(service)),
         // A claim has the epoch of its own lease in its stamp, and a voter set is ordered by its version.
-        Key::Claim(_) | Key::Voters | Key::NodeStatus(_) | Key::TaskStatus(..) | Key::Lineage | Key::Demand(_) => None,
+        Key::Claim(_)
+        | Key::Voters
+        | Key::NodeStatus(_)
+        | Key::TaskStatus(..)
+        | Key::Lineage
+        | Key::Demand(_) => None,
         Key::Other { tag, .. } => match key.template_of() {
             Some(service) => Some(LeaseId::of_service(service)),
             None => (tag < STATUS_TAGS).then_some(LeaseId::CATALOG),
@@ -33,9 +41,12 @@ pub(crate) fn is_catalog(key: &Key) -> bool {
         | Key::Requests(_)
         | Key::Lineage
         | Key::Shares(_) => true,
-        Key::Voters | Key::Progress(_) | Key::Slot(..) | Key::NodeStatus(_) | Key::TaskStatus(..) | Key::Demand(_) => {
-            false
-        }
+        Key::Voters
+        | Key::Progress(_)
+        | Key::Slot(..)
+        | Key::NodeStatus(_)
+        | Key::TaskStatus(..)
+        | Key::Demand(_) => false,
         Key::Other { tag, .. } => tag < STATUS_TAGS && key.template_of().is_none(),
     }
 }

@@ -15,8 +15,8 @@ use shoal_protocol::object::{Kind, Object, ObjectHead};
 use shoal_protocol::record::{Key, Record, SlotName, Stamp};
 use shoal_protocol::spec::{NodeSpec, PortConfig, ServiceSpec};
 use shoal_protocol::value::{
-    Alerts, Claim, ClusterObject, NodeObject, NodeStatus, Progress, RequestLog, ServiceObject, Slot, SlotTask,
-    TaskReport, TemplateRef, Value, ValueError,
+    Alerts, Claim, ClusterObject, NodeObject, NodeStatus, Progress, RequestLog, ServiceObject,
+    Slot, SlotTask, TaskReport, TemplateRef, Value, ValueError,
 };
 use shoal_protocol::volume::{VOLUME_TAG, VolumeRecord};
 use shoal_protocol::{Level, NodeId, ObjectId, ServiceId, TaskId};
@@ -26,12 +26,20 @@ use super::{Entry, Store};
 
 impl Content {
     pub(super) fn slot(&self) -> Option<&Slot> {
-        if let Self::Slot(slot) = self { Some(slot) } else { None }
+        if let Self::Slot(slot) = self {
+            Some(slot)
+        } else {
+            None
+        }
     }
 }
 
 fn content(entry: &Entry) -> Option<&Content> {
-    if let Decoded::Content(content) = &entry.decoded { Some(content) } else { None }
+    if let Decoded::Content(content) = &entry.decoded {
+        Some(content)
+    } else {
+        None
+    }
 }
 
 /// Takes a value out of an entry's content. The key determines the kind of value, so the pattern matches every readable
@@ -71,7 +79,9 @@ impl Store {
 
     /// Returns the hash of a key's record; 0 if there is none.
     pub fn hash(&self, key: &Key) -> u128 {
-        self.entries.get(key).map_or(0, |entry| entry.register.hash())
+        self.entries
+            .get(key)
+            .map_or(0, |entry| entry.register.hash())
     }
 
     /// Returns the record of a key as its author sent it, also if it is a tombstone.
@@ -96,7 +106,11 @@ impl Store {
     /// Returns the reason why this version cannot read the record of a key, or `None` if it can or if there is no
     /// record.
     pub fn unreadable(&self, key: &Key) -> Option<&ValueError> {
-        if let Some(Decoded::Unreadable(error)) = self.decoded(key) { Some(error) } else { None }
+        if let Some(Decoded::Unreadable(error)) = self.decoded(key) {
+            Some(error)
+        } else {
+            None
+        }
     }
 
     /// Returns the settings of the cluster.
@@ -111,7 +125,10 @@ impl Store {
 
     /// Returns the level of the cluster: what all members can read.
     pub fn level(&self) -> Level {
-        self.entries.get(&Key::LEVEL).and_then(|entry| plain!(entry, Level).copied()).unwrap_or(Level::FIRST)
+        self.entries
+            .get(&Key::LEVEL)
+            .and_then(|entry| plain!(entry, Level).copied())
+            .unwrap_or(Level::FIRST)
     }
 
     /// Returns the alerts that were sent.
@@ -155,29 +172,38 @@ impl Store {
 
     /// Returns whether the cluster lists a node, even if this version cannot read its record.
     pub fn is_listed(&self, node: NodeId) -> bool {
-        let removed = |entry: &Entry| entry.register.stamp().is_none() || entry.register.removed().is_some();
-        self.entries.get(&Key::Node(node)).is_some_and(|entry| !removed(entry))
+        let removed =
+            |entry: &Entry| entry.register.stamp().is_none() || entry.register.removed().is_some();
+        self.entries
+            .get(&Key::Node(node))
+            .is_some_and(|entry| !removed(entry))
     }
 
     /// Returns all nodes that the cluster lists, including those whose records this version cannot read.
     pub fn listed(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.entries.range(Key::Node(NodeId(0))..=Key::Node(NodeId(u128::MAX))).filter_map(|(key, _)| match *key {
-            Key::Node(node) if self.is_listed(node) => Some(node),
-            _ => None,
-        })
+        self.entries
+            .range(Key::Node(NodeId(0))..=Key::Node(NodeId(u128::MAX)))
+            .filter_map(|(key, _)| match *key {
+                Key::Node(node) if self.is_listed(node) => Some(node),
+                _ => None,
+            })
     }
 
     /// Returns whether a node was removed from the cluster.
     pub fn is_banned(&self, node: NodeId) -> bool {
-        self.entries.get(&Key::Node(node)).is_some_and(|entry| entry.register.removed() == Some(Removed::Tombstone))
+        self.entries
+            .get(&Key::Node(node))
+            .is_some_and(|entry| entry.register.removed() == Some(Removed::Tombstone))
     }
 
     /// Returns the nodes that were removed from the cluster.
     pub fn banned(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.entries.range(Key::Node(NodeId(0))..=Key::Node(NodeId(u128::MAX))).filter_map(|(key, _)| match *key {
-            Key::Node(node) if self.is_banned(node) => Some(node),
-            _ => None,
-        })
+        self.entries
+            .range(Key::Node(NodeId(0))..=Key::Node(NodeId(u128::MAX)))
+            .filter_map(|(key, _)| match *key {
+                Key::Node(node) if self.is_banned(node) => Some(node),
+                _ => None,
+            })
     }
 
     /// Returns the log of the requests of a node that were carried out.
@@ -197,11 +223,24 @@ impl Store {
 
     /// Returns the greatest `Version.Index` of all objects, or 0 if there are none.
     pub fn last_index(&self) -> u64 {
-        let objects = Kind::ALL.iter().flat_map(|kind| self.objects(*kind)).map(|(_, head, _)| head.index);
+        let objects = Kind::ALL
+            .iter()
+            .flat_map(|kind| self.objects(*kind))
+            .map(|(_, head, _)| head.index);
         let nodes = self.nodes().map(|(_, node, _)| node.index);
-        let runs = self.services().filter_map(|(_, service, _)| Some(service.runs.as_ref()?.last?.index));
-        let services = self.services().map(|(_, service, _)| service.index).chain(runs);
-        objects.chain(nodes).chain(services).chain(self.cluster().map(|cluster| cluster.index)).max().unwrap_or(0)
+        let runs = self
+            .services()
+            .filter_map(|(_, service, _)| Some(service.runs.as_ref()?.last?.index));
+        let services = self
+            .services()
+            .map(|(_, service, _)| service.index)
+            .chain(runs);
+        objects
+            .chain(nodes)
+            .chain(services)
+            .chain(self.cluster().map(|cluster| cluster.index))
+            .max()
+            .unwrap_or(0)
     }
 
     /// Returns a service without its spec.
@@ -229,7 +268,13 @@ impl Store {
 
     /// Returns the services whose records this version cannot read. Their tasks keep running.
     pub fn unreadable_services(&self) -> impl Iterator<Item = ServiceId> + '_ {
-        self.quarantined.iter().filter_map(|key| if let Key::Service(id) = *key { Some(id) } else { None })
+        self.quarantined.iter().filter_map(|key| {
+            if let Key::Service(id) = *key {
+                Some(id)
+            } else {
+                None
+            }
+        })
     }
 
     /// Returns the published ports of a service's current tasks. That is all that is known of its ports if its record
@@ -257,7 +302,11 @@ impl Store {
     /// Decodes a secret, config or network with its data.
     pub fn object_with_data(&self, kind: Kind, id: ObjectId) -> Option<Object> {
         let record = self.record(&Key::Object(kind, id))?;
-        if let Ok(Some(Value::Object(object))) = Value::from_record(&record) { Some(object) } else { None }
+        if let Ok(Some(Value::Object(object))) = Value::from_record(&record) {
+            Some(object)
+        } else {
+            None
+        }
     }
 
     /// Returns the ID of the ingress network, which every cluster has without any request to create it.
@@ -268,14 +317,18 @@ impl Store {
     /// Returns the address blocks of a network.
     pub fn network(&self, id: ObjectId) -> Option<NetworkState> {
         if self.ingress() == Some(id) {
-            return Some(NetworkState { blocks: vec![Block::new(self.cluster()?.settings.ingress())] });
+            return Some(NetworkState {
+                blocks: vec![Block::new(self.cluster()?.settings.ingress())],
+            });
         }
         codec::decode(&self.object_with_data(Kind::Network, id)?.data).ok()
     }
 
     /// Returns the IPv6 subnet of a network, or `None` if the network has no IPv6 addresses.
     pub fn ipv6(&self, id: ObjectId) -> Option<Ipv6Subnet> {
-        NetworkRequest::read(&self.object(Kind::Network, id)?.spec).ok()?.ipv6(id)
+        NetworkRequest::read(&self.object(Kind::Network, id)?.spec)
+            .ok()?
+            .ipv6(id)
     }
 
     /// Returns the shares of a network's addresses that nodes have; `None` until the first one is given out.
@@ -295,13 +348,21 @@ impl Store {
 
     /// Returns the records of all volumes with a standby.
     pub fn volumes(&self) -> impl Iterator<Item = &VolumeRecord> {
-        let key = |about| Key::Other { tag: VOLUME_TAG, about, part: 0 };
-        self.entries.range(key(0)..=key(u128::MAX)).filter_map(|(_, entry)| plain!(entry, Volume))
+        let key = |about| Key::Other {
+            tag: VOLUME_TAG,
+            about,
+            part: 0,
+        };
+        self.entries
+            .range(key(0)..=key(u128::MAX))
+            .filter_map(|(_, entry)| plain!(entry, Volume))
     }
 
     /// Returns whether the record of a key is a tombstone.
     pub fn is_removed(&self, key: &Key) -> bool {
-        self.entries.get(key).is_some_and(|entry| entry.register.removed().is_some())
+        self.entries
+            .get(key)
+            .is_some_and(|entry| entry.register.removed().is_some())
     }
 
     /// Returns the progress of a service's update.
@@ -329,7 +390,9 @@ impl Store {
         let first = Key::Slot(ServiceId(0), SlotName::Replica(0));
         let last = Key::Slot(ServiceId(u128::MAX), SlotName::Node(NodeId(u128::MAX)));
         self.entries.range(first..=last).filter_map(|(key, entry)| {
-            let Key::Slot(service, name) = key else { return None };
+            let Key::Slot(service, name) = key else {
+                return None;
+            };
             Some((*service, *name, content(entry)?.slot()?))
         })
     }
@@ -337,9 +400,16 @@ impl Store {
     /// Returns every present and past task that a slot assigns to `node`, in the order of task IDs.
     pub fn slots_on(&self, node: NodeId) -> impl Iterator<Item = (ServiceId, SlotName, &SlotTask)> {
         let first = (node, TaskId(0), ServiceId(0), SlotName::Replica(0));
-        let assigned = self.assigned.range(first..).take_while(move |(owner, ..)| *owner == node);
+        let assigned = self
+            .assigned
+            .range(first..)
+            .take_while(move |(owner, ..)| *owner == node);
         assigned.filter_map(|(_, id, service, name)| {
-            let task = self.slot(*service, *name)?.tasks.iter().find(|task| task.id == *id)?;
+            let task = self
+                .slot(*service, *name)?
+                .tasks
+                .iter()
+                .find(|task| task.id == *id)?;
             Some((*service, *name, task))
         })
     }
@@ -372,7 +442,10 @@ impl Store {
     /// read are left out, as that may name any of them.
     pub(crate) fn unreferenced_templates(&self) -> BTreeSet<Key> {
         let all = Key::template(ServiceId(0), 0)..=Key::template(ServiceId(u128::MAX), u128::MAX);
-        let present = self.entries.range(all).filter(|(_, entry)| entry.register.removed().is_none());
+        let present = self
+            .entries
+            .range(all)
+            .filter(|(_, entry)| entry.register.removed().is_none());
         let mut unreferenced: BTreeSet<Key> = present.map(|(key, _)| *key).collect();
         for (service, _, slot) in self.all_slots() {
             for task in &slot.tasks {
@@ -382,9 +455,19 @@ impl Store {
             }
         }
         let unreadable = self.quarantined.iter();
-        let unreadable: BTreeSet<ServiceId> =
-            unreadable.filter_map(|key| if let Key::Slot(service, _) = *key { Some(service) } else { None }).collect();
-        unreferenced.retain(|key| key.template_of().is_some_and(|service| !unreadable.contains(&service)));
+        let unreadable: BTreeSet<ServiceId> = unreadable
+            .filter_map(|key| {
+                if let Key::Slot(service, _) = *key {
+                    Some(service)
+                } else {
+                    None
+                }
+            })
+            .collect();
+        unreferenced.retain(|key| {
+            key.template_of()
+                .is_some_and(|service| !unreadable.contains(&service))
+        });
         unreferenced
     }
 
@@ -395,12 +478,14 @@ impl Store {
 
     /// Returns the host name that a node reports of itself.
     pub fn hostname(&self, node: NodeId) -> Option<&str> {
-        self.node_status(node).map(|status| status.hostname.as_str())
+        self.node_status(node)
+            .map(|status| status.hostname.as_str())
     }
 
     /// Returns the host name of a node, or its ID if it has not reported its name yet.
     pub fn hostname_or_id(&self, node: NodeId) -> String {
-        self.hostname(node).map_or_else(|| node.to_string(), str::to_owned)
+        self.hostname(node)
+            .map_or_else(|| node.to_string(), str::to_owned)
     }
 
     /// Returns the status that a node reports of one of its tasks.
@@ -412,20 +497,34 @@ impl Store {
     pub fn reports_of(&self, node: NodeId) -> impl Iterator<Item = (TaskId, &TaskReport)> {
         let all = Key::TaskStatus(node, TaskId(0))..=Key::TaskStatus(node, TaskId(u128::MAX));
         self.entries.range(all).filter_map(|(key, entry)| {
-            let Key::TaskStatus(_, task) = key else { return None };
+            let Key::TaskStatus(_, task) = key else {
+                return None;
+            };
             Some((*task, plain!(entry, TaskReport)?))
         })
     }
 }
 
 fn node_of(entry: &Entry) -> Option<(&NodeObject, &NodeSpec)> {
-    if let Content::Node(node) = content(entry)? { Some((&node.0, &node.1)) } else { None }
+    if let Content::Node(node) = content(entry)? {
+        Some((&node.0, &node.1))
+    } else {
+        None
+    }
 }
 
 fn object_of(entry: &Entry) -> Option<(&ObjectHead, usize)> {
-    if let Content::Object(head, bytes) = content(entry)? { Some((head, *bytes)) } else { None }
+    if let Content::Object(head, bytes) = content(entry)? {
+        Some((head, *bytes))
+    } else {
+        None
+    }
 }
 
 fn service_of(entry: &Entry) -> Option<(&ServiceObject, &ServiceSpec)> {
-    if let Content::Service(service) = content(entry)? { Some((&service.0, &service.1)) } else { None }
+    if let Content::Service(service) = content(entry)? {
+        Some((&service.0, &service.1))
+    } else {
+        None
+    }
 }

@@ -45,7 +45,10 @@ impl Store {
             return None;
         }
         let differs = |bucket: &usize| self.digests[*bucket] != theirs[*bucket];
-        let waiting: Vec<usize> = (self.next_bucket..BUCKETS).chain(0..self.next_bucket).filter(differs).collect();
+        let waiting: Vec<usize> = (self.next_bucket..BUCKETS)
+            .chain(0..self.next_bucket)
+            .filter(differs)
+            .collect();
         let mut records = Vec::new();
         let mut buckets = BTreeSet::new();
         for &bucket in &waiting {
@@ -60,7 +63,12 @@ impl Store {
         let last = *waiting.get(buckets.len().checked_sub(1)?)?;
         self.next_bucket = (last + 1) % BUCKETS;
         let more = buckets.len() < waiting.len();
-        Some(SyncMessage::Summary { buckets: buckets.into_iter().collect(), records, more, applied })
+        Some(SyncMessage::Summary {
+            buckets: buckets.into_iter().collect(),
+            records,
+            more,
+            applied,
+        })
     }
 
     /// Answers [`SyncMessage::Summary`] with the records that the sender lacks, and with the keys that this node wants
@@ -73,12 +81,17 @@ impl Store {
         (from, from_role): (NodeId, Role),
         abandoned: &BTreeSet<Key>,
     ) -> Option<SyncMessage> {
-        let theirs: BTreeMap<Key, &Summary> = summaries.iter().map(|summary| (summary.key, summary)).collect();
+        let theirs: BTreeMap<Key, &Summary> = summaries
+            .iter()
+            .map(|summary| (summary.key, summary))
+            .collect();
         let mut batch = RecordBatch::default();
         let mut wanted = Vec::new();
         // A node accepts the record of a new lineage before any other record of it.
-        let mut compared: Vec<&&Summary> =
-            theirs.values().filter(|summary| buckets.contains(&summary.key.bucket())).collect();
+        let mut compared: Vec<&&Summary> = theirs
+            .values()
+            .filter(|summary| buckets.contains(&summary.key.bucket()))
+            .collect();
         compared.sort_by_key(|summary| summary.key != Key::Lineage);
         for summary in compared {
             let (offer, want) = self.compare(summary);
@@ -91,7 +104,10 @@ impl Store {
             }
         }
         let buckets: BTreeSet<usize> = buckets.iter().map(|bucket| usize::from(*bucket)).collect();
-        let bucket_keys = buckets.iter().filter_map(|bucket| self.bucket_keys.get(*bucket)).flatten();
+        let bucket_keys = buckets
+            .iter()
+            .filter_map(|bucket| self.bucket_keys.get(*bucket))
+            .flatten();
         for key in bucket_keys.filter(|key| !theirs.contains_key(key) && self.is_in_digest(key)) {
             if batch.is_full() {
                 break;
@@ -99,7 +115,10 @@ impl Store {
             batch.push(self.record(key));
         }
         let nothing = batch.records.is_empty() && wanted.is_empty();
-        (!nothing).then_some(SyncMessage::Exchange { records: batch.records, wanted })
+        (!nothing).then_some(SyncMessage::Exchange {
+            records: batch.records,
+            wanted,
+        })
     }
 
     /// Answers the wanted keys of [`SyncMessage::Exchange`] with their records. Returns `None` if there is nothing to
@@ -117,10 +136,19 @@ impl Store {
 
     /// Returns the summaries of the records in a bucket's digest; none if there is no such bucket.
     pub(crate) fn summaries(&self, bucket: usize) -> Vec<Summary> {
-        let counted = self.bucket_keys.get(bucket).into_iter().flatten().filter(|key| self.is_in_digest(key));
+        let counted = self
+            .bucket_keys
+            .get(bucket)
+            .into_iter()
+            .flatten()
+            .filter(|key| self.is_in_digest(key));
         let summary = |key: &Key| {
             let register = &self.entries.get(key)?.register;
-            Some(Summary { key: *key, stamp: register.stamp().unwrap_or_default(), hash: register.hash() as u64 })
+            Some(Summary {
+                key: *key,
+                stamp: register.stamp().unwrap_or_default(),
+                hash: register.hash() as u64,
+            })
         };
         counted.filter_map(summary).collect()
     }
@@ -158,7 +186,8 @@ impl RecordBatch {
     fn push(&mut self, record: Option<Record>) {
         let Some(record) = record else { return };
         let bytes = ENVELOPE_BYTES_MAX + record.body.as_ref().map_or(0, Vec::len);
-        if self.full || self.records.len() == RECORDS_MAX || self.bytes + bytes > RECORDS_BYTES_MAX {
+        if self.full || self.records.len() == RECORDS_MAX || self.bytes + bytes > RECORDS_BYTES_MAX
+        {
             self.full = true;
             return;
         }

@@ -5,7 +5,8 @@ use shoal_protocol::lease::{LeaseId, VoterSet};
 use shoal_protocol::lineage::Lineage;
 use shoal_protocol::object::{Kind, Object, ObjectHead};
 use shoal_protocol::value::{
-    Claim, NodeObject, NodeStatus, Progress, ServiceObject, Slot, SlotTask, TaskReport, TemplateRef, UpdateState,
+    Claim, NodeObject, NodeStatus, Progress, ServiceObject, Slot, SlotTask, TaskReport,
+    TemplateRef, UpdateState,
 };
 use shoal_protocol::{ObjectId, TaskState, WallTime, codec};
 
@@ -18,7 +19,11 @@ mod rules;
 pub(super) const NODES: u128 = 3;
 
 pub(super) fn stamp(epoch: u64, seq: u64) -> Stamp {
-    Stamp { lineage: 0, epoch, seq }
+    Stamp {
+        lineage: 0,
+        epoch,
+        seq,
+    }
 }
 
 pub(super) fn slot_key(service: u128, replica: u32) -> Key {
@@ -32,13 +37,20 @@ pub(super) fn slot_of(tasks: &[(u128, u128)]) -> Value {
         template: "{}".to_owned().into(),
         ..SlotTask::default()
     };
-    Value::Slot(Slot { tasks: tasks.iter().map(task).collect() })
+    Value::Slot(Slot {
+        tasks: tasks.iter().map(task).collect(),
+    })
 }
 
 pub(super) fn node_object(spec: &str) -> Value {
     let created = WallTime(1);
     let updated = WallTime(2);
-    Value::Node(NodeObject { index: 1, created, updated, spec: spec.to_owned() })
+    Value::Node(NodeObject {
+        index: 1,
+        created,
+        updated,
+        spec: spec.to_owned(),
+    })
 }
 
 pub(super) fn service_object(spec: &str) -> Value {
@@ -66,9 +78,18 @@ pub(super) fn service_object(spec: &str) -> Value {
 pub(super) fn object(name: &str, data: &[u8]) -> Value {
     let created = WallTime(1);
     let updated = WallTime(2);
-    let head =
-        ObjectHead { index: 1, created, updated, key_generation: 0, name: name.to_owned(), spec: "{}".to_owned() };
-    Value::Object(Object { head, data: data.to_vec() })
+    let head = ObjectHead {
+        index: 1,
+        created,
+        updated,
+        key_generation: 0,
+        name: name.to_owned(),
+        spec: "{}".to_owned(),
+    };
+    Value::Object(Object {
+        head,
+        data: data.to_vec(),
+    })
 }
 
 pub(super) fn report(message: &str) -> Value {
@@ -95,13 +116,19 @@ pub(super) fn base(key: Key, stamp: Stamp, author: u128, value: Option<&Value>) 
 
 /// Returns the encoded records of a store in order. Equal replicas have equal ones.
 pub(super) fn bytes(store: &Store) -> Vec<Vec<u8>> {
-    store.keys().filter_map(|key| store.record(key)).map(|record| codec::encode(&record).unwrap()).collect()
+    store
+        .keys()
+        .filter_map(|key| store.record(key))
+        .map(|record| codec::encode(&record).unwrap())
+        .collect()
 }
 
 /// Returns the same for the records that count as a part of the replicated state.
 pub(super) fn counted(store: &Store) -> Vec<Vec<u8>> {
     let keys = store.keys().filter(|key| store.is_in_digest(key));
-    keys.filter_map(|key| store.record(key)).map(|record| codec::encode(&record).unwrap()).collect()
+    keys.filter_map(|key| store.record(key))
+        .map(|record| codec::encode(&record).unwrap())
+        .collect()
 }
 
 /// Returns a store with the same records whose digests were computed from the beginning.
@@ -116,7 +143,11 @@ pub(super) fn rebuilt(store: &Store) -> Store {
 /// Generates records of every kind with few keys, stamps and authors, so that they collide. Includes damaged records,
 /// unknown schemas, and tombstones, also collected ones.
 pub(super) fn records() -> impl Strategy<Value = Record> {
-    let stamps = (0..2u64, 0..2u64, 0..3u64).prop_map(|(lineage, epoch, seq)| Stamp { lineage, epoch, seq });
+    let stamps = (0..2u64, 0..2u64, 0..3u64).prop_map(|(lineage, epoch, seq)| Stamp {
+        lineage,
+        epoch,
+        seq,
+    });
     let bodies = prop_oneof![
         6 => (0..3u8).prop_map(Body::Good),
         1 => Just(Body::Removed),
@@ -127,7 +158,13 @@ pub(super) fn records() -> impl Strategy<Value = Record> {
     (keys(), stamps, 1..=NODES, bodies).prop_map(|(key, stamp, author, body)| {
         let author = key.status_of().unwrap_or(NodeId(author));
         let (schema, body) = body.of(&key);
-        Record { key, stamp, author, schema, body }
+        Record {
+            key,
+            stamp,
+            author,
+            schema,
+            body,
+        }
     })
 }
 
@@ -195,9 +232,16 @@ fn value_for(key: &Key, variant: u8) -> Value {
         )),
         Key::Voters => {
             let members = (1..=2 + u128::from(variant)).map(NodeId).collect();
-            Value::Voters(VoterSet { version: 1, members, previous: Vec::new() })
+            Value::Voters(VoterSet {
+                version: 1,
+                members,
+                previous: Vec::new(),
+            })
         }
-        Key::Claim(lease) => Value::Claim(Claim { lease, holder: NodeId(u128::from(variant)) }),
+        Key::Claim(lease) => Value::Claim(Claim {
+            lease,
+            holder: NodeId(u128::from(variant)),
+        }),
         Key::Node(_) => node_object(&text),
         Key::Service(_) => service_object(&text),
         Key::Progress(_) => Value::Progress(Progress {
@@ -209,21 +253,42 @@ fn value_for(key: &Key, variant: u8) -> Value {
         }),
         // The variants name different tasks, so that task reports begin and cease to count.
         Key::Slot(..) => slot_of(&[(u128::from(variant) + 1, 1), (u128::from(variant) + 2, 2)]),
-        Key::NodeStatus(_) => Value::NodeStatus(NodeStatus { hostname: text, ..NodeStatus::default() }),
+        Key::NodeStatus(_) => Value::NodeStatus(NodeStatus {
+            hostname: text,
+            ..NodeStatus::default()
+        }),
         Key::TaskStatus(..) => report(&text),
         Key::Object(..) => object(&text, &[variant]),
         Key::Shares(_) => {
             let services = BTreeMap::from([(ServiceId(1), [10, 0, 1, variant].into())]);
-            Value::Shares(shoal_protocol::address::Shares { services, ..Default::default() })
+            Value::Shares(shoal_protocol::address::Shares {
+                services,
+                ..Default::default()
+            })
         }
         Key::Demand(_) => {
-            let demand = shoal_protocol::address::NetworkDemand { addresses: u32::from(variant), ..Default::default() };
-            Value::Demand(shoal_protocol::address::Demand { networks: BTreeMap::from([(ObjectId(1), demand)]) })
+            let demand = shoal_protocol::address::NetworkDemand {
+                addresses: u32::from(variant),
+                ..Default::default()
+            };
+            Value::Demand(shoal_protocol::address::Demand {
+                networks: BTreeMap::from([(ObjectId(1), demand)]),
+            })
         }
-        Key::Lineage => Value::Lineage(Lineage::after(None, 1, NodeId(1), Default::default(), u64::from(variant))),
-        Key::Other { part, .. } if key.template_of().is_some() => {
-            Value::Template((0..2).map(template).find(|(_, hash)| *hash == part).unwrap().0)
-        }
+        Key::Lineage => Value::Lineage(Lineage::after(
+            None,
+            1,
+            NodeId(1),
+            Default::default(),
+            u64::from(variant),
+        )),
+        Key::Other { part, .. } if key.template_of().is_some() => Value::Template(
+            (0..2)
+                .map(template)
+                .find(|(_, hash)| *hash == part)
+                .unwrap()
+                .0,
+        ),
         Key::Other { .. } => Value::Level(shoal_protocol::Level(variant.into())),
         Key::Requests(_) => Value::Requests(shoal_protocol::value::RequestLog {
             incarnation: u64::from(variant),

@@ -11,10 +11,19 @@ use super::entry::{Content, Decoded};
 
 impl Store {
     /// Returns the records for HTTPS in a range of keys.
-    pub fn tls_records(&self, keys: RangeInclusive<Key>) -> impl Iterator<Item = (Key, &TlsRecord)> {
+    pub fn tls_records(
+        &self,
+        keys: RangeInclusive<Key>,
+    ) -> impl Iterator<Item = (Key, &TlsRecord)> {
         self.entries.range(keys).filter_map(|(key, entry)| {
-            let Decoded::Content(Content::Plain(value)) = &entry.decoded else { return None };
-            if let Value::Tls(record) = &**value { Some((*key, record)) } else { None }
+            let Decoded::Content(Content::Plain(value)) = &entry.decoded else {
+                return None;
+            };
+            if let Value::Tls(record) = &**value {
+                Some((*key, record))
+            } else {
+                None
+            }
         })
     }
 
@@ -29,7 +38,8 @@ impl Store {
 
     /// Returns all sites, also those whose route is gone.
     pub fn sites(&self) -> impl Iterator<Item = (Key, &Site)> {
-        self.tls_records(tls::KEYS).filter_map(|(key, record)| Some((key, record.site()?)))
+        self.tls_records(tls::KEYS)
+            .filter_map(|(key, record)| Some((key, record.site()?)))
     }
 
     /// Returns the cluster's account at an ACME directory.
@@ -43,7 +53,11 @@ impl Store {
 
     /// Returns the root of the private CA.
     pub fn private_root(&self) -> Option<&Certificate> {
-        if let TlsRecord::Root(root) = self.tls_record(TlsRecord::ROOT)? { Some(root) } else { None }
+        if let TlsRecord::Root(root) = self.tls_record(TlsRecord::ROOT)? {
+            Some(root)
+        } else {
+            None
+        }
     }
 
     /// Returns the stamp that a [`TlsChange`] has to expect.
@@ -56,6 +70,10 @@ impl Store {
         let record = record.into();
         let key = record.key();
         let is_new = self.tls_record(key) != Some(&record);
-        is_new.then(|| TlsChange { key, expected: self.tls_version(key), record: Some(record) })
+        is_new.then(|| TlsChange {
+            key,
+            expected: self.tls_version(key),
+            record: Some(record),
+        })
     }
 }

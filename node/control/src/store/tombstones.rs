@@ -46,11 +46,17 @@ impl Tombstones {
         tombstones: impl Iterator<Item = (Key, Stamp)>,
     ) -> Vec<(Key, Stamp)> {
         let now: BTreeMap<Key, Stamp> = tombstones.take(TOMBSTONES_ASKED_MAX).collect();
-        self.asked.retain(|key, (stamp, _)| now.get(key) == Some(stamp));
+        self.asked
+            .retain(|key, (stamp, _)| now.get(key) == Some(stamp));
         for (key, stamp) in &now {
-            self.asked.entry(*key).or_insert_with(|| (*stamp, BTreeSet::new()));
+            self.asked
+                .entry(*key)
+                .or_insert_with(|| (*stamp, BTreeSet::new()));
         }
-        let open = self.asked.iter().filter(|(_, (_, confirmed))| !confirmed.contains(&node));
+        let open = self
+            .asked
+            .iter()
+            .filter(|(_, (_, confirmed))| !confirmed.contains(&node));
         open.map(|(key, (stamp, _))| (*key, *stamp)).collect()
     }
 
@@ -67,7 +73,10 @@ impl Tombstones {
 
     /// Returns the tombstones that all `listed` nodes have confirmed.
     pub fn ready(&self, listed: &BTreeSet<NodeId>) -> Vec<Key> {
-        let ready = self.asked.iter().filter(|(_, (_, confirmed))| confirmed.is_superset(listed));
+        let ready = self
+            .asked
+            .iter()
+            .filter(|(_, (_, confirmed))| confirmed.is_superset(listed));
         ready.map(|(key, _)| *key).collect()
     }
 }
@@ -80,17 +89,29 @@ mod tests {
     #[test]
     fn a_tombstone_is_ready_when_all_have_confirmed_this_very_one() {
         let key = Key::Service(ServiceId(1));
-        let old = Stamp { seq: 1, ..Stamp::default() };
-        let new = Stamp { seq: 2, ..Stamp::default() };
+        let old = Stamp {
+            seq: 1,
+            ..Stamp::default()
+        };
+        let new = Stamp {
+            seq: 2,
+            ..Stamp::default()
+        };
         let [a, b] = [NodeId(1), NodeId(2)];
         let listed = BTreeSet::from([a, b]);
         let mut tracker = Tombstones::new();
-        assert_eq!(tracker.unconfirmed_by(a, [(key, old)].into_iter()), [(key, old)]);
+        assert_eq!(
+            tracker.unconfirmed_by(a, [(key, old)].into_iter()),
+            [(key, old)]
+        );
         tracker.confirmed(a, &[(key, old)]);
         assert_eq!(tracker.unconfirmed_by(a, [(key, old)].into_iter()), []);
         assert_eq!(tracker.ready(&listed), []);
         // The key was written and removed again, so a confirmation of the old tombstone does not count for the new one.
-        assert_eq!(tracker.unconfirmed_by(b, [(key, new)].into_iter()), [(key, new)]);
+        assert_eq!(
+            tracker.unconfirmed_by(b, [(key, new)].into_iter()),
+            [(key, new)]
+        );
         tracker.confirmed(b, &[(key, old)]);
         tracker.confirmed(b, &[(key, new)]);
         assert_eq!(tracker.ready(&listed), []);

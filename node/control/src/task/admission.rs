@@ -22,7 +22,11 @@ pub const QUIET_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Returns the time from the start of a wait to its next deadline. `error` is the task's error, which is empty until
 /// the first deadline.
 pub fn next_deadline(error: &str) -> Duration {
-    if error.is_empty() { QUIET_WAIT_MAX } else { ADMISSION_WAIT_MAX }
+    if error.is_empty() {
+        QUIET_WAIT_MAX
+    } else {
+        ADMISSION_WAIT_MAX
+    }
 }
 
 /// The resources that a node offers to tasks.
@@ -39,7 +43,11 @@ pub struct Capacity {
 impl Capacity {
     /// Returns the capacity of a node from its status.
     pub fn from_status(status: &NodeStatus) -> Self {
-        Self { nano_cpus: status.nano_cpus, memory_bytes: status.memory_bytes, generic: status.generic.clone() }
+        Self {
+            nano_cpus: status.nano_cpus,
+            memory_bytes: status.memory_bytes,
+            generic: status.generic.clone(),
+        }
     }
 }
 
@@ -56,9 +64,17 @@ pub struct Claims {
 
 impl Claims {
     /// Returns the claims of a task.
-    pub fn new(reservations: &Reservations, ports: &[PortConfig], generic: &GenericResources) -> Self {
+    pub fn new(
+        reservations: &Reservations,
+        ports: &[PortConfig],
+        generic: &GenericResources,
+    ) -> Self {
         let host_ports = ports.iter().filter_map(PortConfig::host_port).collect();
-        Self { reservations: reservations.clone(), host_ports, generic: generic.clone() }
+        Self {
+            reservations: reservations.clone(),
+            host_ports,
+            generic: generic.clone(),
+        }
     }
 
     /// Returns what is claimed here and not in `other`.
@@ -66,7 +82,12 @@ impl Claims {
     pub fn difference(&self, other: &Self) -> Self {
         let own = &self.reservations;
         let others = &other.reservations;
-        let host_ports = self.host_ports.iter().filter(|port| !other.host_ports.contains(port)).copied().collect();
+        let host_ports = self
+            .host_ports
+            .iter()
+            .filter(|port| !other.host_ports.contains(port))
+            .copied()
+            .collect();
         Self {
             reservations: Reservations {
                 nano_cpus: own.nano_cpus.saturating_sub(others.nano_cpus),
@@ -102,7 +123,12 @@ pub enum Admission {
 }
 
 /// Decides whether a task with `claims` fits next to `allocations` on a node with `capacity`.
-pub fn admit(claims: &Claims, allocations: &[Allocation<'_>], capacity: &Capacity, hostname: &str) -> Admission {
+pub fn admit(
+    claims: &Claims,
+    allocations: &[Allocation<'_>],
+    capacity: &Capacity,
+    hostname: &str,
+) -> Admission {
     let staying = || allocations.iter().filter(|held| !held.leaving);
     if let Err(reason) = fit(claims, staying, capacity, hostname) {
         return Admission::Reject(reason);
@@ -121,10 +147,26 @@ fn fit<'a, I: Iterator<Item = &'a Allocation<'a>>>(
 ) -> Result<(), String> {
     let cpu_used = sum(held().map(|held| held.claims.reservations.nano_cpus));
     let memory_used = sum(held().map(|held| held.claims.reservations.memory_bytes));
-    let Reservations { nano_cpus, memory_bytes, .. } = claims.reservations;
+    let Reservations {
+        nano_cpus,
+        memory_bytes,
+        ..
+    } = claims.reservations;
     for (what, unit, wanted, total, used) in [
-        ("CPU", "billionths of a core", nano_cpus, capacity.nano_cpus, cpu_used),
-        ("memory", "bytes", memory_bytes, capacity.memory_bytes, memory_used),
+        (
+            "CPU",
+            "billionths of a core",
+            nano_cpus,
+            capacity.nano_cpus,
+            cpu_used,
+        ),
+        (
+            "memory",
+            "bytes",
+            memory_bytes,
+            capacity.memory_bytes,
+            memory_used,
+        ),
     ] {
         let free = total.saturating_sub(used);
         if wanted > free {
@@ -135,15 +177,22 @@ fn fit<'a, I: Iterator<Item = &'a Allocation<'a>>>(
     }
     for port in &claims.host_ports {
         if let Some(held) = held().find(|held| held.claims.host_ports.contains(port)) {
-            return Err(format!("host port {port} on {hostname} is in use by task {}", held.task));
+            return Err(format!(
+                "host port {port} on {hostname} is in use by task {}",
+                held.task
+            ));
         }
     }
     let mut taken = GenericUsage::default();
     held().for_each(|held| taken.add(&held.claims.generic));
     match conflict(&claims.generic, &taken, &capacity.generic) {
         None => Ok(()),
-        Some((kind, None)) => Err(format!("insufficient generic resource {kind} on {hostname}")),
-        Some((kind, Some(name))) => Err(format!("generic resource {kind}={name} is not free on {hostname}")),
+        Some((kind, None)) => Err(format!(
+            "insufficient generic resource {kind} on {hostname}"
+        )),
+        Some((kind, Some(name))) => Err(format!(
+            "generic resource {kind}={name} is not free on {hostname}"
+        )),
     }
 }
 
@@ -161,7 +210,11 @@ mod tests {
 
     fn claims(cores: u64, memory_bytes: u64, ports: &[u16]) -> Claims {
         Claims {
-            reservations: Reservations { nano_cpus: cores * 1_000_000_000, memory_bytes, ..Reservations::default() },
+            reservations: Reservations {
+                nano_cpus: cores * 1_000_000_000,
+                memory_bytes,
+                ..Reservations::default()
+            },
             generic: GenericResources::default(),
             host_ports: ports.iter().copied().map(PublishedPort::tcp).collect(),
         }
@@ -172,24 +225,71 @@ mod tests {
     }
 
     fn generic(terms: &[&str]) -> Claims {
-        Claims { generic: given(terms), ..Claims::default() }
+        Claims {
+            generic: given(terms),
+            ..Claims::default()
+        }
     }
 
     #[test]
     fn a_task_is_admitted_only_if_it_fits() {
         let offered = given(&["gpu=a", "gpu=b", "ssd=2"]);
-        let capacity = Capacity { nano_cpus: 4_000_000_000, memory_bytes: 4 * GIB, generic: offered };
+        let capacity = Capacity {
+            nano_cpus: 4_000_000_000,
+            memory_bytes: 4 * GIB,
+            generic: offered,
+        };
         let holding = |claims: Claims, leaving: bool| (claims, leaving);
         for (name, allocations, asks, want) in [
             ("an empty node", vec![], claims(4, 4 * GIB, &[80]), "admit"),
-            ("a task that reserves nothing", vec![holding(claims(4, 4 * GIB, &[]), false)], claims(0, 0, &[]), "admit"),
-            ("memory is gone", vec![holding(claims(0, 3 * GIB, &[]), false)], claims(0, 2 * GIB, &[]), "reject"),
-            ("CPU is gone", vec![holding(claims(3, 0, &[]), false)], claims(2, 0, &[]), "reject"),
-            ("memory is leaving", vec![holding(claims(0, 3 * GIB, &[]), true)], claims(0, 2 * GIB, &[]), "wait"),
-            ("the port is taken", vec![holding(claims(0, 0, &[80]), false)], claims(0, 0, &[80]), "reject"),
-            ("another port", vec![holding(claims(0, 0, &[80]), false)], claims(0, 0, &[81]), "admit"),
-            ("the port is leaving", vec![holding(claims(0, 0, &[80]), true)], claims(0, 0, &[80]), "wait"),
-            ("more than the node has", vec![], claims(5, 0, &[]), "reject"),
+            (
+                "a task that reserves nothing",
+                vec![holding(claims(4, 4 * GIB, &[]), false)],
+                claims(0, 0, &[]),
+                "admit",
+            ),
+            (
+                "memory is gone",
+                vec![holding(claims(0, 3 * GIB, &[]), false)],
+                claims(0, 2 * GIB, &[]),
+                "reject",
+            ),
+            (
+                "CPU is gone",
+                vec![holding(claims(3, 0, &[]), false)],
+                claims(2, 0, &[]),
+                "reject",
+            ),
+            (
+                "memory is leaving",
+                vec![holding(claims(0, 3 * GIB, &[]), true)],
+                claims(0, 2 * GIB, &[]),
+                "wait",
+            ),
+            (
+                "the port is taken",
+                vec![holding(claims(0, 0, &[80]), false)],
+                claims(0, 0, &[80]),
+                "reject",
+            ),
+            (
+                "another port",
+                vec![holding(claims(0, 0, &[80]), false)],
+                claims(0, 0, &[81]),
+                "admit",
+            ),
+            (
+                "the port is leaving",
+                vec![holding(claims(0, 0, &[80]), true)],
+                claims(0, 0, &[80]),
+                "wait",
+            ),
+            (
+                "more than the node has",
+                vec![],
+                claims(5, 0, &[]),
+                "reject",
+            ),
             (
                 "a generic resource",
                 vec![holding(generic(&["gpu=a", "ssd=1"]), false)],
@@ -202,12 +302,30 @@ mod tests {
                 generic(&["gpu=a"]),
                 "reject",
             ),
-            ("one that is leaving", vec![holding(generic(&["gpu=a"]), true)], generic(&["gpu=a"]), "wait"),
-            ("one that is not offered any more", vec![], generic(&["gpu=c"]), "reject"),
-            ("more of them than there are", vec![holding(generic(&["ssd=1"]), false)], generic(&["ssd=2"]), "reject"),
+            (
+                "one that is leaving",
+                vec![holding(generic(&["gpu=a"]), true)],
+                generic(&["gpu=a"]),
+                "wait",
+            ),
+            (
+                "one that is not offered any more",
+                vec![],
+                generic(&["gpu=c"]),
+                "reject",
+            ),
+            (
+                "more of them than there are",
+                vec![holding(generic(&["ssd=1"]), false)],
+                generic(&["ssd=2"]),
+                "reject",
+            ),
             (
                 "what overflows is too much",
-                vec![holding(claims(0, u64::MAX, &[]), false), holding(claims(0, u64::MAX, &[]), false)],
+                vec![
+                    holding(claims(0, u64::MAX, &[]), false),
+                    holding(claims(0, u64::MAX, &[]), false),
+                ],
                 claims(0, 1, &[]),
                 "reject",
             ),
@@ -231,10 +349,27 @@ mod tests {
 
     #[test]
     fn only_fixed_ports_of_the_host_are_claimed() {
-        let port = |published_port, publish_mode| PortConfig { published_port, publish_mode, ..PortConfig::default() };
-        let udp = PortConfig { protocol: Transport::Udp, ..port(80, PublishMode::Host) };
-        let ports = [port(80, PublishMode::Host), udp, port(81, PublishMode::Ingress), port(0, PublishMode::Host)];
-        let got = Claims::new(&Reservations::default(), &ports, &GenericResources::default()).host_ports;
+        let port = |published_port, publish_mode| PortConfig {
+            published_port,
+            publish_mode,
+            ..PortConfig::default()
+        };
+        let udp = PortConfig {
+            protocol: Transport::Udp,
+            ..port(80, PublishMode::Host)
+        };
+        let ports = [
+            port(80, PublishMode::Host),
+            udp,
+            port(81, PublishMode::Ingress),
+            port(0, PublishMode::Host),
+        ];
+        let got = Claims::new(
+            &Reservations::default(),
+            &ports,
+            &GenericResources::default(),
+        )
+        .host_ports;
         assert_eq!(got, [PublishedPort::tcp(80), PublishedPort::udp(80)]);
     }
 }

@@ -9,7 +9,9 @@ use shoal_protocol::spec::PublishedPort;
 use shoal_protocol::value::TaskReport;
 use shoal_protocol::{Now, ServiceId, TaskId, TaskState, Time};
 
-use super::admission::{self, ADMISSION_WAIT_MAX, Admission, Allocation, Capacity, Claims, QUIET_WAIT_MAX};
+use super::admission::{
+    self, ADMISSION_WAIT_MAX, Admission, Allocation, Capacity, Claims, QUIET_WAIT_MAX,
+};
 use super::lifecycle::{self, Call, Container, Goal, Lifecycle};
 use super::{Assignment, DriverCall, DriverReport, FoundContainer, FoundState, NodeIdentity, plan};
 
@@ -82,12 +84,19 @@ impl Agent {
     }
 
     fn entry(&self, task: TaskId, mut life: Lifecycle) -> Entry {
-        let ended = self.ended.get(&task).filter(|_| life.container != Container::Running).cloned();
+        let ended = self
+            .ended
+            .get(&task)
+            .filter(|_| life.container != Container::Running)
+            .cloned();
         let has_final_report = ended.is_some();
         if let Some(report) = ended {
             life.status = report;
         }
-        Entry { has_final_report, ..Entry::new(life) }
+        Entry {
+            has_final_report,
+            ..Entry::new(life)
+        }
     }
 
     /// Replaces the list of wanted tasks. It has to contain every task that any slot places on this node, including
@@ -148,8 +157,12 @@ impl Agent {
     /// ignored.
     pub fn handle_report(&mut self, task: TaskId, report: DriverReport, now: Now) {
         self.advance(task, Some(report), now);
-        let waiting: Vec<TaskId> =
-            self.tasks.iter().filter(|(_, entry)| entry.waits_since.is_some()).map(|(task, _)| *task).collect();
+        let waiting: Vec<TaskId> = self
+            .tasks
+            .iter()
+            .filter(|(_, entry)| entry.waits_since.is_some())
+            .map(|(task, _)| *task)
+            .collect();
         for task in waiting {
             self.advance(task, None, now);
         }
@@ -162,7 +175,9 @@ impl Agent {
 
     /// Makes [`Agent::poll_action`] return the reports of all tasks again.
     pub fn report_again(&mut self) {
-        self.tasks.values_mut().for_each(|entry| entry.published = None);
+        self.tasks
+            .values_mut()
+            .for_each(|entry| entry.published = None);
         self.dirty.extend(self.tasks.keys());
     }
 
@@ -175,13 +190,17 @@ impl Agent {
             return Some(AgentAction::Adopt(task));
         }
         while let Some(task) = self.dirty.pop_first() {
-            let Some(entry) = self.tasks.get_mut(&task) else { continue };
+            let Some(entry) = self.tasks.get_mut(&task) else {
+                continue;
+            };
             if entry.wanted.is_some() && entry.published.as_ref() != Some(&entry.life.status) {
                 entry.published = Some(entry.life.status.clone());
                 return Some(AgentAction::Report(task, entry.life.status.clone()));
             }
         }
-        self.calls.pop_front().map(|(task, call)| AgentAction::Call(task, call))
+        self.calls
+            .pop_front()
+            .map(|(task, call)| AgentAction::Call(task, call))
     }
 
     /// Returns when [`Agent::handle_timeout`] is next due; `None` if nothing is waiting.
@@ -189,8 +208,11 @@ impl Agent {
         self.tasks
             .values()
             .filter_map(|entry| {
-                let retry = (entry.life.attempts > 0 && entry.life.call.is_none()).then_some(entry.life.retry);
-                let wait = entry.waits_since.map(|since| since + admission::next_deadline(&entry.life.status.error));
+                let retry = (entry.life.attempts > 0 && entry.life.call.is_none())
+                    .then_some(entry.life.retry);
+                let wait = entry
+                    .waits_since
+                    .map(|since| since + admission::next_deadline(&entry.life.status.error));
                 retry.into_iter().chain(wait).min()
             })
             .min()
@@ -198,7 +220,10 @@ impl Agent {
 
     /// Returns the reports about all wanted tasks.
     pub fn statuses(&self) -> impl Iterator<Item = (TaskId, &TaskReport)> {
-        self.tasks.iter().filter(|(_, entry)| entry.wanted.is_some()).map(|(task, entry)| (*task, &entry.life.status))
+        self.tasks
+            .iter()
+            .filter(|(_, entry)| entry.wanted.is_some())
+            .map(|(task, entry)| (*task, &entry.life.status))
     }
 
     /// Returns whether the driver has listed the existing containers.
@@ -208,16 +233,21 @@ impl Agent {
 
     /// Returns whether the preparation of a task's container is over.
     pub fn is_prepared(&self, task: TaskId) -> bool {
-        self.tasks.get(&task).is_some_and(|entry| match entry.life.status.state {
-            TaskState::Ready => !entry.life.status.container_id.is_empty(),
-            state => state > TaskState::Ready,
-        })
+        self.tasks
+            .get(&task)
+            .is_some_and(|entry| match entry.life.status.state {
+                TaskState::Ready => !entry.life.status.container_id.is_empty(),
+                state => state > TaskState::Ready,
+            })
     }
 
     /// Returns whether a task has, or may get, a running container; `None` if the task is unknown.
     pub fn may_run(&self, task: TaskId) -> Option<bool> {
         let life = &self.tasks.get(&task)?.life;
-        Some(!life.status.state.is_terminal() || matches!(life.container, Container::Running | Container::Unknown))
+        Some(
+            !life.status.state.is_terminal()
+                || matches!(life.container, Container::Running | Container::Unknown),
+        )
     }
 
     /// Returns whether this node has no tasks and no containers left. A node that leaves the cluster waits for this.
@@ -236,12 +266,17 @@ impl Agent {
         if !self.listed {
             return;
         }
-        let Some(entry) = self.tasks.get(&task) else { return };
+        let Some(entry) = self.tasks.get(&task) else {
+            return;
+        };
         let goal = goal(entry.wanted.as_ref(), self.synced);
-        if matches!(goal, Goal::Ready | Goal::Run) && entry.life.status.state <= TaskState::Assigned {
+        if matches!(goal, Goal::Ready | Goal::Run) && entry.life.status.state <= TaskState::Assigned
+        {
             self.try_admit(task, now);
         }
-        let Some(entry) = self.tasks.get_mut(&task) else { return };
+        let Some(entry) = self.tasks.get_mut(&task) else {
+            return;
+        };
         let (life, call) = lifecycle::step(entry.life.clone(), goal, report, now);
         entry.life = life;
         let call = call.and_then(|call| entry.driver_call(task, call, &self.node, now));
@@ -265,23 +300,37 @@ impl Agent {
     }
 
     fn try_admit(&mut self, task: TaskId, now: Now) {
-        let Some(entry) = self.tasks.get(&task) else { return };
+        let Some(entry) = self.tasks.get(&task) else {
+            return;
+        };
         let wanted = entry.wanted.as_ref();
-        let admission = match wanted.map(|wanted| (&wanted.template, &wanted.annotations, &wanted.attachments)) {
+        let admission = match wanted
+            .map(|wanted| (&wanted.template, &wanted.annotations, &wanted.attachments))
+        {
             None => return,
             Some((Err(error), ..)) => Admission::Reject(error.clone()),
-            Some((Ok(_), Err(reason), _) | (Ok(_), Ok(_), Err(reason))) => Admission::Wait(reason.clone()),
-            Some((Ok(_), Ok(_), Ok(_))) => {
-                admission::admit(&entry.claims, &self.allocations(task), &self.node.capacity, &self.node.hostname)
+            Some((Ok(_), Err(reason), _) | (Ok(_), Ok(_), Err(reason))) => {
+                Admission::Wait(reason.clone())
             }
+            Some((Ok(_), Ok(_), Ok(_))) => admission::admit(
+                &entry.claims,
+                &self.allocations(task),
+                &self.node.capacity,
+                &self.node.hostname,
+            ),
         };
-        let Some(entry) = self.tasks.get_mut(&task) else { return };
-        let has_all = |wanted: &Assignment| wanted.annotations.is_ok() && wanted.attachments.is_ok();
+        let Some(entry) = self.tasks.get_mut(&task) else {
+            return;
+        };
+        let has_all =
+            |wanted: &Assignment| wanted.annotations.is_ok() && wanted.attachments.is_ok();
         let has_all = entry.wanted.as_ref().is_some_and(has_all);
         match admission {
             Admission::Admit => {
                 entry.life.status.error.clear();
-                entry.life.advance(TaskState::Accepted, "accepted", now.wall);
+                entry
+                    .life
+                    .advance(TaskState::Accepted, "accepted", now.wall);
             }
             Admission::Reject(reason) => entry.life.fail(TaskState::Rejected, &reason, now),
             Admission::Wait(reason) => {
@@ -289,7 +338,11 @@ impl Agent {
                 if now.time >= since + ADMISSION_WAIT_MAX {
                     entry.life.fail(TaskState::Rejected, &reason, now);
                 } else {
-                    let waiting = if has_all { "waiting for tasks to end" } else { "waiting" };
+                    let waiting = if has_all {
+                        "waiting for tasks to end"
+                    } else {
+                        "waiting"
+                    };
                     entry.life.status.message = format!("{waiting}: {reason}");
                     if now.time >= since + QUIET_WAIT_MAX {
                         entry.life.status.error = reason;
@@ -301,30 +354,50 @@ impl Agent {
 
     /// Returns the host-mode ports of a task that no other task of the node has now.
     fn new_ports(&self, task: TaskId) -> Vec<PublishedPort> {
-        let others = self.tasks.iter().filter(|(id, entry)| **id != task && entry.is_admitted());
+        let others = self
+            .tasks
+            .iter()
+            .filter(|(id, entry)| **id != task && entry.is_admitted());
         let others = || others.clone().map(|(_, entry)| &entry.claims.host_ports);
-        let own = self.tasks.get(&task).into_iter().flat_map(|entry| &entry.claims.host_ports);
-        own.filter(|port| !others().any(|ports| ports.contains(port))).copied().collect()
+        let own = self
+            .tasks
+            .get(&task)
+            .into_iter()
+            .flat_map(|entry| &entry.claims.host_ports);
+        own.filter(|port| !others().any(|ports| ports.contains(port)))
+            .copied()
+            .collect()
     }
 
     /// Returns the resources on this node that `requester` cannot have: those of admitted tasks, until their containers
     /// have ended. A held-back task takes over from the running task of its slot, so what both claim counts once.
     fn allocations(&self, requester: TaskId) -> Vec<Allocation<'_>> {
-        let held: BTreeMap<_, (&TaskId, &Entry)> =
-            self.tasks.iter().filter_map(|(id, entry)| Some((entry.held_back_slot()?, (id, entry)))).collect();
+        let held: BTreeMap<_, (&TaskId, &Entry)> = self
+            .tasks
+            .iter()
+            .filter_map(|(id, entry)| Some((entry.held_back_slot()?, (id, entry))))
+            .collect();
         let mut allocations = Vec::new();
         for (task, entry) in self.tasks.iter().filter(|(_, entry)| entry.is_admitted()) {
             let leaving = match goal(entry.wanted.as_ref(), self.synced) {
                 Goal::Keep | Goal::Ready | Goal::Run => false,
                 Goal::Stop | Goal::Discard => true,
             };
-            let next = held.get(&(entry.life.status.service, entry.life.status.slot)).filter(|(id, _)| *id != task);
+            let next = held
+                .get(&(entry.life.status.service, entry.life.status.slot))
+                .filter(|(id, _)| *id != task);
             let claims = match next {
                 Some((id, _)) if **id == requester => continue,
-                Some((_, next)) if next.is_admitted() => Cow::Owned(entry.claims.difference(&next.claims)),
+                Some((_, next)) if next.is_admitted() => {
+                    Cow::Owned(entry.claims.difference(&next.claims))
+                }
                 Some(_) | None => Cow::Borrowed(&entry.claims),
             };
-            allocations.push(Allocation { task: *task, claims, leaving });
+            allocations.push(Allocation {
+                task: *task,
+                claims,
+                leaving,
+            });
         }
         allocations
     }
@@ -345,15 +418,24 @@ impl Entry {
 
     fn set_wanted(&mut self, wanted: Option<Assignment>, now: Now) {
         let before = std::mem::replace(&mut self.wanted, wanted);
-        let Some(wanted) = &mut self.wanted else { return };
+        let Some(wanted) = &mut self.wanted else {
+            return;
+        };
         // The service may be removed before its task has ended, so name and labels are kept.
         if wanted.annotations.is_err()
-            && let Some(Assignment { annotations: Ok(known), .. }) = before
+            && let Some(Assignment {
+                annotations: Ok(known),
+                ..
+            }) = before
         {
             wanted.annotations = Ok(known);
         }
         if let Ok(template) = &wanted.template {
-            self.claims = Claims::new(&template.resources.reservations, &wanted.ports, &wanted.generic);
+            self.claims = Claims::new(
+                &template.resources.reservations,
+                &wanted.ports,
+                &wanted.generic,
+            );
         }
         let should_stop = wanted.desired > TaskState::Running;
         if let Some(found) = self.found.take()
@@ -373,12 +455,24 @@ impl Entry {
 
     /// Returns the slot of a task that is held back in the state `ready`.
     fn held_back_slot(&self) -> Option<(ServiceId, SlotName)> {
-        let wanted = self.wanted.as_ref().filter(|wanted| wanted.desired == TaskState::Ready)?;
+        let wanted = self
+            .wanted
+            .as_ref()
+            .filter(|wanted| wanted.desired == TaskState::Ready)?;
         Some((wanted.service, wanted.slot))
     }
 
-    fn driver_call(&mut self, task: TaskId, call: Call, node: &NodeIdentity, now: Now) -> Option<DriverCall> {
-        let template = self.wanted.as_ref().and_then(|wanted| wanted.template.as_ref().ok());
+    fn driver_call(
+        &mut self,
+        task: TaskId,
+        call: Call,
+        node: &NodeIdentity,
+        now: Now,
+    ) -> Option<DriverCall> {
+        let template = self
+            .wanted
+            .as_ref()
+            .and_then(|wanted| wanted.template.as_ref().ok());
         match call {
             Call::Prepare => {
                 let planned = match self.wanted.as_ref().zip(template) {
@@ -388,11 +482,15 @@ impl Entry {
                 match planned {
                     Ok(plan) => {
                         let attachments = plan.attachments.iter();
-                        self.life.status.networks =
-                            attachments.map(|attachment| (attachment.network, attachment.address)).collect();
+                        self.life.status.networks = attachments
+                            .map(|attachment| (attachment.network, attachment.address))
+                            .collect();
                         let plan = Box::new(plan);
                         Some(match self.held_back_slot() {
-                            Some(_) => DriverCall::Check { plan, new_ports: Vec::new() },
+                            Some(_) => DriverCall::Check {
+                                plan,
+                                new_ports: Vec::new(),
+                            },
                             None => DriverCall::Prepare(plan),
                         })
                     }
@@ -405,10 +503,20 @@ impl Entry {
             }
             Call::Start => Some(DriverCall::Start(task)),
             Call::Stop => {
-                let grace = template.map_or(plan::STOP_GRACE_UNKNOWN, |template| plan::stop_grace(template));
-                let in_network = (!self.life.status.networks.is_empty()).then_some(self.life.status.pid);
-                let pre_stop = self.wanted.as_ref().map(|wanted| plan::pre_stop(&wanted.ports, in_network, grace));
-                Some(DriverCall::Stop { task, grace, pre_stop: pre_stop.unwrap_or_default() })
+                let grace = template.map_or(plan::STOP_GRACE_UNKNOWN, |template| {
+                    plan::stop_grace(template)
+                });
+                let in_network =
+                    (!self.life.status.networks.is_empty()).then_some(self.life.status.pid);
+                let pre_stop = self
+                    .wanted
+                    .as_ref()
+                    .map(|wanted| plan::pre_stop(&wanted.ports, in_network, grace));
+                Some(DriverCall::Stop {
+                    task,
+                    grace,
+                    pre_stop: pre_stop.unwrap_or_default(),
+                })
             }
             Call::Remove => Some(DriverCall::Remove(task)),
             Call::CancelPull => Some(DriverCall::CancelPull(task)),
@@ -422,13 +530,19 @@ fn goal(wanted: Option<&Assignment>, synced: bool) -> Goal {
         return if synced { Goal::Discard } else { Goal::Keep };
     };
     match wanted.desired {
-        TaskState::New | TaskState::Pending | TaskState::Assigned | TaskState::Accepted => Goal::Keep,
+        TaskState::New | TaskState::Pending | TaskState::Assigned | TaskState::Accepted => {
+            Goal::Keep
+        }
         TaskState::Preparing | TaskState::Ready if !wanted.fenced => Goal::Ready,
         TaskState::Starting | TaskState::Running if !wanted.fenced => Goal::Run,
-        TaskState::Preparing | TaskState::Ready | TaskState::Starting | TaskState::Running => Goal::Keep,
-        TaskState::Complete | TaskState::Shutdown | TaskState::Failed | TaskState::Rejected | TaskState::Orphaned => {
-            Goal::Stop
+        TaskState::Preparing | TaskState::Ready | TaskState::Starting | TaskState::Running => {
+            Goal::Keep
         }
+        TaskState::Complete
+        | TaskState::Shutdown
+        | TaskState::Failed
+        | TaskState::Rejected
+        | TaskState::Orphaned => Goal::Stop,
         TaskState::Remove => Goal::Discard,
     }
 }

@@ -31,8 +31,20 @@ pub struct NodeIdentity {
 impl NodeIdentity {
     /// Returns the identity of a node from its status.
     pub fn new(id: NodeId, cluster: ClusterId, status: &NodeStatus) -> Self {
-        let NodeStatus { hostname, os, architecture, .. } = status.clone();
-        Self { id, hostname, os, architecture, cluster, capacity: Capacity::from_status(status) }
+        let NodeStatus {
+            hostname,
+            os,
+            architecture,
+            ..
+        } = status.clone();
+        Self {
+            id,
+            hostname,
+            os,
+            architecture,
+            cluster,
+            capacity: Capacity::from_status(status),
+        }
     }
 }
 

@@ -62,19 +62,28 @@ impl Policy {
         let none = Healthcheck::default();
         let wanted = wanted.unwrap_or(&empty);
         let image = image.unwrap_or(&none);
-        let test = if wanted.test.is_empty() { &image.test } else { &wanted.test };
-        let command: Vec<String> = match test.split_first().map(|(kind, rest)| (kind.as_str(), rest)) {
-            Some(("CMD", command @ [_, ..])) => command.to_vec(),
-            Some(("CMD-SHELL", line @ [_, ..])) => {
-                SHELL.map(str::to_owned).into_iter().chain(line.iter().cloned()).collect()
-            }
-            Some(_) | None => return None,
+        let test = if wanted.test.is_empty() {
+            &image.test
+        } else {
+            &wanted.test
         };
+        let command: Vec<String> =
+            match test.split_first().map(|(kind, rest)| (kind.as_str(), rest)) {
+                Some(("CMD", command @ [_, ..])) => command.to_vec(),
+                Some(("CMD-SHELL", line @ [_, ..])) => SHELL
+                    .map(str::to_owned)
+                    .into_iter()
+                    .chain(line.iter().cloned())
+                    .collect(),
+                Some(_) | None => return None,
+            };
         let nanos = |wanted: u64, image: u64, default: Duration| match (wanted, image) {
             (0, 0) => default,
             (0, nanos) | (nanos, _) => Duration::from_nanos(nanos),
         };
-        let retries = [wanted.retries, image.retries].into_iter().find(|retries| *retries > 0);
+        let retries = [wanted.retries, image.retries]
+            .into_iter()
+            .find(|retries| *retries > 0);
         Some(Self {
             command,
             interval: nanos(wanted.interval, image.interval, INTERVAL),
@@ -98,7 +107,12 @@ pub struct Checks {
 impl Checks {
     /// Returns the state of a container that was just started.
     pub fn new(policy: &Policy, started: Time) -> Self {
-        let mut checks = Self { status: HealthStatus::Starting, failures: 0, started, due: started };
+        let mut checks = Self {
+            status: HealthStatus::Starting,
+            failures: 0,
+            started,
+            due: started,
+        };
         checks.due = started + checks.interval(policy, started);
         checks
     }
@@ -120,7 +134,8 @@ impl Checks {
 
     /// Records the result of a check that began at `began`. The caller reports a timeout as a failure.
     pub fn record_result(&mut self, policy: &Policy, began: Time, succeeded: bool, now: Time) {
-        let forgiven = self.status == HealthStatus::Starting && began.since(self.started) < policy.start_period;
+        let forgiven = self.status == HealthStatus::Starting
+            && began.since(self.started) < policy.start_period;
         if succeeded {
             self.failures = 0;
             self.status = HealthStatus::Healthy;
@@ -134,8 +149,13 @@ impl Checks {
     }
 
     fn interval(&self, policy: &Policy, now: Time) -> Duration {
-        let starts = self.status == HealthStatus::Starting && now.since(self.started) < policy.start_period;
-        if starts { policy.start_interval } else { policy.interval }
+        let starts =
+            self.status == HealthStatus::Starting && now.since(self.started) < policy.start_period;
+        if starts {
+            policy.start_interval
+        } else {
+            policy.interval
+        }
     }
 }
 
@@ -149,19 +169,35 @@ mod tests {
     }
 
     fn check(test: &[&str], interval_secs: u64, retries: u64) -> Healthcheck {
-        Healthcheck { test: texts(test), interval: interval_secs * 1_000_000_000, retries, ..Healthcheck::default() }
+        Healthcheck {
+            test: texts(test),
+            interval: interval_secs * 1_000_000_000,
+            retries,
+            ..Healthcheck::default()
+        }
     }
 
     #[test]
     fn unset_values_of_a_check_are_the_images_or_dockers() {
         let of = |wanted: &[&str], image: &[&str]| {
-            Policy::resolve(Some(&check(wanted, 0, 0)), Some(&check(image, 0, 0))).map(|policy| policy.command)
+            Policy::resolve(Some(&check(wanted, 0, 0)), Some(&check(image, 0, 0)))
+                .map(|policy| policy.command)
         };
-        assert_eq!(of(&["CMD", "a", "b c"], &["CMD", "x"]), Some(texts(&["a", "b c"])));
-        assert_eq!(of(&[], &["CMD-SHELL", "x y"]), Some(texts(&["/bin/sh", "-c", "x y"])));
-        for (wanted, image) in
-            [(&["NONE"][..], &["CMD", "x"][..]), (&[], &["NONE"]), (&[], &[]), (&[], &["CMD"]), (&[], &["WHAT", "x"])]
-        {
+        assert_eq!(
+            of(&["CMD", "a", "b c"], &["CMD", "x"]),
+            Some(texts(&["a", "b c"]))
+        );
+        assert_eq!(
+            of(&[], &["CMD-SHELL", "x y"]),
+            Some(texts(&["/bin/sh", "-c", "x y"]))
+        );
+        for (wanted, image) in [
+            (&["NONE"][..], &["CMD", "x"][..]),
+            (&[], &["NONE"]),
+            (&[], &[]),
+            (&[], &["CMD"]),
+            (&[], &["WHAT", "x"]),
+        ] {
             assert_eq!(of(wanted, image), None, "{wanted:?} over {image:?}");
         }
         let image = check(&["CMD-SHELL", "x"], 7, 2);
@@ -182,8 +218,19 @@ mod tests {
 
     #[test]
     fn checks_are_at_least_a_second_apart() {
-        let check = Healthcheck { start_period: 5_000_000_000, start_interval: 1, ..check(&["CMD", "x"], 0, 0) };
-        let policy = Policy::resolve(None, Some(&Healthcheck { interval: 1, ..check })).unwrap();
+        let check = Healthcheck {
+            start_period: 5_000_000_000,
+            start_interval: 1,
+            ..check(&["CMD", "x"], 0, 0)
+        };
+        let policy = Policy::resolve(
+            None,
+            Some(&Healthcheck {
+                interval: 1,
+                ..check
+            }),
+        )
+        .unwrap();
         let mut checks = Checks::new(&policy, Time(1000));
         assert_eq!(checks.due(), Time(1000), "the first one is due at once");
         for (now, succeeded) in [(1000, false), (2500, true)] {
@@ -206,30 +253,51 @@ mod tests {
             retries: 2,
         };
         for (name, start_period, first, steps) in [
-            ("without a start period", 0, 110, vec![(110, true, Healthy, 121), (121, false, Healthy, 132)]),
+            (
+                "without a start period",
+                0,
+                110,
+                vec![(110, true, Healthy, 121), (121, false, Healthy, 132)],
+            ),
             (
                 "failures in a row count",
                 0,
                 110,
-                vec![(110, false, Starting, 121), (121, false, Unhealthy, 132), (132, true, Healthy, 143)],
+                vec![
+                    (110, false, Starting, 121),
+                    (121, false, Unhealthy, 132),
+                    (132, true, Healthy, 143),
+                ],
             ),
             (
                 "a success forgets failures",
                 0,
                 110,
-                vec![(110, false, Starting, 121), (121, true, Healthy, 132), (132, false, Healthy, 143)],
+                vec![
+                    (110, false, Starting, 121),
+                    (121, true, Healthy, 132),
+                    (132, false, Healthy, 143),
+                ],
             ),
             (
                 "the start period forgives",
                 5,
                 102,
-                vec![(102, false, Starting, 105), (105, false, Starting, 116), (116, false, Unhealthy, 127)],
+                vec![
+                    (102, false, Starting, 105),
+                    (105, false, Starting, 116),
+                    (116, false, Unhealthy, 127),
+                ],
             ),
             (
                 "until the first success",
                 30,
                 102,
-                vec![(102, true, Healthy, 113), (113, false, Healthy, 124), (124, false, Unhealthy, 135)],
+                vec![
+                    (102, true, Healthy, 113),
+                    (113, false, Healthy, 124),
+                    (124, false, Unhealthy, 135),
+                ],
             ),
         ] {
             let policy = policy(start_period);
@@ -237,7 +305,11 @@ mod tests {
             assert_eq!(checks.due(), secs(first), "{name}");
             for (began, succeeded, status, due) in steps {
                 checks.record_result(&policy, secs(began), succeeded, secs(began + 1));
-                assert_eq!((checks.status(), checks.due()), (status, secs(due)), "{name}: at {began}");
+                assert_eq!(
+                    (checks.status(), checks.due()),
+                    (status, secs(due)),
+                    "{name}: at {began}"
+                );
             }
         }
     }

@@ -110,7 +110,12 @@ pub struct Lifecycle {
 
 /// Advances a task towards `goal`, by one driver report or only by the passing of time. Returns the next driver call,
 /// if any, which then counts as outstanding.
-pub fn step(mut life: Lifecycle, goal: Goal, report: Option<DriverReport>, now: Now) -> (Lifecycle, Option<Call>) {
+pub fn step(
+    mut life: Lifecycle,
+    goal: Goal,
+    report: Option<DriverReport>,
+    now: Now,
+) -> (Lifecycle, Option<Call>) {
     if let Some(report) = report {
         life.observe(report, goal, now);
     }
@@ -201,13 +206,17 @@ impl Lifecycle {
             }
             DriverReport::Pulling { received, total } => {
                 if self.status.state == TaskState::Preparing {
-                    self.status.message =
-                        format!("pulling its image: {} of {}", human_size(received), human_size(total));
+                    self.status.message = format!(
+                        "pulling its image: {} of {}",
+                        human_size(received),
+                        human_size(total)
+                    );
                 }
             }
             DriverReport::RetryLater { reason } => {
                 if self.complete_call(Call::Prepare) {
-                    self.retry = now.time + backoff::exponential(PREPARE_DELAY_MIN, PREPARE_DELAY_MAX, self.attempts);
+                    self.retry = now.time
+                        + backoff::exponential(PREPARE_DELAY_MIN, PREPARE_DELAY_MAX, self.attempts);
                     self.attempts = self.attempts.saturating_add(1);
                     if !self.status.state.is_terminal() {
                         self.status.error = ellipsize(&reason, ERROR_BYTES_MAX);
@@ -222,7 +231,12 @@ impl Lifecycle {
             DriverReport::Rejected { error } => self.call_failed(TaskState::Rejected, &error, now),
             DriverReport::Failed { error } => self.call_failed(TaskState::Failed, &error, now),
             DriverReport::Exited { code, error } => {
-                self.on_exited(code, &error, matches!(goal, Goal::Stop | Goal::Discard), now);
+                self.on_exited(
+                    code,
+                    &error,
+                    matches!(goal, Goal::Stop | Goal::Discard),
+                    now,
+                );
             }
             // Stop routing to the task. The next step depends on the exit code, so wait for that.
             DriverReport::Lost => self.status.address = None,
@@ -242,7 +256,8 @@ impl Lifecycle {
 
     fn decide(&mut self, goal: Goal, now: Now) -> Option<Call> {
         if self.call.is_some() {
-            let is_unwanted = matches!(goal, Goal::Stop | Goal::Discard) && self.call == Some(Call::Prepare);
+            let is_unwanted =
+                matches!(goal, Goal::Stop | Goal::Discard) && self.call == Some(Call::Prepare);
             if is_unwanted && !self.status.state.is_terminal() {
                 self.advance_to_shutdown(now);
                 return Some(Call::CancelPull);
@@ -300,7 +315,9 @@ impl Lifecycle {
                 Some(Call::Prepare)
             }
             // The container has only been checked so far, not created.
-            TaskState::Ready if goal == Goal::Run && self.status.container_id.is_empty() => Some(Call::Prepare),
+            TaskState::Ready if goal == Goal::Run && self.status.container_id.is_empty() => {
+                Some(Call::Prepare)
+            }
             TaskState::Ready if goal == Goal::Run => {
                 self.advance(TaskState::Starting, "starting", now.wall);
                 Some(Call::Start)
@@ -329,7 +346,11 @@ impl Lifecycle {
     }
 
     fn stop_or_force(&self) -> Call {
-        if self.attempts < STOP_ATTEMPTS_MAX { Call::Stop } else { Call::Remove }
+        if self.attempts < STOP_ATTEMPTS_MAX {
+            Call::Stop
+        } else {
+            Call::Remove
+        }
     }
 
     fn complete_call(&mut self, call: Call) -> bool {
@@ -355,10 +376,14 @@ impl Lifecycle {
     }
 
     fn retry_later(&mut self, what: &str, error: &str, now: Now) {
-        self.retry = now.time + backoff::exponential(RETRY_DELAY_MIN, RETRY_DELAY_MAX, self.attempts);
+        self.retry =
+            now.time + backoff::exponential(RETRY_DELAY_MIN, RETRY_DELAY_MAX, self.attempts);
         self.attempts = self.attempts.saturating_add(1);
         if !self.status.state.is_terminal() {
-            self.status.error = ellipsize(&format!("failed to {what} its container: {error}"), ERROR_BYTES_MAX);
+            self.status.error = ellipsize(
+                &format!("failed to {what} its container: {error}"),
+                ERROR_BYTES_MAX,
+            );
         }
     }
 
@@ -377,8 +402,12 @@ impl Lifecycle {
         self.status.address = running.address;
         self.status.keeps_data = running.keeps_data;
         match running.health {
-            None | Some(HealthStatus::Healthy) => self.advance(TaskState::Running, "started", running.started),
-            Some(HealthStatus::Starting) => self.advance(TaskState::Starting, "starting", running.started),
+            None | Some(HealthStatus::Healthy) => {
+                self.advance(TaskState::Running, "started", running.started)
+            }
+            Some(HealthStatus::Starting) => {
+                self.advance(TaskState::Starting, "starting", running.started)
+            }
             Some(HealthStatus::Unhealthy) => {
                 self.advance(TaskState::Starting, "starting", running.started);
                 self.on_health(HealthStatus::Unhealthy, "", now);
@@ -436,13 +465,21 @@ impl Lifecycle {
             self.advance_to_shutdown(now);
         } else if let Some(why) = self.unhealthy.clone() {
             // An unhealthy task has failed even if it exits with code 0 when it is stopped.
-            let code = if code == 0 { String::new() } else { format!("non-zero exit ({code}): ") };
+            let code = if code == 0 {
+                String::new()
+            } else {
+                format!("non-zero exit ({code}): ")
+            };
             self.fail(TaskState::Failed, &format!("task: {code}{why}"), now);
         } else if code == 0 && error.is_empty() {
             self.advance(TaskState::Complete, "finished", now.wall);
         } else {
             let colon = if error.is_empty() { "" } else { ": " };
-            self.fail(TaskState::Failed, &format!("task: non-zero exit ({code}){colon}{error}"), now);
+            self.fail(
+                TaskState::Failed,
+                &format!("task: non-zero exit ({code}){colon}{error}"),
+                now,
+            );
         }
     }
 

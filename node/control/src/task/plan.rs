@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use shoal_protocol::spec::templates::{self, TaskContext};
 use shoal_protocol::spec::{
-    ContainerSpec, FileReference, Limits, Mount, PortConfig, PublishMode, STOP_GRACE_NANOS_DEFAULT, TaskTemplate,
-    Transport, validate,
+    ContainerSpec, FileReference, Limits, Mount, PortConfig, PublishMode, STOP_GRACE_NANOS_DEFAULT,
+    TaskTemplate, Transport, validate,
 };
 use shoal_protocol::{ObjectId, TaskId};
 
@@ -40,7 +40,9 @@ pub const LABEL_TASK: &str = "com.docker.swarm.task.id";
 /// Parses the value of [`LABEL_NETWORKS`].
 pub fn networks(label: &str) -> BTreeMap<ObjectId, Ipv4Addr> {
     let pairs = label.split(',').filter_map(|pair| pair.split_once('='));
-    pairs.filter_map(|(network, address)| Some((network.parse().ok()?, address.parse().ok()?))).collect()
+    pairs
+        .filter_map(|(network, address)| Some((network.parse().ok()?, address.parse().ok()?)))
+        .collect()
 }
 
 /// Grace period that is assumed for a container whose template is unknown, because no slot names its task any more.
@@ -48,18 +50,35 @@ pub const STOP_GRACE_UNKNOWN: Duration = Duration::from_secs(300);
 
 /// Returns the grace period of a template: the time between the stop signal and SIGKILL.
 pub fn stop_grace(template: &TaskTemplate) -> Duration {
-    Duration::from_nanos(template.container_spec.stop_grace_period.unwrap_or(STOP_GRACE_NANOS_DEFAULT))
+    Duration::from_nanos(
+        template
+            .container_spec
+            .stop_grace_period
+            .unwrap_or(STOP_GRACE_NANOS_DEFAULT),
+    )
 }
 
 /// Returns the steps before the stop signal of a task while other tasks of its service serve. Open connections get time
 /// to finish, since many programs drop requests when they get the signal. That time is bounded, so that long-lived
 /// connections cannot delay an update. `in_network` is a process of the container if that is in a network.
 pub fn pre_stop(ports: &[PortConfig], in_network: Option<u32>, grace: Duration) -> PreStop {
-    let has_connections =
-        |port: &PortConfig| port.publish_mode == PublishMode::Ingress && port.protocol == Transport::Tcp;
-    let drain =
-        if in_network.is_some() || ports.iter().any(has_connections) { grace.min(DRAIN_MAX) } else { Duration::ZERO };
-    PreStop { delay: if in_network.is_some() { PRE_STOP_DELAY } else { Duration::ZERO }, drain, pid: in_network }
+    let has_connections = |port: &PortConfig| {
+        port.publish_mode == PublishMode::Ingress && port.protocol == Transport::Tcp
+    };
+    let drain = if in_network.is_some() || ports.iter().any(has_connections) {
+        grace.min(DRAIN_MAX)
+    } else {
+        Duration::ZERO
+    };
+    PreStop {
+        delay: if in_network.is_some() {
+            PRE_STOP_DELAY
+        } else {
+            Duration::ZERO
+        },
+        drain,
+        pid: in_network,
+    }
 }
 
 /// Resolves a task for the driver. Returns an error if a template cannot be filled in on this node, or if the service
@@ -85,7 +104,8 @@ pub fn container_plan(
         task_name: name.clone(),
         slot: wanted.slot.to_string(),
     };
-    let spec = templates::expand(&template.container_spec, &context).map_err(|error| error.to_string())?;
+    let spec =
+        templates::expand(&template.container_spec, &context).map_err(|error| error.to_string())?;
     let mut env = spec.env.clone();
     env.extend(wanted.generic.variables());
     env.extend([
@@ -96,8 +116,10 @@ pub fn container_plan(
         format!("SHOAL_TASK_SLOT={}", wanted.slot),
     ]);
     let mut labels = spec.labels.clone();
-    let networks: Vec<String> =
-        attachments.iter().map(|attachment| format!("{}={}", attachment.network, attachment.address)).collect();
+    let networks: Vec<String> = attachments
+        .iter()
+        .map(|attachment| format!("{}={}", attachment.network, attachment.address))
+        .collect();
     if !networks.is_empty() {
         labels.insert(LABEL_NETWORKS.to_owned(), networks.join(","));
     }
@@ -124,12 +146,25 @@ pub fn container_plan(
         name,
         stop_grace: stop_grace(template),
         // Invalid references were already refused by [`read`].
-        files: spec.files().filter_map(|reference| file(reference).ok()).collect(),
-        spec: ContainerSpec { env, labels, mounts: spec.mounts.iter().map(Mount::cleaned).collect(), ..spec },
+        files: spec
+            .files()
+            .filter_map(|reference| file(reference).ok())
+            .collect(),
+        spec: ContainerSpec {
+            env,
+            labels,
+            mounts: spec.mounts.iter().map(Mount::cleaned).collect(),
+            ..spec
+        },
         network: template.node_network(),
         log_driver: template.log_driver.clone(),
         limits: Limits::clone(&template.resources.limits),
-        host_ports: wanted.ports.iter().filter(|port| port.publish_mode == PublishMode::Host).cloned().collect(),
+        host_ports: wanted
+            .ports
+            .iter()
+            .filter(|port| port.publish_mode == PublishMode::Host)
+            .cloned()
+            .collect(),
         context,
         is_isolated: !attachments.is_empty()
             && attachments.iter().all(|attachment| attachment.is_internal)
@@ -141,17 +176,37 @@ pub fn container_plan(
 /// Parses a stored template. The error names what this version does not support.
 pub fn read(json: &str) -> Result<TaskTemplate, String> {
     let template = validate::read_template(json).map_err(|error| error.to_string())?;
-    template.container_spec.files().try_for_each(|reference| file(reference).map(drop))?;
+    template
+        .container_spec
+        .files()
+        .try_for_each(|reference| file(reference).map(drop))?;
     Ok(template)
 }
 
 /// Resolves the reference to a secret or config.
 fn file(reference: FileReference<'_>) -> Result<PlannedFile, String> {
-    let FileReference { kind, id, name, file } = reference;
+    let FileReference {
+        kind,
+        id,
+        name,
+        file,
+    } = reference;
     let malformed = || format!("malformed {} reference", kind.name());
-    let (uid, gid, mode) = file.ok_or_else(malformed)?.owner_and_mode().map_err(|error| error.to_string())?;
+    let (uid, gid, mode) = file
+        .ok_or_else(malformed)?
+        .owner_and_mode()
+        .map_err(|error| error.to_string())?;
     let id = id.parse().map_err(|_| malformed())?;
     let target = file.map(|file| file.name.clone()).unwrap_or_default();
     let path = reference.path().ok_or_else(malformed)?;
-    Ok(PlannedFile { kind, id, name: name.to_owned(), target, path, uid, gid, mode })
+    Ok(PlannedFile {
+        kind,
+        id,
+        name: name.to_owned(),
+        target,
+        path,
+        uid,
+        gid,
+        mode,
+    })
 }

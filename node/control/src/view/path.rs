@@ -46,7 +46,10 @@ pub(super) struct Path {
 impl Path {
     /// Returns whether a short silence on this path means that the node is gone.
     pub(super) fn is_steady_lan(&self, now: Time) -> bool {
-        let is_lossy = self.stalls.iter().all(|at| at.is_some_and(|at| now.since(at) < STALL_WINDOW));
+        let is_lossy = self
+            .stalls
+            .iter()
+            .all(|at| at.is_some_and(|at| now.since(at) < STALL_WINDOW));
         self.far_round_trip().is_none() && self.is_dialable() && !is_lossy
     }
 
@@ -101,14 +104,22 @@ impl Path {
 
     /// Returns whether the last measurement is in doubt, or left open whether the node can be dialled.
     pub(super) fn is_measurement_due(&self, now: Time) -> bool {
-        let is_in_doubt = !self.was_dialled || self.unanswered > 0 || self.contradiction().is_some();
+        let is_in_doubt =
+            !self.was_dialled || self.unanswered > 0 || self.contradiction().is_some();
         // Busy daemons have explained slow pings before, but not ones that are this slow.
-        let is_new = self.unanswered == 0 && self.contradiction().is_some_and(|ping| ping > self.checked_ping * 2);
-        self.round_trip.is_some() && !self.is_relayed && is_in_doubt && (is_new || self.backoff_until <= now)
+        let is_new = self.unanswered == 0
+            && self
+                .contradiction()
+                .is_some_and(|ping| ping > self.checked_ping * 2);
+        self.round_trip.is_some()
+            && !self.is_relayed
+            && is_in_doubt
+            && (is_new || self.backoff_until <= now)
     }
 
     pub(super) fn start_measurement(&mut self, now: Time) {
-        self.backoff_until = now + backoff::exponential(MEASURE_BACKOFF.0, MEASURE_BACKOFF.1, self.attempts);
+        self.backoff_until =
+            now + backoff::exponential(MEASURE_BACKOFF.0, MEASURE_BACKOFF.1, self.attempts);
         self.attempts = self.attempts.saturating_add(1);
         self.unanswered = self.unanswered.saturating_add(1);
         self.checked_ping = self.contradiction().unwrap_or_default();

@@ -20,7 +20,11 @@ impl View {
 
     /// Returns the nodes that are alive, including this one.
     pub fn alive(&self) -> BTreeSet<NodeId> {
-        self.topology.members().filter(|node| self.health(*node) == Health::Alive).chain([self.me]).collect()
+        self.topology
+            .members()
+            .filter(|node| self.health(*node) == Health::Alive)
+            .chain([self.me])
+            .collect()
     }
 
     /// Returns the members and their links.
@@ -52,35 +56,62 @@ impl View {
     /// Returns whether no suspicion was raised or refuted for a while, and no more peers are suspect than alive.
     /// One may always be, or a busy manager would wait for its only worker for ever.
     fn is_steady(&self, now: Time) -> bool {
-        let count = |health| self.peers.values().filter(|peer| peer.health == health).count();
-        now.since(self.last_flap) >= STEADY_MIN && count(Health::Suspect) <= count(Health::Alive).max(1)
+        let count = |health| {
+            self.peers
+                .values()
+                .filter(|peer| peer.health == health)
+                .count()
+        };
+        now.since(self.last_flap) >= STEADY_MIN
+            && count(Health::Suspect) <= count(Health::Alive).max(1)
     }
 
     /// Returns whether this node currently hears a majority of the voters. One that does not may be cut off: it
     /// declares no failures, although it may hold leases for a few more seconds.
     pub fn reaches_majority(&self) -> bool {
         let is_alive = |node: &&NodeId| **node == self.me || self.health(**node) == Health::Alive;
-        self.voters.is_empty() || self.voters.iter().filter(is_alive).count() > self.voters.len() / 2
+        self.voters.is_empty()
+            || self.voters.iter().filter(is_alive).count() > self.voters.len() / 2
     }
 
     /// Returns the nodes that answer others but not this node.
     pub fn reached_by_others(&self) -> impl Iterator<Item = NodeId> + '_ {
-        let is_reached = |peer: &Peer| peer.suspicion.as_ref().is_some_and(|suspicion| suspicion.is_reached_by_others);
-        self.peers.iter().filter(move |(_, peer)| is_reached(peer)).map(|(&node, _)| node)
+        let is_reached = |peer: &Peer| {
+            peer.suspicion
+                .as_ref()
+                .is_some_and(|suspicion| suspicion.is_reached_by_others)
+        };
+        self.peers
+            .iter()
+            .filter(move |(_, peer)| is_reached(peer))
+            .map(|(&node, _)| node)
     }
 
     /// Returns whether this node watches a peer closely.
     pub(super) fn is_watched(&self, node: NodeId, now: Time) -> bool {
-        self.topology.watches(self.me, node) || self.peers.get(&node).is_some_and(|peer| now < peer.hinted_until)
+        self.topology.watches(self.me, node)
+            || self
+                .peers
+                .get(&node)
+                .is_some_and(|peer| now < peer.hinted_until)
     }
 
     /// Returns whether most members that were alive fell silent at once. In that case this node itself is probably cut
     /// off.
     pub(super) fn is_mass_suspicion(&self, now: Time) -> bool {
-        let is_recent_suspect =
-            |node: &NodeId| self.recent_suspects.get(node).is_some_and(|&at| now.since(at) <= MASS_SUSPICION_WINDOW);
-        let suspects = self.peers.keys().filter(|node| is_recent_suspect(node)).count();
-        let was_alive = |(node, peer): &(&NodeId, &Peer)| is_recent_suspect(node) || peer.health == Health::Alive;
+        let is_recent_suspect = |node: &NodeId| {
+            self.recent_suspects
+                .get(node)
+                .is_some_and(|&at| now.since(at) <= MASS_SUSPICION_WINDOW)
+        };
+        let suspects = self
+            .peers
+            .keys()
+            .filter(|node| is_recent_suspect(node))
+            .count();
+        let was_alive = |(node, peer): &(&NodeId, &Peer)| {
+            is_recent_suspect(node) || peer.health == Health::Alive
+        };
         let members = 1 + self.peers.iter().filter(was_alive).count();
         suspects >= 2 && suspects * 2 > members
     }

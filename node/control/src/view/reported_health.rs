@@ -18,7 +18,10 @@ const UNREACHED_MAX: Duration = Duration::from_secs(10);
 impl View {
     /// Returns the members that are not alive, for spokes.
     pub fn absent(&self) -> BTreeMap<NodeId, Absence> {
-        self.topology.members().filter_map(|node| Some((node, self.health(node).absence()?))).collect()
+        self.topology
+            .members()
+            .filter_map(|node| Some((node, self.health(node).absence()?)))
+            .collect()
     }
 
     /// Returns the health of a node according to a manager.
@@ -31,50 +34,77 @@ impl View {
             Some(Absence::Unknown) => Health::Unknown,
             Some(Absence::Suspect) => Health::Suspect,
             Some(Absence::Failed) => Health::Failed,
-            Some(Absence::Restarting) => Health::Restarting { until: self.ticks.last() + RESTART_MAX },
+            Some(Absence::Restarting) => Health::Restarting {
+                until: self.ticks.last() + RESTART_MAX,
+            },
             Some(Absence::Left) => Health::Left,
             Some(Absence::Incompatible) => Health::Incompatible,
         }
     }
 
     pub(super) fn on_members(&mut self, topology: Topology, now: Time) {
-        let before: Vec<_> = topology.members().map(|node| (node, self.health(node).absence())).collect();
+        let before: Vec<_> = topology
+            .members()
+            .map(|node| (node, self.health(node).absence()))
+            .collect();
         let me = self.me;
         let was_spoke = std::mem::replace(&mut self.is_spoke, topology.is_spoke(self.me));
         if !was_spoke {
             // A new spoke keeps its own view until a manager has reported.
-            self.reported = before.iter().filter_map(|(node, absence)| Some((*node, (*absence)?))).collect();
+            self.reported = before
+                .iter()
+                .filter_map(|(node, absence)| Some((*node, (*absence)?)))
+                .collect();
         }
-        let linked: BTreeSet<NodeId> =
-            topology.members().filter(|node| *node != me && topology.are_linked(me, *node)).collect();
+        let linked: BTreeSet<NodeId> = topology
+            .members()
+            .filter(|node| *node != me && topology.are_linked(me, *node))
+            .collect();
         self.peers.retain(|node, _| linked.contains(node));
         self.recent_suspects.retain(|node, _| linked.contains(node));
-        self.paths.retain(|node, _| topology.is_member(*node) || self.connected.contains(node));
+        self.paths
+            .retain(|node, _| topology.is_member(*node) || self.connected.contains(node));
         self.suspects.retain(|node| linked.contains(node));
         for node in linked {
             self.peers.entry(node).or_insert_with(|| Peer::new(now));
         }
-        self.rounds.set_burst(ROUND_RATE_LIMIT.0.max(u32::try_from(topology.size() / 4).unwrap_or(u32::MAX)));
+        self.rounds.set_burst(
+            ROUND_RATE_LIMIT
+                .0
+                .max(u32::try_from(topology.size() / 4).unwrap_or(u32::MAX)),
+        );
         self.topology = topology;
         self.emit_health_changes(before);
     }
 
     pub(super) fn on_reported(&mut self, mut absent: BTreeMap<NodeId, Absence>, now: Time) {
         // A manager that has just started knows less than this node.
-        for (node, absence) in absent.iter_mut().filter(|(_, absence)| **absence == Absence::Unknown) {
+        for (node, absence) in absent
+            .iter_mut()
+            .filter(|(_, absence)| **absence == Absence::Unknown)
+        {
             *absence = self.reported.get(node).copied().unwrap_or(*absence);
         }
         let named: BTreeSet<NodeId> = self.reported.keys().chain(absent.keys()).copied().collect();
-        let changed: Vec<NodeId> =
-            named.into_iter().filter(|node| self.reported.get(node) != absent.get(node)).collect();
-        let before = changed.iter().map(|node| (*node, self.health(*node).absence())).collect();
+        let changed: Vec<NodeId> = named
+            .into_iter()
+            .filter(|node| self.reported.get(node) != absent.get(node))
+            .collect();
+        let before = changed
+            .iter()
+            .map(|node| (*node, self.health(*node).absence()))
+            .collect();
         self.reported = absent;
         self.emit_health_changes(before);
         for node in changed {
             match self.peers.get(&node).map(|peer| peer.health) {
-                Some(Health::Alive) if self.reported_health(node).is_gone() => self.suspect_if_silent(node, now),
+                Some(Health::Alive) if self.reported_health(node).is_gone() => {
+                    self.suspect_if_silent(node, now)
+                }
                 Some(Health::Suspect) => self.evaluate_suspect(node, now),
-                Some(Health::Failed) if !self.reported_health(node).is_gone() => self.suspect(node, now),
+                Some(Health::Failed) if !self.reported_health(node).is_gone() => {
+                    self.suspect(node, now)
+                }
                 Some(_) | None => {}
             }
         }
@@ -87,8 +117,13 @@ impl View {
             return self.set_health(node, reported);
         }
         let is_reached = reported == Health::Alive && self.reaches_majority();
-        if let Some(suspicion) = self.peers.get_mut(&node).and_then(|peer| peer.suspicion.as_mut()) {
-            suspicion.is_reached_by_others = is_reached && now.since(suspicion.since) >= UNREACHED_MAX;
+        if let Some(suspicion) = self
+            .peers
+            .get_mut(&node)
+            .and_then(|peer| peer.suspicion.as_mut())
+        {
+            suspicion.is_reached_by_others =
+                is_reached && now.since(suspicion.since) >= UNREACHED_MAX;
         }
     }
 

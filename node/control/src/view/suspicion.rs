@@ -109,7 +109,11 @@ impl Suspicion {
     /// Returns when the next step is due, whatever results arrive. No failure is declared before `suspicion_min` has
     /// passed.
     pub(super) fn next_step(&self, suspicion_min: Duration) -> Time {
-        self.next_round_at.unwrap_or(if self.direct.is_some() { self.since + suspicion_min } else { self.deadline })
+        self.next_round_at.unwrap_or(if self.direct.is_some() {
+            self.since + suspicion_min
+        } else {
+            self.deadline
+        })
     }
 
     /// Returns whether more than one of this node's own probes has failed.
@@ -146,14 +150,21 @@ impl Suspicion {
         if is_over {
             self.record_direct(false);
         }
-        let count = |wanted: Option<bool>| self.helpers.values().filter(|&&answer| answer == wanted).count();
+        let count = |wanted: Option<bool>| {
+            self.helpers
+                .values()
+                .filter(|&&answer| answer == wanted)
+                .count()
+        };
         match self.direct {
             None => RoundOutcome::Waiting,
             Some(true) => RoundOutcome::Reachable,
             Some(false) if count(Some(true)) > 0 => RoundOutcome::ReachableByOthers,
             Some(false) if count(None) > 0 && !is_over => RoundOutcome::Waiting,
             Some(false) if count(Some(false)) > 0 => RoundOutcome::Dead,
-            Some(false) if self.helpers.len() < INDIRECT_PROBES && self.failures >= UNCONFIRMED_ROUNDS => {
+            Some(false)
+                if self.helpers.len() < INDIRECT_PROBES && self.failures >= UNCONFIRMED_ROUNDS =>
+            {
                 RoundOutcome::Dead
             }
             Some(false) => RoundOutcome::Inconclusive,

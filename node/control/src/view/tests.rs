@@ -22,16 +22,26 @@ fn loss_and_pauses_alone_never_lead_to_a_verdict() {
             if second % 5 == 0 {
                 let size = 3 + u128::from(seed % 3);
                 // For even seeds all daemons pause at once, for odd ones they pause one after another.
-                for node in (1..=size).filter(|&node| seed % 2 == 0 || node == u128::from(second / 5) % size + 1) {
+                for node in (1..=size)
+                    .filter(|&node| seed % 2 == 0 || node == u128::from(second / 5) % size + 1)
+                {
                     network.pause(id(node), 300);
                 }
             }
         }
-        assert_eq!(network.count(Health::Failed), 0, "seed {seed}: {:?}", network.log);
+        assert_eq!(
+            network.count(Health::Failed),
+            0,
+            "seed {seed}: {:?}",
+            network.log
+        );
         suspicions += network.count(Health::Suspect);
     }
     println!("{suspicions} suspicions");
-    assert!(suspicions > 0, "the network was never bad enough to test anything");
+    assert!(
+        suspicions > 0,
+        "the network was never bad enough to test anything"
+    );
 }
 
 #[test]
@@ -44,7 +54,10 @@ fn a_killed_node_fails_within_half_a_second() {
         network.run_until(killed_at + 3000);
         let verdicts = network.verdicts(id(3), killed_at);
         assert_eq!(verdicts.len(), 4, "seed {seed}: {:?}", network.log);
-        assert!(verdicts.values().all(|&after| after <= 500), "seed {seed}: {verdicts:?}");
+        assert!(
+            verdicts.values().all(|&after| after <= 500),
+            "seed {seed}: {verdicts:?}"
+        );
     }
 }
 
@@ -58,13 +71,26 @@ fn a_node_whose_cable_is_cut_fails_in_time_and_is_alive_when_it_is_heard_again()
         network.cut(id(2), true);
         network.run_until(cut_at + 4000);
         let verdicts = network.verdicts(id(2), cut_at);
-        assert_eq!(u128::try_from(verdicts.len()).unwrap(), size - 1, "seed {seed}: {:?}", network.log);
+        assert_eq!(
+            u128::try_from(verdicts.len()).unwrap(),
+            size - 1,
+            "seed {seed}: {:?}",
+            network.log
+        );
         slowest = slowest.max(verdicts.values().copied().max().unwrap());
         network.cut(id(2), false);
         network.run_until(cut_at + 8000);
         for other in (1..=size).filter(|&other| other != 2) {
-            assert_eq!(network.health(id(other), id(2)), Health::Alive, "seed {seed}");
-            assert_eq!(network.health(id(2), id(other)), Health::Alive, "seed {seed}");
+            assert_eq!(
+                network.health(id(other), id(2)),
+                Health::Alive,
+                "seed {seed}"
+            );
+            assert_eq!(
+                network.health(id(2), id(other)),
+                Health::Alive,
+                "seed {seed}"
+            );
         }
     }
     println!("slowest verdict {slowest} ms");
@@ -130,18 +156,32 @@ fn a_node_of_another_version_is_judged_only_once_it_has_been_silent_for_long() {
     }
     let quiet = 59_000 + RESTART_MAX.as_millis() as u64;
     tick(&mut view, 60_000, quiet, 4);
-    assert_eq!(view.health(node), Health::Incompatible, "it may be away to be upgraded");
+    assert_eq!(
+        view.health(node),
+        Health::Incompatible,
+        "it may be away to be upgraded"
+    );
     tick(&mut view, quiet + 100, quiet + 100, 4);
     assert_eq!(view.health(node), Health::Suspect);
-    let probe = drain(&mut view).into_iter().find_map(|action| match action {
-        Action::Probe { request, .. } => Some(request),
-        _ => None,
-    });
+    let probe = drain(&mut view)
+        .into_iter()
+        .find_map(|action| match action {
+            Action::Probe { request, .. } => Some(request),
+            _ => None,
+        });
     view.handle_event(
-        Event::ProbeResult { node, request: probe.unwrap(), outcome: ProbeOutcome::Answered },
+        Event::ProbeResult {
+            node,
+            request: probe.unwrap(),
+            outcome: ProbeOutcome::Answered,
+        },
         Time(quiet + 200),
     );
-    assert_eq!(view.health(node), Health::Incompatible, "an answer alone does not make it work with this node");
+    assert_eq!(
+        view.health(node),
+        Health::Incompatible,
+        "an answer alone does not make it work with this node"
+    );
     view.handle_event(Event::Connected { node }, Time(quiet + 300));
     assert_eq!(view.health(node), Health::Alive);
 }
@@ -153,10 +193,25 @@ fn a_broken_connection_is_probed_at_once_through_two_others() {
     assert_eq!(
         drain(&mut view),
         [
-            Action::Health { node: id(3), health: Health::Suspect },
-            Action::Probe { node: id(3), request: 1, timeout: PROBE_TIMEOUT },
-            Action::IndirectProbe { via: id(2), node: id(3), request: 1 },
-            Action::IndirectProbe { via: id(4), node: id(3), request: 1 },
+            Action::Health {
+                node: id(3),
+                health: Health::Suspect
+            },
+            Action::Probe {
+                node: id(3),
+                request: 1,
+                timeout: PROBE_TIMEOUT
+            },
+            Action::IndirectProbe {
+                via: id(2),
+                node: id(3),
+                request: 1
+            },
+            Action::IndirectProbe {
+                via: id(4),
+                node: id(3),
+                request: 1
+            },
         ]
     );
 }
@@ -165,26 +220,72 @@ fn a_broken_connection_is_probed_at_once_through_two_others() {
 fn a_node_fails_only_if_no_probe_reaches_it() {
     use Health::{Alive, Failed, Suspect};
     for (name, own, two, four, want) in [
-        ("nobody reaches it", Some(false), Some(false), Some(false), Failed),
-        ("one helper says nothing", Some(false), Some(false), None, Failed),
+        (
+            "nobody reaches it",
+            Some(false),
+            Some(false),
+            Some(false),
+            Failed,
+        ),
+        (
+            "one helper says nothing",
+            Some(false),
+            Some(false),
+            None,
+            Failed,
+        ),
         ("both helpers say nothing", Some(false), None, None, Suspect),
-        ("a helper reaches it", Some(false), Some(false), Some(true), Suspect),
-        ("this node reaches it", Some(true), Some(false), Some(false), Alive),
-        ("this node's own probe takes too long", None, Some(false), Some(false), Failed),
+        (
+            "a helper reaches it",
+            Some(false),
+            Some(false),
+            Some(true),
+            Suspect,
+        ),
+        (
+            "this node reaches it",
+            Some(true),
+            Some(false),
+            Some(false),
+            Alive,
+        ),
+        (
+            "this node's own probe takes too long",
+            None,
+            Some(false),
+            Some(false),
+            Failed,
+        ),
     ] {
         let mut view = view(1000);
         view.handle_event(Event::Disconnected { node: id(3) }, Time(1050));
         for (by, alive) in [(2, two), (4, four)] {
             if let Some(alive) = alive {
                 view.handle_event(
-                    Event::IndirectProbeResult { by: id(by), node: id(3), request: 1, alive },
+                    Event::IndirectProbeResult {
+                        by: id(by),
+                        node: id(3),
+                        request: 1,
+                        alive,
+                    },
                     Time(1060),
                 );
             }
         }
         if let Some(alive) = own {
-            let outcome = if alive { ProbeOutcome::Answered } else { ProbeOutcome::Silent };
-            view.handle_event(Event::ProbeResult { node: id(3), request: 1, outcome }, Time(1060));
+            let outcome = if alive {
+                ProbeOutcome::Answered
+            } else {
+                ProbeOutcome::Silent
+            };
+            view.handle_event(
+                Event::ProbeResult {
+                    node: id(3),
+                    request: 1,
+                    outcome,
+                },
+                Time(1060),
+            );
         }
         tick(&mut view, 1100, 1800, 3);
         assert_eq!(view.health(id(3)), want, "{name}");
@@ -200,19 +301,47 @@ fn a_node_with_late_ticks_declares_no_failures() {
     view.handle_event(Event::Tick, Time(2900));
     assert!(!view.is_locally_healthy(Time(2900)));
     for by in [2, 4] {
-        view.handle_event(Event::IndirectProbeResult { by: id(by), node: id(3), request: 1, alive: false }, Time(2900));
+        view.handle_event(
+            Event::IndirectProbeResult {
+                by: id(by),
+                node: id(3),
+                request: 1,
+                alive: false,
+            },
+            Time(2900),
+        );
     }
-    view.handle_event(Event::ProbeResult { node: id(3), request: 1, outcome: ProbeOutcome::Silent }, Time(2900));
+    view.handle_event(
+        Event::ProbeResult {
+            node: id(3),
+            request: 1,
+            outcome: ProbeOutcome::Silent,
+        },
+        Time(2900),
+    );
     tick(&mut view, 3000, 3900, 3);
-    assert_eq!(view.health(id(3)), Health::Suspect, "old answers do not count");
+    assert_eq!(
+        view.health(id(3)),
+        Health::Suspect,
+        "old answers do not count"
+    );
     tick(&mut view, 4000, 4000, 3);
     assert!(view.is_locally_healthy(Time(4000)));
-    assert!(drain(&mut view).iter().any(|action| matches!(action, Action::Probe { request: 2, .. })));
+    assert!(
+        drain(&mut view)
+            .iter()
+            .any(|action| matches!(action, Action::Probe { request: 2, .. }))
+    );
 }
 
 #[test]
 fn probes_pause_until_the_node_may_declare_failures_again() {
-    let probes = |view: &mut View| drain(view).iter().filter(|action| matches!(action, Action::Probe { .. })).count();
+    let probes = |view: &mut View| {
+        drain(view)
+            .iter()
+            .filter(|action| matches!(action, Action::Probe { .. }))
+            .count()
+    };
     // Nodes 2 and 3 are voters, and both are gone: this node hears no majority.
     let mut alone = view(1000);
     alone.handle_event(Event::Voters([1, 2, 3].map(id).into()), Time(1000));
@@ -226,7 +355,11 @@ fn probes_pause_until_the_node_may_declare_failures_again() {
     assert_eq!(alone.health(id(4)), Health::Suspect);
     alone.handle_event(Event::Connected { node: id(2) }, Time(21_050));
     alone.handle_event(Event::Tick, Time(21_100));
-    assert_eq!(probes(&mut alone), 2, "it hears a majority again, and judges the others");
+    assert_eq!(
+        probes(&mut alone),
+        2,
+        "it hears a majority again, and judges the others"
+    );
 
     // Each tick is late, so this node is short of processor time.
     let mut late = view(1000);
@@ -248,7 +381,11 @@ fn time_in_which_a_node_did_not_listen_is_not_silence() {
     for now in (5100..=5900).step_by(100) {
         view.handle_event(Event::Tick, Time(now));
     }
-    assert_eq!(view.alive().len(), 4, "it was heard 100 ms before the pause, and 900 ms are not too long");
+    assert_eq!(
+        view.alive().len(),
+        4,
+        "it was heard 100 ms before the pause, and 900 ms are not too long"
+    );
     view.handle_event(Event::Tick, Time(6000));
     view.handle_event(Event::Tick, Time(6100));
     assert_eq!(view.alive().len(), 1);
@@ -257,12 +394,26 @@ fn time_in_which_a_node_did_not_listen_is_not_silence() {
 #[test]
 fn a_node_that_announced_its_restart_gets_time() {
     let mut view = view(1000);
-    view.handle_event(Event::Departure { node: id(3), restarting: true }, Time(1100));
+    view.handle_event(
+        Event::Departure {
+            node: id(3),
+            restarting: true,
+        },
+        Time(1100),
+    );
     view.handle_event(Event::FrameReceived { node: id(3) }, Time(1110));
     view.handle_event(Event::Disconnected { node: id(3) }, Time(1150));
     tick(&mut view, 1200, 31_000, 3);
-    assert_eq!(view.health(id(3)), Health::Restarting { until: Time(31_100) });
-    let mut back = View { peers: view.peers.clone(), ..View::new(id(1), Time(31_000)) };
+    assert_eq!(
+        view.health(id(3)),
+        Health::Restarting {
+            until: Time(31_100)
+        }
+    );
+    let mut back = View {
+        peers: view.peers.clone(),
+        ..View::new(id(1), Time(31_000))
+    };
     back.handle_event(Event::Connected { node: id(3) }, Time(31_050));
     assert_eq!(back.health(id(3)), Health::Alive);
     tick(&mut view, 31_100, 31_100, 3);
@@ -272,7 +423,13 @@ fn a_node_that_announced_its_restart_gets_time() {
 #[test]
 fn a_node_that_left_is_not_judged() {
     let mut view = view(1000);
-    view.handle_event(Event::Departure { node: id(3), restarting: false }, Time(1100));
+    view.handle_event(
+        Event::Departure {
+            node: id(3),
+            restarting: false,
+        },
+        Time(1100),
+    );
     view.handle_event(Event::Disconnected { node: id(3) }, Time(1150));
     tick(&mut view, 1200, 60_000, 3);
     assert_eq!(view.health(id(3)), Health::Left);
@@ -296,12 +453,23 @@ fn pings_keep_their_interval_when_a_node_becomes_idle() {
         for until in [stirred, Time(12_000)] {
             while let Some(now) = view.poll_timeout().filter(|now| *now < until) {
                 tick(&mut view, now.0, now.0, 0);
-                pinged.extend(drain(&mut view).contains(&Action::Ping { node: id(2) }).then_some(now));
+                pinged.extend(
+                    drain(&mut view)
+                        .contains(&Action::Ping { node: id(2) })
+                        .then_some(now),
+                );
             }
             view.handle_event(Event::Activity, until);
         }
-        let longest = pinged.windows(2).map(|pair| pair[1].since(pair[0])).max().unwrap();
-        assert!(longest <= PING_EVERY + TICK_EVERY / 2, "{stirred:?}: {pinged:?}");
+        let longest = pinged
+            .windows(2)
+            .map(|pair| pair[1].since(pair[0]))
+            .max()
+            .unwrap();
+        assert!(
+            longest <= PING_EVERY + TICK_EVERY / 2,
+            "{stirred:?}: {pinged:?}"
+        );
     }
 }
 
@@ -310,7 +478,10 @@ fn an_idle_connection_is_pinged_from_one_end() {
     let mut network = Network::new(1, 2);
     network.run_until(11_000);
     let per_second = network.frames / 10;
-    assert!((4..=5).contains(&per_second), "{per_second} frames a second");
+    assert!(
+        (4..=5).contains(&per_second),
+        "{per_second} frames a second"
+    );
 }
 
 #[test]
@@ -323,8 +494,14 @@ fn in_a_large_cluster_three_are_watched_closely() {
     for now in (100..=1200).step_by(100) {
         view.handle_event(Event::Tick, Time(now));
     }
-    let suspects = view.peers.iter().filter(|(_, peer)| peer.health == Health::Suspect);
-    assert_eq!(suspects.map(|(&node, _)| node).collect::<Vec<_>>(), [101, 102, 103].map(id));
+    let suspects = view
+        .peers
+        .iter()
+        .filter(|(_, peer)| peer.health == Health::Suspect);
+    assert_eq!(
+        suspects.map(|(&node, _)| node).collect::<Vec<_>>(),
+        [101, 102, 103].map(id)
+    );
 }
 
 #[test]
@@ -344,7 +521,14 @@ fn only_watchers_can_report_silence_and_false_reports_count_once() {
                 Action::Ping { node } => view.handle_event(Event::FrameReceived { node }, now),
                 Action::Probe { node, request, .. } if node == id(20) => {
                     probed.push(now);
-                    view.handle_event(Event::ProbeResult { node, request, outcome: ProbeOutcome::Answered }, now);
+                    view.handle_event(
+                        Event::ProbeResult {
+                            node,
+                            request,
+                            outcome: ProbeOutcome::Answered,
+                        },
+                        now,
+                    );
                 }
                 _ => {}
             }
@@ -373,7 +557,10 @@ fn a_peer_that_is_never_silent_is_pinged_all_the_same() {
 fn both_ends_of_a_new_connection_ping_at_once_and_again_now_and_then() {
     // The node with the greater ID leaves the other pings to its peer.
     let mut view = View::new(id(9), Time(0));
-    view.handle_event(Event::Members([id(1), id(9)].into_iter().collect()), Time(0));
+    view.handle_event(
+        Event::Members([id(1), id(9)].into_iter().collect()),
+        Time(0),
+    );
     let mut pinged = Vec::new();
     for now in (100..=62_000).step_by(100) {
         if [100, 40_000].contains(&now) {
@@ -394,9 +581,22 @@ fn only_suspicions_that_prove_wrong_count_as_refuted() {
     assert_eq!(view.take_refuted(), 0, "nobody was suspected");
     view.handle_event(Event::Disconnected { node: id(3) }, Time(1050));
     assert_eq!(view.take_refuted(), 0);
-    view.handle_event(Event::ProbeResult { node: id(3), request: 1, outcome: ProbeOutcome::Answered }, Time(1100));
+    view.handle_event(
+        Event::ProbeResult {
+            node: id(3),
+            request: 1,
+            outcome: ProbeOutcome::Answered,
+        },
+        Time(1100),
+    );
     assert_eq!((view.take_refuted(), view.take_refuted()), (1, 0));
-    view.handle_event(Event::Departure { node: id(2), restarting: true }, Time(1200));
+    view.handle_event(
+        Event::Departure {
+            node: id(2),
+            restarting: true,
+        },
+        Time(1200),
+    );
     view.handle_event(Event::Connected { node: id(2) }, Time(5000));
     assert_eq!(view.take_refuted(), 0, "it said that it would be back");
 }
@@ -417,7 +617,10 @@ fn many_slightly_late_ticks_are_an_overload() {
     };
     assert!(ticks(110, 10_000), "less than a tenth of the time");
     assert!(!ticks(140, 20_000), "40 ms each time");
-    assert!(!ticks(100, 23_000), "it takes a while until others have had their time, too");
+    assert!(
+        !ticks(100, 23_000),
+        "it takes a while until others have had their time, too"
+    );
     assert!(ticks(100, 26_000));
 }
 
@@ -428,18 +631,24 @@ fn verdict_of_a_busy_node(nodes: u128, is_heard: impl Fn(u128, u64) -> bool) -> 
     view.handle_event(Event::Members((1..=nodes).map(id).collect()), Time(0));
     (2..=nodes).for_each(|node| view.handle_event(Event::Connected { node: id(node) }, Time(0)));
     (140..60_000).step_by(140).find_map(|now| {
-        for node in (2..=nodes).filter(|node| now < 20_000 || (*node != 2 && is_heard(*node, now))) {
+        for node in (2..=nodes).filter(|node| now < 20_000 || (*node != 2 && is_heard(*node, now)))
+        {
             view.handle_event(Event::FrameReceived { node: id(node) }, Time(now));
         }
         view.handle_event(Event::Tick, Time(now));
         for action in drain(&mut view) {
             let answer = match action {
-                Action::Probe { node, request, .. } => {
-                    Event::ProbeResult { node, request, outcome: ProbeOutcome::Silent }
-                }
-                Action::IndirectProbe { via, node, request } => {
-                    Event::IndirectProbeResult { by: via, node, request, alive: false }
-                }
+                Action::Probe { node, request, .. } => Event::ProbeResult {
+                    node,
+                    request,
+                    outcome: ProbeOutcome::Silent,
+                },
+                Action::IndirectProbe { via, node, request } => Event::IndirectProbeResult {
+                    by: via,
+                    node,
+                    request,
+                    alive: false,
+                },
                 Action::Ping { .. }
                 | Action::MeasurePath { .. }
                 | Action::ReportSilent { .. }
@@ -459,8 +668,15 @@ fn a_busy_node_with_stable_links_still_declares_failures() {
         None,
         "another one comes and goes"
     );
-    assert_eq!(verdict_of_a_busy_node(5, |node, _| node == 5), None, "most are silent");
-    assert!(verdict_of_a_busy_node(2, |_, _| true).is_some_and(|seconds| seconds >= 10), "its only peer");
+    assert_eq!(
+        verdict_of_a_busy_node(5, |node, _| node == 5),
+        None,
+        "most are silent"
+    );
+    assert!(
+        verdict_of_a_busy_node(2, |_, _| true).is_some_and(|seconds| seconds >= 10),
+        "its only peer"
+    );
 }
 
 #[test]
@@ -480,7 +696,10 @@ fn probes_cost_little_however_many_nodes_are_suspect() {
         }
         view.handle_event(Event::Tick, Time(now));
         // Nobody has time to answer.
-        probed += drain(&mut view).iter().filter(|action| matches!(action, Action::Probe { .. })).count();
+        probed += drain(&mut view)
+            .iter()
+            .filter(|action| matches!(action, Action::Probe { .. }))
+            .count();
     }
     assert!((90..=130).contains(&probed), "{probed}");
 }

@@ -48,7 +48,13 @@ impl Ticks {
     pub(super) fn new(now: Time) -> Self {
         let due = now + TICK_EVERY;
         let idle_from = now + IDLE_AFTER;
-        Self { last: now, due, idle_from, distrust_until: Time(0), lag: Duration::ZERO }
+        Self {
+            last: now,
+            due,
+            idle_from,
+            distrust_until: Time(0),
+            lag: Duration::ZERO,
+        }
     }
 
     /// Returns the time of the last tick.
@@ -63,7 +69,11 @@ impl Ticks {
 
     /// Returns the time from a tick at `now` to the next one.
     pub(super) fn period(&self, now: Time) -> Duration {
-        if now < self.idle_from { TICK_EVERY } else { PING_EVERY }
+        if now < self.idle_from {
+            TICK_EVERY
+        } else {
+            PING_EVERY
+        }
     }
 
     /// Records activity, which ends or postpones the idle state.
@@ -75,7 +85,9 @@ impl Ticks {
     /// Notes a tick, and returns by how much it was late.
     pub(super) fn tick(&mut self, now: Time) -> Duration {
         let delay = now.since(self.due);
-        let remembered = self.lag.saturating_sub(now.since(self.last) / LAG_DECAY_DIVISOR);
+        let remembered = self
+            .lag
+            .saturating_sub(now.since(self.last) / LAG_DECAY_DIVISOR);
         self.lag = (remembered + delay.min(LATE_MAX)).min(LAG_MAX);
         (self.last, self.due) = (now, now + self.period(now));
         if delay > LATE_MAX {
@@ -117,18 +129,27 @@ mod tests {
         assert_eq!((run(&mut ticks, 2900), run(&mut ticks, 5000)), (100, 500));
         ticks.record_activity(Time(5020));
         assert_eq!(ticks.due(), Time(5120));
-        assert_eq!(ticks.tick(Time(5120)), Duration::ZERO, "the shortened wait is no delay");
+        assert_eq!(
+            ticks.tick(Time(5120)),
+            Duration::ZERO,
+            "the shortened wait is no delay"
+        );
         assert_eq!((run(&mut ticks, 8000), run(&mut ticks, 9000)), (100, 500));
     }
 
     #[test]
     fn a_late_tick_ends_the_idle_state() {
-        for (late_ms, period_ms, is_on_time) in [(2, 500, true), (40, 100, true), (200, 100, false)] {
+        for (late_ms, period_ms, is_on_time) in [(2, 500, true), (40, 100, true), (200, 100, false)]
+        {
             let mut ticks = Ticks::new(Time(0));
             run(&mut ticks, 5000);
             let now = Time(5500 + late_ms);
             ticks.tick(now);
-            assert_eq!((run(&mut ticks, now.0), ticks.are_on_time(now)), (period_ms, is_on_time), "{late_ms}");
+            assert_eq!(
+                (run(&mut ticks, now.0), ticks.are_on_time(now)),
+                (period_ms, is_on_time),
+                "{late_ms}"
+            );
         }
     }
 }

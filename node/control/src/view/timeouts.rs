@@ -39,7 +39,10 @@ impl View {
 
     /// Returns whether a node is heard on a path on which an unanswered probe proves little.
     pub fn vouches_for(&self, node: NodeId, now: Time) -> bool {
-        let is_heard = self.peers.get(&node).is_some_and(|peer| now.since(peer.last_seen) <= SILENCE_MAX);
+        let is_heard = self
+            .peers
+            .get(&node)
+            .is_some_and(|peer| now.since(peer.last_seen) <= SILENCE_MAX);
         is_heard && self.connected.contains(&node) && !self.is_on_steady_lan(node, now)
     }
 
@@ -57,7 +60,10 @@ impl View {
     /// Returns the time in which a live node behind NAT dials again after its connection was closed. Its address cannot
     /// refuse, so this tells that its daemon is dead. `None` for other nodes: a relayed link also ends with its relay.
     pub(super) fn redial_timeout(&self, node: NodeId) -> Option<Duration> {
-        let is_behind_nat = self.paths.get(&node).is_some_and(|path| !path.is_dialable() && !path.is_relayed());
+        let is_behind_nat = self
+            .paths
+            .get(&node)
+            .is_some_and(|path| !path.is_dialable() && !path.is_relayed());
         (is_behind_nat && self.heartbeat.is_zero())
             .then(|| SYN_RETRANSMISSION * 2 + self.round_trip_allowance(node) * PROBE_ROUND_TRIPS)
     }
@@ -72,11 +78,18 @@ impl View {
 
     /// Returns the time to allow for a round trip to a node; zero on a LAN.
     pub(super) fn round_trip_allowance(&self, node: NodeId) -> Duration {
-        self.paths.get(&node).and_then(Path::far_round_trip).unwrap_or_default().min(ROUND_TRIP_MAX)
+        self.paths
+            .get(&node)
+            .and_then(Path::far_round_trip)
+            .unwrap_or_default()
+            .min(ROUND_TRIP_MAX)
     }
 
     pub(super) fn on_pong(&mut self, node: NodeId, now: Time) {
-        let sent = self.peers.get_mut(&node).and_then(|peer| peer.unanswered_ping.take());
+        let sent = self
+            .peers
+            .get_mut(&node)
+            .and_then(|peer| peer.unanswered_ping.take());
         if let Some((sent, path)) = sent.zip(self.paths.get_mut(&node)) {
             path.record_ping(now.since(sent));
             self.measure_if_due(node, now);
@@ -85,8 +98,17 @@ impl View {
 
     /// Measures a path, but only to a node that was just heard: a failed dial is then the path's fault.
     pub(super) fn measure_if_due(&mut self, node: NodeId, now: Time) {
-        let Some(path) = self.paths.get_mut(&node).filter(|path| path.is_measurement_due(now)) else { return };
-        let peer = self.peers.get(&node).filter(|peer| peer.health == Health::Alive);
+        let Some(path) = self
+            .paths
+            .get_mut(&node)
+            .filter(|path| path.is_measurement_due(now))
+        else {
+            return;
+        };
+        let peer = self
+            .peers
+            .get(&node)
+            .filter(|peer| peer.health == Health::Alive);
         let is_heard = peer.is_some_and(|peer| now.since(peer.last_seen) <= PING_EVERY);
         // In a large cluster, the handshakes would add to an overload.
         let is_affordable = self.topology.are_all_watched() || !self.ticks.show_overload();
@@ -97,6 +119,8 @@ impl View {
     }
 
     fn is_on_steady_lan(&self, node: NodeId, now: Time) -> bool {
-        self.paths.get(&node).is_none_or(|path| path.is_steady_lan(now))
+        self.paths
+            .get(&node)
+            .is_none_or(|path| path.is_steady_lan(now))
     }
 }

@@ -32,8 +32,32 @@ impl Format {
         match magic {
             [0x1f, 0x8b, 8, ..] => Self::Gzip,
             // The first name of a plain archive may begin with `BZh`, too.
-            [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, 0x59, 0x26, 0x53, 0x59, ..]
-            | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72, 0x45, 0x38, 0x50, 0x90, ..] => Self::Bzip2,
+            [
+                b'B',
+                b'Z',
+                b'h',
+                b'1'..=b'9',
+                0x31,
+                0x41,
+                0x59,
+                0x26,
+                0x53,
+                0x59,
+                ..,
+            ]
+            | [
+                b'B',
+                b'Z',
+                b'h',
+                b'1'..=b'9',
+                0x17,
+                0x72,
+                0x45,
+                0x38,
+                0x50,
+                0x90,
+                ..,
+            ] => Self::Bzip2,
             [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Self::Xz,
             // A data frame or a skippable frame.
             [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Self::Zstd,
@@ -45,7 +69,9 @@ impl Format {
 /// Returns the detected format and a reader of the decompressed content.
 pub fn decompress<'a>(mut from: impl Read + 'a) -> io::Result<(Format, Box<dyn Read + 'a>)> {
     let mut magic = Vec::new();
-    from.by_ref().take(Format::MAGIC_BYTES).read_to_end(&mut magic)?;
+    from.by_ref()
+        .take(Format::MAGIC_BYTES)
+        .read_to_end(&mut magic)?;
     let format = Format::detect(&magic);
     let from = BufReader::with_capacity(BUFFER_BYTES, io::Cursor::new(magic).chain(from));
     let plain: Box<dyn Read + 'a> = match format {
@@ -70,7 +96,8 @@ mod tests {
                       010000000004595a";
     const XZ_OF_A_GIBIBYTE: &str = "fd377a585a000004e6d6b44602002101240000005e1fc7f901000473686f616c00000000acd50a0a3d384f8300011d05b8\
                                     2d80af1fb6f37d010000000004595a";
-    const BZIP2: &str = "425a68393141592653594b30fa6f00000201802044880020002186819a035371772453850904b30fa6f0";
+    const BZIP2: &str =
+        "425a68393141592653594b30fa6f00000201802044880020002186819a035371772453850904b30fa6f0";
     const BZIP2_OF_NOTHING: &str = "425a683917724538509000000000";
     const GZIP: &str = "1f8b08000000000002032bcec84fcc01006649abfd05000000";
     const ZSTD: &str = "28b52ffd045829000073686f616c510d6c18";
@@ -89,11 +116,26 @@ mod tests {
             ("xz", XZ.to_owned(), Format::Xz, "shoal"),
             ("two of xz", XZ.repeat(2), Format::Xz, "shoalshoal"),
             ("bzip2", BZIP2.to_owned(), Format::Bzip2, "shoal"),
-            ("bzip2 of nothing", BZIP2_OF_NOTHING.to_owned(), Format::Bzip2, ""),
+            (
+                "bzip2 of nothing",
+                BZIP2_OF_NOTHING.to_owned(),
+                Format::Bzip2,
+                "",
+            ),
             ("two of gzip", GZIP.repeat(2), Format::Gzip, "shoalshoal"),
             ("zstd", ZSTD.to_owned(), Format::Zstd, "shoal"),
-            ("zstd in chunks", format!("{ZSTD_TO_SKIP}{ZSTD}{ZSTD_TO_SKIP}{ZSTD}"), Format::Zstd, "shoalshoal"),
-            ("a file BZhaven", hex::encode("BZhaven"), Format::Plain, "BZhaven"),
+            (
+                "zstd in chunks",
+                format!("{ZSTD_TO_SKIP}{ZSTD}{ZSTD_TO_SKIP}{ZSTD}"),
+                Format::Zstd,
+                "shoalshoal",
+            ),
+            (
+                "a file BZhaven",
+                hex::encode("BZhaven"),
+                Format::Plain,
+                "BZhaven",
+            ),
             ("nothing", String::new(), Format::Plain, ""),
         ] {
             let (found, text) = read(&bytes);
@@ -103,7 +145,13 @@ mod tests {
 
     #[test]
     fn archives_that_need_much_memory_or_are_cut_short_are_refused() {
-        assert!(read(XZ_OF_A_GIBIBYTE).1.unwrap_err().to_string().contains("memory"));
+        assert!(
+            read(XZ_OF_A_GIBIBYTE)
+                .1
+                .unwrap_err()
+                .to_string()
+                .contains("memory")
+        );
         for whole in [XZ, BZIP2, GZIP, ZSTD] {
             assert!(read(&whole[..whole.len() - 6]).1.is_err(), "{whole}");
         }

@@ -16,8 +16,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{
-    AtFlags, CWD, Dir, FileType, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, Stat, fgetxattr, flistxattr, fstat,
-    fstatfs, major, minor, openat, openat2, readlinkat, statat,
+    AtFlags, CWD, Dir, FileType, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, Stat, fgetxattr,
+    flistxattr, fstat, fstatfs, major, minor, openat, openat2, readlinkat, statat,
 };
 use rustix::io::Errno;
 use tar::{EntryType, Header};
@@ -94,24 +94,47 @@ pub fn pack(volume: &Path, out: impl Write) -> io::Result<()> {
 
 /// Writes all files of a directory, each with `prefix` before its name.
 pub fn pack_directory(directory: OwnedFd, prefix: Vec<u8>, out: impl Write) -> io::Result<()> {
-    Packer::new(directory, None, TarWriter::new(out, prefix)).run().map(drop)
+    Packer::new(directory, None, TarWriter::new(out, prefix))
+        .run()
+        .map(drop)
 }
 
 /// Writes one entry of a directory, unless it is a directory itself.
 pub fn pack_entry(directory: OwnedFd, name: &[u8], out: impl Write) -> io::Result<()> {
-    let mut packer = Packer::new(directory.try_clone()?, None, TarWriter::new(out, Vec::new()));
+    let mut packer = Packer::new(
+        directory.try_clone()?,
+        None,
+        TarWriter::new(out, Vec::new()),
+    );
     packer.entry(&directory, name, name.to_owned(), &mut Vec::new())?;
     packer.out.finish()
 }
 
 /// Writes the changes since `snapshot`, and returns the new snapshot.
 pub fn pack_changes(volume: &Path, snapshot: &Snapshot, out: impl Write) -> io::Result<Snapshot> {
-    Packer::new(open(volume)?, Some(snapshot), TarWriter::new(out, Vec::new())).run()
+    Packer::new(
+        open(volume)?,
+        Some(snapshot),
+        TarWriter::new(out, Vec::new()),
+    )
+    .run()
 }
 
 /// Like [`pack_changes`], for a volume of any size. That suits a move, which only an operator starts.
-pub fn pack_changes_unbounded(volume: &Path, snapshot: &Snapshot, out: impl Write) -> io::Result<Snapshot> {
-    Packer { bytes_max: u64::MAX, ..Packer::new(open(volume)?, Some(snapshot), TarWriter::new(out, Vec::new())) }.run()
+pub fn pack_changes_unbounded(
+    volume: &Path,
+    snapshot: &Snapshot,
+    out: impl Write,
+) -> io::Result<Snapshot> {
+    Packer {
+        bytes_max: u64::MAX,
+        ..Packer::new(
+            open(volume)?,
+            Some(snapshot),
+            TarWriter::new(out, Vec::new()),
+        )
+    }
+    .run()
 }
 
 /// Writes changed files of a container as a layer. Source: OCI image specification 1.1, "Whiteouts".
@@ -130,11 +153,22 @@ pub fn pack_layer(root: OwnedFd, changes: &[Change], out: impl Write) -> io::Res
 pub fn open_beneath(root: &OwnedFd, path: &[u8]) -> io::Result<OwnedFd> {
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    Ok(openat2(root, if path.is_empty() { b"." } else { path }, flags, Mode::empty(), resolve)?)
+    Ok(openat2(
+        root,
+        if path.is_empty() { b"." } else { path },
+        flags,
+        Mode::empty(),
+        resolve,
+    )?)
 }
 
 fn open(volume: &Path) -> io::Result<OwnedFd> {
-    Ok(openat(CWD, volume, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
+    Ok(openat(
+        CWD,
+        volume,
+        OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?)
 }
 
 /// Reads a block of a [`PATCH`]: its offset in the file and its bytes. Returns `None` at the end.
@@ -145,10 +179,19 @@ pub fn read_patch_block(from: &mut impl Read) -> io::Result<Option<(u64, Vec<u8>
     }
     from.read_exact(&mut head[1..])?;
     let (offset, length) = head.split_at(8);
-    let offset = offset.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte));
-    let length = length.iter().rev().fold(0, |number, byte| number << 8 | usize::from(*byte));
+    let offset = offset
+        .iter()
+        .rev()
+        .fold(0, |number, byte| number << 8 | u64::from(*byte));
+    let length = length
+        .iter()
+        .rev()
+        .fold(0, |number, byte| number << 8 | usize::from(*byte));
     if length > BLOCK_BYTES_MAX {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "a block of a file patch is too long"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "a block of a file patch is too long",
+        ));
     }
     let mut bytes = vec![0; length];
     from.read_exact(&mut bytes)?;
@@ -173,7 +216,16 @@ struct Packer<'a, W: Write> {
 impl<'a, W: Write> Packer<'a, W> {
     fn new(root: OwnedFd, base: Option<&'a Snapshot>, out: TarWriter<W>) -> Self {
         let snapshot = base.map_or_else(Snapshot::default, Snapshot::successor);
-        Self { root, out, base, snapshot, links: HashMap::new(), freeze: None, bytes: 0, bytes_max: STANDBY_BYTES_MAX }
+        Self {
+            root,
+            out,
+            base,
+            snapshot,
+            links: HashMap::new(),
+            freeze: None,
+            bytes: 0,
+            bytes_max: STANDBY_BYTES_MAX,
+        }
     }
 
     fn run(mut self) -> io::Result<Snapshot> {
@@ -199,7 +251,10 @@ impl<'a, W: Write> Packer<'a, W> {
         let directory = open_beneath(&self.root, path)?;
         let mut names = Vec::new();
         // Entries of procfs and sysfs are not real files, and reading some has side effects.
-        let is_pseudo_fs = matches!(fstatfs(&directory)?.f_type, PROC_SUPER_MAGIC | libc::SYSFS_MAGIC);
+        let is_pseudo_fs = matches!(
+            fstatfs(&directory)?.f_type,
+            PROC_SUPER_MAGIC | libc::SYSFS_MAGIC
+        );
         for entry in Dir::read_from(&directory)?.take_while(|_| !is_pseudo_fs) {
             let name = entry?.file_name().to_bytes().to_vec();
             if !matches!(&*name, b"." | b"..") {
@@ -214,9 +269,14 @@ impl<'a, W: Write> Packer<'a, W> {
             None => (EntryType::Directory, &[][..]),
         };
         self.attributes(&status, Some(&directory))?;
-        self.out.directory(header(&status, kind, content.len() as u64), path, content)?;
+        self.out
+            .directory(header(&status, kind, content.len() as u64), path, content)?;
         for name in names {
-            let inner = if path.is_empty() { name.clone() } else { [path, &name].join(&b'/') };
+            let inner = if path.is_empty() {
+                name.clone()
+            } else {
+                [path, &name].join(&b'/')
+            };
             match self.entry(&directory, &name, inner, remaining) {
                 Err(error) if is_gone(&error) => {}
                 other => other?,
@@ -226,11 +286,17 @@ impl<'a, W: Write> Packer<'a, W> {
     }
 
     fn change(&mut self, Change { path, kind }: &Change) -> io::Result<()> {
-        let (parent, name) = path.split_at(path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1));
+        let (parent, name) = path.split_at(
+            path.iter()
+                .rposition(|byte| *byte == b'/')
+                .map_or(0, |slash| slash + 1),
+        );
         let directory = open_beneath(&self.root, parent)?;
         if *kind == ChangeKind::Deleted {
             let whiteout = header(&fstat(&directory)?, EntryType::Regular, 0);
-            return self.out.file(whiteout, &[parent, b".wh.", name].concat(), io::empty());
+            return self
+                .out
+                .file(whiteout, &[parent, b".wh.", name].concat(), io::empty());
         }
         let mut directories = Vec::new();
         self.entry(&directory, name, path.clone(), &mut directories)?;
@@ -239,7 +305,8 @@ impl<'a, W: Write> Packer<'a, W> {
             let directory = open_beneath(&self.root, &path)?;
             let status = fstat(&directory)?;
             self.attributes(&status, Some(&directory))?;
-            self.out.directory(header(&status, EntryType::Directory, 0), &path, &[])?;
+            self.out
+                .directory(header(&status, EntryType::Directory, 0), &path, &[])?;
         }
         Ok(())
     }
@@ -257,11 +324,19 @@ impl<'a, W: Write> Packer<'a, W> {
                 remaining.push(path);
                 return Ok(());
             }
-            FileType::RegularFile if status.st_nlink == 1 && self.keep_unchanged(&status, &path) => return Ok(()),
+            FileType::RegularFile
+                if status.st_nlink == 1 && self.keep_unchanged(&status, &path) =>
+            {
+                return Ok(());
+            }
             FileType::RegularFile => return self.file(directory, name, path),
             FileType::Symlink => {
                 let target = readlinkat(directory, name, Vec::new())?;
-                return self.out.link(header(&status, EntryType::Symlink, 0), &path, target.to_bytes());
+                return self.out.link(
+                    header(&status, EntryType::Symlink, 0),
+                    &path,
+                    target.to_bytes(),
+                );
             }
             FileType::Fifo => EntryType::Fifo,
             FileType::CharacterDevice => EntryType::Char,
@@ -284,18 +359,31 @@ impl<'a, W: Write> Packer<'a, W> {
         }
         if status.st_nlink > 1 {
             if let Some(first) = self.links.get(&(status.st_dev, status.st_ino)) {
-                return self.out.link(header(&status, EntryType::Link, 0), &path, first);
+                return self
+                    .out
+                    .link(header(&status, EntryType::Link, 0), &path, first);
             }
-            self.links.insert((status.st_dev, status.st_ino), path.clone());
+            self.links
+                .insert((status.st_dev, status.st_ino), path.clone());
         }
         if self.base.is_none() {
             self.attributes(&status, Some(&file))?;
             let size = status.st_size.cast_unsigned();
-            let content = FixedSizeReader { file: File::from(file), offset: 0, size };
-            return self.out.file(header(&status, EntryType::Regular, size), &path, content);
+            let content = FixedSizeReader {
+                file: File::from(file),
+                offset: 0,
+                size,
+            };
+            return self
+                .out
+                .file(header(&status, EntryType::Regular, size), &path, content);
         }
         // A snapshot has only the first name of a file. So the receiver replaces the others, and never patches them.
-        if self.keep_unchanged(&status, &path) { Ok(()) } else { self.changed_file(status, file.into(), path) }
+        if self.keep_unchanged(&status, &path) {
+            Ok(())
+        } else {
+            self.changed_file(status, file.into(), path)
+        }
     }
 
     fn attributes(&mut self, status: &Stat, file: Option<&impl AsFd>) -> io::Result<()> {
@@ -303,8 +391,15 @@ impl<'a, W: Write> Packer<'a, W> {
     }
 
     fn check_deadline(&self) -> io::Result<()> {
-        let is_late = self.freeze.as_ref().is_some_and(|freeze| freeze.deadline <= Instant::now());
-        if is_late { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
+        let is_late = self
+            .freeze
+            .as_ref()
+            .is_some_and(|freeze| freeze.deadline <= Instant::now());
+        if is_late {
+            Err(io::ErrorKind::TimedOut.into())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -338,7 +433,9 @@ pub(super) fn xattr_names(file: impl AsFd) -> rustix::io::Result<Vec<String>> {
         Err(Errno::NOTSUP) => 0,
         Err(error) => return Err(error),
     };
-    let names = names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty());
+    let names = names[..length]
+        .split(|byte| *byte == 0)
+        .filter(|name| !name.is_empty());
     let names = names.map(|name| String::from_utf8_lossy(name).into_owned());
     Ok(names.filter(|name| name != "security.selinux").collect())
 }
@@ -356,13 +453,18 @@ fn header(status: &Stat, kind: EntryType, size: u64) -> Header {
 
 /// Returns the change time of a file, since 1970.
 fn change_time(status: &Stat) -> Duration {
-    Duration::new(u64::try_from(status.st_ctime).unwrap_or(0), u32::try_from(status.st_ctime_nsec).unwrap_or(0))
+    Duration::new(
+        u64::try_from(status.st_ctime).unwrap_or(0),
+        u32::try_from(status.st_ctime_nsec).unwrap_or(0),
+    )
 }
 
 /// Returns true if an error means that a name no longer exists, or names something else now.
 pub fn is_gone(error: &io::Error) -> bool {
     let gone = [Errno::NOENT, Errno::NOTDIR, Errno::LOOP, Errno::NXIO];
-    error.raw_os_error().is_some_and(|code| gone.iter().any(|gone| gone.raw_os_error() == code))
+    error
+        .raw_os_error()
+        .is_some_and(|code| gone.iter().any(|gone| gone.raw_os_error() == code))
 }
 
 /// Reads exactly `size` bytes of a file. If the file shrinks meanwhile, zeros fill the rest.
@@ -383,7 +485,9 @@ impl Read for FixedSizeReader {
 
 /// Reads as much of a part of a file as fits into `buffer`. If the file has shrunk, zeros fill the rest.
 fn read_padded<'a>(file: &File, part: Range<u64>, buffer: &'a mut [u8]) -> io::Result<&'a [u8]> {
-    let wanted = buffer.len().min(usize::try_from(part.end - part.start).unwrap_or(usize::MAX));
+    let wanted = buffer
+        .len()
+        .min(usize::try_from(part.end - part.start).unwrap_or(usize::MAX));
     let mut filled = 0;
     while filled < wanted {
         match file.read_at(&mut buffer[filled..wanted], part.start + filled as u64) {

@@ -29,10 +29,16 @@ pub fn read_entries<R: Read + Seek, E>(
     failed: impl Fn(io::Error) -> E,
     mut visit: impl FnMut(&mut Entry<'_, R>) -> Result<(), E>,
 ) -> Result<(), E> {
-    let mut source = Source { inner: archive, position: 0, budget: 0 };
+    let mut source = Source {
+        inner: archive,
+        position: 0,
+        budget: 0,
+    };
     loop {
         source.budget = HEADER_BYTES_MAX + FRAME_BYTES_MAX;
-        let Some(mut entry) = next_entry(&mut source).map_err(&failed)? else { return Ok(()) };
+        let Some(mut entry) = next_entry(&mut source).map_err(&failed)? else {
+            return Ok(());
+        };
         visit(&mut entry)?;
         entry.skip_rest().map_err(&failed)?;
     }
@@ -80,7 +86,9 @@ impl<R> Entry<'_, R> {
 
     /// Returns the length of the content in bytes that is not read yet.
     pub fn size(&self) -> u64 {
-        self.map.as_ref().map_or(self.remaining, SparseMap::remaining)
+        self.map
+            .as_ref()
+            .map_or(self.remaining, SparseMap::remaining)
     }
 
     /// Returns the offset of the unread content in the archive; `None` for a sparse file, which is not contiguous.
@@ -93,15 +101,24 @@ impl<R: Read + Seek> Entry<'_, R> {
     fn skip_rest(&mut self) -> io::Result<()> {
         self.source.skip(self.remaining)?;
         // Docker's reader takes an archive that ends without the padding of its last entry.
-        io::copy(&mut self.source.by_ref().take(self.padding), &mut io::sink()).map(drop)
+        io::copy(
+            &mut self.source.by_ref().take(self.padding),
+            &mut io::sink(),
+        )
+        .map(drop)
     }
 }
 
 impl<R: Read> Read for Entry<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let part = self.map.as_mut().map_or(Part::Data(self.remaining), SparseMap::part);
+        let part = self
+            .map
+            .as_mut()
+            .map_or(Part::Data(self.remaining), SparseMap::part);
         let (Part::Data(length) | Part::Hole(length)) = part;
-        let budget = buffer.len().min(usize::try_from(length).unwrap_or(usize::MAX));
+        let budget = buffer
+            .len()
+            .min(usize::try_from(length).unwrap_or(usize::MAX));
         let buffer = &mut buffer[..budget];
         // The zstd decoder fails after repeated empty reads.
         if budget == 0 {
@@ -132,9 +149,14 @@ fn next_entry<R: Read + Seek>(source: &mut Source<R>) -> io::Result<Option<Entry
     let mut records = None;
     loop {
         let mut header = Header::new_old();
-        if !source.header(header.as_mut_bytes())? || header.as_bytes().iter().all(|byte| *byte == 0) {
+        if !source.header(header.as_mut_bytes())? || header.as_bytes().iter().all(|byte| *byte == 0)
+        {
             let is_announced = long_path.is_some() || long_link.is_some() || records.is_some();
-            return if is_announced { Err(truncated()) } else { Ok(None) };
+            return if is_announced {
+                Err(truncated())
+            } else {
+                Ok(None)
+            };
         }
         verify_checksum(&header)?;
         match header.entry_type() {
@@ -149,7 +171,9 @@ fn next_entry<R: Read + Seek>(source: &mut Source<R>) -> io::Result<Option<Entry
                 let path = long_path.or_else(|| from_record(b"path"));
                 let path = path.unwrap_or_else(|| header.path_bytes().into_owned());
                 let link = long_link.or_else(|| from_record(b"linkpath"));
-                let link = link.or_else(|| header.link_name_bytes().map(Into::into)).unwrap_or_default();
+                let link = link
+                    .or_else(|| header.link_name_bytes().map(Into::into))
+                    .unwrap_or_default();
                 return Entry::new(source, header, path, link, records).map(Some);
             }
         }
@@ -166,12 +190,18 @@ impl<'a, R: Read> Entry<'a, R> {
     ) -> io::Result<Self> {
         // Old archives mark a directory only by a trailing slash.
         let is_old_directory = header.as_old().linkflag == [0] && path.ends_with(b"/");
-        let kind = if is_old_directory { EntryType::Directory } else { header.entry_type() };
+        let kind = if is_old_directory {
+            EntryType::Directory
+        } else {
+            header.entry_type()
+        };
         let mut remaining = match kind {
             // They have no content, whatever size the header names.
             EntryType::Link | EntryType::Symlink | EntryType::Directory => 0,
             EntryType::Char | EntryType::Block | EntryType::Fifo => 0,
-            _ => records.number(b"size")?.map_or_else(|| header.entry_size(), Ok)?,
+            _ => records
+                .number(b"size")?
+                .map_or_else(|| header.entry_size(), Ok)?,
         };
         let padding = padded_size(remaining)? - remaining;
         let map = match kind {
@@ -182,7 +212,17 @@ impl<'a, R: Read> Entry<'a, R> {
         if let Some(name) = records.get(b"GNU.sparse.name").filter(|_| map.is_some()) {
             path = name.to_vec();
         }
-        Ok(Self { source, header, kind, path, link, records, remaining, padding, map })
+        Ok(Self {
+            source,
+            header,
+            kind,
+            path,
+            link,
+            records,
+            remaining,
+            padding,
+            map,
+        })
     }
 }
 
@@ -218,12 +258,17 @@ impl<R: Read> Source<R> {
         self.by_ref().take(bytes).read_to_end(&mut content)?;
         let padding = bytes.next_multiple_of(BLOCK_BYTES) - bytes;
         let skipped = io::copy(&mut self.by_ref().take(padding), &mut io::sink())?;
-        if content.len() as u64 + skipped < bytes + padding { Err(truncated()) } else { Ok(content) }
+        if content.len() as u64 + skipped < bytes + padding {
+            Err(truncated())
+        } else {
+            Ok(content)
+        }
     }
 
     fn spend_header_budget(&mut self, bytes: u64) -> io::Result<()> {
         let budget = self.budget.checked_sub(bytes);
-        self.budget = budget.ok_or_else(|| io::Error::other("archive/tar: header field too long"))?;
+        self.budget =
+            budget.ok_or_else(|| io::Error::other("archive/tar: header field too long"))?;
         Ok(())
     }
 }
@@ -231,7 +276,9 @@ impl<R: Read> Source<R> {
 impl<R: Seek> Source<R> {
     fn skip(&mut self, bytes: u64) -> io::Result<()> {
         if bytes > 0 {
-            self.inner.seek(SeekFrom::Current(i64::try_from(bytes).map_err(io::Error::other)?))?;
+            self.inner.seek(SeekFrom::Current(
+                i64::try_from(bytes).map_err(io::Error::other)?,
+            ))?;
             self.position += bytes;
         }
         Ok(())
@@ -248,23 +295,43 @@ impl<R: Read> Read for Source<R> {
 
 /// Rounds a size up to whole blocks.
 fn padded_size(bytes: u64) -> io::Result<u64> {
-    bytes.checked_next_multiple_of(BLOCK_BYTES).ok_or_else(|| invalid("the archive has an entry that is too large"))
+    bytes
+        .checked_next_multiple_of(BLOCK_BYTES)
+        .ok_or_else(|| invalid("the archive has an entry that is too large"))
 }
 
 /// Verifies a header's checksum. Old programs sum the bytes as signed numbers.
 fn verify_checksum(header: &Header) -> io::Result<()> {
     let bytes = header.as_bytes().iter().enumerate();
-    let counted = bytes.map(|(index, byte)| if (148..156).contains(&index) { b' ' } else { *byte });
+    let counted = bytes.map(|(index, byte)| {
+        if (148..156).contains(&index) {
+            b' '
+        } else {
+            *byte
+        }
+    });
     let (unsigned, signed) = counted.fold((0i64, 0i64), |(unsigned, signed), byte| {
-        (unsigned + i64::from(byte), signed + i64::from(byte.cast_signed()))
+        (
+            unsigned + i64::from(byte),
+            signed + i64::from(byte.cast_signed()),
+        )
     });
     let want = i64::from(header.cksum()?);
-    if want == unsigned || want == signed { Ok(()) } else { Err(invalid("archive header checksum mismatch")) }
+    if want == unsigned || want == signed {
+        Ok(())
+    } else {
+        Err(invalid("archive header checksum mismatch"))
+    }
 }
 
 /// Truncates a text at its first zero byte.
 fn until_nul(mut bytes: Vec<u8>) -> Vec<u8> {
-    bytes.truncate(bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len()));
+    bytes.truncate(
+        bytes
+            .iter()
+            .position(|byte| *byte == 0)
+            .unwrap_or(bytes.len()),
+    );
     bytes
 }
 
@@ -273,7 +340,10 @@ fn invalid(text: &str) -> io::Error {
 }
 
 fn truncated() -> io::Error {
-    io::Error::new(io::ErrorKind::UnexpectedEof, "the archive ends within an entry")
+    io::Error::new(
+        io::ErrorKind::UnexpectedEof,
+        "the archive ends within an entry",
+    )
 }
 
 /// A stream with forward seeks, for which it reads the skipped bytes.
@@ -299,8 +369,13 @@ impl<R: Read> Read for ForwardSeek<R> {
 
 impl<R: Read> Seek for ForwardSeek<R> {
     fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
-        let SeekFrom::Current(distance @ 0..) = position else { return Err(io::ErrorKind::Unsupported.into()) };
-        let skipped = io::copy(&mut self.by_ref().take(distance.unsigned_abs()), &mut io::sink())?;
+        let SeekFrom::Current(distance @ 0..) = position else {
+            return Err(io::ErrorKind::Unsupported.into());
+        };
+        let skipped = io::copy(
+            &mut self.by_ref().take(distance.unsigned_abs()),
+            &mut io::sink(),
+        )?;
         if skipped < distance.unsigned_abs() {
             return Err(truncated());
         }

@@ -21,7 +21,9 @@ pub type TarStream = BoxStream<'static, io::Result<Bytes>>;
 
 /// Runs `write` on a blocking thread and returns its output as a stream. `write` gets an error once the stream was
 /// dropped.
-pub fn stream_from_writer(write: impl FnOnce(&mut (dyn Write + Send)) -> io::Result<()> + Send + 'static) -> TarStream {
+pub fn stream_from_writer(
+    write: impl FnOnce(&mut (dyn Write + Send)) -> io::Result<()> + Send + 'static,
+) -> TarStream {
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     tokio::task::spawn_blocking(move || {
         let mut out = io::BufWriter::with_capacity(CHUNK_BYTES, ChannelWriter(sender.clone()));
@@ -29,7 +31,9 @@ pub fn stream_from_writer(write: impl FnOnce(&mut (dyn Write + Send)) -> io::Res
             let _ = sender.blocking_send(Err(error));
         }
     });
-    let next = |mut receiver: mpsc::Receiver<_>| async move { receiver.recv().await.map(|chunk| (chunk, receiver)) };
+    let next = |mut receiver: mpsc::Receiver<_>| async move {
+        receiver.recv().await.map(|chunk| (chunk, receiver))
+    };
     stream::unfold(receiver, next).boxed()
 }
 
@@ -43,7 +47,10 @@ pub fn blocking_reader(files: TarStream) -> impl Read + Send + use<> {
         }
     };
     // Fused, because archive readers read again after the end.
-    SyncIoBridge::new_with_handle(StreamReader::new(stream::unfold(files, next).fuse().boxed()), runtime)
+    SyncIoBridge::new_with_handle(
+        StreamReader::new(stream::unfold(files, next).fuse().boxed()),
+        runtime,
+    )
 }
 
 struct ChannelWriter(mpsc::Sender<io::Result<Bytes>>);
@@ -51,7 +58,8 @@ struct ChannelWriter(mpsc::Sender<io::Result<Bytes>>);
 impl Write for ChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let sent = self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes)));
-        sent.map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        sent.map(|()| bytes.len())
+            .map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
     fn flush(&mut self) -> io::Result<()> {

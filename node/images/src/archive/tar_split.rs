@@ -28,7 +28,10 @@ pub struct Recorder<W: Write> {
 
 impl<W: Write> Recorder<W> {
     pub fn new(out: W) -> Self {
-        Self { out: BufWriter::new(GzEncoder::new(out, Compression::fast())), file_bytes_left: 0 }
+        Self {
+            out: BufWriter::new(GzEncoder::new(out, Compression::fast())),
+            file_bytes_left: 0,
+        }
     }
 
     /// Records that the next bytes of the archive are the content of a file.
@@ -39,9 +42,15 @@ impl<W: Write> Recorder<W> {
 
     /// Records the next bytes of the archive.
     pub fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let skipped = bytes.len().min(usize::try_from(self.file_bytes_left).unwrap_or(usize::MAX));
+        let skipped = bytes
+            .len()
+            .min(usize::try_from(self.file_bytes_left).unwrap_or(usize::MAX));
         self.file_bytes_left -= skipped as u64;
-        if skipped == bytes.len() { Ok(()) } else { self.write_segment(BYTES, 0, &bytes[skipped..]) }
+        if skipped == bytes.len() {
+            Ok(())
+        } else {
+            self.write_segment(BYTES, 0, &bytes[skipped..])
+        }
     }
 
     pub fn finish(self) -> io::Result<()> {
@@ -50,9 +59,14 @@ impl<W: Write> Recorder<W> {
 
     fn write_segment(&mut self, kind: u8, bytes: u64, text: &[u8]) -> io::Result<()> {
         let length = u32::try_from(text.len()).map_err(io::Error::other)?;
-        [&[kind][..], &bytes.to_le_bytes(), &length.to_le_bytes(), text]
-            .iter()
-            .try_for_each(|part| self.out.write_all(part))
+        [
+            &[kind][..],
+            &bytes.to_le_bytes(),
+            &length.to_le_bytes(),
+            text,
+        ]
+        .iter()
+        .try_for_each(|part| self.out.write_all(part))
     }
 }
 
@@ -65,12 +79,19 @@ pub struct HashingWriter<W> {
 
 impl<W> HashingWriter<W> {
     pub fn new(inner: W) -> Self {
-        Self { inner, hash: Sha256::new(), bytes: 0 }
+        Self {
+            inner,
+            hash: Sha256::new(),
+            bytes: 0,
+        }
     }
 
     /// Returns the digest, as `sha256:` and 64 digits, and the number of bytes.
     pub fn finish(self) -> (String, u64) {
-        (format!("sha256:{}", hex::encode(self.hash.finalize())), self.bytes)
+        (
+            format!("sha256:{}", hex::encode(self.hash.finalize())),
+            self.bytes,
+        )
     }
 }
 
@@ -89,7 +110,12 @@ impl<W: Write> Write for HashingWriter<W> {
 
 /// Writes the archive of the layer that is unpacked in `tree`. Fails at the end if that has another digest than
 /// `diff_id`: the archive had two files of one name, or somebody has changed the tree.
-pub fn assemble(tar_split: impl Read, tree: &Path, diff_id: &str, out: impl Write) -> io::Result<()> {
+pub fn assemble(
+    tar_split: impl Read,
+    tree: &Path,
+    diff_id: &str,
+    out: impl Write,
+) -> io::Result<()> {
     let mut tar_split = BufReader::new(GzDecoder::new(tar_split));
     let tree = File::open(tree)?;
     let mut out = HashingWriter::new(out);
@@ -97,7 +123,9 @@ pub fn assemble(tar_split: impl Read, tree: &Path, diff_id: &str, out: impl Writ
     while tar_split.read(&mut kind)? == 1 {
         let mut bytes = [0; 8];
         let mut length = [0; 4];
-        tar_split.read_exact(&mut bytes).and_then(|()| tar_split.read_exact(&mut length))?;
+        tar_split
+            .read_exact(&mut bytes)
+            .and_then(|()| tar_split.read_exact(&mut length))?;
         let mut text = tar_split.by_ref().take(u32::from_le_bytes(length).into());
         if kind == [BYTES] {
             io::copy(&mut text, &mut out)?;
@@ -106,15 +134,28 @@ pub fn assemble(tar_split: impl Read, tree: &Path, diff_id: &str, out: impl Writ
         let mut path = Vec::new();
         text.read_to_end(&mut path)?;
         let file = open(&tree, &path).map_err(|_| mismatch(diff_id))?;
-        io::copy(&mut BufReader::with_capacity(1 << 16, file.take(u64::from_le_bytes(bytes))), &mut out)?;
+        io::copy(
+            &mut BufReader::with_capacity(1 << 16, file.take(u64::from_le_bytes(bytes))),
+            &mut out,
+        )?;
     }
-    if out.finish().0 == diff_id { Ok(()) } else { Err(mismatch(diff_id)) }
+    if out.finish().0 == diff_id {
+        Ok(())
+    } else {
+        Err(mismatch(diff_id))
+    }
 }
 
 /// Opens a regular file of a layer, without following links out of the layer or opening a device.
 fn open(tree: &File, path: &[u8]) -> io::Result<File> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let handle = openat2(tree, path, flags, Mode::empty(), ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS)?;
+    let handle = openat2(
+        tree,
+        path,
+        flags,
+        Mode::empty(),
+        ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS,
+    )?;
     if FileType::from_raw_mode(fstat(&handle)?.st_mode) != FileType::RegularFile {
         return Err(io::ErrorKind::InvalidData.into());
     }
@@ -122,7 +163,8 @@ fn open(tree: &File, path: &[u8]) -> io::Result<File> {
 }
 
 fn mismatch(diff_id: &str) -> io::Error {
-    let text =
-        format!("failed to rebuild layer {diff_id}: its files do not match its digest; copy the image from its source");
+    let text = format!(
+        "failed to rebuild layer {diff_id}: its files do not match its digest; copy the image from its source"
+    );
     io::Error::new(io::ErrorKind::InvalidData, text)
 }

@@ -13,8 +13,8 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use rustix::fs::{
-    AtFlags, CWD, Dir, Gid, Mode, OFlags, Timespec, Uid, XattrFlags, fchmod, fchown, fremovexattr, fsetxattr, fsync,
-    openat, utimensat,
+    AtFlags, CWD, Dir, Gid, Mode, OFlags, Timespec, Uid, XattrFlags, fchmod, fchown, fremovexattr,
+    fsetxattr, fsync, openat, utimensat,
 };
 use rustix::io::Errno;
 use sha2::{Digest, Sha256};
@@ -89,8 +89,10 @@ impl ArchiveKind {
     /// Returns true if an archive of this kind may set an extended attribute. Those of images must not control
     /// overlayfs, nor set security labels.
     fn is_allowed(self, attribute: &[u8]) -> bool {
-        let is_harmless =
-            matches!(attribute, b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default");
+        let is_harmless = matches!(
+            attribute,
+            b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default"
+        );
         self == Self::Volume || is_harmless || attribute.starts_with(b"user.")
     }
 }
@@ -102,10 +104,18 @@ pub fn unpack_volume(archive: impl Read, target: &Path, durably: bool) -> Result
     let mut unpacker = Unpacker::new(ArchiveKind::Volume, open(target)?, u64::MAX);
     unpacker.durably = durably;
     let mut archive = io::BufReader::with_capacity(COPY_BUFFER_BYTES, archive);
-    read_entries(ForwardSeek::new(&mut archive), ImageError::archive, |entry| unpacker.unpack(entry))?;
-    unpacker.set_directory_times().map_err(|error| ImageError::io("failed to unpack volume", error))?;
+    read_entries(
+        ForwardSeek::new(&mut archive),
+        ImageError::archive,
+        |entry| unpacker.unpack(entry),
+    )?;
+    unpacker
+        .set_directory_times()
+        .map_err(|error| ImageError::io("failed to unpack volume", error))?;
     // Read to the end: otherwise a sender that waits until everything was read would wait forever.
-    io::copy(&mut archive, &mut io::sink()).map(drop).map_err(ImageError::archive)
+    io::copy(&mut archive, &mut io::sink())
+        .map(drop)
+        .map_err(ImageError::archive)
 }
 
 /// Unpacks an uncompressed layer into an empty directory, and writes its tar-split data. After an error, the directory
@@ -118,49 +128,98 @@ pub fn unpack(
 ) -> Result<Unpacked, ImageError> {
     let tar_split = RefCell::new(Recorder::new(tar_split));
     let record_failed = |error| ImageError::io("failed to store the layer's tar-split data", error);
-    let mut reader = LayerReader { inner: archive, hash: Sha256::new(), bytes: 0, bytes_max, tar_split: &tar_split };
+    let mut reader = LayerReader {
+        inner: archive,
+        hash: Sha256::new(),
+        bytes: 0,
+        bytes_max,
+        tar_split: &tar_split,
+    };
     let mut unpacker = Unpacker::new(ArchiveKind::Layer, open(target)?, bytes_max);
-    read_entries(ForwardSeek::new(&mut reader), ImageError::archive, |entry| {
-        if let Some(path) = content_path(entry)? {
-            tar_split.borrow_mut().file(&path, entry.size()).map_err(record_failed)?;
-        }
-        unpacker.unpack(entry)
-    })?;
-    unpacker.set_directory_times().map_err(|error| ImageError::io("failed to unpack layer", error))?;
+    read_entries(
+        ForwardSeek::new(&mut reader),
+        ImageError::archive,
+        |entry| {
+            if let Some(path) = content_path(entry)? {
+                tar_split
+                    .borrow_mut()
+                    .file(&path, entry.size())
+                    .map_err(record_failed)?;
+            }
+            unpacker.unpack(entry)
+        },
+    )?;
+    unpacker
+        .set_directory_times()
+        .map_err(|error| ImageError::io("failed to unpack layer", error))?;
     // The digest covers the padding after the last entry too.
     io::copy(&mut reader, &mut io::sink()).map_err(ImageError::archive)?;
-    let unpacked = Unpacked { diff_id: hex::encode(reader.hash.finalize()), bytes: reader.bytes };
-    tar_split.into_inner().finish().map(|()| unpacked).map_err(record_failed)
+    let unpacked = Unpacked {
+        diff_id: hex::encode(reader.hash.finalize()),
+        bytes: reader.bytes,
+    };
+    tar_split
+        .into_inner()
+        .finish()
+        .map(|()| unpacked)
+        .map_err(record_failed)
 }
 
 /// Returns the path of the file that stores an entry's content unchanged; `None` if there is no such file.
 fn content_path<R>(entry: &Entry<'_, R>) -> Result<Option<Vec<u8>>, ImageError> {
-    if !matches!(entry.kind(), EntryType::Regular | EntryType::Continuous) || entry.position().is_none() {
+    if !matches!(entry.kind(), EntryType::Regular | EntryType::Continuous)
+        || entry.position().is_none()
+    {
         return Ok(None);
     }
     let names = components(entry.path(), ArchiveKind::Layer)?;
-    let is_file = names.last().is_some_and(|name| !name.starts_with(whiteout::PREFIX));
+    let is_file = names
+        .last()
+        .is_some_and(|name| !name.starts_with(whiteout::PREFIX));
     Ok((is_file && entry.size() > 0).then(|| names.join(&b'/')))
 }
 
 /// Unpacks files below the root of a container, which may run. After an error, it has some of the files.
-pub fn unpack_copy(archive: impl Read, root: OwnedFd, destination: Destination) -> Result<(), ImageError> {
-    let mut unpacker = Unpacker { destination, ..Unpacker::new(ArchiveKind::Copy, root, LAYER_BYTES_MAX) };
-    let mut archive = io::BufReader::with_capacity(COPY_BUFFER_BYTES, archive.take(LAYER_BYTES_MAX));
-    read_entries(ForwardSeek::new(&mut archive), ImageError::archive, |entry| unpacker.unpack(entry))?;
-    unpacker.set_directory_times().map_err(|error| ImageError::io("failed to unpack archive", error))?;
-    io::copy(&mut archive, &mut io::sink()).map(drop).map_err(ImageError::archive)
+pub fn unpack_copy(
+    archive: impl Read,
+    root: OwnedFd,
+    destination: Destination,
+) -> Result<(), ImageError> {
+    let mut unpacker = Unpacker {
+        destination,
+        ..Unpacker::new(ArchiveKind::Copy, root, LAYER_BYTES_MAX)
+    };
+    let mut archive =
+        io::BufReader::with_capacity(COPY_BUFFER_BYTES, archive.take(LAYER_BYTES_MAX));
+    read_entries(
+        ForwardSeek::new(&mut archive),
+        ImageError::archive,
+        |entry| unpacker.unpack(entry),
+    )?;
+    unpacker
+        .set_directory_times()
+        .map_err(|error| ImageError::io("failed to unpack archive", error))?;
+    io::copy(&mut archive, &mut io::sink())
+        .map(drop)
+        .map_err(ImageError::archive)
 }
 
 /// Removes the extended attributes that a file has from an earlier archive or from its directory. Labels that the node
 /// itself sets stay.
 fn clear_xattrs(file: &OwnedFd) -> rustix::io::Result<()> {
-    let mut names = xattr_names(file)?.into_iter().filter(|name| ArchiveKind::Copy.is_allowed(name.as_bytes()));
+    let mut names = xattr_names(file)?
+        .into_iter()
+        .filter(|name| ArchiveKind::Copy.is_allowed(name.as_bytes()));
     names.try_for_each(|name| fremovexattr(file, name))
 }
 
 fn open(target: &Path) -> Result<OwnedFd, ImageError> {
-    let opened = openat(CWD, target, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+    let opened = openat(
+        CWD,
+        target,
+        OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
+        Mode::empty(),
+    );
     opened.map_err(|error| ImageError::io(&format!("failed to open {}", target.display()), error))
 }
 
@@ -178,7 +237,10 @@ impl<R: Read, W: Write> Read for LayerReader<'_, R, W> {
         let count = self.inner.read(buffer)?;
         self.bytes += count as u64;
         if self.bytes > self.bytes_max {
-            return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("layer exceeds {} bytes", self.bytes_max)));
+            return Err(io::Error::new(
+                io::ErrorKind::FileTooLarge,
+                format!("layer exceeds {} bytes", self.bytes_max),
+            ));
         }
         self.hash.update(&buffer[..count]);
         self.tar_split.borrow_mut().bytes(&buffer[..count])?;
@@ -225,7 +287,11 @@ impl Unpacker {
         if names.is_empty() {
             return Ok(names);
         }
-        Ok([components(&self.destination.directory, self.archive_kind)?, names].concat())
+        Ok([
+            components(&self.destination.directory, self.archive_kind)?,
+            names,
+        ]
+        .concat())
     }
 
     fn owner<R>(&self, entry: &Entry<'_, R>) -> Result<(Uid, Gid), ImageError> {
@@ -235,8 +301,8 @@ impl Unpacker {
     fn unpack<R: Read>(&mut self, entry: &mut Entry<'_, R>) -> Result<(), ImageError> {
         self.count_entry()?;
         let kind = entry.kind();
-        let is_directory =
-            kind == EntryType::Directory || (self.archive_kind == ArchiveKind::Volume && kind.as_byte() == LISTING);
+        let is_directory = kind == EntryType::Directory
+            || (self.archive_kind == ArchiveKind::Volume && kind.as_byte() == LISTING);
         let path = self.target_components(entry.path())?;
         let Some((name, parents)) = path.split_last() else {
             // This is the target itself. A volume decides on its attributes; the root of an image always has the same
@@ -250,7 +316,9 @@ impl Unpacker {
         let display_path = String::from_utf8_lossy(&path.join(&b'/')).into_owned();
         let failed = |error: Errno| ImageError::entry(&display_path, error);
         let parent = self.parent(&parents.join(&b'/'))?;
-        if self.archive_kind == ArchiveKind::Layer && whiteout::unpack(&parent, name).map_err(failed)? {
+        if self.archive_kind == ArchiveKind::Layer
+            && whiteout::unpack(&parent, name).map_err(failed)?
+        {
             return Ok(());
         }
         if self.destination.no_overwrite_dir_non_dir {
@@ -287,7 +355,8 @@ impl Unpacker {
     }
 
     fn finish_root<R: Read>(&mut self, entry: &mut Entry<'_, R>) -> Result<(), ImageError> {
-        let root = openat(&self.root, ".", DIRECTORY, Mode::empty()).map_err(|error| ImageError::entry("/", error))?;
+        let root = openat(&self.root, ".", DIRECTORY, Mode::empty())
+            .map_err(|error| ImageError::entry("/", error))?;
         self.defer_mtime(Vec::new(), mtime(entry, self.archive_kind))?;
         self.finish_directory(entry, &root, "/")
     }
@@ -301,7 +370,10 @@ impl Unpacker {
     ) -> Result<(), ImageError> {
         if entry.kind().as_byte() == LISTING {
             let mut listed = Vec::new();
-            entry.take(LISTING_BYTES_MAX).read_to_end(&mut listed).map_err(ImageError::archive)?;
+            entry
+                .take(LISTING_BYTES_MAX)
+                .read_to_end(&mut listed)
+                .map_err(ImageError::archive)?;
             let listed: BTreeSet<&[u8]> = listed.split(|byte| *byte == 0).collect();
             let failed = |error: Errno| ImageError::entry(display_path, error);
             for found in Dir::read_from(directory).map_err(failed)? {
@@ -334,14 +406,19 @@ impl Unpacker {
         }
         fchmod(file, Mode::from_raw_mode(mode(entry)?)).map_err(failed)?;
         rustix::fs::futimens(file, &times(mtime(entry, self.archive_kind))).map_err(failed)?;
-        if self.durably { fsync(file).map_err(failed) } else { Ok(()) }
+        if self.durably {
+            fsync(file).map_err(failed)
+        } else {
+            Ok(())
+        }
     }
 
     fn defer_mtime(&mut self, path: Vec<u8>, time: Timespec) -> Result<(), ImageError> {
         self.path_bytes += path.len();
         if self.path_bytes > PATHS_BYTES_MAX {
             let noun = self.archive_kind.noun();
-            let limit = format!("the paths of the {noun}'s directories exceed {PATHS_BYTES_MAX} bytes");
+            let limit =
+                format!("the paths of the {noun}'s directories exceed {PATHS_BYTES_MAX} bytes");
             return Err(ImageError::Invalid(limit));
         }
         self.directory_times.push((path, time));

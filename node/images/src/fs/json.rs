@@ -19,10 +19,18 @@ pub fn is_corrupt(error: &io::Error) -> bool {
 
 /// Reads a JSON file; `None` if it does not exist. See [`is_corrupt`] for its errors.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    let corrupt =
-        |error: &dyn Display| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display()));
-    let is_disk_error =
-        |error: &io::Error| matches!(error.raw_os_error(), Some(libc::EIO | libc::EUCLEAN | libc::EBADMSG));
+    let corrupt = |error: &dyn Display| {
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("{}: {error}", path.display()),
+        )
+    };
+    let is_disk_error = |error: &io::Error| {
+        matches!(
+            error.raw_os_error(),
+            Some(libc::EIO | libc::EUCLEAN | libc::EBADMSG)
+        )
+    };
     let mut read = fs::read(path);
     for _ in 1..READ_ATTEMPTS_MAX {
         if read.as_ref().is_err_and(is_disk_error) {
@@ -30,7 +38,9 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
         }
     }
     match read {
-        Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| corrupt(&error)),
+        Ok(bytes) => serde_json::from_slice(&bytes)
+            .map(Some)
+            .map_err(|error| corrupt(&error)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) if is_disk_error(&error) => Err(corrupt(&error)),
         Err(error) => Err(error),
@@ -52,5 +62,6 @@ pub fn write_json_durably<T: Serialize>(path: &Path, value: &T) -> io::Result<()
     file.write_all(&serde_json::to_vec(value)?)?;
     file.sync_all()?;
     fs::rename(partial, path)?;
-    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+    path.parent()
+        .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }

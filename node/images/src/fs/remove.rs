@@ -11,7 +11,9 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, ResolveFlags, openat, openat2, renameat, unlinkat};
+use rustix::fs::{
+    AtFlags, CWD, Dir, Mode, OFlags, ResolveFlags, openat, openat2, renameat, unlinkat,
+};
 use rustix::io::Errno;
 
 /// Upper bound on nested directories that are open at the same time; deeper ones are moved up.
@@ -21,14 +23,32 @@ const OPEN_MAX: usize = 16;
 /// possible has been removed, and the call can be repeated.
 pub fn remove_tree(path: &Path) -> io::Result<()> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the path does not name an entry of a directory"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            "the path does not name an entry of a directory",
+        ));
     };
-    let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
-    let parent = match openat(CWD, parent, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()) {
+    let parent = if parent.as_os_str().is_empty() {
+        Path::new(".")
+    } else {
+        parent
+    };
+    let parent = match openat(
+        CWD,
+        parent,
+        OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
+        Mode::empty(),
+    ) {
         Err(Errno::NOENT) => return Ok(()),
         other => other?,
     };
-    Ok(Remover { parent, levels: Vec::new(), moved: 0, failure: None }.remove(CString::new(name.as_bytes())?)?)
+    Ok(Remover {
+        parent,
+        levels: Vec::new(),
+        moved: 0,
+        failure: None,
+    }
+    .remove(CString::new(name.as_bytes())?)?)
 }
 
 /// Removes files that are no longer needed. Returns true if they are gone. A failure is logged, and left for a later
@@ -96,7 +116,11 @@ impl Remover {
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
             let entries = Dir::new(openat2(directory, name, flags, Mode::empty(), resolve)?)?;
-            self.levels.push(Level { name: name.to_owned(), entries, is_changed: false });
+            self.levels.push(Level {
+                name: name.to_owned(),
+                entries,
+                is_changed: false,
+            });
             return Ok(());
         }
         let top = self.levels[0].entries.fd()?;
@@ -116,7 +140,9 @@ impl Remover {
 
     /// Removes the innermost directory, all of whose entries were read.
     fn remove_innermost(&mut self) -> rustix::io::Result<()> {
-        let Some(mut level) = self.levels.pop() else { return Ok(()) };
+        let Some(mut level) = self.levels.pop() else {
+            return Ok(());
+        };
         let directory = match self.levels.last() {
             Some(above) => above.entries.fd()?,
             None => self.parent.as_fd(),
@@ -174,7 +200,12 @@ mod tests {
         fs::write(tree.join("3"), "in the way of what is moved").unwrap();
         let removing = tree.clone();
         let thread = std::thread::Builder::new().stack_size(128 * 1024);
-        thread.spawn(move || remove_tree(&removing)).unwrap().join().unwrap().unwrap();
+        thread
+            .spawn(move || remove_tree(&removing))
+            .unwrap()
+            .join()
+            .unwrap()
+            .unwrap();
         assert!(!tree.exists());
         remove_tree(&tree).expect("what is not there needs no removal");
         remove_tree(&tree.join("below")).expect("nor does what is below it");

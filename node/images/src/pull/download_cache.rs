@@ -59,13 +59,19 @@ struct Layer {
 
 impl Layer {
     fn bytes(&self) -> u64 {
-        self.file.as_ref().and_then(|file| file.file.metadata().ok()).map_or(0, |status| status.len())
+        self.file
+            .as_ref()
+            .and_then(|file| file.file.metadata().ok())
+            .map_or(0, |status| status.len())
     }
 }
 
 impl DownloadCache {
     pub(super) fn new(images: Arc<ImageStore>) -> Arc<Self> {
-        Arc::new(Self { images, state: Mutex::default() })
+        Arc::new(Self {
+            images,
+            state: Mutex::default(),
+        })
     }
 
     /// Returns a verified layer. Downloads it from one of `nodes`, or else its missing part from the registry.
@@ -79,8 +85,10 @@ impl DownloadCache {
         let key = (repository.registry().to_owned(), descriptor.digest.clone());
         let layer = {
             let mut state = self.state();
-            let entry =
-                state.layers.entry(key).or_insert_with(|| Entry { layer: Arc::default(), last_used: Instant::now() });
+            let entry = state.layers.entry(key).or_insert_with(|| Entry {
+                layer: Arc::default(),
+                last_used: Instant::now(),
+            });
             entry.last_used = Instant::now();
             Arc::clone(&entry.layer)
         };
@@ -109,10 +117,16 @@ impl DownloadCache {
     }
 
     /// Forgets layers that are unpacked now. Other pulls that are about to unpack them still have their files.
-    pub(super) fn forget<'a>(&self, registry: &str, layers: impl IntoIterator<Item = &'a Descriptor>) {
+    pub(super) fn forget<'a>(
+        &self,
+        registry: &str,
+        layers: impl IntoIterator<Item = &'a Descriptor>,
+    ) {
         let mut state = self.state();
         for layer in layers {
-            state.layers.remove(&(registry.to_owned(), layer.digest.clone()));
+            state
+                .layers
+                .remove(&(registry.to_owned(), layer.digest.clone()));
         }
     }
 
@@ -151,7 +165,11 @@ impl State {
     fn evict(&mut self, now: Instant, bytes_max: u64) {
         let idle = self.layers.iter().filter_map(|(key, entry)| {
             let layer = entry.layer.try_lock().ok()?;
-            Some(Idle { key: key.clone(), age: now.duration_since(entry.last_used), bytes: layer.bytes() })
+            Some(Idle {
+                key: key.clone(),
+                age: now.duration_since(entry.last_used),
+                bytes: layer.bytes(),
+            })
         });
         for key in choose_evictions(idle.collect(), bytes_max) {
             self.layers.remove(&key);
@@ -194,8 +212,13 @@ async fn receive(
         let target = Arc::clone(file);
         let end = chunk.offset + chunk.bytes.len() as u64;
         // Requesting the next chunk acknowledges this one, so it must be written first.
-        let write = tokio::task::spawn_blocking(move || target.file.write_all_at(&chunk.bytes, chunk.offset));
-        write.await.map_err(|error| failed(error.into()))?.map_err(failed)?;
+        let write = tokio::task::spawn_blocking(move || {
+            target.file.write_all_at(&chunk.bytes, chunk.offset)
+        });
+        write
+            .await
+            .map_err(|error| failed(error.into()))?
+            .map_err(failed)?;
         pending.mark_received(file, end);
     }
     Ok(())
@@ -208,12 +231,18 @@ mod tests {
     #[test]
     fn least_recently_used_downloads_are_evicted_first() {
         let idle = |layers: &[(u64, u64)]| {
-            let idle = layers.iter().enumerate().map(|(number, (minutes, bytes))| Idle {
-                key: (String::new(), number.to_string()),
-                age: Duration::from_secs(minutes * 60),
-                bytes: *bytes,
-            });
-            choose_evictions(idle.collect(), 100).into_iter().map(|(_, digest)| digest).collect::<Vec<_>>()
+            let idle = layers
+                .iter()
+                .enumerate()
+                .map(|(number, (minutes, bytes))| Idle {
+                    key: (String::new(), number.to_string()),
+                    age: Duration::from_secs(minutes * 60),
+                    bytes: *bytes,
+                });
+            choose_evictions(idle.collect(), 100)
+                .into_iter()
+                .map(|(_, digest)| digest)
+                .collect::<Vec<_>>()
         };
         assert_eq!(idle(&[(1, 50), (2, 50)]), [""; 0]);
         assert_eq!(idle(&[(2, 50), (3, 60), (1, 50)]), ["1"], "too much");

@@ -46,12 +46,20 @@ mod tests {
         let cache = NegativeCache::default();
         let start = Instant::now();
         cache.insert("a", &Arc::new(ImageError::Invalid("odd".to_owned())), start);
-        let at = |manifest, after| cache.get(manifest, start + after).map(|error| error.to_string());
+        let at = |manifest, after| {
+            cache
+                .get(manifest, start + after)
+                .map(|error| error.to_string())
+        };
         assert_eq!(at("a", TTL / 2), Some("odd".to_owned()));
         assert_eq!(at("a", TTL), None);
         assert_eq!(at("b", Duration::ZERO), None);
         for number in 0..1000 {
-            cache.insert(&number.to_string(), &Arc::new(ImageError::Invalid(String::new())), start);
+            cache.insert(
+                &number.to_string(),
+                &Arc::new(ImageError::Invalid(String::new())),
+                start,
+            );
         }
         assert!(cache.0.lock().len() <= IMAGES_MAX);
     }

@@ -31,7 +31,11 @@ use crate::store::ImageStore;
 use crate::temp_file::TempFile;
 
 /// Upper bound on the layers that this node sends at once, to all nodes and to one. Further requests are refused.
-const UPLOAD_LIMITS: Limits = Limits { total: 12, per_source: 4, local_reserve: 0 };
+const UPLOAD_LIMITS: Limits = Limits {
+    total: 12,
+    per_source: 4,
+    local_reserve: 0,
+};
 
 /// How long a peer's request waits for this node's own pull to start.
 const PULL_START_TIMEOUT: Duration = Duration::from_secs(3);
@@ -82,15 +86,26 @@ pub(super) struct PendingLayer<'a> {
 impl PendingLayer<'_> {
     /// Records that a file has the first bytes of the layer.
     pub(super) fn mark_received(&self, file: &Arc<TempFile>, bytes: u64) {
-        self.progress.set(&self.blob.digest, LayerStage::Receiving(bytes.min(self.blob.size)));
-        self.transfer.send_replace(Transfer { file: Some(file.clone()), bytes, is_complete: false });
+        self.progress.set(
+            &self.blob.digest,
+            LayerStage::Receiving(bytes.min(self.blob.size)),
+        );
+        self.transfer.send_replace(Transfer {
+            file: Some(file.clone()),
+            bytes,
+            is_complete: false,
+        });
     }
 
     /// Records that a file has all of the layer.
     pub(super) fn mark_complete(&self, file: &Arc<TempFile>) -> io::Result<()> {
         self.progress.set(&self.blob.digest, LayerStage::Received);
         let bytes = file.file.metadata()?.len();
-        self.transfer.send_replace(Transfer { file: Some(file.clone()), bytes, is_complete: true });
+        self.transfer.send_replace(Transfer {
+            file: Some(file.clone()),
+            bytes,
+            is_complete: true,
+        });
         Ok(())
     }
 
@@ -111,10 +126,20 @@ impl PendingLayer<'_> {
 
     async fn download_from(&self, node: NodeId) -> io::Result<Arc<TempFile>> {
         let PeerExchange { images, peers, .. } = self.sharing;
-        let request = peers.get().ok_or(io::ErrorKind::NotConnected)?.layer(node, self.diff_id);
-        let mut chunks = timeout(STALL_TIMEOUT, request).await?.ok_or(io::ErrorKind::NotFound)?;
+        let request = peers
+            .get()
+            .ok_or(io::ErrorKind::NotConnected)?
+            .layer(node, self.diff_id);
+        let mut chunks = timeout(STALL_TIMEOUT, request)
+            .await?
+            .ok_or(io::ErrorKind::NotFound)?;
         // Peers use zstd level 1, so their blob may be larger than the registry's.
-        let bytes_max = self.blob.size.saturating_mul(3).saturating_add(CHUNK_BYTES).min(images.free_bytes());
+        let bytes_max = self
+            .blob
+            .size
+            .saturating_mul(3)
+            .saturating_add(CHUNK_BYTES)
+            .min(images.free_bytes());
         let file = Arc::new(images.temp_file().map_err(io::Error::other)?);
         let mut bytes = 0;
         let mut goal = PROGRESS_BYTES;
@@ -175,13 +200,22 @@ impl PeerExchange {
         progress: &'a Progress,
     ) -> PendingLayer<'a> {
         let mut transfer = watch::Sender::default();
-        self.transfers.send_modify(|all| transfer = all.entry(diff_id.to_owned()).or_default().clone());
-        PendingLayer { blob, diff_id, progress, transfer, sharing: self }
+        self.transfers
+            .send_modify(|all| transfer = all.entry(diff_id.to_owned()).or_default().clone());
+        PendingLayer {
+            blob,
+            diff_id,
+            progress,
+            transfer,
+            sharing: self,
+        }
     }
 
     /// Returns the nodes to ask for the layers of an image.
     pub(super) async fn peers_for(&self, image: &str) -> Vec<NodeId> {
-        let Some(peers) = self.peers.get() else { return Vec::new() };
+        let Some(peers) = self.peers.get() else {
+            return Vec::new();
+        };
         peers.peers_for(image).await
     }
 
@@ -192,7 +226,10 @@ impl PeerExchange {
         let permit = self.uploads.try_acquire(to)?;
         let find = async {
             loop {
-                let arriving = transfers.borrow_and_update().get(diff_id).map(watch::Sender::subscribe);
+                let arriving = transfers
+                    .borrow_and_update()
+                    .get(diff_id)
+                    .map(watch::Sender::subscribe);
                 if let Some(chunks) = self.stored(diff_id).or_else(|| arriving.map(follow)) {
                     return Some(chunks);
                 }
@@ -226,17 +263,36 @@ impl PeerExchange {
 
 /// Streams a layer as it arrives. Fails if its pull ends, or restarts the download.
 fn follow(transfer: watch::Receiver<Transfer>) -> TarStream {
-    let next = async |(mut transfer, previous, offset): (watch::Receiver<Transfer>, Option<Arc<TempFile>>, u64)| {
+    let next = async |(mut transfer, previous, offset): (
+        watch::Receiver<Transfer>,
+        Option<Arc<TempFile>>,
+        u64,
+    )| {
         let has_more = |transfer: &Transfer| transfer.bytes > offset || transfer.is_complete;
-        let Transfer { file, bytes, .. } = transfer.wait_for(has_more).await.map_err(io::Error::other)?.clone();
-        let file = file.filter(|file| previous.as_ref().is_none_or(|previous| Arc::ptr_eq(previous, file)));
-        let file = file.ok_or_else(|| io::Error::other("the download of the layer was restarted"))?;
+        let Transfer { file, bytes, .. } = transfer
+            .wait_for(has_more)
+            .await
+            .map_err(io::Error::other)?
+            .clone();
+        let file = file.filter(|file| {
+            previous
+                .as_ref()
+                .is_none_or(|previous| Arc::ptr_eq(previous, file))
+        });
+        let file =
+            file.ok_or_else(|| io::Error::other("the download of the layer was restarted"))?;
         if bytes <= offset {
             return Ok(None);
         }
         let source = file.clone();
         let mut chunk = vec![0; (bytes - offset).min(CHUNK_BYTES) as usize];
-        let chunk = spawn_blocking(move || source.file.read_exact_at(&mut chunk, offset).map(|()| chunk)).await??;
+        let chunk = spawn_blocking(move || {
+            source
+                .file
+                .read_exact_at(&mut chunk, offset)
+                .map(|()| chunk)
+        })
+        .await??;
         let offset = offset + chunk.len() as u64;
         Ok(Some((Bytes::from(chunk), (transfer, Some(file), offset))))
     };
@@ -247,8 +303,11 @@ fn follow(transfer: watch::Receiver<Transfer>) -> TarStream {
 fn verify_digest(received: &TempFile, (blob, diff_id): &(String, String)) -> io::Result<()> {
     let digest = |from: &mut dyn Read| {
         let mut hashing = HashingWriter::new(io::sink());
-        io::copy(&mut io::BufReader::with_capacity(1 << 16, from.take(LAYER_BYTES_MAX)), &mut hashing)
-            .map(|_| hashing.finish().0)
+        io::copy(
+            &mut io::BufReader::with_capacity(1 << 16, from.take(LAYER_BYTES_MAX)),
+            &mut hashing,
+        )
+        .map(|_| hashing.finish().0)
     };
     let mut file = &received.file;
     if digest(&mut file)? == *blob {

@@ -27,7 +27,9 @@ impl PullState {
 
 /// Sums the received and total bytes of layers. It saturates, because the sizes come from the registry.
 pub fn sum_progress(layers: impl Iterator<Item = (u64, u64)>) -> (u64, u64) {
-    layers.fold((0, 0), |all, layer| (all.0.saturating_add(layer.0), all.1.saturating_add(layer.1)))
+    layers.fold((0, 0), |all, layer| {
+        (all.0.saturating_add(layer.0), all.1.saturating_add(layer.1))
+    })
 }
 
 /// The progress of one layer.
@@ -72,13 +74,20 @@ impl Progress {
             stage: LayerStage::Waiting,
         };
         let layers = layers.iter().map(waiting).collect();
-        self.0.send_replace(PullState { digest: Some(digest.to_owned()), layers });
+        self.0.send_replace(PullState {
+            digest: Some(digest.to_owned()),
+            layers,
+        });
     }
 
     /// Sets the stage of a layer, which may occur several times in an image.
     pub(super) fn set(&self, digest: &str, stage: LayerStage) {
         self.0.send_modify(|state| {
-            state.layers.iter_mut().filter(|layer| layer.digest == digest).for_each(|layer| layer.stage = stage);
+            state
+                .layers
+                .iter_mut()
+                .filter(|layer| layer.digest == digest)
+                .for_each(|layer| layer.stage = stage);
         });
     }
 

@@ -25,12 +25,18 @@ impl Fixture {
         let mut puller = Arc::into_inner(Puller::new(images.clone(), Vec::new())).unwrap();
         puller.registries = Arc::new(fast_retries());
         let puller = Arc::new(puller);
-        Self { directory, images, puller }
+        Self {
+            directory,
+            images,
+            puller,
+        }
     }
 
     /// Returns true if there are no images and no unpacked layers.
     fn is_empty(&self) -> bool {
-        let layers = fs::read_dir(self.directory.path().join("layers")).unwrap().count();
+        let layers = fs::read_dir(self.directory.path().join("layers"))
+            .unwrap()
+            .count();
         layers == 0 && self.images.list().is_empty()
     }
 }
@@ -40,7 +46,9 @@ fn layer(content: &str) -> Vec<u8> {
     let mut header = tar::Header::new_ustar();
     header.set_size(content.len() as u64);
     header.set_mode(0o644);
-    builder.append_data(&mut header, "file", content.as_bytes()).unwrap();
+    builder
+        .append_data(&mut header, "file", content.as_bytes())
+        .unwrap();
     builder.into_inner().unwrap()
 }
 
@@ -64,9 +72,13 @@ fn with_diff_ids(layers: &[&[u8]], env: &str, diff_ids: &[String]) -> Image {
         "rootfs": {"type": "layers", "diff_ids": diff_ids}});
     let config = config.to_string().into_bytes();
     let named: Vec<Value> = layers.iter().map(|layer| descriptor(layer)).collect();
-    let manifest = json!({"schemaVersion": 2, "config": descriptor(&config), "layers": named}).to_string().into_bytes();
+    let manifest = json!({"schemaVersion": 2, "config": descriptor(&config), "layers": named})
+        .to_string()
+        .into_bytes();
     let blobs = layers.iter().copied().chain([&*config]);
-    let replies = blobs.map(|blob| (format!("/v2/a/b/blobs/{}", digest(blob)), ok(blob))).collect();
+    let replies = blobs
+        .map(|blob| (format!("/v2/a/b/blobs/{}", digest(blob)), ok(blob)))
+        .collect();
     Image { manifest, replies }
 }
 
@@ -77,11 +89,19 @@ async fn serve(images: &[(&str, &Image)], more: Vec<(String, Reply)>) -> FakeReg
         named.into_iter().chain(image.replies.clone())
     });
     let all: Vec<(String, Reply)> = manifests.chain(more).collect();
-    FakeRegistry::start(all.iter().map(|(path, reply)| (path.as_str(), reply.clone()))).await
+    FakeRegistry::start(
+        all.iter()
+            .map(|(path, reply)| (path.as_str(), reply.clone())),
+    )
+    .await
 }
 
 fn count(fake: &FakeRegistry, what: &str) -> usize {
-    fake.requests.lock().iter().filter(|request| request.contains(what)).count()
+    fake.requests
+        .lock()
+        .iter()
+        .filter(|request| request.contains(what))
+        .count()
 }
 
 #[tokio::test]
@@ -98,14 +118,32 @@ async fn concurrent_pulls_of_an_image_are_deduplicated() {
         pulled.unwrap();
     }
     assert_eq!(count(&fake, "GET /v2/a/b/manifests/1 "), 1);
-    assert_eq!(fixture.images.find(&name).unwrap().config.config.unwrap().env.unwrap(), ["V=1"]);
-    assert!(fixture.images.has(&format!("{}/a/b@{}", fake.host, digest(&first.manifest))));
+    assert_eq!(
+        fixture
+            .images
+            .find(&name)
+            .unwrap()
+            .config
+            .config
+            .unwrap()
+            .env
+            .unwrap(),
+        ["V=1"]
+    );
+    assert!(
+        fixture
+            .images
+            .has(&format!("{}/a/b@{}", fake.host, digest(&first.manifest)))
+    );
 
     // An image that is requested by digest gets no name, and layers that the node has are not received again.
     let pinned = format!("{}/a/b:2@{}", fake.host, digest(&second.manifest));
     fixture.puller.pull(&pinned, None).await.unwrap();
     assert!(fixture.images.has(&pinned) && !fixture.images.has(&format!("{}/a/b:2", fake.host)));
-    assert_eq!(count(&fake, &format!("GET /v2/a/b/blobs/{}", digest(&layer))), 1);
+    assert_eq!(
+        count(&fake, &format!("GET /v2/a/b/blobs/{}", digest(&layer))),
+        1
+    );
 }
 
 #[tokio::test]
@@ -117,7 +155,10 @@ async fn an_index_resolves_to_the_image_for_this_platform() {
         entry["platform"] = json!({"os": "linux", "architecture": architecture});
         entry
     };
-    let entries = [platform("s390x", b"elsewhere"), platform(platform_architecture(), &image.manifest)];
+    let entries = [
+        platform("s390x", b"elsewhere"),
+        platform(platform_architecture(), &image.manifest),
+    ];
     let index = json!({"schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json",
         "manifests": entries})
     .to_string()
@@ -127,12 +168,33 @@ async fn an_index_resolves_to_the_image_for_this_platform() {
     let fixture = Fixture::new();
     let pinned = format!("{}/a/b@{}", fake.host, digest(&index));
     fixture.puller.pull(&pinned, None).await.unwrap();
-    assert_eq!(fixture.images.find(&pinned).unwrap().config.config.unwrap().env.unwrap(), ["V=1"]);
+    assert_eq!(
+        fixture
+            .images
+            .find(&pinned)
+            .unwrap()
+            .config
+            .config
+            .unwrap()
+            .env
+            .unwrap(),
+        ["V=1"]
+    );
 
-    let other = json!({"schemaVersion": 2, "manifests": [platform("s390x", b"x")]}).to_string().into_bytes();
+    let other = json!({"schemaVersion": 2, "manifests": [platform("s390x", b"x")]})
+        .to_string()
+        .into_bytes();
     let fake = FakeRegistry::start([("/v2/a/b/manifests/1", ok(&other))]).await;
-    let error = Fixture::new().puller.pull(&fake.image(), None).await.unwrap_err().to_string();
-    assert!(error.starts_with("no matching manifest for linux/"), "{error}");
+    let error = Fixture::new()
+        .puller
+        .pull(&fake.image(), None)
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.starts_with("no matching manifest for linux/"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -145,20 +207,61 @@ async fn a_failed_pull_leaves_no_image() {
     let fewer = with_diff_ids(&[&one, &two], "V=1", &[digest(&one)]);
     let path = format!("/v2/a/b/blobs/{}", digest(&two));
     for (name, image, more, want) in [
-        ("a layer that is not there", &good, Some(Reply::Plain(404, String::new(), Vec::new())), "manifest unknown"),
-        ("a layer without end", &good, Some(Reply::Endless), "is larger than its"),
-        ("another layer", &good, Some(ok(&layer("2wo"))), "does not match its digest or size"),
-        ("other content than named", &lying, None, "does not match its digest"),
-        ("fewer layers than named", &fewer, None, "the image names 1 layers, its manifest 2"),
+        (
+            "a layer that is not there",
+            &good,
+            Some(Reply::Plain(404, String::new(), Vec::new())),
+            "manifest unknown",
+        ),
+        (
+            "a layer without end",
+            &good,
+            Some(Reply::Endless),
+            "is larger than its",
+        ),
+        (
+            "another layer",
+            &good,
+            Some(ok(&layer("2wo"))),
+            "does not match its digest or size",
+        ),
+        (
+            "other content than named",
+            &lying,
+            None,
+            "does not match its digest",
+        ),
+        (
+            "fewer layers than named",
+            &fewer,
+            None,
+            "the image names 1 layers, its manifest 2",
+        ),
     ] {
-        let more = more.map(|reply| (path.clone(), reply)).into_iter().collect();
+        let more = more
+            .map(|reply| (path.clone(), reply))
+            .into_iter()
+            .collect();
         let fake = serve(&[("1", image)], more).await;
         let fixture = Fixture::new();
-        let error = fixture.puller.pull(&fake.image(), None).await.unwrap_err().to_string();
+        let error = fixture
+            .puller
+            .pull(&fake.image(), None)
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(want), "{name}: {error}");
         assert!(fixture.is_empty(), "{name}");
         // The failure is not remembered.
-        assert!(fixture.puller.running.lock().values().all(|(_, pull)| pull.upgrade().is_none()), "{name}");
+        assert!(
+            fixture
+                .puller
+                .running
+                .lock()
+                .values()
+                .all(|(_, pull)| pull.upgrade().is_none()),
+            "{name}"
+        );
     }
 }
 
@@ -170,17 +273,39 @@ async fn a_failed_pull_resumes_its_downloads() {
     let image = image(&[&one, &two], "V=1");
     let path = |layer: &[u8]| format!("/v2/a/b/blobs/{}", digest(layer));
     // The first pull fails in the middle of the second layer, as the registry then says that it has no such thing.
-    let half = Reply::Broken { body: two.clone(), bytes_per_response: 2000, supports_ranges: true };
-    let replies = Reply::Sequence(vec![half.clone(), Reply::Plain(404, String::new(), Vec::new()), half, ok(&two)]);
+    let half = Reply::Broken {
+        body: two.clone(),
+        bytes_per_response: 2000,
+        supports_ranges: true,
+    };
+    let replies = Reply::Sequence(vec![
+        half.clone(),
+        Reply::Plain(404, String::new(), Vec::new()),
+        half,
+        ok(&two),
+    ]);
     let fake = serve(&[("1", &image)], vec![(path(&two), replies)]).await;
     let fixture = Fixture::new();
-    let error = fixture.puller.pull(&fake.image(), None).await.unwrap_err().to_string();
-    assert!(error.contains("manifest unknown") && fixture.is_empty(), "{error}");
+    let error = fixture
+        .puller
+        .pull(&fake.image(), None)
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("manifest unknown") && fixture.is_empty(),
+        "{error}"
+    );
     fixture.puller.pull(&fake.image(), None).await.unwrap();
     assert!(fixture.images.has(&fake.image()));
     assert_eq!(count(&fake, &path(&one)), 1);
-    assert_eq!(fake.headers("range"), ["bytes=2000-", "bytes=2000-", "bytes=4000-"]);
-    let left = fs::read_dir(fixture.directory.path().join("images/tmp")).unwrap().count();
+    assert_eq!(
+        fake.headers("range"),
+        ["bytes=2000-", "bytes=2000-", "bytes=4000-"]
+    );
+    let left = fs::read_dir(fixture.directory.path().join("images/tmp"))
+        .unwrap()
+        .count();
     assert_eq!(left, 0, "what is unpacked is not kept");
 }
 
@@ -194,12 +319,29 @@ async fn an_image_that_cannot_be_unpacked_is_received_once() {
     let fixture = Fixture::new();
     let mut errors = Vec::new();
     for _ in 0..3 {
-        errors.push(fixture.puller.pull(&fake.image(), None).await.unwrap_err().to_string());
+        errors.push(
+            fixture
+                .puller
+                .pull(&fake.image(), None)
+                .await
+                .unwrap_err()
+                .to_string(),
+        );
     }
-    assert!(errors[0].contains("does not match its digest") && errors[1..] == [&*errors[0]; 2], "{errors:?}");
+    assert!(
+        errors[0].contains("does not match its digest") && errors[1..] == [&*errors[0]; 2],
+        "{errors:?}"
+    );
     // An image that describes the same layer correctly is not affected.
-    fixture.puller.pull(&format!("{}/a/b:2", fake.host), None).await.unwrap();
-    assert_eq!(count(&fake, &format!("GET /v2/a/b/blobs/{}", digest(&one))), 1);
+    fixture
+        .puller
+        .pull(&format!("{}/a/b:2", fake.host), None)
+        .await
+        .unwrap();
+    assert_eq!(
+        count(&fake, &format!("GET /v2/a/b/blobs/{}", digest(&one))),
+        1
+    );
 }
 
 #[tokio::test]
@@ -213,24 +355,38 @@ async fn pulls_of_images_that_share_a_layer_receive_it_once() {
     let fake = serve(&[("1", &first), ("2", &second)], Vec::new()).await;
     let fixture = Fixture::new();
     let names = ["1", "2"].map(|tag| format!("{}/a/b:{tag}", fake.host));
-    for pulled in futures::future::join_all(names.iter().map(|name| fixture.puller.pull(name, None))).await {
+    for pulled in
+        futures::future::join_all(names.iter().map(|name| fixture.puller.pull(name, None))).await
+    {
         pulled.unwrap();
     }
     assert!(names.iter().all(|name| fixture.images.has(name)));
-    assert_eq!(count(&fake, &format!("GET /v2/a/b/blobs/{}", digest(&shared))), 1);
+    assert_eq!(
+        count(&fake, &format!("GET /v2/a/b/blobs/{}", digest(&shared))),
+        1
+    );
 }
 
 #[tokio::test]
 #[ignore = "needs root"]
 async fn a_stalled_registry_does_not_block_others() {
     let day = std::time::Duration::from_secs(86_400);
-    let paths: Vec<String> = (0..=PULL_LIMITS.total).map(|tag| format!("/v2/a/b/manifests/{tag}")).collect();
-    let stalled =
-        FakeRegistry::start(paths.iter().map(|path| (path.as_str(), Reply::Slow(day, Box::new(Reply::Endless))))).await;
+    let paths: Vec<String> = (0..=PULL_LIMITS.total)
+        .map(|tag| format!("/v2/a/b/manifests/{tag}"))
+        .collect();
+    let stalled = FakeRegistry::start(
+        paths
+            .iter()
+            .map(|path| (path.as_str(), Reply::Slow(day, Box::new(Reply::Endless)))),
+    )
+    .await;
     let good = serve(&[("1", &image(&[&layer("one")], "V=1"))], Vec::new()).await;
     let fixture = Fixture::new();
-    let names: Vec<String> = (0..=PULL_LIMITS.total).map(|tag| format!("{}/a/b:{tag}", stalled.host)).collect();
-    let waiting = futures::future::join_all(names.iter().map(|name| fixture.puller.pull(name, None)));
+    let names: Vec<String> = (0..=PULL_LIMITS.total)
+        .map(|tag| format!("{}/a/b:{tag}", stalled.host))
+        .collect();
+    let waiting =
+        futures::future::join_all(names.iter().map(|name| fixture.puller.pull(name, None)));
     let requests = async {
         while stalled.requests.lock().len() < PULL_LIMITS.per_source {
             tokio::task::yield_now().await;
@@ -281,7 +437,9 @@ async fn a_pull_is_cancelled_with_its_last_caller() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), ended).await.expect("the pull has ended");
+    tokio::time::timeout(Duration::from_secs(20), ended)
+        .await
+        .expect("the pull has ended");
     fixture.puller.pull(&fake.image(), None).await.unwrap();
 }
 
@@ -314,11 +472,24 @@ async fn the_registry_sends_a_layer_only_if_no_node_sends_the_right_one() {
     ] {
         let fake = serve(&[("1", &image(&[&right], "V=1"))], Vec::new()).await;
         let fixture = Fixture::new();
-        fixture.puller.peer_exchange().set_peers(Arc::new(FakePeers(sent)));
+        fixture
+            .puller
+            .peer_exchange()
+            .set_peers(Arc::new(FakePeers(sent)));
         fixture.puller.pull(&fake.image(), None).await.unwrap();
-        assert_eq!(count(&fake, &format!("GET /v2/a/b/blobs/{}", digest(&right))), want);
-        let passed_on: Vec<Bytes> =
-            fixture.puller.peer_exchange().send(&digest(&right), NodeId(9)).await.unwrap().try_collect().await.unwrap();
+        assert_eq!(
+            count(&fake, &format!("GET /v2/a/b/blobs/{}", digest(&right))),
+            want
+        );
+        let passed_on: Vec<Bytes> = fixture
+            .puller
+            .peer_exchange()
+            .send(&digest(&right), NodeId(9))
+            .await
+            .unwrap()
+            .try_collect()
+            .await
+            .unwrap();
         assert_eq!(zstd::decode_all(&*passed_on.concat()).unwrap(), right);
     }
 }
@@ -337,7 +508,10 @@ async fn layer_uploads_are_limited_for_each_peer() {
             waiting.push((node, request));
         }
     }
-    assert_eq!(waiting.iter().map(|(node, _)| *node).collect::<Vec<_>>(), [1, 1, 1, 1, 2]);
+    assert_eq!(
+        waiting.iter().map(|(node, _)| *node).collect::<Vec<_>>(),
+        [1, 1, 1, 1, 2]
+    );
 }
 
 #[tokio::test]
@@ -345,15 +519,37 @@ async fn layer_uploads_are_limited_for_each_peer() {
 async fn pulling_again_adds_the_tar_split_that_version_0_1_lacked() {
     let base = layer("base");
     let top = layer("top");
-    let fake = serve(&[("1", &image(&[&base], "V=1")), ("2", &image(&[&base, &top], "V=2"))], Vec::new()).await;
+    let fake = serve(
+        &[
+            ("1", &image(&[&base], "V=1")),
+            ("2", &image(&[&base, &top], "V=2")),
+        ],
+        Vec::new(),
+    )
+    .await;
     let fixture = Fixture::new();
     let received = || count(&fake, &format!("GET /v2/a/b/blobs/{}", digest(&base)));
     fixture.puller.pull(&fake.image(), None).await.unwrap();
-    fs::remove_file(fixture.directory.path().join("images/recipes").join(&digest(&base)[7..])).unwrap();
+    fs::remove_file(
+        fixture
+            .directory
+            .path()
+            .join("images/recipes")
+            .join(&digest(&base)[7..]),
+    )
+    .unwrap();
     let second = format!("{}/a/b:2", fake.host);
     fixture.puller.pull(&second, None).await.unwrap();
-    let refusal = fixture.images.export(std::slice::from_ref(&second)).err().unwrap().to_string();
-    assert!(received() == 1 && refusal.contains("pull or load it again"), "{refusal}");
+    let refusal = fixture
+        .images
+        .export(std::slice::from_ref(&second))
+        .err()
+        .unwrap()
+        .to_string();
+    assert!(
+        received() == 1 && refusal.contains("pull or load it again"),
+        "{refusal}"
+    );
     fixture.puller.pull(&second, None).await.unwrap();
     assert!(received() == 2 && fixture.images.export(&[second]).is_ok());
 }

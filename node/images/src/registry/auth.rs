@@ -50,15 +50,27 @@ pub(super) fn token_request(
     scope: &str,
     auth: Option<&RegistryAuth>,
 ) -> Result<Request<Full<Bytes>>, String> {
-    let mut fields: Vec<(&str, &str)> = Some(("scope", scope)).filter(|_| !scope.is_empty()).into_iter().collect();
+    let mut fields: Vec<(&str, &str)> = Some(("scope", scope))
+        .filter(|_| !scope.is_empty())
+        .into_iter()
+        .collect();
     fields.extend(service.map(|service| ("service", service)));
     let malformed = |_| format!("its token server '{realm}' is not a valid address");
     let request = Request::builder().header(ACCEPT, "application/json");
     if let Some(auth) = auth.filter(|auth| !auth.identitytoken.is_empty()) {
-        let form = [("grant_type", "refresh_token"), ("refresh_token", &*auth.identitytoken), ("client_id", CLIENT)];
+        let form = [
+            ("grant_type", "refresh_token"),
+            ("refresh_token", &*auth.identitytoken),
+            ("client_id", CLIENT),
+        ];
         fields.extend(form);
-        let request = request.method(Method::POST).uri(realm).header(CONTENT_TYPE, "application/x-www-form-urlencoded");
-        return request.body(Full::new(form_encoded(&fields).into())).map_err(malformed);
+        let request = request
+            .method(Method::POST)
+            .uri(realm)
+            .header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+        return request
+            .body(Full::new(form_encoded(&fields).into()))
+            .map_err(malformed);
     }
     let request = match auth.filter(|auth| !auth.username.is_empty()) {
         Some(auth) => {
@@ -68,12 +80,18 @@ pub(super) fn token_request(
         None => request,
     };
     let separator = if realm.contains('?') { '&' } else { '?' };
-    request.uri(format!("{realm}{separator}{}", form_encoded(&fields))).body(Full::default()).map_err(malformed)
+    request
+        .uri(format!("{realm}{separator}{}", form_encoded(&fields)))
+        .body(Full::default())
+        .map_err(malformed)
 }
 
 fn form_encoded(fields: &[(&str, &str)]) -> String {
     let escaped = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
-    let fields: Vec<String> = fields.iter().map(|(name, value)| format!("{name}={}", escaped(value))).collect();
+    let fields: Vec<String> = fields
+        .iter()
+        .map(|(name, value)| format!("{name}={}", escaped(value)))
+        .collect();
     fields.join("&")
 }
 
@@ -86,7 +104,10 @@ pub(super) fn parse_token(bytes: &[u8]) -> Option<HeaderValue> {
         access_token: Option<String>,
     }
     let response: Response = serde_json::from_slice(bytes).ok()?;
-    let token = response.token.filter(|token| !token.is_empty()).or(response.access_token)?;
+    let token = response
+        .token
+        .filter(|token| !token.is_empty())
+        .or(response.access_token)?;
     bearer(&Zeroizing::new(token))
 }
 
@@ -104,16 +125,26 @@ mod tests {
     fn tokens_are_asked_for_as_docker_does() {
         let scope = "repository:a/b:pull";
         let anonymous = token_request("https://auth/token", Some("s r"), scope, None).unwrap();
-        assert_eq!(*anonymous.uri(), "https://auth/token?scope=repository%3Aa%2Fb%3Apull&service=s%20r");
+        assert_eq!(
+            *anonymous.uri(),
+            "https://auth/token?scope=repository%3Aa%2Fb%3Apull&service=s%20r"
+        );
         assert!(!anonymous.headers().contains_key(AUTHORIZATION));
         let user = auth(|auth| (auth.username, auth.password) = ("u".to_owned(), "p".to_owned()));
-        let with_password = token_request("https://auth/token?x=y", None, "s", Some(&user)).unwrap();
-        assert_eq!(*with_password.uri(), "https://auth/token?x=y&scope=s&account=u&client_id=shoal");
+        let with_password =
+            token_request("https://auth/token?x=y", None, "s", Some(&user)).unwrap();
+        assert_eq!(
+            *with_password.uri(),
+            "https://auth/token?x=y&scope=s&account=u&client_id=shoal"
+        );
         assert_eq!(with_password.headers()[AUTHORIZATION], "Basic dTpw");
         assert!(with_password.headers()[AUTHORIZATION].is_sensitive());
         let holder = auth(|auth| auth.identitytoken = "t&".to_owned());
         let refreshed = token_request("https://auth/token", None, "s", Some(&holder)).unwrap();
-        assert_eq!((refreshed.method(), refreshed.uri().query()), (&Method::POST, None));
+        assert_eq!(
+            (refreshed.method(), refreshed.uri().query()),
+            (&Method::POST, None)
+        );
         assert!(token_request("not a place", None, "s", None).is_err());
     }
 
@@ -129,7 +160,11 @@ mod tests {
             ("", None),
         ] {
             let got = parse_token(response.as_bytes());
-            assert_eq!(got.as_ref().and_then(|value| value.to_str().ok()), want, "{response}");
+            assert_eq!(
+                got.as_ref().and_then(|value| value.to_str().ok()),
+                want,
+                "{response}"
+            );
         }
     }
 }

@@ -26,11 +26,12 @@ pub(super) enum Challenge {
 /// supported.
 pub(super) fn choose(headers: &[String]) -> Result<Challenge, String> {
     let challenges: Vec<Challenge> = headers.iter().flat_map(|header| parse(header)).collect();
-    let bearer = challenges.iter().find(|challenge| matches!(challenge, Challenge::Bearer { .. }));
-    bearer
-        .or(challenges.first())
-        .cloned()
-        .ok_or_else(|| "its authentication scheme is not supported: neither Bearer nor Basic".to_owned())
+    let bearer = challenges
+        .iter()
+        .find(|challenge| matches!(challenge, Challenge::Bearer { .. }));
+    bearer.or(challenges.first()).cloned().ok_or_else(|| {
+        "its authentication scheme is not supported: neither Bearer nor Basic".to_owned()
+    })
 }
 
 /// A scheme with its parameters, which are named in lowercase.
@@ -41,15 +42,23 @@ type RawChallenge = (String, BTreeMap<String, String>);
 fn parse(header: &str) -> Vec<Challenge> {
     let mut found: Vec<RawChallenge> = Vec::new();
     let is_separator = |char: char| char == ',' || char.is_whitespace();
-    let mut rest = if header.len() > CHALLENGE_BYTES_MAX { "" } else { header.trim_start_matches(is_separator) };
+    let mut rest = if header.len() > CHALLENGE_BYTES_MAX {
+        ""
+    } else {
+        header.trim_start_matches(is_separator)
+    };
     while !rest.is_empty() {
-        let end = rest.find(|char| char == '=' || is_separator(char)).unwrap_or(rest.len());
+        let end = rest
+            .find(|char| char == '=' || is_separator(char))
+            .unwrap_or(rest.len());
         let name = rest[..end].to_ascii_lowercase();
         let after = rest[end..].trim_start();
         // A name without a value begins the next challenge.
         rest = match after.strip_prefix('=') {
             Some(after) => {
-                let Some((value, after)) = value(after.trim_start()) else { break };
+                let Some((value, after)) = value(after.trim_start()) else {
+                    break;
+                };
                 if let Some((_, parameters)) = found.last_mut() {
                     parameters.insert(name, value);
                 }
@@ -70,7 +79,11 @@ fn supported((scheme, mut parameters): RawChallenge) -> Option<Challenge> {
     let mut take = |name: &str| parameters.remove(name).filter(|value| !value.is_empty());
     match scheme.as_str() {
         "basic" => Some(Challenge::Basic),
-        "bearer" => Some(Challenge::Bearer { realm: take("realm")?, service: take("service"), scope: take("scope") }),
+        "bearer" => Some(Challenge::Bearer {
+            realm: take("realm")?,
+            service: take("service"),
+            scope: take("scope"),
+        }),
         _ => None,
     }
 }
@@ -101,7 +114,11 @@ mod tests {
     fn challenges_are_read_and_nonsense_is_refused() {
         let bearer = |realm: &str, service: Option<&str>, scope: Option<&str>| {
             let owned = |text: Option<&str>| text.map(str::to_owned);
-            Some(Challenge::Bearer { realm: realm.to_owned(), service: owned(service), scope: owned(scope) })
+            Some(Challenge::Bearer {
+                realm: realm.to_owned(),
+                service: owned(service),
+                scope: owned(scope),
+            })
         };
         let long = format!("Bearer realm=\"{}\"", "a".repeat(CHALLENGE_BYTES_MAX));
         for (headers, want) in [
@@ -111,14 +128,30 @@ mod tests {
                 &[
                     r#"Bearer realm="https://auth.docker.io/token",service="registry.docker.io",scope="repository:a/b:pull,push""#,
                 ],
-                bearer("https://auth.docker.io/token", Some("registry.docker.io"), Some("repository:a/b:pull,push")),
+                bearer(
+                    "https://auth.docker.io/token",
+                    Some("registry.docker.io"),
+                    Some("repository:a/b:pull,push"),
+                ),
             ),
-            (&["Basic realm=x", "Bearer realm=y, error=z"], bearer("y", None, None)),
-            (&[r#"bearer  realm="a\"b" , scope=c"#], bearer("a\"b", None, Some("c"))),
-            (&[r#"Basic realm="a, b", Bearer realm="y",service="s""#], bearer("y", Some("s"), None)),
+            (
+                &["Basic realm=x", "Bearer realm=y, error=z"],
+                bearer("y", None, None),
+            ),
+            (
+                &[r#"bearer  realm="a\"b" , scope=c"#],
+                bearer("a\"b", None, Some("c")),
+            ),
+            (
+                &[r#"Basic realm="a, b", Bearer realm="y",service="s""#],
+                bearer("y", Some("s"), None),
+            ),
             (&[r#"Negotiate, Basic realm="x""#], Some(Challenge::Basic)),
             (&["Negotiate YII==, Basic"], Some(Challenge::Basic)),
-            (&[r#"BEARER Realm = "y" Service="s" SCOPE="""#], bearer("y", Some("s"), None)),
+            (
+                &[r#"BEARER Realm = "y" Service="s" SCOPE="""#],
+                bearer("y", Some("s"), None),
+            ),
             (
                 &[r#", Bearer realm="y", ,scope="repository:a:pull,push""#],
                 bearer("y", None, Some("repository:a:pull,push")),

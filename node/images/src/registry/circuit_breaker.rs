@@ -40,7 +40,13 @@ impl CircuitBreaker {
     }
 
     /// Remembers a failed attempt that began at `started`, if it was slow.
-    pub(super) fn record_failure(&self, host: &str, error: &io::Error, started: Instant, now: Instant) {
+    pub(super) fn record_failure(
+        &self,
+        host: &str,
+        error: &io::Error,
+        started: Instant,
+        now: Instant,
+    ) {
         if now.duration_since(started) < SLOW_FAILURE {
             return;
         }
@@ -48,7 +54,11 @@ impl CircuitBreaker {
         if breaker.len() >= HOSTS_MAX {
             breaker.clear();
         }
-        let failure = Failure { since: now, kind: error.kind(), reason: error.to_string() };
+        let failure = Failure {
+            since: now,
+            kind: error.kind(),
+            reason: error.to_string(),
+        };
         breaker.insert(host.to_owned(), failure);
     }
 }
@@ -64,10 +74,16 @@ mod tests {
         let failed = io::Error::new(io::ErrorKind::TimedOut, "nobody knows that name");
         breaker.record_failure("quick.example", &failed, start, start + SLOW_FAILURE / 2);
         breaker.record_failure("slow.example", &failed, start, start + SLOW_FAILURE);
-        let at =
-            |host: &str, after: Duration| breaker.check(host, start + SLOW_FAILURE + after).map_err(|e| e.to_string());
+        let at = |host: &str, after: Duration| {
+            breaker
+                .check(host, start + SLOW_FAILURE + after)
+                .map_err(|e| e.to_string())
+        };
         assert_eq!(at("quick.example", Duration::ZERO), Ok(()));
-        assert_eq!(at("slow.example", OPEN_DURATION / 2), Err("nobody knows that name".to_owned()));
+        assert_eq!(
+            at("slow.example", OPEN_DURATION / 2),
+            Err("nobody knows that name".to_owned())
+        );
         assert_eq!(at("slow.example", OPEN_DURATION), Ok(()));
         for number in 0..1000 {
             breaker.record_failure(&number.to_string(), &failed, start, start + SLOW_FAILURE);

@@ -47,7 +47,9 @@ impl Pool {
     /// Removes and returns the client for an endpoint.
     pub(super) fn take(&self, endpoint: &Endpoint) -> Option<Client> {
         let mut clients = self.0.lock();
-        let index = clients.iter().position(|client| client.endpoint == *endpoint)?;
+        let index = clients
+            .iter()
+            .position(|client| client.endpoint == *endpoint)?;
         clients.remove(index)
     }
 
@@ -82,7 +84,11 @@ impl Client {
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
             .build(connector);
-        Self { endpoint, inner, tasks: Arc::new(cancel.drop_guard()) }
+        Self {
+            endpoint,
+            inner,
+            tasks: Arc::new(cancel.drop_guard()),
+        }
     }
 
     /// Sends a request and waits for the response headers. `response_timeout` starts once there is a connection.
@@ -108,7 +114,12 @@ impl Client {
                 return Err(SendError::Request(io::Error::other(cause.to_string())));
             }
         };
-        Ok(Response { status: parts.status, headers: parts.headers, body, _tasks: self.tasks.clone() })
+        Ok(Response {
+            status: parts.status,
+            headers: parts.headers,
+            body,
+            _tasks: self.tasks.clone(),
+        })
     }
 }
 
@@ -139,7 +150,11 @@ impl Response {
 
     /// Returns the values of all headers of a name that are text.
     pub(super) fn headers(&self, name: HeaderName) -> Vec<String> {
-        self.headers.get_all(name).iter().filter_map(|value| Some(value.to_str().ok()?.to_owned())).collect()
+        self.headers
+            .get_all(name)
+            .iter()
+            .filter_map(|value| Some(value.to_str().ok()?.to_owned()))
+            .collect()
     }
 
     /// Returns true if the body's end is explicit, and so can be distinguished from a broken connection.
@@ -155,14 +170,20 @@ impl Response {
     /// Returns the offset at which a range response starts; `None` if the server does not state it.
     pub(super) fn range_start(&self) -> Option<u64> {
         let range = self.header(CONTENT_RANGE)?;
-        let (start, _) = range.trim().strip_prefix("bytes")?.trim_start().split_once('-')?;
+        let (start, _) = range
+            .trim()
+            .strip_prefix("bytes")?
+            .trim_start()
+            .split_once('-')?;
         start.trim().parse().ok()
     }
 
     /// Returns the next chunk of the body; `None` at its end.
     pub(super) async fn chunk(&mut self) -> io::Result<Option<Bytes>> {
         loop {
-            let Some(frame) = timeout(READ_TIMEOUT, self.body.frame()).await? else { return Ok(None) };
+            let Some(frame) = timeout(READ_TIMEOUT, self.body.frame()).await? else {
+                return Ok(None);
+            };
             // Trailers are not needed.
             if let Ok(data) = frame.map_err(io::Error::other)?.into_data() {
                 return Ok(Some(data));

@@ -71,25 +71,40 @@ impl Connector {
     /// Connects with TLS. Only an insecure endpoint falls back to plain TCP.
     async fn connect(&self) -> io::Result<Box<dyn Stream>> {
         if !self.endpoint.is_insecure {
-            return self.connect_tls(CONNECT_TIMEOUT).await.map_err(|error| tls::explain(error, &self.registry));
+            return self
+                .connect_tls(CONNECT_TIMEOUT)
+                .await
+                .map_err(|error| tls::explain(error, &self.registry));
         }
         let tls_error = match self.connect_tls(CONNECT_TIMEOUT / 2).await {
             Ok(stream) => return Ok(stream),
             Err(error) => error,
         };
-        match self.connect_tcp(self.endpoint.port(false), CONNECT_TIMEOUT / 2).await {
+        match self
+            .connect_tcp(self.endpoint.port(false), CONNECT_TIMEOUT / 2)
+            .await
+        {
             Ok(stream) => Ok(Box::new(stream)),
-            Err(error) => Err(io::Error::new(error.kind(), format!("{error} (with TLS: {tls_error})"))),
+            Err(error) => Err(io::Error::new(
+                error.kind(),
+                format!("{error} (with TLS: {tls_error})"),
+            )),
         }
     }
 
     pub(super) async fn connect_tls(&self, time_limit: Duration) -> io::Result<Box<dyn Stream>> {
         let host = &self.endpoint.host;
-        let name =
-            host.clone().try_into().map_err(|_| io::Error::other(format!("'{host}' is not a valid host name")))?;
+        let name = host
+            .clone()
+            .try_into()
+            .map_err(|_| io::Error::other(format!("'{host}' is not a valid host name")))?;
         let handshake = async {
-            let stream = self.connect_tcp(self.endpoint.port(true), time_limit).await?;
-            TlsConnector::from(self.tls.clone()).connect(name, stream).await
+            let stream = self
+                .connect_tcp(self.endpoint.port(true), time_limit)
+                .await?;
+            TlsConnector::from(self.tls.clone())
+                .connect(name, stream)
+                .await
         };
         Ok(Box::new(timeout(time_limit, handshake).await??))
     }
@@ -115,25 +130,41 @@ pub(super) async fn connect_tcp(
     tcp.set_keepalive_interval(Some(KEEPALIVE));
     tcp.set_keepalive_retries(Some(KEEPALIVE_PROBES_MAX));
     let target = uri(host, port)?;
-    let Some(proxy) = proxy else { return timeout(time_limit, dial(tcp, target)).await? };
+    let Some(proxy) = proxy else {
+        return timeout(time_limit, dial(tcp, target)).await?;
+    };
     let mut tunnel = Tunnel::new(uri(&proxy.host, proxy.port)?, tcp);
     if let Some(authorization) = &proxy.authorization {
         tunnel = tunnel.with_auth(authorization.clone());
     }
     let stream = timeout(time_limit, dial(tunnel, target)).await?;
-    stream.map_err(|error| io::Error::other(format!("proxy {proxy:?}: {error}; check HTTPS_PROXY and the proxy's log")))
+    stream.map_err(|error| {
+        io::Error::other(format!(
+            "proxy {proxy:?}: {error}; check HTTPS_PROXY and the proxy's log"
+        ))
+    })
 }
 
 async fn dial<C>(mut connector: C, target: Uri) -> io::Result<TcpStream>
 where
     C: Service<Uri, Response = TokioIo<TcpStream>, Error: Error + 'static>,
 {
-    poll_fn(|context| connector.poll_ready(context)).await.map_err(|error| io_error(&error))?;
-    connector.call(target).await.map(TokioIo::into_inner).map_err(|error| io_error(&error))
+    poll_fn(|context| connector.poll_ready(context))
+        .await
+        .map_err(|error| io_error(&error))?;
+    connector
+        .call(target)
+        .await
+        .map(TokioIo::into_inner)
+        .map_err(|error| io_error(&error))
 }
 
 fn uri(host: &str, port: u16) -> io::Result<Uri> {
-    let text = if host.contains(':') { format!("http://[{host}]:{port}") } else { format!("http://{host}:{port}") };
+    let text = if host.contains(':') {
+        format!("http://[{host}]:{port}")
+    } else {
+        format!("http://{host}:{port}")
+    };
     text.parse().map_err(io::Error::other)
 }
 
@@ -141,7 +172,9 @@ fn uri(host: &str, port: u16) -> io::Result<Uri> {
 pub(super) fn io_error(error: &(dyn Error + 'static)) -> io::Error {
     let mut causes = std::iter::successors(Some(error), |error| (*error).source());
     match causes.find_map(|cause| cause.downcast_ref::<io::Error>()) {
-        Some(cause) if cause.get_ref().is_some_and(|inner| inner.is::<Elapsed>()) => io::ErrorKind::TimedOut.into(),
+        Some(cause) if cause.get_ref().is_some_and(|inner| inner.is::<Elapsed>()) => {
+            io::ErrorKind::TimedOut.into()
+        }
         Some(cause) => io::Error::new(cause.kind(), cause.to_string()),
         None => io::Error::other(error.to_string()),
     }

@@ -110,7 +110,10 @@ impl<'b, 'a> Download<'b, 'a> {
             match self.chunk().await {
                 Ok(bytes) => {
                     self.last_chunk = bytes.clone();
-                    return Ok(Some(Chunk { offset: self.received.bytes, bytes }));
+                    return Ok(Some(Chunk {
+                        offset: self.received.bytes,
+                        bytes,
+                    }));
                 }
                 Err(error) => {
                     self.response = None;
@@ -131,11 +134,15 @@ impl<'b, 'a> Download<'b, 'a> {
         loop {
             match body.response.chunk().await {
                 Ok(Some(mut chunk)) => {
-                    let skip_bytes = chunk.len().min(usize::try_from(body.skip_bytes).unwrap_or(usize::MAX));
+                    let skip_bytes = chunk
+                        .len()
+                        .min(usize::try_from(body.skip_bytes).unwrap_or(usize::MAX));
                     chunk.advance(skip_bytes);
                     body.skip_bytes -= skip_bytes as u64;
                     if bytes.saturating_add(chunk.len() as u64) > *size {
-                        return Err(self.repository.invalid(format!("blob {digest} is larger than its {size} bytes")));
+                        return Err(self
+                            .repository
+                            .invalid(format!("blob {digest} is larger than its {size} bytes")));
                     }
                     if !chunk.is_empty() {
                         self.response = Some(body);
@@ -154,8 +161,16 @@ impl<'b, 'a> Download<'b, 'a> {
 
     /// Asks for the bytes that are missing.
     async fn open(&mut self) -> Result<OpenBody, RegistryError> {
-        let from = if self.is_range_unsupported { 0 } else { self.received.bytes };
-        let response = match self.repository.request_blob(&self.descriptor.digest, from, self.policy).await {
+        let from = if self.is_range_unsupported {
+            0
+        } else {
+            self.received.bytes
+        };
+        let response = match self
+            .repository
+            .request_blob(&self.descriptor.digest, from, self.policy)
+            .await
+        {
             Err(RegistryError::Invalid { reason, .. }) if from > 0 => {
                 // Some storage behind registries refuses ranges as a bad request.
                 self.is_range_unsupported = true;
@@ -163,22 +178,36 @@ impl<'b, 'a> Download<'b, 'a> {
             }
             response => response?,
         };
-        let start = if response.is_partial() { response.range_start() } else { Some(0) };
-        let Some(skip_bytes) = start.and_then(|start| self.received.bytes.checked_sub(start)) else {
+        let start = if response.is_partial() {
+            response.range_start()
+        } else {
+            Some(0)
+        };
+        let Some(skip_bytes) = start.and_then(|start| self.received.bytes.checked_sub(start))
+        else {
             self.is_range_unsupported = true;
             return Err(self.interrupted(&"the registry sent the wrong range"));
         };
         self.received.responses = self.received.responses.saturating_add(1);
-        Ok(OpenBody { response, skip_bytes })
+        Ok(OpenBody {
+            response,
+            skip_bytes,
+        })
     }
 
     fn digest_matches(&self) -> bool {
-        let digest = format!("sha256:{}", hex::encode(self.received.hash.clone().finalize()));
+        let digest = format!(
+            "sha256:{}",
+            hex::encode(self.received.hash.clone().finalize())
+        );
         digest.eq_ignore_ascii_case(&self.descriptor.digest)
     }
 
     fn mismatch(&self) -> String {
-        format!("blob {} does not match its digest or size", self.descriptor.digest)
+        format!(
+            "blob {} does not match its digest or size",
+            self.descriptor.digest
+        )
     }
 
     fn interrupted(&self, reason: &dyn std::fmt::Display) -> RegistryError {

@@ -20,11 +20,19 @@ impl FromStr for InsecureRegistry {
 
     fn from_str(text: &str) -> Result<Self, String> {
         if text.contains("://") || text.contains('/') {
-            return Err(format!("'{text}' is not HOST[:PORT]: leave out the scheme; ranges are not supported"));
+            return Err(format!(
+                "'{text}' is not HOST[:PORT]: leave out the scheme; ranges are not supported"
+            ));
         }
         // Accept everything that can precede an image's path.
-        let is_host = |host: &str| Reference::parse(&format!("{host}/x")).is_some_and(|name| name.registry() == host);
-        let with_port = if text.contains(':') { text.to_owned() } else { format!("{text}:{HTTPS_PORT}") };
+        let is_host = |host: &str| {
+            Reference::parse(&format!("{host}/x")).is_some_and(|name| name.registry() == host)
+        };
+        let with_port = if text.contains(':') {
+            text.to_owned()
+        } else {
+            format!("{text}:{HTTPS_PORT}")
+        };
         if is_host(&with_port) || is_host(text) {
             Ok(Self(text.to_ascii_lowercase()))
         } else {
@@ -48,37 +56,68 @@ impl Endpoint {
     /// Returns the address of a registry.
     pub(super) fn for_registry(registry: &str, insecure: &[InsecureRegistry]) -> Self {
         let (host, port) = split(registry);
-        let is_listed = insecure.iter().any(|InsecureRegistry(listed)| registry.eq_ignore_ascii_case(listed));
-        let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-        Self { host, port, is_insecure: is_listed || is_loopback }
+        let is_listed = insecure
+            .iter()
+            .any(|InsecureRegistry(listed)| registry.eq_ignore_ascii_case(listed));
+        let is_loopback =
+            host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+        Self {
+            host,
+            port,
+            is_insecure: is_listed || is_loopback,
+        }
     }
 
     /// Returns the endpoint of a URI that this one has sent. A secure endpoint must not lead to an insecure one.
     pub(super) fn for_uri(&self, uri: &Uri) -> Result<Self, String> {
-        let authority = uri.authority().ok_or_else(|| format!("{uri} names no host"))?;
+        let authority = uri
+            .authority()
+            .ok_or_else(|| format!("{uri} names no host"))?;
         if authority.as_str().contains('@') {
             return Err(format!("it leads to {uri}, which names a user"));
         }
         let (host, port) = split(authority.as_str());
         // A host may spell out the port that its name leaves out.
-        let default_port = if uri.scheme_str() == Some("http") { HTTP_PORT } else { HTTPS_PORT };
-        let is_self = host == self.host && self.port.is_none() && port.is_none_or(|port| port == default_port);
+        let default_port = if uri.scheme_str() == Some("http") {
+            HTTP_PORT
+        } else {
+            HTTPS_PORT
+        };
+        let is_self = host == self.host
+            && self.port.is_none()
+            && port.is_none_or(|port| port == default_port);
         match uri.scheme_str() {
             Some("https") if is_self => Ok(self.clone()),
             Some("http") if is_self && self.is_insecure => Ok(self.clone()),
-            Some("https") if self.is_insecure && (&host, port) == (&self.host, self.port) => Ok(self.clone()),
-            Some("https") => Ok(Self { host, port, is_insecure: false }),
-            Some("http") if self.is_insecure => Ok(Self { host, port: port.or(Some(HTTP_PORT)), is_insecure: true }),
+            Some("https") if self.is_insecure && (&host, port) == (&self.host, self.port) => {
+                Ok(self.clone())
+            }
+            Some("https") => Ok(Self {
+                host,
+                port,
+                is_insecure: false,
+            }),
+            Some("http") if self.is_insecure => Ok(Self {
+                host,
+                port: port.or(Some(HTTP_PORT)),
+                is_insecure: true,
+            }),
             Some("http") => Err(format!("it leads to {uri}, which is not encrypted")),
-            _ => Err(format!("it leads to {uri}, which is neither HTTPS nor HTTP")),
+            _ => Err(format!(
+                "it leads to {uri}, which is neither HTTPS nor HTTP"
+            )),
         }
     }
 
     /// Returns the host and the path that a redirect of this host leads to.
     pub(super) fn resolve(&self, location: &str) -> Result<(Self, String), String> {
-        let uri: Uri =
-            location.parse().map_err(|_| format!("it redirects to '{location}', which is not a valid address"))?;
-        let path = uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
+        let uri: Uri = location
+            .parse()
+            .map_err(|_| format!("it redirects to '{location}', which is not a valid address"))?;
+        let path = uri
+            .path_and_query()
+            .map_or("/", |path| path.as_str())
+            .to_owned();
         if uri.scheme().is_none() && location.starts_with('/') && !location.starts_with("//") {
             return Ok((self.clone(), path));
         }
@@ -87,7 +126,9 @@ impl Endpoint {
 
     /// Returns true if both are the same host, port and level of trust.
     pub(super) fn is_same_origin(&self, other: &Self) -> bool {
-        self.host.eq_ignore_ascii_case(&other.host) && self.port == other.port && self.is_insecure == other.is_insecure
+        self.host.eq_ignore_ascii_case(&other.host)
+            && self.port == other.port
+            && self.is_insecure == other.is_insecure
     }
 
     /// Returns the value of the `Host` header for this host.
@@ -97,13 +138,18 @@ impl Endpoint {
 
     /// Returns the port. If none was given, it depends on whether TLS is used.
     pub(super) fn port(&self, is_tls: bool) -> u16 {
-        self.port.unwrap_or(if is_tls { HTTPS_PORT } else { HTTP_PORT })
+        self.port
+            .unwrap_or(if is_tls { HTTPS_PORT } else { HTTP_PORT })
     }
 }
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
+        let host = if self.host.contains(':') {
+            format!("[{}]", self.host)
+        } else {
+            self.host.clone()
+        };
         match self.port {
             Some(port) => write!(f, "{host}:{port}"),
             None => f.write_str(&host),
@@ -113,8 +159,14 @@ impl fmt::Display for Endpoint {
 
 /// Splits `HOST[:PORT]`, where an IPv6 address is in brackets.
 pub(super) fn split(authority: &str) -> (String, Option<u16>) {
-    if let Some((address, rest)) = authority.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        return (address.to_owned(), rest.strip_prefix(':').and_then(|port| port.parse().ok()));
+    if let Some((address, rest)) = authority
+        .strip_prefix('[')
+        .and_then(|rest| rest.split_once(']'))
+    {
+        return (
+            address.to_owned(),
+            rest.strip_prefix(':').and_then(|port| port.parse().ok()),
+        );
     }
     match authority.rsplit_once(':') {
         Some((host, port)) => (host.to_owned(), port.parse().ok()),
@@ -129,8 +181,10 @@ mod tests {
     /// Guards against CVE-2026-92543: more registries than named need no certificate.
     #[test]
     fn only_listed_and_local_registries_are_insecure() {
-        let listed: Vec<InsecureRegistry> =
-            ["a.example", "b.example:5000"].iter().map(|text| text.parse().unwrap()).collect();
+        let listed: Vec<InsecureRegistry> = ["a.example", "b.example:5000"]
+            .iter()
+            .map(|text| text.parse().unwrap())
+            .collect();
         for (registry, want) in [
             ("a.example", true),
             ("A.example", true),
@@ -145,12 +199,19 @@ mod tests {
             ("localhost.example", false),
             ("127.0.0.1.example", false),
         ] {
-            assert_eq!(Endpoint::for_registry(registry, &listed).is_insecure, want, "{registry}");
+            assert_eq!(
+                Endpoint::for_registry(registry, &listed).is_insecure,
+                want,
+                "{registry}"
+            );
         }
         for text in ["http://a", "a/b", "10.0.0.0/8", "", "a:b", "a b"] {
             assert!(text.parse::<InsecureRegistry>().is_err(), "{text}");
         }
-        assert!("registry".parse::<InsecureRegistry>().is_ok() && "registry:5000".parse::<InsecureRegistry>().is_ok());
+        assert!(
+            "registry".parse::<InsecureRegistry>().is_ok()
+                && "registry:5000".parse::<InsecureRegistry>().is_ok()
+        );
     }
 
     #[test]
@@ -158,24 +219,55 @@ mod tests {
         let secure = Endpoint::for_registry("a.example", &[]);
         let local = Endpoint::for_registry("127.0.0.1:5000", &[]);
         for (from, location, want) in [
-            (&secure, "https://cdn.example/x?a=b", Some(("cdn.example", "/x?a=b", false))),
-            (&secure, "https://a.example:443/x", Some(("a.example", "/x", false))),
+            (
+                &secure,
+                "https://cdn.example/x?a=b",
+                Some(("cdn.example", "/x?a=b", false)),
+            ),
+            (
+                &secure,
+                "https://a.example:443/x",
+                Some(("a.example", "/x", false)),
+            ),
             (&secure, "http://a.example/x", None),
-            (&Endpoint::for_registry("localhost", &[]), "http://localhost/x", Some(("localhost", "/x", true))),
-            (&secure, "/elsewhere", Some(("a.example", "/elsewhere", false))),
+            (
+                &Endpoint::for_registry("localhost", &[]),
+                "http://localhost/x",
+                Some(("localhost", "/x", true)),
+            ),
+            (
+                &secure,
+                "/elsewhere",
+                Some(("a.example", "/elsewhere", false)),
+            ),
             (&secure, "http://cdn.example/x", None),
             (&secure, "//cdn.example/x", None),
             (&secure, "https://user:password@cdn.example/x", None),
             (&secure, "ftp://cdn.example/x", None),
             (&secure, "", None),
             (&secure, "x", None),
-            (&local, "http://127.0.0.1:5000/x", Some(("127.0.0.1:5000", "/x", true))),
-            (&local, "http://other.example/x", Some(("other.example:80", "/x", true))),
-            (&local, "https://other.example/x", Some(("other.example", "/x", false))),
+            (
+                &local,
+                "http://127.0.0.1:5000/x",
+                Some(("127.0.0.1:5000", "/x", true)),
+            ),
+            (
+                &local,
+                "http://other.example/x",
+                Some(("other.example:80", "/x", true)),
+            ),
+            (
+                &local,
+                "https://other.example/x",
+                Some(("other.example", "/x", false)),
+            ),
         ] {
-            let got =
-                from.resolve(location).ok().map(|(endpoint, path)| (endpoint.to_string(), path, endpoint.is_insecure));
-            let want = want.map(|(endpoint, path, insecure)| (endpoint.to_owned(), path.to_owned(), insecure));
+            let got = from
+                .resolve(location)
+                .ok()
+                .map(|(endpoint, path)| (endpoint.to_string(), path, endpoint.is_insecure));
+            let want = want
+                .map(|(endpoint, path, insecure)| (endpoint.to_owned(), path.to_owned(), insecure));
             assert_eq!(got, want, "{location}");
         }
     }

@@ -37,35 +37,72 @@ impl HttpClient {
     pub fn new(extra_roots_pem: Option<&str>) -> io::Result<Self> {
         let roots = CertificateDer::pem_slice_iter(extra_roots_pem.unwrap_or_default().as_bytes());
         let roots = roots.collect::<Result<Vec<_>, _>>();
-        let roots = roots.map_err(|error| io::Error::other(format!("failed to read a root certificate: {error}")))?;
+        let roots = roots.map_err(|error| {
+            io::Error::other(format!("failed to read a root certificate: {error}"))
+        })?;
         let tls = tls::verified_config(roots).map_err(|error| error.to_string());
-        Ok(Self { tls, proxies: Arc::new(Proxies::from_environment()) })
+        Ok(Self {
+            tls,
+            proxies: Arc::new(Proxies::from_environment()),
+        })
     }
 
     /// Sends a request with an absolute URL and reads the whole response, all within `time_limit`. A `USER:PASSWORD@`
     /// in the URL becomes basic authentication.
-    pub async fn send(&self, request: Request<Bytes>, time_limit: Duration) -> io::Result<Response<Bytes>> {
-        tokio::time::timeout(time_limit, self.exchange(request, time_limit)).await.unwrap_or_else(|_| {
-            Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {time_limit:?}")))
-        })
+    pub async fn send(
+        &self,
+        request: Request<Bytes>,
+        time_limit: Duration,
+    ) -> io::Result<Response<Bytes>> {
+        tokio::time::timeout(time_limit, self.exchange(request, time_limit))
+            .await
+            .unwrap_or_else(|_| {
+                Err(io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    format!("no answer within {time_limit:?}"),
+                ))
+            })
     }
 
-    async fn exchange(&self, mut request: Request<Bytes>, time_limit: Duration) -> io::Result<Response<Bytes>> {
+    async fn exchange(
+        &self,
+        mut request: Request<Bytes>,
+        time_limit: Duration,
+    ) -> io::Result<Response<Bytes>> {
         let url = request.uri().clone();
-        let (authorization, address) = split_login(url.authority().map_or("", |authority| authority.as_str()));
+        let (authorization, address) =
+            split_login(url.authority().map_or("", |authority| authority.as_str()));
         let stream = self.connect(url.scheme_str(), address, time_limit).await?;
-        let query = url.query().map_or_else(String::new, |query| format!("?{query}"));
-        *request.uri_mut() = Uri::try_from(format!("{}{query}", url.path())).map_err(io::Error::other)?;
+        let query = url
+            .query()
+            .map_or_else(String::new, |query| format!("?{query}"));
+        *request.uri_mut() =
+            Uri::try_from(format!("{}{query}", url.path())).map_err(io::Error::other)?;
         let headers = request.headers_mut();
-        headers.insert(HOST, HeaderValue::from_str(address).map_err(io::Error::other)?);
-        headers.entry(USER_AGENT).or_insert(HeaderValue::from_static(concat!("shoal/", env!("CARGO_PKG_VERSION"))));
+        headers.insert(
+            HOST,
+            HeaderValue::from_str(address).map_err(io::Error::other)?,
+        );
+        headers
+            .entry(USER_AGENT)
+            .or_insert(HeaderValue::from_static(concat!(
+                "shoal/",
+                env!("CARGO_PKG_VERSION")
+            )));
         headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+            .await
+            .map_err(io::Error::other)?;
         let read = async move {
-            let response = sender.send_request(request.map(Full::new)).await.map_err(io::Error::other)?;
+            let response = sender
+                .send_request(request.map(Full::new))
+                .await
+                .map_err(io::Error::other)?;
             let (parts, body) = response.into_parts();
-            let body = Limited::new(body, BODY_BYTES_MAX).collect().await.map_err(io::Error::other)?;
+            let body = Limited::new(body, BODY_BYTES_MAX)
+                .collect()
+                .await
+                .map_err(io::Error::other)?;
             Ok::<_, io::Error>(Response::from_parts(parts, body.to_bytes()))
         };
         let drive = async move {
@@ -79,21 +116,43 @@ impl HttpClient {
         }
     }
 
-    async fn connect(&self, scheme: Option<&str>, address: &str, time_limit: Duration) -> io::Result<Box<dyn Stream>> {
+    async fn connect(
+        &self,
+        scheme: Option<&str>,
+        address: &str,
+        time_limit: Duration,
+    ) -> io::Result<Box<dyn Stream>> {
         let (host, port) = split(address);
-        let endpoint = Endpoint { host, port, is_insecure: false };
+        let endpoint = Endpoint {
+            host,
+            port,
+            is_insecure: false,
+        };
         match scheme {
             // Otherwise a port that is out of range would stand for the default.
-            Some("https" | "http") if endpoint.authority() != address => {
-                Err(io::Error::new(io::ErrorKind::InvalidInput, "the port of the URL is not valid"))
-            }
+            Some("https" | "http") if endpoint.authority() != address => Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "the port of the URL is not valid",
+            )),
             Some("https") => {
                 let tls = self.tls.clone().map_err(io::Error::other)?;
                 let proxy = self.proxies.get(&endpoint)?.cloned();
-                Connector { endpoint, tls, proxy, registry: address.to_owned() }.connect_tls(time_limit).await
+                Connector {
+                    endpoint,
+                    tls,
+                    proxy,
+                    registry: address.to_owned(),
+                }
+                .connect_tls(time_limit)
+                .await
             }
-            Some("http") => Ok(Box::new(connect_tcp(&endpoint.host, endpoint.port(false), None, time_limit).await?)),
-            _ => Err(io::Error::new(io::ErrorKind::InvalidInput, "the URL begins with neither https:// nor http://")),
+            Some("http") => Ok(Box::new(
+                connect_tcp(&endpoint.host, endpoint.port(false), None, time_limit).await?,
+            )),
+            _ => Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "the URL begins with neither https:// nor http://",
+            )),
         }
     }
 }
@@ -120,7 +179,10 @@ mod tests {
         while !head.ends_with("\r\n\r\n") {
             head.push(stream.read_u8().await.unwrap().into());
         }
-        let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {bytes}\r\n\r\n{}", "x".repeat(bytes));
+        let response = format!(
+            "HTTP/1.1 200 OK\r\ncontent-length: {bytes}\r\n\r\n{}",
+            "x".repeat(bytes)
+        );
         // The client hangs up on a body that is too large.
         let _ = stream.write_all(response.as_bytes()).await;
         let _ = stream.shutdown().await;
@@ -136,13 +198,25 @@ mod tests {
         for (bytes, want) in [(2, Some(2)), (BODY_BYTES_MAX + 1, None)] {
             let serve = async { answer(listener.accept().await.unwrap().0, bytes).await };
             let (head, response) = tokio::join!(serve, client.send(get(&url), PATIENCE));
-            assert!(head.starts_with(&format!("GET /?a=b HTTP/1.1\r\nhost: {address}\r\n")), "{head}");
-            assert!(head.contains("authorization: Basic bWU6cEBzcw==\r\n"), "{head}");
+            assert!(
+                head.starts_with(&format!("GET /?a=b HTTP/1.1\r\nhost: {address}\r\n")),
+                "{head}"
+            );
+            assert!(
+                head.contains("authorization: Basic bWU6cEBzcw==\r\n"),
+                "{head}"
+            );
             assert_eq!(response.ok().map(|response| response.body().len()), want);
         }
-        let silence = client.send(get(&url), Duration::from_millis(20)).await.unwrap_err();
+        let silence = client
+            .send(get(&url), Duration::from_millis(20))
+            .await
+            .unwrap_err();
         assert_eq!(silence.kind(), io::ErrorKind::TimedOut);
-        let other = client.send(get(&format!("ftp://{address}/")), PATIENCE).await.unwrap_err();
+        let other = client
+            .send(get(&format!("ftp://{address}/")), PATIENCE)
+            .await
+            .unwrap_err();
         assert_eq!(other.kind(), io::ErrorKind::InvalidInput);
     }
 
@@ -150,8 +224,12 @@ mod tests {
     async fn https_needs_a_trusted_certificate() {
         let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
-        let config = ServerConfig::builder_with_provider(shoal_tls::provider()).with_safe_default_protocol_versions();
-        let config = config.unwrap().with_no_client_auth().with_single_cert(vec![own.cert.der().clone()], key.into());
+        let config = ServerConfig::builder_with_provider(shoal_tls::provider())
+            .with_safe_default_protocol_versions();
+        let config = config
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(vec![own.cert.der().clone()], key.into());
         let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}/", listener.local_addr().unwrap());
@@ -163,7 +241,10 @@ mod tests {
             }
         });
         for root in [None, Some(own.cert.pem())] {
-            let response = HttpClient::new(root.as_deref()).unwrap().send(get(&url), PATIENCE).await;
+            let response = HttpClient::new(root.as_deref())
+                .unwrap()
+                .send(get(&url), PATIENCE)
+                .await;
             assert_eq!(response.is_ok(), root.is_some(), "{response:?}");
         }
     }

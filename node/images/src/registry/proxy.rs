@@ -59,9 +59,10 @@ impl Proxies {
     /// Returns the proxy for a host; `None` if the host is reached without one.
     pub(super) fn get(&self, endpoint: &Endpoint) -> io::Result<Option<&Proxy>> {
         match &self.proxy {
-            Some(proxy) if !self.bypasses(&endpoint.host, endpoint.port(true)) => {
-                proxy.as_ref().map(Some).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason.clone()))
-            }
+            Some(proxy) if !self.bypasses(&endpoint.host, endpoint.port(true)) => proxy
+                .as_ref()
+                .map(Some)
+                .map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason.clone())),
             _ => Ok(None),
         }
     }
@@ -72,40 +73,68 @@ impl Proxies {
             return true;
         }
         let host = host.to_ascii_lowercase();
-        self.no_proxy.split(',').map(|entry| entry.trim().to_ascii_lowercase()).any(|entry| {
-            if let (Some(ip), Ok(network)) = (ip, entry.parse::<IpNet>()) {
-                return network.contains(&ip);
-            }
-            let (name, only_port) = if entry.parse::<IpAddr>().is_ok() { (entry.clone(), None) } else { split(&entry) };
-            let domain = name.trim_start_matches('*');
-            let is_match = match domain.strip_prefix('.') {
-                Some(_) => host.ends_with(domain),
-                None if domain.is_empty() => name == "*",
-                None => host == domain || ip.is_none() && host.ends_with(&format!(".{domain}")),
-            };
-            is_match && only_port.is_none_or(|only| only == port)
-        })
+        self.no_proxy
+            .split(',')
+            .map(|entry| entry.trim().to_ascii_lowercase())
+            .any(|entry| {
+                if let (Some(ip), Ok(network)) = (ip, entry.parse::<IpNet>()) {
+                    return network.contains(&ip);
+                }
+                let (name, only_port) = if entry.parse::<IpAddr>().is_ok() {
+                    (entry.clone(), None)
+                } else {
+                    split(&entry)
+                };
+                let domain = name.trim_start_matches('*');
+                let is_match = match domain.strip_prefix('.') {
+                    Some(_) => host.ends_with(domain),
+                    None if domain.is_empty() => name == "*",
+                    None => host == domain || ip.is_none() && host.ends_with(&format!(".{domain}")),
+                };
+                is_match && only_port.is_none_or(|only| only == port)
+            })
     }
 }
 
 /// Parses the address of a proxy. Fails with the reason, which does not repeat a password.
 fn parse(text: &str) -> Result<Proxy, String> {
-    let with_scheme = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
-    let uri = with_scheme.parse::<Uri>().map_err(|_| "HTTPS_PROXY is not a valid address".to_owned())?;
+    let with_scheme = if text.contains("://") {
+        text.to_owned()
+    } else {
+        format!("http://{text}")
+    };
+    let uri = with_scheme
+        .parse::<Uri>()
+        .map_err(|_| "HTTPS_PROXY is not a valid address".to_owned())?;
     if uri.scheme_str() != Some("http") {
         return Err("HTTPS_PROXY has an unsupported scheme; use a proxy with http://".to_owned());
     }
     let authority = uri.authority().map_or("", |authority| authority.as_str());
     let (authorization, address) = split_login(authority);
     let (host, port) = split(address);
-    Ok(Proxy { host, port: port.unwrap_or(PORT), authorization })
+    Ok(Proxy {
+        host,
+        port: port.unwrap_or(PORT),
+        authorization,
+    })
 }
 
 /// Splits `[USER[:PASSWORD]@]ADDRESS` into the header for basic authentication and the address.
 pub(super) fn split_login(authority: &str) -> (Option<HeaderValue>, &str) {
-    let Some((login, address)) = authority.rsplit_once('@') else { return (None, authority) };
-    let login = if login.contains(':') { login.to_owned() } else { format!("{login}:") };
-    (Some(basic_header(&percent_decode_str(&login).collect::<Vec<u8>>())), address)
+    let Some((login, address)) = authority.rsplit_once('@') else {
+        return (None, authority);
+    };
+    let login = if login.contains(':') {
+        login.to_owned()
+    } else {
+        format!("{login}:")
+    };
+    (
+        Some(basic_header(
+            &percent_decode_str(&login).collect::<Vec<u8>>(),
+        )),
+        address,
+    )
 }
 
 #[cfg(test)]
@@ -146,7 +175,10 @@ mod tests {
         ] {
             let endpoint = Endpoint::for_registry(registry, &[]);
             assert_eq!(
-                proxies("proxy:3128", no_proxy).get(&endpoint).unwrap().is_none(),
+                proxies("proxy:3128", no_proxy)
+                    .get(&endpoint)
+                    .unwrap()
+                    .is_none(),
                 want,
                 "{registry} in {no_proxy}"
             );
@@ -157,17 +189,29 @@ mod tests {
     fn a_proxy_is_an_address_with_or_without_a_login() {
         let proxy = |host: &str, port, login: Option<&str>| {
             let authorization = login.map(|login| basic_header(login.as_bytes()));
-            Ok(Proxy { host: host.to_owned(), port, authorization })
+            Ok(Proxy {
+                host: host.to_owned(),
+                port,
+                authorization,
+            })
         };
         for (text, want) in [
             ("proxy.example:3128", proxy("proxy.example", 3128, None)),
             ("http://proxy.example/", proxy("proxy.example", 80, None)),
-            ("http://u%40x:p%3A@[::1]:3128", proxy("::1", 3128, Some("u@x:p:"))),
+            (
+                "http://u%40x:p%3A@[::1]:3128",
+                proxy("::1", 3128, Some("u@x:p:")),
+            ),
             ("http://u@proxy", proxy("proxy", 80, Some("u:"))),
         ] {
             assert_eq!(parse(text), want, "{text}");
         }
-        for text in ["socks5://proxy:1080", "https://proxy", "http://", "http://a b"] {
+        for text in [
+            "socks5://proxy:1080",
+            "https://proxy",
+            "http://",
+            "http://a b",
+        ] {
             let endpoint = Endpoint::for_registry("a.example", &[]);
             let error = proxies(text, "").get(&endpoint).unwrap_err().to_string();
             assert!(error.starts_with("HTTPS_PROXY "), "{error}");

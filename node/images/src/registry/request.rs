@@ -10,8 +10,8 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::header::{
-    ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, HOST, HeaderValue, LOCATION, RANGE, RETRY_AFTER, USER_AGENT,
-    WWW_AUTHENTICATE,
+    ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, HOST, HeaderValue, LOCATION, RANGE, RETRY_AFTER,
+    USER_AGENT, WWW_AUTHENTICATE,
 };
 use hyper::{Method, Request, StatusCode, Uri};
 use rustls::ClientConfig;
@@ -43,9 +43,18 @@ impl Repository<'_> {
         policy: RetryPolicy,
     ) -> Result<Response, RegistryError> {
         // Digests are of the bytes as they are stored, so no server may compress them in transit.
-        let request = Request::builder().uri(path).header(ACCEPT, accept).header(ACCEPT_ENCODING, "identity");
-        let request = if from > 0 { request.header(RANGE, format!("bytes={from}-")) } else { request };
-        let request = request.body(Full::default()).map_err(|error| self.invalid(error.to_string()))?;
+        let request = Request::builder()
+            .uri(path)
+            .header(ACCEPT, accept)
+            .header(ACCEPT_ENCODING, "identity");
+        let request = if from > 0 {
+            request.header(RANGE, format!("bytes={from}-"))
+        } else {
+            request
+        };
+        let request = request
+            .body(Full::default())
+            .map_err(|error| self.invalid(error.to_string()))?;
         let response = self.send_with_auth(request, policy).await?;
         let is_partial = response.status == StatusCode::PARTIAL_CONTENT;
         if response.status.is_success() && (from > 0 || !is_partial) {
@@ -64,24 +73,42 @@ impl Repository<'_> {
         if let Some(cached) = &self.authorization {
             request.headers_mut().insert(AUTHORIZATION, cached.clone());
         }
-        let (mut response, mut responder) = self.follow_redirects(&self.endpoint, request.clone(), policy).await?;
-        if response.status == StatusCode::UNAUTHORIZED && responder.0.is_same_origin(&self.endpoint) {
-            let authorization = self.authorize(response, &self.endpoint, self.auth.as_ref()).await?;
-            request.headers_mut().insert(AUTHORIZATION, authorization.clone());
+        let (mut response, mut responder) = self
+            .follow_redirects(&self.endpoint, request.clone(), policy)
+            .await?;
+        if response.status == StatusCode::UNAUTHORIZED && responder.0.is_same_origin(&self.endpoint)
+        {
+            let authorization = self
+                .authorize(response, &self.endpoint, self.auth.as_ref())
+                .await?;
+            request
+                .headers_mut()
+                .insert(AUTHORIZATION, authorization.clone());
             self.authorization = Some(authorization);
-            (response, responder) = self.follow_redirects(&self.endpoint, request.clone(), policy).await?;
+            (response, responder) = self
+                .follow_redirects(&self.endpoint, request.clone(), policy)
+                .await?;
         }
         let (endpoint, path) = responder;
-        let wants_token =
-            || matches!(challenge::choose(&response.headers(WWW_AUTHENTICATE)), Ok(Challenge::Bearer { .. }));
+        let wants_token = || {
+            matches!(
+                challenge::choose(&response.headers(WWW_AUTHENTICATE)),
+                Ok(Challenge::Bearer { .. })
+            )
+        };
         // A host that the registry redirected to must not decide where the user's credentials go.
         if response.status == StatusCode::UNAUTHORIZED
             && !endpoint.is_same_origin(&self.endpoint)
             && !self.is_push
             && wants_token()
         {
-            request.headers_mut().insert(AUTHORIZATION, self.authorize(response, &endpoint, None).await?);
-            *request.uri_mut() = path.parse().map_err(|_| self.invalid(format!("the path {path} is invalid")))?;
+            request.headers_mut().insert(
+                AUTHORIZATION,
+                self.authorize(response, &endpoint, None).await?,
+            );
+            *request.uri_mut() = path
+                .parse()
+                .map_err(|_| self.invalid(format!("the path {path} is invalid")))?;
             (response, _) = self.follow_redirects(&endpoint, request, policy).await?;
         }
         Ok(response)
@@ -91,19 +118,34 @@ impl Repository<'_> {
     pub(super) async fn status_error(&self, path: &str, response: Response) -> RegistryError {
         let status = response.status;
         let registry = self.registry.clone();
-        let retry_after = response.header(RETRY_AFTER).and_then(|text| retry::retry_after(&text, wall_now()));
+        let retry_after = response
+            .header(RETRY_AFTER)
+            .and_then(|text| retry::retry_after(&text, wall_now()));
         let reason = read_error(response).await;
         match status {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => self.denied(&reason),
             StatusCode::NOT_FOUND => {
-                let message = if reason.is_empty() { "manifest unknown" } else { &reason };
+                let message = if reason.is_empty() {
+                    "manifest unknown"
+                } else {
+                    &reason
+                };
                 RegistryError::Missing(message.to_owned())
             }
             StatusCode::TOO_MANY_REQUESTS => {
-                let message = if reason.is_empty() { "too many requests".to_owned() } else { reason };
-                let when = retry_after
-                    .map_or_else(String::new, |retry_after| format!(" (again in {} s)", retry_after.as_secs()));
-                RegistryError::Busy { registry, reason: format!("{message}{when}"), retry_after }
+                let message = if reason.is_empty() {
+                    "too many requests".to_owned()
+                } else {
+                    reason
+                };
+                let when = retry_after.map_or_else(String::new, |retry_after| {
+                    format!(" (again in {} s)", retry_after.as_secs())
+                });
+                RegistryError::Busy {
+                    registry,
+                    reason: format!("{message}{when}"),
+                    retry_after,
+                }
             }
             StatusCode::REQUEST_TIMEOUT
             | StatusCode::INTERNAL_SERVER_ERROR
@@ -130,33 +172,60 @@ impl Repository<'_> {
         match challenge::choose(&challenges).map_err(|reason| self.invalid(reason))? {
             Challenge::Basic => match auth.filter(|auth| !auth.username.is_empty()) {
                 Some(auth) => Ok(auth::basic(auth)),
-                None => Err(RegistryError::Denied(format!("{}: no basic auth credentials", self.registry))),
+                None => Err(RegistryError::Denied(format!(
+                    "{}: no basic auth credentials",
+                    self.registry
+                ))),
             },
             Challenge::Bearer { .. } if auth.is_some_and(|auth| !auth.registrytoken.is_empty()) => {
-                let token = auth.map(|auth| auth.registrytoken.as_str()).unwrap_or_default();
+                let token = auth
+                    .map(|auth| auth.registrytoken.as_str())
+                    .unwrap_or_default();
                 auth::bearer(token).ok_or_else(|| self.denied("the token is malformed"))
             }
-            Challenge::Bearer { realm, service, scope } => {
+            Challenge::Bearer {
+                realm,
+                service,
+                scope,
+            } => {
                 let actions = if self.is_push { "pull,push" } else { "pull" };
-                let default_scope =
-                    || if self.name.is_empty() { String::new() } else { format!("repository:{}:{actions}", self.name) };
+                let default_scope = || {
+                    if self.name.is_empty() {
+                        String::new()
+                    } else {
+                        format!("repository:{}:{actions}", self.name)
+                    }
+                };
                 // The challenge of a push's first request names no more than that request needs.
-                let scope = scope.filter(|_| !self.is_push).unwrap_or_else(default_scope);
+                let scope = scope
+                    .filter(|_| !self.is_push)
+                    .unwrap_or_else(default_scope);
                 let request = auth::token_request(&realm, service.as_deref(), &scope, auth);
                 let request = request.map_err(|reason| self.invalid(reason))?;
-                let endpoint = host.for_uri(request.uri()).map_err(|reason| self.invalid(reason))?;
-                let (response, _) = self.follow_redirects(&endpoint, request, self.registries.document).await?;
+                let endpoint = host
+                    .for_uri(request.uri())
+                    .map_err(|reason| self.invalid(reason))?;
+                let (response, _) = self
+                    .follow_redirects(&endpoint, request, self.registries.document)
+                    .await?;
                 match response.status {
                     StatusCode::OK => {}
                     StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::BAD_REQUEST => {
                         let message = read_error(response).await;
-                        return Err(self.denied(if message.is_empty() { reason } else { &message }));
+                        return Err(self.denied(if message.is_empty() {
+                            reason
+                        } else {
+                            &message
+                        }));
                     }
                     _ => return Err(self.status_error(&realm, response).await),
                 }
-                let bytes =
-                    response.read_to_end(auth::TOKEN_BYTES_MAX).await.map_err(|error| self.transport_error(error))?;
-                auth::parse_token(&bytes).ok_or_else(|| self.invalid(format!("{realm} returned no valid token")))
+                let bytes = response
+                    .read_to_end(auth::TOKEN_BYTES_MAX)
+                    .await
+                    .map_err(|error| self.transport_error(error))?;
+                auth::parse_token(&bytes)
+                    .ok_or_else(|| self.invalid(format!("{realm} returned no valid token")))
             }
         }
     }
@@ -170,14 +239,22 @@ impl Repository<'_> {
         policy: RetryPolicy,
     ) -> Result<(Response, (Endpoint, String)), RegistryError> {
         let mut endpoint = first.clone();
-        let mut path = request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned();
+        let mut path = request
+            .uri()
+            .path_and_query()
+            .map_or("/", |path| path.as_str())
+            .to_owned();
         for _ in 0..=REDIRECTS_MAX {
             let mut request = request.clone();
-            *request.uri_mut() = path.parse().map_err(|_| self.invalid(format!("the path {path} is invalid")))?;
+            *request.uri_mut() = path
+                .parse()
+                .map_err(|_| self.invalid(format!("the path {path} is invalid")))?;
             if !endpoint.is_same_origin(first) {
                 request.headers_mut().remove(AUTHORIZATION);
                 if request.method() == Method::POST {
-                    return Err(self.invalid(format!("it redirects a login from {first} to {endpoint}")));
+                    return Err(
+                        self.invalid(format!("it redirects a login from {first} to {endpoint}"))
+                    );
                 }
             }
             let response = self.send_pooled(&endpoint, request, policy).await?;
@@ -185,7 +262,9 @@ impl Repository<'_> {
                 return Ok((response, (endpoint, path)));
             }
             let location = response.header(LOCATION).unwrap_or_default();
-            (endpoint, path) = endpoint.resolve(&location).map_err(|reason| self.invalid(reason))?;
+            (endpoint, path) = endpoint
+                .resolve(&location)
+                .map_err(|reason| self.invalid(reason))?;
         }
         Err(self.invalid(format!("it redirects more than {REDIRECTS_MAX} times")))
     }
@@ -197,7 +276,11 @@ impl Repository<'_> {
         request: Request<Full<Bytes>>,
         policy: RetryPolicy,
     ) -> Result<Response, RegistryError> {
-        let request = || request.clone().map(|body| body.map_err(io::Error::other).boxed_unsync());
+        let request = || {
+            request
+                .clone()
+                .map(|body| body.map_err(io::Error::other).boxed_unsync())
+        };
         if let Some(client) = self.pool.take(endpoint) {
             match self.send(&client, request(), policy.response_timeout).await {
                 // A server may close an idle connection at any moment (RFC 9112, section 9.5), so try a new one.
@@ -206,7 +289,9 @@ impl Repository<'_> {
             }
         }
         let client = self.new_client(endpoint).await?;
-        self.send(&client, request(), policy.response_timeout).await.inspect(|_| self.pool.put(client))
+        self.send(&client, request(), policy.response_timeout)
+            .await
+            .inspect(|_| self.pool.put(client))
     }
 
     /// Sends a request whose URI is a path, unless the endpoint's circuit breaker is open.
@@ -217,34 +302,66 @@ impl Repository<'_> {
         response_timeout: Duration,
     ) -> Result<Response, RegistryError> {
         let authority = client.endpoint.authority();
-        let unreachable = |source| RegistryError::Unreachable { registry: authority.clone(), source };
+        let unreachable = |source| RegistryError::Unreachable {
+            registry: authority.clone(),
+            source,
+        };
         // The client needs an absolute URI, but its connector decides whether TLS is used.
         let uri = Uri::try_from(format!("https://{authority}{}", request.uri()));
         *request.uri_mut() = uri.map_err(|error| self.invalid(error.to_string()))?;
         let headers = request.headers_mut();
-        headers.insert(HOST, HeaderValue::try_from(&authority).map_err(|error| self.invalid(error.to_string()))?);
-        headers.insert(USER_AGENT, HeaderValue::from_static(concat!("shoal/", env!("CARGO_PKG_VERSION"))));
+        headers.insert(
+            HOST,
+            HeaderValue::try_from(&authority).map_err(|error| self.invalid(error.to_string()))?,
+        );
+        headers.insert(
+            USER_AGENT,
+            HeaderValue::from_static(concat!("shoal/", env!("CARGO_PKG_VERSION"))),
+        );
         let started = Instant::now();
-        self.registries.breaker.check(&authority, started).map_err(unreachable)?;
-        client.send(request, response_timeout).await.map_err(|error| match error {
-            SendError::Connect(error) => {
-                self.registries.breaker.record_failure(&authority, &error, started, Instant::now());
-                unreachable(error)
-            }
-            SendError::Request(error) => self.transport_error(error),
-        })
+        self.registries
+            .breaker
+            .check(&authority, started)
+            .map_err(unreachable)?;
+        client
+            .send(request, response_timeout)
+            .await
+            .map_err(|error| match error {
+                SendError::Connect(error) => {
+                    self.registries.breaker.record_failure(
+                        &authority,
+                        &error,
+                        started,
+                        Instant::now(),
+                    );
+                    unreachable(error)
+                }
+                SendError::Request(error) => self.transport_error(error),
+            })
     }
 
     /// Creates a client for an endpoint. Insecure endpoints bypass the proxy.
     pub(super) async fn new_client(&self, endpoint: &Endpoint) -> Result<Client, RegistryError> {
-        let unreachable = |source| RegistryError::Unreachable { registry: endpoint.to_string(), source };
+        let unreachable = |source| RegistryError::Unreachable {
+            registry: endpoint.to_string(),
+            source,
+        };
         let tls = self.tls_config(endpoint).await.map_err(unreachable)?;
         let proxy = if endpoint.is_insecure {
             None
         } else {
-            self.registries.proxies.get(endpoint).map_err(unreachable)?.cloned()
+            self.registries
+                .proxies
+                .get(endpoint)
+                .map_err(unreachable)?
+                .cloned()
         };
-        Ok(Client::new(Connector { endpoint: endpoint.clone(), tls, proxy, registry: self.endpoint.to_string() }))
+        Ok(Client::new(Connector {
+            endpoint: endpoint.clone(),
+            tls,
+            proxy,
+            registry: self.endpoint.to_string(),
+        }))
     }
 
     /// Returns the TLS configuration for an endpoint. Only the registry itself gets the client certificate.
@@ -253,7 +370,9 @@ impl Repository<'_> {
             return Ok(tls::insecure_config());
         }
         let directory = self.registries.certificates.join(self.endpoint.to_string());
-        let read = || async move { tokio::task::spawn_blocking(move || tls::load_configs(&directory)).await? };
+        let read = || async move {
+            tokio::task::spawn_blocking(move || tls::load_configs(&directory)).await?
+        };
         let tls_configs = self.tls_configs.get_or_try_init(read).await?;
         Ok(Arc::clone(if endpoint.is_same_origin(&self.endpoint) {
             &tls_configs.registry
@@ -263,7 +382,10 @@ impl Repository<'_> {
     }
 
     pub(super) fn invalid(&self, reason: String) -> RegistryError {
-        RegistryError::Invalid { registry: self.registry.clone(), reason }
+        RegistryError::Invalid {
+            registry: self.registry.clone(),
+            reason,
+        }
     }
 
     /// Converts an I/O error during a request or its response.
@@ -272,22 +394,37 @@ impl Repository<'_> {
         match source.kind() {
             io::ErrorKind::InvalidData => self.invalid(source.to_string()),
             io::ErrorKind::TimedOut => RegistryError::Unreachable { registry, source },
-            _ => RegistryError::Interrupted { registry, reason: source.to_string() },
+            _ => RegistryError::Interrupted {
+                registry,
+                reason: source.to_string(),
+            },
         }
     }
 
     fn denied(&self, reason: &str) -> RegistryError {
-        let message = if reason.is_empty() { "authentication required" } else { reason };
+        let message = if reason.is_empty() {
+            "authentication required"
+        } else {
+            reason
+        };
         if self.name.is_empty() {
-            return RegistryError::Denied(format!("{} refused the login: {message}", self.registry));
+            return RegistryError::Denied(format!(
+                "{} refused the login: {message}",
+                self.registry
+            ));
         }
         let hint = match &self.auth {
             None if self.is_push => ": it may require credentials ('shoal login')",
-            None => ": it may require credentials ('--with-registry-auth' sends those of 'shoal login')",
+            None => {
+                ": it may require credentials ('--with-registry-auth' sends those of 'shoal login')"
+            }
             Some(_) => "",
         };
         let verb = if self.is_push { "push" } else { "pull" };
-        RegistryError::Denied(format!("{verb} access denied for {}/{}: {message}{hint}", self.registry, self.name))
+        RegistryError::Denied(format!(
+            "{verb} access denied for {}/{}: {message}{hint}",
+            self.registry, self.name
+        ))
     }
 }
 
@@ -297,7 +434,10 @@ fn wall_now() -> WallTime {
 
 /// Reads the message of an error response; empty if it is unreadable.
 async fn read_error(response: Response) -> String {
-    let bytes = response.read_to_end(ERROR_BYTES_MAX).await.unwrap_or_default();
+    let bytes = response
+        .read_to_end(ERROR_BYTES_MAX)
+        .await
+        .unwrap_or_default();
     parse_error(&bytes)
 }
 
@@ -318,10 +458,21 @@ fn parse_error(bytes: &[u8]) -> String {
         #[serde(default)]
         message: String,
     }
-    let Ok(body) = serde_json::from_slice::<ErrorBody>(bytes) else { return String::new() };
-    let text = |reason: &ErrorEntry| format!("{}: {}", reason.code.to_lowercase().replace('_', " "), reason.message);
+    let Ok(body) = serde_json::from_slice::<ErrorBody>(bytes) else {
+        return String::new();
+    };
+    let text = |reason: &ErrorEntry| {
+        format!(
+            "{}: {}",
+            reason.code.to_lowercase().replace('_', " "),
+            reason.message
+        )
+    };
     let text = body.errors.first().map_or(body.details, text);
-    text.chars().filter(|char| !char.is_control()).take(ERROR_CHARS_MAX).collect()
+    text.chars()
+        .filter(|char| !char.is_control())
+        .take(ERROR_CHARS_MAX)
+        .collect()
 }
 
 #[cfg(test)]
@@ -335,8 +486,14 @@ mod tests {
                 r#"{"errors":[{"code":"UNAUTHORIZED","message":"authentication required","detail":[]}]}"#,
                 "unauthorized: authentication required",
             ),
-            (r#"{"errors":[{"code":"MANIFEST_UNKNOWN","message":"a\u001bb"}]}"#, "manifest unknown: ab"),
-            (r#"{"details":"incorrect username or password"}"#, "incorrect username or password"),
+            (
+                r#"{"errors":[{"code":"MANIFEST_UNKNOWN","message":"a\u001bb"}]}"#,
+                "manifest unknown: ab",
+            ),
+            (
+                r#"{"details":"incorrect username or password"}"#,
+                "incorrect username or password",
+            ),
             ("<html>", ""),
         ] {
             assert_eq!(parse_error(text.as_bytes()), want);

@@ -67,7 +67,9 @@ impl Retries {
 
     /// Waits for the backoff, or returns the error if the request must not be retried.
     pub(super) async fn back_off(&mut self, error: RegistryError) -> Result<(), RegistryError> {
-        let Some(pause) = self.next(&error) else { return Err(error) };
+        let Some(pause) = self.next(&error) else {
+            return Err(error);
+        };
         tracing::debug!(%error, pause_ms = pause.as_millis(), "retrying a registry request");
         tokio::time::sleep(pause).await;
         Ok(())
@@ -75,10 +77,14 @@ impl Retries {
 
     fn next(&mut self, error: &RegistryError) -> Option<Duration> {
         let requested = match error {
-            RegistryError::Busy { retry_after: pause, .. } => pause.unwrap_or_default(),
+            RegistryError::Busy {
+                retry_after: pause, ..
+            } => pause.unwrap_or_default(),
             RegistryError::Interrupted { .. } => Duration::ZERO,
             // This is how TLS reports a certificate that is not accepted, which does not change by itself.
-            RegistryError::Unreachable { source, .. } if source.kind() == std::io::ErrorKind::InvalidData => {
+            RegistryError::Unreachable { source, .. }
+                if source.kind() == std::io::ErrorKind::InvalidData =>
+            {
                 return None;
             }
             RegistryError::Unreachable { .. } if self.policy.retries_unreachable => Duration::ZERO,
@@ -106,22 +112,51 @@ mod tests {
     #[test]
     fn retry_after_is_seconds_or_a_date() {
         let now = WallTime::parse("2015-10-21T07:27:57Z").unwrap();
-        for (text, want) in [("7", Some(7)), ("Wed, 21 Oct 2015 07:28:00 GMT", Some(3)), ("soon", None)] {
-            assert_eq!(retry_after(text, now), want.map(Duration::from_secs), "{text}");
+        for (text, want) in [
+            ("7", Some(7)),
+            ("Wed, 21 Oct 2015 07:28:00 GMT", Some(3)),
+            ("soon", None),
+        ] {
+            assert_eq!(
+                retry_after(text, now),
+                want.map(Duration::from_secs),
+                "{text}"
+            );
         }
     }
 
     #[test]
     fn transient_failures_are_retried_a_few_times() {
         let registry = || "r".to_owned();
-        let busy = |pause| RegistryError::Busy { registry: registry(), reason: String::new(), retry_after: pause };
+        let busy = |pause| RegistryError::Busy {
+            registry: registry(),
+            reason: String::new(),
+            retry_after: pause,
+        };
         let seconds = |seconds| Some(Duration::from_secs(seconds));
-        let unreachable =
-            |kind: io::ErrorKind| RegistryError::Unreachable { registry: registry(), source: io::Error::from(kind) };
+        let unreachable = |kind: io::ErrorKind| RegistryError::Unreachable {
+            registry: registry(),
+            source: io::Error::from(kind),
+        };
         for (name, policy, error, want) in [
-            ("a busy registry", LAYER, busy(None), Some(LAYER.initial_backoff)),
-            ("a registry that says when", LAYER, busy(seconds(7)), seconds(7)),
-            ("a registry that says tomorrow", LAYER, busy(seconds(86_400)), None),
+            (
+                "a busy registry",
+                LAYER,
+                busy(None),
+                Some(LAYER.initial_backoff),
+            ),
+            (
+                "a registry that says when",
+                LAYER,
+                busy(seconds(7)),
+                seconds(7),
+            ),
+            (
+                "a registry that says tomorrow",
+                LAYER,
+                busy(seconds(86_400)),
+                None,
+            ),
             ("a user who waits", DOCUMENT, busy(seconds(7)), None),
             (
                 "a registry that is away for a moment",
@@ -129,14 +164,31 @@ mod tests {
                 unreachable(io::ErrorKind::TimedOut),
                 Some(LAYER.initial_backoff),
             ),
-            ("a registry that never was there", DOCUMENT, unreachable(io::ErrorKind::TimedOut), None),
-            ("a certificate that is not accepted", LAYER, unreachable(io::ErrorKind::InvalidData), None),
-            ("a refusal", LAYER, RegistryError::Denied(String::new()), None),
+            (
+                "a registry that never was there",
+                DOCUMENT,
+                unreachable(io::ErrorKind::TimedOut),
+                None,
+            ),
+            (
+                "a certificate that is not accepted",
+                LAYER,
+                unreachable(io::ErrorKind::InvalidData),
+                None,
+            ),
+            (
+                "a refusal",
+                LAYER,
+                RegistryError::Denied(String::new()),
+                None,
+            ),
         ] {
             assert_eq!(Retries::new(policy).next(&error), want, "{name}");
         }
         let mut retries = Retries::new(LAYER);
-        let pauses: Vec<_> = std::iter::from_fn(|| retries.next(&busy(None))).map(|pause| pause.as_millis()).collect();
+        let pauses: Vec<_> = std::iter::from_fn(|| retries.next(&busy(None)))
+            .map(|pause| pause.as_millis())
+            .collect();
         assert_eq!(pauses, [500, 1000, 2000, 4000, 8000]);
         retries.reset();
         assert_eq!(retries.next(&busy(None)), Some(LAYER.initial_backoff));

@@ -20,18 +20,28 @@ struct Page {
 
 impl Registries {
     /// Returns a reference for each tag of a repository, of which there is at least one.
-    pub async fn tags(&self, name: &Reference, auth: Option<&RegistryAuth>) -> Result<Vec<Reference>, RegistryError> {
+    pub async fn tags(
+        &self,
+        name: &Reference,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<Vec<Reference>, RegistryError> {
         let mut repository = self.repository(name, auth);
-        let tags = tokio::time::timeout(RESOLVE_TIMEOUT, repository.tags()).await.unwrap_or_else(|_| {
-            let registry = name.registry().to_owned();
-            let source = io::ErrorKind::TimedOut.into();
-            Err(RegistryError::Unreachable { registry, source })
-        })?;
+        let tags = tokio::time::timeout(RESOLVE_TIMEOUT, repository.tags())
+            .await
+            .unwrap_or_else(|_| {
+                let registry = name.registry().to_owned();
+                let source = io::ErrorKind::TimedOut.into();
+                Err(RegistryError::Unreachable { registry, source })
+            })?;
         if tags.is_empty() {
-            return Err(RegistryError::Missing(format!("repository {name} has no tags")));
+            return Err(RegistryError::Missing(format!(
+                "repository {name} has no tags"
+            )));
         }
         // A slash would turn the name into that of a registry.
-        let tagged = |tag: String| Reference::parse(&format!("{name}:{tag}")).filter(|found| found.version() == tag);
+        let tagged = |tag: String| {
+            Reference::parse(&format!("{name}:{tag}")).filter(|found| found.version() == tag)
+        };
         let references: Option<_> = tags.into_iter().map(tagged).collect();
         references.ok_or_else(|| repository.invalid("it lists a tag that is invalid".to_owned()))
     }
@@ -43,17 +53,29 @@ impl Repository<'_> {
         let mut query = String::new();
         let mut tags = Vec::new();
         loop {
-            let response =
-                self.fetch(&format!("{path}{query}"), "application/json", 0, self.registries.document).await?;
+            let response = self
+                .fetch(
+                    &format!("{path}{query}"),
+                    "application/json",
+                    0,
+                    self.registries.document,
+                )
+                .await?;
             let next = response.header(LINK).and_then(|link| next_query(&link));
-            let bytes = response.read_to_end(DOCUMENT_BYTES_MAX).await.map_err(|error| self.transport_error(error))?;
+            let bytes = response
+                .read_to_end(DOCUMENT_BYTES_MAX)
+                .await
+                .map_err(|error| self.transport_error(error))?;
             let page: Page = serde_json::from_slice(&bytes)
                 .map_err(|error| self.invalid(format!("failed to parse the tag list: {error}")))?;
             let page = page.tags.unwrap_or_default();
             let next = next.filter(|_| !page.is_empty());
             tags.extend(page);
             if tags.len() > TAGS_MAX {
-                let reason = format!("{} has more than {TAGS_MAX} tags: name the one to pull", self.name);
+                let reason = format!(
+                    "{} has more than {TAGS_MAX} tags: name the one to pull",
+                    self.name
+                );
                 return Err(self.invalid(reason));
             }
             let Some(next) = next else { return Ok(tags) };
@@ -81,15 +103,23 @@ mod tests {
 
     async fn listed(reply: Reply) -> (Result<Vec<String>, String>, FakeRegistry) {
         let fake = FakeRegistry::start([("/v2/a/tags/list", reply)]).await;
-        let tags = fast_retries().tags(&Reference::parse(&format!("{}/a", fake.host)).unwrap(), None).await;
+        let tags = fast_retries()
+            .tags(
+                &Reference::parse(&format!("{}/a", fake.host)).unwrap(),
+                None,
+            )
+            .await;
         let tags = tags.map(|tags| tags.iter().map(|tag| tag.version().to_owned()).collect());
         (tags.map_err(|error| error.to_string()), fake)
     }
 
     #[tokio::test]
     async fn all_pages_of_tags_come_from_the_registry_itself() {
-        let (tags, fake) =
-            listed(Reply::Sequence(vec![with_next(r#"{"tags":["1"]}"#), ok(br#"{"tags":["2"]}"#)])).await;
+        let (tags, fake) = listed(Reply::Sequence(vec![
+            with_next(r#"{"tags":["1"]}"#),
+            ok(br#"{"tags":["2"]}"#),
+        ]))
+        .await;
         assert_eq!(tags.unwrap(), ["1", "2"]);
         assert!(fake.requests.lock()[1].starts_with("GET /v2/a/tags/list?last=1&n=1 "));
     }
@@ -98,7 +128,10 @@ mod tests {
     async fn malformed_lists_of_tags_are_refused() {
         let endless = serde_json::json!({"tags": vec!["1"; 400]}).to_string();
         for (reply, want) in [
-            (with_next(&endless), "more than 1000 tags: name the one to pull"),
+            (
+                with_next(&endless),
+                "more than 1000 tags: name the one to pull",
+            ),
             (with_next(r#"{"tags":null}"#), "has no tags"),
             (ok(br#"{"tags":["5000/b"]}"#), "a tag that is invalid"),
             (ok(b"<html>"), "failed to parse the tag list"),

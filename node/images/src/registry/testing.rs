@@ -23,7 +23,11 @@ pub enum Reply {
     Endless,
     /// A body of which each connection brings this many bytes, and then breaks off. Honours `Range` if
     /// `supports_ranges`.
-    Broken { body: Vec<u8>, bytes_per_response: usize, supports_ranges: bool },
+    Broken {
+        body: Vec<u8>,
+        bytes_per_response: usize,
+        supports_ranges: bool,
+    },
     /// A response whose first byte takes this long.
     Slow(Duration, Box<Self>),
     /// The response without, and the response with, this `Authorization` header.
@@ -43,8 +47,10 @@ impl FakeRegistry {
     pub async fn start(replies: impl IntoIterator<Item = (&str, Reply)>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let host = listener.local_addr().unwrap().to_string();
-        let replies: BTreeMap<String, Reply> =
-            replies.into_iter().map(|(path, reply)| (path.to_owned(), reply)).collect();
+        let replies: BTreeMap<String, Reply> = replies
+            .into_iter()
+            .map(|(path, reply)| (path.to_owned(), reply))
+            .collect();
         let requests = Arc::new(Mutex::new(Vec::new()));
         let address = host.clone();
         let log = requests.clone();
@@ -54,8 +60,17 @@ impl FakeRegistry {
                 let address = address.clone();
                 let log = log.clone();
                 tokio::spawn(async move {
-                    let Some(request) = read_request(&mut stream).await else { return };
-                    let path = request.split(' ').nth(1).unwrap().split('?').next().unwrap().to_owned();
+                    let Some(request) = read_request(&mut stream).await else {
+                        return;
+                    };
+                    let path = request
+                        .split(' ')
+                        .nth(1)
+                        .unwrap()
+                        .split('?')
+                        .next()
+                        .unwrap()
+                        .to_owned();
                     let before = count(&log.lock(), &path);
                     log.lock().push(request.clone());
                     let unknown = Reply::Plain(404, String::new(), Vec::new());
@@ -83,8 +98,14 @@ impl FakeRegistry {
     /// Returns the values of a header in all requests.
     pub fn headers(&self, name: &str) -> Vec<String> {
         let requests = self.requests.lock();
-        let lines = requests.iter().flat_map(|request| request.lines()).filter_map(|line| line.split_once(": "));
-        lines.filter(|(found, _)| *found == name).map(|(_, value)| value.to_owned()).collect()
+        let lines = requests
+            .iter()
+            .flat_map(|request| request.lines())
+            .filter_map(|line| line.split_once(": "));
+        lines
+            .filter(|(found, _)| *found == name)
+            .map(|(_, value)| value.to_owned())
+            .collect()
     }
 }
 
@@ -98,7 +119,10 @@ pub fn fast_retries() -> Registries {
 }
 
 fn count(requests: &[String], path: &str) -> usize {
-    requests.iter().filter(|request| request.split([' ', '?']).nth(1) == Some(path)).count()
+    requests
+        .iter()
+        .filter(|request| request.split([' ', '?']).nth(1) == Some(path))
+        .count()
 }
 
 /// Reads the head of a request; `None` if the client closes the connection or starts a TLS handshake.
@@ -125,29 +149,63 @@ async fn respond(
 ) -> std::io::Result<()> {
     let head = |status: u16, length: u64, headers: &str| {
         let headers = headers.replace("HOST", address);
-        format!("HTTP/1.1 {status} x\r\nconnection: close\r\ncontent-length: {length}\r\n{headers}\r\n")
+        format!(
+            "HTTP/1.1 {status} x\r\nconnection: close\r\ncontent-length: {length}\r\n{headers}\r\n"
+        )
     };
     match reply {
         Reply::Plain(status, headers, body) => {
-            stream.write_all(head(status, body.len() as u64, &headers).as_bytes()).await?;
-            stream.write_all(if request.starts_with("HEAD ") { &[] } else { &body }).await
+            stream
+                .write_all(head(status, body.len() as u64, &headers).as_bytes())
+                .await?;
+            stream
+                .write_all(if request.starts_with("HEAD ") {
+                    &[]
+                } else {
+                    &body
+                })
+                .await
         }
-        Reply::Raw(text) => stream.write_all(text.replace("HOST", address).as_bytes()).await,
+        Reply::Raw(text) => {
+            stream
+                .write_all(text.replace("HOST", address).as_bytes())
+                .await
+        }
         Reply::Endless => {
-            stream.write_all(head(200, u64::MAX / 2, "").as_bytes()).await?;
+            stream
+                .write_all(head(200, u64::MAX / 2, "").as_bytes())
+                .await?;
             loop {
                 stream.write_all(&[b' '; 64 << 10]).await?;
             }
         }
-        Reply::Broken { body, bytes_per_response, supports_ranges } => {
+        Reply::Broken {
+            body,
+            bytes_per_response,
+            supports_ranges,
+        } => {
             let lowercase = request.to_ascii_lowercase();
-            let range = lowercase.lines().find_map(|line| line.strip_prefix("range: bytes=")?.strip_suffix('-'));
-            let from = range.filter(|_| supports_ranges).map(|from| from.parse::<usize>().unwrap());
+            let range = lowercase
+                .lines()
+                .find_map(|line| line.strip_prefix("range: bytes=")?.strip_suffix('-'));
+            let from = range
+                .filter(|_| supports_ranges)
+                .map(|from| from.parse::<usize>().unwrap());
             let rest = &body[from.unwrap_or_default()..];
-            let part = from.map(|from| format!("content-range: bytes {from}-{}/{}\r\n", body.len() - 1, body.len()));
+            let part = from.map(|from| {
+                format!(
+                    "content-range: bytes {from}-{}/{}\r\n",
+                    body.len() - 1,
+                    body.len()
+                )
+            });
             let status = if part.is_some() { 206 } else { 200 };
-            stream.write_all(head(status, rest.len() as u64, &part.unwrap_or_default()).as_bytes()).await?;
-            stream.write_all(&rest[..rest.len().min(bytes_per_response)]).await
+            stream
+                .write_all(head(status, rest.len() as u64, &part.unwrap_or_default()).as_bytes())
+                .await?;
+            stream
+                .write_all(&rest[..rest.len().min(bytes_per_response)])
+                .await
         }
         Reply::Slow(delay, reply) => {
             tokio::time::sleep(delay).await;
@@ -155,10 +213,18 @@ async fn respond(
         }
         Reply::ForToken(token, closed, open) => {
             let is_authorized = request.lines().any(|line| {
-                line.split_once(": ")
-                    .is_some_and(|(name, value)| name.eq_ignore_ascii_case("authorization") && value == token)
+                line.split_once(": ").is_some_and(|(name, value)| {
+                    name.eq_ignore_ascii_case("authorization") && value == token
+                })
             });
-            Box::pin(respond(stream, request, if is_authorized { *open } else { *closed }, before, address)).await
+            Box::pin(respond(
+                stream,
+                request,
+                if is_authorized { *open } else { *closed },
+                before,
+                address,
+            ))
+            .await
         }
         Reply::Sequence(mut replies) => {
             let reply = replies.swap_remove(before.min(replies.len() - 1));
@@ -172,5 +238,9 @@ pub fn digest(bytes: &[u8]) -> String {
 }
 
 pub fn ok(body: &[u8]) -> Reply {
-    Reply::Plain(200, "content-type: application/vnd.oci.image.manifest.v1+json\r\n".to_owned(), body.to_vec())
+    Reply::Plain(
+        200,
+        "content-type: application/vnd.oci.image.manifest.v1+json\r\n".to_owned(),
+        body.to_vec(),
+    )
 }

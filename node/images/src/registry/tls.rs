@@ -13,7 +13,9 @@ use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+};
 use shoal_tls::{NoVerifier, client_builder, find_error, provider, with_http1};
 use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 
@@ -33,21 +35,37 @@ pub(super) struct TlsConfigs {
 pub(super) fn load_configs(directory: &Path) -> io::Result<TlsConfigs> {
     let paths = files(directory)?;
     let mut certificates = Vec::new();
-    for path in paths.iter().filter(|path| path.extension().is_some_and(|extension| extension == "crt")) {
-        for certificate in CertificateDer::pem_file_iter(path).map_err(|error| unreadable(path, &error))? {
+    for path in paths
+        .iter()
+        .filter(|path| path.extension().is_some_and(|extension| extension == "crt"))
+    {
+        for certificate in
+            CertificateDer::pem_file_iter(path).map_err(|error| unreadable(path, &error))?
+        {
             certificates.push(certificate.map_err(|error| unreadable(path, &error))?);
         }
     }
     let verifier = system_verifier(certificates)?;
-    let builder = || client_builder().dangerous().with_custom_certificate_verifier(verifier.clone());
+    let builder = || {
+        client_builder()
+            .dangerous()
+            .with_custom_certificate_verifier(verifier.clone())
+    };
     let others = Arc::new(with_http1(builder().with_no_client_auth()));
-    let registry = match paths.iter().find(|path| path.extension().is_some_and(|extension| extension == "cert")) {
+    let registry = match paths.iter().find(|path| {
+        path.extension()
+            .is_some_and(|extension| extension == "cert")
+    }) {
         Some(path) => {
-            let chain = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+            let chain = CertificateDer::pem_file_iter(path)
+                .and_then(Iterator::collect::<Result<Vec<_>, _>>);
             let chain = chain.map_err(|error| unreadable(path, &error))?;
             let key_path = path.with_extension("key");
-            let key = PrivateKeyDer::from_pem_file(&key_path).map_err(|error| unreadable(&key_path, &error))?;
-            let config = builder().with_client_auth_cert(chain, key).map_err(|error| unreadable(path, &error))?;
+            let key = PrivateKeyDer::from_pem_file(&key_path)
+                .map_err(|error| unreadable(&key_path, &error))?;
+            let config = builder()
+                .with_client_auth_cert(chain, key)
+                .map_err(|error| unreadable(path, &error))?;
             Arc::new(with_http1(config))
         }
         None => others.clone(),
@@ -56,35 +74,54 @@ pub(super) fn load_configs(directory: &Path) -> io::Result<TlsConfigs> {
 }
 
 /// Returns a configuration that trusts the system's authorities and these certificates.
-pub(super) fn verified_config(certificates: Vec<CertificateDer<'static>>) -> io::Result<Arc<ClientConfig>> {
-    let builder = client_builder().dangerous().with_custom_certificate_verifier(system_verifier(certificates)?);
+pub(super) fn verified_config(
+    certificates: Vec<CertificateDer<'static>>,
+) -> io::Result<Arc<ClientConfig>> {
+    let builder = client_builder()
+        .dangerous()
+        .with_custom_certificate_verifier(system_verifier(certificates)?);
     Ok(Arc::new(with_http1(builder.with_no_client_auth())))
 }
 
-fn system_verifier(mut certificates: Vec<CertificateDer<'static>>) -> io::Result<Arc<SystemVerifier>> {
+fn system_verifier(
+    mut certificates: Vec<CertificateDer<'static>>,
+) -> io::Result<Arc<SystemVerifier>> {
     let found = rustls_native_certs::load_native_certs();
     certificates.extend(found.certs);
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates.iter().cloned());
     if roots.is_empty() {
-        let why = found.errors.first().map_or_else(String::new, |error| format!(": {error}"));
+        let why = found
+            .errors
+            .first()
+            .map_or_else(String::new, |error| format!(": {error}"));
         return Err(io::Error::other(format!(
             "this machine trusts no certificate authority{why} (install ca-certificates, or set SSL_CERT_FILE)"
         )));
     }
     let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build();
-    Ok(Arc::new(SystemVerifier { webpki: webpki.map_err(io::Error::other)?, certificates }))
+    Ok(Arc::new(SystemVerifier {
+        webpki: webpki.map_err(io::Error::other)?,
+        certificates,
+    }))
 }
 
 /// Lists the files of a directory by name; none if there is no such directory.
 fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(directory) {
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+            ) =>
+        {
             return Ok(Vec::new());
         }
         entries => entries.map_err(|error| unreadable(directory, &error))?,
     };
-    let mut files: Vec<PathBuf> = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
+    let mut files: Vec<PathBuf> = entries
+        .map(|entry| Ok(entry?.path()))
+        .collect::<io::Result<_>>()?;
     files.sort();
     Ok(files)
 }
@@ -95,28 +132,43 @@ fn unreadable(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
 
 /// Adds a remedy to a handshake error. `host` is the registry as users name it.
 pub(super) fn explain(error: io::Error, host: &str) -> io::Error {
-    let Some(cause) = find_error(&error) else { return error };
+    let Some(cause) = find_error(&error) else {
+        return error;
+    };
     let text = match cause {
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => format!(
             "this machine does not trust its certificate (save the certificate of its authority as \
              {DOCKER_CERTIFICATES}/{host}/ca.crt, or add it with update-ca-certificates)"
         ),
-        rustls::Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }) => {
-            "its certificate has expired (renew it at the registry, and compare the clocks)".to_owned()
-        }
+        rustls::Error::InvalidCertificate(
+            CertificateError::Expired | CertificateError::ExpiredContext { .. },
+        ) => "its certificate has expired (renew it at the registry, and compare the clocks)"
+            .to_owned(),
         rustls::Error::InvalidCertificate(
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
         ) => "its certificate is not valid yet (compare the clocks)".to_owned(),
-        rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext { presented, .. }) => {
+        rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext {
+            presented,
+            ..
+        }) => {
             // They are written as `DnsName("a.example")`.
-            let names: Vec<&str> = presented.iter().map(|name| name.split('"').nth(1).unwrap_or(name)).collect();
-            let names = if names.is_empty() { "no host".to_owned() } else { names.join(", ") };
+            let names: Vec<&str> = presented
+                .iter()
+                .map(|name| name.split('"').nth(1).unwrap_or(name))
+                .collect();
+            let names = if names.is_empty() {
+                "no host".to_owned()
+            } else {
+                names.join(", ")
+            };
             format!(
                 "its certificate is for {names} (make one whose subjectAltName has the name by which images name the registry)"
             )
         }
         rustls::Error::InvalidMessage(_) => {
-            format!("it does not speak TLS (to allow that, start shoald with --insecure-registry {host})")
+            format!(
+                "it does not speak TLS (to allow that, start shoald with --insecure-registry {host})"
+            )
         }
         _ => return error,
     };
@@ -125,7 +177,9 @@ pub(super) fn explain(error: io::Error, host: &str) -> io::Error {
 
 /// Returns a configuration that accepts every certificate.
 pub(super) fn insecure_config() -> Arc<ClientConfig> {
-    let builder = client_builder().dangerous().with_custom_certificate_verifier(NoVerifier::new());
+    let builder = client_builder()
+        .dangerous()
+        .with_custom_certificate_verifier(NoVerifier::new());
     Arc::new(with_http1(builder.with_no_client_auth()))
 }
 
@@ -150,16 +204,21 @@ impl ServerCertVerifier for SystemVerifier {
             verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
             return verify_time(certificate, now).map(|()| ServerCertVerified::assertion());
         }
-        self.webpki.verify_server_cert(certificate, intermediates, name, ocsp, now).map_err(|error| {
-            // Report a server that presents an authority's certificate as untrusted, because trusting it is the remedy.
-            let is_authority = X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.is_ca());
-            match error {
-                rustls::Error::InvalidCertificate(CertificateError::Other(_)) if is_authority => {
-                    CertificateError::UnknownIssuer.into()
+        self.webpki
+            .verify_server_cert(certificate, intermediates, name, ocsp, now)
+            .map_err(|error| {
+                // Report a server that presents an authority's certificate as untrusted, because trusting it is the remedy.
+                let is_authority =
+                    X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.is_ca());
+                match error {
+                    rustls::Error::InvalidCertificate(CertificateError::Other(_))
+                        if is_authority =>
+                    {
+                        CertificateError::UnknownIssuer.into()
+                    }
+                    error => error,
                 }
-                error => error,
-            }
-        })
+            })
     }
 
     fn verify_tls12_signature(
@@ -168,7 +227,8 @@ impl ServerCertVerifier for SystemVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.webpki.verify_tls12_signature(message, certificate, signature)
+        self.webpki
+            .verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -177,7 +237,8 @@ impl ServerCertVerifier for SystemVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.webpki.verify_tls13_signature(message, certificate, signature)
+        self.webpki
+            .verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -186,8 +247,11 @@ impl ServerCertVerifier for SystemVerifier {
 }
 
 fn verify_time(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), rustls::Error> {
-    let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?;
-    let now = i64::try_from(now.as_secs()).ok().and_then(|now| ASN1Time::from_timestamp(now).ok());
+    let (_, parsed) =
+        X509Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?;
+    let now = i64::try_from(now.as_secs())
+        .ok()
+        .and_then(|now| ASN1Time::from_timestamp(now).ok());
     let now = now.ok_or(CertificateError::BadEncoding)?;
     if now < parsed.validity().not_before {
         Err(CertificateError::NotValidYet.into())

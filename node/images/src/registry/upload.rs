@@ -22,7 +22,10 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 impl Repository<'_> {
     /// Makes the repository request push access.
     pub fn for_push(self) -> Self {
-        Self { is_push: true, ..self }
+        Self {
+            is_push: true,
+            ..self
+        }
     }
 
     /// Returns true if the repository has a blob.
@@ -36,7 +39,11 @@ impl Repository<'_> {
     }
 
     /// Uploads a blob, and retries after transient errors. `content` returns it from its start each time.
-    pub async fn put_blob(&mut self, blob: &Descriptor, content: impl Fn() -> TarStream) -> Result<(), RegistryError> {
+    pub async fn put_blob(
+        &mut self,
+        blob: &Descriptor,
+        content: impl Fn() -> TarStream,
+    ) -> Result<(), RegistryError> {
         let mut retries = Retries::new(self.registries.layer);
         while let Err(error) = self.upload(blob, content()).await {
             retries.back_off(error).await?;
@@ -47,15 +54,28 @@ impl Repository<'_> {
     async fn upload(&mut self, blob: &Descriptor, content: TarStream) -> Result<(), RegistryError> {
         let path = format!("/v2/{}/blobs/uploads/", self.name);
         let session = self.send_push_request(Method::POST, &path, None).await?;
-        let Some(location) = session.header(LOCATION).filter(|_| session.status == StatusCode::ACCEPTED) else {
+        let Some(location) = session
+            .header(LOCATION)
+            .filter(|_| session.status == StatusCode::ACCEPTED)
+        else {
             return Err(self.status_error(&path, session).await);
         };
-        let (endpoint, target) = self.endpoint.resolve(&location).map_err(|reason| self.invalid(reason))?;
+        let (endpoint, target) = self
+            .endpoint
+            .resolve(&location)
+            .map_err(|reason| self.invalid(reason))?;
         let separator = if target.contains('?') { '&' } else { '?' };
-        let mut request = Request::put(format!("{target}{separator}digest={}", blob.digest.replace(':', "%3A")))
-            .header(CONTENT_TYPE, "application/octet-stream")
-            .header(CONTENT_LENGTH, blob.size);
-        if let Some(authorization) = self.authorization.as_ref().filter(|_| endpoint.is_same_origin(&self.endpoint)) {
+        let mut request = Request::put(format!(
+            "{target}{separator}digest={}",
+            blob.digest.replace(':', "%3A")
+        ))
+        .header(CONTENT_TYPE, "application/octet-stream")
+        .header(CONTENT_LENGTH, blob.size);
+        if let Some(authorization) = self
+            .authorization
+            .as_ref()
+            .filter(|_| endpoint.is_same_origin(&self.endpoint))
+        {
             request = request.header(AUTHORIZATION, authorization);
         }
         let request = request.body(StreamBody::new(content.map_ok(Frame::data)).boxed_unsync());
@@ -63,14 +83,26 @@ impl Repository<'_> {
         // A streamed body cannot be replayed if a pooled connection is stale, so it gets a new connection.
         let client = self.new_client(&endpoint).await?;
         let response = self.send(&client, request, UPLOAD_TIMEOUT).await?;
-        if response.status.is_success() { Ok(()) } else { Err(self.status_error(&path, response).await) }
+        if response.status.is_success() {
+            Ok(())
+        } else {
+            Err(self.status_error(&path, response).await)
+        }
     }
 
-    pub async fn put_manifest(&mut self, tag: &str, media_type: &str, manifest: Bytes) -> Result<(), RegistryError> {
+    pub async fn put_manifest(
+        &mut self,
+        tag: &str,
+        media_type: &str,
+        manifest: Bytes,
+    ) -> Result<(), RegistryError> {
         let path = format!("/v2/{}/manifests/{tag}", self.name);
         let mut retries = Retries::new(self.registries.layer);
         loop {
-            let error = match self.send_push_request(Method::PUT, &path, Some((media_type, manifest.clone()))).await {
+            let error = match self
+                .send_push_request(Method::PUT, &path, Some((media_type, manifest.clone())))
+                .await
+            {
                 Ok(response) if response.status.is_success() => return Ok(()),
                 Ok(response) => self.status_error(&path, response).await,
                 Err(error) => error,
@@ -87,8 +119,12 @@ impl Repository<'_> {
     ) -> Result<Response, RegistryError> {
         let request = Request::builder().method(&method).uri(path);
         let request = match body {
-            Some((media_type, bytes)) => request.header(CONTENT_TYPE, media_type).body(Full::new(bytes)),
-            None if method == Method::POST => request.header(CONTENT_LENGTH, 0).body(Full::default()),
+            Some((media_type, bytes)) => request
+                .header(CONTENT_TYPE, media_type)
+                .body(Full::new(bytes)),
+            None if method == Method::POST => {
+                request.header(CONTENT_LENGTH, 0).body(Full::default())
+            }
             None => request.body(Full::default()),
         };
         let request = request.map_err(|error| self.invalid(error.to_string()))?;

@@ -26,22 +26,40 @@ impl ImageStore {
     ) -> Result<String, ImageError> {
         let layer = self.temp_file()?;
         let top = {
-            let mut out = LayerWriter { file: BufWriter::new(&layer.file), hash: Sha256::new(), bytes: 0 };
-            write(&mut out).and_then(|()| out.flush()).map_err(ImageError::archive)?;
+            let mut out = LayerWriter {
+                file: BufWriter::new(&layer.file),
+                hash: Sha256::new(),
+                bytes: 0,
+            };
+            write(&mut out)
+                .and_then(|()| out.flush())
+                .map_err(ImageError::archive)?;
             hex::encode(out.hash.finalize())
         };
-        let lower_layers =
-            lower_layers.iter().filter_map(|layer| Some(layer.file_name()?.to_string_lossy().into_owned()));
+        let lower_layers = lower_layers
+            .iter()
+            .filter_map(|layer| Some(layer.file_name()?.to_string_lossy().into_owned()));
         let layers: Vec<String> = lower_layers.chain([top.clone()]).collect();
-        let diff_ids: Vec<String> = layers.iter().map(|digits| format!("sha256:{digits}")).collect();
-        config.insert("rootfs".to_owned(), json!({"type": "layers", "diff_ids": diff_ids}));
+        let diff_ids: Vec<String> = layers
+            .iter()
+            .map(|digits| format!("sha256:{digits}"))
+            .collect();
+        config.insert(
+            "rootfs".to_owned(),
+            json!({"type": "layers", "diff_ids": diff_ids}),
+        );
         let config = Value::Object(config).to_string().into_bytes();
         let id = format!("sha256:{}", hex::encode(Sha256::digest(&config)));
 
         let empty = self.temp_file()?;
         let archive = ImageArchive::open(empty.file.try_clone().map_err(ImageError::archive)?)?;
         let archive = archive.with_blobs(&BTreeMap::from([(top, Arc::new(layer))]));
-        let image = ArchivedImage { references: name.into_iter().collect(), digests: Vec::new(), config, layers };
+        let image = ArchivedImage {
+            references: name.into_iter().collect(),
+            digests: Vec::new(),
+            config,
+            layers,
+        };
         let _guard = self.change_lock.blocking_lock();
         self.store_atomically(&archive, &[image], None).map(|_| id)
     }
@@ -58,7 +76,9 @@ impl Write for LayerWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.bytes += bytes.len() as u64;
         if self.bytes > LAYER_BYTES_MAX {
-            return Err(io::Error::other(format!("a layer has at most {LAYER_BYTES_MAX} bytes")));
+            return Err(io::Error::other(format!(
+                "a layer has at most {LAYER_BYTES_MAX} bytes"
+            )));
         }
         self.hash.update(bytes);
         self.file.write_all(bytes).map(|()| bytes.len())

@@ -29,13 +29,21 @@ pub struct ExportedImage {
 impl ImageStore {
     /// Pins a layer; `None` if the store lacks it or its tar-split data.
     pub fn pin_exportable(&self, diff_id: &str) -> Option<LayerPin> {
-        self.pin(diff_id).filter(|_| self.tar_split_path(diff_id.trim_start_matches("sha256:")).exists())
+        self.pin(diff_id).filter(|_| {
+            self.tar_split_path(diff_id.trim_start_matches("sha256:"))
+                .exists()
+        })
     }
 
     /// Writes the archive of a layer that the caller has pinned.
     pub fn write_layer(&self, diff_id: &str, out: impl Write) -> io::Result<()> {
         let layer = diff_id.trim_start_matches("sha256:");
-        assemble(File::open(self.tar_split_path(layer))?, &self.layers.join(layer), diff_id, out)
+        assemble(
+            File::open(self.tar_split_path(layer))?,
+            &self.layers.join(layer),
+            diff_id,
+            out,
+        )
     }
 
     /// Resolves names to images, and pins their layers. As with Docker, a name without a tag means all tags of its
@@ -50,10 +58,20 @@ impl ImageStore {
         }
         let export = |(id, tags): (String, Vec<String>)| {
             let details = self.details(&id)?;
-            let layer_pins = details.layers.iter().map(|(layer, _)| self.pin_exportable(layer)).collect::<Option<_>>();
+            let layer_pins = details
+                .layers
+                .iter()
+                .map(|(layer, _)| self.pin_exportable(layer))
+                .collect::<Option<_>>();
             let name = tags.first().unwrap_or(&id);
-            let text = format!("an earlier version of shoal has stored the image {name}: pull or load it again first");
-            Ok(ExportedImage { _layers: layer_pins.ok_or(ImageError::InUse(text))?, details, tags })
+            let text = format!(
+                "an earlier version of shoal has stored the image {name}: pull or load it again first"
+            );
+            Ok(ExportedImage {
+                _layers: layer_pins.ok_or(ImageError::InUse(text))?,
+                details,
+                tags,
+            })
         };
         wanted.into_iter().map(export).collect()
     }
@@ -63,18 +81,32 @@ impl ImageStore {
         let index = self.index();
         let reference = Reference::parse(name);
         let tagged = reference.as_ref().and_then(Reference::tagged);
-        let is_bare = reference.is_some_and(|reference| reference.clone().with_default_tag() != reference);
-        let repository = |tag: &str| tag.rsplit_once(':').map(|(repository, _)| repository.to_owned());
-        let is_match = |tag: &str| {
-            tagged
-                .as_deref()
-                .is_some_and(|wanted_tag| wanted_tag == tag || is_bare && repository(wanted_tag) == repository(tag))
+        let is_bare =
+            reference.is_some_and(|reference| reference.clone().with_default_tag() != reference);
+        let repository = |tag: &str| {
+            tag.rsplit_once(':')
+                .map(|(repository, _)| repository.to_owned())
         };
-        let tags = index.images.iter().flat_map(|(id, record)| record.references.iter().map(move |tag| (id, tag)));
-        let found: Vec<_> =
-            tags.filter(|(_, tag)| is_match(tag)).map(|(id, tag)| (id.clone(), Some(tag.clone()))).collect();
+        let is_match = |tag: &str| {
+            tagged.as_deref().is_some_and(|wanted_tag| {
+                wanted_tag == tag || is_bare && repository(wanted_tag) == repository(tag)
+            })
+        };
+        let tags = index
+            .images
+            .iter()
+            .flat_map(|(id, record)| record.references.iter().map(move |tag| (id, tag)));
+        let found: Vec<_> = tags
+            .filter(|(_, tag)| is_match(tag))
+            .map(|(id, tag)| (id.clone(), Some(tag.clone())))
+            .collect();
         if found.is_empty() || name.contains('@') {
-            return Ok(vec![(index.find(name).ok_or_else(|| ImageError::Missing(name.to_owned()))?, None)]);
+            return Ok(vec![(
+                index
+                    .find(name)
+                    .ok_or_else(|| ImageError::Missing(name.to_owned()))?,
+                None,
+            )]);
         }
         Ok(found)
     }
@@ -84,9 +116,20 @@ impl ImageStore {
         let mut documents = BTreeMap::new();
         let mut listed = Vec::new();
         let mut indexed = Vec::new();
-        for ExportedImage { details: ImageDetails { info, config, layers }, tags, .. } in images {
-            let layer =
-                |(digest, size): &(String, u64)| descriptor("application/vnd.oci.image.layer.v1.tar", digest, *size);
+        for ExportedImage {
+            details:
+                ImageDetails {
+                    info,
+                    config,
+                    layers,
+                },
+            tags,
+            ..
+        } in images
+        {
+            let layer = |(digest, size): &(String, u64)| {
+                descriptor("application/vnd.oci.image.layer.v1.tar", digest, *size)
+            };
             let manifest = json!({
                 "schemaVersion": 2,
                 "mediaType": MANIFEST_TYPE,
@@ -101,7 +144,10 @@ impl ImageStore {
             let paths: Vec<String> = layers.iter().map(|(digest, _)| blob_path(digest)).collect();
             let tags = Some(tags).filter(|tags| !tags.is_empty());
             listed.push(json!({"Config": blob_path(&info.id), "RepoTags": tags, "Layers": paths}));
-            documents.extend([(blob_path(&info.id), config.clone()), (blob_path(&digest), manifest)]);
+            documents.extend([
+                (blob_path(&info.id), config.clone()),
+                (blob_path(&digest), manifest),
+            ]);
         }
         let index = json!({"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": indexed});
         let top = [
@@ -110,13 +156,20 @@ impl ImageStore {
             ("oci-layout", json!({"imageLayoutVersion": "1.0.0"})),
         ];
         documents.extend(top.map(|(path, document)| (path.to_owned(), document.to_string())));
-        let layers: BTreeMap<_, _> = images.iter().flat_map(|image| image.details.layers.iter().cloned()).collect();
+        let layers: BTreeMap<_, _> = images
+            .iter()
+            .flat_map(|image| image.details.layers.iter().cloned())
+            .collect();
         for (digest, bytes) in layers {
-            write_member(&mut out, &blob_path(&digest), bytes, |out| self.write_layer(&digest, out))?;
+            write_member(&mut out, &blob_path(&digest), bytes, |out| {
+                self.write_layer(&digest, out)
+            })?;
         }
         // These come last, so that a truncated archive has no image.
         for (path, text) in documents {
-            write_member(&mut out, &path, text.len() as u64, |out| out.write_all(text.as_bytes()))?;
+            write_member(&mut out, &path, text.len() as u64, |out| {
+                out.write_all(text.as_bytes())
+            })?;
         }
         out.write_all(&[0; 2 * BLOCK_BYTES])
     }
@@ -124,8 +177,12 @@ impl ImageStore {
     /// Records the name under which a registry has an image now, as `NAME@DIGEST`.
     pub fn record_push(&self, id: &str, source: &str, _: &ChangeGuard) -> Result<(), ImageError> {
         let mut index = self.index().clone();
-        let Some(record) = index.images.get_mut(id) else { return Ok(()) };
-        record.manifests.extend(source.split_once('@').map(|(_, digest)| digest.to_owned()));
+        let Some(record) = index.images.get_mut(id) else {
+            return Ok(());
+        };
+        record
+            .manifests
+            .extend(source.split_once('@').map(|(_, digest)| digest.to_owned()));
         record.sources.insert(source.to_owned());
         self.replace_index(index)
     }
@@ -138,9 +195,13 @@ fn descriptor(media_type: &str, digest: &str, size: u64) -> Value {
 /// Annotates an index entry with a name, for containerd and for tools of the OCI.
 fn annotate(mut entry: Value, tag: &str) -> Option<Value> {
     let reference = Reference::parse(tag)?;
-    let full = format!("{}/{}:{}", reference.registry(), reference.repository(), reference.version());
-    entry["annotations"] =
-        json!({"io.containerd.image.name": full, "org.opencontainers.image.ref.name": reference.version()});
+    let full = format!(
+        "{}/{}:{}",
+        reference.registry(),
+        reference.repository(),
+        reference.version()
+    );
+    entry["annotations"] = json!({"io.containerd.image.name": full, "org.opencontainers.image.ref.name": reference.version()});
     Some(entry)
 }
 

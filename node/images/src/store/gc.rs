@@ -32,8 +32,15 @@ impl ImageStore {
         let wanted = wanted.iter().filter_map(|reference| index.find(reference));
         let needed: BTreeSet<String> = in_use.images.keys().cloned().chain(wanted).collect();
         let usage = |(id, record): (&String, &super::Record)| {
-            let is_built = !record.references.is_empty() && record.references.iter().all(|tag| is_built(tag));
-            (id.clone(), Usage { is_built, ..record.usage.clone() })
+            let is_built =
+                !record.references.is_empty() && record.references.iter().all(|tag| is_built(tag));
+            (
+                id.clone(),
+                Usage {
+                    is_built,
+                    ..record.usage.clone()
+                },
+            )
         };
         let mut images: BTreeMap<String, Usage> = index.images.iter().map(usage).collect();
         mark_needed(&mut images, &needed, now);
@@ -47,10 +54,16 @@ impl ImageStore {
         if is_changed {
             self.replace_index(index)?;
         }
-        let Some((id, reason)) = next else { return Ok(None) };
+        let Some((id, reason)) = next else {
+            return Ok(None);
+        };
         let name = self.name(&id);
         let (_, layers) = self.remove(&id, in_use, false, change_lock)?;
-        Ok(Some(CollectedImage { name, reason, layers }))
+        Ok(Some(CollectedImage {
+            name,
+            reason,
+            layers,
+        }))
     }
 
     /// Returns the names of an image, or its identifier if it has none.
@@ -62,12 +75,20 @@ impl ImageStore {
             .flat_map(|record| record.references.iter().chain(&record.sources))
             .map(String::as_str)
             .collect();
-        if names.is_empty() { id.to_owned() } else { names.join(", ") }
+        if names.is_empty() {
+            id.to_owned()
+        } else {
+            names.join(", ")
+        }
     }
 
     /// Returns the free and total disk space. If that is unknown, reports enough.
     pub fn disk_space(&self) -> DiskSpace {
-        let total = rustix::fs::statvfs(&self.layers).map_or(0, |space| space.f_blocks.saturating_mul(space.f_frsize));
-        DiskSpace { free: self.free_bytes(), total }
+        let total = rustix::fs::statvfs(&self.layers)
+            .map_or(0, |space| space.f_blocks.saturating_mul(space.f_frsize));
+        DiskSpace {
+            free: self.free_bytes(),
+            total,
+        }
     }
 }

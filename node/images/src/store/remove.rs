@@ -100,19 +100,33 @@ impl ImageStore {
         _: &ChangeGuard,
     ) -> Result<(RemovedImage, UnusedLayers), ImageError> {
         let mut index = self.index().clone();
-        let id = index.find(image).ok_or_else(|| ImageError::Missing(image.to_owned()))?;
-        let Some(record) = index.images.get_mut(&id) else { return Err(ImageError::Missing(image.to_owned())) };
+        let id = index
+            .find(image)
+            .ok_or_else(|| ImageError::Missing(image.to_owned()))?;
+        let Some(record) = index.images.get_mut(&id) else {
+            return Err(ImageError::Missing(image.to_owned()));
+        };
         let name = Reference::parse(image).and_then(|reference| reference.tagged());
         let name = name.filter(|name| record.references.remove(name));
-        let mut removed = RemovedImage { untagged: name.into_iter().collect(), deleted: None };
+        let mut removed = RemovedImage {
+            untagged: name.into_iter().collect(),
+            deleted: None,
+        };
         if removed.untagged.is_empty() || record.references.is_empty() {
             in_use.check(image, &id, force)?;
-            removed.untagged.extend(index.images.remove(&id).into_iter().flat_map(|record| record.references));
+            removed.untagged.extend(
+                index
+                    .images
+                    .remove(&id)
+                    .into_iter()
+                    .flat_map(|record| record.references),
+            );
             removed.deleted = Some(id);
         }
         self.replace_index(index)?;
-        let trash =
-            self.trash_unused(&in_use.layers).map_err(|error| ImageError::io("failed to clean up images", error))?;
+        let trash = self
+            .trash_unused(&in_use.layers)
+            .map_err(|error| ImageError::io("failed to clean up images", error))?;
         Ok((removed, trash))
     }
 
@@ -125,7 +139,10 @@ impl ImageStore {
             return None;
         }
         *pins.entry(layer.clone()).or_default() += 1;
-        Some(LayerPin { layer, pins: Arc::clone(&self.pins) })
+        Some(LayerPin {
+            layer,
+            pins: Arc::clone(&self.pins),
+        })
     }
 
     /// Removes a layer that is not in use.
@@ -145,7 +162,11 @@ impl ImageStore {
         self.trash_unused(used)?.delete();
         for entry in fs::read_dir(&self.layers)? {
             let entry = entry?;
-            if entry.file_name().to_string_lossy().starts_with(TRASH_PREFIX) {
+            if entry
+                .file_name()
+                .to_string_lossy()
+                .starts_with(TRASH_PREFIX)
+            {
                 discard(&entry.path());
             }
         }
@@ -155,23 +176,34 @@ impl ImageStore {
     /// Renames unused layers for later deletion, and removes unused configurations.
     fn trash_unused(&self, used: &BTreeSet<PathBuf>) -> io::Result<UnusedLayers> {
         let index = self.index().clone();
-        let layers: BTreeSet<&String> = index.images.values().flat_map(|record| &record.layers).collect();
+        let layers: BTreeSet<&String> = index
+            .images
+            .values()
+            .flat_map(|record| &record.layers)
+            .collect();
         let pins = self.pins.lock();
         let mut unused = BTreeSet::new();
         for entry in fs::read_dir(&self.layers)? {
             let name = entry?.file_name().to_string_lossy().into_owned();
             let layer = name.trim_end_matches(".size").to_owned();
-            let is_needed =
-                layers.contains(&layer) || used.contains(&self.layers.join(&layer)) || pins.contains_key(&layer);
+            let is_needed = layers.contains(&layer)
+                || used.contains(&self.layers.join(&layer))
+                || pins.contains_key(&layer);
             if !is_needed && !layer.starts_with(TRASH_PREFIX) {
                 unused.insert(layer);
             }
         }
-        let trash = unused.iter().filter_map(|layer| self.trash_layer(layer)).collect();
+        let trash = unused
+            .iter()
+            .filter_map(|layer| self.trash_layer(layer))
+            .collect();
         drop(pins);
         for entry in fs::read_dir(self.images.join("blobs/sha256"))? {
             let entry = entry?;
-            if !index.images.contains_key(&format!("sha256:{}", entry.file_name().to_string_lossy())) {
+            if !index
+                .images
+                .contains_key(&format!("sha256:{}", entry.file_name().to_string_lossy()))
+            {
                 discard(&entry.path());
             }
         }
@@ -182,7 +214,10 @@ impl ImageStore {
     fn trash_layer(&self, layer: &str) -> Option<PathBuf> {
         self.remove_layer_metadata(layer);
         let directory: &Path = &self.layers.join(layer);
-        let trash = self.layers.join(format!("{TRASH_PREFIX}{}", self.counter.fetch_add(1, Ordering::Relaxed)));
+        let trash = self.layers.join(format!(
+            "{TRASH_PREFIX}{}",
+            self.counter.fetch_add(1, Ordering::Relaxed)
+        ));
         match fs::rename(directory, &trash) {
             Ok(()) => Some(trash),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,

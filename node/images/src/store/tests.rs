@@ -13,12 +13,16 @@ fn layer(name: &str, content: &str) -> Vec<u8> {
     let mut header = tar::Header::new_ustar();
     header.set_size(content.len() as u64);
     header.set_mode(0o644);
-    builder.append_data(&mut header, name, content.as_bytes()).unwrap();
+    builder
+        .append_data(&mut header, name, content.as_bytes())
+        .unwrap();
     builder.into_inner().unwrap()
 }
 
 fn image(reference: &str, content: &str) -> Vec<u8> {
-    TestImage::from_layer(reference, &layer("file", content)).unwrap().archive
+    TestImage::from_layer(reference, &layer("file", content))
+        .unwrap()
+        .archive
 }
 
 /// Copies an archive member by member, with changes; `None` leaves a member out.
@@ -32,7 +36,9 @@ fn rewritten(archive: &[u8], change: impl Fn(&str, Vec<u8>) -> Option<Vec<u8>>) 
         entry.read_to_end(&mut bytes).unwrap();
         if let Some(bytes) = change(&name, bytes) {
             header.set_size(bytes.len() as u64);
-            builder.append_data(&mut header, name, bytes.as_slice()).unwrap();
+            builder
+                .append_data(&mut header, name, bytes.as_slice())
+                .unwrap();
         }
     }
     builder.into_inner().unwrap()
@@ -67,7 +73,12 @@ impl Fixture {
         self.remove_unless_used(image, &ContainerUsage::default(), false)
     }
 
-    fn remove_unless_used(&self, image: &str, uses: &ContainerUsage, force: bool) -> Result<RemovedImage, ImageError> {
+    fn remove_unless_used(
+        &self,
+        image: &str,
+        uses: &ContainerUsage,
+        force: bool,
+    ) -> Result<RemovedImage, ImageError> {
         let change_lock = Arc::clone(&self.store.change_lock).blocking_lock_owned();
         let (removed, trash) = self.store.remove(image, uses, force, &change_lock)?;
         trash.delete();
@@ -76,12 +87,17 @@ impl Fixture {
 
     fn names(&self, directory: &str) -> Vec<String> {
         let entries = fs::read_dir(self.directory.path().join(directory)).unwrap();
-        entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+        entries
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .collect()
     }
 
     fn reopened(self) -> Self {
         let store = ImageStore::open(self.directory.path(), &BTreeSet::new()).unwrap();
-        Self { directory: self.directory, store }
+        Self {
+            directory: self.directory,
+            store,
+        }
     }
 }
 
@@ -89,21 +105,37 @@ impl Fixture {
 #[ignore = "needs root"]
 fn docker_and_oci_archives_load_with_any_compression() {
     let whole = image("shoal-test/a:1", "one");
-    let docker = rewritten(&whole, |name, bytes| (name != "index.json" && name != "oci-layout").then_some(bytes));
-    let oci = rewritten(&whole, |name, bytes| (name != "manifest.json").then_some(bytes));
+    let docker = rewritten(&whole, |name, bytes| {
+        (name != "index.json" && name != "oci-layout").then_some(bytes)
+    });
+    let oci = rewritten(&whole, |name, bytes| {
+        (name != "manifest.json").then_some(bytes)
+    });
     for (name, archive) in [("docker-save", &docker), ("oci", &oci), ("both", &whole)] {
-        for bytes in [archive.clone(), gzipped(archive), zstd::encode_all(&**archive, 1).unwrap()] {
+        for bytes in [
+            archive.clone(),
+            gzipped(archive),
+            zstd::encode_all(&**archive, 1).unwrap(),
+        ] {
             let fixture = Fixture::new();
             assert_eq!(fixture.load(&bytes).unwrap(), ["shoal-test/a:1"], "{name}");
             let found = fixture.store.find("docker.io/shoal-test/a:1").unwrap();
-            assert_eq!(fs::read_to_string(found.layers[0].join("file")).unwrap(), "one", "{name}");
+            assert_eq!(
+                fs::read_to_string(found.layers[0].join("file")).unwrap(),
+                "one",
+                "{name}"
+            );
             assert_eq!(fixture.names("images/tmp"), [""; 0], "{name}");
             let listed = &fixture.store.list()[0];
             assert_eq!(
                 (listed.tags.as_slice(), listed.id.as_str()),
                 (&["shoal-test/a:1".to_owned()][..], found.id.as_str())
             );
-            assert_eq!(fixture.reopened().store.find(&found.id).unwrap(), found, "{name}");
+            assert_eq!(
+                fixture.reopened().store.find(&found.id).unwrap(),
+                found,
+                "{name}"
+            );
         }
     }
 }
@@ -112,13 +144,18 @@ fn docker_and_oci_archives_load_with_any_compression() {
 fn saved(reference: &str, config: &str, layer: &str, compress: fn(&[u8]) -> Vec<u8>) -> Vec<u8> {
     let content = self::layer("file", "one");
     let diff_id = hex::encode(Sha256::digest(&content));
-    let described = format!(r#"{{"os":"linux","rootfs":{{"type":"layers","diff_ids":["sha256:{diff_id}"]}}}}"#);
+    let described =
+        format!(r#"{{"os":"linux","rootfs":{{"type":"layers","diff_ids":["sha256:{diff_id}"]}}}}"#);
     let config = config.replace("{id}", &hex::encode(Sha256::digest(&described)));
-    let manifest = serde_json::json!([{"Config": config, "RepoTags": [reference], "Layers": [layer]}]).to_string();
+    let manifest =
+        serde_json::json!([{"Config": config, "RepoTags": [reference], "Layers": [layer]}])
+            .to_string();
     let mut builder = tar::Builder::new(Vec::new());
-    for (name, bytes) in
-        [(&*config, described.as_bytes()), (layer, &compress(&content)), ("manifest.json", manifest.as_bytes())]
-    {
+    for (name, bytes) in [
+        (&*config, described.as_bytes()),
+        (layer, &compress(&content)),
+        ("manifest.json", manifest.as_bytes()),
+    ] {
         let mut header = tar::Header::new_gnu();
         header.set_size(bytes.len() as u64);
         let field = &mut header.as_old_mut().name;
@@ -136,20 +173,49 @@ fn archives_of_all_builders_are_loaded() {
     let plain: fn(&[u8]) -> Vec<u8> = <[u8]>::to_vec;
     for (name, config, layer, compress) in [
         ("docker save, Nix", "{id}.json", "f00d/layer.tar", plain),
-        ("docker save since version 25", "blobs/sha256/{id}", "blobs/sha256/f00d", gzipped),
+        (
+            "docker save since version 25",
+            "blobs/sha256/{id}",
+            "blobs/sha256/f00d",
+            gzipped,
+        ),
         ("buildah, skopeo", "{id}.json", "f00d.tar", plain),
         ("Kaniko, ko, crane", "sha256:{id}", "f00d.tar.gz", gzipped),
         ("jib", "config.json", "f00d.tar.gz", gzipped),
-        ("skopeo --dest-compress-format zstd", "{id}.json", "f00d.tar", |bytes| zstd::encode_all(bytes, 1).unwrap()),
-        ("docker save, edited", &format!("{}.json", "f00d".repeat(16)), "f00d/layer.tar", plain),
-        ("tar of a directory", "./{id}.json", "./f00d/layer.tar", plain),
-        ("tar with absolute names", "/{id}.json", "/f00d/layer.tar", plain),
+        (
+            "skopeo --dest-compress-format zstd",
+            "{id}.json",
+            "f00d.tar",
+            |bytes| zstd::encode_all(bytes, 1).unwrap(),
+        ),
+        (
+            "docker save, edited",
+            &format!("{}.json", "f00d".repeat(16)),
+            "f00d/layer.tar",
+            plain,
+        ),
+        (
+            "tar of a directory",
+            "./{id}.json",
+            "./f00d/layer.tar",
+            plain,
+        ),
+        (
+            "tar with absolute names",
+            "/{id}.json",
+            "/f00d/layer.tar",
+            plain,
+        ),
     ] {
         let fixture = Fixture::new();
         let loaded = fixture.load(&saved("shoal-test/a:1", config, layer, compress));
         assert_eq!(loaded.unwrap(), ["shoal-test/a:1"], "{name}");
         let found = fixture.store.find("shoal-test/a:1").unwrap();
-        assert_eq!(fs::read_to_string(found.layers[0].join("file")).unwrap(), "one", "{name}");
+        assert_eq!(
+            fs::read_to_string(found.layers[0].join("file")).unwrap(),
+            "one",
+            "{name}"
+        );
     }
 }
 
@@ -160,7 +226,10 @@ fn an_image_with_a_wrong_digest_is_refused_and_leaves_nothing() {
     let flipped = |what: fn(&[u8]) -> bool| {
         rewritten(&whole, |name, mut bytes| {
             if name.starts_with("blobs/") && what(&bytes) {
-                let last = bytes.iter().rposition(|byte| *byte == b'e' || *byte == b'}').unwrap();
+                let last = bytes
+                    .iter()
+                    .rposition(|byte| *byte == b'e' || *byte == b'}')
+                    .unwrap();
                 bytes[last] ^= 1;
             }
             Some(bytes)
@@ -170,7 +239,9 @@ fn an_image_with_a_wrong_digest_is_refused_and_leaves_nothing() {
         ("layer", flipped(|bytes| bytes.starts_with(b"file"))),
         (
             "configuration",
-            flipped(|bytes| bytes.starts_with(b"{") && bytes.windows(6).any(|window| window == b"rootfs")),
+            flipped(|bytes| {
+                bytes.starts_with(b"{") && bytes.windows(6).any(|window| window == b"rootfs")
+            }),
         ),
         ("half", whole[..whole.len() / 3].to_vec()),
         ("nothing", Vec::new()),
@@ -179,9 +250,16 @@ fn an_image_with_a_wrong_digest_is_refused_and_leaves_nothing() {
     ] {
         let fixture = Fixture::new();
         let result = fixture.load(&archive);
-        assert!(matches!(result, Err(ImageError::Invalid(_))), "{name}: {result:?}");
+        assert!(
+            matches!(result, Err(ImageError::Invalid(_))),
+            "{name}: {result:?}"
+        );
         assert_eq!(
-            (fixture.store.list(), fixture.names("layers"), fixture.names("images/tmp")),
+            (
+                fixture.store.list(),
+                fixture.names("layers"),
+                fixture.names("images/tmp")
+            ),
             (vec![], vec![], vec![]),
             "{name}"
         );
@@ -194,21 +272,52 @@ fn shared_layers_are_removed_with_their_last_image() {
     let fixture = Fixture::new();
     fixture.load(&image("shoal-test/a:1", "one")).unwrap();
     fixture.load(&image("shoal-test/b:1", "one")).unwrap();
-    assert_eq!(fixture.store.list().len(), 1, "the same content is one image with two names");
+    assert_eq!(
+        fixture.store.list().len(),
+        1,
+        "the same content is one image with two names"
+    );
     assert_eq!(fixture.names("layers").len(), 2, "a directory and its size");
 
     fixture.load(&image("shoal-test/a:1", "two")).unwrap();
-    let listed: BTreeSet<Vec<String>> = fixture.store.list().into_iter().map(|image| image.tags).collect();
-    let want = [vec!["shoal-test/a:1".to_owned()], vec!["shoal-test/b:1".to_owned()]];
-    assert_eq!(listed, BTreeSet::from(want), "a name leads to what was loaded last");
+    let listed: BTreeSet<Vec<String>> = fixture
+        .store
+        .list()
+        .into_iter()
+        .map(|image| image.tags)
+        .collect();
+    let want = [
+        vec!["shoal-test/a:1".to_owned()],
+        vec!["shoal-test/b:1".to_owned()],
+    ];
+    assert_eq!(
+        listed,
+        BTreeSet::from(want),
+        "a name leads to what was loaded last"
+    );
 
     fixture.remove("shoal-test/b:1").unwrap();
     assert_eq!(fixture.names("layers").len(), 2);
-    assert!(matches!(fixture.remove("shoal-test/b:1"), Err(ImageError::Missing(_))));
+    assert!(matches!(
+        fixture.remove("shoal-test/b:1"),
+        Err(ImageError::Missing(_))
+    ));
     let id = fixture.store.find("shoal-test/a:1").unwrap().id;
     let removed = fixture.remove(&id[7..20]).unwrap();
-    assert_eq!(removed, RemovedImage { untagged: vec!["shoal-test/a:1".to_owned()], deleted: Some(id) });
-    assert_eq!((fixture.names("layers"), fixture.names("images/blobs/sha256")), (vec![], vec![]));
+    assert_eq!(
+        removed,
+        RemovedImage {
+            untagged: vec!["shoal-test/a:1".to_owned()],
+            deleted: Some(id)
+        }
+    );
+    assert_eq!(
+        (
+            fixture.names("layers"),
+            fixture.names("images/blobs/sha256")
+        ),
+        (vec![], vec![])
+    );
 }
 
 #[test]
@@ -223,18 +332,37 @@ fn containers_keep_their_image_while_they_run_and_their_layers_always() {
     };
     for (is_running, force) in [(true, false), (true, true), (false, false)] {
         let refused = fixture.remove_unless_used("shoal-test/a:1", &uses(is_running), force);
-        assert!(matches!(refused, Err(ImageError::InUse(_))), "{is_running} {force}: {refused:?}");
-        assert_eq!(fixture.store.list()[0].tags, ["shoal-test/a:1"], "it keeps its name");
+        assert!(
+            matches!(refused, Err(ImageError::InUse(_))),
+            "{is_running} {force}: {refused:?}"
+        );
+        assert_eq!(
+            fixture.store.list()[0].tags,
+            ["shoal-test/a:1"],
+            "it keeps its name"
+        );
     }
-    let removed = fixture.remove_unless_used("shoal-test/a:1", &uses(false), true).unwrap();
+    let removed = fixture
+        .remove_unless_used("shoal-test/a:1", &uses(false), true)
+        .unwrap();
     assert_eq!((removed.deleted, fixture.store.list().len()), (Some(id), 0));
     assert_eq!(fs::read_to_string(layers[0].join("file")).unwrap(), "one");
-    let layer = format!("sha256:{}", layers[0].file_name().unwrap().to_str().unwrap());
-    let pins = [fixture.store.pin(&layer).unwrap(), fixture.store.pin(&layer).unwrap()];
+    let layer = format!(
+        "sha256:{}",
+        layers[0].file_name().unwrap().to_str().unwrap()
+    );
+    let pins = [
+        fixture.store.pin(&layer).unwrap(),
+        fixture.store.pin(&layer).unwrap(),
+    ];
     for (pins, left) in [(Some(pins), 2), (None, 0)] {
         fixture.load(&image("shoal-test/b:1", "two")).unwrap();
         fixture.remove("shoal-test/b:1").unwrap();
-        assert_eq!(fixture.names("layers").len(), left, "they go once neither a container nor a pull needs them");
+        assert_eq!(
+            fixture.names("layers").len(),
+            left,
+            "they go once neither a container nor a pull needs them"
+        );
         drop(pins);
     }
     assert!(fixture.store.pin(&layer).is_none());
@@ -251,7 +379,13 @@ fn opening_removes_what_a_crash_left() {
     fs::write(fixture.directory.path().join("images/tmp/incoming-3"), "x").unwrap();
     fs::write(fixture.directory.path().join("images/blobs/sha256/cd"), "x").unwrap();
     let fixture = fixture.reopened();
-    assert_eq!((fixture.names("layers").len(), fixture.names("images/tmp").len()), (2, 0));
+    assert_eq!(
+        (
+            fixture.names("layers").len(),
+            fixture.names("images/tmp").len()
+        ),
+        (2, 0)
+    );
     assert_eq!(fixture.names("images/blobs/sha256").len(), 1);
     assert!(fixture.store.find("shoal-test/a:1").is_ok());
 }

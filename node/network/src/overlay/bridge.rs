@@ -15,7 +15,9 @@ use std::os::fd::AsRawFd;
 
 use futures::TryStreamExt;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkMessage};
-use rtnetlink::packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage};
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage,
+};
 use rtnetlink::{Handle, IpVersion, LinkUnspec, LinkVeth};
 use shoal_control::overlay::{Attachment, Plan, PlannedNetwork};
 use shoal_protocol::subnet::Subnet;
@@ -33,7 +35,10 @@ pub const NAME_PREFIX: &str = "shn";
 
 /// Returns the name of the bridge for a network. Nodes that use the same engine share the bridge.
 pub fn name(network: ObjectId, subnet: Subnet) -> String {
-    format!("{NAME_PREFIX}{}", &kernel::digest(&format!("{network} {subnet}"))[..10])
+    format!(
+        "{NAME_PREFIX}{}",
+        &kernel::digest(&format!("{network} {subnet}"))[..10]
+    )
 }
 
 /// Returns the names of the veth pair between a node's router and a bridge: the router's end, then the host's.
@@ -74,10 +79,22 @@ impl HostNamespace {
         let opened = runtime.spawn(async {
             let namespace = File::open("/proc/thread-self/ns/net")?;
             let (connection, handle, _) = rtnetlink::new_connection()?;
-            Ok::<_, io::Error>((namespace, handle, tokio::spawn(connection), NetlinkMonitor::nftables()))
+            Ok::<_, io::Error>((
+                namespace,
+                handle,
+                tokio::spawn(connection),
+                NetlinkMonitor::nftables(),
+            ))
         });
         let (namespace, handle, connection, changes) = opened.await.map_err(io::Error::other)??;
-        Ok(Self { namespace, handle, connection, runtime, rules: String::new(), changes })
+        Ok(Self {
+            namespace,
+            handle,
+            connection,
+            runtime,
+            rules: String::new(),
+            changes,
+        })
     }
 
     /// Sets the rules for bridges again if another program has removed them.
@@ -85,11 +102,16 @@ impl HostNamespace {
         if self.rules.is_empty() {
             return Ok(());
         }
-        let listed = self.run_nft(nftables::list_bridge_rules(node)).await.unwrap_or_default();
+        let listed = self
+            .run_nft(nftables::list_bridge_rules(node))
+            .await
+            .unwrap_or_default();
         if listed.contains("ether daddr set") || !self.rules.contains("ether daddr set") {
             return Ok(());
         }
-        tracing::warn!("another program has removed the packet rules for bridges; setting them again");
+        tracing::warn!(
+            "another program has removed the packet rules for bridges; setting them again"
+        );
         self.run_nft(self.rules.clone()).await.map(drop)
     }
 
@@ -103,19 +125,32 @@ impl HostNamespace {
     ) -> io::Result<()> {
         let controller = link_index(&self.handle, bridge).await?;
         let controller = controller.ok_or_else(|| {
-            io::Error::other(format!("{bridge} is not on this machine: does the engine run elsewhere?"))
+            io::Error::other(format!(
+                "{bridge} is not on this machine: does the engine run elsewhere?"
+            ))
         })?;
         let (inner, outer) = veth_names(node, bridge);
-        if link_index(router.handle(), &inner).await?.is_none() || link_index(&self.handle, &outer).await?.is_none() {
-            self.add_veth(router, node, network.mtu, &inner, &outer).await?;
+        if link_index(router.handle(), &inner).await?.is_none()
+            || link_index(&self.handle, &outer).await?.is_none()
+        {
+            self.add_veth(router, node, network.mtu, &inner, &outer)
+                .await?;
         }
         let index = set_up_link(router.handle(), &inner, network.ipv6).await?;
         for block in blocks(network.subnet, network.ipv6) {
             router.route_to(block, index).await?;
         }
         // An engine that was restarted may have created its bridge again, so the port is attached each time.
-        let attached = LinkUnspec::new_with_name(&outer).controller(controller).up().build();
-        self.handle.link().set(attached).execute().await.map_err(io::Error::other)
+        let attached = LinkUnspec::new_with_name(&outer)
+            .controller(controller)
+            .up()
+            .build();
+        self.handle
+            .link()
+            .set(attached)
+            .execute()
+            .await
+            .map_err(io::Error::other)
     }
 
     /// Creates a veth pair between the router and the host.
@@ -130,10 +165,23 @@ impl HostNamespace {
         // One end without the other belongs to an earlier router.
         delete_link(&self.handle, outer).await?;
         let mtu = u32::from(mtu);
-        let peer = LinkUnspec::new_with_name(outer).mtu(mtu).setns_by_fd(self.namespace.as_raw_fd()).build();
-        let message = LinkVeth::new(inner, outer).set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
-        let message = message.mtu(mtu).address(nftables::router_mac(node).to_vec()).build();
-        router.handle().link().add(message).execute().await.map_err(io::Error::other)
+        let peer = LinkUnspec::new_with_name(outer)
+            .mtu(mtu)
+            .setns_by_fd(self.namespace.as_raw_fd())
+            .build();
+        let message =
+            LinkVeth::new(inner, outer).set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
+        let message = message
+            .mtu(mtu)
+            .address(nftables::router_mac(node).to_vec())
+            .build();
+        router
+            .handle()
+            .link()
+            .add(message)
+            .execute()
+            .await
+            .map_err(io::Error::other)
     }
 
     /// Returns a container's port on a network's bridge, if it has one. Uses only data that the container cannot forge.
@@ -142,26 +190,51 @@ impl HostNamespace {
         container: &File,
         attachment: &Attachment,
     ) -> io::Result<Option<ContainerPort>> {
-        let Some(bridge) = link_index(&self.handle, &name(attachment.network, attachment.subnet)).await? else {
+        let Some(bridge) =
+            link_index(&self.handle, &name(attachment.network, attachment.subnet)).await?
+        else {
             return Ok(None);
         };
-        let links: Vec<LinkMessage> =
-            self.handle.link().get().execute().try_collect().await.map_err(io::Error::other)?;
+        let links: Vec<LinkMessage> = self
+            .handle
+            .link()
+            .get()
+            .execute()
+            .try_collect()
+            .await
+            .map_err(io::Error::other)?;
         // This must follow the link dump, during which the kernel assigns namespace IDs.
-        let Some(namespace) = namespace_id(&self.handle, container).await? else { return Ok(None) };
+        let Some(namespace) = namespace_id(&self.handle, container).await? else {
+            return Ok(None);
+        };
         let is_port = |link: &&LinkMessage| {
             link.attributes.contains(&LinkAttribute::Controller(bridge))
-                && link.attributes.contains(&LinkAttribute::LinkNetNsId(namespace))
+                && link
+                    .attributes
+                    .contains(&LinkAttribute::LinkNetNsId(namespace))
         };
         let port = links.iter().find(is_port);
-        Ok(port.and_then(|port| Some(ContainerPort { index: port.header.index, inner: veth_peer(port)? })))
+        Ok(port.and_then(|port| {
+            Some(ContainerPort {
+                index: port.header.index,
+                inner: veth_peer(port)?,
+            })
+        }))
     }
 
     /// Moves an interface into the calling thread's namespace, and renames it.
     pub(super) async fn move_to_router(&self, index: u32, name: &str) -> io::Result<()> {
         let router = File::open("/proc/thread-self/ns/net")?;
-        let moved = LinkUnspec::new_with_index(index).name(name.to_owned()).setns_by_fd(router.as_raw_fd()).build();
-        self.handle.link().set(moved).execute().await.map_err(io::Error::other)
+        let moved = LinkUnspec::new_with_index(index)
+            .name(name.to_owned())
+            .setns_by_fd(router.as_raw_fd())
+            .build();
+        self.handle
+            .link()
+            .set(moved)
+            .execute()
+            .await
+            .map_err(io::Error::other)
     }
 
     /// Redirects the packets of this node's containers to the router, and removes unused bridge ports. If `is_resync`,
@@ -173,7 +246,11 @@ impl HostNamespace {
         plan: &Plan,
         is_resync: bool,
     ) -> io::Result<()> {
-        let networks = || plan.networks.iter().map(|(id, network)| (name(*id, network.subnet), network));
+        let networks = || {
+            plan.networks
+                .iter()
+                .map(|(id, network)| (name(*id, network.subnet), network))
+        };
         for (bridge, network) in networks().filter(|_| is_resync) {
             if link_index(&self.handle, &bridge).await?.is_some()
                 && let Err(error) = self.connect(router, node, network, &bridge).await
@@ -185,7 +262,9 @@ impl HostNamespace {
         if ports.is_empty() && self.rules.is_empty() {
             return Ok(()); // there is no engine, or its containers were never in a network
         }
-        let wanted: BTreeSet<String> = networks().map(|(bridge, _)| veth_names(node, &bridge).0).collect();
+        let wanted: BTreeSet<String> = networks()
+            .map(|(bridge, _)| veth_names(node, &bridge).0)
+            .collect();
         for port in ports.keys().filter(|port| !wanted.contains(*port)) {
             delete_link(router.handle(), port).await?;
         }
@@ -203,11 +282,17 @@ impl HostNamespace {
     /// the router.
     pub(super) async fn close(&self, node: NodeId) -> io::Result<()> {
         let rules = self.run_nft(nftables::delete_bridge_rules(node)).await;
-        delete_link(&self.handle, &egress_interface(node)).await.and(rules).map(drop)
+        delete_link(&self.handle, &egress_interface(node))
+            .await
+            .and(rules)
+            .map(drop)
     }
 
     async fn run_nft(&self, rules: String) -> io::Result<String> {
-        self.runtime.spawn(async move { nft(&rules).await }).await.map_err(io::Error::other)?
+        self.runtime
+            .spawn(async move { nft(&rules).await })
+            .await
+            .map_err(io::Error::other)?
     }
 }
 
@@ -227,14 +312,25 @@ fn ndp_proxies(
     let mut proxies = BTreeSet::new();
     for (id, network) in &plan.networks {
         let Some(ipv6) = network.ipv6 else { continue };
-        let Some(index) = ports.get(&veth_names(node, &name(*id, network.subnet)).0) else { continue };
+        let Some(index) = ports.get(&veth_names(node, &name(*id, network.subnet)).0) else {
+            continue;
+        };
         let here = network.local_containers.keys(); // also those that are not among the tasks yet
-        let addresses = network.services.keys().chain(network.tasks.keys()).chain(here).chain(&plan.gone);
+        let addresses = network
+            .services
+            .keys()
+            .chain(network.tasks.keys())
+            .chain(here)
+            .chain(&plan.gone);
         let is_elsewhere = |address: &&Ipv4Addr| {
             network.subnet.contains(**address)
                 && (!network.local_containers.contains_key(address) || connected.contains(address))
         };
-        proxies.extend(addresses.filter(is_elsewhere).map(|address| (*index, ipv6.ipv6_of(*address).into())));
+        proxies.extend(
+            addresses
+                .filter(is_elsewhere)
+                .map(|address| (*index, ipv6.ipv6_of(*address).into())),
+        );
     }
     proxies
 }
@@ -244,19 +340,36 @@ async fn set_ndp_proxies(router: &Router, mut wanted: BTreeSet<(u32, IpAddr)>) -
         return Ok(());
     }
     let neighbours = router.handle().neighbours();
-    let found = neighbours.get().proxies().set_family(IpVersion::V6).execute();
+    let found = neighbours
+        .get()
+        .proxies()
+        .set_family(IpVersion::V6)
+        .execute();
     let found: Vec<NeighbourMessage> = found.try_collect().await.map_err(io::Error::other)?;
     for message in found {
-        let address = message.attributes.iter().find_map(|attribute| match attribute {
-            NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
-            _ => None,
-        });
+        let address = message
+            .attributes
+            .iter()
+            .find_map(|attribute| match attribute {
+                NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => {
+                    Some(IpAddr::V6(*address))
+                }
+                _ => None,
+            });
         if address.is_some_and(|address| !wanted.remove(&(message.header.ifindex, address))) {
-            neighbours.del(message).execute().await.map_err(io::Error::other)?;
+            neighbours
+                .del(message)
+                .execute()
+                .await
+                .map_err(io::Error::other)?;
         }
     }
     for (index, address) in wanted {
-        let added = neighbours.add(index, address).flags(NeighbourFlags::Proxy).execute().await;
+        let added = neighbours
+            .add(index, address)
+            .flags(NeighbourFlags::Proxy)
+            .execute()
+            .await;
         added.map_err(io::Error::other)?;
     }
     Ok(())
@@ -288,13 +401,32 @@ mod tests {
         for (ipv6, connected, want) in [
             (None, &none, vec![]),
             (Some("fd00:1::/64"), &none, elsewhere.to_vec()),
-            (Some("fd00:1::/64"), &moved, [&["fd00:1::a00:102"], &elsewhere[..]].concat()),
+            (
+                Some("fd00:1::/64"),
+                &moved,
+                [&["fd00:1::a00:102"], &elsewhere[..]].concat(),
+            ),
         ] {
             let networks = BTreeMap::from([(id, network(ipv6))]);
-            let plan = Plan { networks, gone: BTreeSet::from([address(7)]), ..Plan::default() };
-            let want = want.into_iter().map(|address| (7, address.parse().unwrap())).collect();
-            assert_eq!(ndp_proxies(node, &plan, &ports, connected), want, "{ipv6:?}");
-            assert_eq!(ndp_proxies(node, &plan, &BTreeMap::new(), connected), BTreeSet::new(), "there is no engine");
+            let plan = Plan {
+                networks,
+                gone: BTreeSet::from([address(7)]),
+                ..Plan::default()
+            };
+            let want = want
+                .into_iter()
+                .map(|address| (7, address.parse().unwrap()))
+                .collect();
+            assert_eq!(
+                ndp_proxies(node, &plan, &ports, connected),
+                want,
+                "{ipv6:?}"
+            );
+            assert_eq!(
+                ndp_proxies(node, &plan, &BTreeMap::new(), connected),
+                BTreeSet::new(),
+                "there is no engine"
+            );
         }
     }
 }

@@ -12,7 +12,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 
 use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, sendto, socket_with};
+use rustix::net::{
+    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, sendto, socket_with,
+};
 
 use super::nftables::mark;
 use crate::kernel::parse_address;
@@ -78,8 +80,13 @@ impl MarkFilter {
     /// Returns the narrowest filter that matches the marks of these addresses.
     fn covering(addresses: &[Ipv4Addr]) -> Self {
         let first = addresses.first().map_or(0, |address| mark(*address));
-        let mask = addresses.iter().fold(u32::MAX, |mask, address| mask & !(first ^ mark(*address)));
-        Self { value: first & mask, mask }
+        let mask = addresses
+            .iter()
+            .fold(u32::MAX, |mask, address| mask & !(first ^ mark(*address)));
+        Self {
+            value: first & mask,
+            mask,
+        }
     }
 }
 
@@ -92,7 +99,11 @@ pub(super) fn disable_tcp_loose() -> io::Result<()> {
 
 /// Deletes the entries for connections to a task through a virtual address, or to a virtual address without tasks.
 pub(super) fn delete(address: Ipv4Addr) -> io::Result<()> {
-    let socket = send_request(MarkFilter::covering(&[address]), IPCTNL_MSG_CT_DELETE, REQUEST_ACK)?;
+    let socket = send_request(
+        MarkFilter::covering(&[address]),
+        IPCTNL_MSG_CT_DELETE,
+        REQUEST_ACK,
+    )?;
     let mut answer = [0; 1024];
     let (length, _) = recv(&socket, &mut answer, RecvFlags::empty())?;
     match error_of(&answer[..length]) {
@@ -111,10 +122,16 @@ pub(super) fn tracked(addresses: &[Ipv4Addr]) -> io::Result<BTreeMap<Ipv4Addr, V
     if addresses.is_empty() {
         return Ok(found);
     }
-    let marked: BTreeMap<u32, Ipv4Addr> = addresses.iter().map(|address| (mark(*address), *address)).collect();
+    let marked: BTreeMap<u32, Ipv4Addr> = addresses
+        .iter()
+        .map(|address| (mark(*address), *address))
+        .collect();
     Dump::start(MarkFilter::covering(addresses))?.read(|attributes| {
         if let Some(address) = mark_of(attributes).and_then(|mark| marked.get(&mark)) {
-            found.entry(*address).or_default().extend(parse_connection(attributes));
+            found
+                .entry(*address)
+                .or_default()
+                .extend(parse_connection(attributes));
         }
     })?;
     Ok(found)
@@ -137,7 +154,11 @@ impl Dump {
                 let addresses = attribute(attribute(attributes, direction)?, CTA_TUPLE_IP)?;
                 parse_address(attribute(addresses, 1).or_else(|| attribute(addresses, 3))?)
             };
-            sources.extend([CTA_TUPLE_ORIG, CTA_TUPLE_REPLY].into_iter().filter_map(source));
+            sources.extend(
+                [CTA_TUPLE_ORIG, CTA_TUPLE_REPLY]
+                    .into_iter()
+                    .filter_map(source),
+            );
         })?;
         Ok(sources)
     }
@@ -152,12 +173,19 @@ impl Dump {
         loop {
             let (length, _) = recv(&self.0, &mut buffer, RecvFlags::empty())?;
             let mut rest = &buffer[..length];
-            while let Some(size) = rest.first_chunk().map(|size| u32::from_ne_bytes(*size) as usize) {
-                let Some(message) = rest.get(..size.max(HEADER)) else { break };
+            while let Some(size) = rest
+                .first_chunk()
+                .map(|size| u32::from_ne_bytes(*size) as usize)
+            {
+                let Some(message) = rest.get(..size.max(HEADER)) else {
+                    break;
+                };
                 match u16::from_ne_bytes([message[4], message[5]]) {
                     NLMSG_DONE => return Ok(()),
                     NLMSG_ERROR => {
-                        return Err(io::Error::from_raw_os_error(-error_of(message).unwrap_or(-libc::EPROTO)));
+                        return Err(io::Error::from_raw_os_error(
+                            -error_of(message).unwrap_or(-libc::EPROTO),
+                        ));
                     }
                     _ => each(message.get(HEADERS..).unwrap_or_default()),
                 }
@@ -168,8 +196,18 @@ impl Dump {
 }
 
 fn send_request(marks: MarkFilter, kind: u16, flags: u16) -> io::Result<OwnedFd> {
-    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(NETFILTER))?;
-    sendto(&socket, &request(marks, kind, flags), SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+    let socket = socket_with(
+        AddressFamily::NETLINK,
+        SocketType::RAW,
+        SocketFlags::CLOEXEC,
+        Some(NETFILTER),
+    )?;
+    sendto(
+        &socket,
+        &request(marks, kind, flags),
+        SendFlags::empty(),
+        &SocketAddrNetlink::new(0, 0),
+    )?;
     Ok(socket)
 }
 
@@ -187,23 +225,36 @@ fn request(marks: MarkFilter, kind: u16, flags: u16) -> Vec<u8> {
 
 /// Returns the error code of an acknowledgement.
 fn error_of(message: &[u8]) -> Option<i32> {
-    message.get(HEADER..)?.first_chunk().map(|code| i32::from_ne_bytes(*code))
+    message
+        .get(HEADER..)?
+        .first_chunk()
+        .map(|code| i32::from_ne_bytes(*code))
 }
 
 fn mark_of(attributes: &[u8]) -> Option<u32> {
-    attribute(attributes, CTA_MARK)?.first_chunk().map(|mark| u32::from_be_bytes(*mark))
+    attribute(attributes, CTA_MARK)?
+        .first_chunk()
+        .map(|mark| u32::from_be_bytes(*mark))
 }
 
 /// Reads the attributes of a tracked connection; `None` if it is not of TCP, or closed.
 fn parse_connection(attributes: &[u8]) -> Option<Connection> {
-    let state =
-        *attribute(attribute(attribute(attributes, CTA_PROTOINFO)?, CTA_PROTOINFO_TCP)?, CTA_PROTOINFO_TCP_STATE)?
-            .first()?;
+    let state = *attribute(
+        attribute(attribute(attributes, CTA_PROTOINFO)?, CTA_PROTOINFO_TCP)?,
+        CTA_PROTOINFO_TCP_STATE,
+    )?
+    .first()?;
     let original = attribute(attributes, CTA_TUPLE_ORIG)?;
     let addresses = attribute(original, CTA_TUPLE_IP)?;
     let ports = attribute(original, CTA_TUPLE_PROTO)?;
-    let address = |ipv4, ipv6| parse_address(attribute(addresses, ipv4).or_else(|| attribute(addresses, ipv6))?);
-    let port = |number| attribute(ports, number)?.first_chunk().map(|port| u16::from_be_bytes(*port));
+    let address = |ipv4, ipv6| {
+        parse_address(attribute(addresses, ipv4).or_else(|| attribute(addresses, ipv6))?)
+    };
+    let port = |number| {
+        attribute(ports, number)?
+            .first_chunk()
+            .map(|port| u16::from_be_bytes(*port))
+    };
     let is_tcp = attribute(ports, 1)?.first() == Some(&TCP);
     let client = SocketAddr::new(address(1, 3)?, port(2)?);
     let server = SocketAddr::new(address(2, 4)?, port(3)?);
@@ -234,8 +285,18 @@ impl Connection {
         for sequence in [0, 1 << 31] {
             let packet = self.segment(sequence);
             let family = if self.client.is_ipv4() { INET } else { INET6 };
-            let socket = socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, Some(rustix::net::ipproto::RAW))?;
-            sendto(&socket, &packet, SendFlags::empty(), &SocketAddr::new(self.client.ip(), 0))?;
+            let socket = socket_with(
+                family,
+                SocketType::RAW,
+                SocketFlags::CLOEXEC,
+                Some(rustix::net::ipproto::RAW),
+            )?;
+            sendto(
+                &socket,
+                &packet,
+                SendFlags::empty(),
+                &SocketAddr::new(self.client.ip(), 0),
+            )?;
         }
         Ok(())
     }
@@ -250,11 +311,16 @@ impl Connection {
             IpAddr::V6(address) => Ipv6Addr::octets(&address).to_vec(),
         };
         let addresses = [octets(self.server.ip()), octets(self.client.ip())].concat();
-        let mut segment = [self.server.port(), self.client.port()].map(u16::to_be_bytes).concat();
+        let mut segment = [self.server.port(), self.client.port()]
+            .map(u16::to_be_bytes)
+            .concat();
         segment.extend(sequence.to_be_bytes());
         segment.extend([0, 0, 0, 0, LENGTH << 2, ACK, 0, 0, 0, 0, 0, 0]);
         let summed = [&addresses[..], &[0, TCP, 0, LENGTH], &segment].concat();
-        let sum: u32 = summed.chunks_exact(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
+        let sum: u32 = summed
+            .chunks_exact(2)
+            .map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])))
+            .sum();
         let folded = (sum & 0xffff) + (sum >> 16);
         let folded = (folded & 0xffff) + (folded >> 16);
         segment[16..18].copy_from_slice(&(!(folded as u16)).to_be_bytes());
@@ -277,7 +343,12 @@ mod tests {
     #[test]
     fn the_length_field_matches_the_request() {
         assert_eq!(
-            request(MarkFilter::covering(&[Ipv4Addr::new(10, 0, 1, 2)]), IPCTNL_MSG_CT_DELETE, 0).len(),
+            request(
+                MarkFilter::covering(&[Ipv4Addr::new(10, 0, 1, 2)]),
+                IPCTNL_MSG_CT_DELETE,
+                0
+            )
+            .len(),
             usize::from(LENGTH)
         );
     }
@@ -285,8 +356,16 @@ mod tests {
     #[test]
     fn a_mark_filter_is_exact_for_one_address_and_covers_several() {
         let [a, b, far] = [[10, 0, 1, 2], [10, 0, 1, 7], [10, 0, 9, 2]].map(Ipv4Addr::from);
-        let means = |marks: MarkFilter| [a, b, far].map(|address| mark(address) & marks.mask == marks.value);
-        assert_eq!(MarkFilter::covering(&[a]), MarkFilter { value: mark(a), mask: u32::MAX });
+        let means = |marks: MarkFilter| {
+            [a, b, far].map(|address| mark(address) & marks.mask == marks.value)
+        };
+        assert_eq!(
+            MarkFilter::covering(&[a]),
+            MarkFilter {
+                value: mark(a),
+                mask: u32::MAX
+            }
+        );
         assert_eq!(means(MarkFilter::covering(&[a, b])), [true, true, false]);
         assert_eq!(means(MarkFilter::covering(&[far, b, a])), [true; 3]);
     }
@@ -294,36 +373,67 @@ mod tests {
     #[test]
     fn tracked_connections_are_read() {
         let attribute = |kind: u16, value: &[u8]| {
-            let mut bytes = [(4 + value.len()) as u16, kind].map(u16::to_ne_bytes).concat();
+            let mut bytes = [(4 + value.len()) as u16, kind]
+                .map(u16::to_ne_bytes)
+                .concat();
             bytes.extend(value);
             bytes.resize(bytes.len().next_multiple_of(4), 0);
             bytes
         };
         let nested = |kind: u16, parts: &[Vec<u8>]| attribute(0x8000 | kind, &parts.concat());
         let tracked = |protocol: u8, state: u8| {
-            let addresses = nested(1, &[attribute(1, &[10, 0, 1, 2]), attribute(2, &[10, 0, 1, 254])]);
-            let ports = nested(2, &[attribute(1, &[protocol]), attribute(2, &[0x80, 1]), attribute(3, &[0, 80])]);
+            let addresses = nested(
+                1,
+                &[attribute(1, &[10, 0, 1, 2]), attribute(2, &[10, 0, 1, 254])],
+            );
+            let ports = nested(
+                2,
+                &[
+                    attribute(1, &[protocol]),
+                    attribute(2, &[0x80, 1]),
+                    attribute(3, &[0, 80]),
+                ],
+            );
             let about = nested(4, &[nested(1, &[attribute(1, &[state])])]);
             [attribute(3, &[0; 4]), nested(1, &[addresses, ports]), about].concat()
         };
-        let want = Connection { client: "10.0.1.2:32769".parse().unwrap(), server: "10.0.1.254:80".parse().unwrap() };
+        let want = Connection {
+            client: "10.0.1.2:32769".parse().unwrap(),
+            server: "10.0.1.254:80".parse().unwrap(),
+        };
         assert_eq!(parse_connection(&tracked(TCP, 3)), Some(want));
         assert_eq!(parse_connection(&tracked(TCP, 7)), None, "closed by both");
         assert_eq!(parse_connection(&tracked(17, 3)), None, "a datagram");
         let whole = tracked(TCP, 3);
-        assert!((0..whole.len()).all(|length| parse_connection(&whole[..length]).is_none()), "cut off");
+        assert!(
+            (0..whole.len()).all(|length| parse_connection(&whole[..length]).is_none()),
+            "cut off"
+        );
     }
 
     #[test]
     fn segments_have_a_right_checksum() {
-        for (client, server, header) in [("10.0.1.2:9", "10.0.1.254:80", 20), ("[fd00::2]:9", "[fd00::3]:80", 40)] {
-            let connection = Connection { client: client.parse().unwrap(), server: server.parse().unwrap() };
+        for (client, server, header) in [
+            ("10.0.1.2:9", "10.0.1.254:80", 20),
+            ("[fd00::2]:9", "[fd00::3]:80", 40),
+        ] {
+            let connection = Connection {
+                client: client.parse().unwrap(),
+                server: server.parse().unwrap(),
+            };
             let packet = connection.segment(1 << 31);
             assert_eq!(packet.len(), header + 20);
             // The sum of everything with its own checksum is zero. Source: RFC 1071.
-            let addresses = if header == 20 { &packet[12..] } else { &packet[8..] };
+            let addresses = if header == 20 {
+                &packet[12..]
+            } else {
+                &packet[8..]
+            };
             let summed = [&[0, TCP, 0, 20], addresses].concat();
-            let sum: u32 = summed.chunks(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
+            let sum: u32 = summed
+                .chunks(2)
+                .map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])))
+                .sum();
             assert_eq!(sum % 0xffff, 0, "{client}");
         }
     }

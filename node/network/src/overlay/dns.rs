@@ -109,16 +109,27 @@ pub async fn start_dns_forwarder(pid: u32) -> io::Result<DnsServerHandle> {
 
 impl DnsServers {
     pub(super) fn new(plans: watch::Receiver<Arc<Plan>>, host: Handle) -> Self {
-        Self { plans, host, containers: BTreeMap::new(), gateways: BTreeMap::new() }
+        Self {
+            plans,
+            host,
+            containers: BTreeMap::new(),
+            gateways: BTreeMap::new(),
+        }
     }
 
     /// Stops the servers in namespaces of containers that are gone. A namespace ends only when its last socket is
     /// closed.
     pub(super) fn apply(&mut self, plan: &Plan) {
         self.containers.retain(|task, _| {
-            plan.networks.values().any(|network| network.local_containers.values().any(|here| here == task))
+            plan.networks
+                .values()
+                .any(|network| network.local_containers.values().any(|here| here == task))
         });
-        self.gateways.retain(|gateway, _| plan.networks.values().any(|network| network.gateway == *gateway));
+        self.gateways.retain(|gateway, _| {
+            plan.networks
+                .values()
+                .any(|network| network.gateway == *gateway)
+        });
     }
 
     /// Returns true if a container has a server in its namespace.
@@ -135,7 +146,8 @@ impl DnsServers {
     pub(super) fn start_on_gateways(&mut self, plan: &Plan) -> io::Result<()> {
         for gateway in plan.networks.values().map(|network| network.gateway) {
             if !self.gateways.contains_key(&gateway) {
-                let server = self.serve(Sockets::open(gateway, PORT)?, gateway, Client::BySource)?;
+                let server =
+                    self.serve(Sockets::open(gateway, PORT)?, gateway, Client::BySource)?;
                 self.gateways.insert(gateway, server);
             }
         }
@@ -143,7 +155,11 @@ impl DnsServers {
     }
 
     /// Starts a server whose sockets are in a container's network namespace.
-    pub(super) async fn start_in_container(&mut self, task: TaskId, namespace: &File) -> io::Result<()> {
+    pub(super) async fn start_in_container(
+        &mut self,
+        task: TaskId,
+        namespace: &File,
+    ) -> io::Result<()> {
         let takes_port = self.plans.borrow().may_downgrade;
         let bind_directly = || namespace::run_in(namespace, || Sockets::open(RESOLVER, PORT));
         let sockets = match takes_port.then(bind_directly) {
@@ -156,7 +172,12 @@ impl DnsServers {
         Ok(())
     }
 
-    fn serve(&self, sockets: Sockets, address: Ipv4Addr, client: Client) -> io::Result<DnsServerHandle> {
+    fn serve(
+        &self,
+        sockets: Sockets,
+        address: Ipv4Addr,
+        client: Client,
+    ) -> io::Result<DnsServerHandle> {
         let server = Arc::new(Server {
             plans: self.plans.clone(),
             host: self.host.clone(),
@@ -167,7 +188,10 @@ impl DnsServers {
         });
         let udp = PortSocket::from_bound(sockets.udp)?;
         let tcp = TcpListener::from_std(sockets.tcp)?;
-        Ok(DnsServerHandle(vec![tokio::spawn(server.clone().serve_udp(udp)), tokio::spawn(server.serve_tcp(tcp))]))
+        Ok(DnsServerHandle(vec![
+            tokio::spawn(server.clone().serve_udp(udp)),
+            tokio::spawn(server.serve_tcp(tcp)),
+        ]))
     }
 }
 
@@ -201,7 +225,11 @@ impl Server {
             };
             let server = self.clone();
             tokio::spawn(async move {
-                let _ = timeout(CONNECTION_TIMEOUT, server.serve_connection(stream, from.ip())).await;
+                let _ = timeout(
+                    CONNECTION_TIMEOUT,
+                    server.serve_connection(stream, from.ip()),
+                )
+                .await;
                 drop(permit);
             });
         }
@@ -211,8 +239,12 @@ impl Server {
         loop {
             let mut question = vec![0; usize::from(stream.read_u16().await?)];
             stream.read_exact(&mut question).await?;
-            let Some(answer) = self.answer(question, from, true).await else { return Ok(()) };
-            stream.write_u16(u16::try_from(answer.len()).map_err(io::Error::other)?).await?;
+            let Some(answer) = self.answer(question, from, true).await else {
+                return Ok(());
+            };
+            stream
+                .write_u16(u16::try_from(answer.len()).map_err(io::Error::other)?)
+                .await?;
             stream.write_all(&answer).await?;
         }
     }
@@ -230,18 +262,35 @@ impl Server {
         if task.is_some_and(|task| !plan.is_attached(task)) {
             return None;
         }
-        let message =
-            Message::from_vec(&question).ok().filter(|message| message.metadata.message_type == MessageType::Query)?;
+        let message = Message::from_vec(&question)
+            .ok()
+            .filter(|message| message.metadata.message_type == MessageType::Query)?;
         if let Some(answer) = task.and_then(|task| resolve_locally(&message, &plan, task)) {
-            return encode(answer, if is_tcp { u16::MAX } else { message.max_payload() });
+            return encode(
+                answer,
+                if is_tcp {
+                    u16::MAX
+                } else {
+                    message.max_payload()
+                },
+            );
         }
-        let servers = task.and_then(|task| plan.servers.get(&task)).map_or_else(upstream::host_servers, |servers| {
-            servers.iter().filter_map(|server| server.parse().ok()).collect()
-        });
+        let servers = task.and_then(|task| plan.servers.get(&task)).map_or_else(
+            upstream::host_servers,
+            |servers| {
+                servers
+                    .iter()
+                    .filter_map(|server| server.parse().ok())
+                    .collect()
+            },
+        );
         let forwarded = match self.forwards.try_acquire() {
-            Ok(_permit) if !servers.is_empty() => {
-                self.host.spawn(upstream::forward(question, servers, is_tcp)).await.ok().flatten()
-            }
+            Ok(_permit) if !servers.is_empty() => self
+                .host
+                .spawn(upstream::forward(question, servers, is_tcp))
+                .await
+                .ok()
+                .flatten(),
             Ok(_) | Err(_) => None,
         };
         forwarded.or_else(|| servfail(&message).to_vec().ok())
@@ -250,24 +299,39 @@ impl Server {
 
 /// Answers a query from the data of a container's networks; `None` if they do not know the name.
 fn resolve_locally(question: &Message, plan: &Plan, client: TaskId) -> Option<Message> {
-    let query = question.queries.first().filter(|query| query.query_class == DNSClass::IN)?;
+    let query = question
+        .queries
+        .first()
+        .filter(|query| query.query_class == DNSClass::IN)?;
     let mut records = Vec::new();
     if query.query_type == RecordType::PTR {
         let name = plan.reverse_lookup(client, query.name.parse_arpa_name().ok()?.addr())??;
         records.push(RData::PTR(PTR(Name::from_ascii(format!("{name}.")).ok()?)));
     } else {
-        let Lookup::Addresses(mut addresses) = plan.resolve(client, &query.name.to_ascii()) else { return None };
+        let Lookup::Addresses(mut addresses) = plan.resolve(client, &query.name.to_ascii()) else {
+            return None;
+        };
         addresses.shuffle(&mut rand::rng());
         match query.query_type {
-            RecordType::A => records.extend(addresses.into_iter().map(|address| RData::A(A(address)))),
+            RecordType::A => {
+                records.extend(addresses.into_iter().map(|address| RData::A(A(address))))
+            }
             RecordType::AAAA => {
-                records.extend(plan.to_ipv6(&addresses).into_iter().map(|address| RData::AAAA(AAAA(address))));
+                records.extend(
+                    plan.to_ipv6(&addresses)
+                        .into_iter()
+                        .map(|address| RData::AAAA(AAAA(address))),
+                );
             }
             _ => {} // the name exists, but has no records of this type
         }
     }
     let mut answer = response(question, ResponseCode::NoError);
-    answer.add_answers(records.into_iter().map(|data| Record::from_rdata(query.name.clone(), TTL, data)));
+    answer.add_answers(
+        records
+            .into_iter()
+            .map(|data| Record::from_rdata(query.name.clone(), TTL, data)),
+    );
     Some(answer)
 }
 
@@ -280,7 +344,9 @@ fn encode(mut answer: Message, bytes_max: u16) -> Option<Vec<u8>> {
             return Some(bytes);
         }
         answer.metadata.truncation = true;
-        answer.answers.truncate(answer.answers.len() * usize::from(bytes_max) / bytes.len());
+        answer
+            .answers
+            .truncate(answer.answers.len() * usize::from(bytes_max) / bytes.len());
     }
 }
 
@@ -291,7 +357,10 @@ fn response(question: &Message, code: ResponseCode) -> Message {
     answer.metadata.response_code = code;
     answer.add_queries(question.queries.iter().cloned());
     // A query with an OPT record gets one in return. Source: RFC 6891, 6.1.1.
-    answer.edns = question.edns.as_ref().map(|edns| Edns::new().set_max_payload(edns.max_payload()).clone());
+    answer.edns = question
+        .edns
+        .as_ref()
+        .map(|edns| Edns::new().set_max_payload(edns.max_payload()).clone());
     answer
 }
 
@@ -329,10 +398,19 @@ mod tests {
             tasks: BTreeMap::from([(address, "web.1".to_owned())]),
             ..PlannedNetwork::new("skynet".to_owned(), "10.0.1.0/24".parse().unwrap(), gateway)
         };
-        let plan = Plan { networks: BTreeMap::from([(ObjectId(1), network)]), ..Plan::default() };
+        let plan = Plan {
+            networks: BTreeMap::from([(ObjectId(1), network)]),
+            ..Plan::default()
+        };
         let answer = resolve_locally(&question(name, kind), &plan, CLIENT)?;
         assert_eq!(answer.metadata.response_code, ResponseCode::NoError);
-        Some(answer.answers.iter().map(|record| record.data.to_string()).collect())
+        Some(
+            answer
+                .answers
+                .iter()
+                .map(|record| record.data.to_string())
+                .collect(),
+        )
     }
 
     #[test]
@@ -341,7 +419,10 @@ mod tests {
         let mut all = response(&asked, ResponseCode::NoError);
         assert!(all.edns.is_none());
         let address = |last| RData::A(A(Ipv4Addr::new(10, 0, 1, last)));
-        all.add_answers((0..=99).map(|last| Record::from_rdata(asked.queries[0].name.clone(), TTL, address(last))));
+        all.add_answers(
+            (0..=99)
+                .map(|last| Record::from_rdata(asked.queries[0].name.clone(), TTL, address(last))),
+        );
         for (bytes_max, want) in [(512, 20..40), (1232, 60..80), (u16::MAX, 100..101)] {
             let bytes = encode(all.clone(), bytes_max).unwrap();
             let got = Message::from_vec(&bytes).unwrap();
@@ -353,8 +434,14 @@ mod tests {
             assert_eq!(got.metadata.truncation, got.answers.len() < 100);
         }
         asked.set_edns(Edns::new().set_max_payload(1232).clone());
-        let edns = response(&asked, ResponseCode::ServFail).edns.map(|edns| edns.max_payload());
-        assert_eq!(edns, Some(1232), "a query with an OPT record gets one in return");
+        let edns = response(&asked, ResponseCode::ServFail)
+            .edns
+            .map(|edns| edns.max_payload());
+        assert_eq!(
+            edns,
+            Some(1232),
+            "a query with an OPT record gets one in return"
+        );
     }
 
     #[test]
@@ -362,7 +449,12 @@ mod tests {
         let ipv6 = Some("fd00:1::/64");
         let reverse = "2.0.1.0.0.0.a.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.1.0.0.0.0.0.d.f.ip6.arpa.";
         for (name, kind, ipv6, want) in [
-            ("web.", RecordType::AAAA, ipv6, Some(vec!["fd00:1::a00:102"])),
+            (
+                "web.",
+                RecordType::AAAA,
+                ipv6,
+                Some(vec!["fd00:1::a00:102"]),
+            ),
             ("web.", RecordType::AAAA, None, Some(vec![])),
             ("web.", RecordType::A, ipv6, Some(vec!["10.0.1.2"])),
             ("web.", RecordType::MX, ipv6, Some(vec![])),

@@ -65,7 +65,10 @@ impl OverlayMetrics {
         let dropped = Family::<ReasonLabels, Counter>::default();
         let traffic = |direction| {
             let labels = DirectionLabels { direction };
-            Traffic { packets: packets.get_or_create_owned(&labels), bytes: bytes.get_or_create_owned(&labels) }
+            Traffic {
+                packets: packets.get_or_create_owned(&labels),
+                bytes: bytes.get_or_create_owned(&labels),
+            }
         };
         let lost = |reason| dropped.get_or_create_owned(&ReasonLabels { reason });
         let metrics = Self {
@@ -79,7 +82,8 @@ impl OverlayMetrics {
         let help = "Packets that containers on this node exchanged with containers on other nodes";
         registry.register("shoal_overlay_packets", help, packets);
         registry.register("shoal_overlay_bytes", "Bytes of these packets", bytes);
-        let help = "Packets between containers on different nodes that this node dropped, by reason";
+        let help =
+            "Packets between containers on different nodes that this node dropped, by reason";
         registry.register("shoal_overlay_dropped_packets", help, dropped);
         let help = "Paths to other nodes on which the kernel carries packets, by kind and state";
         registry.register("shoal_overlay_paths", help, metrics.paths.clone());
@@ -90,8 +94,16 @@ impl OverlayMetrics {
     pub(super) fn set_paths(&self, paths: &[PathConfig]) {
         for kind in PathKind::ALL {
             for (state, is_up) in [("up", true), ("down", false)] {
-                let count = paths.iter().filter(|path| path.kind == kind && path.is_up == is_up).count();
-                self.paths.get_or_create(&PathLabels { kind: kind.label(), state }).set(count as i64);
+                let count = paths
+                    .iter()
+                    .filter(|path| path.kind == kind && path.is_up == is_up)
+                    .count();
+                self.paths
+                    .get_or_create(&PathLabels {
+                        kind: kind.label(),
+                        state,
+                    })
+                    .set(count as i64);
             }
         }
     }

@@ -46,14 +46,23 @@ pub(super) fn enter(node: NodeId) -> io::Result<bool> {
 
 /// Moves this thread into the network namespace that a file refers to.
 fn join(namespace: impl AsFd) -> io::Result<()> {
-    Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?)
+    Ok(move_into_link_name_space(
+        namespace.as_fd(),
+        Some(LinkNameSpaceType::Network),
+    )?)
 }
 
 /// Runs a function in a network namespace, on a thread of its own: one that has joined a namespace stays there.
-pub(super) fn run_in<T: Send>(namespace: &File, run: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+pub(super) fn run_in<T: Send>(
+    namespace: &File,
+    run: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
     thread::scope(|scope| {
-        let thread = thread::Builder::new().spawn_scoped(scope, || join(namespace).and_then(|()| run()))?;
-        thread.join().map_err(|_| io::Error::other("a thread in the network of a container panicked"))?
+        let thread =
+            thread::Builder::new().spawn_scoped(scope, || join(namespace).and_then(|()| run()))?;
+        thread
+            .join()
+            .map_err(|_| io::Error::other("a thread in the network of a container panicked"))?
     })
 }
 

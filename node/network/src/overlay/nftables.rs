@@ -27,14 +27,23 @@ use super::tun;
 
 /// The sets and maps of the table, with their declarations. All data that changes is in them.
 const SETS: [(&str, &str); 11] = [
-    ("same", "set same { type ipv4_addr . ipv4_addr; flags interval;"),
+    (
+        "same",
+        "set same { type ipv4_addr . ipv4_addr; flags interval;",
+    ),
     ("own", "map own { type ipv4_addr . ipv4_addr : ipv4_addr;"),
     ("gone", "set gone { type ipv4_addr;"),
     ("marks", "map marks { type ipv4_addr : mark;"),
     ("gateways", "map gateways { type ipv4_addr : ipv4_addr;"),
-    ("tasks", "map tasks { typeof ip daddr . numgen random mod 2 : ip daddr;"),
+    (
+        "tasks",
+        "map tasks { typeof ip daddr . numgen random mod 2 : ip daddr;",
+    ),
     ("services", "map services { type ipv4_addr : verdict;"),
-    ("hairpins", "map hairpins { type ipv4_addr . ipv4_addr : ipv4_addr;"),
+    (
+        "hairpins",
+        "map hairpins { type ipv4_addr . ipv4_addr : ipv4_addr;",
+    ),
     ("inside", "map inside { type ipv4_addr : ipv4_addr;"),
     ("outside", "map outside { type ipv4_addr : ipv4_addr;"),
     ("leaving", "map leaving { type ipv4_addr : mark;"),
@@ -73,10 +82,19 @@ impl Rules {
     /// Derives the rules from the node's plan and its containers' egress mappings.
     pub(super) fn new<'a>(plan: &Plan, mappings: impl IntoIterator<Item = &'a Egress>) -> Self {
         let mut rules = Self::default();
-        for Egress { inside, outside, .. } in mappings {
-            rules.ipv4.extend("inside", [format!("{outside} : {inside}")]);
-            rules.ipv4.extend("outside", [format!("{inside} : {outside}")]);
-            rules.ipv4.extend("leaving", [format!("{inside} : {EGRESS_MARK}")]);
+        for Egress {
+            inside, outside, ..
+        } in mappings
+        {
+            rules
+                .ipv4
+                .extend("inside", [format!("{outside} : {inside}")]);
+            rules
+                .ipv4
+                .extend("outside", [format!("{inside} : {outside}")]);
+            rules
+                .ipv4
+                .extend("leaving", [format!("{inside} : {EGRESS_MARK}")]);
         }
         for network in plan.networks.values() {
             rules.ipv4.add(network, &plan.gone, None);
@@ -95,57 +113,104 @@ impl Rules {
     /// Returns the commands that turn `earlier` into these rules. They cover only the difference, and may be empty.
     pub(super) fn render_diff(&self, earlier: &Self) -> String {
         let is_first = earlier.ipv6 == Table::default();
-        let ipv6 = if is_first { self.render_ipv6() } else { to_ipv6(&self.ipv6.render_diff(&earlier.ipv6)) };
+        let ipv6 = if is_first {
+            self.render_ipv6()
+        } else {
+            to_ipv6(&self.ipv6.render_diff(&earlier.ipv6))
+        };
         self.ipv4.render_diff(&earlier.ipv4) + &ipv6
     }
 
     fn render_ipv6(&self) -> String {
-        if self.ipv6 == Table::default() { String::new() } else { to_ipv6(&self.ipv6.render()) + IPV6_CHAINS }
+        if self.ipv6 == Table::default() {
+            String::new()
+        } else {
+            to_ipv6(&self.ipv6.render()) + IPV6_CHAINS
+        }
     }
 }
 
 /// Converts rules from IPv4 to IPv6, except for the addresses: `nft` has other keywords for the same.
 fn to_ipv6(rules: &str) -> String {
-    rules.replace("ip ", "ip6 ").replace("ipv4_addr", "ipv6_addr")
+    rules
+        .replace("ip ", "ip6 ")
+        .replace("ipv4_addr", "ipv6_addr")
 }
 
 /// Returns the text of an address, or of the one that belongs to it in a network's IPv6 block.
 fn format_address(address: Ipv4Addr, ipv6: Option<Ipv6Subnet>) -> String {
-    ipv6.map_or_else(|| address.to_string(), |ipv6| ipv6.ipv6_of(address).to_string())
+    ipv6.map_or_else(
+        || address.to_string(),
+        |ipv6| ipv6.ipv6_of(address).to_string(),
+    )
 }
 
 /// Returns the set element that allows traffic within a subnet.
 fn same_subnet(subnet: Subnet, ipv6: Option<Ipv6Subnet>) -> String {
-    let block = ipv6.map_or_else(|| subnet.to_string(), |ipv6| ipv6.map_subnet(subnet).to_string());
+    let block = ipv6.map_or_else(
+        || subnet.to_string(),
+        |ipv6| ipv6.map_subnet(subnet).to_string(),
+    );
     format!("{block} . {block}")
 }
 
 impl Table {
     /// Adds the data of a network; for IPv6 `ipv6` is its block.
-    fn add(&mut self, network: &PlannedNetwork, gone: &BTreeSet<Ipv4Addr>, ipv6: Option<Ipv6Subnet>) {
+    fn add(
+        &mut self,
+        network: &PlannedNetwork,
+        gone: &BTreeSet<Ipv4Addr>,
+        ipv6: Option<Ipv6Subnet>,
+    ) {
         let text_of = |address: &Ipv4Addr| format_address(*address, ipv6);
         let subnet = network.subnet;
         let gateway = text_of(&network.gateway);
         self.extend("same", [same_subnet(subnet, ipv6)]);
         let here: Vec<String> = network.local_containers.keys().map(text_of).collect();
-        self.extend("gateways", here.first().map(|task| format!("{gateway} : {task}")));
+        self.extend(
+            "gateways",
+            here.first().map(|task| format!("{gateway} : {task}")),
+        );
         // The gateway of the task's own network: replies to that of another one would not return through the router.
-        self.extend("own", here.iter().map(|task| format!("{task} . {task} : {gateway}")));
-        self.extend("gone", gone.range(subnet.host(0)..=subnet.host(u32::MAX)).map(text_of));
+        self.extend(
+            "own",
+            here.iter()
+                .map(|task| format!("{task} . {task} : {gateway}")),
+        );
+        self.extend(
+            "gone",
+            gone.range(subnet.host(0)..=subnet.host(u32::MAX))
+                .map(text_of),
+        );
         self.extend(
             "marks",
-            network.services.keys().map(|service| format!("{} : {}", text_of(service), mark(*service))),
+            network
+                .services
+                .keys()
+                .map(|service| format!("{} : {}", text_of(service), mark(*service))),
         );
         let hairpin = |(task, service)| format!("{0} . {1} : {0}", text_of(task), text_of(service));
         self.extend("hairpins", network.hairpins.iter().map(hairpin));
-        for (service, tasks) in network.services.iter().filter(|(_, tasks)| !tasks.is_empty()) {
+        for (service, tasks) in network
+            .services
+            .iter()
+            .filter(|(_, tasks)| !tasks.is_empty())
+        {
             let service = text_of(service);
             let count = tasks.len();
             self.backend_counts.insert(count);
             self.extend("services", [format!("{service} : goto draw{count}")]);
             let numbered = tasks.iter().enumerate();
-            self.extend("tasks", numbered.map(|(number, task)| format!("{service} . {number} : {}", text_of(task))));
-            self.extend("marks", tasks.iter().map(|task| format!("{} : {}", text_of(task), mark(*task))));
+            self.extend(
+                "tasks",
+                numbered.map(|(number, task)| format!("{service} . {number} : {}", text_of(task))),
+            );
+            self.extend(
+                "marks",
+                tasks
+                    .iter()
+                    .map(|task| format!("{} : {}", text_of(task), mark(*task))),
+            );
         }
     }
 
@@ -155,7 +220,9 @@ impl Table {
 
     /// Returns the elements of a set that other rules do not have.
     fn difference<'a>(&'a self, other: &'a Self, set: &str) -> Vec<&'a str> {
-        let (Some(own), others) = (self.elements.get(set), other.elements.get(set)) else { return Vec::new() };
+        let (Some(own), others) = (self.elements.get(set), other.elements.get(set)) else {
+            return Vec::new();
+        };
         match others {
             Some(others) => own.difference(others).map(String::as_str).collect(),
             None => own.iter().map(String::as_str).collect(),
@@ -171,9 +238,12 @@ impl Table {
             };
             let _ = writeln!(text, "{declaration}{elements} }}");
         }
-        self.backend_counts
-            .iter()
-            .for_each(|count| text.push_str(&format!("chain draw{count} {{ {}; }}\n", balance_rule(*count))));
+        self.backend_counts.iter().for_each(|count| {
+            text.push_str(&format!(
+                "chain draw{count} {{ {}; }}\n",
+                balance_rule(*count)
+            ))
+        });
         let machine = egress::INTERFACE;
         let tunnel = tun::NAME;
         // Every packet traverses the first rules of `leave` and `forward`, so they use comparisons, which are cheaper
@@ -215,7 +285,11 @@ impl Table {
             for (set, _) in SETS {
                 let elements = from.difference(to, set);
                 if !elements.is_empty() {
-                    let _ = writeln!(text, "{verb} element ip shoal {set} {{ {} }}", elements.join(", "));
+                    let _ = writeln!(
+                        text,
+                        "{verb} element ip shoal {set} {{ {} }}",
+                        elements.join(", ")
+                    );
                 }
             }
         }
@@ -241,19 +315,35 @@ pub(super) fn mark(address: Ipv4Addr) -> u32 {
 pub(super) fn bridge_rules(node: NodeId, plan: &Plan) -> String {
     let mac = format_mac(router_mac(node));
     let redirect = |networks: Vec<(&PlannedNetwork, Option<Ipv6Subnet>)>| {
-        let from = networks
-            .iter()
-            .flat_map(|(network, ipv6)| network.local_containers.keys().map(|task| format_address(*task, *ipv6)));
+        let from = networks.iter().flat_map(|(network, ipv6)| {
+            network
+                .local_containers
+                .keys()
+                .map(|task| format_address(*task, *ipv6))
+        });
         let from = from.collect::<Vec<_>>().join(", ");
         let rule = format!("ip saddr {{ {from} }} ether daddr set {mac}\n");
         if from.is_empty() { String::new() } else { rule }
     };
-    let ipv4 = redirect(plan.networks.values().map(|network| (network, None)).collect());
-    let with_ipv6 = plan.networks.values().filter(|network| network.ipv6.is_some());
-    let ipv6 = to_ipv6(&redirect(with_ipv6.map(|network| (network, network.ipv6)).collect()));
+    let ipv4 = redirect(
+        plan.networks
+            .values()
+            .map(|network| (network, None))
+            .collect(),
+    );
+    let with_ipv6 = plan
+        .networks
+        .values()
+        .filter(|network| network.ipv6.is_some());
+    let ipv6 = to_ipv6(&redirect(
+        with_ipv6.map(|network| (network, network.ipv6)).collect(),
+    ));
     // Neighbour discovery is not redirected, as it has to reach the container that is asked.
-    let neighbours =
-        if ipv6.is_empty() { "" } else { "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept\n" };
+    let neighbours = if ipv6.is_empty() {
+        ""
+    } else {
+        "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept\n"
+    };
     format!(
         "{}table bridge {} {{\nchain prerouting {{ type filter hook prerouting priority -300;\niifname \"shu*\" accept\n\
          {ipv4}{neighbours}{ipv6}}}\n}}\n",
@@ -308,11 +398,18 @@ mod tests {
         let network = PlannedNetwork {
             ipv6: ipv6.map(|subnet| subnet.parse().unwrap()),
             local_containers: BTreeMap::from([(address(2), TaskId(1))]),
-            services: services.iter().map(|(service, of)| (address(*service), tasks(of))).collect(),
+            services: services
+                .iter()
+                .map(|(service, of)| (address(*service), tasks(of)))
+                .collect(),
             ..PlannedNetwork::new(String::new(), "10.0.1.0/24".parse().unwrap(), address(1))
         };
         let gone = BTreeSet::from([address(7), Ipv4Addr::new(10, 0, 2, 7)]);
-        Plan { networks: BTreeMap::from([(ObjectId(1), network)]), gone, ..Plan::default() }
+        Plan {
+            networks: BTreeMap::from([(ObjectId(1), network)]),
+            gone,
+            ..Plan::default()
+        }
     }
 
     #[test]
@@ -348,7 +445,11 @@ mod tests {
              delete element ip shoal services { 10.0.1.254 : goto draw2 }\n\
              add element ip shoal services { 10.0.1.254 : goto draw1 }\n"
         );
-        assert!(rules(&[]).render_diff(&after).ends_with("delete chain ip shoal draw1\ndelete chain ip shoal draw2\n"));
+        assert!(
+            rules(&[])
+                .render_diff(&after)
+                .ends_with("delete chain ip shoal draw1\ndelete chain ip shoal draw2\n")
+        );
     }
 
     #[test]
@@ -369,12 +470,21 @@ mod tests {
         ] {
             assert!(added.contains(line), "{line}: {added}");
         }
-        assert!(!added.contains("ip saddr") && !added.contains("10.0.1."), "{added}");
-        assert_eq!(both.render_diff(&ipv4), added, "the first network with IPv6");
+        assert!(
+            !added.contains("ip saddr") && !added.contains("10.0.1."),
+            "{added}"
+        );
+        assert_eq!(
+            both.render_diff(&ipv4),
+            added,
+            "the first network with IPv6"
+        );
         assert_eq!(both.render_diff(&both), "");
         let fewer = Rules::new(&plan(&[(254, &[2])], Some("fd00:1::/64")), []).render_diff(&both);
         assert!(
-            fewer.contains("delete element ip6 shoal tasks { fd00:1::a00:1fe . 1 : fd00:1::a00:109 }\n"),
+            fewer.contains(
+                "delete element ip6 shoal tasks { fd00:1::a00:1fe . 1 : fd00:1::a00:109 }\n"
+            ),
             "{fewer}"
         );
         assert!(!ipv4.render_diff(&both).contains("add"));
@@ -384,8 +494,16 @@ mod tests {
     fn packets_on_a_bridge_are_redirected_to_the_router() {
         let text = |ipv6| bridge_rules(NodeId(1), &plan(&[], ipv6));
         let redirect = "ip saddr { 10.0.1.2 } ether daddr set 02:";
-        assert!(text(None).contains(redirect) && !text(None).contains("ip6"), "{}", text(None));
+        assert!(
+            text(None).contains(redirect) && !text(None).contains("ip6"),
+            "{}",
+            text(None)
+        );
         let redirect = "ip6 saddr { fd00:1::a00:102 } ether daddr set 02:";
-        assert!(text(Some("fd00:1::/64")).contains(redirect), "{}", text(Some("fd00:1::/64")));
+        assert!(
+            text(Some("fd00:1::/64")).contains(redirect),
+            "{}",
+            text(Some("fd00:1::/64"))
+        );
     }
 }

@@ -131,13 +131,17 @@ impl KernelPaths {
             let port = match kind {
                 PathKind::Vxlan => is_wanted.then_some(plan.paths.vxlan_port),
                 // It is silent without peers, so it may stay for the next one.
-                PathKind::WireGuard => {
-                    (is_wanted || self.devices.contains_key(&kind)).then_some(settings.wireguard_port)
-                }
+                PathKind::WireGuard => (is_wanted || self.devices.contains_key(&kind))
+                    .then_some(settings.wireguard_port),
             };
             let port = port.filter(|port| *port != 0);
             if self.ports.insert(kind, port) != Some(port) || is_resync {
-                let site = Site { node: self.node, router, host, is_ipv6: settings.is_ipv6 };
+                let site = Site {
+                    node: self.node,
+                    router,
+                    host,
+                    is_ipv6: settings.is_ipv6,
+                };
                 self.set_device(kind, port, &site).await;
             }
         }
@@ -153,8 +157,16 @@ impl KernelPaths {
             () = sleep_until(self.retry.map_or(due, |retry| retry.min(due))) => None,
         };
         let waiting = std::iter::from_fn(|| self.events.try_recv().ok()).take(EVENTS_MAX);
-        let replies = self.probes.iter().flat_map(|probes| probes.replies().take(EVENTS_MAX));
-        let events: Vec<Event> = first.into_iter().chain(waiting).chain(replies).chain([Event::Tick]).collect();
+        let replies = self
+            .probes
+            .iter()
+            .flat_map(|probes| probes.replies().take(EVENTS_MAX));
+        let events: Vec<Event> = first
+            .into_iter()
+            .chain(waiting)
+            .chain(replies)
+            .chain([Event::Tick])
+            .collect();
         events.into_iter().for_each(|event| self.handle(event));
     }
 
@@ -163,7 +175,10 @@ impl KernelPaths {
     pub(super) async fn flush(&mut self, router: &mut Router, tunnel: &Tunnel, has_new_plan: bool) {
         let configs = self.decisions.configs();
         let earlier = self.shared.configs.lock().clone();
-        if has_new_plan || configs != earlier || self.retry.is_some_and(|retry| retry <= Instant::now()) {
+        if has_new_plan
+            || configs != earlier
+            || self.retry.is_some_and(|retry| retry <= Instant::now())
+        {
             let routes = self.routes();
             let mut result = Ok(());
             if self.retry.is_some() || routes != router.kernel_routes {
@@ -181,7 +196,10 @@ impl KernelPaths {
         while let Some(action) = self.decisions.poll_action() {
             match action {
                 Action::Send(node, signal) => tunnel.send_signal(node, &signal),
-                Action::Probe(address, bytes) => self.probes.iter().for_each(|probes| probes.send(address, bytes)),
+                Action::Probe(address, bytes) => self
+                    .probes
+                    .iter()
+                    .for_each(|probes| probes.send(address, bytes)),
                 Action::ListConnections => self.list_connections(),
                 Action::ReplaceKey => self.replace_key().await,
             }
@@ -196,19 +214,27 @@ impl KernelPaths {
     }
 
     fn handle(&mut self, event: Event) {
-        self.decisions.handle_event(event, Time(0) + self.started.elapsed());
+        self.decisions
+            .handle_event(event, Time(0) + self.started.elapsed());
     }
 
     async fn set_device(&mut self, kind: PathKind, port: Option<u16>, site: &Site<'_>) {
         let mut state = None;
         if let Some(port) = port {
-            let Err(error) = self.open_device(kind, port, site).await else { return };
+            let Err(error) = self.open_device(kind, port, site).await else {
+                return;
+            };
             let obstacle = match error.raw_os_error() {
                 Some(libc::EOPNOTSUPP) => Obstacle::Unsupported,
                 Some(libc::EADDRINUSE | libc::EEXIST) => Obstacle::PortInUse(port),
                 _ => Obstacle::Failed,
             };
-            if !self.shared.obstacles.borrow().contains_key(&(kind, obstacle)) {
+            if !self
+                .shared
+                .obstacles
+                .borrow()
+                .contains_key(&(kind, obstacle))
+            {
                 tracing::info!(%kind, port, %error, "failed to set up a device; packets take a slower path");
             }
             state = Some(Err(obstacle));
@@ -230,27 +256,60 @@ impl KernelPaths {
         if self.probes.is_none() {
             self.probes = Some(ProbeSocket::open()?);
         }
-        self.handle(Event::Device(kind, Some(Ok(Listener { port, key: device.key() }))));
-        let earlier = self.devices.remove(&kind).filter(|earlier| earlier.index == index);
+        self.handle(Event::Device(
+            kind,
+            Some(Ok(Listener {
+                port,
+                key: device.key(),
+            })),
+        ));
+        let earlier = self
+            .devices
+            .remove(&kind)
+            .filter(|earlier| earlier.index == index);
         if earlier.is_none() {
-            self.adopt(kind, index, device.as_mut(), site.router).await?;
+            self.adopt(kind, index, device.as_mut(), site.router)
+                .await?;
         }
-        let (peers, counts) = earlier.map(|earlier| (earlier.peers, earlier.counts)).unwrap_or_default();
-        self.devices.insert(kind, OpenDevice { device, index, peers, is_synced: false, counts });
+        let (peers, counts) = earlier
+            .map(|earlier| (earlier.peers, earlier.counts))
+            .unwrap_or_default();
+        self.devices.insert(
+            kind,
+            OpenDevice {
+                device,
+                index,
+                peers,
+                is_synced: false,
+                counts,
+            },
+        );
         Ok(())
     }
 
     /// Tells the decisions of the paths that an earlier daemon has left. One is up if a route to containers uses it.
-    async fn adopt(&mut self, kind: PathKind, index: u32, device: &mut dyn Device, router: &Router) -> io::Result<()> {
+    async fn adopt(
+        &mut self,
+        kind: PathKind,
+        index: u32,
+        device: &mut dyn Device,
+        router: &Router,
+    ) -> io::Result<()> {
         let plan = self.plan.clone();
         let routes = router.routes_through(index).await?;
         let found = device.peers().await?;
         for node in plan.paths.peers.keys().copied() {
             let address: Block = (kind.router_address(node).into(), 32);
             let peer = found.iter().find(|peer| peer.blocks.contains(&address));
-            let (Some(peer), Some(route)) = (peer, routes.get(&address)) else { continue };
-            let Some(endpoint) = peer.endpoint else { continue };
-            let is_up = routes.keys().any(|(first, _)| plan.node_of(*first) == Some(node));
+            let (Some(peer), Some(route)) = (peer, routes.get(&address)) else {
+                continue;
+            };
+            let Some(endpoint) = peer.endpoint else {
+                continue;
+            };
+            let is_up = routes
+                .keys()
+                .any(|(first, _)| plan.node_of(*first) == Some(node));
             self.handle(Event::Found(PathConfig {
                 node,
                 kind,
@@ -266,15 +325,29 @@ impl KernelPaths {
 
     /// Returns the routes to the other routers on all paths, and to containers on the best one.
     fn routes(&self) -> BTreeMap<Block, KernelRoute> {
-        let to_routers = self.decisions.configs().into_iter().map(|path| ((path.router_address().into(), 32), path));
-        let to_containers = self.plan.remote_subnets().flat_map(|(node, subnet, network)| {
-            let best = self.decisions.best(node, network.is_encrypted);
-            blocks(subnet, network.ipv6).filter_map(move |block| Some((block, best?)))
-        });
+        let to_routers = self
+            .decisions
+            .configs()
+            .into_iter()
+            .map(|path| ((path.router_address().into(), 32), path));
+        let to_containers = self
+            .plan
+            .remote_subnets()
+            .flat_map(|(node, subnet, network)| {
+                let best = self.decisions.best(node, network.is_encrypted);
+                blocks(subnet, network.ipv6).filter_map(move |block| Some((block, best?)))
+            });
         let route = |(block, path): (Block, PathConfig)| {
-            let gateway =
-                (path.kind == PathKind::Vxlan).then(|| vxlan::next_hop(path.router_address(), block.0.is_ipv6()));
-            Some((block, KernelRoute { interface: self.devices.get(&path.kind)?.index, gateway, mtu: path.mtu }))
+            let gateway = (path.kind == PathKind::Vxlan)
+                .then(|| vxlan::next_hop(path.router_address(), block.0.is_ipv6()));
+            Some((
+                block,
+                KernelRoute {
+                    interface: self.devices.get(&path.kind)?.index,
+                    gateway,
+                    mtu: path.mtu,
+                },
+            ))
         };
         to_routers.chain(to_containers).filter_map(route).collect()
     }
@@ -303,16 +376,24 @@ impl KernelPaths {
         // The table may be large, and this thread also answers DNS.
         tokio::task::spawn_blocking(move || match dump.and_then(conntrack::Dump::sources) {
             Ok(sources) => {
-                let nodes = sources.into_iter().filter_map(|address| plan.node_of(address)).collect();
+                let nodes = sources
+                    .into_iter()
+                    .filter_map(|address| plan.node_of(address))
+                    .collect();
                 let _ = sender.try_send(Event::Connections(nodes)); // or else at the next interval
             }
-            Err(error) => tracing::warn!(%error, "failed to list connections; unused paths stay open"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to list connections; unused paths stay open")
+            }
         });
     }
 
     async fn replace_key(&mut self) {
         let kind = PathKind::WireGuard;
-        let (Some(open), Some(&Some(port))) = (self.devices.get_mut(&kind), self.ports.get(&kind)) else { return };
+        let (Some(open), Some(&Some(port))) = (self.devices.get_mut(&kind), self.ports.get(&kind))
+        else {
+            return;
+        };
         match open.device.replace_key().await {
             Ok(key) => self.handle(Event::Device(kind, Some(Ok(Listener { port, key })))),
             Err(error) => tracing::warn!(%error, "failed to replace the WireGuard key"),
@@ -322,8 +403,13 @@ impl KernelPaths {
     async fn count_traffic(&mut self, router: &Router) {
         self.counted = Instant::now();
         for (kind, open) in &mut self.devices {
-            let link = link_by_name(router.handle(), interface(*kind)).await.ok().flatten();
-            let Some(counts) = link.as_ref().and_then(device::counts) else { continue };
+            let link = link_by_name(router.handle(), interface(*kind))
+                .await
+                .ok()
+                .flatten();
+            let Some(counts) = link.as_ref().and_then(device::counts) else {
+                continue;
+            };
             let earlier = open.counts.replace(counts).unwrap_or(counts);
             let [sent_packets, sent_bytes, received_packets, received_bytes] =
                 std::array::from_fn(|counter| counts[counter].saturating_sub(earlier[counter]));
@@ -335,11 +421,18 @@ impl KernelPaths {
 
 fn log_changes(earlier: &[PathConfig], current: &[PathConfig]) {
     let up = |paths: &[PathConfig]| -> BTreeMap<_, _> {
-        paths.iter().filter(|path| path.is_up).map(|path| ((path.node, path.kind), path.mtu)).collect()
+        paths
+            .iter()
+            .filter(|path| path.is_up)
+            .map(|path| ((path.node, path.kind), path.mtu))
+            .collect()
     };
     let earlier = up(earlier);
     let current = up(current);
-    for ((node, kind), mtu) in current.iter().filter(|(path, _)| !earlier.contains_key(path)) {
+    for ((node, kind), mtu) in current
+        .iter()
+        .filter(|(path, _)| !earlier.contains_key(path))
+    {
         tracing::info!(%node, %kind, mtu, "path is up");
     }
     for (node, kind) in earlier.keys().filter(|path| !current.contains_key(path)) {

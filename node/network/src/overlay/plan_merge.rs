@@ -21,8 +21,13 @@ impl PlanParts {
             return Some(merged);
         }
         let plan = Arc::make_mut(&mut merged);
-        let disjoint = self.local.networks.iter().filter(|(_, network)| self.shadowed_by(network).is_none());
-        plan.networks.extend(disjoint.map(|(id, network)| (*id, network.clone())));
+        let disjoint = self
+            .local
+            .networks
+            .iter()
+            .filter(|(_, network)| self.shadowed_by(network).is_none());
+        plan.networks
+            .extend(disjoint.map(|(id, network)| (*id, network.clone())));
         plan.servers.extend(self.local.servers.clone());
         Some(merged)
     }
@@ -41,7 +46,11 @@ impl PlanParts {
     }
 
     fn shadowed_by(&self, local: &PlannedNetwork) -> Option<&PlannedNetwork> {
-        self.cluster.as_ref()?.networks.values().find(|network| network.subnet.overlaps(local.subnet))
+        self.cluster
+            .as_ref()?
+            .networks
+            .values()
+            .find(|network| network.subnet.overlaps(local.subnet))
     }
 }
 
@@ -55,19 +64,39 @@ mod tests {
     fn plan(networks: &[(u128, &str)]) -> Plan {
         let network = |(id, subnet): &(u128, &str)| {
             let subnet: Subnet = subnet.parse().unwrap();
-            (ObjectId(*id), PlannedNetwork::new(format!("n{id}"), subnet, subnet.host(1)))
+            (
+                ObjectId(*id),
+                PlannedNetwork::new(format!("n{id}"), subnet, subnet.host(1)),
+            )
         };
-        Plan { networks: networks.iter().map(network).collect(), ..Plan::default() }
+        Plan {
+            networks: networks.iter().map(network).collect(),
+            ..Plan::default()
+        }
     }
 
     #[test]
     fn local_networks_wait_for_the_clusters_plan_and_give_way_to_it() {
-        let mut parts = PlanParts { cluster: None, local: plan(&[(1, "172.18.0.0/24"), (2, "172.18.1.0/24")]) };
+        let mut parts = PlanParts {
+            cluster: None,
+            local: plan(&[(1, "172.18.0.0/24"), (2, "172.18.1.0/24")]),
+        };
         assert_eq!(parts.merged(), None);
         parts.cluster = Some(Arc::new(plan(&[(3, "10.0.1.0/24")])));
-        assert_eq!((parts.merged().unwrap().networks.len(), parts.collision()), (3, None));
+        assert_eq!(
+            (parts.merged().unwrap().networks.len(), parts.collision()),
+            (3, None)
+        );
         parts.cluster = Some(Arc::new(plan(&[(3, "172.18.1.128/25")])));
-        assert_eq!(*parts.merged().unwrap(), plan(&[(1, "172.18.0.0/24"), (3, "172.18.1.128/25")]));
-        assert!(parts.collision().unwrap().contains("n2 (172.18.1.0/24) are cut off"));
+        assert_eq!(
+            *parts.merged().unwrap(),
+            plan(&[(1, "172.18.0.0/24"), (3, "172.18.1.128/25")])
+        );
+        assert!(
+            parts
+                .collision()
+                .unwrap()
+                .contains("n2 (172.18.1.0/24) are cut off")
+        );
     }
 }

@@ -33,13 +33,22 @@ pub(super) async fn probe_all(neighbours: Vec<Neighbour>) -> Vec<TaskReachabilit
             Ok(Ok(())) => Some(started.elapsed().as_secs_f64() * 1e3),
             Ok(Err(_)) | Err(_) => None,
         };
-        TaskReachability { network: task.network, task: task.task, address: task.address.to_string(), milliseconds }
+        TaskReachability {
+            network: task.network,
+            task: task.task,
+            address: task.address.to_string(),
+            milliseconds,
+        }
     });
     probes.buffered(CONCURRENCY).collect().await
 }
 
 async fn connect(task: &Neighbour) -> io::Result<()> {
-    let socket = if task.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let socket = if task.address.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    }?;
     socket.bind(SocketAddr::new(task.gateway, 0))?;
     match socket.connect(SocketAddr::new(task.address, PORT)).await {
         Err(error) if error.kind() != io::ErrorKind::ConnectionRefused => Err(error),

@@ -132,12 +132,18 @@ impl Router {
         for (setting, value) in [("rp_filter", "0"), ("accept_local", "1")] {
             write_sysctl(&format!("/proc/sys/net/ipv4/conf/{name}/{setting}"), value)?;
         }
-        self.up(LinkUnspec::new_with_index(index).mtu(TUNNEL_MTU)).await?;
+        self.up(LinkUnspec::new_with_index(index).mtu(TUNNEL_MTU))
+            .await?;
         Ok(index)
     }
 
     async fn up(&self, link: rtnetlink::LinkMessageBuilder<LinkUnspec>) -> io::Result<()> {
-        self.handle.link().set(link.up().build()).execute().await.map_err(os_error)
+        self.handle
+            .link()
+            .set(link.up().build())
+            .execute()
+            .await
+            .map_err(os_error)
     }
 
     /// Reconciles the router with a plan. Packet rules are diffed against the last applied ones. If `is_resync`, all
@@ -157,20 +163,37 @@ impl Router {
         }
         self.set_addresses(LOOPBACK, addresses).await?;
         if let Some(machine) = link_index(&self.handle, egress::INTERFACE).await? {
-            self.set_addresses(machine, self.egress.values().map(|egress| egress.outside.into()).collect()).await?;
+            self.set_addresses(
+                machine,
+                self.egress
+                    .values()
+                    .map(|egress| egress.outside.into())
+                    .collect(),
+            )
+            .await?;
         }
         self.set_routes(plan).await?;
-        self.set_rules(Rules::new(plan, self.egress.values()), is_resync).await?;
+        self.set_rules(Rules::new(plan, self.egress.values()), is_resync)
+            .await?;
         let gone = &plan.gone;
         let empty_vips = empty_vips(plan);
-        let changed: Vec<Ipv4Addr> =
-            gone.difference(&self.gone).chain(self.empty_vips.difference(&empty_vips)).copied().collect();
+        let changed: Vec<Ipv4Addr> = gone
+            .difference(&self.gone)
+            .chain(self.empty_vips.difference(&empty_vips))
+            .copied()
+            .collect();
         for (address, connections) in conntrack::tracked(&changed)? {
             // This thread also answers DNS, and each removal blocks it.
             tokio::task::yield_now().await;
             conntrack::delete(address)?;
-            let is_here = |client: IpAddr| plan.ipv4_of(client).is_some_and(|client| plan.container(client).is_some());
-            for connection in connections.iter().filter(|connection| is_here(connection.client.ip())) {
+            let is_here = |client: IpAddr| {
+                plan.ipv4_of(client)
+                    .is_some_and(|client| plan.container(client).is_some())
+            };
+            for connection in connections
+                .iter()
+                .filter(|connection| is_here(connection.client.ip()))
+            {
                 if let Err(error) = connection.provoke_ack() {
                     tracing::debug!(client = %connection.client, %error, "failed to tell a client that its server is gone");
                 }
@@ -181,7 +204,11 @@ impl Router {
     }
 
     async fn set_rules(&mut self, rules: Rules, is_resync: bool) -> io::Result<()> {
-        let change = self.rules.take().filter(|_| !is_resync).map(|earlier| rules.render_diff(&earlier));
+        let change = self
+            .rules
+            .take()
+            .filter(|_| !is_resync)
+            .map(|earlier| rules.render_diff(&earlier));
         let is_done = match change.as_deref() {
             Some("") => true,
             Some(change) => {
@@ -204,17 +231,36 @@ impl Router {
     }
 
     async fn set_addresses(&self, interface: u32, mut wanted: BTreeSet<IpAddr>) -> io::Result<()> {
-        let found = self.handle.address().get().set_link_index_filter(interface).execute();
+        let found = self
+            .handle
+            .address()
+            .get()
+            .set_link_index_filter(interface)
+            .execute();
         let found: Vec<AddressMessage> = found.try_collect().await.map_err(io::Error::other)?;
         for message in found {
-            let Some(address) = address_of(&message).filter(|address| !address.is_loopback()) else { continue };
+            let Some(address) = address_of(&message).filter(|address| !address.is_loopback())
+            else {
+                continue;
+            };
             if !wanted.remove(&address) {
-                self.handle.address().del(message).execute().await.map_err(io::Error::other)?;
+                self.handle
+                    .address()
+                    .del(message)
+                    .execute()
+                    .await
+                    .map_err(io::Error::other)?;
             }
         }
         for address in wanted {
             let prefix = if address.is_ipv4() { 32 } else { 128 };
-            let added = self.handle.address().add(interface, address, prefix).replace().execute().await;
+            let added = self
+                .handle
+                .address()
+                .add(interface, address, prefix)
+                .replace()
+                .execute()
+                .await;
             added.map_err(io::Error::other)?;
         }
         Ok(())
@@ -231,17 +277,30 @@ impl Router {
 
     /// Returns the router's ports into bridges: interface indexes by name.
     pub(super) async fn ports(&self) -> io::Result<BTreeMap<String, u32>> {
-        let links: Vec<LinkMessage> =
-            self.handle.link().get().execute().try_collect().await.map_err(io::Error::other)?;
-        let ports = links.iter().filter_map(|link| Some((name_of_link(link)?.to_owned(), link.header.index)));
-        Ok(ports.filter(|(name, _)| name.starts_with(PORT_PREFIX)).collect())
+        let links: Vec<LinkMessage> = self
+            .handle
+            .link()
+            .get()
+            .execute()
+            .try_collect()
+            .await
+            .map_err(io::Error::other)?;
+        let ports = links
+            .iter()
+            .filter_map(|link| Some((name_of_link(link)?.to_owned(), link.header.index)));
+        Ok(ports
+            .filter(|(name, _)| name.starts_with(PORT_PREFIX))
+            .collect())
     }
 }
 
 /// Returns the virtual addresses that have no tasks.
 fn empty_vips(plan: &Plan) -> BTreeSet<Ipv4Addr> {
     let services = plan.networks.values().flat_map(|network| &network.services);
-    services.filter(|(_, tasks)| tasks.is_empty()).map(|(service, _)| *service).collect()
+    services
+        .filter(|(_, tasks)| tasks.is_empty())
+        .map(|(service, _)| *service)
+        .collect()
 }
 
 /// A container with interfaces to the router.
@@ -254,7 +313,10 @@ pub(super) struct Container {
 impl Container {
     /// Returns the container of the embedded driver that a process belongs to.
     pub(super) fn new(pid: u32, attachments: Vec<(String, Attachment)>) -> io::Result<Self> {
-        Ok(Self { namespace: namespace::of_process(pid)?, attachments })
+        Ok(Self {
+            namespace: namespace::of_process(pid)?,
+            attachments,
+        })
     }
 
     /// Returns the container's network namespace.
@@ -264,36 +326,57 @@ impl Container {
 }
 
 async fn index(handle: &Handle, name: &str) -> io::Result<u32> {
-    link_index(handle, name).await?.ok_or_else(|| io::Error::other(format!("the interface {name} is gone")))
+    link_index(handle, name)
+        .await?
+        .ok_or_else(|| io::Error::other(format!("the interface {name} is gone")))
 }
 
 /// Brings up an interface to containers and returns its index. Containers may only send from their own addresses. The
 /// router answers for the whole network on this link, without delay.
-pub(super) async fn set_up_link(handle: &Handle, name: &str, ipv6: Option<Ipv6Subnet>) -> io::Result<u32> {
+pub(super) async fn set_up_link(
+    handle: &Handle,
+    name: &str,
+    ipv6: Option<Ipv6Subnet>,
+) -> io::Result<u32> {
     if ipv6.is_some() {
         enable_ipv6(name)?;
         write_sysctl(&format!("/proc/sys/net/ipv6/neigh/{name}/proxy_delay"), "0")?;
     }
-    for (kind, key, value) in [("conf", "proxy_arp", "1"), ("conf", "rp_filter", "1"), ("neigh", "proxy_delay", "0")] {
+    for (kind, key, value) in [
+        ("conf", "proxy_arp", "1"),
+        ("conf", "rp_filter", "1"),
+        ("neigh", "proxy_delay", "0"),
+    ] {
         write_sysctl(&format!("/proc/sys/net/ipv4/{kind}/{name}/{key}"), value)?;
     }
-    handle.link().set(LinkUnspec::new_with_name(name).up().build()).execute().await.map_err(io::Error::other)?;
+    handle
+        .link()
+        .set(LinkUnspec::new_with_name(name).up().build())
+        .execute()
+        .await
+        .map_err(io::Error::other)?;
     index(handle, name).await
 }
 
 /// Returns a block of a network and, if the network has IPv6, the IPv6 block that belongs to it.
 pub(super) fn blocks(subnet: Subnet, ipv6: Option<Ipv6Subnet>) -> impl Iterator<Item = Block> {
-    let ipv6 = ipv6.map(|ipv6| ipv6.map_subnet(subnet)).map(|part| (part.first().into(), part.prefix()));
+    let ipv6 = ipv6
+        .map(|ipv6| ipv6.map_subnet(subnet))
+        .map(|part| (part.first().into(), part.prefix()));
     std::iter::once((subnet.host(0).into(), subnet.prefix())).chain(ipv6)
 }
 
 fn address_of(message: &AddressMessage) -> Option<IpAddr> {
-    message.attributes.iter().find_map(|attribute| match attribute {
-        AddressAttribute::Address(address) => Some(*address),
-        _ => None,
-    })
+    message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            AddressAttribute::Address(address) => Some(*address),
+            _ => None,
+        })
 }
 
 fn write_sysctl(path: &str, value: &str) -> io::Result<()> {
-    fs::write(path, value).map_err(|error| io::Error::new(error.kind(), format!("failed to write {path}: {error}")))
+    fs::write(path, value)
+        .map_err(|error| io::Error::new(error.kind(), format!("failed to write {path}: {error}")))
 }

@@ -36,25 +36,53 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// A request to the router's thread.
 pub(super) enum Request {
     /// Adds interfaces to a container, and a DNS server for it.
-    Connect { task: TaskId, container: Container, reply: oneshot::Sender<io::Result<()>> },
+    Connect {
+        task: TaskId,
+        container: Container,
+        reply: oneshot::Sender<io::Result<()>>,
+    },
     /// Connects the router to a bridge of Docker Engine.
-    Bridge { attachment: Attachment, bridge: String, reply: oneshot::Sender<io::Result<()>> },
+    Bridge {
+        attachment: Attachment,
+        bridge: String,
+        reply: oneshot::Sender<io::Result<()>>,
+    },
     /// Routes a container's external traffic through the router.
-    AddEgress { task: TaskId, egress: Egress, reply: oneshot::Sender<io::Result<()>> },
+    AddEgress {
+        task: TaskId,
+        egress: Egress,
+        reply: oneshot::Sender<io::Result<()>>,
+    },
     /// Takes over a container that an earlier daemon has connected, and starts its DNS server.
     Adopt { task: TaskId, container: Container },
     /// Changes the networks of a running container.
-    Rewire { task: TaskId, change: AttachmentChange, reply: oneshot::Sender<io::Result<()>> },
+    Rewire {
+        task: TaskId,
+        change: AttachmentChange,
+        reply: oneshot::Sender<io::Result<()>>,
+    },
     /// Forgets a container that has exited but keeps its addresses.
-    Release { task: TaskId, reply: oneshot::Sender<io::Result<()>> },
+    Release {
+        task: TaskId,
+        reply: oneshot::Sender<io::Result<()>>,
+    },
     /// Takes over a running container of Docker Engine from its bridges.
-    TakeOver { task: TaskId, namespace: File, reply: oneshot::Sender<io::Result<()>> },
+    TakeOver {
+        task: TaskId,
+        namespace: File,
+        reply: oneshot::Sender<io::Result<()>>,
+    },
     /// Receives packets from another node.
     Receive { from: NodeId, stream: Incoming },
     /// Checks which tasks answer.
-    Reach { service: Option<String>, reply: oneshot::Sender<io::Result<Vec<TaskReachability>>> },
+    Reach {
+        service: Option<String>,
+        reply: oneshot::Sender<io::Result<Vec<TaskReachability>>>,
+    },
     /// Removes the router.
-    Close { reply: oneshot::Sender<io::Result<()>> },
+    Close {
+        reply: oneshot::Sender<io::Result<()>>,
+    },
 }
 
 /// The networks of a running container after a change.
@@ -90,8 +118,13 @@ pub(super) fn spawn(
         open: None,
         next_resync: None,
     };
-    let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-    thread::Builder::new().name("overlay".to_owned()).spawn(move || runtime.block_on(worker.run())).map(drop)
+    let runtime = runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    thread::Builder::new()
+        .name("overlay".to_owned())
+        .spawn(move || runtime.block_on(worker.run()))
+        .map(drop)
 }
 
 /// The state of the router's thread.
@@ -125,7 +158,12 @@ struct DataPlane {
 }
 
 impl DataPlane {
-    async fn apply_to_router(&mut self, node: NodeId, plan: &Plan, is_resync: bool) -> io::Result<()> {
+    async fn apply_to_router(
+        &mut self,
+        node: NodeId,
+        plan: &Plan,
+        is_resync: bool,
+    ) -> io::Result<()> {
         if is_resync {
             self.tunnel.repair()?;
             self.router.bring_up_tunnel().await?;
@@ -146,7 +184,9 @@ enum Wakeup {
 
 /// Waits until the data plane needs attention. Cancel safe.
 async fn wakeup(open: &mut Option<DataPlane>) -> (&mut DataPlane, Wakeup) {
-    let Some(open) = open else { return std::future::pending().await };
+    let Some(open) = open else {
+        return std::future::pending().await;
+    };
     let wakeup = tokio::select! {
         () = open.host.changes.changed() => Wakeup::Rules,
         () = open.paths.wait() => Wakeup::Paths,
@@ -195,7 +235,11 @@ impl Worker {
         let result = self.apply_plan(due.is_none()).await;
         // Frequent plan changes must not postpone the resync.
         let due = due.unwrap_or(now + RESYNC_INTERVAL);
-        self.next_resync = Some(if result.is_err() { due.min(now + RETRY_DELAY) } else { due });
+        self.next_resync = Some(if result.is_err() {
+            due.min(now + RETRY_DELAY)
+        } else {
+            due
+        });
         result
     }
 
@@ -208,15 +252,22 @@ impl Worker {
         }
         let node = self.node;
         self.open().await?;
-        let Some(open) = &mut self.open else { return Ok(()) };
+        let Some(open) = &mut self.open else {
+            return Ok(());
+        };
         open.dns.apply(&plan);
-        open.paths.prepare(&plan, &mut open.router, &open.host, is_resync).await;
+        open.paths
+            .prepare(&plan, &mut open.router, &open.host, is_resync)
+            .await;
         let applied = open.apply_to_router(node, &plan, is_resync).await;
         // A removed node is shut out even if something else has failed.
         open.paths.flush(&mut open.router, &open.tunnel, true).await;
         applied?;
         open.dns.start_on_gateways(&plan)?;
-        for (task, namespace) in self.on_bridges.extract_if(.., |task, _| plan.is_attached(*task)) {
+        for (task, namespace) in self
+            .on_bridges
+            .extract_if(.., |task, _| plan.is_attached(*task))
+        {
             // Several engine versions (23.0.11, 25.0.5 and later, 26.0 and 26.1.0 to 26.1.2) forward no DNS queries for
             // containers without external connectivity. Source: moby, commit 77a47dba3b.
             if plan.servers.get(&task).is_some_and(Vec::is_empty)
@@ -224,7 +275,9 @@ impl Worker {
             {
                 tracing::warn!(%task, %error, "failed to start the DNS server of a container; it may be unable to resolve service names");
             }
-            open.router.take_over(task, namespace, &plan, &open.host).await;
+            open.router
+                .take_over(task, namespace, &plan, &open.host)
+                .await;
         }
         if is_resync {
             self.on_bridges.clear(); // the others have ended
@@ -247,20 +300,40 @@ impl Worker {
             let tunnel = Tunnel::start(Arc::new(streams))?;
             router.bring_up_tunnel().await?;
             let dns = DnsServers::new(self.plans.clone(), self.host.clone());
-            self.open = Some(DataPlane { host, router, tunnel, paths, dns });
+            self.open = Some(DataPlane {
+                host,
+                router,
+                tunnel,
+                paths,
+                dns,
+            });
         }
-        self.open.as_mut().ok_or_else(|| io::ErrorKind::NotFound.into())
+        self.open
+            .as_mut()
+            .ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
     async fn handle_request(&mut self, request: Request) {
         match request {
-            Request::Connect { task, container, reply } => {
+            Request::Connect {
+                task,
+                container,
+                reply,
+            } => {
                 let _ = reply.send(self.connect(task, container).await);
             }
-            Request::Bridge { attachment, bridge, reply } => {
+            Request::Bridge {
+                attachment,
+                bridge,
+                reply,
+            } => {
                 let _ = reply.send(self.bridge(&attachment, &bridge).await);
             }
-            Request::AddEgress { task, egress, reply } => {
+            Request::AddEgress {
+                task,
+                egress,
+                reply,
+            } => {
                 let _ = reply.send(self.add_egress(task, egress).await);
             }
             Request::Adopt { task, container } => {
@@ -268,15 +341,27 @@ impl Worker {
                     tracing::warn!(%task, %error, "failed to start the DNS server of a container");
                 }
             }
-            Request::Rewire { task, change, reply } => {
+            Request::Rewire {
+                task,
+                change,
+                reply,
+            } => {
                 let _ = reply.send(self.rewire(task, change).await);
             }
             Request::Release { task, reply } => {
                 let _ = reply.send(self.release(task).await);
             }
-            Request::TakeOver { task, namespace, reply } => {
+            Request::TakeOver {
+                task,
+                namespace,
+                reply,
+            } => {
                 self.on_bridges.insert(task, namespace);
-                let _ = reply.send(if self.next_resync.is_some() { self.reconcile().await } else { Ok(()) });
+                let _ = reply.send(if self.next_resync.is_some() {
+                    self.reconcile().await
+                } else {
+                    Ok(())
+                });
             }
             // Without a router there is no container on this node that could receive the packets.
             Request::Receive { from, stream } => {
@@ -303,7 +388,9 @@ impl Worker {
     async fn connect(&mut self, task: TaskId, container: Container) -> io::Result<()> {
         self.reconcile().await?;
         let open = self.open().await?;
-        open.dns.start_in_container(task, container.namespace()).await?;
+        open.dns
+            .start_in_container(task, container.namespace())
+            .await?;
         open.router.connect(task, container).await
     }
 
@@ -313,15 +400,24 @@ impl Worker {
         let open = self.open().await?;
         // All containers share one interface to the host, so a starting daemon sets it up only once.
         if has_plan || open.router.egress.is_empty() {
-            open.host.connect_egress(&open.router, node, &egress).await?;
+            open.host
+                .connect_egress(&open.router, node, &egress)
+                .await?;
         }
         open.router.egress.insert(task, egress);
-        if has_plan { self.reconcile().await } else { Ok(()) }
+        if has_plan {
+            self.reconcile().await
+        } else {
+            Ok(())
+        }
     }
 
     async fn adopt(&mut self, task: TaskId, container: Container) -> io::Result<()> {
         let open = self.open().await?;
-        let started = open.dns.start_in_container(task, container.namespace()).await;
+        let started = open
+            .dns
+            .start_in_container(task, container.namespace())
+            .await;
         open.router.adopt(task, container);
         started
     }
@@ -329,7 +425,11 @@ impl Worker {
     async fn rewire(
         &mut self,
         task: TaskId,
-        AttachmentChange { container, detached, egress }: AttachmentChange,
+        AttachmentChange {
+            container,
+            detached,
+            egress,
+        }: AttachmentChange,
     ) -> io::Result<()> {
         self.open().await?.router.egress.remove(&task);
         match egress {
@@ -339,24 +439,37 @@ impl Worker {
         }
         let open = self.open().await?;
         if detached.is_none() && !open.dns.has_server(task) {
-            open.dns.start_in_container(task, container.namespace()).await?;
+            open.dns
+                .start_in_container(task, container.namespace())
+                .await?;
         }
         open.router.rewire(task, container, detached).await
     }
 
     async fn release(&mut self, task: TaskId) -> io::Result<()> {
-        let Some(open) = &mut self.open else { return Ok(()) };
+        let Some(open) = &mut self.open else {
+            return Ok(());
+        };
         open.dns.stop(task);
         open.router.release(task);
-        if self.next_resync.is_some() { self.reconcile().await } else { Ok(()) }
+        if self.next_resync.is_some() {
+            self.reconcile().await
+        } else {
+            Ok(())
+        }
     }
 
     async fn bridge(&mut self, attachment: &Attachment, bridge: &str) -> io::Result<()> {
         let node = self.node;
         let plan = self.plans.borrow().clone();
-        let network = plan.networks.get(&attachment.network).ok_or_else(|| io::Error::other(NETWORK_UNUSED))?;
+        let network = plan
+            .networks
+            .get(&attachment.network)
+            .ok_or_else(|| io::Error::other(NETWORK_UNUSED))?;
         let open = self.open().await?;
-        open.host.connect(&open.router, node, network, bridge).await?;
+        open.host
+            .connect(&open.router, node, network, bridge)
+            .await?;
         self.reconcile().await
     }
 

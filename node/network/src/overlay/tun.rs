@@ -36,17 +36,45 @@ struct IfReq {
 /// daemon ends.
 pub(super) fn open() -> io::Result<OwnedFd> {
     let mut options = File::options();
-    let device = options.read(true).write(true).custom_flags(libc::O_NONBLOCK | libc::O_CLOEXEC).open(DEVICE);
-    let device = device.map_err(|error| io::Error::new(error.kind(), format!("failed to open {DEVICE}: {error}")))?;
+    let device = options
+        .read(true)
+        .write(true)
+        .custom_flags(libc::O_NONBLOCK | libc::O_CLOEXEC)
+        .open(DEVICE);
+    let device = device.map_err(|error| {
+        io::Error::new(error.kind(), format!("failed to open {DEVICE}: {error}"))
+    })?;
     let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
-    let mut request = IfReq { name: [0; libc::IFNAMSIZ], flags: flags as c_short, rest: [0; 22] };
-    request.name.iter_mut().zip(NAME.bytes()).for_each(|(to, from)| *to = from as c_char);
-    let call = |result: c_int| if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) };
+    let mut request = IfReq {
+        name: [0; libc::IFNAMSIZ],
+        flags: flags as c_short,
+        rest: [0; 22],
+    };
+    request
+        .name
+        .iter_mut()
+        .zip(NAME.bytes())
+        .for_each(|(to, from)| *to = from as c_char);
+    let call = |result: c_int| {
+        if result < 0 {
+            Err(io::Error::last_os_error())
+        } else {
+            Ok(())
+        }
+    };
     // SAFETY: `IfReq` has the layout of `ifreq`, of which the kernel reads and writes name and flags. The other calls
     // take a number.
     unsafe {
-        call(libc::ioctl(device.as_raw_fd(), libc::TUNSETIFF, &raw mut request))?;
-        call(libc::ioctl(device.as_raw_fd(), libc::TUNSETOFFLOAD, OFFLOADS))?;
+        call(libc::ioctl(
+            device.as_raw_fd(),
+            libc::TUNSETIFF,
+            &raw mut request,
+        ))?;
+        call(libc::ioctl(
+            device.as_raw_fd(),
+            libc::TUNSETOFFLOAD,
+            OFFLOADS,
+        ))?;
         call(libc::ioctl(device.as_raw_fd(), libc::TUNSETPERSIST, 1))?;
     }
     Ok(device.into())

@@ -90,11 +90,18 @@ impl Streams {
     /// Queues a packet for a node, and opens a stream if there is none.
     fn send(&self, node: NodeId, packet: Bytes) {
         let mut queues = self.queues.lock();
-        let (queue, backlog) = queues.entry(node).or_insert_with(|| (mpsc::channel(1).0, Backlog::default()));
+        let (queue, backlog) = queues
+            .entry(node)
+            .or_insert_with(|| (mpsc::channel(1).0, Backlog::default()));
         if queue.is_closed() {
             let (sender, packets) = mpsc::channel(QUEUE_MAX);
             *queue = sender;
-            self.runtime.spawn(send_to_node(packets, node, self.links.clone(), self.metrics.clone()));
+            self.runtime.spawn(send_to_node(
+                packets,
+                node,
+                self.links.clone(),
+                self.metrics.clone(),
+            ));
         }
         let waiting = QUEUE_MAX - queue.capacity();
         let is_admitted = waiting < QUEUE_MAX && backlog.admit(packet.len(), waiting, self.now());
@@ -110,12 +117,29 @@ impl Streams {
     /// Passes a signal on, with the addresses that its link shows. Ignores one that this version cannot read.
     fn receive_signal(&self, from: NodeId, frame: &[u8]) {
         let limit = || TokenBucket::new(SIGNAL_BURST, SIGNAL_INTERVAL);
-        if !self.signal_limits.lock().entry(from).or_insert_with(limit).take(self.now()) {
+        if !self
+            .signal_limits
+            .lock()
+            .entry(from)
+            .or_insert_with(limit)
+            .take(self.now())
+        {
             return;
         }
-        let (Ok(signal), Some(links)) = (codec::decode_lenient(frame), self.links.get()) else { return };
-        let candidate = |address| Some(Candidate { address, mtu: route_mtu(address).ok()? });
-        let candidates = links.addresses(from).into_iter().filter_map(candidate).collect();
+        let (Ok(signal), Some(links)) = (codec::decode_lenient(frame), self.links.get()) else {
+            return;
+        };
+        let candidate = |address| {
+            Some(Candidate {
+                address,
+                mtu: route_mtu(address).ok()?,
+            })
+        };
+        let candidates = links
+            .addresses(from)
+            .into_iter()
+            .filter_map(candidate)
+            .collect();
         let _ = self.paths.try_send(Event::Signal(from, signal, candidates));
     }
 }
@@ -144,7 +168,12 @@ impl Tunnel {
         let tun = Arc::new(unsafe { AsyncFd::register(tun::open()?) }.map_err(io::Error::from)?);
         let sending = tokio::spawn(dispatch(tun.clone(), streams.clone()));
         drop(entered);
-        Ok(Self { streams, tun, sending, receiving: BTreeMap::new() })
+        Ok(Self {
+            streams,
+            tun,
+            sending,
+            receiving: BTreeMap::new(),
+        })
     }
 
     /// Opens the interface again if another program has removed it.
@@ -157,8 +186,12 @@ impl Tunnel {
 
     /// Sends a signal to a node. It is dropped like a packet if the node cannot be reached.
     pub(super) fn send_signal(&self, node: NodeId, signal: &Signal) {
-        let frame = codec::encode(signal).expect("a signal is far smaller than the limit of a frame");
-        self.streams.send(node, [&[0; HEADER_BYTES][..], &[SIGNAL], &frame].concat().into());
+        let frame =
+            codec::encode(signal).expect("a signal is far smaller than the limit of a frame");
+        self.streams.send(
+            node,
+            [&[0; HEADER_BYTES][..], &[SIGNAL], &frame].concat().into(),
+        );
     }
 
     /// Receives the packets that another node sends on a stream, which replaces its earlier one.
@@ -198,10 +231,17 @@ async fn dispatch(tun: Arc<AsyncFd<OwnedFd>>, streams: Arc<Streams>) {
                 return;
             }
         };
-        let Some((_, to)) = addresses(&buffer[HEADER_BYTES.min(length)..length]) else { continue };
-        let Some(node) = streams.plans.borrow().node_of(to) else { continue };
+        let Some((_, to)) = addresses(&buffer[HEADER_BYTES.min(length)..length]) else {
+            continue;
+        };
+        let Some(node) = streams.plans.borrow().node_of(to) else {
+            continue;
+        };
         streams.send(node, Bytes::copy_from_slice(&buffer[..length]));
-        if reported.get(&node).is_none_or(|last| last.elapsed() >= REPORT_INTERVAL) {
+        if reported
+            .get(&node)
+            .is_none_or(|last| last.elapsed() >= REPORT_INTERVAL)
+        {
             reported.insert(node, Instant::now());
             let _ = streams.paths.try_send(Event::Traffic(node));
         }
@@ -209,13 +249,21 @@ async fn dispatch(tun: Arc<AsyncFd<OwnedFd>>, streams: Arc<Streams>) {
 }
 
 /// Sends packets to one node until there have been none for [`IDLE_TIMEOUT`].
-async fn send_to_node(mut packets: mpsc::Receiver<Bytes>, node: NodeId, links: LinksCell, metrics: OverlayMetrics) {
+async fn send_to_node(
+    mut packets: mpsc::Receiver<Bytes>,
+    node: NodeId,
+    links: LinksCell,
+    metrics: OverlayMetrics,
+) {
     let sent = async {
         let links = links.get().ok_or(io::ErrorKind::NotConnected)?;
         let mut stream = BufWriter::with_capacity(BUFFER_BYTES, links.open(node).await?);
         while let Ok(Some(packet)) = timeout(IDLE_TIMEOUT, packets.recv()).await {
             // Only a write shows that the stream's link has ended, and there may be a new link by now.
-            if write_packet(&mut stream, &packet, packets.is_empty()).await.is_err() {
+            if write_packet(&mut stream, &packet, packets.is_empty())
+                .await
+                .is_err()
+            {
                 stream = BufWriter::with_capacity(BUFFER_BYTES, links.open(node).await?);
                 write_packet(&mut stream, &packet, true).await?;
             }
@@ -230,14 +278,25 @@ async fn send_to_node(mut packets: mpsc::Receiver<Bytes>, node: NodeId, links: L
     }
 }
 
-async fn write_packet(stream: &mut BufWriter<Outgoing>, packet: &[u8], flush: bool) -> io::Result<()> {
-    stream.write_u16(u16::try_from(packet.len() - HEADER_BYTES).map_err(io::Error::other)?).await?;
+async fn write_packet(
+    stream: &mut BufWriter<Outgoing>,
+    packet: &[u8],
+    flush: bool,
+) -> io::Result<()> {
+    stream
+        .write_u16(u16::try_from(packet.len() - HEADER_BYTES).map_err(io::Error::other)?)
+        .await?;
     stream.write_all(packet).await?;
     if flush { stream.flush().await } else { Ok(()) }
 }
 
 /// Passes a node's packets on to the router. Packets whose source address does not belong to that node are dropped.
-async fn receive(from: NodeId, stream: Incoming, tun: &AsyncFd<OwnedFd>, streams: &Streams) -> io::Result<()> {
+async fn receive(
+    from: NodeId,
+    stream: Incoming,
+    tun: &AsyncFd<OwnedFd>,
+    streams: &Streams,
+) -> io::Result<()> {
     let Streams { plans, metrics, .. } = streams;
     let mut stream = BufReader::with_capacity(BUFFER_BYTES, stream);
     let mut buffer = vec![0; HEADER_BYTES + usize::from(u16::MAX)];
@@ -280,7 +339,10 @@ mod tests {
         let mut packet = vec![0; 40];
         packet[0] = 0x45;
         packet[12..20].copy_from_slice(&[10, 0, 1, 2, 10, 0, 1, 9]);
-        assert_eq!(addresses(&packet[..20]), Some(([10, 0, 1, 2].into(), [10, 0, 1, 9].into())));
+        assert_eq!(
+            addresses(&packet[..20]),
+            Some(([10, 0, 1, 2].into(), [10, 0, 1, 9].into()))
+        );
         assert_eq!(addresses(&packet[..19]), None);
         packet[0] = 0x60;
         let from: Ipv6Addr = "fd00:1::a00:102".parse().unwrap();

@@ -12,7 +12,10 @@ async fn a_connection_is_reused_after_any_kind_of_response() {
     assert!(client.expect(200).await.contains("content-length: 7\n"));
     for (response, end) in [
         ("HTTP/1.1 200 OK\ncontent-length: 3\n\nend", "\n\nend"),
-        ("HTTP/1.1 200 OK\ntransfer-encoding: chunked\n\n3\nend\n0\n\n", "end\n0\n\n"),
+        (
+            "HTTP/1.1 200 OK\ntransfer-encoding: chunked\n\n3\nend\n0\n\n",
+            "end\n0\n\n",
+        ),
         ("HTTP/1.1 304 Not Modified\ncontent-length: 7\n\n", "\n\n"),
         (NO_CONTENT, "\n\n"),
     ] {
@@ -69,7 +72,12 @@ async fn a_request_that_was_sent_is_repeated_once_if_it_is_safe_and_has_no_body(
             let (task, head, _) = fixture.backend().await;
             assert!(task != first_task && head == first_head);
         }
-        assert!(client.expect(502).await.contains("error=connection_terminated"));
+        assert!(
+            client
+                .expect(502)
+                .await
+                .contains("error=connection_terminated")
+        );
         assert!(fixture.accepted.is_empty(), "{request}");
     }
 }
@@ -95,9 +103,14 @@ async fn only_a_safe_request_leaves_a_node_that_becomes_suspect() {
 
 #[tokio::test]
 async fn a_request_waits_for_an_expected_backend() {
-    let mut fixture = Fixture::new(Route { expects_backends: true, ..route(&[]) });
+    let mut fixture = Fixture::new(Route {
+        expects_backends: true,
+        ..route(&[])
+    });
     // The second request has been read once the first is answered.
-    let mut client = fixture.client(&format!("HEAD {HEALTH_PATH} HTTP/1.1\n\n{POST}")).await;
+    let mut client = fixture
+        .client(&format!("HEAD {HEALTH_PATH} HTTP/1.1\n\n{POST}"))
+        .await;
     client.expect(200).await;
     fixture.proxy.apply(table(route(&[1])));
     let (_, _, mut backend) = fixture.backend().await;
@@ -107,21 +120,47 @@ async fn a_request_waits_for_an_expected_backend() {
 
 #[tokio::test]
 async fn errors_name_their_cause_and_nothing_of_the_cluster() {
-    let limits = Limits { connect_timeout: 4 * SHORT, queue_timeout: 4 * SHORT, ..Limits::default() };
-    let impatient = || Route { timeout: Some(SHORT), ..route(&[1]) };
+    let limits = Limits {
+        connect_timeout: 4 * SHORT,
+        queue_timeout: 4 * SHORT,
+        ..Limits::default()
+    };
+    let impatient = || Route {
+        timeout: Some(SHORT),
+        ..route(&[1])
+    };
     for (route, request, status, kind) in [
         (route(&[]), GET, 503, "destination_unavailable"),
-        (Route { expects_backends: true, ..route(&[]) }, GET, 503, "destination_unavailable"),
+        (
+            Route {
+                expects_backends: true,
+                ..route(&[])
+            },
+            GET,
+            503,
+            "destination_unavailable",
+        ),
         (route(&[REFUSING]), GET, 502, "connection_refused"),
         (route(&[SILENT]), GET, 504, "connection_timeout"),
         (impatient(), POST, 504, "http_response_timeout"),
-        (impatient(), POST.trim_end_matches("ta"), 408, "http_request_error"),
+        (
+            impatient(),
+            POST.trim_end_matches("ta"),
+            408,
+            "http_request_error",
+        ),
     ] {
         let fixture = Fixture::with(table(route), Scheme::Http, limits);
         let mut client = fixture.client(request).await;
         let response = client.expect(status).await + &client.until("\n").await;
-        assert!(response.contains(&format!("proxy-status: shoal; error={kind}\n")), "{response}");
-        assert!(!response.contains("web") && !response.contains("192.0.2"), "{response}");
+        assert!(
+            response.contains(&format!("proxy-status: shoal; error={kind}\n")),
+            "{response}"
+        );
+        assert!(
+            !response.contains("web") && !response.contains("192.0.2"),
+            "{response}"
+        );
     }
 }
 
@@ -137,7 +176,13 @@ async fn invalid_responses_are_not_passed_on() {
         let mut client = fixture.client(POST).await;
         let (_, _, mut backend) = fixture.backend().await;
         backend.send(response).await;
-        assert!(client.expect(502).await.contains("error=http_protocol_error"), "{response}");
+        assert!(
+            client
+                .expect(502)
+                .await
+                .contains("error=http_protocol_error"),
+            "{response}"
+        );
     }
 }
 

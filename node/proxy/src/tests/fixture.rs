@@ -13,7 +13,9 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::{Backend, Config, Connector, Endpoint, Limits, Metrics, Proxy, Route, Scheme, Stream, Table};
+use crate::{
+    Backend, Config, Connector, Endpoint, Limits, Metrics, Proxy, Route, Scheme, Stream, Table,
+};
 
 pub(super) const GET: &str = "GET / HTTP/1.1\nhost: a.test\n\n";
 pub(super) const POST: &str = "POST / HTTP/1.1\nhost: a.test\ncontent-length: 4\n\ndata";
@@ -30,21 +32,40 @@ pub(super) const SHORT: Duration = Duration::from_millis(50);
 
 /// Fails a test that would hang.
 pub(super) async fn soon<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(20), future).await.expect("timed out")
+    tokio::time::timeout(Duration::from_secs(20), future)
+        .await
+        .expect("timed out")
 }
 
 /// Returns a route of `a.test` without TLS.
 pub(super) fn route(tasks: &[u128]) -> Route {
     let backend = |&task| {
-        let endpoint = Endpoint { node: task, task, address: ([192, 0, 2, 1], 80).into() };
-        Backend { endpoint, name: format!("web.{task}").into(), local: false, suspect: false }
+        let endpoint = Endpoint {
+            node: task,
+            task,
+            address: ([192, 0, 2, 1], 80).into(),
+        };
+        Backend {
+            endpoint,
+            name: format!("web.{task}").into(),
+            local: false,
+            suspect: false,
+        }
     };
     let backends = tasks.iter().map(backend).collect();
-    Route { host: "a.test".into(), service: "web".into(), backends, ..Route::default() }
+    Route {
+        host: "a.test".into(),
+        service: "web".into(),
+        backends,
+        ..Route::default()
+    }
 }
 
 pub(super) fn table(route: Route) -> Table {
-    Table { routes: vec![route], ..Table::default() }
+    Table {
+        routes: vec![route],
+        ..Table::default()
+    }
 }
 
 pub(super) struct Fixture {
@@ -65,14 +86,27 @@ impl Fixture {
         let (sender, accepted) = mpsc::unbounded_channel();
         let metrics = Arc::new(Metrics::default());
         let connector = Arc::new(Pipes(sender));
-        let proxy =
-            Proxy::new(Config { runtimes: vec![Handle::current()], connector, metrics: metrics.clone(), limits });
+        let proxy = Proxy::new(Config {
+            runtimes: vec![Handle::current()],
+            connector,
+            metrics: metrics.clone(),
+            limits,
+        });
         proxy.apply(table);
         let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = socket.local_addr().unwrap();
         let serving = proxy.clone();
-        let listener = AbortOnDropHandle::new(tokio::spawn(async move { serving.serve(socket, scheme).await }));
-        Self { proxy, listener, accepted, metrics, address }
+        let listener =
+            AbortOnDropHandle::new(tokio::spawn(
+                async move { serving.serve(socket, scheme).await },
+            ));
+        Self {
+            proxy,
+            listener,
+            accepted,
+            metrics,
+            address,
+        }
     }
 
     /// Connects and sends `text`.
@@ -115,7 +149,9 @@ impl Connector for Pipes {
             SILENT => std::future::pending().await,
             task => {
                 let (near, far) = duplex(64 << 10);
-                self.0.send((task, Wire(Box::new(far)))).map_err(|_| io::ErrorKind::ConnectionRefused)?;
+                self.0
+                    .send((task, Wire(Box::new(far))))
+                    .map_err(|_| io::ErrorKind::ConnectionRefused)?;
                 Ok(Box::new(near))
             }
         }
@@ -127,14 +163,19 @@ pub(super) struct Wire(pub(super) Box<dyn Stream>);
 
 impl Wire {
     pub(super) async fn send(&mut self, text: &str) {
-        self.0.write_all(text.replace('\n', "\r\n").as_bytes()).await.unwrap();
+        self.0
+            .write_all(text.replace('\n', "\r\n").as_bytes())
+            .await
+            .unwrap();
     }
 
     /// Reads up to and including `end`.
     pub(super) async fn until(&mut self, end: &str) -> String {
         let mut text = String::new();
         while !text.ends_with(end) {
-            let byte = soon(self.0.read_u8()).await.unwrap_or_else(|error| panic!("no {end:?} in {text:?}: {error}"));
+            let byte = soon(self.0.read_u8())
+                .await
+                .unwrap_or_else(|error| panic!("no {end:?} in {text:?}: {error}"));
             text.extend((byte != b'\r').then_some(char::from(byte)));
         }
         text
@@ -166,7 +207,8 @@ impl Wire {
 
     /// Opens an HTTP/2 stream with `POST http://a.test/` and sends `half` of a body.
     pub(super) async fn open_stream(&mut self, stream: u8) {
-        self.send_frame(1, 4, stream, b"\x83\x86\x84\x01\x06a.test").await;
+        self.send_frame(1, 4, stream, b"\x83\x86\x84\x01\x06a.test")
+            .await;
         self.send_frame(0, 0, stream, b"half").await;
     }
 
@@ -176,7 +218,20 @@ impl Wire {
     }
 
     async fn send_frame(&mut self, kind: u8, flags: u8, stream: u8, payload: &[u8]) {
-        let header = [0, 0, payload.len().try_into().unwrap(), kind, flags, 0, 0, 0, stream];
-        self.0.write_all(&[&header, payload].concat()).await.unwrap();
+        let header = [
+            0,
+            0,
+            payload.len().try_into().unwrap(),
+            kind,
+            flags,
+            0,
+            0,
+            0,
+            stream,
+        ];
+        self.0
+            .write_all(&[&header, payload].concat())
+            .await
+            .unwrap();
     }
 }

@@ -9,7 +9,10 @@ fn limited(limits: Limits) -> Fixture {
 
 #[tokio::test]
 async fn a_connection_without_a_whole_request_is_closed() {
-    let limits = Limits { header_timeout: SHORT, ..Limits::default() };
+    let limits = Limits {
+        header_timeout: SHORT,
+        ..Limits::default()
+    };
     for (scheme, beginning) in [
         (Scheme::Http, ""),
         (Scheme::Http, "GET / HTTP/1.1\nhost: a.test\n"),
@@ -24,10 +27,15 @@ async fn a_connection_without_a_whole_request_is_closed() {
 
 #[tokio::test]
 async fn a_kept_connection_times_out_but_not_during_a_request() {
-    let mut fixture = limited(Limits { keep_alive_timeout: SHORT, ..Limits::default() });
+    let mut fixture = limited(Limits {
+        keep_alive_timeout: SHORT,
+        ..Limits::default()
+    });
     let mut busy = fixture.client(GET).await;
     let (_, _, mut backend) = fixture.backend().await;
-    let mut slow = fixture.client("HEAD / HTTP/1.1\nhost: b.test\n\nGET / HT").await;
+    let mut slow = fixture
+        .client("HEAD / HTTP/1.1\nhost: b.test\n\nGET / HT")
+        .await;
     slow.expect(404).await;
     assert_eq!(slow.rest().await, "");
     backend.send(NO_CONTENT).await;
@@ -37,10 +45,16 @@ async fn a_kept_connection_times_out_but_not_during_a_request() {
 
 #[tokio::test]
 async fn a_silent_stream_is_closed_on_both_sides() {
-    let mut fixture = limited(Limits { idle_timeout: 10 * SHORT, keep_alive_timeout: SHORT, ..Limits::default() });
+    let mut fixture = limited(Limits {
+        idle_timeout: 10 * SHORT,
+        keep_alive_timeout: SHORT,
+        ..Limits::default()
+    });
     let mut client = fixture.client(GET).await;
     let (_, _, mut backend) = fixture.backend().await;
-    backend.send("HTTP/1.1 200 OK\ntransfer-encoding: chunked\n\n").await;
+    backend
+        .send("HTTP/1.1 200 OK\ntransfer-encoding: chunked\n\n")
+        .await;
     client.expect(200).await;
     assert_eq!(client.rest().await + &backend.rest().await, "");
 }
@@ -48,13 +62,19 @@ async fn a_silent_stream_is_closed_on_both_sides() {
 #[tokio::test]
 async fn a_large_head_is_refused() {
     let fixture = Fixture::new(route(&[1]));
-    let request = format!("GET / HTTP/1.1\nhost: a.test\ncookie: {}\n\n", "x".repeat(64 << 10));
+    let request = format!(
+        "GET / HTTP/1.1\nhost: a.test\ncookie: {}\n\n",
+        "x".repeat(64 << 10)
+    );
     fixture.client(&request).await.expect(431).await;
 }
 
 #[tokio::test]
 async fn a_client_that_fills_the_table_makes_room_for_another() {
-    let mut fixture = limited(Limits { connections: 2, ..Limits::default() });
+    let mut fixture = limited(Limits {
+        connections: 2,
+        ..Limits::default()
+    });
     let mut oldest = fixture.client("GET").await;
     let _second = fixture.client("GET").await;
     let _other = fixture.client_from(2, GET).await;
@@ -65,7 +85,10 @@ async fn a_client_that_fills_the_table_makes_room_for_another() {
 
 #[tokio::test]
 async fn a_request_beyond_the_share_is_refused_until_another_ends() {
-    let mut fixture = limited(Limits { requests: 8, ..Limits::default() });
+    let mut fixture = limited(Limits {
+        requests: 8,
+        ..Limits::default()
+    });
     let mut client = fixture.client(GET).await;
     let (_, _, mut backend) = fixture.backend().await;
     fixture.client(GET).await.expect(429).await;
@@ -77,7 +100,10 @@ async fn a_request_beyond_the_share_is_refused_until_another_ends() {
 
 #[tokio::test]
 async fn too_many_resets_close_the_connection() {
-    let mut fixture = limited(Limits { resets_per_second: 1, ..Limits::default() });
+    let mut fixture = limited(Limits {
+        resets_per_second: 1,
+        ..Limits::default()
+    });
     let mut client = fixture.client("").await;
     client.send_preface().await;
     let mut backends = Vec::new();
@@ -94,7 +120,11 @@ async fn too_many_resets_close_the_connection() {
 
 #[tokio::test]
 async fn too_many_handshakes_are_refused_before_they_cost_anything() {
-    let limits = Limits { handshakes_per_second: 1, header_timeout: SHORT, ..Limits::default() };
+    let limits = Limits {
+        handshakes_per_second: 1,
+        header_timeout: SHORT,
+        ..Limits::default()
+    };
     let fixture = Fixture::with(table(route(&[1])), Scheme::Https, limits);
     for _ in 0..20 {
         fixture.client("no TLS").await.rest().await;

@@ -76,7 +76,10 @@ impl FaultyDisk {
             states: Vec::new(),
             acknowledged: BTreeMap::new(),
         };
-        Self { dir: dir.to_owned(), state: Arc::new(Mutex::new(state)) }
+        Self {
+            dir: dir.to_owned(),
+            state: Arc::new(Mutex::new(state)),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -90,7 +93,11 @@ impl FaultyDisk {
             if file.metadata().unwrap().len() == 0 {
                 disk.state().images.insert(inode, Image::default());
             }
-            Box::new(OpenFile { file, inode, disk: disk.clone() })
+            Box::new(OpenFile {
+                file,
+                inode,
+                disk: disk.clone(),
+            })
         })
     }
 
@@ -108,13 +115,22 @@ impl FaultyDisk {
     /// Records the content that would survive a power failure now.
     fn fail_power(&self, state: &mut State) {
         state.until_failure = state.random.random_range(5..120);
-        let Ok(file) = File::open(self.dir.join(STORE_FILE)) else { return };
+        let Ok(file) = File::open(self.dir.join(STORE_FILE)) else {
+            return;
+        };
         let image = state.images[&file.metadata().unwrap().ino()].clone();
         if image.has_lost_data_silently {
             return; // no store can preserve data that the disk has silently lost
         }
         let now = file.metadata().unwrap().len();
-        let mut bytes = vec![0; if state.random.random() { image.len } else { now } as usize];
+        let mut bytes = vec![
+            0;
+            if state.random.random() {
+                image.len
+            } else {
+                now
+            } as usize
+        ];
         for page in 0..(bytes.len() as u64).div_ceil(PAGE) {
             let from = (page * PAGE) as usize;
             let to = (from + PAGE as usize).min(bytes.len());
@@ -133,7 +149,11 @@ impl OpenFile {
     fn page(&self, page: u64) -> Vec<u8> {
         let mut bytes = vec![0; PAGE as usize];
         let mut filled = 0;
-        while let Ok(read @ 1..) = FileExt::read_at(&self.file, &mut bytes[filled..], page * PAGE + filled as u64) {
+        while let Ok(read @ 1..) = FileExt::read_at(
+            &self.file,
+            &mut bytes[filled..],
+            page * PAGE + filled as u64,
+        ) {
             filled += read;
         }
         bytes
@@ -165,14 +185,22 @@ impl FileIo for OpenFile {
     fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
         let mut state = self.act()?;
         let fails = state.random.random_range(0..100) < state.failing_writes;
-        let data = if fails { &data[..state.random.random_range(0..data.len())] } else { data };
+        let data = if fails {
+            &data[..state.random.random_range(0..data.len())]
+        } else {
+            data
+        };
         FileExt::write_all_at(&self.file, data, offset)?;
         let image = state.images.get_mut(&self.inode).unwrap();
         for page in offset / PAGE..(offset + data.len() as u64).div_ceil(PAGE) {
             image.dirty.insert(page);
             image.lost.remove(&page);
         }
-        if fails { Err(failure(&mut state.random)) } else { Ok(()) }
+        if fails {
+            Err(failure(&mut state.random))
+        } else {
+            Ok(())
+        }
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
@@ -188,8 +216,8 @@ impl FileIo for OpenFile {
 
     fn sync(&self) -> io::Result<()> {
         let mut state = self.act()?;
-        let fails =
-            state.images[&self.inode].has_lost_data_silently || state.random.random_range(0..100) < state.failing;
+        let fails = state.images[&self.inode].has_lost_data_silently
+            || state.random.random_range(0..100) < state.failing;
         let lies = !fails && state.random.random_range(0..100) < state.lying;
         let dirty: Vec<u64> = state.images[&self.inode].dirty.iter().copied().collect();
         // One sync in ten takes so long that the power fails meanwhile.
@@ -227,8 +255,18 @@ impl FileIo for OpenFile {
             if random.random_range(0..10) == 0 {
                 image.lost.insert(page);
             } else {
-                let content = image.pages.get(&page).cloned().unwrap_or_else(|| vec![0; PAGE as usize]);
-                let left = self.file.metadata().unwrap().len().saturating_sub(page * PAGE).min(PAGE) as usize;
+                let content = image
+                    .pages
+                    .get(&page)
+                    .cloned()
+                    .unwrap_or_else(|| vec![0; PAGE as usize]);
+                let left = self
+                    .file
+                    .metadata()
+                    .unwrap()
+                    .len()
+                    .saturating_sub(page * PAGE)
+                    .min(PAGE) as usize;
                 FileExt::write_all_at(&self.file, &content[..left], page * PAGE).unwrap();
             }
         }
@@ -237,12 +275,18 @@ impl FileIo for OpenFile {
 
 /// Returns the error of a disk that has failed, or of a thin one whose pool is full.
 fn failure(random: &mut StdRng) -> io::Error {
-    if random.random() { io::Error::other("input/output error") } else { io::ErrorKind::StorageFull.into() }
+    if random.random() {
+        io::Error::other("input/output error")
+    } else {
+        io::ErrorKind::StorageFull.into()
+    }
 }
 
 /// Returns a directory in memory if there is one, as real syncs would take minutes.
 fn scratch() -> tempfile::TempDir {
-    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
+    tempfile::tempdir_in("/dev/shm")
+        .or_else(|_| tempfile::tempdir())
+        .unwrap()
 }
 
 /// Opens a store of which a power failure left these bytes, and checks that it has what was acknowledged.
@@ -250,10 +294,17 @@ fn check(bytes: &[u8], acknowledged: &BTreeMap<u128, u64>, what: &str) {
     let dir = scratch();
     std::fs::write(dir.path().join(STORE_FILE), bytes).unwrap();
     let (_, loaded) = open(dir.path()).unwrap_or_else(|error| panic!("{what}: {error}"));
-    let stored: BTreeMap<Key, u64> = loaded.records.iter().map(|record| (record.key, record.stamp.seq)).collect();
+    let stored: BTreeMap<Key, u64> = loaded
+        .records
+        .iter()
+        .map(|record| (record.key, record.stamp.seq))
+        .collect();
     for (service, seq) in acknowledged {
         let have = stored.get(&Key::Service(ServiceId(*service)));
-        assert!(have.is_some_and(|have| have >= seq), "{what}: {service} is {have:?}, acknowledged was {seq}");
+        assert!(
+            have.is_some_and(|have| have >= seq),
+            "{what}: {service} is {have:?}, acknowledged was {seq}"
+        );
     }
 }
 
@@ -268,7 +319,13 @@ async fn acknowledged_writes_survive_disk_faults_and_power_failures() {
         let (mut store, _) = open_with(&disk.wrapper(), dir.path()).unwrap();
         let mut seq = 0;
         while disk.state().states.len() < STATES {
-            let mut often = || if random.random_range(0..4) == 0 { random.random_range(1..60) } else { 0 };
+            let mut often = || {
+                if random.random_range(0..4) == 0 {
+                    random.random_range(1..60)
+                } else {
+                    0
+                }
+            };
             let failing = often();
             let failing_writes = often() / 4;
             disk.set(failing, failing_writes, failing / 4);
@@ -276,7 +333,10 @@ async fn acknowledged_writes_survive_disk_faults_and_power_failures() {
                 seq += 1;
                 let service = random.random_range(0..20);
                 let body = vec![seq as u8; random.random_range(1..6_000)];
-                match store.write(storing(vec![record(service, seq, &body)])).await {
+                match store
+                    .write(storing(vec![record(service, seq, &body)]))
+                    .await
+                {
                     Ok(()) => drop(disk.state().acknowledged.insert(service, seq)),
                     Err(_) => failures += 1,
                 }
@@ -288,19 +348,33 @@ async fn acknowledged_writes_survive_disk_faults_and_power_failures() {
                 store.close().await;
                 disk.state().is_killed = false;
                 disk.set(0, 0, 0);
-                store = open_with(&disk.wrapper(), dir.path()).unwrap_or_else(|error| panic!("seed {seed}: {error}")).0;
+                store = open_with(&disk.wrapper(), dir.path())
+                    .unwrap_or_else(|error| panic!("seed {seed}: {error}"))
+                    .0;
             }
         }
         disk.set(0, 0, 0);
-        let works = async || store.write(storing(vec![record(99, 1, b"again")])).await.is_ok();
+        let works = async || {
+            store
+                .write(storing(vec![record(99, 1, b"again")]))
+                .await
+                .is_ok()
+        };
         let deadline = Instant::now() + Duration::from_secs(20);
         while !works().await {
-            assert!(Instant::now() < deadline, "seed {seed}: the disk works again, the store does not");
+            assert!(
+                Instant::now() < deadline,
+                "seed {seed}: the disk works again, the store does not"
+            );
             tokio::task::yield_now().await;
         }
         store.close().await;
         for (at, (bytes, acknowledged)) in disk.state().states.iter().enumerate() {
-            check(bytes, acknowledged, &format!("seed {seed}, power failure {at}"));
+            check(
+                bytes,
+                acknowledged,
+                &format!("seed {seed}, power failure {at}"),
+            );
             checked += 1;
         }
     }
@@ -315,11 +389,18 @@ async fn the_warning_of_a_failure_outlives_a_restart() {
     let (store, _) = open_with(&disk.wrapper(), dir.path()).unwrap();
     assert_eq!(store.failure(), None);
     disk.state().failing = 100;
-    store.write(storing(vec![record(1, 1, b"a")])).await.unwrap_err();
+    store
+        .write(storing(vec![record(1, 1, b"a")]))
+        .await
+        .unwrap_err();
     assert!(store.failure().is_some());
     disk.state().failing = 0;
     let deadline = Instant::now() + Duration::from_secs(20);
-    while store.write(storing(vec![record(1, 2, b"a")])).await.is_err() {
+    while store
+        .write(storing(vec![record(1, 2, b"a")]))
+        .await
+        .is_err()
+    {
         assert!(Instant::now() < deadline);
         tokio::task::yield_now().await;
     }

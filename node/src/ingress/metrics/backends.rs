@@ -86,10 +86,17 @@ impl Backends {
         let mut counts = BTreeMap::new();
         for (&task, backend) in route {
             if self.tasks.len() < capacity && !self.tasks.contains_key(&task) {
-                let series = TaskSeries { name: backend.name.clone(), counts: Arc::default(), is_gone: false };
+                let series = TaskSeries {
+                    name: backend.name.clone(),
+                    counts: Arc::default(),
+                    is_gone: false,
+                };
                 self.tasks.insert(task, series);
             }
-            let own = self.tasks.get(&task).map_or(&self.others, |series| &series.counts);
+            let own = self
+                .tasks
+                .get(&task)
+                .map_or(&self.others, |series| &series.counts);
             counts.insert(task, own.clone());
         }
         counts
@@ -97,12 +104,16 @@ impl Backends {
 
     /// Removes tasks that are gone and have no open connection.
     pub(super) fn prune(&mut self) {
-        self.tasks.retain(|_, series| !series.is_gone || series.counts.open.get() > 0);
+        self.tasks
+            .retain(|_, series| !series.is_gone || series.counts.open.get() > 0);
     }
 
     /// Returns the name, identifier and counters of each task.
     fn series(&self) -> impl Iterator<Item = (String, String, &BackendCounts)> {
-        let own = self.tasks.iter().map(|(task, series)| (series.name.to_string(), label(*task), &*series.counts));
+        let own = self
+            .tasks
+            .iter()
+            .map(|(task, series)| (series.name.to_string(), label(*task), &*series.counts));
         let is_used = self.others.connections.get() + self.others.attempts_failed.get() > 0;
         let others = is_used.then(|| (OTHER.to_owned(), OTHER.to_owned(), &*self.others));
         own.chain(others)
@@ -114,7 +125,11 @@ const OTHER: &str = "other";
 
 /// Returns the label for a task's identifier. It is empty for a port in host mode, whose task is not known here.
 fn label(task: TaskId) -> String {
-    if task == TaskId::default() { String::new() } else { task.to_string() }
+    if task == TaskId::default() {
+        String::new()
+    } else {
+        task.to_string()
+    }
 }
 
 /// Name, help text and value of a metric that each task has.
@@ -146,13 +161,19 @@ pub(super) fn encode<'a>(
     let tasks = ports.flat_map(|(port, backends)| {
         let [number, protocol] = port;
         backends.series().map(move |(name, task, counts)| {
-            let labels = [number.clone(), protocol.clone(), ("name", name), ("task", task)];
+            let labels = [
+                number.clone(),
+                protocol.clone(),
+                ("name", name),
+                ("task", task),
+            ];
             (labels, counts)
         })
     });
     let tasks: Vec<_> = tasks.collect();
     for (name, help, value) in COUNTERS {
-        let mut family = encoder.encode_descriptor(name, help, None, ConstCounter::new(0u64).metric_type())?;
+        let mut family =
+            encoder.encode_descriptor(name, help, None, ConstCounter::new(0u64).metric_type())?;
         for (labels, counts) in &tasks {
             ConstCounter::new(value(counts).get()).encode(family.encode_family(labels)?)?;
         }

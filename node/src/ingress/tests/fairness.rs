@@ -12,11 +12,17 @@ async fn a_client_with_all_permits_is_evicted_for_others() {
     let other = reserve_port();
     let ingress = Ingress::spawn(config(HERE, LIMIT), Arc::<Nodes>::default());
     let open = route(&[(1, HERE, task.address)]);
-    ingress.apply(BTreeMap::from([(tcp(greedy), open.clone()), (tcp(other), open)]), BTreeMap::new());
+    ingress.apply(
+        BTreeMap::from([(tcp(greedy), open.clone()), (tcp(other), open)]),
+        BTreeMap::new(),
+    );
     connect_when_open(other).await;
     connect_when_open(greedy).await;
     let metrics = ingress.metrics();
-    wait_for("the probes to end", || async { metrics.all.open.get() == 0 }).await;
+    wait_for("the probes to end", || async {
+        metrics.all.open.get() == 0
+    })
+    .await;
     let mut held = Vec::new();
     for _ in 0..LIMIT {
         held.push(connect(greedy).await.unwrap().0);
@@ -27,15 +33,28 @@ async fn a_client_with_all_permits_is_evicted_for_others() {
 
     let (mut elsewhere, _) = connect(other).await.expect("another port answers");
     echo(&mut elsewhere, b"hello").await;
-    let ended = timeout(TIMEOUT, held[1].read_u8()).await.unwrap().unwrap_err();
-    assert_eq!(ended.kind(), io::ErrorKind::ConnectionReset, "the longest silent one made room");
+    let ended = timeout(TIMEOUT, held[1].read_u8())
+        .await
+        .unwrap()
+        .unwrap_err();
+    assert_eq!(
+        ended.kind(),
+        io::ErrorKind::ConnectionReset,
+        "the longest silent one made room"
+    );
     echo(&mut held[0], b"still here").await;
     assert_eq!(metrics.connections_evicted.get(), 1);
-    wait_for("its place to be free", || async { metrics.all.open.get() == LIMIT as u64 }).await;
+    wait_for("its place to be free", || async {
+        metrics.all.open.get() == LIMIT as u64
+    })
+    .await;
 
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 9], 0).into()).unwrap();
-    let mut stranger = socket.connect(SocketAddr::new(LOCALHOST, greedy)).await.unwrap();
+    let mut stranger = socket
+        .connect(SocketAddr::new(LOCALHOST, greedy))
+        .await
+        .unwrap();
     let name = timeout(TIMEOUT, stranger.read_u8()).await.unwrap();
     assert_eq!(name.expect("another client of the port is answered"), b'a');
 }
@@ -54,10 +73,16 @@ async fn a_client_with_all_tunnels_to_a_node_makes_room_for_others() {
     let table = BTreeMap::from([(tcp(greedy), there.clone()), (tcp(other), there)]);
     near.apply(table.clone(), BTreeMap::new());
     for port in [greedy, other] {
-        wait_for("port open", || async { TcpStream::connect((LOCALHOST, port)).await.is_ok() }).await;
+        wait_for("port open", || async {
+            TcpStream::connect((LOCALHOST, port)).await.is_ok()
+        })
+        .await;
     }
     far.apply(table, BTreeMap::new());
-    wait_for("the probes to end", || async { near.metrics().all.open.get() == 0 }).await;
+    wait_for("the probes to end", || async {
+        near.metrics().all.open.get() == 0
+    })
+    .await;
     let mut held = Vec::new();
     for _ in 0..4 {
         held.push(connect(greedy).await.unwrap().0);
@@ -79,11 +104,20 @@ async fn a_client_with_many_waiting_connections_leaves_room_for_another() {
     for _ in 0..LIMIT + count {
         held.extend(TcpStream::connect((LOCALHOST, port)).await);
     }
-    wait_for("them to find no place", || async { ingress.metrics().paused.get() >= count as u64 }).await;
+    wait_for("them to find no place", || async {
+        ingress.metrics().paused.get() >= count as u64
+    })
+    .await;
     assert!(ingress.shared.waiting.used() <= permit::WAITING.per_source);
 
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 9], 0).into()).unwrap();
-    let mut other = socket.connect(SocketAddr::new(LOCALHOST, port)).await.unwrap();
-    assert_eq!(timeout(TIMEOUT, other.read_u8()).await.unwrap().unwrap(), b'a');
+    let mut other = socket
+        .connect(SocketAddr::new(LOCALHOST, port))
+        .await
+        .unwrap();
+    assert_eq!(
+        timeout(TIMEOUT, other.read_u8()).await.unwrap().unwrap(),
+        b'a'
+    );
 }

@@ -8,36 +8,63 @@ const CLIENTS: usize = 40;
 
 /// The settings of a port with a limit of connections, or without one.
 fn published(task: &EchoTask, most: Option<u32>) -> Route {
-    let settings = PortSettings { connections: most.and_then(NonZeroU32::new), ..PortSettings::default() };
-    Route { settings, ..route(&[(1, HERE, task.address)]) }
+    let settings = PortSettings {
+        connections: most.and_then(NonZeroU32::new),
+        ..PortSettings::default()
+    };
+    Route {
+        settings,
+        ..route(&[(1, HERE, task.address)])
+    }
 }
 
 #[tokio::test]
 async fn threads_share_a_port_and_leave_it_together() {
     let task = EchoTask::start(b'a').await;
     let port = reserve_port();
-    let config = IngressConfig { forwarders: Forwarders::start().unwrap(), ..config(HERE, CONNECTIONS_MAX) };
+    let config = IngressConfig {
+        forwarders: Forwarders::start().unwrap(),
+        ..config(HERE, CONNECTIONS_MAX)
+    };
     let counts = config.metrics.all.clone();
     let ingress = Ingress::spawn(config, Arc::<Nodes>::default());
     for _ in 0..3 {
-        ingress.apply(BTreeMap::from([(tcp(port), published(&task, None))]), BTreeMap::new());
+        ingress.apply(
+            BTreeMap::from([(tcp(port), published(&task, None))]),
+            BTreeMap::new(),
+        );
         let mut clients = Vec::new();
         for _ in 0..CLIENTS {
             clients.push(connect_when_open(port).await.0);
         }
         for client in &mut clients {
             client.write_all(b"x").await.unwrap();
-            assert_eq!(timeout(TIMEOUT, client.read_u8()).await.unwrap().unwrap(), b'x');
+            assert_eq!(
+                timeout(TIMEOUT, client.read_u8()).await.unwrap().unwrap(),
+                b'x'
+            );
         }
         // The port is free for another program at once, while existing connections go on.
         ingress.apply(BTreeMap::new(), BTreeMap::new());
-        wait_for("the port to be closed", || async { connect(port).await.is_err() }).await;
+        wait_for("the port to be closed", || async {
+            connect(port).await.is_err()
+        })
+        .await;
         drop(TcpListener::bind((LOCALHOST, port)).await.unwrap());
         clients[0].write_all(b"y").await.unwrap();
-        assert_eq!(timeout(TIMEOUT, clients[0].read_u8()).await.unwrap().unwrap(), b'y');
+        assert_eq!(
+            timeout(TIMEOUT, clients[0].read_u8())
+                .await
+                .unwrap()
+                .unwrap(),
+            b'y'
+        );
     }
     assert!(ingress.port_errors().borrow().is_empty());
-    wait_for("all to be counted as closed", || async { counts.open.get() == 0 }).await;
+    wait_for("all to be counted as closed", || async {
+        counts.open.get() == 0
+    })
+    .await;
     assert!(counts.accepted.get() >= 3 * CLIENTS as u64);
 }
 
@@ -45,16 +72,25 @@ async fn threads_share_a_port_and_leave_it_together() {
 async fn a_limit_is_one_limit_for_all_threads() {
     let task = EchoTask::start(b'a').await;
     let port = reserve_port();
-    let config = IngressConfig { forwarders: Forwarders::start().unwrap(), ..config(HERE, CONNECTIONS_MAX) };
+    let config = IngressConfig {
+        forwarders: Forwarders::start().unwrap(),
+        ..config(HERE, CONNECTIONS_MAX)
+    };
     let counts = config.metrics.all.clone();
     let ingress = Ingress::spawn(config, Arc::<Nodes>::default());
-    ingress.apply(BTreeMap::from([(tcp(port), published(&task, Some(1)))]), BTreeMap::new());
+    ingress.apply(
+        BTreeMap::from([(tcp(port), published(&task, Some(1)))]),
+        BTreeMap::new(),
+    );
     let (first, _) = connect_when_open(port).await;
     let mut second = TcpStream::connect((LOCALHOST, port)).await.unwrap();
     wait_for("the port to be full", || async { counts.paused.get() > 0 }).await;
     assert_eq!(counts.open.get(), 1);
     drop(first);
-    assert_eq!(timeout(TIMEOUT, second.read_u8()).await.unwrap().unwrap(), b'a');
+    assert_eq!(
+        timeout(TIMEOUT, second.read_u8()).await.unwrap().unwrap(),
+        b'a'
+    );
 }
 
 #[tokio::test]
@@ -62,7 +98,10 @@ async fn a_limit_holds_for_all_threads_from_when_it_is_set() {
     let task = EchoTask::start(b'a').await;
     let port = reserve_port();
     let other = reserve_port();
-    let config = IngressConfig { forwarders: Forwarders::start().unwrap(), ..config(HERE, CONNECTIONS_MAX) };
+    let config = IngressConfig {
+        forwarders: Forwarders::start().unwrap(),
+        ..config(HERE, CONNECTIONS_MAX)
+    };
     let counts = config.metrics.all.clone();
     let ingress = Ingress::spawn(config, Arc::<Nodes>::default());
     let limited = |most| {
@@ -77,7 +116,11 @@ async fn a_limit_holds_for_all_threads_from_when_it_is_set() {
     for _ in 0..8 {
         held.push(connect_when_open(port).await.0);
     }
-    assert_eq!(counts.paused.get(), 0, "nothing waits where nothing is limited");
+    assert_eq!(
+        counts.paused.get(),
+        0,
+        "nothing waits where nothing is limited"
+    );
     limited(Some(8));
     // Once the other port is open, the limit of this one is in force.
     let (_elsewhere, _) = connect_when_open(other).await;
@@ -85,10 +128,20 @@ async fn a_limit_holds_for_all_threads_from_when_it_is_set() {
     wait_for("the port to be full", || async { counts.paused.get() > 0 }).await;
     // Without the limit this port would have answered by now, as another port has.
     let (_elsewhere_too, _) = connect_when_open(other).await;
-    assert_eq!(counts.open.get(), 10, "eight there and two on the other port");
-    assert_eq!(ninth.try_read(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+    assert_eq!(
+        counts.open.get(),
+        10,
+        "eight there and two on the other port"
+    );
+    assert_eq!(
+        ninth.try_read(&mut [0]).unwrap_err().kind(),
+        io::ErrorKind::WouldBlock
+    );
     limited(None);
-    assert_eq!(timeout(TIMEOUT, ninth.read_u8()).await.unwrap().unwrap(), b'a');
+    assert_eq!(
+        timeout(TIMEOUT, ninth.read_u8()).await.unwrap().unwrap(),
+        b'a'
+    );
     for _ in 0..8 {
         held.push(connect_when_open(port).await.0);
     }

@@ -14,13 +14,21 @@ async fn connections_reach_tasks_of_both_families_here_and_there() {
     let c = EchoTask::start(b'c').await;
     let port = reserve_port();
     let (near, far) = two_nodes();
-    for (backends, want) in
-        [(&[(1, HERE, a.address)][..], b'a'), (&[(2, THERE, b.address)], b'b'), (&[(3, HERE, c.address)], b'c')]
-    {
+    for (backends, want) in [
+        (&[(1, HERE, a.address)][..], b'a'),
+        (&[(2, THERE, b.address)], b'b'),
+        (&[(3, HERE, c.address)], b'c'),
+    ] {
         publish(&near, port, backends).await;
-        far.apply(BTreeMap::from([(tcp(port), route(backends))]), BTreeMap::new());
+        far.apply(
+            BTreeMap::from([(tcp(port), route(backends))]),
+            BTreeMap::new(),
+        );
         // The earlier route table may be in use for a moment.
-        wait_for("the task", || async { connect(port).await.is_ok_and(|(_, name)| name == want) }).await;
+        wait_for("the task", || async {
+            connect(port).await.is_ok_and(|(_, name)| name == want)
+        })
+        .await;
         let (mut stream, _) = connect(port).await.unwrap();
         echo(&mut stream, b"hello").await;
     }
@@ -32,6 +40,10 @@ async fn datagrams_reach_tasks_here_and_there() {
     for node in [HERE, THERE] {
         let port = reserve_port();
         let _nodes = pair(port, &[(1, node, a.address)]).await;
-        assert_eq!(exchange(&client(port).await, b"hello").await, b'a', "{node}");
+        assert_eq!(
+            exchange(&client(port).await, b"hello").await,
+            b'a',
+            "{node}"
+        );
     }
 }

@@ -15,8 +15,20 @@ async fn a_port_accepts_as_many_as_its_service_allows() {
     let ingress = Ingress::spawn(config, Arc::<Nodes>::default());
     let open = route(&[(1, HERE, task.address)]);
     let limited = |most| {
-        let settings = PortSettings { connections: NonZeroU32::new(most), ..PortSettings::default() };
-        let table = [(tcp(port), Route { settings, ..open.clone() }), (tcp(other), open.clone())];
+        let settings = PortSettings {
+            connections: NonZeroU32::new(most),
+            ..PortSettings::default()
+        };
+        let table = [
+            (
+                tcp(port),
+                Route {
+                    settings,
+                    ..open.clone()
+                },
+            ),
+            (tcp(other), open.clone()),
+        ];
         ingress.apply(BTreeMap::from(table), BTreeMap::new());
     };
     limited(2);
@@ -26,12 +38,23 @@ async fn a_port_accepts_as_many_as_its_service_allows() {
     wait_for("the port to be full", || async { counts.paused.get() > 0 }).await;
     // Other ports are not affected. Without the limit this port would have answered by now, too.
     let (_elsewhere, _) = connect_when_open(other).await;
-    assert_eq!(third.try_read(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+    assert_eq!(
+        third.try_read(&mut [0]).unwrap_err().kind(),
+        io::ErrorKind::WouldBlock
+    );
     assert_eq!(counts.open.get(), 3, "two there and one on the other port");
     drop(first);
-    assert_eq!(timeout(TIMEOUT, third.read_u8()).await.unwrap().unwrap(), b'a', "room that became free is used");
+    assert_eq!(
+        timeout(TIMEOUT, third.read_u8()).await.unwrap().unwrap(),
+        b'a',
+        "room that became free is used"
+    );
     let mut fourth = TcpStream::connect((LOCALHOST, port)).await.unwrap();
     limited(3);
-    assert_eq!(timeout(TIMEOUT, fourth.read_u8()).await.unwrap().unwrap(), b'a', "so is room that was given");
+    assert_eq!(
+        timeout(TIMEOUT, fourth.read_u8()).await.unwrap().unwrap(),
+        b'a',
+        "so is room that was given"
+    );
     drop(second);
 }

@@ -15,18 +15,29 @@ fn text_of(ingress: &IngressHandle) -> String {
 }
 
 /// Returns the values of one metric for the tasks of a port, by the task's identifier.
-fn of_tasks(ingress: &IngressHandle, family: &str, published: PublishedPort) -> BTreeMap<String, u64> {
+fn of_tasks(
+    ingress: &IngressHandle,
+    family: &str,
+    published: PublishedPort,
+) -> BTreeMap<String, u64> {
     let number = published.number;
     let protocol = published.transport.name();
-    let start =
-        format!("shoal_ingress_backend_{family}{{port=\"{number}\",protocol=\"{protocol}\",name=\"web.1\",task=\"");
+    let start = format!(
+        "shoal_ingress_backend_{family}{{port=\"{number}\",protocol=\"{protocol}\",name=\"web.1\",task=\""
+    );
     let text = text_of(ingress);
-    let lines = text.lines().filter_map(|line| line.strip_prefix(&start)?.split_once("\"} "));
-    lines.map(|(task, value)| (task.to_owned(), value.parse().unwrap())).collect()
+    let lines = text
+        .lines()
+        .filter_map(|line| line.strip_prefix(&start)?.split_once("\"} "));
+    lines
+        .map(|(task, value)| (task.to_owned(), value.parse().unwrap()))
+        .collect()
 }
 
 fn count(ingress: &IngressHandle, family: &str, port: u16, task: u128) -> Option<u64> {
-    of_tasks(ingress, family, tcp(port)).get(&TaskId(task).to_string()).copied()
+    of_tasks(ingress, family, tcp(port))
+        .get(&TaskId(task).to_string())
+        .copied()
 }
 
 #[tokio::test]
@@ -51,12 +62,17 @@ async fn a_port_counts_its_connections_and_bytes() {
     ];
     let is_counted = |text: &str| {
         wanted.iter().all(|(family, label, count)| {
-            let line = format!("shoal_ingress_{family}{{port=\"{port}\",protocol=\"tcp\"{label}}} {count}");
+            let line = format!(
+                "shoal_ingress_{family}{{port=\"{port}\",protocol=\"tcp\"{label}}} {count}"
+            );
             text.lines().any(|other| other == line)
         })
     };
     // The end of the connection is noticed shortly after its last byte.
-    wait_for("the connection to be counted", || async { is_counted(&text_of(&ingress)) }).await;
+    wait_for("the connection to be counted", || async {
+        is_counted(&text_of(&ingress))
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -67,7 +83,10 @@ async fn connections_are_counted_for_the_task_that_took_them() {
     let (near, far) = two_nodes();
     let backends = [(1, HERE, a.address), (2, THERE, b.address)];
     publish(&near, port, &backends).await;
-    far.apply(BTreeMap::from([(tcp(port), route(&backends))]), BTreeMap::new());
+    far.apply(
+        BTreeMap::from([(tcp(port), route(&backends))]),
+        BTreeMap::new(),
+    );
     let mut kept = Vec::new();
     let mut names = std::collections::BTreeSet::new();
     while names.len() < 2 || kept.len() < 20 {
@@ -75,17 +94,37 @@ async fn connections_are_counted_for_the_task_that_took_them() {
         kept.push(stream);
         names.insert(name);
     }
-    wait_for("the probe of the port to end", || async { near.metrics().all.open.get() == kept.len() as u64 }).await;
+    wait_for("the probe of the port to end", || async {
+        near.metrics().all.open.get() == kept.len() as u64
+    })
+    .await;
     let open = of_tasks(&near, "open", tcp(port));
     let reached = of_tasks(&near, "connections_total", tcp(port));
-    assert_eq!((open.len(), open.values().sum::<u64>()), (2, kept.len() as u64));
+    assert_eq!(
+        (open.len(), open.values().sum::<u64>()),
+        (2, kept.len() as u64)
+    );
     let all = near.metrics().all.clone();
-    assert_eq!(reached.values().sum::<u64>(), all.connected_local.get() + all.connected_remote.get());
-    assert_eq!(count(&near, "connections_total", port, 2), Some(all.connected_remote.get()));
+    assert_eq!(
+        reached.values().sum::<u64>(),
+        all.connected_local.get() + all.connected_remote.get()
+    );
+    assert_eq!(
+        count(&near, "connections_total", port, 2),
+        Some(all.connected_remote.get())
+    );
     drop(kept);
-    wait_for("connections to end", || async { of_tasks(&near, "open", tcp(port)).values().all(|open| *open == 0) })
-        .await;
-    assert_eq!(of_tasks(&near, "connections_total", tcp(port)), reached, "what was counted stays");
+    wait_for("connections to end", || async {
+        of_tasks(&near, "open", tcp(port))
+            .values()
+            .all(|open| *open == 0)
+    })
+    .await;
+    assert_eq!(
+        of_tasks(&near, "connections_total", tcp(port)),
+        reached,
+        "what was counted stays"
+    );
 }
 
 #[tokio::test]
@@ -94,7 +133,12 @@ async fn a_task_that_fails_is_counted_apart_from_one_that_does_not() {
     let b = EchoTask::start(b'b').await;
     let port = reserve_port();
     let ingress = ingress();
-    publish(&ingress, port, &[(1, HERE, a.address), (2, HERE, b.address)]).await;
+    publish(
+        &ingress,
+        port,
+        &[(1, HERE, a.address), (2, HERE, b.address)],
+    )
+    .await;
     a.kill().await;
     wait_for("the dead task to be tried", || async {
         connect(port).await.unwrap();
@@ -106,7 +150,10 @@ async fn a_task_that_fails_is_counted_apart_from_one_that_does_not() {
         assert_eq!(count(&ingress, family, port, 2), Some(0), "{family}");
     }
     let all = ingress.metrics().all.clone();
-    assert_eq!(count(&ingress, "attempts_failed_total", port, 1), Some(all.attempts_failed.get()));
+    assert_eq!(
+        count(&ingress, "attempts_failed_total", port, 1),
+        Some(all.attempts_failed.get())
+    );
 }
 
 #[tokio::test]
@@ -118,10 +165,16 @@ async fn a_task_that_left_is_shown_until_its_last_connection_ends() {
     publish(&ingress, port, &[(1, HERE, a.address)]).await;
     let (old, _) = connect(port).await.unwrap();
     publish(&ingress, port, &[(2, HERE, b.address)]).await;
-    wait_for("the other task", || async { count(&ingress, "open", port, 2).is_some() }).await;
+    wait_for("the other task", || async {
+        count(&ingress, "open", port, 2).is_some()
+    })
+    .await;
     assert!(count(&ingress, "open", port, 1) >= Some(1));
     drop(old);
-    wait_for("the old task to vanish", || async { count(&ingress, "open", port, 1).is_none() }).await;
+    wait_for("the old task to vanish", || async {
+        count(&ingress, "open", port, 1).is_none()
+    })
+    .await;
     assert_eq!(count(&ingress, "connections_total", port, 1), None);
 }
 
@@ -132,7 +185,10 @@ async fn flows_are_counted_for_the_task_that_has_them() {
     let published = PublishedPort::udp(port);
     let ingress = ingress();
     let table = |backends: &[_]| BTreeMap::from([(published, route(backends))]);
-    ingress.apply(table(&[(1, HERE, task.local_addr().unwrap())]), BTreeMap::new());
+    ingress.apply(
+        table(&[(1, HERE, task.local_addr().unwrap())]),
+        BTreeMap::new(),
+    );
     let client = tokio::net::UdpSocket::bind((LOCALHOST, 0)).await.unwrap();
     client.connect((LOCALHOST, port)).await.unwrap();
     let want = BTreeMap::from([(TaskId(1).to_string(), 1)]);
@@ -144,7 +200,10 @@ async fn flows_are_counted_for_the_task_that_has_them() {
     .await;
     assert_eq!(of_tasks(&ingress, "connections_total", published), want);
     ingress.apply(BTreeMap::new(), BTreeMap::new());
-    wait_for("the port to close", || async { of_tasks(&ingress, "open", published).is_empty() }).await;
+    wait_for("the port to close", || async {
+        of_tasks(&ingress, "open", published).is_empty()
+    })
+    .await;
 }
 
 #[test]
@@ -168,13 +227,20 @@ fn tasks_beyond_the_bound_are_counted_together() {
     };
     let text = shown();
     let family = "shoal_ingress_backend_connections_total";
-    assert_eq!(text.matches(&format!("{family}{{")).count(), BACKENDS_MAX + 1);
-    let others = format!("{family}{{port=\"81\",protocol=\"tcp\",name=\"other\",task=\"other\"}} 176");
+    assert_eq!(
+        text.matches(&format!("{family}{{")).count(),
+        BACKENDS_MAX + 1
+    );
+    let others =
+        format!("{family}{{port=\"81\",protocol=\"tcp\",name=\"other\",task=\"other\"}} 176");
     assert!(text.contains(&others), "{others}");
     // A task gets counters of its own as soon as there is room, and is not counted as `other` for ever.
     first.backends(&BTreeMap::new());
     let counts = second.backends(&route(&tasks).backends);
     drop(OpenConnection::new(counts[&TaskId(600)].clone()));
-    let own = format!("{family}{{port=\"81\",protocol=\"tcp\",name=\"web.1\",task=\"{}\"}} 1\n", TaskId(600));
+    let own = format!(
+        "{family}{{port=\"81\",protocol=\"tcp\",name=\"web.1\",task=\"{}\"}} 1\n",
+        TaskId(600)
+    );
     assert!(shown().contains(&own));
 }

@@ -18,16 +18,26 @@ static LOCKS: Mutex<Vec<UnixDatagram>> = Mutex::new(Vec::new());
 /// Reserves a free TCP and UDP port outside the ephemeral range, for the rest of this process.
 pub(in crate::ingress) fn reserve_port() -> u16 {
     let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap();
-    let bounds: Vec<u16> = range.split_whitespace().map(|bound| bound.parse().unwrap()).collect();
+    let bounds: Vec<u16> = range
+        .split_whitespace()
+        .map(|bound| bound.parse().unwrap())
+        .collect();
     let ephemeral = bounds[0]..=bounds[1];
-    let mut candidates = (1024..=u16::MAX).rev().filter(|port| !ephemeral.contains(port));
-    candidates.find(|port| try_reserve(*port)).expect("no port outside net.ipv4.ip_local_port_range is free")
+    let mut candidates = (1024..=u16::MAX)
+        .rev()
+        .filter(|port| !ephemeral.contains(port));
+    candidates
+        .find(|port| try_reserve(*port))
+        .expect("no port outside net.ipv4.ip_local_port_range is free")
 }
 
 fn try_reserve(port: u16) -> bool {
     let name = SocketAddr::from_abstract_name(format!("shoal-test-port-{port}")).unwrap();
-    let Ok(lock) = UnixDatagram::bind_addr(&name) else { return false };
-    let is_free = TcpListener::bind((LOCALHOST, port)).is_ok() && UdpSocket::bind((LOCALHOST, port)).is_ok();
+    let Ok(lock) = UnixDatagram::bind_addr(&name) else {
+        return false;
+    };
+    let is_free =
+        TcpListener::bind((LOCALHOST, port)).is_ok() && UdpSocket::bind((LOCALHOST, port)).is_ok();
     LOCKS.lock().extend(is_free.then_some(lock));
     is_free
 }

@@ -25,7 +25,12 @@ impl EchoDatagrams {
                 let (bytes, from) = socket.recv_from(&mut buffer[1..]).await.unwrap();
                 buffer[0] = name;
                 // The longest datagram loses one byte to the name, as an answer may not be longer than a datagram.
-                let _ = socket.send_to(&buffer[..(bytes + 1).min(datagrams::DATAGRAM_BYTES_MAX)], from).await;
+                let _ = socket
+                    .send_to(
+                        &buffer[..(bytes + 1).min(datagrams::DATAGRAM_BYTES_MAX)],
+                        from,
+                    )
+                    .await;
             }
         });
         Self { address, server }
@@ -53,7 +58,8 @@ pub(super) async fn exchange(client: &UdpSocket, datagram: &[u8]) -> u8 {
         let _ = client.send(datagram).await;
         while let Ok(Ok(bytes)) = timeout(RESEND, client.recv(&mut buffer)).await {
             // An earlier datagram that was sent twice is also answered twice.
-            if buffer[1..bytes] == datagram[..datagram.len().min(datagrams::DATAGRAM_BYTES_MAX - 1)] {
+            if buffer[1..bytes] == datagram[..datagram.len().min(datagrams::DATAGRAM_BYTES_MAX - 1)]
+            {
                 return buffer[0];
             }
         }
@@ -66,11 +72,17 @@ fn table(port: u16, backends: &[(u128, NodeId, SocketAddr)]) -> RouteTable {
 }
 
 /// Returns two nodes. The far one has the port in its table but cannot open it, as both share the loopback address.
-pub(super) async fn pair(port: u16, backends: &[(u128, NodeId, SocketAddr)]) -> (IngressHandle, IngressHandle) {
+pub(super) async fn pair(
+    port: u16,
+    backends: &[(u128, NodeId, SocketAddr)],
+) -> (IngressHandle, IngressHandle) {
     let (near, far) = two_nodes();
     near.apply(table(port, backends), BTreeMap::new());
     // The port is open once this test can no longer bind it.
-    wait_for("port open", || async { UdpSocket::bind((LOCALHOST, port)).await.is_err() }).await;
+    wait_for("port open", || async {
+        UdpSocket::bind((LOCALHOST, port)).await.is_err()
+    })
+    .await;
     far.apply(table(port, backends), BTreeMap::new());
     (near, far)
 }
@@ -97,8 +109,14 @@ async fn clients_are_spread_and_each_keeps_its_task() {
     let counted = near.metrics();
     assert_eq!(counted.all.accepted.get(), 40);
     assert_eq!(counted.all.open.get(), 40);
-    assert_eq!(counted.all.connected_local.get() + counted.all.connected_remote.get(), 40);
-    assert_eq!(far.metrics().tunnels_served.get(), counted.all.connected_remote.get());
+    assert_eq!(
+        counted.all.connected_local.get() + counted.all.connected_remote.get(),
+        40
+    );
+    assert_eq!(
+        far.metrics().tunnels_served.get(),
+        counted.all.connected_remote.get()
+    );
 }
 
 #[tokio::test]
@@ -107,7 +125,10 @@ async fn the_longest_datagram_passes_both_ways() {
         let task = EchoDatagrams::start(b'a').await;
         let port = reserve_port();
         let _nodes = pair(port, &[(1, node, task.address)]).await;
-        assert_eq!(exchange(&client(port).await, &vec![7; datagrams::DATAGRAM_BYTES_MAX]).await, b'a');
+        assert_eq!(
+            exchange(&client(port).await, &vec![7; datagrams::DATAGRAM_BYTES_MAX]).await,
+            b'a'
+        );
     }
 }
 
@@ -121,13 +142,24 @@ async fn a_task_that_dies_is_replaced_for_its_flows() {
         let client = client(port).await;
         assert_eq!(exchange(&client, b"hello").await, b'a');
         for handle in [&near, &far] {
-            handle.apply(table(port, &[(1, node, a.address), (2, node, b.address)]), BTreeMap::new());
+            handle.apply(
+                table(port, &[(1, node, a.address), (2, node, b.address)]),
+                BTreeMap::new(),
+            );
         }
-        assert_eq!(exchange(&client, b"hello").await, b'a', "another task moves no flow");
+        assert_eq!(
+            exchange(&client, b"hello").await,
+            b'a',
+            "another task moves no flow"
+        );
         a.kill().await;
         let start = Instant::now();
         assert_eq!(exchange(&client, b"after").await, b'b');
-        assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
+        assert!(
+            start.elapsed() < Duration::from_secs(5),
+            "{:?}",
+            start.elapsed()
+        );
         assert!(near.metrics().all.ejections.get() >= 1);
         assert_eq!(near.metrics().all.open.get(), 1);
     }
@@ -143,7 +175,10 @@ async fn a_task_that_left_the_route_gets_no_more() {
     let client = client(port).await;
     assert_eq!(exchange(&client, b"hello").await, b'a');
     ingress.apply(table(port, &[(2, HERE, b.address)]), BTreeMap::new());
-    wait_for("route to move", || async { exchange(&client, b"hello").await == b'b' }).await;
+    wait_for("route to move", || async {
+        exchange(&client, b"hello").await == b'b'
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -152,7 +187,10 @@ async fn a_node_that_does_not_answer_is_passed_over() {
     let port = reserve_port();
     let ingress = ingress();
     let gone = SocketAddr::new(LOCALHOST, 1);
-    ingress.apply(table(port, &[(1, NodeId(99), gone), (2, HERE, task.address)]), BTreeMap::new());
+    ingress.apply(
+        table(port, &[(1, NodeId(99), gone), (2, HERE, task.address)]),
+        BTreeMap::new(),
+    );
     for _ in 0..10 {
         assert_eq!(exchange(&client(port).await, b"hello").await, b'a');
     }
@@ -170,7 +208,10 @@ async fn without_a_backend_there_is_no_reply_and_no_flow() {
     })
     .await;
     let mut buffer = [0; 16];
-    while timeout(Duration::ZERO, client.recv(&mut buffer)).await.is_ok_and(|result| result.is_err()) {}
+    while timeout(Duration::ZERO, client.recv(&mut buffer))
+        .await
+        .is_ok_and(|result| result.is_err())
+    {}
     assert!(timeout(RESEND, client.recv(&mut buffer)).await.is_err());
     assert!(ingress.shared.flows().is_empty());
 }
@@ -179,7 +220,10 @@ async fn without_a_backend_there_is_no_reply_and_no_flow() {
 async fn the_table_of_flows_is_bounded() {
     let task = EchoDatagrams::start(b'a').await;
     let port = reserve_port();
-    let config = IngressConfig { flows_max: 4, ..config(HERE, CONNECTIONS_MAX) };
+    let config = IngressConfig {
+        flows_max: 4,
+        ..config(HERE, CONNECTIONS_MAX)
+    };
     let ingress = Ingress::spawn(config, Arc::<Nodes>::default());
     ingress.apply(table(port, &[(1, HERE, task.address)]), BTreeMap::new());
     let mut clients = Vec::new();
@@ -203,13 +247,22 @@ async fn both_transports_may_publish_one_number() {
     let ingress = ingress();
     let table = BTreeMap::from([
         (tcp(port), route(&[(1, HERE, stream.address)])),
-        (PublishedPort::udp(port), route(&[(2, HERE, datagrams.address)])),
+        (
+            PublishedPort::udp(port),
+            route(&[(2, HERE, datagrams.address)]),
+        ),
     ]);
     ingress.apply(table, BTreeMap::new());
     assert_eq!(exchange(&client(port).await, b"hello").await, b'd');
-    wait_for("port open", || async { connect(port).await.is_ok_and(|(_, name)| name == b's') }).await;
+    wait_for("port open", || async {
+        connect(port).await.is_ok_and(|(_, name)| name == b's')
+    })
+    .await;
     // A tunnel for one transport does not reach a port of the other.
-    for (task, container_port, is_stream) in [(1, stream.address.port(), true), (2, datagrams.address.port(), false)] {
+    for (task, container_port, is_stream) in [
+        (1, stream.address.port(), true),
+        (2, datagrams.address.port(), false),
+    ] {
         for asks_stream in [true, false] {
             let (mut near_end, far_end) = tokio::io::duplex(1024);
             let far = ingress.clone();
@@ -230,7 +283,10 @@ async fn a_host_port_leads_to_the_local_task() {
     let task = EchoDatagrams::start(b'a').await;
     let port = reserve_port();
     let ingress = ingress();
-    ingress.apply(BTreeMap::new(), BTreeMap::from([(PublishedPort::udp(port), task.address)]));
+    ingress.apply(
+        BTreeMap::new(),
+        BTreeMap::from([(PublishedPort::udp(port), task.address)]),
+    );
     assert_eq!(exchange(&client(port).await, b"hello").await, b'a');
 }
 
@@ -242,14 +298,27 @@ async fn a_taken_port_is_reported_and_a_closed_one_is_free() {
     let port = squatter.local_addr().unwrap().port();
     ingress.apply(table(port, &[(1, HERE, task.address)]), BTreeMap::new());
     let mut errors = ingress.port_errors();
-    let reported = timeout(TIMEOUT, errors.wait_for(|errors| !errors.is_empty())).await.unwrap().unwrap().clone();
-    assert!(reported[&PublishedPort::udp(port)].contains("in use"), "{reported:?}");
+    let reported = timeout(TIMEOUT, errors.wait_for(|errors| !errors.is_empty()))
+        .await
+        .unwrap()
+        .unwrap()
+        .clone();
+    assert!(
+        reported[&PublishedPort::udp(port)].contains("in use"),
+        "{reported:?}"
+    );
     drop(squatter);
     assert_eq!(exchange(&client(port).await, b"hello").await, b'a');
     assert!(ingress.port_errors().borrow().is_empty());
     ingress.apply(BTreeMap::new(), BTreeMap::new());
-    wait_for("port closed", || async { UdpSocket::bind((LOCALHOST, port)).await.is_ok() }).await;
-    wait_for("flows to end", || async { ingress.shared.flows().is_empty() }).await;
+    wait_for("port closed", || async {
+        UdpSocket::bind((LOCALHOST, port)).await.is_ok()
+    })
+    .await;
+    wait_for("flows to end", || async {
+        ingress.shared.flows().is_empty()
+    })
+    .await;
     assert_eq!(ingress.metrics().all.open.get(), 0);
 }
 
@@ -261,12 +330,21 @@ async fn a_client_whose_datagrams_wait_for_a_tunnel_leaves_room_for_another() {
     let backends = [(1, THERE, task.address)];
     let (near, _far) = pair(port, &backends).await;
     let to_silent_node = table(flooded, &[(2, NodeId(99), SocketAddr::new(LOCALHOST, 1))]);
-    near.apply(table(port, &backends).into_iter().chain(to_silent_node).collect(), BTreeMap::new());
+    near.apply(
+        table(port, &backends)
+            .into_iter()
+            .chain(to_silent_node)
+            .collect(),
+        BTreeMap::new(),
+    );
 
     let datagram = vec![0; 60_000];
     let deadline = Instant::now() + TIMEOUT;
     while near.metrics().datagrams_dropped.get() == 0 {
-        assert!(Instant::now() < deadline, "the client's share does not fill up");
+        assert!(
+            Instant::now() < deadline,
+            "the client's share does not fill up"
+        );
         let _ = client(flooded).await.send(&datagram).await; // the port may not be open yet
         tokio::task::yield_now().await;
     }
@@ -276,6 +354,9 @@ async fn a_client_whose_datagrams_wait_for_a_tunnel_leaves_room_for_another() {
     other.connect((LOCALHOST, port)).await.unwrap();
     other.send(&datagram).await.unwrap();
     let mut answer = [0];
-    timeout(TIMEOUT, other.recv(&mut answer)).await.expect("its only datagram is answered").unwrap();
+    timeout(TIMEOUT, other.recv(&mut answer))
+        .await
+        .expect("its only datagram is answered")
+        .unwrap();
     assert_eq!(&answer, b"a");
 }

@@ -90,17 +90,27 @@ impl Upstream {
         let (sink, replies) = match path {
             Path::Task(socket) => {
                 port.metrics.add(|port| &port.connected_local, 1);
-                (Sink::Task(socket.clone()), tokio::spawn(flow.relay_local(socket, selected.count_open())))
+                (
+                    Sink::Task(socket.clone()),
+                    tokio::spawn(flow.relay_local(socket, selected.count_open())),
+                )
             }
             Path::Tunnel => {
                 let (sender, queue) = mpsc::channel(QUEUE_MAX);
                 let backend = (selected.backend.clone(), selected.counts.clone());
-                (Sink::Tunnel(sender), tokio::spawn(flow.relay_remote(backend, queue)))
+                (
+                    Sink::Tunnel(sender),
+                    tokio::spawn(flow.relay_remote(backend, queue)),
+                )
             }
         };
         port.metrics.add(|port| &port.accepted, 1);
         port.metrics.add(|port| &port.open, 1);
-        Self { sink, reply_task: replies.abort_handle(), selected }
+        Self {
+            sink,
+            reply_task: replies.abort_handle(),
+            selected,
+        }
     }
 
     /// Returns the task that the flow goes to.
@@ -110,16 +120,29 @@ impl Upstream {
 
     /// Sends a client's datagram to the backend. Returns false if it was dropped. An error means that the backend is
     /// unreachable.
-    pub(super) fn send(&self, shared: &Shared, client: IpAddr, datagram: &[u8]) -> io::Result<bool> {
+    pub(super) fn send(
+        &self,
+        shared: &Shared,
+        client: IpAddr,
+        datagram: &[u8],
+    ) -> io::Result<bool> {
         let queue = match &self.sink {
             Sink::Task(socket) => return datagrams::send(socket, datagram),
             Sink::Tunnel(queue) => queue,
         };
-        let Some(frame) = datagrams::frame(datagram) else { return Ok(false) };
-        let Some(bytes) = shared.queued_bytes.try_acquire_many(client_key(client), frame.len()) else {
+        let Some(frame) = datagrams::frame(datagram) else {
             return Ok(false);
         };
-        match queue.try_send(Queued { frame, _bytes: bytes }) {
+        let Some(bytes) = shared
+            .queued_bytes
+            .try_acquire_many(client_key(client), frame.len())
+        else {
+            return Ok(false);
+        };
+        match queue.try_send(Queued {
+            frame,
+            _bytes: bytes,
+        }) {
             Ok(()) => Ok(true),
             Err(mpsc::error::TrySendError::Full(_)) => Ok(false),
             Err(mpsc::error::TrySendError::Closed(_)) => Err(io::ErrorKind::NotConnected.into()),
@@ -136,7 +159,9 @@ impl Drop for Upstream {
 
 impl fmt::Debug for Upstream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Upstream").field("task", &self.selected.task).finish_non_exhaustive()
+        f.debug_struct("Upstream")
+            .field("task", &self.selected.task)
+            .finish_non_exhaustive()
     }
 }
 
@@ -149,7 +174,14 @@ impl Flow {
         id: FlowId,
         task: TaskId,
     ) -> Self {
-        Self { shared: shared.clone(), port: port.clone(), socket: Arc::downgrade(socket), key, id, task }
+        Self {
+            shared: shared.clone(),
+            port: port.clone(),
+            socket: Arc::downgrade(socket),
+            key,
+            id,
+            task,
+        }
     }
 
     async fn relay_local(self, socket: Arc<UdpSocket>, _open: OpenConnection) {
@@ -161,7 +193,11 @@ impl Flow {
         }
     }
 
-    async fn relay_remote(self, (backend, counts): (Backend, Arc<BackendCounts>), queue: Receiver<Queued>) {
+    async fn relay_remote(
+        self,
+        (backend, counts): (Backend, Arc<BackendCounts>),
+        queue: Receiver<Queued>,
+    ) {
         let open = async {
             let mut stream = self.shared.tunnels.open_datagrams(backend.node).await?;
             tunnel::request(&mut stream, self.task, backend.port).await?;
@@ -183,7 +219,11 @@ impl Flow {
     }
 
     /// Relays datagrams in both directions until one of them ends.
-    async fn relay(&self, stream: Box<dyn TunnelStream>, queue: Receiver<Queued>) -> Result<(), TunnelError> {
+    async fn relay(
+        &self,
+        stream: Box<dyn TunnelStream>,
+        queue: Receiver<Queued>,
+    ) -> Result<(), TunnelError> {
         let (mut from_far, to_far) = tokio::io::split(stream);
         let replies = async {
             while let Some(datagram) = datagrams::read(&mut from_far).await? {
@@ -205,27 +245,51 @@ impl Flow {
             Answer::First => self.port.record_success(self.task),
             Answer::Subsequent => {}
         }
-        let Some(socket) = self.socket.upgrade() else { return };
+        let Some(socket) = self.socket.upgrade() else {
+            return;
+        };
         match socket.send(datagram, self.key.client, self.key.local) {
-            Ok(()) => self.port.metrics.add(|port| &port.bytes_out, datagram.len() as u64),
+            Ok(()) => self
+                .port
+                .metrics
+                .add(|port| &port.bytes_out, datagram.len() as u64),
             Err(error) => trace!(port = %self.port.published, %error, "failed to answer a client"),
         }
     }
 
     fn fail(&self, error: &dyn fmt::Display) {
-        end(&self.shared, &self.port, &self.key, self.id, self.task, error);
+        end(
+            &self.shared,
+            &self.port,
+            &self.key,
+            self.id,
+            self.task,
+            error,
+        );
     }
 }
 
 /// Ends a flow whose backend failed, unless it has ended already. The client's next datagram gets another backend.
-pub(super) fn end(shared: &Shared, port: &Port, key: &FlowKey, id: FlowId, task: TaskId, error: &dyn fmt::Display) {
-    let Some(upstream) = shared.flows().end(key, id) else { return };
+pub(super) fn end(
+    shared: &Shared,
+    port: &Port,
+    key: &FlowKey,
+    id: FlowId,
+    task: TaskId,
+    error: &dyn fmt::Display,
+) {
+    let Some(upstream) = shared.flows().end(key, id) else {
+        return;
+    };
     debug!(port = %port.published, %task, node = %upstream.selected.backend.node, %error, "backend failed a flow");
     port.record_failure(task, &upstream.selected.counts, (shared.config.clock)());
 }
 
 /// Writes the queued datagrams until the flow ends.
-async fn write_all(mut queue: Receiver<Queued>, mut stream: impl AsyncWrite + Unpin) -> io::Result<()> {
+async fn write_all(
+    mut queue: Receiver<Queued>,
+    mut stream: impl AsyncWrite + Unpin,
+) -> io::Result<()> {
     while let Some(mut queued) = queue.recv().await {
         loop {
             stream.write_all(&queued.frame).await?;

@@ -24,14 +24,21 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     pub(super) fn read(member: &Member, secret: String) -> Self {
-        let url = member.secret_by_name(&secret).and_then(|content| parse_url(&secret, &content));
+        let url = member
+            .secret_by_name(&secret)
+            .and_then(|content| parse_url(&secret, &content));
         Self { secret, url }
     }
 
     pub(super) async fn post(&self, text: &str) -> Result<(), String> {
         let url = self.url.clone()?;
         let (content_type, body) = payload::encode(url.path(), text);
-        call(Request::post(url).header(CONTENT_TYPE, content_type).body(body.into())).await
+        call(
+            Request::post(url)
+                .header(CONTENT_TYPE, content_type)
+                .body(body.into()),
+        )
+        .await
     }
 
     pub(super) async fn get(&self) -> Result<(), String> {
@@ -41,9 +48,16 @@ impl Endpoint {
 
 impl Member {
     /// Refuses settings whose secrets hold no URL. That they exist is checked with the write.
-    pub(in crate::runtime) fn check_alert_urls(&self, cluster: &ClusterObject) -> Result<(), WriteError> {
+    pub(in crate::runtime) fn check_alert_urls(
+        &self,
+        cluster: &ClusterObject,
+    ) -> Result<(), WriteError> {
         let settings = cluster.shown();
-        for secret in settings.alert_webhook.iter().chain(&settings.alert_heartbeat) {
+        for secret in settings
+            .alert_webhook
+            .iter()
+            .chain(&settings.alert_heartbeat)
+        {
             if let Ok(content) = self.secret_by_name(secret) {
                 parse_url(secret, &content).map_err(WriteError::Invalid)?;
             }
@@ -53,8 +67,12 @@ impl Member {
 }
 
 fn parse_url(secret: &str, content: &[u8]) -> Result<Uri, String> {
-    let url = Uri::try_from(content.trim_ascii()).ok().filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
-    url.ok_or_else(|| format!("secret {secret} has to hold one URL that begins with https:// or http://"))
+    let url = Uri::try_from(content.trim_ascii())
+        .ok()
+        .filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
+    url.ok_or_else(|| {
+        format!("secret {secret} has to hold one URL that begins with https:// or http://")
+    })
 }
 
 async fn call(request: hyper::http::Result<Request<Bytes>>) -> Result<(), String> {

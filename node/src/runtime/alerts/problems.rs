@@ -34,17 +34,48 @@ pub(super) async fn of_cluster(
     alerts: &Alerts,
 ) -> Option<Vec<Problem>> {
     let status = backend.status().await.ok().filter(|status| status.quorum)?;
-    let hostnames: BTreeMap<NodeId, &str> = status.nodes.iter().map(|node| (node.id, node.hostname.as_str())).collect();
+    let hostnames: BTreeMap<NodeId, &str> = status
+        .nodes
+        .iter()
+        .map(|node| (node.id, node.hostname.as_str()))
+        .collect();
     let hostname = hostnames.get(&status.node)?;
-    let shared = status.problems.iter().filter(|problem| !problem.key.starts_with(LOCAL));
-    let mut problems: Vec<Problem> = shared.map(|problem| naming_node(problem, hostname)).collect();
-    let query = SnapshotQuery { under_replicated_at: Some(backend.now()), ..SnapshotQuery::default() };
-    problems.extend(backend.snapshot(query).await.ok()?.under_replicated.iter().map(of_service));
-    problems.extend(event_loop.read_control(|control, now| Some(of_history(control?, now))).await.ok()??);
+    let shared = status
+        .problems
+        .iter()
+        .filter(|problem| !problem.key.starts_with(LOCAL));
+    let mut problems: Vec<Problem> = shared
+        .map(|problem| naming_node(problem, hostname))
+        .collect();
+    let query = SnapshotQuery {
+        under_replicated_at: Some(backend.now()),
+        ..SnapshotQuery::default()
+    };
+    problems.extend(
+        backend
+            .snapshot(query)
+            .await
+            .ok()?
+            .under_replicated
+            .iter()
+            .map(of_service),
+    );
+    problems.extend(
+        event_loop
+            .read_control(|control, now| Some(of_history(control?, now)))
+            .await
+            .ok()??,
+    );
 
-    let others = status.nodes.iter().filter(|node| node.state == NodeState::Ready && node.id != status.node);
+    let others = status
+        .nodes
+        .iter()
+        .filter(|node| node.state == NodeState::Ready && node.id != status.node);
     let asked = local.next_round(&others.map(|node| node.id).collect());
-    let queries: Vec<_> = asked.into_iter().map(|node| of_node(backend, node)).collect();
+    let queries: Vec<_> = asked
+        .into_iter()
+        .map(|node| of_node(backend, node))
+        .collect();
     for (node, answer) in join_all(queries).await.into_iter().flatten() {
         local.record(node, hostnames.get(&node)?, &answer);
     }
@@ -55,13 +86,29 @@ pub(super) async fn of_cluster(
 
 /// Returns the problem of a lost quorum. It names this node, which may be the one that is cut off.
 pub(super) async fn of_quorum(backend: &NodeBackend) -> Vec<Problem> {
-    let problems = backend.status().await.map(|status| status.problems).unwrap_or_default();
+    let problems = backend
+        .status()
+        .await
+        .map(|status| status.problems)
+        .unwrap_or_default();
     let hostname = backend.node_status().hostname;
     let lost = problems.into_iter().filter(|problem| problem.key == QUORUM);
-    lost.map(|Problem { key, message }| Problem { key, message: format!("on {hostname}: {message}") }).collect()
+    lost.map(|Problem { key, message }| Problem {
+        key,
+        message: format!("on {hostname}: {message}"),
+    })
+    .collect()
 }
 
-fn of_service(UnderReplicatedService { id, name, running, desired, reason }: &UnderReplicatedService) -> Problem {
+fn of_service(
+    UnderReplicatedService {
+        id,
+        name,
+        running,
+        desired,
+        reason,
+    }: &UnderReplicatedService,
+) -> Problem {
     Problem {
         key: format!("service/{id}"),
         message: format!("service {name} runs {running} of {desired} tasks: {reason}"),
@@ -74,14 +121,27 @@ fn of_history(control: &Control, now: Now) -> Vec<Problem> {
         key: "replication".to_owned(),
         message: "the nodes are not in sync; 'shoal status' shows whose digest differs".to_owned(),
     });
-    crash_loops(control.store(), now.wall).chain(diverged).collect()
+    crash_loops(control.store(), now.wall)
+        .chain(diverged)
+        .collect()
 }
 
 async fn of_node(backend: &NodeBackend, node: NodeId) -> Option<(NodeId, Vec<Problem>)> {
     let query = async {
-        let request = Request::get("/shoal/problems").header(HOST, "node").body(Body::empty()).ok()?;
+        let request = Request::get("/shoal/problems")
+            .header(HOST, "node")
+            .body(Body::empty())
+            .ok()?;
         let response = backend.forward(node, request).await.ok()?;
-        serde_json::from_slice(&to_bytes(response.into_body(), ANSWER_BYTES_MAX).await.ok()?).ok()
+        serde_json::from_slice(
+            &to_bytes(response.into_body(), ANSWER_BYTES_MAX)
+                .await
+                .ok()?,
+        )
+        .ok()
     };
-    Some((node, tokio::time::timeout(ANSWER_TIMEOUT, query).await.ok()??))
+    Some((
+        node,
+        tokio::time::timeout(ANSWER_TIMEOUT, query).await.ok()??,
+    ))
 }

@@ -41,7 +41,9 @@ impl Fetcher {
     /// Follows the node's table until the ingress ends.
     pub(super) async fn run(mut self) -> Result<(), watch::error::RecvError> {
         let data_dir = self.data_dir.clone();
-        let mut bundles = spawn_blocking(move || key_cache::load(&data_dir)).await.unwrap_or_default();
+        let mut bundles = spawn_blocking(move || key_cache::load(&data_dir))
+            .await
+            .unwrap_or_default();
         // Before the first table nothing is wanted, which would remove the copies.
         self.tables.changed().await?;
         let mut retries = 0;
@@ -58,7 +60,10 @@ impl Fetcher {
             if retries == WARN_AFTER {
                 tracing::warn!(%error, "failed to get or store the keys for HTTPS; retrying");
             }
-            timeout(backoff::exponential(RETRY_MIN, RETRY_MAX, retries), changed).await.ok().transpose()?;
+            timeout(backoff::exponential(RETRY_MIN, RETRY_MAX, retries), changed)
+                .await
+                .ok()
+                .transpose()?;
             retries = retries.saturating_add(1);
         }
     }
@@ -66,11 +71,15 @@ impl Fetcher {
     async fn fetch_missing(&self, keys: &SiteKeys, bundles: &mut Bundles) -> io::Result<()> {
         bundles.retain(|host, _| keys.wanted.contains_key(host));
         self.serve(bundles);
-        let missing = keys.wanted.iter().filter(|(host, (_, id))| bundles.get(*host).is_none_or(|it| it.id() != *id));
+        let missing = keys
+            .wanted
+            .iter()
+            .filter(|(host, (_, id))| bundles.get(*host).is_none_or(|it| it.id() != *id));
         let missing: Vec<_> = missing.collect();
         let mut result = Ok(());
         for batch in missing.chunks(CONCURRENCY_MAX) {
-            let fetched = join_all(batch.iter().map(|(_, (site, id))| self.fetch(*site, *id))).await;
+            let fetched =
+                join_all(batch.iter().map(|(_, (site, id))| self.fetch(*site, *id))).await;
             for ((host, _), bundle) in batch.iter().zip(fetched) {
                 match bundle {
                     Ok(bundle) => drop(bundles.insert((*host).clone(), Arc::new(bundle))),
@@ -84,27 +93,44 @@ impl Fetcher {
 
     async fn fetch(&self, site: Key, id: u128) -> io::Result<Bundle> {
         let local = self.event_loop.read_member(move |member| {
-            Ok(member.site_key_for(member.control.me(), site, id).map_err(|_| member.linked_managers()))
+            Ok(member
+                .site_key_for(member.control.me(), site, id)
+                .map_err(|_| member.linked_managers()))
         });
         let pem = match local.await.map_err(io::Error::other)? {
             Ok(pem) => pem,
             Err(managers) => {
                 let manager = managers.choose(&mut rand::rng()).copied();
                 let manager = manager.ok_or_else(|| io::Error::other("no manager is connected"))?;
-                let request = self.transport.secret(manager, TaskId::default(), SecretKind::SiteKey(site, id));
+                let request = self.transport.secret(
+                    manager,
+                    TaskId::default(),
+                    SecretKind::SiteKey(site, id),
+                );
                 request.await.map_err(io::Error::other)?
             }
         };
-        spawn_blocking(move || Bundle::parse(&pem)).await?.map_err(io::Error::other)
+        spawn_blocking(move || Bundle::parse(&pem))
+            .await?
+            .map_err(io::Error::other)
     }
 
     fn serve(&self, bundles: &Bundles) {
-        self.served.send_replace(bundles.iter().map(|(host, it)| (host.clone(), it.certified.clone())).collect());
+        self.served.send_replace(
+            bundles
+                .iter()
+                .map(|(host, it)| (host.clone(), it.certified.clone()))
+                .collect(),
+        );
     }
 
     async fn cache(&self, keys: &SiteKeys, bundles: &Bundles) -> io::Result<()> {
         let data_dir = self.data_dir.clone();
-        let cached = if keys.are_cached { bundles.clone() } else { Bundles::new() };
+        let cached = if keys.are_cached {
+            bundles.clone()
+        } else {
+            Bundles::new()
+        };
         spawn_blocking(move || key_cache::store(&data_dir, &cached)).await?
     }
 }

@@ -66,14 +66,31 @@ pub(in crate::runtime) fn start(
     socket: Option<PathBuf>,
 ) -> (TaskFiles, mpsc::Receiver<FileRequest>) {
     let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
-    (TaskFiles::new(node, Arc::new(Fetcher { requests, transport })).with_socket(socket), receiver)
+    (
+        TaskFiles::new(
+            node,
+            Arc::new(Fetcher {
+                requests,
+                transport,
+            }),
+        )
+        .with_socket(socket),
+        receiver,
+    )
 }
 
 #[async_trait]
 impl FileSource for Fetcher {
     async fn content(&self, task: TaskId, file: &PlannedFile) -> Result<FileContent, AccessError> {
-        let Authorized { location, is_template } = self.authorize(task, Requested::File(file.kind, file.id)).await?;
-        let bytes = self.fetch(task, location, SecretKind::Secret(file.id)).await?;
+        let Authorized {
+            location,
+            is_template,
+        } = self
+            .authorize(task, Requested::File(file.kind, file.id))
+            .await?;
+        let bytes = self
+            .fetch(task, location, SecretKind::Secret(file.id))
+            .await?;
         Ok(FileContent { bytes, is_template })
     }
 
@@ -83,8 +100,9 @@ impl FileSource for Fetcher {
         if bytes.is_empty() {
             return Ok(None);
         }
-        let auth = serde_json::from_slice(&bytes)
-            .map_err(|_| AccessError::Refused("the registry credentials are malformed".to_owned()))?;
+        let auth = serde_json::from_slice(&bytes).map_err(|_| {
+            AccessError::Refused("the registry credentials are malformed".to_owned())
+        })?;
         Ok(Some(auth))
     }
 }
@@ -94,12 +112,20 @@ impl Fetcher {
     async fn authorize(&self, task: TaskId, what: Requested) -> Result<Authorized, AccessError> {
         let ended = || AccessError::NotYet("the daemon is shutting down".to_owned());
         let (reply, answer) = oneshot::channel();
-        self.requests.send(FileRequest { task, what, reply }).await.map_err(|_| ended())?;
+        self.requests
+            .send(FileRequest { task, what, reply })
+            .await
+            .map_err(|_| ended())?;
         answer.await.map_err(|_| ended())?
     }
 
     /// Returns the data, from a manager if necessary.
-    async fn fetch(&self, task: TaskId, location: Location, what: SecretKind) -> Result<Content, AccessError> {
+    async fn fetch(
+        &self,
+        task: TaskId,
+        location: Location,
+        what: SecretKind,
+    ) -> Result<Content, AccessError> {
         let mut managers = match location {
             Location::Local(bytes) => return Ok(bytes),
             Location::Managers(managers) => managers,
@@ -109,7 +135,9 @@ impl Fetcher {
         for manager in managers.into_iter().take(MANAGERS_TRIED_MAX) {
             match self.transport.secret(manager, task, what).await {
                 Ok(bytes) => return Ok(bytes),
-                Err(SecretError::Withheld(refused @ AccessError::Refused(_))) => return Err(refused),
+                Err(SecretError::Withheld(refused @ AccessError::Refused(_))) => {
+                    return Err(refused);
+                }
                 Err(SecretError::Withheld(AccessError::NotYet(reason))) => last_error = reason,
                 Err(SecretError::Unreachable(error)) => {
                     last_error = format!("failed to ask manager {manager}: {error}")

@@ -31,7 +31,9 @@ impl Member {
         reply: oneshot::Sender<Result<JoinReply, JoinRefusal>>,
     ) {
         let role = match self.secrets() {
-            Ok((secrets, _)) => secrets.role_of(&request.secret).ok_or(JoinRefusal::InvalidToken),
+            Ok((secrets, _)) => secrets
+                .role_of(&request.secret)
+                .ok_or(JoinRefusal::InvalidToken),
             Err(error) => Err(JoinRefusal::Unavailable(error.to_string())),
         };
         match role {
@@ -43,8 +45,19 @@ impl Member {
                 let _ = reply.send(Err(JoinRefusal::Unavailable(transport::outdated_message())));
             }
             Ok(role) => {
-                let write = Write::AdmitNode { id: request.node, role, availability: request.availability };
-                self.submit_write(write, WriteWaiter::Join { request, role, reply });
+                let write = Write::AdmitNode {
+                    id: request.node,
+                    role,
+                    availability: request.availability,
+                };
+                self.submit_write(
+                    write,
+                    WriteWaiter::Join {
+                        request,
+                        role,
+                        reply,
+                    },
+                );
             }
             Err(refusal) => {
                 tracing::warn!(node = %request.node, source = %request.source, %refusal, "refused a node's request to join");
@@ -60,9 +73,17 @@ impl Member {
         index: u64,
     ) -> Result<JoinReply, JoinRefusal> {
         let unavailable = |error: String| JoinRefusal::Unavailable(error);
-        let (secrets, root) = self.secrets().map_err(|error| unavailable(error.to_string()))?;
-        let (key, cluster) = self.managers_key().map_err(|error| unavailable(error.to_string()))?;
-        let granted = RoleGrant { role, index, key_generation: root.key_generation() };
+        let (secrets, root) = self
+            .secrets()
+            .map_err(|error| unavailable(error.to_string()))?;
+        let (key, cluster) = self
+            .managers_key()
+            .map_err(|error| unavailable(error.to_string()))?;
+        let granted = RoleGrant {
+            role,
+            index,
+            key_generation: root.key_generation(),
+        };
         let valid = (clock::now().wall, cluster.settings.certificate());
         let certificate = secrets
             .issue(&root, &request.public_key, granted, valid)
@@ -72,14 +93,31 @@ impl Member {
             Role::Manager => (Some(key), secrets.lock(cluster)),
             Role::Worker => (None, None),
         };
-        let membership = Membership { root_pem: root.pem().to_owned(), certificate, granted, manager_key, lock };
-        let own = self.control.local_status().address.unwrap_or_else(|| self.transport.advertise_address());
+        let membership = Membership {
+            root_pem: root.pem().to_owned(),
+            certificate,
+            granted,
+            manager_key,
+            lock,
+        };
+        let own = self
+            .control
+            .local_status()
+            .address
+            .unwrap_or_else(|| self.transport.advertise_address());
         let own = (self.control.me(), own);
         // The node dials all of them until it has the replicated state.
         let is_star = self.control.nodes().topology().is_star();
-        let others = self.transport.peers().into_iter().filter(|peer| !is_star || peer.granted.role == Role::Manager);
+        let others = self
+            .transport
+            .peers()
+            .into_iter()
+            .filter(|peer| !is_star || peer.granted.role == Role::Manager);
         let others = others.map(|peer| (peer.node, peer.address));
-        let peers = std::iter::once(own).chain(others).take(JOIN_PEERS_MAX).collect();
+        let peers = std::iter::once(own)
+            .chain(others)
+            .take(JOIN_PEERS_MAX)
+            .collect();
         Ok(JoinReply { membership, peers })
     }
 
@@ -88,56 +126,100 @@ impl Member {
         let now = clock::now();
         let lock = self.control.roles().wanted_lock();
         let has_current_lock = self.membership.lock.as_ref().map(|lock| lock.number) == lock;
-        let lifetime =
-            self.control.store().cluster().map_or(CERTIFICATE_DEFAULT, |cluster| cluster.settings.certificate());
-        if !self.renewer.is_due(self.control.roles().is_outdated() || !has_current_lock, lifetime, now) {
+        let lifetime = self
+            .control
+            .store()
+            .cluster()
+            .map_or(CERTIFICATE_DEFAULT, |cluster| {
+                cluster.settings.certificate()
+            });
+        if !self.renewer.is_due(
+            self.control.roles().is_outdated() || !has_current_lock,
+            lifetime,
+            now,
+        ) {
             return;
         }
         let role = self.control.roles().wanted();
-        let Some(root) = self.wanted_root() else { return };
+        let Some(root) = self.wanted_root() else {
+            return;
+        };
         // A manager does not sign a change of its own role. Another manager has to.
         let can_sign = role == self.membership.role() && self.managers_key().is_ok();
-        let linked = self.transport.peers().into_iter().filter(|peer| peer.granted.role == Role::Manager);
+        let linked = self
+            .transport
+            .peers()
+            .into_iter()
+            .filter(|peer| peer.granted.role == Role::Manager);
         let managers = linked.map(|peer| peer.node).collect();
         let source = self.renewer.next_source(&managers, can_sign, now);
         let issuer = match source {
             None => return,
             Some(Source::Manager(manager)) => Issuer::Manager(manager),
-            Some(Source::Local) => {
-                Issuer::Itself(self.issue_renewal(self.control.me(), &self.renewer.key.public_key()))
-            }
+            Some(Source::Local) => Issuer::Itself(
+                self.issue_renewal(self.control.me(), &self.renewer.key.public_key()),
+            ),
         };
         let current_lock = self.membership.lock.clone();
         let expires = *self.renewer.expires().borrow();
-        let wanted = Requirements { role, root, lock, current_lock, expires };
-        self.renewer.spawn_attempt(self.transport.clone(), wanted, issuer, now.wall);
+        let wanted = Requirements {
+            role,
+            root,
+            lock,
+            current_lock,
+            expires,
+        };
+        self.renewer
+            .spawn_attempt(self.transport.clone(), wanted, issuer, now.wall);
     }
 
     /// Returns the root under which this node's certificate has to be issued.
     fn wanted_root(&self) -> Option<Root> {
-        let replicated = self.control.store().cluster().and_then(|cluster| Root::from_pem(&cluster.root_pem).ok());
+        let replicated = self
+            .control
+            .store()
+            .cluster()
+            .and_then(|cluster| Root::from_pem(&cluster.root_pem).ok());
         replicated.or_else(|| self.membership.root().ok())
     }
 
     /// Issues a member's next certificate, for the role in which the cluster lists it.
-    pub(in crate::runtime) fn issue_renewal(&self, node: NodeId, public_key: &[u8; 32]) -> Result<Renewed, String> {
+    pub(in crate::runtime) fn issue_renewal(
+        &self,
+        node: NodeId,
+        public_key: &[u8; 32],
+    ) -> Result<Renewed, String> {
         let store = self.control.store();
         let (Some(record), Some(spec)) = (store.node(node), store.node_spec(node)) else {
             return Err("the cluster does not list this node".to_owned());
         };
         let (secrets, root) = self.secrets().map_err(|error| error.to_string())?;
-        let granted = RoleGrant { role: spec.role, index: record.index, key_generation: root.key_generation() };
-        let may_have_key = node == self.control.me() || keys::may_have_key(self.control.store(), node);
+        let granted = RoleGrant {
+            role: spec.role,
+            index: record.index,
+            key_generation: root.key_generation(),
+        };
+        let may_have_key =
+            node == self.control.me() || keys::may_have_key(self.control.store(), node);
         let (key, cluster) = self.managers_key().map_err(|error| error.to_string())?;
         let (manager_key, lock) = match granted.role {
             Role::Worker => (None, None),
             Role::Manager if may_have_key => (Some(key), secrets.lock(cluster)),
             Role::Manager => {
-                return Err("the manager has not yet learned that this node may have the managers' key".to_owned());
+                return Err(
+                    "the manager has not yet learned that this node may have the managers' key"
+                        .to_owned(),
+                );
             }
         };
         let valid = (clock::now().wall, cluster.settings.certificate());
-        let certificate = secrets.issue(&root, public_key, granted, valid).map_err(|error| error.to_string())?;
-        Ok(Renewed { certificate, manager_key, lock })
+        let certificate = secrets
+            .issue(&root, public_key, granted, valid)
+            .map_err(|error| error.to_string())?;
+        Ok(Renewed {
+            certificate,
+            manager_key,
+            lock,
+        })
     }
 }

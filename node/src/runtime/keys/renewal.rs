@@ -28,7 +28,9 @@ pub(in crate::runtime) enum RenewalError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// The new certificate has already expired, and earlier than the current one.
-    #[error("the new certificate expired at {0}: compare this node's clock with that of the manager")]
+    #[error(
+        "the new certificate expired at {0}: compare this node's clock with that of the manager"
+    )]
     Expired(WallTime),
     /// The new certificate is for a different role than requested.
     #[error("the new certificate is for a {0}")]
@@ -62,11 +64,31 @@ pub(in crate::runtime) struct Renewer {
 }
 
 impl Renewer {
-    pub(in crate::runtime) fn start(key: NodeKey, expires: WallTime, disk: Disk, seed: u64, now: Now) -> Self {
+    pub(in crate::runtime) fn start(
+        key: NodeKey,
+        expires: WallTime,
+        disk: Disk,
+        seed: u64,
+        now: Now,
+    ) -> Self {
         // There is one attempt at a time.
         let (sender, results) = mpsc::channel(1);
-        let state = Renewal::new(Validity { expires, lifetime: CERTIFICATE_DEFAULT }, seed, now);
-        Self { state, key, disk, results, sender, expires: watch::Sender::new(expires) }
+        let state = Renewal::new(
+            Validity {
+                expires,
+                lifetime: CERTIFICATE_DEFAULT,
+            },
+            seed,
+            now,
+        );
+        Self {
+            state,
+            key,
+            disk,
+            results,
+            sender,
+            expires: watch::Sender::new(expires),
+        }
     }
 
     pub(in crate::runtime) fn expires(&self) -> watch::Receiver<WallTime> {
@@ -87,7 +109,12 @@ impl Renewer {
 
     /// Returns true if a renewal is due. `outdated` tells that the certificate no longer matches the cluster's state,
     /// and `lifetime` how long new ones last.
-    pub(in crate::runtime) fn is_due(&mut self, outdated: bool, lifetime: Duration, now: Now) -> bool {
+    pub(in crate::runtime) fn is_due(
+        &mut self,
+        outdated: bool,
+        lifetime: Duration,
+        now: Now,
+    ) -> bool {
         self.state.observe(outdated, lifetime, now);
         self.state.poll_timeout().is_some_and(|due| due <= now.time)
     }
@@ -122,7 +149,11 @@ impl Renewer {
     }
 
     /// Handles the result of an attempt. Returns the membership to use from now on.
-    pub(in crate::runtime) fn handle_result(&mut self, renewed: Outcome, now: Now) -> Option<Membership> {
+    pub(in crate::runtime) fn handle_result(
+        &mut self,
+        renewed: Outcome,
+        now: Now,
+    ) -> Option<Membership> {
         match renewed {
             Ok((membership, expires)) => {
                 tracing::info!(%expires, "renewed this node's certificate");
@@ -170,17 +201,33 @@ async fn obtain(
     from: Issuer,
     wall: WallTime,
 ) -> Outcome {
-    let Requirements { role, root, lock: wanted_lock, current_lock, expires } = wanted;
-    let Renewed { certificate, manager_key, lock } = match from {
+    let Requirements {
+        role,
+        root,
+        lock: wanted_lock,
+        current_lock,
+        expires,
+    } = wanted;
+    let Renewed {
+        certificate,
+        manager_key,
+        lock,
+    } = match from {
         Issuer::Itself(signed) => signed.map_err(RenewalError::Unsigned)?,
         Issuer::Manager(manager) => transport.renew(manager).await?,
     };
     // A node that is no longer a manager keeps none of a manager's secrets.
-    let (manager_key, lock) = if role == Role::Manager { (manager_key, lock) } else { (None, None) };
+    let (manager_key, lock) = if role == Role::Manager {
+        (manager_key, lock)
+    } else {
+        (None, None)
+    };
     if role == Role::Manager && manager_key.is_none() {
         return Err(RenewalError::NoKey);
     }
-    let verified = root.verify(&certificate, &key.public_key()).map_err(IdentityError::from)?;
+    let verified = root
+        .verify(&certificate, &key.public_key())
+        .map_err(IdentityError::from)?;
     if !may_replace(verified.expires, expires, wall) {
         return Err(RenewalError::Expired(verified.expires));
     }
@@ -191,16 +238,33 @@ async fn obtain(
         return Err(RenewalError::Lock);
     }
     let relocks = lock != current_lock;
-    let renewed =
-        Membership { root_pem: root.pem().to_owned(), certificate, granted: verified.granted, manager_key, lock };
-    let KeysAtRest { identity, membership } = KeysAtRest::new(key, &renewed)?;
+    let renewed = Membership {
+        root_pem: root.pem().to_owned(),
+        certificate,
+        granted: verified.granted,
+        manager_key,
+        lock,
+    };
+    let KeysAtRest {
+        identity,
+        membership,
+    } = KeysAtRest::new(key, &renewed)?;
     let identity = relocks.then_some(identity);
     // The disk may still contain the keys unencrypted, or sealed with a key that has leaked. So the old data are
     // overwritten.
-    disk.write(Batch { identity, cluster: Some(membership), scrub: relocks, ..Batch::default() }).await?;
+    disk.write(Batch {
+        identity,
+        cluster: Some(membership),
+        scrub: relocks,
+        ..Batch::default()
+    })
+    .await?;
     if relocks {
         match &renewed.lock {
-            Some(lock) => tracing::info!(unlock_key = lock.number, "sealed this node's keys on its disk"),
+            Some(lock) => tracing::info!(
+                unlock_key = lock.number,
+                "sealed this node's keys on its disk"
+            ),
             None => tracing::info!("unsealed this node's keys on its disk"),
         }
     }
@@ -241,16 +305,25 @@ mod tests {
         }
     }
 
-    async fn start(key: &NodeKey, membership: Membership) -> (TransportHandle, mpsc::Receiver<TransportEvent>) {
+    async fn start(
+        key: &NodeKey,
+        membership: Membership,
+    ) -> (TransportHandle, mpsc::Receiver<TransportEvent>) {
         let (sender, events) = mpsc::channel(64);
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let config =
-            TransportConfig { key: key.clone(), listen, advertise: listen, membership: Some(membership), clock: wall };
+        let config = TransportConfig {
+            key: key.clone(),
+            listen,
+            advertise: listen,
+            membership: Some(membership),
+            clock: wall,
+        };
         (transport::spawn(config, sender).await.unwrap(), events)
     }
 
     async fn up(events: &mut mpsc::Receiver<TransportEvent>) {
-        let up = async { while !matches!(events.recv().await.unwrap(), TransportEvent::Up { .. }) {} };
+        let up =
+            async { while !matches!(events.recv().await.unwrap(), TransportEvent::Up { .. }) {} };
         tokio::time::timeout(DEADLINE, up).await.unwrap();
     }
 
@@ -258,12 +331,24 @@ mod tests {
     async fn a_worker_gets_stores_and_uses_a_new_certificate() {
         let manager_key = NodeKey::generate();
         let worker_key = NodeKey::generate();
-        let (of_manager, cluster) = create_cluster(&manager_key, &Default::default(), START).unwrap();
+        let (of_manager, cluster) =
+            create_cluster(&manager_key, &Default::default(), START).unwrap();
         let root = of_manager.root().unwrap();
-        let opened = ClusterSecrets::open(&cluster.sealed, of_manager.manager_key.as_ref().unwrap(), cluster.id);
+        let opened = ClusterSecrets::open(
+            &cluster.sealed,
+            of_manager.manager_key.as_ref().unwrap(),
+            cluster.id,
+        );
         let secrets = opened.unwrap();
         let issue = move |key: &[u8; 32], role| {
-            secrets.issue(&root, key, RoleGrant::first(role), (wall(), CERTIFICATE_DEFAULT)).unwrap()
+            secrets
+                .issue(
+                    &root,
+                    key,
+                    RoleGrant::first(role),
+                    (wall(), CERTIFICATE_DEFAULT),
+                )
+                .unwrap()
         };
         let of_worker = Membership {
             certificate: issue(&worker_key.public_key(), Role::Worker),
@@ -274,7 +359,14 @@ mod tests {
         // These are the last days of the old certificates. The manager has renewed its own.
         CLOCK.store(START.0 + 80 * DAY, Ordering::SeqCst);
         let certificate = issue(&manager_key.public_key(), Role::Manager);
-        let (manager, mut manager_events) = start(&manager_key, Membership { certificate, ..of_manager }).await;
+        let (manager, mut manager_events) = start(
+            &manager_key,
+            Membership {
+                certificate,
+                ..of_manager
+            },
+        )
+        .await;
         let (worker, mut worker_events) = start(&worker_key, of_worker.clone()).await;
         worker.set_peers([(manager_key.node_id(), vec![manager.listen_address()])].into());
         up(&mut worker_events).await;
@@ -282,12 +374,18 @@ mod tests {
 
         let dir = tempfile::tempdir().unwrap();
         let (disk, _) = disk::open(dir.path()).unwrap();
-        let now = Now { time: Time(1), wall: wall() };
+        let now = Now {
+            time: Time(1),
+            wall: wall(),
+        };
         let expires = of_worker.verify(&worker_key.public_key()).unwrap().expires;
         let mut renewing = Renewer::start(worker_key.clone(), expires, disk.clone(), 7, now);
         let managers = BTreeSet::from([manager_key.node_id()]);
         assert!(renewing.is_due(false, CERTIFICATE_DEFAULT, now));
-        assert_eq!(renewing.next_source(&managers, false, now), Some(Source::Manager(manager_key.node_id())));
+        assert_eq!(
+            renewing.next_source(&managers, false, now),
+            Some(Source::Manager(manager_key.node_id()))
+        );
         renewing.spawn_attempt(
             worker.clone(),
             wanted(Role::Worker, &of_worker),
@@ -296,30 +394,56 @@ mod tests {
         );
         let serving = async {
             loop {
-                if let TransportEvent::Renew { public_key, reply, .. } = manager_events.recv().await.unwrap() {
+                if let TransportEvent::Renew {
+                    public_key, reply, ..
+                } = manager_events.recv().await.unwrap()
+                {
                     let certificate = issue(&public_key, Role::Worker);
-                    return reply.send(Ok(Renewed { certificate, manager_key: None, lock: None })).unwrap();
+                    return reply
+                        .send(Ok(Renewed {
+                            certificate,
+                            manager_key: None,
+                            lock: None,
+                        }))
+                        .unwrap();
                 }
             }
         };
         tokio::time::timeout(DEADLINE, serving).await.unwrap();
-        let renewed = tokio::time::timeout(DEADLINE, renewing.next()).await.unwrap();
+        let renewed = tokio::time::timeout(DEADLINE, renewing.next())
+            .await
+            .unwrap();
         let membership = renewing.handle_result(renewed, now).unwrap();
         assert_eq!(renewing.expires().borrow().0, wall().0 + 90 * DAY);
         assert_eq!(worker.peers().len(), 1, "the link goes on");
 
         // The old certificate expires. The connection continues, because the new one was shown on it.
-        let shown =
-            async { while !matches!(manager_events.recv().await.unwrap(), TransportEvent::Refreshed { .. }) {} };
+        let shown = async {
+            while !matches!(
+                manager_events.recv().await.unwrap(),
+                TransportEvent::Refreshed { .. }
+            ) {}
+        };
         tokio::time::timeout(DEADLINE, shown).await.unwrap();
         CLOCK.store(START.0 + 91 * DAY, Ordering::SeqCst);
         manager.set_banned(BTreeSet::new());
         let next = async {
             loop {
-                worker.send(manager_key.node_id(), &PeerMessage::Gossip(Vec::new()), Priority::High);
+                worker.send(
+                    manager_key.node_id(),
+                    &PeerMessage::Gossip(Vec::new()),
+                    Priority::High,
+                );
                 // A connection that is no longer admitted is closed at once, long before this timeout.
-                if let Ok(event) = tokio::time::timeout(Duration::from_secs(1), manager_events.recv()).await
-                    && !matches!(event, Some(TransportEvent::DataReceived { .. } | TransportEvent::PathMeasured { .. }))
+                if let Ok(event) =
+                    tokio::time::timeout(Duration::from_secs(1), manager_events.recv()).await
+                    && !matches!(
+                        event,
+                        Some(
+                            TransportEvent::DataReceived { .. }
+                                | TransportEvent::PathMeasured { .. }
+                        )
+                    )
                 {
                     return event.unwrap();
                 }
@@ -330,7 +454,10 @@ mod tests {
 
         disk.close().await;
         let (_, loaded) = disk::open(dir.path()).unwrap();
-        assert_eq!(Membership::from_bytes(&loaded.cluster.unwrap()).unwrap(), membership);
+        assert_eq!(
+            Membership::from_bytes(&loaded.cluster.unwrap()).unwrap(),
+            membership
+        );
         assert!(expires < wall(), "the old one is of no use any more");
     }
 
@@ -343,10 +470,22 @@ mod tests {
         let (disk, _) = disk::open(dir.path()).unwrap();
         for from in [
             Issuer::Itself(Err("no key".to_owned())),
-            Issuer::Itself(Ok(Renewed { certificate: vec![1, 2, 3], manager_key: None, lock: None })),
+            Issuer::Itself(Ok(Renewed {
+                certificate: vec![1, 2, 3],
+                manager_key: None,
+                lock: None,
+            })),
             Issuer::Manager(NodeId(9)),
         ] {
-            let renewed = obtain(&transport, &disk, wanted(Role::Manager, &membership), &key, from, wall()).await;
+            let renewed = obtain(
+                &transport,
+                &disk,
+                wanted(Role::Manager, &membership),
+                &key,
+                from,
+                wall(),
+            )
+            .await;
             assert!(renewed.is_err());
         }
         disk.close().await;
@@ -357,20 +496,33 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn keys_on_disk_follow_the_lock() {
         let key = NodeKey::generate();
-        let settings = ClusterSettings { auto_lock: true, ..Default::default() };
+        let settings = ClusterSettings {
+            auto_lock: true,
+            ..Default::default()
+        };
         let (locked, cluster) = create_cluster(&key, &settings, wall()).unwrap();
         let manager_key = locked.manager_key.clone().unwrap();
         let first = locked.lock.clone().unwrap();
         let mut secrets = ClusterSecrets::open(&cluster.sealed, &manager_key, cluster.id).unwrap();
         secrets.rotate_unlock_key().unwrap();
-        let second = Lock { number: 2, ..secrets.lock(&cluster).unwrap() };
+        let second = Lock {
+            number: 2,
+            ..secrets.lock(&cluster).unwrap()
+        };
         let (transport, _events) = start(&key, locked.clone()).await;
         let dir = tempfile::tempdir().unwrap();
         let (disk, _) = disk::open(dir.path()).unwrap();
-        let mut present = Membership { lock: None, ..locked.clone() };
+        let mut present = Membership {
+            lock: None,
+            ..locked.clone()
+        };
         let shows = |secret: &[u8]| {
-            let files = std::fs::read_dir(dir.path()).unwrap().map(|file| std::fs::read(file.unwrap().path()).unwrap());
-            files.into_iter().any(|bytes| bytes.windows(secret.len()).any(|window| window == secret))
+            let files = std::fs::read_dir(dir.path())
+                .unwrap()
+                .map(|file| std::fs::read(file.unwrap().path()).unwrap());
+            files
+                .into_iter()
+                .any(|bytes| bytes.windows(secret.len()).any(|window| window == secret))
         };
         let private = key.to_bytes()[..32].to_vec();
         for (wanted_lock, given) in [
@@ -381,15 +533,31 @@ mod tests {
             (None, None),
             (Some(2), Some(&second)),
         ] {
-            let wanted = Requirements { lock: wanted_lock, ..wanted(Role::Manager, &present) };
+            let wanted = Requirements {
+                lock: wanted_lock,
+                ..wanted(Role::Manager, &present)
+            };
             let renewed = Renewed {
                 certificate: locked.certificate.clone(),
                 manager_key: Some(manager_key.clone()),
                 lock: given.cloned(),
             };
-            let outcome = obtain(&transport, &disk, wanted, &key, Issuer::Itself(Ok(renewed)), wall()).await;
+            let outcome = obtain(
+                &transport,
+                &disk,
+                wanted,
+                &key,
+                Issuer::Itself(Ok(renewed)),
+                wall(),
+            )
+            .await;
             let fits = wanted_lock == given.map(|lock| lock.number);
-            assert_eq!(outcome.is_ok(), fits, "{wanted_lock:?}: {:?}", outcome.as_ref().err());
+            assert_eq!(
+                outcome.is_ok(),
+                fits,
+                "{wanted_lock:?}: {:?}",
+                outcome.as_ref().err()
+            );
             if let Ok((membership, _)) = outcome {
                 present = membership;
             }
@@ -399,7 +567,15 @@ mod tests {
         let (_, loaded) = disk::open(dir.path()).unwrap();
         let identity = loaded.identity.unwrap();
         let membership = loaded.cluster.unwrap();
-        assert!(KeysAtRest::open(&identity, &membership, Some(&first.key)).is_err(), "the former key opens nothing");
-        assert_eq!(KeysAtRest::open(&identity, &membership, Some(&second.key)).unwrap().1, present);
+        assert!(
+            KeysAtRest::open(&identity, &membership, Some(&first.key)).is_err(),
+            "the former key opens nothing"
+        );
+        assert_eq!(
+            KeysAtRest::open(&identity, &membership, Some(&second.key))
+                .unwrap()
+                .1,
+            present
+        );
     }
 }

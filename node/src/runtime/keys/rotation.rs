@@ -15,22 +15,28 @@ use crate::runtime::member::{Member, WriteWaiter};
 
 impl Member {
     /// Returns the managers' key of the present key generation, and the cluster object.
-    pub(in crate::runtime) fn managers_key(&self) -> Result<(ManagerKey, &ClusterObject), WriteError> {
-        let cluster = self
-            .control
-            .store()
-            .cluster()
-            .ok_or_else(|| WriteError::NoQuorum("this node has not heard from another manager yet".to_owned()))?;
+    pub(in crate::runtime) fn managers_key(
+        &self,
+    ) -> Result<(ManagerKey, &ClusterObject), WriteError> {
+        let cluster = self.control.store().cluster().ok_or_else(|| {
+            WriteError::NoQuorum("this node has not heard from another manager yet".to_owned())
+        })?;
         if let Some(key) = &self.membership.manager_key
             && self.membership.granted.key_generation == cluster.key_generation
         {
             return Ok((key.clone(), cluster));
         }
         match ManagerKey::sealed_to(&self.renewer.key, cluster) {
-            Some(opened) => Ok((opened.map_err(|error| WriteError::Storage(error.to_string()))?, cluster)),
-            None if self.membership.manager_key.is_none() => Err(self.control.roles().not_manager()),
+            Some(opened) => Ok((
+                opened.map_err(|error| WriteError::Storage(error.to_string()))?,
+                cluster,
+            )),
+            None if self.membership.manager_key.is_none() => {
+                Err(self.control.roles().not_manager())
+            }
             None => {
-                let text = "the managers' key was replaced, and this node has not got the new one yet";
+                let text =
+                    "the managers' key was replaced, and this node has not got the new one yet";
                 Err(WriteError::NoQuorum(text.to_owned()))
             }
         }
@@ -40,7 +46,10 @@ impl Member {
         let (key, cluster) = self.managers_key()?;
         let open = || {
             let root = Root::from_pem(&cluster.root_pem)?;
-            Ok::<_, IdentityError>((ClusterSecrets::open(&cluster.sealed, &key, cluster.id)?, root))
+            Ok::<_, IdentityError>((
+                ClusterSecrets::open(&cluster.sealed, &key, cluster.id)?,
+                root,
+            ))
         };
         open().map_err(|error| WriteError::Storage(error.to_string()))
     }
@@ -49,7 +58,10 @@ impl Member {
     pub(in crate::runtime) fn tokens(&self) -> Result<JoinTokens, WriteError> {
         let (secrets, root) = self.secrets()?;
         let token = |role| secrets.token(&root, role).to_string();
-        Ok(JoinTokens { worker: token(Role::Worker), manager: token(Role::Manager) })
+        Ok(JoinTokens {
+            worker: token(Role::Worker),
+            manager: token(Role::Manager),
+        })
     }
 
     /// Returns the unlock key; `None` if autolock is off.
@@ -67,7 +79,12 @@ impl Member {
         reply: oneshot::Sender<Result<Written, WriteError>>,
     ) {
         match self.rotated(what, version) {
-            Ok(cluster) => self.write(Write::UpdateCluster { cluster: Box::new(cluster) }, reply),
+            Ok(cluster) => self.write(
+                Write::UpdateCluster {
+                    cluster: Box::new(cluster),
+                },
+                reply,
+            ),
             Err(error) => {
                 let _ = reply.send(Err(error));
             }
@@ -76,11 +93,24 @@ impl Member {
 
     fn rotated(&self, what: &ClusterUpdate, version: u64) -> Result<ClusterObject, WriteError> {
         let (key, cluster) = self.managers_key()?;
-        let settings = what.settings.clone().unwrap_or_else(|| cluster.settings.clone());
-        let relocking = UnlockKeyChange::decide(cluster.settings.auto_lock, settings.auto_lock, what.unlock_key)?;
+        let settings = what
+            .settings
+            .clone()
+            .unwrap_or_else(|| cluster.settings.clone());
+        let relocking = UnlockKeyChange::decide(
+            cluster.settings.auto_lock,
+            settings.auto_lock,
+            what.unlock_key,
+        )?;
         let rotate = cluster.rotate || what.keys;
         let shown = what.shown.clone().unwrap_or_else(|| cluster.shown.clone());
-        let mut changed = ClusterObject { index: version, settings, shown, rotate, ..cluster.clone() };
+        let mut changed = ClusterObject {
+            index: version,
+            settings,
+            shown,
+            rotate,
+            ..cluster.clone()
+        };
         self.check_alert_urls(&changed)?;
         if what.tokens.is_empty() && relocking == UnlockKeyChange::Keep {
             return Ok(changed);
@@ -111,9 +141,16 @@ impl Member {
                     key_generation = cluster.key_generation,
                     "replacing the root, the managers' key and the join tokens"
                 );
-                self.submit_write(Write::UpdateCluster { cluster: Box::new(cluster) }, WriteWaiter::Keys);
+                self.submit_write(
+                    Write::UpdateCluster {
+                        cluster: Box::new(cluster),
+                    },
+                    WriteWaiter::Keys,
+                );
             }
-            Err(error) => tracing::error!(%error, "failed to create new keys for the cluster; retrying"),
+            Err(error) => {
+                tracing::error!(%error, "failed to create new keys for the cluster; retrying")
+            }
         }
     }
 
@@ -121,16 +158,16 @@ impl Member {
         let key = match self.managers_key() {
             Ok((key, _)) => Some(key),
             Err(_) if self.control.is_key_lost() => {
-                tracing::error!("no manager has the cluster's keys any more: all secrets encrypted with them are lost");
+                tracing::error!(
+                    "no manager has the cluster's keys any more: all secrets encrypted with them are lost"
+                );
                 None
             }
             Err(error) => return Err(error),
         };
-        let cluster = self
-            .control
-            .store()
-            .cluster()
-            .ok_or_else(|| WriteError::NoQuorum("the cluster's settings have not arrived yet".to_owned()))?;
+        let cluster = self.control.store().cluster().ok_or_else(|| {
+            WriteError::NoQuorum("the cluster's settings have not arrived yet".to_owned())
+        })?;
         let me = self.control.me();
         let public_key = |node| match node == me {
             true => Some(self.renewer.key.public_key()),

@@ -33,7 +33,10 @@ impl Member {
             Some(_) if !self.can_decrypt() => Location::Managers(self.linked_managers()),
             Some(_) => Location::Local(self.credentials_for(me, task)?),
         };
-        Ok(Authorized { location, is_template: false })
+        Ok(Authorized {
+            location,
+            is_template: false,
+        })
     }
 
     /// Decrypts data for a task if it may have them. The caller has authenticated `node`, or it is this node.
@@ -52,39 +55,62 @@ impl Member {
 
     fn credentials_for(&self, node: NodeId, task: TaskId) -> Result<Content, AccessError> {
         if !self.can_decrypt() {
-            return Err(AccessError::NotYet("the contacted node is not a manager".to_owned()));
+            return Err(AccessError::NotYet(
+                "the contacted node is not a manager".to_owned(),
+            ));
         }
         match secret_access::credentials_for(self.control.store(), node, task)? {
             None => Ok(Content::default()),
             Some((service, sealed)) => {
-                let decrypted = self.decrypt(Purpose::Credentials(service), sealed.key_generation, &sealed.data);
+                let decrypted = self.decrypt(
+                    Purpose::Credentials(service),
+                    sealed.key_generation,
+                    &sealed.data,
+                );
                 decrypted.map_err(|error| {
-                    AccessError::NotYet(format!("failed to decrypt the registry credentials: {error}"))
+                    AccessError::NotYet(format!(
+                        "failed to decrypt the registry credentials: {error}"
+                    ))
                 })
             }
         }
     }
 
-    fn authorize_file(&self, task: TaskId, kind: Kind, id: ObjectId) -> Result<Authorized, AccessError> {
+    fn authorize_file(
+        &self,
+        task: TaskId,
+        kind: Kind,
+        id: ObjectId,
+    ) -> Result<Authorized, AccessError> {
         let me = self.control.me();
         secret_access::authorize(self.control.store(), me, task, kind, id)?;
         let gone = || AccessError::NotYet(format!("{} {id} is gone", kind.name()));
         let head = self.control.store().object(kind, id).ok_or_else(gone)?;
-        let spec = FileSpec::parse(kind, &head.spec).map_err(|error| AccessError::Refused(error.to_string()))?;
+        let spec = FileSpec::parse(kind, &head.spec)
+            .map_err(|error| AccessError::Refused(error.to_string()))?;
         let location = match kind {
             Kind::Secret if !self.can_decrypt() => Location::Managers(self.linked_managers()),
             Kind::Secret => Location::Local(self.secret_for(me, task, id)?),
             Kind::Config | Kind::Network => {
-                let object = self.control.store().object_with_data(kind, id).ok_or_else(gone)?;
+                let object = self
+                    .control
+                    .store()
+                    .object_with_data(kind, id)
+                    .ok_or_else(gone)?;
                 Location::Local(Zeroizing::new(object.data))
             }
         };
-        Ok(Authorized { location, is_template: spec.is_template() })
+        Ok(Authorized {
+            location,
+            is_template: spec.is_template(),
+        })
     }
 
     fn secret_for(&self, node: NodeId, task: TaskId, id: ObjectId) -> Result<Content, AccessError> {
         if !self.can_decrypt() {
-            return Err(AccessError::NotYet("the contacted node is not a manager".to_owned()));
+            return Err(AccessError::NotYet(
+                "the contacted node is not a manager".to_owned(),
+            ));
         }
         secret_access::authorize(self.control.store(), node, task, Kind::Secret, id)?;
         self.decrypt_secret(id).map_err(AccessError::NotYet)
@@ -92,20 +118,36 @@ impl Member {
 
     /// Decrypts a secret that a setting of the cluster names, for this manager's own use.
     pub(in crate::runtime) fn secret_by_name(&self, name: &str) -> Result<Content, String> {
-        self.ensure_can_decrypt().map_err(|error| error.to_string())?;
-        let found = self.control.store().objects(Kind::Secret).find(|(_, head, _)| head.name == name);
-        self.decrypt_secret(found.ok_or_else(|| format!("secret {name} does not exist"))?.0)
+        self.ensure_can_decrypt()
+            .map_err(|error| error.to_string())?;
+        let found = self
+            .control
+            .store()
+            .objects(Kind::Secret)
+            .find(|(_, head, _)| head.name == name);
+        self.decrypt_secret(
+            found
+                .ok_or_else(|| format!("secret {name} does not exist"))?
+                .0,
+        )
     }
 
     /// Decrypts a secret. The caller has to check who may have it.
     fn decrypt_secret(&self, id: ObjectId) -> Result<Content, String> {
         let store = self.control.store();
-        let object = store.object_with_data(Kind::Secret, id).ok_or_else(|| format!("secret {id} is gone"))?;
+        let object = store
+            .object_with_data(Kind::Secret, id)
+            .ok_or_else(|| format!("secret {id} is gone"))?;
         let decrypted = self.decrypt(id.into(), object.head.key_generation, &object.data);
         decrypted.map_err(|error| format!("failed to decrypt secret {id}: {error}"))
     }
 
-    fn decrypt(&self, purpose: Purpose, key_generation: u64, data: &[u8]) -> Result<Content, String> {
+    fn decrypt(
+        &self,
+        purpose: Purpose,
+        key_generation: u64,
+        data: &[u8],
+    ) -> Result<Content, String> {
         let (key, cluster) = self.managers_key().map_err(|error| error.to_string())?;
         let decrypted = match key_generation == cluster.key_generation {
             true => open_secret(&key, cluster.id, purpose, data),
@@ -120,50 +162,96 @@ impl Member {
     }
 
     /// Encrypts the data of a secret, or registry credentials.
-    pub(in crate::runtime) fn seal(&self, purpose: Purpose, data: &[u8]) -> Result<Sealed, WriteError> {
+    pub(in crate::runtime) fn seal(
+        &self,
+        purpose: Purpose,
+        data: &[u8],
+    ) -> Result<Sealed, WriteError> {
         self.ensure_can_decrypt()?;
         let (key, cluster) = self.managers_key()?;
-        let data =
-            seal_secret(&key, cluster.id, purpose, data).map_err(|error| WriteError::Storage(error.to_string()))?;
-        Ok(Sealed { key_generation: cluster.key_generation, data })
+        let data = seal_secret(&key, cluster.id, purpose, data)
+            .map_err(|error| WriteError::Storage(error.to_string()))?;
+        Ok(Sealed {
+            key_generation: cluster.key_generation,
+            data,
+        })
     }
 
     /// Encrypts a secret again with the present key, and requests the write of it.
     pub(in crate::runtime) fn reseal(&mut self, id: ObjectId) {
-        let sealed = self
-            .decrypt_secret(id)
-            .and_then(|content| self.seal(id.into(), &content).map_err(|error| error.to_string()));
+        let sealed = self.decrypt_secret(id).and_then(|content| {
+            self.seal(id.into(), &content)
+                .map_err(|error| error.to_string())
+        });
         match sealed {
-            Ok(Sealed { key_generation, data }) => {
-                self.submit_write(Write::ResealSecret { id, key_generation, data }, WriteWaiter::Keys)
+            Ok(Sealed {
+                key_generation,
+                data,
+            }) => self.submit_write(
+                Write::ResealSecret {
+                    id,
+                    key_generation,
+                    data,
+                },
+                WriteWaiter::Keys,
+            ),
+            Err(error) => {
+                tracing::error!(secret = %id, %error, "failed to encrypt a secret with the new key")
             }
-            Err(error) => tracing::error!(secret = %id, %error, "failed to encrypt a secret with the new key"),
         }
     }
 
     /// Encrypts a service's registry credentials again with the present key, and requests the write of them.
     pub(in crate::runtime) fn reseal_credentials(&mut self, id: ServiceId) {
-        let Some(service) = self.control.store().service(id) else { return };
+        let Some(service) = self.control.store().service(id) else {
+            return;
+        };
         let purpose = Purpose::Credentials(id);
         let reseal = |sealed: &Sealed| {
             let content = self.decrypt(purpose, sealed.key_generation, &sealed.data)?;
-            self.seal(purpose, &content).map_err(|error| error.to_string())
+            self.seal(purpose, &content)
+                .map_err(|error| error.to_string())
         };
         let version = service.index;
-        let both =
-            service.credentials.as_ref().map(reseal).transpose().and_then(|credentials| {
-                Ok((credentials, service.previous_credentials.as_ref().map(reseal).transpose()?))
+        let both = service
+            .credentials
+            .as_ref()
+            .map(reseal)
+            .transpose()
+            .and_then(|credentials| {
+                Ok((
+                    credentials,
+                    service
+                        .previous_credentials
+                        .as_ref()
+                        .map(reseal)
+                        .transpose()?,
+                ))
             });
         match both {
             Ok((credentials, previous)) => {
-                self.submit_write(Write::ResealCredentials { id, version, credentials, previous }, WriteWaiter::Keys);
+                self.submit_write(
+                    Write::ResealCredentials {
+                        id,
+                        version,
+                        credentials,
+                        previous,
+                    },
+                    WriteWaiter::Keys,
+                );
             }
-            Err(error) => tracing::error!(service = %id, %error, "failed to encrypt credentials with the new key"),
+            Err(error) => {
+                tracing::error!(service = %id, %error, "failed to encrypt credentials with the new key")
+            }
         }
     }
 
     /// Returns true if a secret has exactly this data.
-    pub(in crate::runtime) fn secret_equals(&self, id: ObjectId, data: &[u8]) -> Result<bool, WriteError> {
+    pub(in crate::runtime) fn secret_equals(
+        &self,
+        id: ObjectId,
+        data: &[u8],
+    ) -> Result<bool, WriteError> {
         self.ensure_can_decrypt()?;
         let decrypted = self.decrypt_secret(id).map_err(WriteError::Precondition)?;
         Ok(decrypted.as_slice() == data)
@@ -182,6 +270,9 @@ impl Member {
 
     pub(in crate::runtime) fn linked_managers(&self) -> Vec<NodeId> {
         let peers = self.transport.peers().into_iter();
-        peers.filter(|peer| self.control.roles().is_manager_by(peer.node, peer.granted)).map(|peer| peer.node).collect()
+        peers
+            .filter(|peer| self.control.roles().is_manager_by(peer.node, peer.granted))
+            .map(|peer| peer.node)
+            .collect()
     }
 }

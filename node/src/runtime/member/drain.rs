@@ -34,7 +34,13 @@ impl Drainer {
     pub(in crate::runtime) fn new(me: NodeId, now: Time) -> Self {
         // There is one request at a time.
         let (sender, results) = mpsc::channel(1);
-        Self { me, state: Drain::new(now), request_count: 0, results, sender }
+        Self {
+            me,
+            state: Drain::new(now),
+            request_count: 0,
+            results,
+            sender,
+        }
     }
 
     /// Starts to drain the node; `timeout` is the upper bound on the time for that.
@@ -64,11 +70,19 @@ impl Drainer {
     }
 
     /// Handles the result of a request.
-    pub(in crate::runtime) fn handle_result(&mut self, result: Result<DrainRequest, String>, now: Time) {
+    pub(in crate::runtime) fn handle_result(
+        &mut self,
+        result: Result<DrainRequest, String>,
+        now: Time,
+    ) {
         match result {
-            Ok(DrainRequest::Drain) => tracing::info!("this node is drained until its daemon starts again"),
+            Ok(DrainRequest::Drain) => {
+                tracing::info!("this node is drained until its daemon starts again")
+            }
             Ok(DrainRequest::Resume) => tracing::info!("this node takes tasks again"),
-            Err(error) => tracing::warn!(%error, "failed to change this node's availability; retrying"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to change this node's availability; retrying")
+            }
         }
         self.state.answered(now);
     }
@@ -86,13 +100,28 @@ impl Drainer {
             let (reply, written) = oneshot::channel::<Result<Written, WriteError>>();
             self.spawn_request(change, async {
                 let ended = |_| WriteError::ShuttingDown.to_string();
-                written.await.map_err(ended)?.map(drop).map_err(|error| error.to_string())
+                written
+                    .await
+                    .map_err(ended)?
+                    .map(drop)
+                    .map_err(|error| error.to_string())
             });
-            return Some((Write::DrainForShutdown { id: self.me, is_back: change == DrainRequest::Resume }, reply));
+            return Some((
+                Write::DrainForShutdown {
+                    id: self.me,
+                    is_back: change == DrainRequest::Resume,
+                },
+                reply,
+            ));
         }
-        let managers = transport.peers().into_iter().filter(|peer| peer.granted.role == Role::Manager);
+        let managers = transport
+            .peers()
+            .into_iter()
+            .filter(|peer| peer.granted.role == Role::Manager);
         let managers: Vec<NodeId> = managers.map(|peer| peer.node).collect();
-        let manager = managers.get(self.request_count % managers.len().max(1)).copied();
+        let manager = managers
+            .get(self.request_count % managers.len().max(1))
+            .copied();
         self.request_count += 1;
         let transport = transport.clone();
         self.spawn_request(change, async move {
@@ -107,11 +136,17 @@ impl Drainer {
     }
 
     /// Waits in the background for the answer to a request.
-    fn spawn_request(&self, change: DrainRequest, result: impl Future<Output = Result<(), String>> + Send + 'static) {
+    fn spawn_request(
+        &self,
+        change: DrainRequest,
+        result: impl Future<Output = Result<(), String>> + Send + 'static,
+    ) {
         let sender = self.sender.clone();
         tokio::spawn(async move {
             let timed_out = || Err(format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()));
-            let result = tokio::time::timeout(REQUEST_TIMEOUT, result).await.unwrap_or_else(|_| timed_out());
+            let result = tokio::time::timeout(REQUEST_TIMEOUT, result)
+                .await
+                .unwrap_or_else(|_| timed_out());
             // The membership may have ended meanwhile.
             let _ = sender.send(result.map(|()| change)).await;
         });
@@ -123,6 +158,11 @@ fn request(change: DrainRequest) -> Result<Request, String> {
         DrainRequest::Drain => "/shoal/self/drain",
         DrainRequest::Resume => "/shoal/self/resume",
     };
-    let request = Request::builder().method(Method::POST).uri(path).header("host", "shoal");
-    request.body(Body::empty()).map_err(|error| error.to_string())
+    let request = Request::builder()
+        .method(Method::POST)
+        .uri(path)
+        .header("host", "shoal");
+    request
+        .body(Body::empty())
+        .map_err(|error| error.to_string())
 }

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_api::EventBus;
-use shoal_api::events::difference::{Container, Kind, ObjectState, Phase, container_events, object_event};
+use shoal_api::events::difference::{
+    Container, Kind, ObjectState, Phase, container_events, object_event,
+};
 use shoal_api::snapshot::NodeState;
 use shoal_control::core::{ChangeFeed, Control};
 use shoal_control::task::plan::container_plan;
@@ -90,20 +92,39 @@ impl EventPublisher {
         publishes_containers: bool,
         now: WallTime,
     ) -> Self {
-        let found = objects(control).into_iter().filter_map(|object| Some((object, object.facts(control)?)));
+        let found = objects(control)
+            .into_iter()
+            .filter_map(|object| Some((object, object.facts(control)?)));
         let objects = found.collect();
         let containers = BTreeMap::new();
-        Self { hub, started: now, publishes_containers, objects, containers }
+        Self {
+            hub,
+            started: now,
+            publishes_containers,
+            objects,
+            containers,
+        }
     }
 
     /// Publishes events for everything that changed.
-    pub(in crate::runtime) fn publish(&mut self, control: &Control, changes: &ChangeFeed, now: WallTime) {
-        let mut changed: BTreeSet<Object> = changes.keys.iter().filter_map(Object::from_key).collect();
+    pub(in crate::runtime) fn publish(
+        &mut self,
+        control: &Control,
+        changes: &ChangeFeed,
+        now: WallTime,
+    ) {
+        let mut changed: BTreeSet<Object> =
+            changes.keys.iter().filter_map(Object::from_key).collect();
         let mut tasks: BTreeSet<TaskId> = changes.keys.iter().filter_map(task).collect();
         if changes.missed {
             changed.extend(objects(control));
             changed.extend(self.objects.keys());
-            tasks.extend(control.store().reports_of(control.me()).map(|(task, _)| task));
+            tasks.extend(
+                control
+                    .store()
+                    .reports_of(control.me())
+                    .map(|(task, _)| task),
+            );
             tasks.extend(self.containers.keys());
         } else if changes.keys.contains(&Key::Claim(LeaseId::CATALOG)) {
             changed.extend(control.store().nodes().map(|(node, ..)| Object::Node(node)));
@@ -112,7 +133,9 @@ impl EventPublisher {
             let after = object.facts(control);
             let name = (object.kind(), object.id());
             let before = self.objects.get(&object);
-            if let Some(event) = object_event(name.0, &name.1, before, after.as_ref(), self.started, now) {
+            if let Some(event) =
+                object_event(name.0, &name.1, before, after.as_ref(), self.started, now)
+            {
                 self.hub.publish(event);
             }
             match after {
@@ -121,7 +144,9 @@ impl EventPublisher {
             };
         }
         if self.publishes_containers {
-            tasks.into_iter().for_each(|task| self.publish_container(control, task, now));
+            tasks
+                .into_iter()
+                .for_each(|task| self.publish_container(control, task, now));
         }
     }
 
@@ -129,7 +154,9 @@ impl EventPublisher {
         let before = self.containers.get(&task);
         let report = control.store().report(control.me(), task);
         let after = report.and_then(|report| container(control, task, report, before));
-        container_events(before, after.as_ref(), now).into_iter().for_each(|event| self.hub.publish(event));
+        container_events(before, after.as_ref(), now)
+            .into_iter()
+            .for_each(|event| self.hub.publish(event));
         match after {
             Some(after) => self.containers.insert(task, after),
             None => self.containers.remove(&task),
@@ -140,13 +167,26 @@ impl EventPublisher {
 fn objects(control: &Control) -> BTreeSet<Object> {
     let store = control.store();
     let nodes = store.nodes().map(|(node, ..)| Object::Node(node));
-    let services = store.services().map(|(service, ..)| Object::Service(service));
-    let of_kind = |kind| store.objects(kind).map(move |(id, ..)| Object::Other(kind, id));
-    nodes.chain(services).chain(shoal_protocol::Kind::ALL.into_iter().flat_map(of_kind)).collect()
+    let services = store
+        .services()
+        .map(|(service, ..)| Object::Service(service));
+    let of_kind = |kind| {
+        store
+            .objects(kind)
+            .map(move |(id, ..)| Object::Other(kind, id))
+    };
+    nodes
+        .chain(services)
+        .chain(shoal_protocol::Kind::ALL.into_iter().flat_map(of_kind))
+        .collect()
 }
 
 fn task(key: &Key) -> Option<TaskId> {
-    if let Key::TaskStatus(_, task) = key { Some(*task) } else { None }
+    if let Key::TaskStatus(_, task) = key {
+        Some(*task)
+    } else {
+        None
+    }
 }
 
 fn node_facts(control: &Control, node: NodeId) -> Option<ObjectState> {
@@ -165,13 +205,25 @@ fn node_facts(control: &Control, node: NodeId) -> Option<ObjectState> {
         ("state", state.to_owned()),
     ]);
     if spec.role == Role::Manager {
-        let is_leader = control.leases().holder(LeaseId::CATALOG).is_some_and(|(holder, _)| holder == node);
-        tracked.extend([("leader", is_leader.to_string()), ("reachability", reachability.to_owned())]);
+        let is_leader = control
+            .leases()
+            .holder(LeaseId::CATALOG)
+            .is_some_and(|(holder, _)| holder == node);
+        tracked.extend([
+            ("leader", is_leader.to_string()),
+            ("reachability", reachability.to_owned()),
+        ]);
     }
     let index = object.index;
     let created = object.created;
     let updated = object.updated;
-    Some(ObjectState { name: hostname.to_owned(), index, created, updated, tracked })
+    Some(ObjectState {
+        name: hostname.to_owned(),
+        index,
+        created,
+        updated,
+        tracked,
+    })
 }
 
 fn service_facts(control: &Control, service: ServiceId) -> Option<ObjectState> {
@@ -187,14 +239,26 @@ fn service_facts(control: &Control, service: ServiceId) -> Option<ObjectState> {
     let index = object.index;
     let created = object.created;
     let updated = object.updated;
-    Some(ObjectState { name: spec.name.clone(), index, created, updated, tracked })
+    Some(ObjectState {
+        name: spec.name.clone(),
+        index,
+        created,
+        updated,
+        tracked,
+    })
 }
 
 fn object_facts(object: &ObjectHead) -> ObjectState {
     let index = object.index;
     let created = object.created;
     let updated = object.updated;
-    ObjectState { name: object.name.clone(), index, created, updated, tracked: BTreeMap::new() }
+    ObjectState {
+        name: object.name.clone(),
+        index,
+        created,
+        updated,
+        tracked: BTreeMap::new(),
+    }
 }
 
 fn availability(availability: Availability) -> &'static str {
@@ -206,7 +270,12 @@ fn availability(availability: Availability) -> &'static str {
 }
 
 /// Describes the container of one of this node's tasks. Attributes that cannot change are taken from `before`.
-fn container(control: &Control, task: TaskId, report: &TaskReport, before: Option<&Container>) -> Option<Container> {
+fn container(
+    control: &Control,
+    task: TaskId,
+    report: &TaskReport,
+    before: Option<&Container>,
+) -> Option<Container> {
     if report.container_id.is_empty() {
         return None;
     }
@@ -219,7 +288,12 @@ fn container(control: &Control, task: TaskId, report: &TaskReport, before: Optio
         Some(before) => before.attributes.clone(),
         None => Arc::new(attributes(control, task, report)),
     };
-    Some(Container { id: report.container_id.clone(), attributes, phase, since: report.since })
+    Some(Container {
+        id: report.container_id.clone(),
+        attributes,
+        phase,
+        since: report.since,
+    })
 }
 
 /// Returns a container's labels, image and name, as the driver got them.
@@ -229,9 +303,11 @@ fn attributes(control: &Control, task: TaskId, report: &TaskReport) -> BTreeMap<
     let template = slot.and_then(|slot| slot.tasks.iter().find(|found| found.id == task));
     let template = template.and_then(|task| store.template(report.service, task));
     let template: Option<TaskTemplate> = template.and_then(|json| serde_json::from_str(json).ok());
-    let (Some(template), Some(spec), Some(cluster)) =
-        (template, store.service_spec(report.service), store.cluster().map(|cluster| cluster.id))
-    else {
+    let (Some(template), Some(spec), Some(cluster)) = (
+        template,
+        store.service_spec(report.service),
+        store.cluster().map(|cluster| cluster.id),
+    ) else {
         return BTreeMap::new(); // the service is being removed, and its labels are gone
     };
     let wanted = Assignment {
@@ -239,7 +315,10 @@ fn attributes(control: &Control, task: TaskId, report: &TaskReport) -> BTreeMap<
         slot: report.slot,
         desired: TaskState::Running,
         template: Ok(Arc::new(template.clone())),
-        annotations: Ok(ServiceAnnotations { name: spec.name.clone(), labels: spec.labels.clone() }),
+        annotations: Ok(ServiceAnnotations {
+            name: spec.name.clone(),
+            labels: spec.labels.clone(),
+        }),
         attachments: Ok(Vec::new()),
         ports: Vec::new(),
         generic: Default::default(),
@@ -250,6 +329,9 @@ fn attributes(control: &Control, task: TaskId, report: &TaskReport) -> BTreeMap<
         return BTreeMap::new(); // the service has changed and no longer gives a valid plan
     };
     let mut attributes = plan.spec.labels;
-    attributes.extend([("image".to_owned(), plan.spec.image), ("name".to_owned(), plan.name)]);
+    attributes.extend([
+        ("image".to_owned(), plan.spec.image),
+        ("name".to_owned(), plan.name),
+    ]);
     attributes
 }

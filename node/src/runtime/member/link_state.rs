@@ -70,13 +70,17 @@ impl LinkState {
     /// Passes a node's report to the table. One that cannot be read counts as empty.
     pub(super) fn receive_report(&mut self, from: NodeId, json: &str) {
         let report = (json.len() <= REPORT_BYTES_MAX).then(|| serde_json::from_str(json).ok());
-        self.table.on_report(from, report.flatten().unwrap_or_default());
+        self.table
+            .on_report(from, report.flatten().unwrap_or_default());
     }
 
     fn apply_gossiped_reports(&mut self, peers: &BTreeMap<NodeId, PeerSample>) {
         self.applied.retain(|node, _| peers.contains_key(node));
         let gossiped = self.gossiped.borrow().clone();
-        for (node, said) in gossiped.into_iter().filter(|(node, _)| peers.contains_key(node)) {
+        for (node, said) in gossiped
+            .into_iter()
+            .filter(|(node, _)| peers.contains_key(node))
+        {
             if self.applied.insert(node, said.report.clone()).flatten() != said.report {
                 self.receive_report(node, said.report.as_deref().unwrap_or_default());
             }
@@ -99,12 +103,21 @@ impl Member {
     pub(super) fn apply_gossip(&mut self) {
         let mut advertised = self.links.gossiped.borrow_and_update().clone();
         advertised.retain(|node, _| !self.control.nodes().connected().contains_key(node));
-        advertised.into_iter().for_each(|(node, said)| self.handle(Event::Address { node, address: said.address }));
+        advertised.into_iter().for_each(|(node, said)| {
+            self.handle(Event::Address {
+                node,
+                address: said.address,
+            })
+        });
         self.links.table.mark_changed();
     }
 
     /// Replaces the members to dial.
-    pub(super) fn set_addresses(&mut self, known: BTreeMap<NodeId, Vec<SocketAddr>>, far: BTreeSet<NodeId>) {
+    pub(super) fn set_addresses(
+        &mut self,
+        known: BTreeMap<NodeId, Vec<SocketAddr>>,
+        far: BTreeSet<NodeId>,
+    ) {
         self.transport.set_far(far.clone());
         self.links.known = known;
         self.links.far = far;
@@ -131,17 +144,25 @@ impl Member {
                 Action::Publish => self.links.gossip.publish(self.links.report()),
                 Action::Gossip(node) => self.links.gossip.gossip_with(node),
                 Action::SendReport(node) => {
-                    self.transport.send(node, &PeerMessage::LinkReport(self.links.report()), Priority::High);
+                    self.transport.send(
+                        node,
+                        &PeerMessage::LinkReport(self.links.report()),
+                        Priority::High,
+                    );
                 }
                 Action::SetRelays(relays) => self.transport.set_relays(relays),
                 Action::UpdateAddresses => self.update_addresses(),
                 Action::ProbeMtu(node) => {
                     let transport = self.transport.clone();
-                    self.links.mtu_probes.spawn(async move { (node, transport.probe_mtu(node).await) });
+                    self.links
+                        .mtu_probes
+                        .spawn(async move { (node, transport.probe_mtu(node).await) });
                 }
                 Action::LimitPackets(node, bytes) => {
                     match bytes {
-                        Some(bytes) => tracing::warn!(%node, bytes, "large packets vanish; sending smaller ones"),
+                        Some(bytes) => {
+                            tracing::warn!(%node, bytes, "large packets vanish; sending smaller ones")
+                        }
                         None => tracing::info!(%node, "sending packets of the full size again"),
                     }
                     self.transport.limit_packets(node, bytes);
@@ -153,28 +174,43 @@ impl Member {
 
     /// Returns what `shoal status` says of the cluster's links.
     pub(in crate::runtime) fn link_findings(&self) -> Findings {
-        self.links.table.findings(|node| self.control.store().hostname_or_id(node), clock::now().time)
+        self.links.table.findings(
+            |node| self.control.store().hostname_or_id(node),
+            clock::now().time,
+        )
     }
 
     fn sample_peers(&self) -> BTreeMap<NodeId, PeerSample> {
         let links = self.transport.sample_links();
-        let near = self.links.known.keys().filter(|node| !self.links.far.contains(node) && !links.contains_key(node));
+        let near = self
+            .links
+            .known
+            .keys()
+            .filter(|node| !self.links.far.contains(node) && !links.contains_key(node));
         let sample = |node: NodeId| PeerSample {
             is_alive: self.control.nodes().health(node) == Health::Alive,
             is_manager: self.control.roles().is_manager(node),
             link: links.get(&node).copied(),
         };
-        near.chain(links.keys()).map(|node| (*node, sample(*node))).collect()
+        near.chain(links.keys())
+            .map(|node| (*node, sample(*node)))
+            .collect()
     }
 
     /// Gives the transport and the disk the members' own addresses, followed by those at which they were observed.
     fn update_addresses(&self) {
         let mut known = self.links.known.clone();
         let mut address_book = Vec::new();
-        for (node, addresses) in known.iter_mut().filter(|(node, _)| !self.links.far.contains(node)) {
+        for (node, addresses) in known
+            .iter_mut()
+            .filter(|(node, _)| !self.links.far.contains(node))
+        {
             let observed = self.links.table.observed_addresses(*node).iter();
             addresses.extend(observed.filter(|address| !self.links.known[node].contains(address)));
-            address_book.push(KnownPeer { id: *node, addresses: addresses.clone() });
+            address_book.push(KnownPeer {
+                id: *node,
+                addresses: addresses.clone(),
+            });
         }
         if *self.peers.borrow() != address_book {
             self.peers.send_replace(address_book);

@@ -44,7 +44,10 @@ impl PeerDiscovery {
         let beacon = uses_multicast.then(|| {
             let config = BeaconConfig {
                 cluster,
-                announcement: Announcement { node: me, port: transport.listen_address().port() },
+                announcement: Announcement {
+                    node: me,
+                    port: transport.listen_address().port(),
+                },
                 links: vec![transport.listen_address().ip(), advertised.ip()],
                 port: discovery::PORT,
             };
@@ -89,7 +92,9 @@ impl PeerDiscovery {
     }
 
     fn resolve_seeds(&self) {
-        let Ok(permit) = self.lookup.clone().try_acquire_owned() else { return };
+        let Ok(permit) = self.lookup.clone().try_acquire_owned() else {
+            return;
+        };
         let transport = self.transport.clone();
         let seeds = self.seeds.clone();
         tokio::spawn(async move {

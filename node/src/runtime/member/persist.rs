@@ -59,8 +59,12 @@ pub fn spawn_peers(disk: Disk) -> watch::Sender<Vec<KnownPeer>> {
     tokio::spawn(async move {
         while peers.changed().await.is_ok() {
             let newest = peers.borrow_and_update().clone();
-            let delay = DELAY_PER_PEER.saturating_mul(u32::try_from(newest.len()).unwrap_or(u32::MAX));
-            let batch = Batch { peers: Some(newest), ..Batch::default() };
+            let delay =
+                DELAY_PER_PEER.saturating_mul(u32::try_from(newest.len()).unwrap_or(u32::MAX));
+            let batch = Batch {
+                peers: Some(newest),
+                ..Batch::default()
+            };
             if let Err(error) = disk.write(batch).await {
                 tracing::warn!(%error, "failed to store the other nodes' addresses; retrying");
                 tokio::time::sleep(PEERS_RETRY_DELAY).await;
@@ -90,14 +94,22 @@ async fn write_group(
         group.push(next);
     }
     let result = write(disk, group.iter().map(|(_, batch)| batch)).await;
-    let retry_separately = matches!(result, Err(WriteFailure::Disk(DiskError::Full { .. }))) && group.len() > 1;
+    let retry_separately =
+        matches!(result, Err(WriteFailure::Disk(DiskError::Full { .. }))) && group.len() > 1;
     for (token, batch) in &group {
-        let result = if retry_separately { write(disk, std::iter::once(batch)).await } else { result.clone() };
+        let result = if retry_separately {
+            write(disk, std::iter::once(batch)).await
+        } else {
+            result.clone()
+        };
         let event = match result {
             Ok(()) => Event::Persisted { token: *token },
             Err(error) => {
                 tracing::debug!(%error, "failed to store a batch");
-                Event::PersistFailed { token: *token, error: error.to_string() }
+                Event::PersistFailed {
+                    token: *token,
+                    error: error.to_string(),
+                }
             }
         };
         reports.send(event).await?;
@@ -114,7 +126,10 @@ enum WriteFailure {
     Codec(String),
 }
 
-async fn write<'a>(disk: &Disk, batches: impl Iterator<Item = &'a PersistBatch>) -> Result<(), WriteFailure> {
+async fn write<'a>(
+    disk: &Disk,
+    batches: impl Iterator<Item = &'a PersistBatch>,
+) -> Result<(), WriteFailure> {
     let batch = merge(batches).map_err(|error| WriteFailure::Codec(error.to_string()))?;
     disk.write(batch).await.map_err(WriteFailure::Disk)
 }
@@ -137,7 +152,9 @@ async fn report_space(
 }
 
 /// Merges several batches into one. For each key, the latest batch decides.
-fn merge<'a>(batches: impl Iterator<Item = &'a PersistBatch>) -> Result<Batch, shoal_protocol::codec::CodecError> {
+fn merge<'a>(
+    batches: impl Iterator<Item = &'a PersistBatch>,
+) -> Result<Batch, shoal_protocol::codec::CodecError> {
     let mut records = Vec::new();
     let mut removed = BTreeSet::new();
     let mut leases = None;
@@ -171,7 +188,9 @@ fn merge<'a>(batches: impl Iterator<Item = &'a PersistBatch>) -> Result<Batch, s
         left_behind: left_behind.map(shoal_protocol::codec::encode).transpose()?,
         incarnation,
         room,
-        level: catalog.and_then(|report| report.pending.as_ref()).map_or(Level::FIRST, Proposal::level),
+        level: catalog
+            .and_then(|report| report.pending.as_ref())
+            .map_or(Level::FIRST, Proposal::level),
         ..Batch::default()
     })
 }
@@ -187,11 +206,18 @@ mod tests {
         let kept = Key::Service(ServiceId(1));
         let gone = Key::Service(ServiceId(2));
         let record = |key, seq| {
-            let stamp = Stamp { lineage: 0, epoch: 1, seq };
+            let stamp = Stamp {
+                lineage: 0,
+                epoch: 1,
+                seq,
+            };
             shoal_control::store::Store::seal(key, stamp, NodeId(1), None).unwrap()
         };
-        let batch =
-            |records: Vec<Record>, removed: Vec<Key>| PersistBatch { records, removed, ..PersistBatch::default() };
+        let batch = |records: Vec<Record>, removed: Vec<Key>| PersistBatch {
+            records,
+            removed,
+            ..PersistBatch::default()
+        };
         let batches = [
             batch(vec![record(gone, 1), record(kept, 2)], vec![]),
             batch(vec![], vec![gone, kept]),

@@ -38,7 +38,14 @@ mod tests {
             (PublishedPort::udp(67), "denied"),
         ];
         let got = by_number(&errors.map(|(port, error)| (port, error.to_owned())).into());
-        let want = [(53, "taken, taken (udp)"), (67, "denied (udp)"), (80, "taken")];
-        assert_eq!(got, want.map(|(port, error)| (port, error.to_owned())).into());
+        let want = [
+            (53, "taken, taken (udp)"),
+            (67, "denied (udp)"),
+            (80, "taken"),
+        ];
+        assert_eq!(
+            got,
+            want.map(|(port, error)| (port, error.to_owned())).into()
+        );
     }
 }

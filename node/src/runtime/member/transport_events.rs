@@ -15,7 +15,12 @@ use crate::transport::{Patience, PeerStream, Refusal, TransportEvent};
 impl Member {
     pub(super) fn handle_transport_event(&mut self, event: TransportEvent) {
         match event {
-            TransportEvent::Up { node, granted, address, incarnation } => {
+            TransportEvent::Up {
+                node,
+                granted,
+                address,
+                incarnation,
+            } => {
                 tracing::info!(%node, role = %granted.role, %address, "connected");
                 self.incarnations.insert(node, incarnation);
                 self.handle(Event::Address { node, address });
@@ -43,7 +48,11 @@ impl Member {
                 self.update_patience(node);
             }
             TransportEvent::Join { request, reply } => self.handle_join_request(request, reply),
-            TransportEvent::Renew { from, public_key, reply } => {
+            TransportEvent::Renew {
+                from,
+                public_key,
+                reply,
+            } => {
                 let _ = reply.send(self.issue_renewal(from, &public_key));
             }
             TransportEvent::Refreshed { node, granted } => {
@@ -52,7 +61,12 @@ impl Member {
                     self.handle(Event::PeerUp { node, granted });
                 }
             }
-            TransportEvent::Secret { from, task, what, reply } => {
+            TransportEvent::Secret {
+                from,
+                task,
+                what,
+                reply,
+            } => {
                 let result = self.decrypt_for_task(from, task, what);
                 if let Err(reason) = &result {
                     tracing::debug!(node = %from, %task, ?what, %reason, "refused a task's request for a secret");
@@ -76,9 +90,15 @@ impl Member {
                     }
                 });
             }
-            TransportEvent::Packets { from, stream } => self.shells.overlay.receive(from, Box::new(stream)),
+            TransportEvent::Packets { from, stream } => {
+                self.shells.overlay.receive(from, Box::new(stream))
+            }
             TransportEvent::Api { from, stream } => self.serve_peer(from, stream),
-            TransportEvent::Refused { address, reason, by } => self.handle_refusal(address, &reason, by),
+            TransportEvent::Refused {
+                address,
+                reason,
+                by,
+            } => self.handle_refusal(address, &reason, by),
         }
     }
 
@@ -102,19 +122,40 @@ impl Member {
     pub(super) fn update_patience(&self, node: NodeId) {
         let nodes = self.control.nodes();
         let timeout = nodes.link_timeout(node, clock::now().time);
-        self.transport.set_patience(node, Patience { timeout, is_gone: nodes.health(node).is_gone() });
+        self.transport.set_patience(
+            node,
+            Patience {
+                timeout,
+                is_gone: nodes.health(node).is_gone(),
+            },
+        );
     }
 
     /// Serves this node's API to another node over one connection.
     fn serve_peer(&self, from: NodeId, stream: PeerStream) {
         // The transport knows the role before the event about the new connection is handled.
         let peer = self.transport.peer(from);
-        let is_manager = peer.is_some_and(|peer| self.control.roles().is_manager_by(from, peer.granted));
-        let role = if is_manager { Role::Manager } else { Role::Worker };
-        tokio::spawn(crate::runtime::peer_api::serve_peer(stream, self.router.clone(), from, role));
+        let is_manager =
+            peer.is_some_and(|peer| self.control.roles().is_manager_by(from, peer.granted));
+        let role = if is_manager {
+            Role::Manager
+        } else {
+            Role::Worker
+        };
+        tokio::spawn(crate::runtime::peer_api::serve_peer(
+            stream,
+            self.router.clone(),
+            from,
+            role,
+        ));
     }
 
-    fn handle_refusal(&mut self, address: SocketAddr, reason: &Refusal, by: Option<(NodeId, Role)>) {
+    fn handle_refusal(
+        &mut self,
+        address: SocketAddr,
+        reason: &Refusal,
+        by: Option<(NodeId, Role)>,
+    ) {
         tracing::warn!(%address, %reason, "refused by another node");
         if let (Refusal::Banned, Some((node, Role::Manager))) = (reason, by) {
             // A manager of this cluster reports the removal, over an authenticated connection.

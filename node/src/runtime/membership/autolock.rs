@@ -37,7 +37,12 @@ impl LockedState {
 
     /// Keeps the stored state if its keys are sealed; returns it otherwise.
     pub(in crate::runtime) fn hold_if_sealed(&mut self, loaded: Loaded) -> Option<Loaded> {
-        if loaded.identity.as_deref().and_then(KeysAtRest::sealed_node_id).is_none() {
+        if loaded
+            .identity
+            .as_deref()
+            .and_then(KeysAtRest::sealed_node_id)
+            .is_none()
+        {
             return Some(loaded);
         }
         self.set(Some(loaded));
@@ -67,8 +72,9 @@ impl LockedState {
     /// Returns the cluster's identifier, which the replicated state contains unencrypted.
     fn cluster(&self) -> Result<ClusterId, String> {
         let mut records = self.loaded.iter().flat_map(|loaded| &loaded.records);
-        let record =
-            records.find(|record| record.key == Key::Cluster).ok_or("the stored state has no cluster record")?;
+        let record = records
+            .find(|record| record.key == Key::Cluster)
+            .ok_or("the stored state has no cluster record")?;
         match Value::from_record(record) {
             Ok(Some(Value::Cluster(cluster))) => Ok(cluster.id),
             Ok(_) => Err("the cluster record was written by another version".to_owned()),
@@ -79,7 +85,10 @@ impl LockedState {
 
 impl Daemon {
     /// Unlocks the node's keys and resumes its membership. The node stays locked if that fails.
-    pub(in crate::runtime) async fn unlock(&mut self, key: &UnlockKey) -> Result<(), MembershipError> {
+    pub(in crate::runtime) async fn unlock(
+        &mut self,
+        key: &UnlockKey,
+    ) -> Result<(), MembershipError> {
         if !self.locked.is_locked() && self.member.is_none() {
             return Err(MembershipError::NotMember);
         }
@@ -91,9 +100,18 @@ impl Daemon {
     }
 
     /// Leaves the cluster while the node is locked. The other nodes are not told, as it cannot connect to them.
-    pub(in crate::runtime) async fn leave_locked(&mut self, force: bool) -> Result<(), MembershipError> {
-        let identity = self.locked.loaded.as_ref().and_then(|loaded| loaded.identity.as_deref());
-        let Some(node) = identity.and_then(KeysAtRest::sealed_node_id) else { return Err(MembershipError::NotMember) };
+    pub(in crate::runtime) async fn leave_locked(
+        &mut self,
+        force: bool,
+    ) -> Result<(), MembershipError> {
+        let identity = self
+            .locked
+            .loaded
+            .as_ref()
+            .and_then(|loaded| loaded.identity.as_deref());
+        let Some(node) = identity.and_then(KeysAtRest::sealed_node_id) else {
+            return Err(MembershipError::NotMember);
+        };
         if !force {
             return Err(MembershipError::Locked);
         }
@@ -108,7 +126,9 @@ impl Daemon {
             ),
         }
         secrets::clear(node, &BTreeSet::new());
-        self.delete_cluster_data().await.map_err(|error| failed(error.into()))?;
+        self.delete_cluster_data()
+            .await
+            .map_err(|error| failed(error.into()))?;
         self.locked.set(None);
         Ok(())
     }

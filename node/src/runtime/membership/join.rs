@@ -13,7 +13,9 @@ use super::{InitialState, StoredState, wall_clock};
 use crate::runtime::Daemon;
 use crate::runtime::command::{MembershipError, Reply};
 use crate::runtime::member::EVENTS_MAX;
-use crate::transport::{self, JoinError, JoinRefusal, JoinReply, TransportConfig, TransportEvent, TransportHandle};
+use crate::transport::{
+    self, JoinError, JoinRefusal, JoinReply, TransportConfig, TransportEvent, TransportHandle,
+};
 
 /// Delay between two attempts to join with `--join`.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -59,15 +61,29 @@ struct Failure {
 impl Failure {
     fn new(error: &(dyn std::error::Error + 'static)) -> Self {
         let refused = error.downcast_ref::<JoinError>();
-        let is_banned = matches!(refused, Some(JoinError::Refused { reason: JoinRefusal::Banned, .. }));
-        let is_final = error.downcast_ref::<JoinError>().is_some_and(JoinError::is_final);
-        Self { reason: with_causes(error), is_banned, is_final }
+        let is_banned = matches!(
+            refused,
+            Some(JoinError::Refused {
+                reason: JoinRefusal::Banned,
+                ..
+            })
+        );
+        let is_final = error
+            .downcast_ref::<JoinError>()
+            .is_some_and(JoinError::is_final);
+        Self {
+            reason: with_causes(error),
+            is_banned,
+            is_final,
+        }
     }
 }
 
 /// Waits for the result of the attempt in progress.
 pub(in crate::runtime) async fn wait_for_join(pending: &mut Option<PendingJoin>) -> JoinResult {
-    let Some(attempt) = pending else { return std::future::pending().await };
+    let Some(attempt) = pending else {
+        return std::future::pending().await;
+    };
     match (&mut attempt.result).await {
         Ok(mut joined) => {
             joined.reply = attempt.reply.take();
@@ -91,14 +107,26 @@ impl Daemon {
         if let Err(error) = self.ensure_no_membership() {
             return Err((reply, error));
         }
-        let shoal_api::JoinOptions { seeds, token, availability, addresses } = request;
+        let shoal_api::JoinOptions {
+            seeds,
+            token,
+            availability,
+            addresses,
+        } = request;
         if let Err(error) = self.choose_addresses(addresses) {
             return Err((reply, error));
         }
         match token.parse::<JoinToken>() {
             Ok(token) => {
                 let key = NodeKey::generate();
-                let attempt = Attempt { key, seeds, token, availability, stored: None, retries: false };
+                let attempt = Attempt {
+                    key,
+                    seeds,
+                    token,
+                    availability,
+                    stored: None,
+                    retries: false,
+                };
                 self.spawn_join(attempt, Some(reply), Duration::ZERO);
                 Ok(())
             }
@@ -108,13 +136,30 @@ impl Daemon {
 
     /// Starts to join for the flag `--join`, and retries until that succeeds. With `stored`, the node returns as the
     /// same member.
-    pub(in crate::runtime) fn join(&mut self, token: &str, stored: Option<StoredState>) -> Result<(), InvalidToken> {
+    pub(in crate::runtime) fn join(
+        &mut self,
+        token: &str,
+        stored: Option<StoredState>,
+    ) -> Result<(), InvalidToken> {
         let seeds = self.config.join.clone();
         let token = token.parse()?;
-        let key = stored.as_ref().map_or_else(NodeKey::generate, |stored| stored.key.clone());
+        let key = stored
+            .as_ref()
+            .map_or_else(NodeKey::generate, |stored| stored.key.clone());
         let availability = Availability::Active;
         let stored = stored.map(Arc::new);
-        self.spawn_join(Attempt { key, seeds, token, availability, stored, retries: true }, None, Duration::ZERO);
+        self.spawn_join(
+            Attempt {
+                key,
+                seeds,
+                token,
+                availability,
+                stored,
+                retries: true,
+            },
+            None,
+            Duration::ZERO,
+        );
         Ok(())
     }
 
@@ -125,10 +170,18 @@ impl Daemon {
         self.links.runtime().spawn(async move {
             tokio::time::sleep(delay).await;
             let (events, receiver) = mpsc::channel(EVENTS_MAX);
-            let config =
-                TransportConfig { key: attempt.key.clone(), listen, advertise, membership: None, clock: wall_clock };
+            let config = TransportConfig {
+                key: attempt.key.clone(),
+                listen,
+                advertise,
+                membership: None,
+                clock: wall_clock,
+            };
             let outcome = match transport::spawn(config, events).await {
-                Ok(handle) => match handle.join(&attempt.seeds, &attempt.token, attempt.availability).await {
+                Ok(handle) => match handle
+                    .join(&attempt.seeds, &attempt.token, attempt.availability)
+                    .await
+                {
                     Ok(joined) => Ok((handle, receiver, joined)),
                     Err(error) => {
                         handle.shutdown().await;
@@ -138,17 +191,27 @@ impl Daemon {
                 Err(error) => Err(Failure::new(&error)),
             };
             // The daemon may have ended meanwhile.
-            let _ = sender.send(JoinResult { attempt, outcome, reply: None });
+            let _ = sender.send(JoinResult {
+                attempt,
+                outcome,
+                reply: None,
+            });
         });
         self.pending_join = Some(PendingJoin { result, reply });
     }
 
     /// Handles the result of an attempt to join.
     pub(in crate::runtime) async fn handle_join_result(&mut self, joined: JoinResult) {
-        let JoinResult { mut attempt, outcome, reply } = joined;
+        let JoinResult {
+            mut attempt,
+            outcome,
+            reply,
+        } = joined;
         let result = match outcome {
             Ok((handle, receiver, answer)) => {
-                let Attempt { key, seeds, stored, .. } = attempt;
+                let Attempt {
+                    key, seeds, stored, ..
+                } = attempt;
                 match initial_state(key, answer, stored, seeds, (handle, receiver)) {
                     Ok(start) => self
                         .start_member(start, true)
@@ -157,21 +220,32 @@ impl Daemon {
                     Err(error) => Err(error),
                 }
             }
-            Err(Failure { reason, is_banned, is_final }) => {
+            Err(Failure {
+                reason,
+                is_banned,
+                is_final,
+            }) => {
                 tracing::warn!(%reason, "failed to join");
                 // Resume without the token: managers admit a node that they still list. Also, the certificate may only
                 // have seemed expired because of a wrong clock.
-                let can_resume =
-                    |stored: &mut Arc<StoredState>| is_final || stored.needs_token().is_ok_and(|needed| !needed);
+                let can_resume = |stored: &mut Arc<StoredState>| {
+                    is_final || stored.needs_token().is_ok_and(|needed| !needed)
+                };
                 if let Some(stored) = attempt.stored.take_if(can_resume).and_then(Arc::into_inner) {
                     let resumed = self.resume(stored).await;
-                    return log_failure(resumed.map_err(|error| MembershipError::Failed(format!("{error:#}"))));
+                    return log_failure(
+                        resumed.map_err(|error| MembershipError::Failed(format!("{error:#}"))),
+                    );
                 }
                 if attempt.retries {
                     // An earlier attempt was admitted without this node knowing it, and then removed. So the node needs
                     // a new identity.
                     let needs_new_key = is_banned && attempt.stored.is_none();
-                    let key = if needs_new_key { NodeKey::generate() } else { attempt.key };
+                    let key = if needs_new_key {
+                        NodeKey::generate()
+                    } else {
+                        attempt.key
+                    };
                     self.spawn_join(Attempt { key, ..attempt }, None, RETRY_DELAY);
                 }
                 Err(MembershipError::Invalid(reason))
@@ -199,7 +273,10 @@ fn initial_state(
     seeds: Vec<String>,
     transport: (TransportHandle, mpsc::Receiver<TransportEvent>),
 ) -> Result<InitialState, MembershipError> {
-    let named = answer.peers.into_iter().map(|(node, address)| (node, BTreeSet::from([address])));
+    let named = answer
+        .peers
+        .into_iter()
+        .map(|(node, address)| (node, BTreeSet::from([address])));
     let membership = answer.membership;
     let mut start = InitialState {
         key,
@@ -214,11 +291,13 @@ fn initial_state(
         seeds,
     };
     if let Some(stored) = stored {
-        let cluster =
-            |membership: &Membership| membership.cluster().map_err(|error| MembershipError::Invalid(error.to_string()));
+        let cluster = |membership: &Membership| {
+            membership
+                .cluster()
+                .map_err(|error| MembershipError::Invalid(error.to_string()))
+        };
         if cluster(&start.membership)? != cluster(&stored.membership)? {
-            let text =
-                "the token is for another cluster than the one that this node is in: move its data directory away";
+            let text = "the token is for another cluster than the one that this node is in: move its data directory away";
             return Err(MembershipError::Invalid(text.to_owned()));
         }
         (start.records, start.restarted) = (stored.records.clone(), true);
@@ -256,9 +335,13 @@ mod tests {
     /// Returns the stored state of a worker whose certificate was issued at `made`.
     fn stored(key: &NodeKey, made: WallTime) -> StoredState {
         let (membership, cluster) = create_cluster(key, &Default::default(), made).unwrap();
-        let (records, leases) = bootstrap::first_records(key.node_id(), Availability::Active, cluster, made).unwrap();
+        let (records, leases) =
+            bootstrap::first_records(key.node_id(), Availability::Active, cluster, made).unwrap();
         let addresses = [(OTHER, BTreeSet::from([address(1)]))].into();
-        let membership = Membership { manager_key: None, ..membership };
+        let membership = Membership {
+            manager_key: None,
+            ..membership
+        };
         StoredState {
             key: key.clone(),
             membership,
@@ -275,20 +358,43 @@ mod tests {
         let key = NodeKey::generate();
         let listen = address(0);
         let (events, _) = mpsc::channel(1);
-        let config =
-            TransportConfig { key: key.clone(), listen, advertise: listen, membership: None, clock: wall_clock };
+        let config = TransportConfig {
+            key: key.clone(),
+            listen,
+            advertise: listen,
+            membership: None,
+            clock: wall_clock,
+        };
         let handle = transport::spawn(config, events).await.unwrap();
         let stored = Arc::new(stored(&key, WallTime(0)));
         let begin = |membership: &Membership| {
-            let answer = JoinReply { membership: membership.clone(), peers: vec![(OTHER, address(2))] };
-            initial_state(key.clone(), answer, Some(stored.clone()), Vec::new(), (handle.clone(), mpsc::channel(1).1))
+            let answer = JoinReply {
+                membership: membership.clone(),
+                peers: vec![(OTHER, address(2))],
+            };
+            initial_state(
+                key.clone(),
+                answer,
+                Some(stored.clone()),
+                Vec::new(),
+                (handle.clone(), mpsc::channel(1).1),
+            )
         };
         let start = begin(&stored.membership).unwrap();
-        assert_eq!((start.records, start.leases), (stored.records.clone(), stored.leases.clone()));
+        assert_eq!(
+            (start.records, start.leases),
+            (stored.records.clone(), stored.leases.clone())
+        );
         assert!(start.restarted, "it may have granted leases that still run");
-        assert_eq!(start.addresses[&OTHER], BTreeSet::from([address(1), address(2)]));
+        assert_eq!(
+            start.addresses[&OTHER],
+            BTreeSet::from([address(1), address(2)])
+        );
         let (foreign, _) = create_cluster(&key, &Default::default(), WallTime(0)).unwrap();
-        assert!(matches!(begin(&foreign), Err(MembershipError::Invalid(_))), "nothing of it goes to another cluster");
+        assert!(
+            matches!(begin(&foreign), Err(MembershipError::Invalid(_))),
+            "nothing of it goes to another cluster"
+        );
     }
 
     #[test]
@@ -297,6 +403,13 @@ mod tests {
         assert!(stored(&key, WallTime(0)).needs_token().unwrap());
         assert!(!stored(&key, wall_clock()).needs_token().unwrap());
         let (manager, _) = create_cluster(&key, &Default::default(), WallTime(0)).unwrap();
-        assert!(!StoredState { membership: manager, ..stored(&key, WallTime(0)) }.needs_token().unwrap());
+        assert!(
+            !StoredState {
+                membership: manager,
+                ..stored(&key, WallTime(0))
+            }
+            .needs_token()
+            .unwrap()
+        );
     }
 }

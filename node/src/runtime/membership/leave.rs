@@ -27,7 +27,10 @@ pub(in crate::runtime) enum LeavePhase {
     Draining { reply: Reply },
     /// The member has stopped, and its containers are being removed. A node that was removed from its cluster starts
     /// here, without a user to reply to.
-    StoppingContainers { cleanup: JoinHandle<()>, reply: Option<Reply> },
+    StoppingContainers {
+        cleanup: JoinHandle<()>,
+        reply: Option<Reply>,
+    },
 }
 
 impl LeavePhase {
@@ -61,18 +64,25 @@ impl Daemon {
             let text = "this node has just left a cluster, and its containers are ending: try again in a moment";
             return Err(MembershipError::Failed(text.to_owned()));
         }
-        let is_member = self.member.is_some() || self.pending_join.is_some() || self.locked.is_locked();
-        if is_member { Err(MembershipError::Member) } else { Ok(()) }
+        let is_member =
+            self.member.is_some() || self.pending_join.is_some() || self.locked.is_locked();
+        if is_member {
+            Err(MembershipError::Member)
+        } else {
+            Ok(())
+        }
     }
 
     /// Starts to leave the cluster at a user's request. The node is drained first.
     pub(in crate::runtime) async fn start_leave(&mut self, force: bool, reply: Reply) {
         let result = match &mut self.member {
-            _ if !matches!(self.leave, LeavePhase::Idle) => {
-                Err(MembershipError::Failed("this node is already leaving its cluster".to_owned()))
-            }
+            _ if !matches!(self.leave, LeavePhase::Idle) => Err(MembershipError::Failed(
+                "this node is already leaving its cluster".to_owned(),
+            )),
             None => self.leave_locked(force).await,
-            Some(member) if member.membership.role() == Role::Manager && !force => Err(MembershipError::Manager),
+            Some(member) if member.membership.role() == Role::Manager && !force => {
+                Err(MembershipError::Manager)
+            }
             Some(member) => {
                 member.start_drain(DRAIN_TIMEOUT);
                 self.leave = LeavePhase::Draining { reply };
@@ -84,7 +94,10 @@ impl Daemon {
 
     /// Leaves the cluster if a user asked for it and the node is drained.
     pub(in crate::runtime) async fn leave_if_drained(&mut self) {
-        let is_due = self.member.as_ref().is_none_or(|member| member.drain_outcome().is_some());
+        let is_due = self
+            .member
+            .as_ref()
+            .is_none_or(|member| member.drain_outcome().is_some());
         if !is_due || !matches!(self.leave, LeavePhase::Draining { .. }) {
             return;
         }
@@ -93,7 +106,9 @@ impl Daemon {
             member.announce_leave(false);
             member.perform_actions().await;
             // The released leases have to be sent before the connections close.
-            let _ = tokio::time::timeout(crate::runtime::FLUSH_TIMEOUT, member.run_until_cancelled()).await;
+            let _ =
+                tokio::time::timeout(crate::runtime::FLUSH_TIMEOUT, member.run_until_cancelled())
+                    .await;
         }
         self.stop_member(reply);
     }

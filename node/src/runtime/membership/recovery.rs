@@ -43,17 +43,30 @@ impl Daemon {
     /// node resumes its membership as after a restart, with all its tasks. Returns the changes in the state that may
     /// never have been acknowledged.
     pub(in crate::runtime) async fn recover(&mut self) -> Result<Vec<String>, MembershipError> {
-        let Some(member) = &self.member else { return Err(MembershipError::NotMember) };
+        let Some(member) = &self.member else {
+            return Err(MembershipError::NotMember);
+        };
         let refused = |error| match error {
             WriteError::Precondition(text) => MembershipError::Invalid(text),
             other => failed(other),
         };
-        member.control.may_recover(&BTreeSet::new(), clock::now()).map_err(refused)?;
+        member
+            .control
+            .may_recover(&BTreeSet::new(), clock::now())
+            .map_err(refused)?;
         let enough = member.control.leases().voters().majority();
-        let alive = probe_all(&member.transport, &member.other_voters(), enough).await.into_keys().collect();
-        let recovered = member.control.recover(&alive, clock::now(), rand::random()).map_err(refused)?;
+        let alive = probe_all(&member.transport, &member.other_voters(), enough)
+            .await
+            .into_keys()
+            .collect();
+        let recovered = member
+            .control
+            .recover(&alive, clock::now(), rand::random())
+            .map_err(refused)?;
         let unsure = recovered.in_doubt.clone();
-        self.begin_lineage(recovered).await.map_err(|error| failed(format!("{error:#}")))?;
+        self.begin_lineage(recovered)
+            .await
+            .map_err(|error| failed(format!("{error:#}")))?;
         tracing::warn!(
             ?unsure,
             "the cluster continues from this node's state alone; the changes in 'unsure' may not have been acknowledged"
@@ -63,10 +76,17 @@ impl Daemon {
 
     /// Starts a newer lineage, to overrule a manager that was recovered although a majority was still alive.
     pub(in crate::runtime) async fn overrule_recovery(&mut self) -> anyhow::Result<()> {
-        let Some(member) = &self.member else { return Ok(()) };
-        match member.control.supersede_strays(clock::now(), rand::random()) {
+        let Some(member) = &self.member else {
+            return Ok(());
+        };
+        match member
+            .control
+            .supersede_strays(clock::now(), rand::random())
+        {
             Ok(recovered) => {
-                tracing::warn!("a manager was recovered although a majority was alive; continuing in a newer lineage");
+                tracing::warn!(
+                    "a manager was recovered although a majority was alive; continuing in a newer lineage"
+                );
                 self.begin_lineage(recovered).await
             }
             Err(error) => {
@@ -79,16 +99,25 @@ impl Daemon {
     /// Restarts the member as the only voter of a new lineage. No event may be handled between computing `recovered`
     /// and this call, because anything stored or acknowledged in between would be lost.
     async fn begin_lineage(&mut self, recovered: Recovered) -> anyhow::Result<()> {
-        let Some(member) = &mut self.member else { return Ok(()) };
+        let Some(member) = &mut self.member else {
+            return Ok(());
+        };
         // Earlier statuses of this node were written under the last incarnation. The next ones have to be newer.
         self.incarnation += 1;
         member.persist_lineage(&recovered, self.incarnation).await?;
-        let Recovered { records, leases, catalog, .. } = recovered;
+        let Recovered {
+            records,
+            leases,
+            catalog,
+            ..
+        } = recovered;
         let nodes = member.control.store().listed();
         let start = InitialState {
             key: member.renewer.key.clone(),
             membership: member.membership.clone(),
-            addresses: nodes.map(|node| (node, member.control.nodes().addresses_of(node))).collect(),
+            addresses: nodes
+                .map(|node| (node, member.control.nodes().addresses_of(node)))
+                .collect(),
             records,
             leases: Some(leases),
             catalog: Some(catalog),
@@ -100,7 +129,9 @@ impl Daemon {
         if let Some(mut member) = self.member.take() {
             member.disconnect_for_restart().await;
         }
-        self.start_member(start, false).await.context("failed to start in the new lineage; restart shoald")
+        self.start_member(start, false)
+            .await
+            .context("failed to start in the new lineage; restart shoald")
     }
 
     /// Restores a cluster from a backup, with this node as its only manager. The cluster's remaining members follow it.
@@ -114,10 +145,22 @@ impl Daemon {
         self.choose_addresses(AddressOptions::default())?;
         let key = NodeKey::generate();
         let membership = manager_membership(&backup, &key)?;
-        let Backup { applied, records, created: made, .. } = backup;
+        let Backup {
+            applied,
+            records,
+            created: made,
+            ..
+        } = backup;
         let managers = addresses(&records, Some(Role::Manager));
-        let (transport, events) = self.open_transport(key.clone(), &membership, None).await.map_err(failed)?;
-        let live_manager = if force { None } else { probe_all(&transport, &managers, 1).await.pop_first() };
+        let (transport, events) = self
+            .open_transport(key.clone(), &membership, None)
+            .await
+            .map_err(failed)?;
+        let live_manager = if force {
+            None
+        } else {
+            probe_all(&transport, &managers, 1).await.pop_first()
+        };
         if let Some((node, address)) = live_manager {
             transport.shutdown().await;
             return Err(MembershipError::Invalid(format!(
@@ -126,12 +169,27 @@ impl Daemon {
             )));
         }
         let known = addresses(&records, None);
-        let records = recovery::with_manager(records, key.node_id(), availability, wall_clock()).map_err(failed)?;
-        let catalog = HistoryReport { applied, pending: None };
+        let records = recovery::with_manager(records, key.node_id(), availability, wall_clock())
+            .map_err(failed)?;
+        let catalog = HistoryReport {
+            applied,
+            pending: None,
+        };
         let now = wall_clock();
-        let beginning = LineageStart { now, latest: now, random: rand::random(), strays: BTreeSet::new() };
-        let recovered =
-            recovery::recover(key.node_id(), records, &Durable::default(), catalog, &beginning).map_err(failed)?;
+        let beginning = LineageStart {
+            now,
+            latest: now,
+            random: rand::random(),
+            strays: BTreeSet::new(),
+        };
+        let recovered = recovery::recover(
+            key.node_id(),
+            records,
+            &Durable::default(),
+            catalog,
+            &beginning,
+        )
+        .map_err(failed)?;
         let start = InitialState {
             key,
             membership,
@@ -145,7 +203,9 @@ impl Daemon {
             seeds: Vec::new(),
         };
         tracing::info!(%made, "restoring the cluster from a backup");
-        self.start_member(start, true).await.map_err(|error| failed(format!("{error:#}")))
+        self.start_member(start, true)
+            .await
+            .map_err(|error| failed(format!("{error:#}")))
     }
 }
 
@@ -154,11 +214,17 @@ fn manager_membership(backup: &Backup, key: &NodeKey) -> Result<Membership, Memb
     let cluster = backup.cluster().map_err(failed)?;
     let root = Root::from_pem(&cluster.root_pem).map_err(failed)?;
     let secrets = ClusterSecrets::open(&cluster.sealed, &backup.key, cluster.id).map_err(failed)?;
-    let granted = RoleGrant { role: Role::Manager, index: 0, key_generation: root.key_generation() };
+    let granted = RoleGrant {
+        role: Role::Manager,
+        index: 0,
+        key_generation: root.key_generation(),
+    };
     let valid = (wall_clock(), cluster.settings.certificate());
     Ok(Membership {
         root_pem: cluster.root_pem.clone(),
-        certificate: secrets.issue(&root, &key.public_key(), granted, valid).map_err(failed)?,
+        certificate: secrets
+            .issue(&root, &key.public_key(), granted, valid)
+            .map_err(failed)?,
         granted,
         manager_key: Some(backup.key.clone()),
         lock: secrets.lock(&cluster),
@@ -176,14 +242,25 @@ fn addresses(records: &[Record], role: Option<Role>) -> BTreeMap<NodeId, BTreeSe
     };
     let listed: BTreeSet<NodeId> = records
         .iter()
-        .filter_map(|record| if let Key::Node(node) = record.key { has_role(record).then_some(node) } else { None })
+        .filter_map(|record| {
+            if let Key::Node(node) = record.key {
+                has_role(record).then_some(node)
+            } else {
+                None
+            }
+        })
         .collect();
-    let reported = records.iter().filter_map(|record| match (record.key, Value::from_record(record)) {
-        (Key::NodeStatus(node), Ok(Some(Value::NodeStatus(status)))) if listed.contains(&node) => {
-            Some((node, BTreeSet::from([status.address?])))
-        }
-        _ => None,
-    });
+    let reported =
+        records
+            .iter()
+            .filter_map(|record| match (record.key, Value::from_record(record)) {
+                (Key::NodeStatus(node), Ok(Some(Value::NodeStatus(status))))
+                    if listed.contains(&node) =>
+                {
+                    Some((node, BTreeSet::from([status.address?])))
+                }
+                _ => None,
+            });
     reported.collect()
 }
 
@@ -193,9 +270,12 @@ async fn probe_all(
     nodes: &BTreeMap<NodeId, BTreeSet<SocketAddr>>,
     enough: usize,
 ) -> BTreeMap<NodeId, SocketAddr> {
-    let all = nodes.iter().flat_map(|(&node, addresses)| addresses.iter().map(move |&address| (node, address)));
+    let all = nodes
+        .iter()
+        .flat_map(|(&node, addresses)| addresses.iter().map(move |&address| (node, address)));
     let probe = async |(node, address)| {
-        (transport.probe(node, address, PROBE_TIMEOUT).await == ProbeOutcome::Answered).then_some((node, address))
+        (transport.probe(node, address, PROBE_TIMEOUT).await == ProbeOutcome::Answered)
+            .then_some((node, address))
     };
     let mut probes: FuturesUnordered<_> = all.map(probe).collect();
     let mut found = BTreeMap::new();
@@ -210,7 +290,11 @@ async fn probe_all(
 impl Member {
     /// Persists the initial state of a new lineage after all queued batches. If that fails, the member continues in the
     /// old lineage.
-    async fn persist_lineage(&mut self, recovered: &Recovered, incarnation: u64) -> anyhow::Result<()> {
+    async fn persist_lineage(
+        &mut self,
+        recovered: &Recovered,
+        incarnation: u64,
+    ) -> anyhow::Result<()> {
         let batch = PersistBatch {
             records: recovered.records.clone(),
             leases: Some(recovered.leases.clone()),
@@ -218,12 +302,18 @@ impl Member {
             incarnation: Some(incarnation),
             ..PersistBatch::default()
         };
-        self.persist.send((FINAL_TOKEN, batch)).await.context("the store is closed")?;
+        self.persist
+            .send((FINAL_TOKEN, batch))
+            .await
+            .context("the store is closed")?;
         let mut missed = Vec::new();
         loop {
             match self.events.recv().await.context("the store is closed")? {
                 Event::Persisted { token: FINAL_TOKEN } => return Ok(()),
-                Event::PersistFailed { token: FINAL_TOKEN, error } => {
+                Event::PersistFailed {
+                    token: FINAL_TOKEN,
+                    error,
+                } => {
                     missed.into_iter().for_each(|event| self.handle(event));
                     anyhow::bail!(error);
                 }
@@ -236,7 +326,11 @@ impl Member {
     /// leases.
     async fn disconnect_for_restart(&mut self) {
         for peer in self.transport.peers() {
-            self.transport.send(peer.node, &PeerMessage::Departure { restarting: true }, Priority::High);
+            self.transport.send(
+                peer.node,
+                &PeerMessage::Departure { restarting: true },
+                Priority::High,
+            );
         }
         tokio::time::sleep(FLUSH_TIMEOUT).await;
         self.close().await;
@@ -244,10 +338,25 @@ impl Member {
 
     /// Returns the addresses of the other managers that vote.
     fn other_voters(&self) -> BTreeMap<NodeId, BTreeSet<SocketAddr>> {
-        let reported = |node| self.control.store().node_status(node).and_then(|status| status.address);
-        let addresses = |node| self.control.nodes().addresses_of(node).into_iter().chain(reported(node)).collect();
+        let reported = |node| {
+            self.control
+                .store()
+                .node_status(node)
+                .and_then(|status| status.address)
+        };
+        let addresses = |node| {
+            self.control
+                .nodes()
+                .addresses_of(node)
+                .into_iter()
+                .chain(reported(node))
+                .collect()
+        };
         let voters = self.control.leases().voters().members.iter().copied();
-        voters.filter(|voter| *voter != self.control.me()).map(|voter| (voter, addresses(voter))).collect()
+        voters
+            .filter(|voter| *voter != self.control.me())
+            .map(|voter| (voter, addresses(voter)))
+            .collect()
     }
 
     /// Returns a backup of the cluster as this node knows it.
@@ -256,6 +365,11 @@ impl Member {
         let store = self.control.store();
         let keys = store.keys().filter(|key| key.is_durable());
         let records = keys.filter_map(|key| store.record(key)).collect();
-        Ok(Backup { created: clock::now().wall, key, applied: self.control.applied(), records })
+        Ok(Backup {
+            created: clock::now().wall,
+            key,
+            applied: self.control.applied(),
+            records,
+        })
     }
 }

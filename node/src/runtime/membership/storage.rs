@@ -32,19 +32,42 @@ pub(in crate::runtime) struct StoredState {
 
 impl StoredState {
     /// Decodes the stored state. Needs `unlock` if its keys are sealed.
-    pub(in crate::runtime) fn read(loaded: Loaded, unlock: Option<&UnlockKey>) -> anyhow::Result<Self> {
+    pub(in crate::runtime) fn read(
+        loaded: Loaded,
+        unlock: Option<&UnlockKey>,
+    ) -> anyhow::Result<Self> {
         let damaged = "the store of this node is damaged: move its data directory away and join the cluster again";
         let identity = loaded.identity.context(damaged)?;
         let membership = loaded.cluster.context(damaged)?;
-        let (key, membership) = KeysAtRest::open(&identity, &membership, unlock).context(damaged)?;
+        let (key, membership) =
+            KeysAtRest::open(&identity, &membership, unlock).context(damaged)?;
         Ok(Self {
             key,
             membership,
             records: loaded.records,
-            leases: loaded.leases.as_deref().map(codec::decode).transpose().context(damaged)?,
-            catalog: loaded.catalog.as_deref().map(codec::decode).transpose().context(damaged)?,
-            left_behind: loaded.left_behind.as_deref().map(codec::decode).transpose().context(damaged)?,
-            addresses: loaded.peers.into_iter().map(|peer| (peer.id, peer.addresses.into_iter().collect())).collect(),
+            leases: loaded
+                .leases
+                .as_deref()
+                .map(codec::decode)
+                .transpose()
+                .context(damaged)?,
+            catalog: loaded
+                .catalog
+                .as_deref()
+                .map(codec::decode)
+                .transpose()
+                .context(damaged)?,
+            left_behind: loaded
+                .left_behind
+                .as_deref()
+                .map(codec::decode)
+                .transpose()
+                .context(damaged)?,
+            addresses: loaded
+                .peers
+                .into_iter()
+                .map(|peer| (peer.id, peer.addresses.into_iter().collect()))
+                .collect(),
         })
     }
 
@@ -60,29 +83,45 @@ impl Daemon {
     /// joined.
     pub(super) fn seeds(&self) -> Vec<String> {
         let joined_by = self.settings.get(SEEDS).map_or("", String::as_str);
-        let joined_by = joined_by.split(',').filter(|seed| !seed.is_empty()).map(str::to_owned);
-        if self.config.join.is_empty() { joined_by.collect() } else { self.config.join.clone() }
+        let joined_by = joined_by
+            .split(',')
+            .filter(|seed| !seed.is_empty())
+            .map(str::to_owned);
+        if self.config.join.is_empty() {
+            joined_by.collect()
+        } else {
+            self.config.join.clone()
+        }
     }
 
     /// Stores the membership if it is new, and writes the node's ID to a file for users.
-    pub(super) async fn record_membership(&mut self, start: &InitialState, is_new: bool) -> anyhow::Result<()> {
+    pub(super) async fn record_membership(
+        &mut self,
+        start: &InitialState,
+        is_new: bool,
+    ) -> anyhow::Result<()> {
         if is_new {
             self.store_membership(start).await?;
         }
         self.store_addresses().await;
         let file = self.config.data_dir.join("node-id");
-        std::fs::write(file, format!("{}\n", start.key.node_id())).context("failed to write node-id")
+        std::fs::write(file, format!("{}\n", start.key.node_id()))
+            .context("failed to write node-id")
     }
 
     async fn store_membership(&mut self, start: &InitialState) -> anyhow::Result<()> {
-        self.settings.insert(SEEDS.to_owned(), start.seeds.join(","));
+        self.settings
+            .insert(SEEDS.to_owned(), start.seeds.join(","));
         let leases = start.leases.as_ref().map(codec::encode).transpose()?;
         let catalog = start.catalog.as_ref().map(codec::encode).transpose()?;
-        let peers = start
-            .addresses
-            .iter()
-            .map(|(id, addresses)| KnownPeer { id: *id, addresses: addresses.iter().copied().collect() });
-        let KeysAtRest { identity, membership } = KeysAtRest::new(&start.key, &start.membership)?;
+        let peers = start.addresses.iter().map(|(id, addresses)| KnownPeer {
+            id: *id,
+            addresses: addresses.iter().copied().collect(),
+        });
+        let KeysAtRest {
+            identity,
+            membership,
+        } = KeysAtRest::new(&start.key, &start.membership)?;
         let batch = Batch {
             forget_cluster: true,
             // A member that returned with a token may have had its keys unencrypted on disk.
@@ -96,7 +135,10 @@ impl Daemon {
             settings: self.settings.clone(),
             ..Batch::default()
         };
-        self.disk.write(batch).await.context("failed to store the membership")
+        self.disk
+            .write(batch)
+            .await
+            .context("failed to store the membership")
     }
 
     /// Deletes the cluster's data from the disk.
@@ -104,7 +146,12 @@ impl Daemon {
         self.settings.insert(SEEDS.to_owned(), String::new());
         self.forget_addresses();
         let settings = self.settings.clone();
-        let batch = Batch { forget_cluster: true, identity: Some(Vec::new()), settings, ..Batch::default() };
+        let batch = Batch {
+            forget_cluster: true,
+            identity: Some(Vec::new()),
+            settings,
+            ..Batch::default()
+        };
         self.disk.write(batch).await?;
         let _ = std::fs::remove_file(self.config.data_dir.join("node-id"));
         if let Err(error) = crate::certificates::key_cache::clear(&self.config.data_dir) {

@@ -33,7 +33,8 @@ impl Collector for LinkMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let links = self.0.lock();
         let help = "Nodes to which this node has or should have a link, by path";
-        let mut family = encoder.encode_descriptor("shoal_link_paths", help, None, MetricType::Gauge)?;
+        let mut family =
+            encoder.encode_descriptor("shoal_link_paths", help, None, MetricType::Gauge)?;
         for path in [LinkPath::Direct, LinkPath::Relayed, LinkPath::None] {
             let count = links.iter().filter(|link| link.path == path).count() as i64;
             ConstGauge::new(count).encode(family.encode_family(&[("path", path.name())])?)?;
@@ -42,13 +43,24 @@ impl Collector for LinkMetrics {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             for link in links.iter().take(REPORT_LINKS_MAX) {
                 let Some(value) = value(link) else { continue };
-                ConstGauge::new(value).encode(family.encode_family(&[("peer", link.id.to_string())])?)?;
+                ConstGauge::new(value)
+                    .encode(family.encode_family(&[("peer", link.id.to_string())])?)?;
             }
             Ok(())
         };
-        gauge("shoal_link_round_trip_seconds", "Round-trip time to a node", |link| Some(link.round_trip_ms? / 1000.0))?;
-        gauge("shoal_link_loss_ratio", "Share of the recent TCP segments to a node that were lost", |link| link.loss)?;
+        gauge(
+            "shoal_link_round_trip_seconds",
+            "Round-trip time to a node",
+            |link| Some(link.round_trip_ms? / 1000.0),
+        )?;
+        gauge(
+            "shoal_link_loss_ratio",
+            "Share of the recent TCP segments to a node that were lost",
+            |link| link.loss,
+        )?;
         let help = "Largest packet that passes to a node, if larger ones vanish";
-        gauge("shoal_link_packet_limit_bytes", help, |link| link.packet_bytes_max.map(f64::from))
+        gauge("shoal_link_packet_limit_bytes", help, |link| {
+            link.packet_bytes_max.map(f64::from)
+        })
     }
 }

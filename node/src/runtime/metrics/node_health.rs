@@ -38,13 +38,19 @@ impl HealthMetrics {
             Health::Left => "left",
             Health::Incompatible => "incompatible",
         };
-        self.changes.get_or_create(&HealthLabels { health: name }).inc();
+        self.changes
+            .get_or_create(&HealthLabels { health: name })
+            .inc();
         match health {
             Health::Failed => tracing::warn!(%node, "node failed; its tasks are placed elsewhere"),
             Health::Incompatible => {
                 tracing::warn!(%node, "node runs a version that this one cannot talk to: upgrade it");
             }
-            Health::Unknown | Health::Alive | Health::Suspect | Health::Restarting { .. } | Health::Left => {
+            Health::Unknown
+            | Health::Alive
+            | Health::Suspect
+            | Health::Restarting { .. }
+            | Health::Left => {
                 tracing::debug!(%node, health = name, "node health changed");
             }
         }

@@ -42,9 +42,13 @@ impl EventLoop {
     /// Closes a connection of a node that is not admitted if there are too many of them.
     pub(super) fn evict_unadmitted(&mut self) {
         // A member that has proved its key is exempt, however slow its handshake is.
-        let is_unadmitted =
-            |connection: &Connection| connection.is_unadmitted() && !self.dialer.is_member(connection.node());
-        let unadmitted = self.connections.iter().filter(|(_, connection)| is_unadmitted(connection));
+        let is_unadmitted = |connection: &Connection| {
+            connection.is_unadmitted() && !self.dialer.is_member(connection.node())
+        };
+        let unadmitted = self
+            .connections
+            .iter()
+            .filter(|(_, connection)| is_unadmitted(connection));
         let unadmitted: Vec<_> = unadmitted
             .map(|(id, connection)| Unadmitted {
                 id: *id,
@@ -53,7 +57,9 @@ impl EventLoop {
             })
             .collect();
         let handshakes = &self.swarm.behaviour().handshakes;
-        if let Some(victim) = handshake_limits::choose_victim(&unadmitted, |source| handshakes.is_member(source)) {
+        if let Some(victim) =
+            handshake_limits::choose_victim(&unadmitted, |source| handshakes.is_member(source))
+        {
             self.close(victim);
         }
     }
@@ -97,11 +103,22 @@ impl EventLoop {
                 self.on_relay_failed(wanted);
                 self.close(id);
             }
-            Dial::Relayed(_) if !self.needs_relay(node) || self.has_pending_link(node, false) => self.close(id),
-            Dial::Relayed(_) => self.start_handshake(id, peer, public_key, None, address, Vec::new()),
+            Dial::Relayed(_) if !self.needs_relay(node) || self.has_pending_link(node, false) => {
+                self.close(id)
+            }
+            Dial::Relayed(_) => {
+                self.start_handshake(id, peer, public_key, None, address, Vec::new())
+            }
             dial @ (Dial::Member(_) | Dial::Seed) => {
-                let member = if let Dial::Member(member) = dial { Some(member) } else { None };
-                let is_linked = self.shared.link(node).is_some_and(|link| !self.may_replace(&link));
+                let member = if let Dial::Member(member) = dial {
+                    Some(member)
+                } else {
+                    None
+                };
+                let is_linked = self
+                    .shared
+                    .link(node)
+                    .is_some_and(|link| !self.may_replace(&link));
                 if is_linked || self.has_pending_link(node, false) {
                     self.attempt_ended(member, address, dial_outcome(member, node));
                     return self.close(id);
@@ -138,13 +155,26 @@ impl EventLoop {
         tokio::spawn(async move {
             let outcome = run_handshake(&shared, &public_key, Purpose::Link, stream).await;
             dial::reply_to_probes(probes, probe_outcome(&outcome));
-            let _ = task_events.send(TaskEvent::OutboundHandshake { connection: id, member, address, outcome }).await;
+            let _ = task_events
+                .send(TaskEvent::OutboundHandshake {
+                    connection: id,
+                    member,
+                    address,
+                    outcome,
+                })
+                .await;
         });
     }
 
     pub(super) fn on_stream(&mut self, inbound: Inbound) {
-        let Inbound { connection: id, protocol, stream } = inbound;
-        let Some(connection) = self.connections.get(&id) else { return };
+        let Inbound {
+            connection: id,
+            protocol,
+            stream,
+        } = inbound;
+        let Some(connection) = self.connections.get(&id) else {
+            return;
+        };
         let public_key = connection.public_key;
         let remote = connection.remote;
         match (&connection.state, protocol) {
@@ -154,15 +184,25 @@ impl EventLoop {
                 let task_events = self.task_events.clone();
                 let mut stream = PeerStream::new(stream);
                 tokio::spawn(async move {
-                    let event = match handshake::read_hello(&shared, &public_key, &mut stream).await {
-                        Ok((purpose, peer)) => TaskEvent::InboundHandshake { connection: id, purpose, peer, stream },
+                    let event = match handshake::read_hello(&shared, &public_key, &mut stream).await
+                    {
+                        Ok((purpose, peer)) => TaskEvent::InboundHandshake {
+                            connection: id,
+                            purpose,
+                            peer,
+                            stream,
+                        },
                         Err(_) => TaskEvent::Close(id),
                     };
                     let _ = task_events.send(event).await;
                 });
             }
             (State::New, protocol) if protocol == LEASES && !connection.dialled => {
-                self.accept_bypass(id, NodeId::from_public_key(&public_key), PeerStream::new(stream));
+                self.accept_bypass(
+                    id,
+                    NodeId::from_public_key(&public_key),
+                    PeerStream::new(stream),
+                );
             }
             (State::New, protocol) if !connection.dialled && connection.relay.is_none() => {
                 if let Some(level) = level_of(&protocol, &JOIN) {
@@ -181,7 +221,12 @@ impl EventLoop {
             }
             // A peer that is not admitted may not open other streams. Dropping the stream resets it.
             (
-                State::New | State::Handshaking | State::Closing | State::Joining | State::Admitted(_) | State::Bypass,
+                State::New
+                | State::Handshaking
+                | State::Closing
+                | State::Joining
+                | State::Admitted(_)
+                | State::Bypass,
                 _,
             ) => {}
         }
@@ -206,13 +251,20 @@ impl EventLoop {
         let events = self.events.clone();
         let task_events = self.task_events.clone();
         tokio::spawn(async move {
-            let served = join::serve(&shared, public_key, remote, level, &events, &mut stream).await;
+            let served =
+                join::serve(&shared, public_key, remote, level, &events, &mut stream).await;
             drop(permit);
             let admitted = served.unwrap_or_else(|error| {
                 tracing::debug!(source = %remote, %error, "failed to serve a joining node");
                 false
             });
-            let _ = task_events.send(TaskEvent::JoinServed { connection: id, source: remote.ip(), admitted }).await;
+            let _ = task_events
+                .send(TaskEvent::JoinServed {
+                    connection: id,
+                    source: remote.ip(),
+                    admitted,
+                })
+                .await;
         });
     }
 
@@ -240,7 +292,10 @@ impl EventLoop {
                 ended = dialer::Outcome::SimultaneousOpen;
                 (None, None)
             }
-            Outcome::Refused(reason, by) => (None, Some((reason, by.map(|by| (by.node, by.granted.role))))),
+            Outcome::Refused(reason, by) => (
+                None,
+                Some((reason, by.map(|by| (by.node, by.granted.role)))),
+            ),
             Outcome::Untrusted(reason) => {
                 if self.is_new_refusal(address, format!("ours: {reason}")) {
                     tracing::warn!(%address, %reason, "refused the node at this address");
@@ -252,14 +307,23 @@ impl EventLoop {
             && self.is_new_refusal(address, reason.to_string())
         {
             tracing::warn!(%address, %reason, "the node at this address refused this one");
-            self.emit(self.shared.node, TransportEvent::Refused { address, reason, by });
+            self.emit(
+                self.shared.node,
+                TransportEvent::Refused {
+                    address,
+                    reason,
+                    by,
+                },
+            );
         }
         self.attempt_ended(member, address, ended);
         let Some(peer) = admitted.filter(|peer| self.prevails(id, peer)) else {
             return self.close(id);
         };
         self.refusals.remove(&address);
-        let Some(peer_id) = self.connections.get(&id).map(|connection| connection.peer) else { return };
+        let Some(peer_id) = self.connections.get(&id).map(|connection| connection.peer) else {
+            return;
+        };
         self.set_state(id, State::Admitted(peer), ADMISSION_TIMEOUT);
         let stream = self.open(id, peer_id, names(&CONTROL).collect());
         let task_events = self.task_events.clone();
@@ -267,7 +331,11 @@ impl EventLoop {
             let event = match stream.await {
                 Ok(Ok((stream, protocol))) => {
                     let level = level_of(&protocol, &CONTROL).unwrap_or(Level::FIRST);
-                    TaskEvent::Control { connection: id, stream, level }
+                    TaskEvent::Control {
+                        connection: id,
+                        stream,
+                        level,
+                    }
                 }
                 Ok(Err(_)) | Err(_) => TaskEvent::Close(id),
             };
@@ -283,7 +351,9 @@ impl EventLoop {
         peer: Result<Peer, Refusal>,
         mut stream: PeerStream,
     ) {
-        let Some(connection) = self.connections.get(&id) else { return };
+        let Some(connection) = self.connections.get(&id) else {
+            return;
+        };
         let node = connection.node();
         let source = connection.remote;
         let is_probe = purpose == Purpose::Probe && peer.is_ok();
@@ -296,18 +366,31 @@ impl EventLoop {
             // A certificate can only be refreshed on a link, and this connection carries none.
             (Purpose::Refresh, _) => (State::Closing, Some(Refusal::Duplicate)),
             (Purpose::Link, Err(refusal)) => (State::Closing, Some(refusal)),
-            (Purpose::Link, Ok(peer)) if self.is_incompatible(&peer) => {
-                (State::Closing, Some(Refusal::Certificate(outdated_message())))
-            }
+            (Purpose::Link, Ok(peer)) if self.is_incompatible(&peer) => (
+                State::Closing,
+                Some(Refusal::Certificate(outdated_message())),
+            ),
             (Purpose::Link, Ok(peer)) => {
-                match self.prevails(id, &peer) && !(self.shared.node < node && self.has_pending_link(node, true)) {
+                match self.prevails(id, &peer)
+                    && !(self.shared.node < node && self.has_pending_link(node, true))
+                {
                     true => (State::Admitted(peer), None),
                     false => (State::Closing, Some(Refusal::Duplicate)),
                 }
             }
         };
-        self.set_state(id, state, if refusal.is_some() { REFUSAL_TIMEOUT } else { ADMISSION_TIMEOUT });
-        if let Some(reason) = refusal.as_ref().filter(|reason| **reason != Refusal::Duplicate)
+        self.set_state(
+            id,
+            state,
+            if refusal.is_some() {
+                REFUSAL_TIMEOUT
+            } else {
+                ADMISSION_TIMEOUT
+            },
+        );
+        if let Some(reason) = refusal
+            .as_ref()
+            .filter(|reason| **reason != Refusal::Duplicate)
             && self.may_warn()
         {
             tracing::warn!(%node, %source, %reason, "refused a node");
@@ -315,7 +398,11 @@ impl EventLoop {
         let shared = self.shared.clone();
         // A refused node closes the connection once it has read the reason. Otherwise the deadline closes it.
         tokio::spawn(async move {
-            if handshake::reply(&shared, refusal, &mut stream).await.is_ok() && is_probe {
+            if handshake::reply(&shared, refusal, &mut stream)
+                .await
+                .is_ok()
+                && is_probe
+            {
                 let _ = tokio::time::timeout(ADMISSION_TIMEOUT, mtu::echo(&mut stream)).await;
             }
         });
@@ -323,23 +410,45 @@ impl EventLoop {
 
     /// Returns true if a connection would replace the present link to its node, or there is none.
     fn prevails(&self, id: ConnectionId, peer: &Peer) -> bool {
-        let Some(connection) = self.connections.get(&id) else { return false };
+        let Some(connection) = self.connections.get(&id) else {
+            return false;
+        };
         let link = self.shared.link(peer.certificate.node);
-        link.is_none_or(|link| link.yields_to(peer, connection.remote, connection.relay, self.shared.node))
+        link.is_none_or(|link| {
+            link.yields_to(peer, connection.remote, connection.relay, self.shared.node)
+        })
     }
 
-    pub(super) fn start_link(&mut self, id: ConnectionId, peer: Peer, stream: Stream, level: Level) {
+    pub(super) fn start_link(
+        &mut self,
+        id: ConnectionId,
+        peer: Peer,
+        stream: Stream,
+        level: Level,
+    ) {
         let node = peer.certificate.node;
         if level < self.shared.admission().level() {
             self.incompatible.insert(node, peer.incarnation);
             self.is_incompatible(&peer);
             return self.close(id);
         }
-        let Some(connection) = self.connections.get_mut(&id) else { return };
+        let Some(connection) = self.connections.get_mut(&id) else {
+            return;
+        };
         if !connection.dialled {
-            self.swarm.behaviour_mut().handshakes.succeeded(connection.remote.ip());
+            self.swarm
+                .behaviour_mut()
+                .handshakes
+                .succeeded(connection.remote.ip());
         }
-        let (link, queues) = Link::new(id, connection.peer, connection.remote, connection.relay, peer, level);
+        let (link, queues) = Link::new(
+            id,
+            connection.peer,
+            connection.remote,
+            connection.relay,
+            peer,
+            level,
+        );
         if let Some(old) = self.shared.link(node) {
             if !old.yields_to(&peer, link.remote, link.relay, self.shared.node) {
                 return self.close(id);
@@ -365,14 +474,26 @@ impl EventLoop {
         let task_events = self.task_events.clone();
         let ended = move |link: Arc<Link>, violation| async move {
             shared.remove_link(&link);
-            let _ = task_events.send(TaskEvent::LinkEnded { link, violation }).await;
+            let _ = task_events
+                .send(TaskEvent::LinkEnded { link, violation })
+                .await;
         };
         let task_events = self.task_events.clone();
         let redial = move || drop(task_events.try_send(TaskEvent::LinkStalled(node)));
-        let watch = Watch { sockets: self.shared.sockets.clone(), redial };
+        let watch = Watch {
+            sockets: self.shared.sockets.clone(),
+            redial,
+        };
         let predecessor = self.readers.remove(&node);
         let stream = PeerStream::new(stream);
-        let reader = link.run(stream, queues, predecessor, self.events.clone(), watch, ended);
+        let reader = link.run(
+            stream,
+            queues,
+            predecessor,
+            self.events.clone(),
+            watch,
+            ended,
+        );
         self.readers.insert(node, reader);
         self.report_path(id);
         self.trim_draining(&link);
@@ -395,7 +516,9 @@ impl EventLoop {
     /// continues with the old one.
     pub(super) fn refresh_links(&mut self) {
         for link in self.shared.links() {
-            let Some(connection) = self.connections.get(&link.connection) else { continue };
+            let Some(connection) = self.connections.get(&link.connection) else {
+                continue;
+            };
             let id = link.connection;
             let public_key = connection.public_key;
             let stream = self.open(id, link.peer_id, vec![HELLO]);
@@ -416,17 +539,27 @@ impl EventLoop {
     /// identifier refuses the other's connection. So two connections hardly ever become links at once, and no message
     /// is lost by closing one.
     pub(super) fn has_pending_link(&self, node: NodeId, dialled_only: bool) -> bool {
-        self.connections.values().any(|connection| match connection.state {
-            State::Handshaking => connection.dialled && connection.node() == node,
-            State::Admitted(_) => (connection.dialled || !dialled_only) && connection.node() == node,
-            State::New | State::Closing | State::Joining | State::Linked(_) | State::Bypass => false,
-        })
+        self.connections
+            .values()
+            .any(|connection| match connection.state {
+                State::Handshaking => connection.dialled && connection.node() == node,
+                State::Admitted(_) => {
+                    (connection.dialled || !dialled_only) && connection.node() == node
+                }
+                State::New | State::Closing | State::Joining | State::Linked(_) | State::Bypass => {
+                    false
+                }
+            })
     }
 
     /// Returns true if an address has not refused for the same reason within [`REFUSAL_REPEAT`].
     fn is_new_refusal(&mut self, address: SocketAddr, reason: String) -> bool {
         let now = Instant::now();
-        if self.refusals.get(&address).is_some_and(|(last, at)| *last == reason && now - *at < REFUSAL_REPEAT) {
+        if self
+            .refusals
+            .get(&address)
+            .is_some_and(|(last, at)| *last == reason && now - *at < REFUSAL_REPEAT)
+        {
             return false;
         }
         if self.refusals.len() >= REFUSALS_MAX {
@@ -439,12 +572,19 @@ impl EventLoop {
 
 /// Returns the refusal for a node whose version is too old, worded for display on that node.
 pub(crate) fn outdated_message() -> String {
-    format!("the cluster cannot talk to the version of this node: install shoal {} or later", Level::CURRENT)
+    format!(
+        "the cluster cannot talk to the version of this node: install shoal {} or later",
+        Level::CURRENT
+    )
 }
 
 /// Returns how the attempt to reach a member ended, if the node that answered admits this one.
 fn dial_outcome(member: Option<NodeId>, node: NodeId) -> dialer::Outcome {
-    if member == Some(node) { dialer::Outcome::Admitted } else { dialer::Outcome::Refused }
+    if member == Some(node) {
+        dialer::Outcome::Admitted
+    } else {
+        dialer::Outcome::Refused
+    }
 }
 
 fn probe_outcome(handshake: &Outcome) -> ProbeOutcome {
@@ -461,7 +601,9 @@ async fn run_handshake(
     stream: oneshot::Receiver<io::Result<(Stream, StreamProtocol)>>,
 ) -> Outcome {
     match stream.await {
-        Ok(Ok((stream, _))) => handshake::initiate(shared, public_key, purpose, &mut PeerStream::new(stream)).await,
+        Ok(Ok((stream, _))) => {
+            handshake::initiate(shared, public_key, purpose, &mut PeerStream::new(stream)).await
+        }
         Ok(Err(error)) => Outcome::Failed(error),
         Err(_) => Outcome::Failed(io::ErrorKind::NotConnected.into()),
     }

@@ -21,13 +21,19 @@ use crate::transport::wire;
 
 impl EventLoop {
     pub(super) fn dial_bypass(&mut self, node: NodeId) {
-        if let Some(address) = self.shared.link(node).and_then(|link| link.observed_address()) {
+        if let Some(address) = self
+            .shared
+            .link(node)
+            .and_then(|link| link.observed_address())
+        {
             self.dial(address, Dial::Bypass);
         }
     }
 
     pub(super) fn open_bypass(&mut self, id: ConnectionId, peer: PeerId, node: NodeId) {
-        let Some(link) = self.shared.link(node) else { return self.close(id) };
+        let Some(link) = self.shared.link(node) else {
+            return self.close(id);
+        };
         let incarnations = (self.shared.incarnation, link.peer.incarnation);
         let opening = self.open(id, peer, vec![LEASES]);
         self.run_bypass(id, link, async move {
@@ -39,11 +45,17 @@ impl EventLoop {
     }
 
     pub(super) fn accept_bypass(&mut self, id: ConnectionId, node: NodeId, mut stream: PeerStream) {
-        let Some(link) = self.shared.link(node) else { return self.close(id) };
+        let Some(link) = self.shared.link(node) else {
+            return self.close(id);
+        };
         let expected = (link.peer.incarnation, self.shared.incarnation);
         self.run_bypass(id, link, async move {
             let incarnations: (u64, u64) = wire::read(&mut stream).await?;
-            if incarnations == expected { Ok(stream) } else { Err(wire::invalid("one end has restarted")) }
+            if incarnations == expected {
+                Ok(stream)
+            } else {
+                Err(wire::invalid("one end has restarted"))
+            }
         });
     }
 
@@ -53,13 +65,23 @@ impl EventLoop {
         link: Arc<Link>,
         setup: impl Future<Output = io::Result<PeerStream>> + Send + 'static,
     ) {
-        let Some(connection) = self.connections.get_mut(&id) else { return };
+        let Some(connection) = self.connections.get_mut(&id) else {
+            return;
+        };
         connection.state = State::Bypass;
         connection.deadline = None;
         let events = self.events.clone();
         let task_events = self.task_events.clone();
         tokio::spawn(async move {
-            let run = async { link.bypass.run(link.node(), timeout(ADMISSION_TIMEOUT, setup).await??, &events).await };
+            let run = async {
+                link.bypass
+                    .run(
+                        link.node(),
+                        timeout(ADMISSION_TIMEOUT, setup).await??,
+                        &events,
+                    )
+                    .await
+            };
             if let Some(Err(error)) = link.retired.run_until_cancelled(run).await {
                 tracing::debug!(node = %link.node(), %error, "the connection for leases failed");
             }

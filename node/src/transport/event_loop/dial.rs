@@ -42,7 +42,9 @@ impl EventLoop {
 
     /// Returns when the dialer next has something to do.
     pub(super) fn next_dial(&self) -> Option<Instant> {
-        self.dialer.next_due().map(|due| self.started + due.since(Time(0)))
+        self.dialer
+            .next_due()
+            .map(|due| self.started + due.since(Time(0)))
     }
 
     /// Dials the members that are due.
@@ -50,8 +52,12 @@ impl EventLoop {
         let now = self.time();
         let connections = &self.connections;
         let is_connecting = |node| {
-            let is_open = |state: &State| matches!(state, State::New | State::Handshaking | State::Admitted(_));
-            connections.values().any(|connection| is_open(&connection.state) && connection.node() == node)
+            let is_open = |state: &State| {
+                matches!(state, State::New | State::Handshaking | State::Admitted(_))
+            };
+            connections
+                .values()
+                .any(|connection| is_open(&connection.state) && connection.node() == node)
         };
         for (node, address) in self.dialer.take_due(now, is_connecting) {
             self.dial(address, Dial::Member(node));
@@ -70,14 +76,32 @@ impl EventLoop {
     }
 
     /// Dials a node to check that it is alive.
-    pub(super) fn probe(&mut self, node: NodeId, address: SocketAddr, reply: Option<oneshot::Sender<ProbeOutcome>>) {
+    pub(super) fn probe(
+        &mut self,
+        node: NodeId,
+        address: SocketAddr,
+        reply: Option<oneshot::Sender<ProbeOutcome>>,
+    ) {
         // Behind 1:1 NAT, the address that has worked is not the advertised one.
-        let link = self.shared.link(node).filter(|link| link.peer.dialled && link.peer.advertise == address);
-        let address = link.and_then(|link| link.observed_address()).unwrap_or(address);
-        let pending = self.dialling.values_mut().filter_map(|(_, dial)| match dial {
-            Dial::Probe(probed, replies) if *probed == node => Some(replies),
-            Dial::Probe(..) | Dial::Member(_) | Dial::Relayed(_) | Dial::Seed | Dial::Bypass | Dial::Connect(_) => None,
-        });
+        let link = self
+            .shared
+            .link(node)
+            .filter(|link| link.peer.dialled && link.peer.advertise == address);
+        let address = link
+            .and_then(|link| link.observed_address())
+            .unwrap_or(address);
+        let pending = self
+            .dialling
+            .values_mut()
+            .filter_map(|(_, dial)| match dial {
+                Dial::Probe(probed, replies) if *probed == node => Some(replies),
+                Dial::Probe(..)
+                | Dial::Member(_)
+                | Dial::Relayed(_)
+                | Dial::Seed
+                | Dial::Bypass
+                | Dial::Connect(_) => None,
+            });
         let mut pending: Vec<_> = pending.collect();
         match pending.pop() {
             Some(last) if pending.len() + 1 >= PROBES_PER_NODE_MAX => last.extend(reply),
@@ -90,7 +114,10 @@ impl EventLoop {
     }
 
     pub(super) fn dial_multiaddr(&mut self, multiaddr: Multiaddr, address: SocketAddr, dial: Dial) {
-        let options = DialOpts::unknown_peer_id().address(multiaddr).allocate_new_port().build();
+        let options = DialOpts::unknown_peer_id()
+            .address(multiaddr)
+            .allocate_new_port()
+            .build();
         let connection = options.connection_id();
         match self.swarm.dial(options) {
             Ok(()) => {
@@ -107,7 +134,14 @@ impl EventLoop {
             Dial::Seed | Dial::Bypass => {}
             Dial::Probe(node, replies) => {
                 let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
-                reply_to_probes(replies, if is_refused { ProbeOutcome::Refused } else { ProbeOutcome::Silent });
+                reply_to_probes(
+                    replies,
+                    if is_refused {
+                        ProbeOutcome::Refused
+                    } else {
+                        ProbeOutcome::Silent
+                    },
+                );
                 // Without a link, the dialer's attempts lead to a relay.
                 if self.shared.link(node).is_some() {
                     self.dial_relayed(node);
@@ -121,19 +155,36 @@ impl EventLoop {
 
     /// Reports what a new connection has measured of the path to its node.
     pub(super) fn report_path(&mut self, id: ConnectionId) {
-        let Some(connection) = self.connections.get(&id) else { return };
-        let Some(socket) = self.shared.sockets.info(connection.remote, Instant::now()) else { return };
+        let Some(connection) = self.connections.get(&id) else {
+            return;
+        };
+        let Some(socket) = self.shared.sockets.info(connection.remote, Instant::now()) else {
+            return;
+        };
         let node = connection.node();
         // The hop behind a relay is taken to be as long as the one to it.
         let round_trip = socket.round_trip_min * if connection.relay.is_some() { 2 } else { 1 };
-        let is_relayed = self.shared.link(node).is_some_and(|link| link.relay.is_some());
-        let sample = PathSample { round_trip, is_outbound: connection.dialled, is_relayed };
+        let is_relayed = self
+            .shared
+            .link(node)
+            .is_some_and(|link| link.relay.is_some());
+        let sample = PathSample {
+            round_trip,
+            is_outbound: connection.dialled,
+            is_relayed,
+        };
         self.emit(node, TransportEvent::PathMeasured { node, sample });
     }
 
-    pub(super) fn attempt_ended(&mut self, member: Option<NodeId>, address: SocketAddr, outcome: Outcome) {
+    pub(super) fn attempt_ended(
+        &mut self,
+        member: Option<NodeId>,
+        address: SocketAddr,
+        outcome: Outcome,
+    ) {
         if let Some(node) = member {
-            self.dialer.on_attempt_ended(node, address, outcome, self.time());
+            self.dialer
+                .on_attempt_ended(node, address, outcome, self.time());
             if matches!(outcome, Outcome::Refused | Outcome::Failed) && !self.dial_relayed(node) {
                 self.link_waiters.remove(&node);
             }
@@ -143,10 +194,17 @@ impl EventLoop {
 
 /// Returns the kind of the innermost I/O error that libp2p has wrapped.
 pub(super) fn error_kind(error: &DialError) -> io::ErrorKind {
-    let DialError::Transport(errors) = error else { return io::ErrorKind::Other };
-    let first = errors.first().map(|(_, error)| error as &(dyn Error + 'static));
+    let DialError::Transport(errors) = error else {
+        return io::ErrorKind::Other;
+    };
+    let first = errors
+        .first()
+        .map(|(_, error)| error as &(dyn Error + 'static));
     let causes = std::iter::successors(first, |&error| error.source());
-    causes.filter_map(|error| error.downcast_ref::<io::Error>()).last().map_or(io::ErrorKind::Other, io::Error::kind)
+    causes
+        .filter_map(|error| error.downcast_ref::<io::Error>())
+        .last()
+        .map_or(io::ErrorKind::Other, io::Error::kind)
 }
 
 /// Sends a probe's result to its callers, some of which may have timed out.

@@ -8,7 +8,9 @@ use tokio::sync::mpsc;
 
 use super::EventLoop;
 use crate::transport::link::Link;
-use crate::transport::protocols::{self, API, DATAGRAMS, HELLO, PACKETS, RELAY_HOP, RELAY_STOP, RENEW, SECRET, TUNNEL};
+use crate::transport::protocols::{
+    self, API, DATAGRAMS, HELLO, PACKETS, RELAY_HOP, RELAY_STOP, RENEW, SECRET, TUNNEL,
+};
 use crate::transport::state::SharedState;
 use crate::transport::stream::PeerStream;
 use crate::transport::wire::Purpose;
@@ -23,17 +25,34 @@ impl EventLoop {
         stream: Stream,
     ) {
         let from = link.peer.certificate.node;
-        let Some(permit) = self.shared.accepted.try_acquire(from) else { return };
+        let Some(permit) = self.shared.accepted.try_acquire(from) else {
+            return;
+        };
         let plain = protocols::plain(protocol);
         let protocol = plain.as_ref().unwrap_or(protocol);
-        let mut stream = PeerStream::on_link(stream, link.register_stream(protocol), permit, plain.is_some());
+        let mut stream = PeerStream::on_link(
+            stream,
+            link.register_stream(protocol),
+            permit,
+            plain.is_some(),
+        );
         match protocol {
-            protocol if *protocol == TUNNEL => self.emit(from, TransportEvent::Tunnel { from, stream }),
-            protocol if *protocol == DATAGRAMS => self.emit(from, TransportEvent::Datagrams { from, stream }),
-            protocol if *protocol == PACKETS => self.emit(from, TransportEvent::Packets { from, stream }),
+            protocol if *protocol == TUNNEL => {
+                self.emit(from, TransportEvent::Tunnel { from, stream })
+            }
+            protocol if *protocol == DATAGRAMS => {
+                self.emit(from, TransportEvent::Datagrams { from, stream })
+            }
+            protocol if *protocol == PACKETS => {
+                self.emit(from, TransportEvent::Packets { from, stream })
+            }
             protocol if *protocol == API => self.emit(from, TransportEvent::Api { from, stream }),
-            protocol if *protocol == RELAY_HOP && link.relay.is_none() => self.on_hop_stream(from, stream),
-            protocol if *protocol == RELAY_STOP && link.relay.is_none() => self.on_stop_stream(link, stream),
+            protocol if *protocol == RELAY_HOP && link.relay.is_none() => {
+                self.on_hop_stream(from, stream)
+            }
+            protocol if *protocol == RELAY_STOP && link.relay.is_none() => {
+                self.on_stop_stream(link, stream)
+            }
             protocol if *protocol == RENEW => {
                 let shared = self.shared.clone();
                 let events = self.events.clone();
@@ -54,7 +73,9 @@ impl EventLoop {
                 let events = self.events.clone();
                 let limit = self.secrets.clone();
                 tokio::spawn(async move {
-                    if let Err(error) = secret::serve(&shared, from, &events, &limit, &mut stream).await {
+                    if let Err(error) =
+                        secret::serve(&shared, from, &events, &limit, &mut stream).await
+                    {
                         tracing::debug!(node = %from, %error, "failed to answer a node that asked for a secret");
                     }
                 });
@@ -83,7 +104,9 @@ async fn serve_refresh(
             link.set_certificate(peer.certificate);
             let node = peer.certificate.node;
             let granted = peer.certificate.granted;
-            let _ = events.send(TransportEvent::Refreshed { node, granted }).await;
+            let _ = events
+                .send(TransportEvent::Refreshed { node, granted })
+                .await;
             handshake::reply(shared, None, stream).await
         }
     }

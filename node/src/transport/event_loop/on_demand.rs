@@ -35,12 +35,22 @@ impl EventLoop {
             return;
         }
         self.unused_check = now + CHECK_INTERVAL;
-        self.link_waiters.retain(|_, waiting| waiting.iter().any(|caller| !caller.is_closed()));
+        self.link_waiters
+            .retain(|_, waiting| waiting.iter().any(|caller| !caller.is_closed()));
         let before = std::mem::take(&mut self.unused);
-        for link in self.shared.links().into_iter().filter(|link| link.peer.dialled) {
+        for link in self
+            .shared
+            .links()
+            .into_iter()
+            .filter(|link| link.peer.dialled)
+        {
             let node = link.peer.certificate.node;
-            let has_streams = || self.shared.opened.is_held_by(&node) || self.shared.accepted.is_held_by(&node);
-            if !self.dialer.is_on_demand(node) || link.has_stream_within(IDLE_TIMEOUT) || has_streams() {
+            let has_streams =
+                || self.shared.opened.is_held_by(&node) || self.shared.accepted.is_held_by(&node);
+            if !self.dialer.is_on_demand(node)
+                || link.has_stream_within(IDLE_TIMEOUT)
+                || has_streams()
+            {
                 continue;
             }
             self.unused.insert(node);

@@ -46,12 +46,19 @@ impl EventLoop {
         if !self.needs_relay(node) {
             return false;
         }
-        let is_dialled = self.dialling.values().any(|(_, dial)| matches!(dial, Dial::Relayed(to) if *to == node));
+        let is_dialled = self
+            .dialling
+            .values()
+            .any(|(_, dial)| matches!(dial, Dial::Relayed(to) if *to == node));
         if is_dialled || self.has_pending_link(node, false) {
             return true;
         }
-        let relay = self.dialer.relay_for(node, |relay| self.carrier(relay).is_some());
-        let Some(link) = relay.and_then(|relay| self.carrier(relay)) else { return false };
+        let relay = self
+            .dialer
+            .relay_for(node, |relay| self.carrier(relay).is_some());
+        let Some(link) = relay.and_then(|relay| self.carrier(relay)) else {
+            return false;
+        };
         let opening = self.open_on_link(&link, RELAY_HOP);
         let setup = async move {
             let mut stream = opening.await?;
@@ -59,25 +66,41 @@ impl EventLoop {
             wire::read::<()>(&mut stream).await?;
             Ok(stream)
         };
-        self.circuits.prepare_dial(async { timeout(SETUP_TIMEOUT, setup).await? });
-        self.dial_multiaddr(circuit_address(link.remote, link.peer_id), link.remote, Dial::Relayed(node));
+        self.circuits
+            .prepare_dial(async { timeout(SETUP_TIMEOUT, setup).await? });
+        self.dial_multiaddr(
+            circuit_address(link.remote, link.peer_id),
+            link.remote,
+            Dial::Relayed(node),
+        );
         true
     }
 
     pub(super) fn needs_relay(&self, node: NodeId) -> bool {
-        self.shared.link(node).is_none_or(|link| link.is_stalled() && self.may_replace(&link))
+        self.shared
+            .link(node)
+            .is_none_or(|link| link.is_stalled() && self.may_replace(&link))
     }
 
     pub(super) fn on_relay_failed(&mut self, node: NodeId) {
         self.dialer.on_relay_failed(node);
-        if !self.dialling.values().any(|(_, dial)| matches!(dial, Dial::Member(to) if *to == node)) {
+        if !self
+            .dialling
+            .values()
+            .any(|(_, dial)| matches!(dial, Dial::Member(to) if *to == node))
+        {
             self.link_waiters.remove(&node);
         }
     }
 
     /// Replaces the links through a relay whose own link was replaced. They would keep the old connection for ever.
     pub(super) fn move_circuits(&mut self, relay: NodeId) {
-        for link in self.shared.links().into_iter().filter(|link| link.relay == Some(relay)) {
+        for link in self
+            .shared
+            .links()
+            .into_iter()
+            .filter(|link| link.relay == Some(relay))
+        {
             link.set_obsolete(true);
             self.dial_relayed(link.node());
         }
@@ -85,27 +108,46 @@ impl EventLoop {
 
     /// Reads the request of a node that wants this one as its relay.
     pub(super) fn on_hop_stream(&self, from: NodeId, mut stream: PeerStream) {
-        let Some(permit) = self.relayed.try_acquire(from) else { return };
+        let Some(permit) = self.relayed.try_acquire(from) else {
+            return;
+        };
         let task_events = self.task_events.clone();
         tokio::spawn(async move {
             if let Ok(Ok(target)) = timeout(SETUP_TIMEOUT, wire::read(&mut stream)).await
                 && target != from
             {
-                let _ = task_events.send(TaskEvent::Hop(Hop { target, stream, permit })).await;
+                let _ = task_events
+                    .send(TaskEvent::Hop(Hop {
+                        target,
+                        stream,
+                        permit,
+                    }))
+                    .await;
             }
         });
     }
 
     /// Relays a circuit until either end drops it. Dropping the stream is also the refusal.
-    pub(super) fn relay(&mut self, Hop { target, stream, permit }: Hop) {
-        let Some(link) = self.carrier(target) else { return };
+    pub(super) fn relay(
+        &mut self,
+        Hop {
+            target,
+            stream,
+            permit,
+        }: Hop,
+    ) {
+        let Some(link) = self.carrier(target) else {
+            return;
+        };
         let opening = self.open_on_link(&link, RELAY_STOP);
         let setup = async {
             let mut onward = opening.await?;
             wire::write(&mut onward, &()).await.map(|()| onward)
         };
         tokio::spawn(async move {
-            let Ok(Ok(onward)) = timeout(SETUP_TIMEOUT, setup).await else { return };
+            let Ok(Ok(onward)) = timeout(SETUP_TIMEOUT, setup).await else {
+                return;
+            };
             let (from_source, to_source) = tokio::io::split(stream);
             let (from_target, to_target) = tokio::io::split(onward);
             let ended = tokio::select! {
@@ -134,7 +176,9 @@ impl EventLoop {
 
     /// Returns the link to a node if it can carry a circuit.
     fn carrier(&self, node: NodeId) -> Option<Arc<Link>> {
-        self.shared.link(node).filter(|link| link.relay.is_none() && link.level >= Level::RELAYS && !link.is_stalled())
+        self.shared.link(node).filter(|link| {
+            link.relay.is_none() && link.level >= Level::RELAYS && !link.is_stalled()
+        })
     }
 
     fn open_on_link(
@@ -144,7 +188,12 @@ impl EventLoop {
     ) -> impl Future<Output = io::Result<PeerStream>> + use<> {
         let tie = link.register_stream(&protocol);
         let permit = self.shared.opened.try_acquire(link.node());
-        let opening = permit.map(|permit| (permit, self.open(link.connection, link.peer_id, vec![protocol])));
+        let opening = permit.map(|permit| {
+            (
+                permit,
+                self.open(link.connection, link.peer_id, vec![protocol]),
+            )
+        });
         async move {
             let (permit, opening) = opening.ok_or(io::ErrorKind::QuotaExceeded)?;
             let (stream, _) = opening.await.map_err(|_| io::ErrorKind::NotConnected)??;

@@ -18,11 +18,21 @@ const DRAINING_MAX: usize = 3;
 impl EventLoop {
     /// Probes a node whose link is stalled. If it answers, the probe's connection becomes the link.
     pub(super) fn redial(&mut self, node: NodeId) {
-        let Some(link) = self.shared.link(node).filter(|link| self.may_replace(link)) else { return };
+        let Some(link) = self.shared.link(node).filter(|link| self.may_replace(link)) else {
+            return;
+        };
         if link.relay.is_some() {
             self.dial_relayed(node);
         } else {
-            self.probe(node, if link.peer.dialled { link.remote } else { link.peer.advertise }, None);
+            self.probe(
+                node,
+                if link.peer.dialled {
+                    link.remote
+                } else {
+                    link.peer.advertise
+                },
+                None,
+            );
         }
     }
 
@@ -30,8 +40,12 @@ impl EventLoop {
     pub(super) fn check_local_addresses(&mut self) {
         let mut checked = BTreeMap::new();
         for link in self.shared.links() {
-            let Some(socket) = self.shared.socket_of(&link) else { continue };
-            let is_gone = *checked.entry(socket.local).or_insert_with(|| !is_local(socket.local));
+            let Some(socket) = self.shared.socket_of(&link) else {
+                continue;
+            };
+            let is_gone = *checked
+                .entry(socket.local)
+                .or_insert_with(|| !is_local(socket.local));
             link.set_obsolete(is_gone);
             if is_gone {
                 self.redial(link.node());
@@ -41,14 +55,21 @@ impl EventLoop {
 
     /// Returns true if a direct connection would be better than a link.
     pub(super) fn may_replace(&self, link: &Link) -> bool {
-        let in_use = self.links_with(link.node()).filter(|link| link.has_streams());
+        let in_use = self
+            .links_with(link.node())
+            .filter(|link| link.has_streams());
         (link.is_stalled() || link.relay.is_some()) && in_use.count() <= DRAINING_MAX
     }
 
     /// Closes the oldest unused predecessor of a new link, if it has too many.
     pub(super) fn trim_draining(&self, new: &Link) {
-        let draining = || self.links_with(new.node()).filter(|link| link.connection != new.connection);
-        if let Some(unused) = draining().find(|link| !link.has_streams()).filter(|_| draining().count() > DRAINING_MAX)
+        let draining = || {
+            self.links_with(new.node())
+                .filter(|link| link.connection != new.connection)
+        };
+        if let Some(unused) = draining()
+            .find(|link| !link.has_streams())
+            .filter(|_| draining().count() > DRAINING_MAX)
         {
             unused.close();
         }
@@ -61,7 +82,9 @@ impl EventLoop {
 
     fn links_with(&self, node: NodeId) -> impl Iterator<Item = &Arc<Link>> {
         self.connections.values().filter_map(move |connection| {
-            let State::Linked(link) = &connection.state else { return None };
+            let State::Linked(link) = &connection.state else {
+                return None;
+            };
             (link.peer.certificate.node == node).then_some(link)
         })
     }

@@ -12,7 +12,10 @@ async fn a_banned_node_is_cut_off_and_told_by_whom() {
     a.handle.set_banned([b.id].into());
     a.expect_down(b.id).await;
     b.expect_down(a.id).await;
-    assert_eq!(b.expect_refused().await, (Refusal::Banned, Some((a.id, Role::Manager))));
+    assert_eq!(
+        b.expect_refused().await,
+        (Refusal::Banned, Some((a.id, Role::Manager)))
+    );
     assert!(a.handle.peers().is_empty());
 }
 
@@ -32,11 +35,16 @@ async fn an_expired_certificate_admits_only_listed_members() {
 
     // A node refuses an expired certificate also if it dialled itself.
     a.knows(&[&b]);
-    assert_ne!(a.handle.probe(b.id, b.address(), DEADLINE).await, ProbeOutcome::Answered);
+    assert_ne!(
+        a.handle.probe(b.id, b.address(), DEADLINE).await,
+        ProbeOutcome::Answered
+    );
     assert!(a.handle.peers().is_empty());
 
     // With a new certificate the node is admitted, without a restart.
-    b.handle.set_membership(Some(cluster.membership_at(&b.key, Role::Manager, NOW))).unwrap();
+    b.handle
+        .set_membership(Some(cluster.membership_at(&b.key, Role::Manager, NOW)))
+        .unwrap();
     b.expect_up(a.id).await;
     a.expect_up(b.id).await;
 
@@ -77,7 +85,10 @@ async fn nodes_of_two_clusters_do_not_link() {
     let (reason, by) = a.expect_refused().await;
     assert!(reason.to_string().contains("another cluster"), "{reason}");
     assert_eq!(by, None, "a stranger's word counts for nothing");
-    assert_ne!(a.handle.probe(b.id, b.address(), DEADLINE).await, ProbeOutcome::Answered);
+    assert_ne!(
+        a.handle.probe(b.id, b.address(), DEADLINE).await,
+        ProbeOutcome::Answered
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

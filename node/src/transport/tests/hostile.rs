@@ -4,7 +4,9 @@ use super::*;
 use crate::transport::SecretError;
 use crate::transport::protocols::{self, CONTROL, HELLO, JOIN};
 use crate::transport::swarm::Behaviour;
-use crate::transport::wire::{self, Hello, HelloReply, Introduction, JoinResponse, JoinStep, Purpose};
+use crate::transport::wire::{
+    self, Hello, HelloReply, Introduction, JoinResponse, JoinStep, Purpose,
+};
 use futures::StreamExt;
 use libp2p::StreamProtocol;
 use libp2p::swarm::dial_opts::DialOpts;
@@ -27,18 +29,37 @@ pub(super) struct Intruder {
 impl Intruder {
     pub(super) async fn connect(key: &NodeKey, to: SocketAddr) -> Self {
         let mut swarm = swarm::build_swarm(key, Default::default(), Default::default()).unwrap();
-        let address = format!("/ip4/{}/tcp/{}", to.ip(), to.port()).parse().unwrap();
-        swarm.dial(DialOpts::unknown_peer_id().address(address).allocate_new_port().build()).unwrap();
+        let address = format!("/ip4/{}/tcp/{}", to.ip(), to.port())
+            .parse()
+            .unwrap();
+        swarm
+            .dial(
+                DialOpts::unknown_peer_id()
+                    .address(address)
+                    .allocate_new_port()
+                    .build(),
+            )
+            .unwrap();
         let connected = async {
             loop {
                 let event = swarm.select_next_some().await;
-                if let libp2p::swarm::SwarmEvent::ConnectionEstablished { connection_id, peer_id, .. } = event {
+                if let libp2p::swarm::SwarmEvent::ConnectionEstablished {
+                    connection_id,
+                    peer_id,
+                    ..
+                } = event
+                {
                     return (connection_id, peer_id);
                 }
             }
         };
         let (connection, peer) = tokio::time::timeout(DEADLINE, connected).await.unwrap();
-        Self { swarm, connection, peer, is_closed: false }
+        Self {
+            swarm,
+            connection,
+            peer,
+            is_closed: false,
+        }
     }
 
     /// Runs `work` on a stream of a protocol while the connection is driven.
@@ -48,7 +69,10 @@ impl Intruder {
         work: impl AsyncFnOnce(PeerStream) -> T,
     ) -> T {
         let (reply, stream) = oneshot::channel();
-        self.swarm.behaviour_mut().streams.open(self.peer, self.connection, vec![protocol], reply);
+        self.swarm
+            .behaviour_mut()
+            .streams
+            .open(self.peer, self.connection, vec![protocol], reply);
         let work = async {
             let (stream, _) = stream.await.unwrap().unwrap();
             work(PeerStream::new(stream)).await
@@ -71,7 +95,9 @@ impl Intruder {
                 self.is_closed = is_end(&self.swarm.select_next_some().await);
             }
         };
-        tokio::time::timeout(DEADLINE, closed).await.expect("thrown out in time");
+        tokio::time::timeout(DEADLINE, closed)
+            .await
+            .expect("thrown out in time");
     }
 }
 
@@ -80,8 +106,15 @@ fn is_end<T>(event: &libp2p::swarm::SwarmEvent<T>) -> bool {
 }
 
 pub(super) fn hello(certificate: Vec<u8>) -> Hello {
-    let introduction = Introduction { certificate, incarnation: 1, advertise: ([127, 0, 0, 1], 1).into() };
-    Hello { purpose: Purpose::Link, introduction }
+    let introduction = Introduction {
+        certificate,
+        incarnation: 1,
+        advertise: ([127, 0, 0, 1], 1).into(),
+    };
+    Hello {
+        purpose: Purpose::Link,
+        introduction,
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -123,7 +156,11 @@ async fn without_a_certificate_no_protocol_does_anything() {
     ] {
         let answer = intruder
             .on_stream(protocol, async |mut stream| {
-                let frame = codec::encode(&PeerMessage::Ping { digest: 0, clock: NOW }).unwrap();
+                let frame = codec::encode(&PeerMessage::Ping {
+                    digest: 0,
+                    clock: NOW,
+                })
+                .unwrap();
                 let _ = stream.write_all(&wire::length(&frame)).await;
                 let _ = stream.write_all(&frame).await;
                 let _ = stream.flush().await;
@@ -144,8 +181,14 @@ async fn bad_hellos_are_refused_with_the_reason() {
     let cluster = TestCluster::new();
     let mut a = cluster.node(Role::Manager).await;
     let key = NodeKey::generate();
-    let stolen = cluster.membership_at(&NodeKey::generate(), Role::Manager, NOW).certificate;
-    for (certificate, want) in [(vec![1, 2, 3], "malformed"), (stolen, "another node"), (vec![0; 9000], "malformed")] {
+    let stolen = cluster
+        .membership_at(&NodeKey::generate(), Role::Manager, NOW)
+        .certificate;
+    for (certificate, want) in [
+        (vec![1, 2, 3], "malformed"),
+        (stolen, "another node"),
+        (vec![0; 9000], "malformed"),
+    ] {
         let mut intruder = Intruder::connect(&key, a.address()).await;
         let reply = intruder
             .on_stream(HELLO, async |mut stream| {
@@ -153,7 +196,9 @@ async fn bad_hellos_are_refused_with_the_reason() {
                 wire::read::<HelloReply>(&mut stream).await.unwrap()
             })
             .await;
-        let HelloReply::Refused(reason, _) = reply else { panic!("admitted") };
+        let HelloReply::Refused(reason, _) = reply else {
+            panic!("admitted")
+        };
         assert!(reason.to_string().contains(want), "{reason}");
         intruder.expect_end().await;
     }
@@ -189,8 +234,11 @@ async fn a_join_secret_before_the_root_request_is_rejected() {
     let secret = cluster.token(Role::Manager).secret;
     let answer = intruder
         .on_stream(JOIN[0].0.clone(), async |mut stream| {
-            let ask =
-                JoinStep::Admit { secret, advertise: ([127, 0, 0, 1], 1).into(), availability: Availability::Active };
+            let ask = JoinStep::Admit {
+                secret,
+                advertise: ([127, 0, 0, 1], 1).into(),
+                availability: Availability::Active,
+            };
             wire::write(&mut stream, &ask).await.unwrap();
             wire::read::<JoinResponse>(&mut stream).await
         })
@@ -203,7 +251,11 @@ async fn a_join_secret_before_the_root_request_is_rejected() {
 async fn a_member_that_breaks_the_protocol_is_cut_off() {
     let cluster = TestCluster::new();
     let mut a = cluster.node(Role::Manager).await;
-    for bytes in [u32::MAX.to_be_bytes().to_vec(), vec![0, 0, 0, 3, 1, 255, 255], vec![0, 0, 0, 2, 99, 0]] {
+    for bytes in [
+        u32::MAX.to_be_bytes().to_vec(),
+        vec![0, 0, 0, 3, 1, 255, 255],
+        vec![0, 0, 0, 2, 99, 0],
+    ] {
         let key = NodeKey::generate();
         let certificate = cluster.membership_at(&key, Role::Worker, NOW).certificate;
         let mut intruder = Intruder::connect(&key, a.address()).await;
@@ -240,11 +292,22 @@ async fn a_secret_request_names_its_node_and_gets_the_managers_reply() {
     let large = vec![7; shoal_protocol::object::DATA_BYTES_LIMIT - 1];
     for (given, want) in [
         (Ok(Zeroizing::new(large.clone())), Ok(large)),
-        (Err(AccessError::NotYet("later".to_owned())), Err(AccessError::NotYet("later".to_owned()))),
-        (Err(AccessError::Refused("no".to_owned())), Err(AccessError::Refused("no".to_owned()))),
+        (
+            Err(AccessError::NotYet("later".to_owned())),
+            Err(AccessError::NotYet("later".to_owned())),
+        ),
+        (
+            Err(AccessError::Refused("no".to_owned())),
+            Err(AccessError::Refused("no".to_owned())),
+        ),
     ] {
         let deciding = manager.expect("a question", |event| match event {
-            TransportEvent::Secret { from, task, what, reply } => Some(((from, task, what), reply)),
+            TransportEvent::Secret {
+                from,
+                task,
+                what,
+                reply,
+            } => Some(((from, task, what), reply)),
             _ => None,
         });
         let deciding = async {
@@ -260,9 +323,18 @@ async fn a_secret_request_names_its_node_and_gets_the_managers_reply() {
         }
     }
     let asked_of_worker = manager.handle.secret(worker.id, task, secret).await;
-    assert!(matches!(asked_of_worker, Err(SecretError::Withheld(AccessError::NotYet(_)))), "{asked_of_worker:?}");
+    assert!(
+        matches!(
+            asked_of_worker,
+            Err(SecretError::Withheld(AccessError::NotYet(_)))
+        ),
+        "{asked_of_worker:?}"
+    );
     let stranger = worker.handle.secret(NodeId(99), task, secret).await;
-    assert!(matches!(stranger, Err(SecretError::Unreachable(_))), "{stranger:?}");
+    assert!(
+        matches!(stranger, Err(SecretError::Unreachable(_))),
+        "{stranger:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -290,7 +362,9 @@ async fn a_node_that_asks_for_many_secrets_keeps_no_other_waiting() {
     let deciding = async {
         loop {
             match manager.expect("a question of another node", question).await {
-                (from, reply) if from == other.id => return reply.send(Ok(Zeroizing::new(vec![7]))).unwrap(),
+                (from, reply) if from == other.id => {
+                    return reply.send(Ok(Zeroizing::new(vec![7]))).unwrap();
+                }
                 of_greedy => undecided.push(of_greedy),
             }
         }
@@ -298,7 +372,11 @@ async fn a_node_that_asks_for_many_secrets_keeps_no_other_waiting() {
     let begun = Instant::now();
     let (got, ()) = tokio::join!(other.handle.secret(asked, task, secret), deciding);
     assert_eq!(*got.unwrap(), [7]);
-    assert!(begun.elapsed() < Duration::from_secs(1) || undecided.len() <= 2, "{:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() < Duration::from_secs(1) || undecided.len() <= 2,
+        "{:?}",
+        begun.elapsed()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -312,11 +390,17 @@ async fn a_node_that_opens_all_the_streams_it_can_leaves_room_for_others() {
     // The manager reads no events meanwhile, so the streams wait for it.
     let mut held = Vec::new();
     while held.len() < crate::transport::link::STREAMS.per_source {
-        let Ok(mut stream) = greedy.handle.open_tunnel(manager.id).await else { break };
+        let Ok(mut stream) = greedy.handle.open_tunnel(manager.id).await else {
+            break;
+        };
         let _ = stream.write_u8(0).await; // the manager may have dropped it
         held.push(stream);
     }
-    assert!(held.len() > event_loop::OUTBOX.per_source, "only {} streams were opened", held.len());
+    assert!(
+        held.len() > event_loop::OUTBOX.per_source,
+        "only {} streams were opened",
+        held.len()
+    );
     let mut stream = other.handle.open_api(manager.id).await.unwrap();
     stream.write_u8(7).await.unwrap();
     let mut accepted = manager
@@ -340,7 +424,9 @@ async fn unadmitted_connections_do_not_keep_others_out() {
     let mut newest = strangers.pop().unwrap();
     let reply = newest
         .on_stream(HELLO, async |mut stream| {
-            wire::write(&mut stream, &hello(vec![1, 2, 3])).await.unwrap();
+            wire::write(&mut stream, &hello(vec![1, 2, 3]))
+                .await
+                .unwrap();
             wire::read::<HelloReply>(&mut stream).await
         })
         .await;
@@ -354,12 +440,21 @@ async fn only_the_linked_process_gets_a_bypass() {
     let mut b = cluster.node(Role::Manager).await;
     link(&mut a, &mut b).await;
     let incarnations = (a.handle.shared.incarnation, b.handle.shared.incarnation);
-    for (key, incarnations) in [(NodeKey::generate(), incarnations), (a.key.clone(), (0, incarnations.1))] {
+    for (key, incarnations) in [
+        (NodeKey::generate(), incarnations),
+        (a.key.clone(), (0, incarnations.1)),
+    ] {
         let ask = async |mut stream: PeerStream| {
             wire::write(&mut stream, &incarnations).await?;
             stream.read_u8().await
         };
-        assert!(Intruder::connect(&key, b.address()).await.on_stream(protocols::LEASES, ask).await.is_err());
+        assert!(
+            Intruder::connect(&key, b.address())
+                .await
+                .on_stream(protocols::LEASES, ask)
+                .await
+                .is_err()
+        );
         assert!(!b.handle.shared.link(a.id).unwrap().bypass.is_open());
     }
 }

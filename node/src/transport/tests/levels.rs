@@ -11,7 +11,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// A message that only versions from level 3 on can read.
 fn later() -> PeerMessage {
-    PeerMessage::Sync(SyncMessage::Exchange { records: Vec::new(), wanted: vec![Key::LEVEL] })
+    PeerMessage::Sync(SyncMessage::Exchange {
+        records: Vec::new(),
+        wanted: vec![Key::LEVEL],
+    })
 }
 
 /// Says hello as a member with this key, and returns the connection with the answer.
@@ -28,11 +31,18 @@ async fn introduced(cluster: &TestCluster, key: &NodeKey, to: &TestNode) -> (Int
 }
 
 fn control(level: Level) -> StreamProtocol {
-    CONTROL.iter().find(|(_, of)| *of == level).unwrap().0.clone()
+    CONTROL
+        .iter()
+        .find(|(_, of)| *of == level)
+        .unwrap()
+        .0
+        .clone()
 }
 
 async fn expect_incompatible(node: &mut TestNode, other: NodeId) {
-    let is_told = |event| matches!(event, TransportEvent::Incompatible { node } if node == other).then_some(());
+    let is_told = |event| {
+        matches!(event, TransportEvent::Incompatible { node } if node == other).then_some(())
+    };
     node.expect("incompatible", is_told).await;
 }
 
@@ -53,12 +63,18 @@ async fn the_version_before_is_linked_until_the_upgrade_is_finished() {
     let key = NodeKey::generate();
     let (mut old, reply) = introduced(&cluster, &key, &a).await;
     assert!(matches!(reply, HelloReply::Welcome(_)), "{reply:?}");
-    let finished = shoal_control::core::Trust { level: Level(3), ..Default::default() };
+    let finished = shoal_control::core::Trust {
+        level: Level(3),
+        ..Default::default()
+    };
     old.on_stream(control(Level::FIRST), async |mut stream| {
         stream.write_all(&[0; 4]).await.unwrap();
         stream.flush().await.unwrap();
         a.expect_up(key.node_id()).await;
-        assert!(!a.handle.send(key.node_id(), &later(), Priority::High), "it could not read that");
+        assert!(
+            !a.handle.send(key.node_id(), &later(), Priority::High),
+            "it could not read that"
+        );
         assert!(a.handle.send(key.node_id(), &gossip(1), Priority::High));
         a.handle.set_trust(finished).unwrap();
         let _ = stream.read_to_end(&mut Vec::new()).await;
@@ -77,8 +93,13 @@ async fn the_version_before_is_linked_until_the_upgrade_is_finished() {
     .await;
     expect_incompatible(&mut a, key.node_id()).await;
     let (_, reply) = introduced(&cluster, &key, &a).await;
-    let HelloReply::Refused(reason, _) = reply else { panic!("admitted") };
-    assert!(reason.to_string().ends_with("install shoal 0.3 or later"), "{reason}");
+    let HelloReply::Refused(reason, _) = reply else {
+        panic!("admitted")
+    };
+    assert!(
+        reason.to_string().ends_with("install shoal 0.3 or later"),
+        "{reason}"
+    );
     expect_incompatible(&mut a, key.node_id()).await;
 }
 
@@ -96,5 +117,8 @@ async fn a_node_without_a_common_protocol_is_incompatible_and_never_linked() {
     .await;
     old.expect_end().await;
     let event = a.expect("an event", Some).await;
-    assert!(matches!(event, TransportEvent::Incompatible { node } if node == key.node_id()), "{event:?}");
+    assert!(
+        matches!(event, TransportEvent::Incompatible { node } if node == key.node_id()),
+        "{event:?}"
+    );
 }

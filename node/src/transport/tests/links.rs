@@ -20,7 +20,10 @@ async fn messages_arrive_in_order_both_ways() {
         assert_eq!(number(&a.expect_message(b.id).await), count);
     }
     assert_eq!(a.handle.sample_links()[&b.id].address, Some(b.address()));
-    assert!(!a.handle.send(NodeId(1), &gossip(0), Priority::High), "nobody there");
+    assert!(
+        !a.handle.send(NodeId(1), &gossip(0), Priority::High),
+        "nobody there"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -35,7 +38,10 @@ async fn a_link_reports_its_remote_address_and_round_trip_time() {
     assert_eq!(from_b.remote.ip(), a.address().ip());
     assert_ne!(from_b.remote, a.address(), "the port from which it dialled");
     a.handle.record_round_trip(b.id, Duration::from_micros(400));
-    assert_eq!(a.handle.peers()[0].round_trip, Some(Duration::from_micros(400)));
+    assert_eq!(
+        a.handle.peers()[0].round_trip,
+        Some(Duration::from_micros(400))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -47,10 +53,15 @@ async fn a_slow_peer_costs_bounded_memory_and_never_blocks() {
     // The test does not read b's events. So b's reader stops, then the stream's window fills, then a's queue.
     let big = PeerMessage::Gossip(vec![0; 500_000]);
     let begun = Instant::now();
-    let queued = (0..2000).filter(|_| a.handle.send(b.id, &big, Priority::Bulk)).count();
+    let queued = (0..2000)
+        .filter(|_| a.handle.send(b.id, &big, Priority::Bulk))
+        .count();
     assert!(queued < 2000, "everything was queued");
     assert!(begun.elapsed() < DEADLINE);
-    assert!(a.handle.send(b.id, &gossip(1), Priority::High), "own messages have room left");
+    assert!(
+        a.handle.send(b.id, &gossip(1), Priority::High),
+        "own messages have room left"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -107,7 +118,11 @@ async fn a_node_that_goes_away_is_down_at_once_and_found_again() {
     let begun = Instant::now();
     b.handle.shutdown().await;
     a.expect_down(b.id).await;
-    assert!(begun.elapsed() < Duration::from_secs(2), "took {:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() < Duration::from_secs(2),
+        "took {:?}",
+        begun.elapsed()
+    );
 
     let mut again = TestNode::start(key.clone(), Some(membership.clone()), port).await;
     a.expect_up(again.id).await;
@@ -124,10 +139,22 @@ async fn a_node_that_goes_away_is_down_at_once_and_found_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_for_one_run_of_a_daemon_does_not_reach_the_next() {
-    let incarnation = |event| if let TransportEvent::Up { incarnation, .. } = event { Some(incarnation) } else { None };
+    let incarnation = |event| {
+        if let TransportEvent::Up { incarnation, .. } = event {
+            Some(incarnation)
+        } else {
+            None
+        }
+    };
     let cluster = TestCluster::new();
     let key = NodeKey::generate();
-    let start = || TestNode::start(key.clone(), Some(cluster.membership_at(&key, Role::Worker, NOW)), 0);
+    let start = || {
+        TestNode::start(
+            key.clone(),
+            Some(cluster.membership_at(&key, Role::Worker, NOW)),
+            0,
+        )
+    };
     let mut a = cluster.node(Role::Manager).await;
     let b = start().await;
     b.knows(&[&a]);
@@ -136,8 +163,14 @@ async fn a_message_for_one_run_of_a_daemon_does_not_reach_the_next() {
     let mut b = start().await;
     b.knows(&[&a]);
     let second = a.expect("the second run", incarnation).await;
-    assert!(!a.handle.send_to_incarnation(b.id, first, &gossip(1), Priority::High));
-    assert!(a.handle.send_to_incarnation(b.id, second, &gossip(2), Priority::High));
+    assert!(
+        !a.handle
+            .send_to_incarnation(b.id, first, &gossip(1), Priority::High)
+    );
+    assert!(
+        a.handle
+            .send_to_incarnation(b.id, second, &gossip(2), Priority::High)
+    );
     assert_eq!(number(&b.expect_message(a.id).await), 2);
 }
 
@@ -151,11 +184,18 @@ async fn a_silent_peer_is_down_soon_once_it_has_failed() {
     a.expect_up(b.id).await;
     b.expect_up(a.id).await;
     // An idle link stays open.
-    let idle = tokio::time::timeout(silence::SILENCE_MAX + Duration::from_secs(2), a.expect_down(b.id)).await;
+    let idle = tokio::time::timeout(
+        silence::SILENCE_MAX + Duration::from_secs(2),
+        a.expect_down(b.id),
+    )
+    .await;
     assert!(idle.is_err(), "an idle link was closed");
     cut.cancel();
     // The proxy's kernel still acknowledges, so the peers count as busy until they are declared failed.
-    let failed = Patience { is_gone: true, ..Patience::default() };
+    let failed = Patience {
+        is_gone: true,
+        ..Patience::default()
+    };
     a.handle.set_patience(b.id, failed);
     b.handle.set_patience(a.id, failed);
     a.expect_down(b.id).await;
@@ -199,23 +239,45 @@ async fn probes_use_fresh_connections_and_disturb_nothing() {
     let mut b = cluster.node(Role::Worker).await;
     link(&mut a, &mut b).await;
     for _ in 0..20 {
-        assert_eq!(a.handle.probe(b.id, b.address(), DEADLINE).await, ProbeOutcome::Answered);
+        assert_eq!(
+            a.handle.probe(b.id, b.address(), DEADLINE).await,
+            ProbeOutcome::Answered
+        );
     }
-    assert_eq!(b.handle.probe(a.id, a.address(), DEADLINE).await, ProbeOutcome::Answered);
-    assert_eq!(a.handle.probe(NodeId(7), b.address(), DEADLINE).await, ProbeOutcome::Refused, "somebody else is there");
+    assert_eq!(
+        b.handle.probe(a.id, a.address(), DEADLINE).await,
+        ProbeOutcome::Answered
+    );
+    assert_eq!(
+        a.handle.probe(NodeId(7), b.address(), DEADLINE).await,
+        ProbeOutcome::Refused,
+        "somebody else is there"
+    );
     let address = b.address();
     b.handle.shutdown().await;
     // The listener may still accept a connection while it closes.
-    let refused = async { while a.handle.probe(b.id, address, DEADLINE).await != ProbeOutcome::Refused {} };
-    tokio::time::timeout(DEADLINE, refused).await.expect("nobody is there");
+    let refused =
+        async { while a.handle.probe(b.id, address, DEADLINE).await != ProbeOutcome::Refused {} };
+    tokio::time::timeout(DEADLINE, refused)
+        .await
+        .expect("nobody is there");
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let limit = Duration::from_millis(300);
-    assert_eq!(a.handle.probe(b.id, silent.local_addr().unwrap(), limit).await, ProbeOutcome::Silent, "nobody answers");
-    a.expect("the end of the one link, and nothing before it", |event| match event {
-        TransportEvent::Down { .. } => Some(()),
-        TransportEvent::PathMeasured { .. } | TransportEvent::DataReceived { .. } => None,
-        event => panic!("unexpected {event:?}"),
-    })
+    assert_eq!(
+        a.handle
+            .probe(b.id, silent.local_addr().unwrap(), limit)
+            .await,
+        ProbeOutcome::Silent,
+        "nobody answers"
+    );
+    a.expect(
+        "the end of the one link, and nothing before it",
+        |event| match event {
+            TransportEvent::Down { .. } => Some(()),
+            TransportEvent::PathMeasured { .. } | TransportEvent::DataReceived { .. } => None,
+            event => panic!("unexpected {event:?}"),
+        },
+    )
     .await;
 }
 
@@ -258,7 +320,10 @@ async fn tunnels_carry_bytes_and_half_closes() {
     }
     for (count, mut stream) in opened.into_iter().enumerate() {
         let mut bytes = Vec::new();
-        tokio::time::timeout(DEADLINE, stream.read_to_end(&mut bytes)).await.unwrap().unwrap();
+        tokio::time::timeout(DEADLINE, stream.read_to_end(&mut bytes))
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(bytes, (count as u32).to_be_bytes());
     }
     assert!(a.handle.open_tunnel(NodeId(9)).await.is_err());
@@ -270,7 +335,13 @@ async fn a_taken_port_is_an_error_that_names_it() {
     let node = cluster.node(Role::Manager).await;
     let key = NodeKey::generate();
     let listen = node.address();
-    let config = TransportConfig { key, listen, advertise: listen, membership: None, clock: now };
+    let config = TransportConfig {
+        key,
+        listen,
+        advertise: listen,
+        membership: None,
+        clock: now,
+    };
     let error = spawn(config, mpsc::channel(1).0).await.unwrap_err();
     assert_eq!(error.to_string(), format!("failed to listen on {listen}"));
 }
@@ -282,14 +353,19 @@ async fn a_link_goes_on_with_a_new_certificate() {
     let mut b = cluster.node(Role::Manager).await;
     link(&mut a, &mut b).await;
     for role in [Role::Manager, Role::Worker] {
-        a.handle.set_membership(Some(cluster.membership_at(&a.key, role, NOW))).unwrap();
+        a.handle
+            .set_membership(Some(cluster.membership_at(&a.key, role, NOW)))
+            .unwrap();
         let shown = b.expect("a new certificate", |event| match event {
             TransportEvent::Refreshed { node, granted } => Some((node, granted.role)),
             TransportEvent::Down { .. } => panic!("the link was closed"),
             _ => None,
         });
         assert_eq!(shown.await, (a.id, role));
-        assert_eq!(b.handle.peers().first().map(|peer| peer.granted.role), Some(role));
+        assert_eq!(
+            b.handle.peers().first().map(|peer| peer.granted.role),
+            Some(role)
+        );
         assert!(a.handle.send(b.id, &gossip(1), Priority::High));
         b.expect_message(a.id).await;
     }
@@ -312,13 +388,25 @@ async fn a_far_member_is_dialled_for_its_first_stream() {
             }
         }
     };
-    let mut stream = tokio::time::timeout(DEADLINE, opened).await.expect("a link comes about");
+    let mut stream = tokio::time::timeout(DEADLINE, opened)
+        .await
+        .expect("a link comes about");
     stream.write_all(b"x").await.unwrap();
     stream.flush().await.unwrap();
-    let is_tunnel = |event| matches!(event, TransportEvent::Tunnel { from, .. } if from == a.id).then_some(());
+    let is_tunnel =
+        |event| matches!(event, TransportEvent::Tunnel { from, .. } if from == a.id).then_some(());
     b.expect("the tunnel", is_tunnel).await;
-    let error = a.handle.open_tunnel(gone.id).await.err().map(|error| error.kind());
-    assert_eq!(error, Some(io::ErrorKind::NotConnected), "the caller does not wait for its timeout");
+    let error = a
+        .handle
+        .open_tunnel(gone.id)
+        .await
+        .err()
+        .map(|error| error.kind());
+    assert_eq!(
+        error,
+        Some(io::ErrorKind::NotConnected),
+        "the caller does not wait for its timeout"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -330,10 +418,25 @@ async fn the_default_listen_address_covers_an_advertised_ipv6_address() {
     let listen = "0.0.0.0:0".parse().unwrap();
     let advertise = "[::1]:0".parse().unwrap();
     let (sender, _events) = mpsc::channel(64);
-    let handle = spawn(TransportConfig { key, listen, advertise, membership, clock: now }, sender).await.unwrap();
+    let handle = spawn(
+        TransportConfig {
+            key,
+            listen,
+            advertise,
+            membership,
+            clock: now,
+        },
+        sender,
+    )
+    .await
+    .unwrap();
     let advertised = handle.advertise_address();
     for address in [advertised, ([127, 0, 0, 1], advertised.port()).into()] {
         let other = cluster.node(Role::Worker).await;
-        assert_eq!(other.handle.probe(node, address, DEADLINE).await, ProbeOutcome::Answered, "{address}");
+        assert_eq!(
+            other.handle.probe(node, address, DEADLINE).await,
+            ProbeOutcome::Answered,
+            "{address}"
+        );
     }
 }

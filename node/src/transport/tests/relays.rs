@@ -26,12 +26,23 @@ impl Triangle {
         link(&mut b, &mut relay).await;
         let closed = TcpSocket::new_v4().unwrap();
         closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
-        a.handle.set_relays(Relays { managers: vec![relay.id], ..Relays::default() });
-        Self { cluster, a, relay, b, closed }
+        a.handle.set_relays(Relays {
+            managers: vec![relay.id],
+            ..Relays::default()
+        });
+        Self {
+            cluster,
+            a,
+            relay,
+            b,
+            closed,
+        }
     }
 
     fn introduce(&self) {
-        self.a.handle.set_peers([(self.b.id, vec![self.closed.local_addr().unwrap()])].into());
+        self.a
+            .handle
+            .set_peers([(self.b.id, vec![self.closed.local_addr().unwrap()])].into());
     }
 
     async fn relayed() -> Self {
@@ -46,7 +57,9 @@ impl Triangle {
 async fn circuit(from: &TestNode, relay: NodeId, target: NodeId) -> io::Result<PeerStream> {
     let mut stream = from.handle.open(relay, protocols::RELAY_HOP).await?;
     wire::write(&mut stream, &target).await?;
-    tokio::time::timeout(DEADLINE, wire::read::<()>(&mut stream)).await.unwrap()?;
+    tokio::time::timeout(DEADLINE, wire::read::<()>(&mut stream))
+        .await
+        .unwrap()?;
     Ok(stream)
 }
 
@@ -62,7 +75,11 @@ async fn assert_carries(near: &mut PeerStream, far: &mut PeerStream) {
 async fn a_relayed_link_goes_direct_and_keeps_its_tunnels() {
     let Triangle { a, relay, b, .. } = &mut Triangle::relayed().await;
     assert_eq!(b.handle.peer(a.id).unwrap().relay, Some(relay.id));
-    assert_eq!(b.handle.public_key(a.id), Some(a.key.public_key()), "Noise runs from end to end");
+    assert_eq!(
+        b.handle.public_key(a.id),
+        Some(a.key.public_key()),
+        "Noise runs from end to end"
+    );
     let (mut near, mut far) = tunnel(a, b).await;
     a.knows(&[b]);
     a.expect("a direct link", |event| {
@@ -79,11 +96,20 @@ async fn a_relayed_link_goes_direct_and_keeps_its_tunnels() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_relay_takes_over_from_one_that_stops() {
-    let Triangle { cluster, a, relay, b, .. } = &mut Triangle::relayed().await;
+    let Triangle {
+        cluster,
+        a,
+        relay,
+        b,
+        ..
+    } = &mut Triangle::relayed().await;
     let mut second = cluster.node(Role::Manager).await;
     link(&mut second, a).await;
     link(&mut second, b).await;
-    a.handle.set_relays(Relays { managers: vec![relay.id, second.id], ..Relays::default() });
+    a.handle.set_relays(Relays {
+        managers: vec![relay.id, second.id],
+        ..Relays::default()
+    });
     relay.handle.shutdown().await;
     a.expect_up(b.id).await;
     assert_eq!(a.handle.peer(b.id).unwrap().relay, Some(second.id));
@@ -95,7 +121,11 @@ async fn a_far_member_is_relayed_for_its_first_stream() {
     nodes.a.handle.set_far([nodes.b.id].into());
     nodes.introduce();
     // A round trip through the event loop, which takes the changes meanwhile.
-    nodes.a.handle.probe(nodes.relay.id, nodes.relay.address(), DEADLINE).await;
+    nodes
+        .a
+        .handle
+        .probe(nodes.relay.id, nodes.relay.address(), DEADLINE)
+        .await;
     let (mut near, mut far) = tunnel(&nodes.a, &mut nodes.b).await;
     assert_carries(&mut far, &mut near).await;
 }
@@ -139,5 +169,8 @@ async fn a_limit_on_packets_splits_the_data_of_a_link() {
     a.handle.limit_packets(relay.id, Some(0));
     let (mut near, mut far) = tunnel(a, relay).await;
     assert_carries(&mut near, &mut far).await;
-    assert!(a.handle.sample_links()[&relay.id].segments.sent > 600_000 / u32::from(socket::PACKET_BYTES_MIN));
+    assert!(
+        a.handle.sample_links()[&relay.id].segments.sent
+            > 600_000 / u32::from(socket::PACKET_BYTES_MIN)
+    );
 }

@@ -15,7 +15,9 @@ async fn a_probe_measures_the_path_at_both_ends() {
     b.handle.probe(a.id, a.address(), DEADLINE).await;
     for (node, is_outbound) in [(&mut a, false), (&mut b, true)] {
         let measured = node.expect("a measurement", |event| match event {
-            TransportEvent::PathMeasured { sample, .. } if sample.is_outbound == is_outbound => Some(sample.round_trip),
+            TransportEvent::PathMeasured { sample, .. } if sample.is_outbound == is_outbound => {
+                Some(sample.round_trip)
+            }
             _ => None,
         });
         assert!((1..5000).contains(&measured.await.as_micros()));
@@ -30,7 +32,10 @@ async fn data_in_a_tunnel_is_a_sign_of_life() {
     link(&mut a, &mut b).await;
     let (mut near, mut far) = tunnel(&a, &mut b).await;
     futures::try_join!(near.read_u8(), far.write_u8(1)).unwrap();
-    a.expect("a sign of life", |event| matches!(event, TransportEvent::DataReceived { .. }).then_some(())).await;
+    a.expect("a sign of life", |event| {
+        matches!(event, TransportEvent::DataReceived { .. }).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -39,11 +44,24 @@ async fn a_stalled_link_is_replaced_and_keeps_its_tunnels() {
     let mut a = cluster.node(Role::Manager).await;
     let mut b = cluster.node(Role::Worker).await;
     let (stall, stalled) = watch::channel(false);
-    a.handle.set_peers([(b.id, vec![proxy(b.address(), stalled).await])].into());
+    a.handle
+        .set_peers([(b.id, vec![proxy(b.address(), stalled).await])].into());
     a.expect_up(b.id).await;
     b.expect_up(a.id).await;
-    a.handle.set_patience(b.id, Patience { timeout: DEADLINE * 2, is_gone: false });
-    b.handle.set_patience(a.id, Patience { timeout: DEADLINE * 2, is_gone: false });
+    a.handle.set_patience(
+        b.id,
+        Patience {
+            timeout: DEADLINE * 2,
+            is_gone: false,
+        },
+    );
+    b.handle.set_patience(
+        a.id,
+        Patience {
+            timeout: DEADLINE * 2,
+            is_gone: false,
+        },
+    );
     let (mut near, mut far) = tunnel(&a, &mut b).await;
     let mut packets = a.handle.open_packets(b.id).await.unwrap();
     let first = a.handle.shared.link(b.id).unwrap().connection;
@@ -56,17 +74,32 @@ async fn a_stalled_link_is_replaced_and_keeps_its_tunnels() {
     .await;
     assert!(a.handle.send(b.id, &gossip(7), Priority::High));
     assert_eq!(number(&b.expect_message(a.id).await), 7);
-    assert!(packets.write_u8(0).await.is_err(), "packets have to take the new link");
+    assert!(
+        packets.write_u8(0).await.is_err(),
+        "packets have to take the new link"
+    );
     stall.send_replace(false);
     near.write_u8(8).await.unwrap();
-    assert_eq!(tokio::time::timeout(DEADLINE, far.read_u8()).await.unwrap().unwrap(), 8);
+    assert_eq!(
+        tokio::time::timeout(DEADLINE, far.read_u8())
+            .await
+            .unwrap()
+            .unwrap(),
+        8
+    );
 }
 
 pub(super) async fn tunnel(from: &TestNode, to: &mut TestNode) -> (PeerStream, PeerStream) {
     let mut near = from.handle.open_tunnel(to.id).await.unwrap();
     near.write_u8(0).await.unwrap();
     near.flush().await.unwrap();
-    let stream = |event| if let TransportEvent::Tunnel { stream, .. } = event { Some(stream) } else { None };
+    let stream = |event| {
+        if let TransportEvent::Tunnel { stream, .. } = event {
+            Some(stream)
+        } else {
+            None
+        }
+    };
     let mut far = to.expect("the tunnel", stream).await;
     far.read_u8().await.unwrap();
     (near, far)

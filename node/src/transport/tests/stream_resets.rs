@@ -16,7 +16,12 @@ enum Stage {
     InItsOwnAnswer,
 }
 
-const STAGES: [Stage; 4] = [Stage::BeforeItsFirstByte, Stage::HalfClosed, Stage::InMidAnswer, Stage::InItsOwnAnswer];
+const STAGES: [Stage; 4] = [
+    Stage::BeforeItsFirstByte,
+    Stage::HalfClosed,
+    Stage::InMidAnswer,
+    Stage::InItsOwnAnswer,
+];
 
 /// Returns both ends of a new stream: the opener's, and the other one.
 async fn open(a: &TestNode, b: &mut TestNode, protocol: libp2p::StreamProtocol) -> [PeerStream; 2] {
@@ -36,7 +41,11 @@ async fn open(a: &TestNode, b: &mut TestNode, protocol: libp2p::StreamProtocol) 
 }
 
 /// Brings a stream to a stage, lets `leave` take one end away, and returns when the other end has noticed.
-async fn notice(stage: Stage, [mut leaving, mut staying]: [PeerStream; 2], leave: impl AsyncFnOnce(PeerStream)) {
+async fn notice(
+    stage: Stage,
+    [mut leaving, mut staying]: [PeerStream; 2],
+    leave: impl AsyncFnOnce(PeerStream),
+) {
     let mut got = Vec::new();
     match stage {
         Stage::BeforeItsFirstByte | Stage::InItsOwnAnswer => {
@@ -45,20 +54,30 @@ async fn notice(stage: Stage, [mut leaving, mut staying]: [PeerStream; 2], leave
                 staying.read_exact(&mut [0; 6]).await.unwrap();
             }
             leave(leaving).await;
-            staying.read_to_end(&mut got).await.expect_err("a stream that broke off looks whole");
+            staying
+                .read_to_end(&mut got)
+                .await
+                .expect_err("a stream that broke off looks whole");
         }
         Stage::HalfClosed => {
             leaving.shutdown().await.unwrap();
             staying.read_to_end(&mut got).await.unwrap();
             staying.write_u8(2).await.unwrap();
-            assert_eq!(leaving.read_u8().await.unwrap(), 2, "the other direction goes on");
+            assert_eq!(
+                leaving.read_u8().await.unwrap(),
+                2,
+                "the other direction goes on"
+            );
             assert!(!staying.gone().is_cancelled());
             leave(leaving).await;
             staying.gone().cancelled().await;
         }
         Stage::InMidAnswer => {
             leaving.shutdown().await.unwrap();
-            let answer = tokio::spawn(async move { while staying.write_all(&[3; 1 << 16]).await.is_ok() {} });
+            let answer =
+                tokio::spawn(
+                    async move { while staying.write_all(&[3; 1 << 16]).await.is_ok() {} },
+                );
             leaving.read_u8().await.unwrap();
             leave(leaving).await;
             answer.await.unwrap();
@@ -67,7 +86,12 @@ async fn notice(stage: Stage, [mut leaving, mut staying]: [PeerStream; 2], leave
 }
 
 fn kinds() -> [libp2p::StreamProtocol; 4] {
-    [protocols::TUNNEL, protocols::DATAGRAMS, protocols::PACKETS, protocols::API]
+    [
+        protocols::TUNNEL,
+        protocols::DATAGRAMS,
+        protocols::PACKETS,
+        protocols::API,
+    ]
 }
 
 fn streams_of(node: &TestNode) -> usize {
@@ -81,12 +105,26 @@ async fn each_end_learns_that_the_other_one_has_dropped_a_stream() {
     let mut b = cluster.node(Role::Manager).await;
     link(&mut a, &mut b).await;
     for kind in kinds() {
-        for (stage, opener_leaves) in STAGES.into_iter().flat_map(|stage| [(stage, true), (stage, false)]) {
+        for (stage, opener_leaves) in STAGES
+            .into_iter()
+            .flat_map(|stage| [(stage, true), (stage, false)])
+        {
             let [near, far] = open(&a, &mut b, kind.clone()).await;
-            let ends = if opener_leaves { [near, far] } else { [far, near] };
+            let ends = if opener_leaves {
+                [near, far]
+            } else {
+                [far, near]
+            };
             let noticed = timeout(DEADLINE, notice(stage, ends, async |stream| drop(stream))).await;
-            assert!(noticed.is_ok(), "{kind}, {stage:?}, the opener leaves: {opener_leaves}");
-            assert_eq!((streams_of(&a), streams_of(&b)), (0, 0), "{kind}, {stage:?}");
+            assert!(
+                noticed.is_ok(),
+                "{kind}, {stage:?}, the opener leaves: {opener_leaves}"
+            );
+            assert_eq!(
+                (streams_of(&a), streams_of(&b)),
+                (0, 0),
+                "{kind}, {stage:?}"
+            );
         }
     }
 }
@@ -95,14 +133,28 @@ async fn each_end_learns_that_the_other_one_has_dropped_a_stream() {
 async fn each_end_learns_that_the_other_node_has_ended() {
     let cluster = TestCluster::new();
     for kind in kinds() {
-        for (stage, opener_leaves) in STAGES.into_iter().flat_map(|stage| [(stage, true), (stage, false)]) {
+        for (stage, opener_leaves) in STAGES
+            .into_iter()
+            .flat_map(|stage| [(stage, true), (stage, false)])
+        {
             let mut a = cluster.node(Role::Manager).await;
             let mut b = cluster.node(Role::Manager).await;
             link(&mut a, &mut b).await;
             let [near, far] = open(&a, &mut b, kind.clone()).await;
-            let (ends, leaving, staying) = if opener_leaves { ([near, far], &a, &b) } else { ([far, near], &b, &a) };
-            let noticed = timeout(DEADLINE, notice(stage, ends, async |_kept| leaving.handle.shutdown().await)).await;
-            assert!(noticed.is_ok(), "{kind}, {stage:?}, the opener leaves: {opener_leaves}");
+            let (ends, leaving, staying) = if opener_leaves {
+                ([near, far], &a, &b)
+            } else {
+                ([far, near], &b, &a)
+            };
+            let noticed = timeout(
+                DEADLINE,
+                notice(stage, ends, async |_kept| leaving.handle.shutdown().await),
+            )
+            .await;
+            assert!(
+                noticed.is_ok(),
+                "{kind}, {stage:?}, the opener leaves: {opener_leaves}"
+            );
             assert_eq!(streams_of(staying), 0, "{kind}, {stage:?}");
         }
     }

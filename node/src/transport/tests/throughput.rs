@@ -71,6 +71,9 @@ async fn messages_overtake_bulk() {
     flood.abort();
     drain.abort();
     times.sort();
-    println!("one message beside a tunnel at full speed: median {:?}, worst {:?}", times[100], times[199]);
+    println!(
+        "one message beside a tunnel at full speed: median {:?}, worst {:?}",
+        times[100], times[199]
+    );
     assert!(times[100] < Duration::from_millis(200), "{:?}", times[100]);
 }

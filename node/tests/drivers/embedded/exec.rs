@@ -8,7 +8,12 @@ use super::*;
 
 fn program(line: &str) -> Program {
     let args = ["/bin/sh", "-c", line].map(str::to_owned).to_vec();
-    Program { args, stdout: true, stderr: true, ..Program::default() }
+    Program {
+        args,
+        stdout: true,
+        stderr: true,
+        ..Program::default()
+    }
 }
 
 async fn read(end: Option<StdioStream>, ended: &CancellationToken) -> String {
@@ -39,7 +44,13 @@ async fn run(
         ended.cancel();
         code
     };
-    let all = async { tokio::join!(code, read(launched.stdout, &ended), read(launched.stderr, &ended)) };
+    let all = async {
+        tokio::join!(
+            code,
+            read(launched.stdout, &ended),
+            read(launched.stderr, &ended)
+        )
+    };
     Ok(tokio::time::timeout(TIMEOUT, all).await?)
 }
 
@@ -58,12 +69,22 @@ fn a_program_is_confined_as_its_container() {
             plan.spec.dir = "/tmp".to_owned();
             start(&driver, &plan).await?;
             let (code, output, errors) = run(&driver, &plan, &program(line), "").await?;
-            let lines: Vec<_> = driver.logs(plan.task, LogQuery::default()).await?.collect().await;
-            let own: anyhow::Result<Vec<String>> =
-                lines.into_iter().map(|line| Ok(String::from_utf8_lossy(&line?.bytes).into_owned())).collect();
+            let lines: Vec<_> = driver
+                .logs(plan.task, LogQuery::default())
+                .await?
+                .collect()
+                .await;
+            let own: anyhow::Result<Vec<String>> = lines
+                .into_iter()
+                .map(|line| Ok(String::from_utf8_lossy(&line?.bytes).into_owned()))
+                .collect();
             let own = own?.concat();
             // The primary group comes first.
-            let groups = if number == 1 { "Groups:\t0 50" } else { "Groups:\t7 50" };
+            let groups = if number == 1 {
+                "Groups:\t0 50"
+            } else {
+                "Groups:\t7 50"
+            };
             ensure!(own.contains("Seccomp:\t2") && own.contains(groups), "{own}");
             ensure!(
                 (code, &*output, &*errors) == (0, &*own, ""),
@@ -84,16 +105,28 @@ fn a_process_that_enters_a_container_shows_it_nothing_of_the_host() {
         driver.load_image(&mut &image.archive[..]).await?;
         let mut plan = node.plan(1, "");
         plan.spec.image.clone_from(&image.reference);
-        plan.spec.command = vec!["/probe".to_owned(), "spy".to_owned(), node.data.path().display().to_string()];
+        plan.spec.command = vec![
+            "/probe".to_owned(),
+            "spy".to_owned(),
+            node.data.path().display().to_string(),
+        ];
         // Without it, the kernel does not let it look at other processes.
         plan.spec.capability_add = vec!["SYS_PTRACE".to_owned()];
         start(&driver, &plan).await?;
-        let wanted = Program { args: vec!["/probe".to_owned()], ..Program::default() };
+        let wanted = Program {
+            args: vec!["/probe".to_owned()],
+            ..Program::default()
+        };
         for entered in 0..50 {
-            run(&driver, &plan, &wanted, "").await.with_context(|| format!("after {entered}"))?;
+            run(&driver, &plan, &wanted, "")
+                .await
+                .with_context(|| format!("after {entered}"))?;
         }
         let state = driver.list().await?.remove(0).state;
-        ensure!(matches!(state, FoundState::Running(_)), "it has seen the host: {state:?}");
+        ensure!(
+            matches!(state, FoundState::Running(_)),
+            "it has seen the host: {state:?}"
+        );
         node.close(driver).await
     });
 }
@@ -115,32 +148,94 @@ fn exec_applies_the_requested_settings() {
             ..program("id -u; pwd; echo $A $B; cat; echo said > /dev/stderr; exit 7")
         };
         let got = run(&driver, &plan, &wanted, "heard").await?;
-        ensure!(got == (7, "65534\n/tmp\n3 2\nheard".to_owned(), "said\n".to_owned()), "{got:?}");
-        let other = Program { user: "7".to_owned(), ..program("grep CapEff /proc/self/status") };
+        ensure!(
+            got == (7, "65534\n/tmp\n3 2\nheard".to_owned(), "said\n".to_owned()),
+            "{got:?}"
+        );
+        let other = Program {
+            user: "7".to_owned(),
+            ..program("grep CapEff /proc/self/status")
+        };
         let rights = run(&driver, &plan, &other, "").await?.1;
         ensure!(rights == "CapEff:\t0000000000000000\n", "{rights}");
         // The program is killed, and leaves a process behind that keeps its output open.
-        let got = run(&driver, &plan, &program("sleep 1000 & echo last; kill -9 $$"), "").await?;
+        let got = run(
+            &driver,
+            &plan,
+            &program("sleep 1000 & echo last; kill -9 $$"),
+            "",
+        )
+        .await?;
         ensure!(got == (137, "last\n".to_owned(), String::new()), "{got:?}");
 
         for (wanted, want) in [
-            (Program { args: vec!["nosuch".to_owned()], ..Program::default() }, "executable file not found in $PATH"),
-            (Program { args: vec!["/etc/passwd".to_owned()], ..Program::default() }, "permission denied"),
-            (Program { args: vec!["/proc/self/exe".to_owned()], ..Program::default() }, "no such file or directory"),
-            (Program { user: "nosuch".to_owned(), ..program("") }, "unable to find user nosuch"),
-            (Program { dir: "/nosuch".to_owned(), ..program("") }, "no such file or directory"),
-            (Program { dir: "/proc/1/root".to_owned(), ..program("") }, "working directory"),
+            (
+                Program {
+                    args: vec!["nosuch".to_owned()],
+                    ..Program::default()
+                },
+                "executable file not found in $PATH",
+            ),
+            (
+                Program {
+                    args: vec!["/etc/passwd".to_owned()],
+                    ..Program::default()
+                },
+                "permission denied",
+            ),
+            (
+                Program {
+                    args: vec!["/proc/self/exe".to_owned()],
+                    ..Program::default()
+                },
+                "no such file or directory",
+            ),
+            (
+                Program {
+                    user: "nosuch".to_owned(),
+                    ..program("")
+                },
+                "unable to find user nosuch",
+            ),
+            (
+                Program {
+                    dir: "/nosuch".to_owned(),
+                    ..program("")
+                },
+                "no such file or directory",
+            ),
+            (
+                Program {
+                    dir: "/proc/1/root".to_owned(),
+                    ..program("")
+                },
+                "working directory",
+            ),
         ] {
-            let refusal = driver.execute(plan.task, &wanted).await.err().context("it was run")?.to_string();
+            let refusal = driver
+                .execute(plan.task, &wanted)
+                .await
+                .err()
+                .context("it was run")?
+                .to_string();
             ensure!(refusal.contains(want), "{wanted:?}: {refusal}");
         }
-        let left = fs::read_dir(node.container(&plan).join("runtime"))?.flatten().map(|entry| entry.file_name());
+        let left = fs::read_dir(node.container(&plan).join("runtime"))?
+            .flatten()
+            .map(|entry| entry.file_name());
         let left: BTreeSet<_> = left.collect();
         ensure!(left.iter().eq(["config.json", "container"]), "{left:?}");
 
         driver.stop(plan.task).await?;
-        let refusal = driver.execute(plan.task, &program("")).await.err().context("it was run")?;
-        ensure!(matches!(&refusal, DriverError::Refused(text) if text.ends_with("is not running")), "{refusal}");
+        let refusal = driver
+            .execute(plan.task, &program(""))
+            .await
+            .err()
+            .context("it was run")?;
+        ensure!(
+            matches!(&refusal, DriverError::Refused(text) if text.ends_with("is not running")),
+            "{refusal}"
+        );
         node.close(driver).await
     });
 }
@@ -156,7 +251,10 @@ fn a_terminal_is_the_containers_and_has_a_size() {
         let wanted = Program {
             stdin: true,
             user: "nobody".to_owned(),
-            terminal: Some(TerminalSize { rows: 33, columns: 99 }),
+            terminal: Some(TerminalSize {
+                rows: 33,
+                columns: 99,
+            }),
             ..program(line)
         };
         let launched = driver.execute(plan.task, &wanted).await?;
@@ -171,10 +269,17 @@ fn a_terminal_is_the_containers_and_has_a_size() {
             text.push_str(&String::from_utf8_lossy(&buffer[..count]));
         }
         ensure!(text == "/dev/pts/0\r\n33 99\r\nxterm\r\n", "{text}");
-        TerminalSize { rows: 5, columns: 6 }.apply_to(&launched.terminal.context("no terminal")?)?;
+        TerminalSize {
+            rows: 5,
+            columns: 6,
+        }
+        .apply_to(&launched.terminal.context("no terminal")?)?;
         stdin.write_all(b"typed\n").await?;
         let text = tokio::time::timeout(TIMEOUT, read(Some(stdout), &ended)).await?;
-        ensure!(text.starts_with("typed\r\n5 6\r\ntyped\r\n") && text.contains(" nobody "), "{text}");
+        ensure!(
+            text.starts_with("typed\r\n5 6\r\ntyped\r\n") && text.contains(" nobody "),
+            "{text}"
+        );
         ensure!(launched.exit_code.await == 0);
         node.close(driver).await
     });
@@ -188,8 +293,16 @@ fn programs_outlive_the_daemon_and_not_their_container() {
         let hang = format!("sleep {}", 2_000_000 + std::process::id());
         let plan = node.plan(1, "sleep 1000");
         start(&driver, &plan).await?;
-        let unread = |line: &str| Program { stdout: false, stderr: false, ..program(line) };
-        drop(driver.execute(plan.task, &unread(&format!("echo lost; {hang}"))).await?);
+        let unread = |line: &str| Program {
+            stdout: false,
+            stderr: false,
+            ..program(line)
+        };
+        drop(
+            driver
+                .execute(plan.task, &unread(&format!("echo lost; {hang}")))
+                .await?,
+        );
         drop(driver);
         let driver = node.open().await?;
         ensure!(processes(&hang)? > 0, "it ended with the daemon");

@@ -30,7 +30,8 @@ struct Condition {
     engine_fails: &'static str,
 }
 
-const ONLY_AT_START: &str = "the engine sets its rules when it starts, and again only for firewalld";
+const ONLY_AT_START: &str =
+    "the engine sets its rules when it starts, and again only for firewalld";
 
 const CONDITIONS: [Condition; 9] = [
     Condition {
@@ -95,7 +96,11 @@ impl Condition {
             return Ok(());
         }
         let output = Command::new("sh").args(["-ec", self.commands]).output()?;
-        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        ensure!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         Ok(())
     }
 
@@ -105,25 +110,41 @@ impl Condition {
         enter(files.path())?;
         let neighbour = remote_host()?;
         self.apply(Before)?;
-        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?.block_on(async {
-            let (node, driver) = Node::new().await?;
-            let plan = node.plan(1, "sleep 1000");
-            start(&driver, &plan).await?;
-            let pid = node.state(&plan)?.container.pid;
-            let reaches =
-                || run(&format!("nsenter --net --target {pid} busybox ping -c 1 -W 1 {}", neighbour.address())).is_ok();
-            let before = reaches();
-            self.apply(Meanwhile)?;
-            let began = Instant::now();
-            ensure!(self.when == Before || (before && !reaches()), "the condition changed nothing");
-            let patience = if self.when == Before { Duration::ZERO } else { REPAIR_TIMEOUT };
-            while !reaches() && began.elapsed() < patience {
-                tokio::time::sleep(Duration::from_millis(500)).await;
-            }
-            let result = reaches();
-            node.close(driver).await?;
-            Ok(result)
-        })
+        tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()?
+            .block_on(async {
+                let (node, driver) = Node::new().await?;
+                let plan = node.plan(1, "sleep 1000");
+                start(&driver, &plan).await?;
+                let pid = node.state(&plan)?.container.pid;
+                let reaches = || {
+                    run(&format!(
+                        "nsenter --net --target {pid} busybox ping -c 1 -W 1 {}",
+                        neighbour.address()
+                    ))
+                    .is_ok()
+                };
+                let before = reaches();
+                self.apply(Meanwhile)?;
+                let began = Instant::now();
+                ensure!(
+                    self.when == Before || (before && !reaches()),
+                    "the condition changed nothing"
+                );
+                let patience = if self.when == Before {
+                    Duration::ZERO
+                } else {
+                    REPAIR_TIMEOUT
+                };
+                while !reaches() && began.elapsed() < patience {
+                    tokio::time::sleep(Duration::from_millis(500)).await;
+                }
+                let result = reaches();
+                node.close(driver).await?;
+                Ok(result)
+            })
     }
 }
 
@@ -142,13 +163,37 @@ fn try_engine(conditions: &[&Condition]) -> anyhow::Result<Vec<bool>> {
     let archive = files.path().join("image.tar");
     fs::write(&archive, &image.archive)?;
     engine.docker(&["load", "--input", &archive.to_string_lossy()])?;
-    engine.docker(&["run", "--detach", "--name", "asks", &image.reference, "sleep", "1000"])?;
-    let reaches =
-        || engine.docker(&["exec", "asks", "busybox", "ping", "-c", "1", "-W", "1", &neighbour.address()]).is_ok();
+    engine.docker(&[
+        "run",
+        "--detach",
+        "--name",
+        "asks",
+        &image.reference,
+        "sleep",
+        "1000",
+    ])?;
+    let reaches = || {
+        engine
+            .docker(&[
+                "exec",
+                "asks",
+                "busybox",
+                "ping",
+                "-c",
+                "1",
+                "-W",
+                "1",
+                &neighbour.address(),
+            ])
+            .is_ok()
+    };
     run("sh -c iptables-save>/run/netns/rules")?;
     let mut results = Vec::new();
     for condition in conditions {
-        ensure!(condition.when == Before || reaches(), "the engine's containers reached nothing before");
+        ensure!(
+            condition.when == Before || reaches(),
+            "the engine's containers reached nothing before"
+        );
         condition.apply(Meanwhile)?;
         results.push(reaches());
         run("sh -c iptables-restore</run/netns/rules")?;
@@ -167,28 +212,50 @@ fn remote_host() -> anyhow::Result<Neighbour> {
 #[test]
 #[ignore = "needs root and Docker Engine"]
 fn containers_reach_other_machines_whatever_the_firewall_does() {
-    let (first, later): (Vec<_>, Vec<_>) = CONDITIONS.iter().partition(|condition| condition.when == Before);
+    let (first, later): (Vec<_>, Vec<_>) = CONDITIONS
+        .iter()
+        .partition(|condition| condition.when == Before);
     let mut faults = Vec::new();
-    let mut expect = |condition: &Condition, with: &str, want: bool, found: anyhow::Result<bool>| {
-        if !matches!(found, Ok(reaches) if reaches == want) {
-            faults.push(format!("{}, with {with}: {found:?}, not {want}", condition.name));
-        }
-    };
+    let mut expect =
+        |condition: &Condition, with: &str, want: bool, found: anyhow::Result<bool>| {
+            if !matches!(found, Ok(reaches) if reaches == want) {
+                faults.push(format!(
+                    "{}, with {with}: {found:?}, not {want}",
+                    condition.name
+                ));
+            }
+        };
     // A thread stays on the machine that it has entered.
     thread::scope(|scope| {
-        let embedded = CONDITIONS.each_ref().map(|condition| scope.spawn(|| condition.reaches_embedded()));
+        let embedded = CONDITIONS
+            .each_ref()
+            .map(|condition| scope.spawn(|| condition.reaches_embedded()));
         for group in first.chunks(1).chain([&later[..]]) {
-            let found = scope.spawn(|| try_engine(group)).join().expect("errors are returned");
-            let (found, error) = found.map_or_else(|error| (Vec::new(), Some(error)), |found| (found, None));
+            let found = scope
+                .spawn(|| try_engine(group))
+                .join()
+                .expect("errors are returned");
+            let (found, error) =
+                found.map_or_else(|error| (Vec::new(), Some(error)), |found| (found, None));
             for (condition, reaches) in group.iter().zip(found) {
-                expect(condition, "Docker Engine", condition.engine_fails.is_empty(), Ok(reaches));
+                expect(
+                    condition,
+                    "Docker Engine",
+                    condition.engine_fails.is_empty(),
+                    Ok(reaches),
+                );
             }
             if let Some(error) = error {
                 expect(group[0], "Docker Engine", true, Err(error));
             }
         }
         for (condition, reaches) in CONDITIONS.iter().zip(embedded) {
-            expect(condition, "the embedded driver", true, reaches.join().expect("errors are returned"));
+            expect(
+                condition,
+                "the embedded driver",
+                true,
+                reaches.join().expect("errors are returned"),
+            );
         }
     });
     assert!(faults.is_empty(), "{}", faults.join("\n"));

@@ -25,12 +25,25 @@ fn a_health_check_is_confined_as_its_container() {
         start(&driver, &plan).await?;
         let report = next_health(&driver, &plan, HealthStatus::Starting).await?;
         ensure!(report.status == HealthStatus::Healthy, "{report:?}");
-        let lines: Vec<_> = driver.logs(plan.task, LogQuery::default()).await?.collect().await;
-        let own: anyhow::Result<Vec<String>> =
-            lines.into_iter().map(|line| Ok(String::from_utf8_lossy(&line?.bytes).into_owned())).collect();
+        let lines: Vec<_> = driver
+            .logs(plan.task, LogQuery::default())
+            .await?
+            .collect()
+            .await;
+        let own: anyhow::Result<Vec<String>> = lines
+            .into_iter()
+            .map(|line| Ok(String::from_utf8_lossy(&line?.bytes).into_owned()))
+            .collect();
         let own = own?.concat();
-        ensure!(own.contains("Seccomp:\t2") && own.contains("Uid:\t65534"), "{own}");
-        ensure!(report.output == own, "the check's:\n{}\nthe container's own:\n{own}", report.output);
+        ensure!(
+            own.contains("Seccomp:\t2") && own.contains("Uid:\t65534"),
+            "{own}"
+        );
+        ensure!(
+            report.output == own,
+            "the check's:\n{}\nthe container's own:\n{own}",
+            report.output
+        );
         node.close(driver).await
     });
 }
@@ -43,13 +56,26 @@ fn checks_go_on_without_the_daemon() {
         let mut plan = node.plan(1, "sleep 1000");
         plan.spec.healthcheck = check("! [ -e /bad ]");
         let before = start(&driver, &plan).await?;
-        ensure!(next_health(&driver, &plan, HealthStatus::Starting).await?.status == HealthStatus::Healthy);
+        ensure!(
+            next_health(&driver, &plan, HealthStatus::Starting)
+                .await?
+                .status
+                == HealthStatus::Healthy
+        );
         drop(driver);
         fs::write(format!("/proc/{}/root/bad", before.pid), "")?;
         let driver = node.open().await?;
-        ensure!(next_health(&driver, &plan, HealthStatus::Healthy).await?.status == HealthStatus::Unhealthy);
+        ensure!(
+            next_health(&driver, &plan, HealthStatus::Healthy)
+                .await?
+                .status
+                == HealthStatus::Unhealthy
+        );
         let found = driver.list().await?.remove(0).state;
-        let want = Running { health: Some(HealthStatus::Unhealthy), ..before };
+        let want = Running {
+            health: Some(HealthStatus::Unhealthy),
+            ..before
+        };
         ensure!(found == FoundState::Running(want), "{found:?}");
         node.close(driver).await
     });
@@ -64,28 +90,52 @@ fn a_paused_container_keeps_its_health() {
         let mut pids = Vec::new();
         for plan in &mut plans {
             // A check in the paused container would run out of time while the other one is checked.
-            plan.spec.healthcheck =
-                check("echo >>/checks").map(|check| Healthcheck { timeout: 5_000_000_000, ..check });
+            plan.spec.healthcheck = check("echo >>/checks").map(|check| Healthcheck {
+                timeout: 5_000_000_000,
+                ..check
+            });
             pids.push(start(&driver, plan).await?.pid);
-            ensure!(next_health(&driver, plan, HealthStatus::Starting).await?.status == HealthStatus::Healthy);
+            ensure!(
+                next_health(&driver, plan, HealthStatus::Starting)
+                    .await?
+                    .status
+                    == HealthStatus::Healthy
+            );
         }
-        let checks = |of: usize| fs::read(format!("/proc/{}/root/checks", pids[of])).map(|lines| lines.len());
+        let checks = |of: usize| {
+            fs::read(format!("/proc/{}/root/checks", pids[of])).map(|lines| lines.len())
+        };
         let goes_on = async |of: usize, by: usize| {
             let before = checks(of)?;
-            host_ports::until("checks go on", || (checks(of)? >= before + by).then_some(()).context("too few")).await
+            host_ports::until("checks go on", || {
+                (checks(of)? >= before + by)
+                    .then_some(())
+                    .context("too few")
+            })
+            .await
         };
         let driver = std::sync::Arc::new(driver);
-        let inventory = driver.clone().inventory().context("the driver has no inventory")?;
+        let inventory = driver
+            .clone()
+            .inventory()
+            .context("the driver has no inventory")?;
         inventory.pause(plans[0].task, true).await?;
         let before = checks(0)?;
         goes_on(1, 8).await?;
         let found = inventory.containers(false).await?;
-        let paused = found.iter().find(|container| container.is_paused).context("none is paused")?;
+        let paused = found
+            .iter()
+            .find(|container| container.is_paused)
+            .context("none is paused")?;
         let failures = paused.health.as_ref().map(|health| health.failures);
-        ensure!(paused.plan.task == plans[0].task && failures == Some(0) && checks(0)? == before, "{paused:?}");
+        ensure!(
+            paused.plan.task == plans[0].task && failures == Some(0) && checks(0)? == before,
+            "{paused:?}"
+        );
         inventory.pause(plans[0].task, false).await?;
         goes_on(0, 2).await?;
-        node.close(std::sync::Arc::into_inner(driver).context("the driver is in use")?).await
+        node.close(std::sync::Arc::into_inner(driver).context("the driver is in use")?)
+            .await
     });
 }
 
@@ -97,12 +147,21 @@ fn a_check_that_hangs_is_killed_with_what_it_started() {
         let hang = format!("sleep {}", 1_000_000 + std::process::id());
         let mut plan = node.plan(1, "sleep 1000");
         let line = format!("echo begun; {hang} & {hang}");
-        plan.spec.healthcheck =
-            check(&line).map(|check| Healthcheck { timeout: 300_000_000, start_interval: 1_000_000, ..check });
-        plan.spec.healthcheck.iter_mut().for_each(|check| check.interval = 1_000_000_000);
+        plan.spec.healthcheck = check(&line).map(|check| Healthcheck {
+            timeout: 300_000_000,
+            start_interval: 1_000_000,
+            ..check
+        });
+        plan.spec
+            .healthcheck
+            .iter_mut()
+            .for_each(|check| check.interval = 1_000_000_000);
         start(&driver, &plan).await?;
         let report = next_health(&driver, &plan, HealthStatus::Starting).await?;
-        ensure!(report.status == HealthStatus::Unhealthy && report.output.contains("exceeded timeout"), "{report:?}");
+        ensure!(
+            report.status == HealthStatus::Unhealthy && report.output.contains("exceeded timeout"),
+            "{report:?}"
+        );
         ensure!(processes(&hang)? == 0, "the check left processes behind");
         // A check that is running when its container ends has to end, too.
         let deadline = Instant::now() + TIMEOUT;
@@ -119,7 +178,8 @@ fn a_check_that_hangs_is_killed_with_what_it_started() {
 /// Counts the processes of this machine with a command line.
 pub fn processes(command: &str) -> anyhow::Result<usize> {
     let wanted = format!("{}\0", command.replace(' ', "\0"));
-    let lines =
-        fs::read_dir("/proc")?.flatten().map(|entry| fs::read(entry.path().join("cmdline")).unwrap_or_default());
+    let lines = fs::read_dir("/proc")?
+        .flatten()
+        .map(|entry| fs::read(entry.path().join("cmdline")).unwrap_or_default());
     Ok(lines.filter(|line| *line == wanted.as_bytes()).count())
 }

@@ -5,7 +5,9 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use shoal_node::ingress::{Forwarders, Ingress, IngressConfig, IngressHandle, TunnelStream, Tunnels};
+use shoal_node::ingress::{
+    Forwarders, Ingress, IngressConfig, IngressHandle, TunnelStream, Tunnels,
+};
 use shoal_protocol::Time;
 use shoal_protocol::spec::{PublishedPort, Transport};
 
@@ -14,7 +16,10 @@ use super::overlay::{self, in_mount_namespace};
 use super::*;
 
 /// Makes a socket in the network of a process.
-pub(crate) fn socket_of<T: Send>(pid: u32, make: impl FnOnce() -> std::io::Result<T> + Send) -> anyhow::Result<T> {
+pub(crate) fn socket_of<T: Send>(
+    pid: u32,
+    make: impl FnOnce() -> std::io::Result<T> + Send,
+) -> anyhow::Result<T> {
     let network = fs::File::open(format!("/proc/{pid}/ns/net"))?;
     let made = std::thread::scope(|scope| {
         let thread = scope.spawn(move || {
@@ -59,17 +64,29 @@ fn ingress(node: &Node, driver: &EmbeddedDriver) -> anyhow::Result<IngressHandle
 }
 
 /// Starts a container and publishes its ports 80 (TCP, as 8080) and 514 in host mode.
-async fn publish(driver: &EmbeddedDriver, ingress: &IngressHandle, plan: &ContainerPlan) -> anyhow::Result<Running> {
+async fn publish(
+    driver: &EmbeddedDriver,
+    ingress: &IngressHandle,
+    plan: &ContainerPlan,
+) -> anyhow::Result<Running> {
     let running = start(driver, plan).await?;
     let to = running.address.context("no address")?;
     let ports = [(Transport::Tcp, 8080, 80), (Transport::Udp, 514, 514)];
-    let ports = ports.map(|(transport, number, port)| (PublishedPort { transport, number }, SocketAddr::new(to, port)));
+    let ports = ports.map(|(transport, number, port)| {
+        (
+            PublishedPort { transport, number },
+            SocketAddr::new(to, port),
+        )
+    });
     ingress.apply(BTreeMap::new(), ports.into());
     Ok(running)
 }
 
 /// Repeats an attempt until it succeeds.
-pub(crate) async fn until<T>(what: &str, mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+pub(crate) async fn until<T>(
+    what: &str,
+    mut attempt: impl FnMut() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     let since = Instant::now();
     loop {
         match attempt() {
@@ -106,7 +123,10 @@ fn host_ports_preserve_the_client_address() {
                 Ok(server.recv_from(&mut buffer)?.1)
             });
             let heard = heard.await?;
-            ensure!(heard.to_string() == "192.168.1.2:5000", "task {number} sees {heard}");
+            ensure!(
+                heard.to_string() == "192.168.1.2:5000",
+                "task {number} sees {heard}"
+            );
             server.send_to(b"answer", heard)?;
             ensure!(client.recv_from(&mut buffer)?.1.to_string() == "192.168.1.1:514");
 
@@ -114,13 +134,19 @@ fn host_ports_preserve_the_client_address() {
             let call = || socket_of(neighbour.pid(), || TcpStream::connect("192.168.1.1:8080"));
             let mut caller = until("the port is open", call).await?;
             let (mut called, from) = listener.accept()?;
-            ensure!(from.ip().to_string() == "192.168.1.2", "task {number} sees {from}");
+            ensure!(
+                from.ip().to_string() == "192.168.1.2",
+                "task {number} sees {from}"
+            );
             called.write_all(b"hello")?;
             caller.read_exact(&mut buffer[..5])?;
             // A container's answer would not return through the machine if this one did not stand between them.
             let other = socket_of(running.pid, || TcpStream::connect("192.168.1.1:8080"))?;
             let from = listener.accept()?.1;
-            ensure!(from.ip() == node_address(&running)?, "task {number} sees {from}");
+            ensure!(
+                from.ip() == node_address(&running)?,
+                "task {number} sees {from}"
+            );
             drop(other);
         }
         drop(ingress);
@@ -150,22 +176,39 @@ fn rules_that_are_flushed_are_back_within_a_second() {
         let running = publish(&driver, &ingress, &node.plan(1, "sleep 1000")).await?;
         let listener = socket_of(running.pid, || TcpListener::bind("0.0.0.0:80"))?;
         let text = |command: &[&str]| -> anyhow::Result<String> {
-            Ok(String::from_utf8_lossy(&Command::new(command[0]).args(&command[1..]).output()?.stdout).into_owned())
+            Ok(String::from_utf8_lossy(
+                &Command::new(command[0])
+                    .args(&command[1..])
+                    .output()?
+                    .stdout,
+            )
+            .into_owned())
         };
         let is_there = || -> anyhow::Result<bool> {
             let rules = text(&["nft", "list", "ruleset"])? + &text(&["ip", "rule"])?;
             let is_forwarding = fs::read_to_string("/proc/sys/net/ipv4/ip_forward")?.trim() == "1";
-            let parts = ["masquerade", "related } drop", "socket transparent", "lookup 2378"];
+            let parts = [
+                "masquerade",
+                "related } drop",
+                "socket transparent",
+                "lookup 2378",
+            ];
             Ok(is_forwarding && parts.iter().all(|part| rules.contains(part)))
         };
         ensure!(is_there()?);
-        for command in
-            ["nft flush ruleset", "nft flush ruleset", "sysctl -q net.ipv4.ip_forward=0", "ip rule del pref 2378"]
-        {
+        for command in [
+            "nft flush ruleset",
+            "nft flush ruleset",
+            "sysctl -q net.ipv4.ip_forward=0",
+            "ip rule del pref 2378",
+        ] {
             run(command)?;
             let since = Instant::now();
             while !is_there()? {
-                ensure!(since.elapsed() < Duration::from_secs(1), "{command}: it is not mended");
+                ensure!(
+                    since.elapsed() < Duration::from_secs(1),
+                    "{command}: it is not mended"
+                );
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }

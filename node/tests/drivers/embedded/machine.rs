@@ -31,7 +31,10 @@ pub(crate) struct Machine {
 pub(crate) fn on_a_machine(test: impl AsyncFnOnce(&Machine) -> anyhow::Result<()>) {
     let files = tempfile::tempdir().expect("a directory");
     enter(files.path()).expect("tests need root");
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build();
     let result = runtime.expect("threads can be made").block_on(async {
         let machine = Machine::new(files.path()).await?;
         let result = test(&machine).await;
@@ -44,12 +47,18 @@ pub(crate) fn on_a_machine(test: impl AsyncFnOnce(&Machine) -> anyhow::Result<()
 pub(crate) fn enter(files: &Path) -> anyhow::Result<()> {
     // SAFETY: only mounts are separated; file descriptor tables stay shared.
     unsafe { unshare_unsafe(UnshareFlags::NEWNS) }?;
-    mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
+    mount_change(
+        "/",
+        MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
+    )?;
     fs::create_dir_all("/run/netns")?;
     mount("none", "/run/netns", "tmpfs", MountFlags::empty(), None)?;
     run(&format!("ip netns add {NETWORK}"))?;
     let network = fs::File::open(Path::new("/run/netns").join(NETWORK))?;
-    move_into_link_name_space(std::os::fd::AsFd::as_fd(&network), Some(LinkNameSpaceType::Network))?;
+    move_into_link_name_space(
+        std::os::fd::AsFd::as_fd(&network),
+        Some(LinkNameSpaceType::Network),
+    )?;
     run("ip link set lo up")?;
     let resolv_conf = resolv_conf(files);
     fs::write(&resolv_conf, "")?;
@@ -66,8 +75,10 @@ impl Machine {
         engine.up()?;
         let (node, embedded) = Node::new().await?;
         let mut docker_node = conformance::test_node();
-        docker_node.id = NodeId::from_public_key(&Sha256::digest(docker_node.id.to_string()).into());
-        let docker_overlay = Overlay::start(docker_node.id, Handle::current(), OverlayMetrics::default())?;
+        docker_node.id =
+            NodeId::from_public_key(&Sha256::digest(docker_node.id.to_string()).into());
+        let docker_overlay =
+            Overlay::start(docker_node.id, Handle::current(), OverlayMetrics::default())?;
         let docker = DockerDriver::connect(DockerConfig {
             host: Some(engine.host()),
             node: docker_node.id,
@@ -77,7 +88,14 @@ impl Machine {
             container_pool: "10.212.0.0/16".parse()?,
             overlay: docker_overlay.clone(),
         });
-        Ok(Self { node, embedded, docker: docker.await?, docker_node, docker_overlay, engine })
+        Ok(Self {
+            node,
+            embedded,
+            docker: docker.await?,
+            docker_node,
+            docker_overlay,
+            engine,
+        })
     }
 
     /// Loads an image for all drivers.
@@ -103,7 +121,10 @@ pub(crate) struct Engine {
 impl Engine {
     /// Prepares an engine on the machine with these files.
     pub(crate) fn new(files: &Path) -> Self {
-        Self { dir: files.join("engine"), resolv_conf: resolv_conf(files) }
+        Self {
+            dir: files.join("engine"),
+            resolv_conf: resolv_conf(files),
+        }
     }
 
     pub(crate) fn host(&self) -> String {
@@ -111,7 +132,15 @@ impl Engine {
     }
 
     pub(crate) fn up(&self) -> anyhow::Result<()> {
-        self.script("up", &["--netns", NETWORK, "--resolv-conf", &self.resolv_conf.to_string_lossy()])
+        self.script(
+            "up",
+            &[
+                "--netns",
+                NETWORK,
+                "--resolv-conf",
+                &self.resolv_conf.to_string_lossy(),
+            ],
+        )
     }
 
     /// Runs a command of Docker's client and returns the lines of its output.
@@ -133,8 +162,16 @@ impl Engine {
 
     fn script(&self, command: &str, options: &[&str]) -> anyhow::Result<()> {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/engine");
-        let output = Command::new(script).arg(command).arg(&self.dir).args(options).output()?;
-        ensure!(output.status.success(), "engine {command}: {}", String::from_utf8_lossy(&output.stderr));
+        let output = Command::new(script)
+            .arg(command)
+            .arg(&self.dir)
+            .args(options)
+            .output()?;
+        ensure!(
+            output.status.success(),
+            "engine {command}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         Ok(())
     }
 }
@@ -149,16 +186,33 @@ impl Drop for Engine {
 
 fn lines_of(mut command: Command) -> anyhow::Result<Vec<String>> {
     let output = command.output()?;
-    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect())
+    ensure!(
+        output.status.success(),
+        "{command:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(String::from_utf8_lossy(&output.stdout)
+        .lines()
+        .map(str::to_owned)
+        .collect())
 }
 
 /// Runs a container to its end with any driver, and returns its output.
-pub(crate) async fn output_of(driver: &dyn Driver, plan: &ContainerPlan) -> anyhow::Result<Vec<String>> {
+pub(crate) async fn output_of(
+    driver: &dyn Driver,
+    plan: &ContainerPlan,
+) -> anyhow::Result<Vec<String>> {
     driver.prepare(plan).await?;
     driver.start(plan.task).await?;
     tokio::time::timeout(TIMEOUT, driver.wait(plan.task)).await??;
-    let lines: Vec<_> = driver.logs(plan.task, LogQuery::default()).await?.collect().await;
+    let lines: Vec<_> = driver
+        .logs(plan.task, LogQuery::default())
+        .await?
+        .collect()
+        .await;
     driver.remove(plan.task).await?;
-    lines.into_iter().map(|line| Ok(String::from_utf8_lossy(&line?.bytes).trim_end().to_owned())).collect()
+    lines
+        .into_iter()
+        .map(|line| Ok(String::from_utf8_lossy(&line?.bytes).trim_end().to_owned()))
+        .collect()
 }

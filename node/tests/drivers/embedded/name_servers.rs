@@ -66,7 +66,10 @@ fn answer(query: &[u8], behaviour: Behaviour, is_stream: bool) -> Option<Vec<u8>
     let mut name = String::new();
     let mut at = 12;
     while let label @ 1.. = usize::from(*query.get(at)?) {
-        name += &format!("{}.", String::from_utf8_lossy(query.get(at + 1..=at + label)?));
+        name += &format!(
+            "{}.",
+            String::from_utf8_lossy(query.get(at + 1..=at + label)?)
+        );
         at += label + 1;
     }
     let kind = u16::from_be_bytes([*query.get(at + 1)?, *query.get(at + 2)?]);
@@ -84,7 +87,18 @@ fn answer(query: &[u8], behaviour: Behaviour, is_stream: bool) -> Option<Vec<u8>
     };
     let address = known.filter(|_| kind == A && code == 0 && !is_cut);
     let mut answer = query.get(..2)?.to_vec();
-    answer.extend([0x81 | if is_cut { 2 } else { 0 }, 0x80 | code, 0, 1, 0, u8::from(address.is_some()), 0, 0, 0, 0]);
+    answer.extend([
+        0x81 | if is_cut { 2 } else { 0 },
+        0x80 | code,
+        0,
+        1,
+        0,
+        u8::from(address.is_some()),
+        0,
+        0,
+        0,
+        0,
+    ]);
     answer.extend(query.get(12..at + 5)?);
     if let Some(address) = address {
         // The name of the query, type A, class IN, one minute.

@@ -63,7 +63,16 @@ struct Condition {
 }
 
 const fn condition(name: &'static str, machine: &'static str, found: Found) -> Condition {
-    Condition { name, machine, flags: "", in_network: true, before: "", musl: true, found, with_engine: Same }
+    Condition {
+        name,
+        machine,
+        flags: "",
+        in_network: true,
+        before: "",
+        musl: true,
+        found,
+        with_engine: Same,
+    }
 }
 
 const FINDS_BOTH: Found = &[("web", "service"), ("host.example", "host")];
@@ -71,10 +80,8 @@ const FINDS_WEB: Found = &[("web", "service")];
 const FINDS_HOST: Found = &[("host.example", "host")];
 
 /// Reason for a difference.
-const SEARCHED_FIRST: &str =
-    "with 'ndots' the engine's containers ask the machine's domains first, which have a host of that name, too";
-const LOOPBACK: &str =
-    "the engine's containers ask public servers if the machine's are on loopback or have IPv6 addresses";
+const SEARCHED_FIRST: &str = "with 'ndots' the engine's containers ask the machine's domains first, which have a host of that name, too";
+const LOOPBACK: &str = "the engine's containers ask public servers if the machine's are on loopback or have IPv6 addresses";
 const SLOW: &str = "the engine waits for a server for 4 s, and musl for all of them for 5 s";
 
 const CONDITIONS: &[Condition] = &[
@@ -85,25 +92,71 @@ const CONDITIONS: &[Condition] = &[
         FINDS_BOTH,
     ),
     condition("no settings at all", "", FINDS_WEB),
-    condition("a search domain with a wildcard", "search corp.example\nnameserver 192.168.53.2\n", FINDS_WEB),
-    condition("a silent server and a search domain", "search corp.example\nnameserver 192.168.53.5\n", FINDS_WEB),
-    condition("a server that fails and a search domain", "search corp.example\nnameserver 192.168.53.4\n", FINDS_WEB),
-    condition("the first server refuses", "nameserver 192.168.53.3\nnameserver 192.168.53.1\n", FINDS_BOTH),
-    condition("the first server fails", "nameserver 192.168.53.4\nnameserver 192.168.53.1\n", FINDS_BOTH),
+    condition(
+        "a search domain with a wildcard",
+        "search corp.example\nnameserver 192.168.53.2\n",
+        FINDS_WEB,
+    ),
+    condition(
+        "a silent server and a search domain",
+        "search corp.example\nnameserver 192.168.53.5\n",
+        FINDS_WEB,
+    ),
+    condition(
+        "a server that fails and a search domain",
+        "search corp.example\nnameserver 192.168.53.4\n",
+        FINDS_WEB,
+    ),
+    condition(
+        "the first server refuses",
+        "nameserver 192.168.53.3\nnameserver 192.168.53.1\n",
+        FINDS_BOTH,
+    ),
+    condition(
+        "the first server fails",
+        "nameserver 192.168.53.4\nnameserver 192.168.53.1\n",
+        FINDS_BOTH,
+    ),
     Condition {
         with_engine: NotTried(SLOW),
-        ..condition("the first server is silent", "nameserver 192.168.53.5\nnameserver 192.168.53.1\n", FINDS_BOTH)
+        ..condition(
+            "the first server is silent",
+            "nameserver 192.168.53.5\nnameserver 192.168.53.1\n",
+            FINDS_BOTH,
+        )
     },
-    Condition { musl: false, ..condition("answers that need TCP", "nameserver 192.168.53.6\n", FINDS_BOTH) },
-    Condition { musl: false, ..condition("a server without IPv6", "nameserver 192.168.53.7\n", FINDS_BOTH) },
+    Condition {
+        musl: false,
+        ..condition(
+            "answers that need TCP",
+            "nameserver 192.168.53.6\n",
+            FINDS_BOTH,
+        )
+    },
+    Condition {
+        musl: false,
+        ..condition(
+            "a server without IPv6",
+            "nameserver 192.168.53.7\n",
+            FINDS_BOTH,
+        )
+    },
     condition("a server on loopback", "nameserver 127.0.0.1\n", FINDS_BOTH),
     Condition {
         with_engine: NotTried(LOOPBACK),
-        ..condition("a server with an IPv6 address", "nameserver fd00:53::1\n", FINDS_BOTH)
+        ..condition(
+            "a server with an IPv6 address",
+            "nameserver fd00:53::1\n",
+            FINDS_BOTH,
+        )
     },
     Condition {
         before: "--serve ",
-        ..condition("a DNS server in the container", "nameserver 192.168.53.1\n", FINDS_BOTH)
+        ..condition(
+            "a DNS server in the container",
+            "nameserver 192.168.53.1\n",
+            FINDS_BOTH,
+        )
     },
     Condition {
         with_engine: Finds(&[("web", "stranger")], SEARCHED_FIRST),
@@ -113,33 +166,68 @@ const CONDITIONS: &[Condition] = &[
             FINDS_WEB,
         )
     },
-    condition("no dots, said by the machine", "options ndots:0\nnameserver 192.168.53.1\n", FINDS_BOTH),
+    condition(
+        "no dots, said by the machine",
+        "options ndots:0\nnameserver 192.168.53.1\n",
+        FINDS_BOTH,
+    ),
     Condition {
         flags: "--dns-option ndots:1",
-        ..condition("dots, said by the service", "nameserver 192.168.53.1\n", FINDS_BOTH)
+        ..condition(
+            "dots, said by the service",
+            "nameserver 192.168.53.1\n",
+            FINDS_BOTH,
+        )
     },
     Condition {
         flags: "--dns-option ndots:0",
-        ..condition("no dots, said by the service", "nameserver 192.168.53.1\n", FINDS_BOTH)
+        ..condition(
+            "no dots, said by the service",
+            "nameserver 192.168.53.1\n",
+            FINDS_BOTH,
+        )
     },
     Condition {
         flags: "--dns 192.168.53.1",
-        ..condition("a server of the service", "nameserver 192.168.53.3\n", FINDS_BOTH)
+        ..condition(
+            "a server of the service",
+            "nameserver 192.168.53.3\n",
+            FINDS_BOTH,
+        )
     },
     Condition {
         flags: "--dns-search .",
-        ..condition("no search domains for the service", "search corp.example\nnameserver 192.168.53.1\n", FINDS_BOTH)
-    },
-    Condition { in_network: false, ..condition("one server, no network", "nameserver 192.168.53.1\n", FINDS_HOST) },
-    Condition {
-        in_network: false,
-        with_engine: NotTried(LOOPBACK),
-        ..condition("a server on loopback, no network", "nameserver 127.0.0.1\n", FINDS_HOST)
+        ..condition(
+            "no search domains for the service",
+            "search corp.example\nnameserver 192.168.53.1\n",
+            FINDS_BOTH,
+        )
     },
     Condition {
         in_network: false,
+        ..condition(
+            "one server, no network",
+            "nameserver 192.168.53.1\n",
+            FINDS_HOST,
+        )
+    },
+    Condition {
+        in_network: false,
         with_engine: NotTried(LOOPBACK),
-        ..condition("a server with an IPv6 address, no network", "nameserver fd00:53::1\n", FINDS_HOST)
+        ..condition(
+            "a server on loopback, no network",
+            "nameserver 127.0.0.1\n",
+            FINDS_HOST,
+        )
+    },
+    Condition {
+        in_network: false,
+        with_engine: NotTried(LOOPBACK),
+        ..condition(
+            "a server with an IPv6 address, no network",
+            "nameserver fd00:53::1\n",
+            FINDS_HOST,
+        )
     },
 ];
 
@@ -159,17 +247,34 @@ fn names_lead_to_the_same_whatever_the_machine_asks() {
         let image = TestImage::from_layer("shoal-test/resolve:latest", &layer()?)?;
         machine.load(&image).await?;
         machine.load(&machine.node.image).await?;
-        machine.engine.docker(&["network", "create", "--subnet", "10.0.2.0/24", "plain"])?;
+        machine
+            .engine
+            .docker(&["network", "create", "--subnet", "10.0.2.0/24", "plain"])?;
         let address = format!("10.0.2.{WEB}");
-        let web = ["run", "--detach", "--name", "web", "--network", "plain", "--ip", &address];
-        machine.engine.docker(&[&web[..], &[&machine.node.image.reference, "sleep", "1000"]].concat())?;
+        let web = [
+            "run",
+            "--detach",
+            "--name",
+            "web",
+            "--network",
+            "plain",
+            "--ip",
+            &address,
+        ];
+        machine
+            .engine
+            .docker(&[&web[..], &[&machine.node.image.reference, "sleep", "1000"]].concat())?;
 
         let mut faults = Vec::new();
         plan_all(machine);
         for (number, condition) in CONDITIONS.iter().enumerate() {
             fs::write("/etc/resolv.conf", condition.machine)?;
             let began = Instant::now();
-            faults.extend(compare(machine, &image, number, condition).await.context(condition.name)?);
+            faults.extend(
+                compare(machine, &image, number, condition)
+                    .await
+                    .context(condition.name)?,
+            );
             println!("{:?} {}", began.elapsed(), condition.name);
             if let Finds(_, reason) | NotTried(reason) = condition.with_engine {
                 println!("  differs with Docker Engine: {reason}");
@@ -183,14 +288,25 @@ fn names_lead_to_the_same_whatever_the_machine_asks() {
 /// Builds a layer with a shell and with the program that looks up names, once for each C library.
 fn layer() -> anyhow::Result<Vec<u8>> {
     let directory = tempfile::tempdir()?;
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/drivers/embedded/resolve.c");
+    let source = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/drivers/embedded/resolve.c"
+    );
     let mut layer = tar::Builder::new(Vec::new());
     for (library, compiler) in [("glibc", "cc"), ("musl", "musl-gcc")] {
         let program = directory.path().join(library);
         // The linker warns that a static glibc loads further libraries for names that are not in files or DNS.
-        let built = Command::new(compiler).args(["-static", "-O1", "-o"]).arg(&program).arg(source).output();
+        let built = Command::new(compiler)
+            .args(["-static", "-O1", "-o"])
+            .arg(&program)
+            .arg(source)
+            .output();
         let built = built.with_context(|| format!("no {compiler}: install Debian's musl-tools"))?;
-        ensure!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+        ensure!(
+            built.status.success(),
+            "{}",
+            String::from_utf8_lossy(&built.stderr)
+        );
         layer.append_path_with_name(&program, format!("bin/{library}"))?;
     }
     layer.append_path_with_name(fs::canonicalize("/bin/busybox")?, "bin/sh")?;
@@ -199,15 +315,23 @@ fn layer() -> anyhow::Result<Vec<u8>> {
 
 /// Returns the task that looks up names under a condition, for a node, and the last part of its address in the network.
 fn task(node: &NodeIdentity, number: usize) -> (u8, TaskId) {
-    (number as u8 + 2, TaskId(node.id.0.wrapping_add(number as u128 + 100)))
+    (
+        number as u8 + 2,
+        TaskId(node.id.0.wrapping_add(number as u128 + 100)),
+    )
 }
 
 /// Makes the tasks of all conditions and the service `web` known to the networks of both drivers' nodes.
 fn plan_all(machine: &Machine) {
-    for (node, overlay) in
-        [(&machine.node.identity, &machine.node.overlay), (&machine.docker_node, &machine.docker_overlay)]
-    {
-        let mut plan = plan(&(0..CONDITIONS.len()).map(|number| task(node, number)).collect::<Vec<_>>());
+    for (node, overlay) in [
+        (&machine.node.identity, &machine.node.overlay),
+        (&machine.docker_node, &machine.docker_overlay),
+    ] {
+        let mut plan = plan(
+            &(0..CONDITIONS.len())
+                .map(|number| task(node, number))
+                .collect::<Vec<_>>(),
+        );
         for (number, condition) in CONDITIONS.iter().enumerate() {
             let servers = settings(condition.flags).nameservers;
             if !servers.is_empty() {
@@ -215,7 +339,9 @@ fn plan_all(machine: &Machine) {
             }
         }
         let network = plan.networks.get_mut(&NETWORK).expect("the test's network");
-        network.names.insert("web".to_owned(), BTreeSet::from([address(WEB)]));
+        network
+            .names
+            .insert("web".to_owned(), BTreeSet::from([address(WEB)]));
         overlay.apply(plan);
     }
 }
@@ -227,22 +353,47 @@ async fn compare(
     number: usize,
     condition: &Condition,
 ) -> anyhow::Result<Vec<String>> {
-    let names = condition.found.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(" ");
-    let with_musl = if condition.musl { format!("; musl {names}") } else { String::new() };
+    let names = condition
+        .found
+        .iter()
+        .map(|(name, _)| *name)
+        .collect::<Vec<_>>()
+        .join(" ");
+    let with_musl = if condition.musl {
+        format!("; musl {names}")
+    } else {
+        String::new()
+    };
     let script = format!("glibc {}{names}{with_musl}", condition.before);
     let plan = |node: &NodeIdentity| {
         let (last, task) = task(node, number);
-        let mut plan = ContainerPlan { task, node: node.id, ..machine.node.plan(0, &script) };
+        let mut plan = ContainerPlan {
+            task,
+            node: node.id,
+            ..machine.node.plan(0, &script)
+        };
         plan.spec.image.clone_from(&image.reference);
         plan.spec.dns = settings(condition.flags).into();
-        plan.attachments = condition.in_network.then(|| attachment(last)).into_iter().collect();
+        plan.attachments = condition
+            .in_network
+            .then(|| attachment(last))
+            .into_iter()
+            .collect();
         plan
     };
     let embedded = plan(&machine.node.identity);
     let docker = plan(&machine.docker_node);
-    let network = if condition.in_network { "plain" } else { "bridge" };
+    let network = if condition.in_network {
+        "plain"
+    } else {
+        "bridge"
+    };
     let flags = ["run --rm --network", network, condition.flags].join(" ");
-    let alone = [&flags.split_whitespace().collect::<Vec<_>>()[..], &[&image.reference, "sh", "-c", &script]].concat();
+    let alone = [
+        &flags.split_whitespace().collect::<Vec<_>>()[..],
+        &[&image.reference, "sh", "-c", &script],
+    ]
+    .concat();
     let (is_tried, with_engine) = match condition.with_engine {
         Same => (true, condition.found),
         Finds(found, _) => (true, found),
@@ -251,7 +402,9 @@ async fn compare(
     let (embedded, docker, alone) = tokio::join!(
         output_of(&machine.embedded, &embedded),
         // Outside the cluster's networks its containers have the engine's own settings.
-        OptionFuture::from((is_tried || condition.in_network).then(|| output_of(&machine.docker, &docker))),
+        OptionFuture::from(
+            (is_tried || condition.in_network).then(|| output_of(&machine.docker, &docker))
+        ),
         OptionFuture::from(is_tried.then(|| machine.engine.docker_async(&alone))),
     );
     let results = [
@@ -265,7 +418,11 @@ async fn compare(
             Err(error) => vec![format!("{error:#}")],
         };
         let of_musl = if condition.musl { want } else { &[] };
-        let want: Vec<String> = want.iter().chain(of_musl).map(|(name, found)| format!("{name} {found}")).collect();
+        let want: Vec<String> = want
+            .iter()
+            .chain(of_musl)
+            .map(|(name, found)| format!("{name} {found}"))
+            .collect();
         (lines != want).then(|| format!("{}, with {with}: {lines:?}, not {want:?}", condition.name))
     });
     Ok(faults.collect())
@@ -273,7 +430,9 @@ async fn compare(
 
 /// Returns a line of the program's output with the meaning of the address.
 fn meaning(line: &str) -> String {
-    let Some((name, address)) = line.split_once(' ') else { return line.to_owned() };
+    let Some((name, address)) = line.split_once(' ') else {
+        return line.to_owned();
+    };
     let found = match address.parse::<Ipv4Addr>() {
         Ok(HOST) => "host",
         Ok(WILDCARD_ADDRESS) => "stranger",

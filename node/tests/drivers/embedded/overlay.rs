@@ -25,7 +25,11 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(50);
 pub(crate) fn in_mount_namespace(test: impl Future<Output = anyhow::Result<()>>) {
     // SAFETY: only mounts are separated; file descriptor tables stay shared.
     unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.expect("tests need root");
-    mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).expect("the mounts are its own");
+    mount_change(
+        "/",
+        MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
+    )
+    .expect("the mounts are its own");
     isolated(test);
 }
 
@@ -49,11 +53,24 @@ pub(crate) fn attachment(last: u8) -> Attachment {
 /// Returns the plan of a node that has these containers in the network, and another node the last addresses.
 pub(crate) fn plan(containers: &[(u8, TaskId)]) -> Plan {
     let network = PlannedNetwork {
-        local_containers: containers.iter().map(|(last, task)| (address(*last), *task)).collect(),
+        local_containers: containers
+            .iter()
+            .map(|(last, task)| (address(*last), *task))
+            .collect(),
         ..PlannedNetwork::new("skynet".to_owned(), attachment(2).subnet, address(1))
     };
-    let away = BTreeMap::from([(Share { first: address(128), prefix: 25 }, NodeId(9))]);
-    Plan { networks: BTreeMap::from([(NETWORK, network)]), remote_shares: away, ..Plan::default() }
+    let away = BTreeMap::from([(
+        Share {
+            first: address(128),
+            prefix: 25,
+        },
+        NodeId(9),
+    )]);
+    Plan {
+        networks: BTreeMap::from([(NETWORK, network)]),
+        remote_shares: away,
+        ..Plan::default()
+    }
 }
 
 /// Returns the identifier of a node that has no router yet.
@@ -64,8 +81,15 @@ fn new_node() -> NodeId {
 /// Runs a command in the network namespace of a node's router.
 fn in_router(node: NodeId, command: &str) -> anyhow::Result<String> {
     let router = format!("--net=/run/shoal/router-{}", &node.to_string()[..8]);
-    let output = Command::new("nsenter").arg(router).args(["sh", "-c", command]).output()?;
-    ensure!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
+    let output = Command::new("nsenter")
+        .arg(router)
+        .args(["sh", "-c", command])
+        .output()?;
+    ensure!(
+        output.status.success(),
+        "{command}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
@@ -84,8 +108,12 @@ fn a_router_that_failed_to_start_does_not_take_its_own_network_for_the_machines(
         let bridge = add_bridge()?;
         overlay.apply(plan(&[(2, TaskId(1))]));
         mount("none", "/dev/net", "tmpfs", MountFlags::empty(), None)?;
-        let refused =
-            overlay.connect_bridge(&attachment(2), &bridge).await.err().context("there is no tunnel")?.to_string();
+        let refused = overlay
+            .connect_bridge(&attachment(2), &bridge)
+            .await
+            .err()
+            .context("there is no tunnel")?
+            .to_string();
         ensure!(refused.contains("/dev/net/tun"), "{refused}");
         unmount("/dev/net", UnmountFlags::empty())?;
         overlay.connect_bridge(&attachment(2), &bridge).await?;
@@ -102,7 +130,12 @@ fn a_port_into_a_bridge_is_finished_by_the_next_attempt() {
         let bridge = add_bridge()?;
         overlay.apply(plan(&[(2, TaskId(1))]));
         overlay.connect_bridge(&attachment(2), &bridge).await?;
-        let port = || in_router(node, "ip -o route show 10.0.1.0/24 | grep -o 'dev n.*scope link'");
+        let port = || {
+            in_router(
+                node,
+                "ip -o route show 10.0.1.0/24 | grep -o 'dev n.*scope link'",
+            )
+        };
         let whole = port()?;
         // The kernel has made the interface, and the daemon was killed before it went on.
         in_router(node, "ip link set $(ip -br link | grep -o '^n[^@]*') down")?;
@@ -125,7 +158,10 @@ impl Links for ByteCounter {
     async fn open(&self, _node: NodeId) -> std::io::Result<Outgoing> {
         let sent = self.0.clone();
         let count = move |bytes: &[u8]| _ = sent.fetch_add(bytes.len(), Ordering::Relaxed);
-        Ok(Box::new(tokio_util::io::InspectWriter::new(tokio::io::sink(), count)))
+        Ok(Box::new(tokio_util::io::InspectWriter::new(
+            tokio::io::sink(),
+            count,
+        )))
     }
 }
 
@@ -144,7 +180,12 @@ fn parts_of_a_network_that_another_program_removes_come_back() {
             start(&driver, plan).await?;
         }
         let pid = node.state(&plans[0])?.container.pid;
-        let ping = |last| run(&format!("nsenter --net --target {pid} busybox ping -c 1 -W 1 {}", address(last)));
+        let ping = |last| {
+            run(&format!(
+                "nsenter --net --target {pid} busybox ping -c 1 -W 1 {}",
+                address(last)
+            ))
+        };
         ping(3).context("the containers do not reach each other")?;
         let reaches_others = || {
             let before = sent.load(Ordering::Relaxed);
@@ -153,15 +194,18 @@ fn parts_of_a_network_that_another_program_removes_come_back() {
         };
         ensure!(reaches_others(), "no packet was sent to the other node");
 
-        let removal =
-            "nft flush ruleset; for link in $(ip -br link | grep -o '^[ct][^@ ]*'); do ip link del $link; done";
+        let removal = "nft flush ruleset; for link in $(ip -br link | grep -o '^[ct][^@ ]*'); do ip link del $link; done";
         in_router(node.identity.id, removal)?;
         ensure!(ping(3).is_err() && !reaches_others(), "nothing was removed");
         let removed = Instant::now();
         // Plans that change all the time do not put the repair off.
         while ping(3).is_err() || !reaches_others() {
-            ensure!(removed.elapsed() < REPAIR_TIMEOUT, "the containers have no network any more");
-            networks.gone = BTreeSet::from([address(100 + (removed.elapsed().as_secs() % 2) as u8)]);
+            ensure!(
+                removed.elapsed() < REPAIR_TIMEOUT,
+                "the containers have no network any more"
+            );
+            networks.gone =
+                BTreeSet::from([address(100 + (removed.elapsed().as_secs() % 2) as u8)]);
             node.overlay.apply(networks.clone());
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
@@ -178,20 +222,32 @@ fn a_container_in_a_network_reaches_others_through_the_router() {
         let neighbour = Neighbour::new(1)?;
         let (node, driver) = Node::new().await?;
         let [mut open, mut closed] = [node.plan(1, "sleep 1000"), node.plan(2, "sleep 1000")];
-        node.overlay.apply(plan(&[(2, open.task), (3, closed.task)]));
+        node.overlay
+            .apply(plan(&[(2, open.task), (3, closed.task)]));
         open.attachments = vec![attachment(2)];
-        closed.attachments = vec![Attachment { is_internal: true, ..attachment(3) }];
+        closed.attachments = vec![Attachment {
+            is_internal: true,
+            ..attachment(3)
+        }];
         closed.is_isolated = true;
         let [open, closed] = [start(&driver, &open).await?, start(&driver, &closed).await?];
-        let within =
-            |running: &Running, command: &str| run(&format!("nsenter --net --target {} {command}", running.pid));
+        let within = |running: &Running, command: &str| {
+            run(&format!("nsenter --net --target {} {command}", running.pid))
+        };
         let ping = format!("busybox ping -c 1 -W 1 {}", neighbour.address());
         within(&open, &ping).context("it has no way out")?;
         let outside = open.address.context("the machine does not reach it")?;
-        run(&format!("busybox ping -c 1 -W 1 {outside}")).context("the machine does not reach it")?;
-        ensure!(within(&closed, &ping).is_err(), "an internal network has a way out");
+        run(&format!("busybox ping -c 1 -W 1 {outside}"))
+            .context("the machine does not reach it")?;
+        ensure!(
+            within(&closed, &ping).is_err(),
+            "an internal network has a way out"
+        );
         within(&closed, &format!("ip route add default via {}", address(1)))?;
-        ensure!(within(&closed, &ping).is_err(), "the router leads out who must not leave");
+        ensure!(
+            within(&closed, &ping).is_err(),
+            "the router leads out who must not leave"
+        );
 
         // Another program removes the egress, and a new daemon restores it.
         in_router(node.identity.id, "ip link delete machine")?;
@@ -212,7 +268,12 @@ fn the_dns_server_leaves_port_53_free_and_connections_untracked() {
         node.overlay.apply(plan(&[(2, task.task)]));
         task.attachments = vec![attachment(2)];
         let pid = start(&driver, &task).await?.pid;
-        let _own = socket_of(pid, || Ok((UdpSocket::bind("0.0.0.0:53")?, TcpListener::bind("0.0.0.0:53")?)))?;
+        let _own = socket_of(pid, || {
+            Ok((
+                UdpSocket::bind("0.0.0.0:53")?,
+                TcpListener::bind("0.0.0.0:53")?,
+            ))
+        })?;
         let ask = || {
             let client = UdpSocket::bind("0.0.0.0:0")?;
             client.set_read_timeout(Some(TIMEOUT))?;
@@ -222,18 +283,31 @@ fn the_dns_server_leaves_port_53_free_and_connections_untracked() {
             let mut answer = [0; 512];
             client.recv(&mut answer).map(|_| answer[1])
         };
-        ensure!(tokio::task::block_in_place(|| socket_of(pid, ask))? == 7, "the answer is for another query");
+        ensure!(
+            tokio::task::block_in_place(|| socket_of(pid, ask))? == 7,
+            "the answer is for another query"
+        );
         socket_of(pid, || TcpStream::connect("127.0.0.11:53"))?;
-        let tracked = socket_of(pid, || fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count"))?;
-        ensure!(tracked.trim() == "0", "the kernel tracks {tracked} connections of the container");
+        let tracked = socket_of(pid, || {
+            fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count")
+        })?;
+        ensure!(
+            tracked.trim() == "0",
+            "the kernel tracks {tracked} connections of the container"
+        );
 
         node.overlay.release(task.task).await?;
         until("a query without a server is refused", || {
-            ensure!(socket_of(pid, || Ok(ask().is_err_and(|error| error.kind() == ConnectionRefused)))?);
+            ensure!(socket_of(pid, || Ok(
+                ask().is_err_and(|error| error.kind() == ConnectionRefused)
+            ))?);
             Ok(())
         })
         .await?;
-        ensure!(socket_of(pid, || TcpStream::connect("127.0.0.11:53")).is_err(), "the container's own server got it");
+        ensure!(
+            socket_of(pid, || TcpStream::connect("127.0.0.11:53")).is_err(),
+            "the container's own server got it"
+        );
         node.close(driver).await
     });
 }
@@ -251,16 +325,30 @@ fn a_starting_daemon_leaves_the_networks_unchanged() {
             start(&driver, plan).await?;
         }
         let pid = node.state(&plans[0])?.container.pid;
-        let ping = || run(&format!("nsenter --net --target {pid} busybox ping -c 1 -W 1 {}", address(3)));
+        let ping = || {
+            run(&format!(
+                "nsenter --net --target {pid} busybox ping -c 1 -W 1 {}",
+                address(3)
+            ))
+        };
         ping()?;
         drop(driver);
-        let restarted = Overlay::start(node.identity.id, Handle::current(), OverlayMetrics::default())?;
+        let restarted = Overlay::start(
+            node.identity.id,
+            Handle::current(),
+            OverlayMetrics::default(),
+        )?;
         restarted.set_initial_plan(Plan::default());
-        let driver =
-            EmbeddedDriver::open_with_new_storage(EmbeddedConfig { overlay: restarted.clone(), ..node.config() })
-                .await?;
+        let driver = EmbeddedDriver::open_with_new_storage(EmbeddedConfig {
+            overlay: restarted.clone(),
+            ..node.config()
+        })
+        .await?;
         // Answered after what came before it.
-        ensure!(restarted.check_reachability(None).await?.is_empty(), "there is no plan yet");
+        ensure!(
+            restarted.check_reachability(None).await?.is_empty(),
+            "there is no plan yet"
+        );
         ping().context("the new daemon has cut off containers before it knew what they need")?;
         restarted.apply(networks);
         until("the new daemon knows the networks", || {
@@ -280,14 +368,19 @@ fn a_client_that_only_reads_learns_that_its_server_is_gone() {
         let mut plans = [node.plan(1, "sleep 1000"), node.plan(2, "sleep 1000")];
         let mut networks = plan(&[(2, plans[0].task), (3, plans[1].task)]);
         let services = BTreeMap::from([(address(254), BTreeSet::from([address(3)]))]);
-        networks.networks.entry(NETWORK).and_modify(|network| network.services = services);
+        networks
+            .networks
+            .entry(NETWORK)
+            .and_modify(|network| network.services = services);
         node.overlay.apply(networks.clone());
         let mut running = Vec::new();
         for (last, plan) in (2..).zip(&mut plans) {
             plan.attachments = vec![attachment(last)];
             running.push(start(&driver, plan).await?);
         }
-        let [client, server] = &running[..] else { anyhow::bail!("there are two") };
+        let [client, server] = &running[..] else {
+            anyhow::bail!("there are two")
+        };
         let listener = socket_of(server.pid, || TcpListener::bind("0.0.0.0:80"))?;
         for called in [address(254), address(3)] {
             node.overlay.apply(networks.clone());
@@ -296,7 +389,10 @@ fn a_client_that_only_reads_learns_that_its_server_is_gone() {
             let _connection = listener.accept()?;
             reading.set_read_timeout(Some(TIMEOUT))?;
             // The server's node goes silent, as if it had died.
-            run(&format!("nsenter --net --target {} nft add table ip silent", server.pid))?;
+            run(&format!(
+                "nsenter --net --target {} nft add table ip silent",
+                server.pid
+            ))?;
             run(&format!(
                 "nsenter --net --target {} nft add chain ip silent output {{ type filter hook output priority 0 ; policy drop ; }}",
                 server.pid
@@ -308,10 +404,23 @@ fn a_client_that_only_reads_learns_that_its_server_is_gone() {
                 network.services = BTreeMap::from([(address(254), BTreeSet::new())]);
             });
             node.overlay.apply(without);
-            let end = reading.read(&mut [0; 1]).err().context("the server has said something")?;
-            ensure!(end.kind() == std::io::ErrorKind::ConnectionReset, "{called}: {end}");
-            ensure!(lost.elapsed() < Duration::from_secs(2), "{called}: it learnt that after {:?}", lost.elapsed());
-            run(&format!("nsenter --net --target {} nft delete table ip silent", server.pid))?;
+            let end = reading
+                .read(&mut [0; 1])
+                .err()
+                .context("the server has said something")?;
+            ensure!(
+                end.kind() == std::io::ErrorKind::ConnectionReset,
+                "{called}: {end}"
+            );
+            ensure!(
+                lost.elapsed() < Duration::from_secs(2),
+                "{called}: it learnt that after {:?}",
+                lost.elapsed()
+            );
+            run(&format!(
+                "nsenter --net --target {} nft delete table ip silent",
+                server.pid
+            ))?;
         }
         node.close(driver).await
     });
@@ -326,13 +435,22 @@ fn rules_for_the_bridges_of_an_engine_are_back_within_a_second() {
         let bridge = add_bridge()?;
         overlay.apply(plan(&[(2, TaskId(1))]));
         overlay.connect_bridge(&attachment(2), &bridge).await?;
-        let is_there = || run(&format!("nft list table bridge shoal-{}", &node.to_string()[..8]));
+        let is_there = || {
+            run(&format!(
+                "nft list table bridge shoal-{}",
+                &node.to_string()[..8]
+            ))
+        };
         until("the rules are there", is_there).await?;
         for _ in 0..2 {
             run("nft flush ruleset")?;
             let since = Instant::now();
             until("the rules are back", is_there).await?;
-            ensure!(since.elapsed() < Duration::from_secs(1), "they were back after {:?}", since.elapsed());
+            ensure!(
+                since.elapsed() < Duration::from_secs(1),
+                "they were back after {:?}",
+                since.elapsed()
+            );
         }
         Ok(overlay.close().await?)
     });
@@ -346,8 +464,11 @@ fn datagrams_from_one_socket_find_the_next_task_of_a_service() {
         let mut plans = [1, 2, 3].map(|number| node.plan(number, "sleep 1000"));
         let mut networks = plan(&[(2, plans[0].task), (3, plans[1].task), (4, plans[2].task)]);
         let mut lead = |tasks: &[u8], gone: &[u8]| {
-            let Some(network) = networks.networks.get_mut(&NETWORK) else { return };
-            network.services = BTreeMap::from([(address(254), tasks.iter().copied().map(address).collect())]);
+            let Some(network) = networks.networks.get_mut(&NETWORK) else {
+                return;
+            };
+            network.services =
+                BTreeMap::from([(address(254), tasks.iter().copied().map(address).collect())]);
             networks.gone = gone.iter().copied().map(address).collect();
             node.overlay.apply(networks.clone());
         };
@@ -358,7 +479,9 @@ fn datagrams_from_one_socket_find_the_next_task_of_a_service() {
             let pid = start(&driver, plan).await?.pid;
             servers.push(socket_of(pid, || UdpSocket::bind("0.0.0.0:514"))?);
         }
-        let [client, first, second] = &servers[..] else { anyhow::bail!("there are three") };
+        let [client, first, second] = &servers[..] else {
+            anyhow::bail!("there are three")
+        };
         let ask = || client.send_to(b"question", (address(254), 514));
         let mut ended = None;
         for (last, server) in [(3, first), (4, second)] {
@@ -366,7 +489,10 @@ fn datagrams_from_one_socket_find_the_next_task_of_a_service() {
             lead(&[], &gone);
             until("nobody is there", || {
                 ask()?; // from now on the kernel tracks datagrams to the router
-                in_router(node.identity.id, "! nft list map ip shoal services | grep 10.0.1.254")
+                in_router(
+                    node.identity.id,
+                    "! nft list map ip shoal services | grep 10.0.1.254",
+                )
             })
             .await?;
             ask()?;

@@ -3,7 +3,12 @@
 use super::*;
 
 fn volume(source: &str, target: &str) -> Mount {
-    Mount { kind: MountKind::Volume, source: source.to_owned(), target: target.to_owned(), ..Mount::default() }
+    Mount {
+        kind: MountKind::Volume,
+        source: source.to_owned(),
+        target: target.to_owned(),
+        ..Mount::default()
+    }
 }
 
 #[test]
@@ -13,14 +18,23 @@ fn volumes_are_kept_and_filled_once() {
         let (node, driver) = Node::new().await?;
         let labels = BTreeMap::from([("a".to_owned(), "b".to_owned())]);
         let mut named = volume("kept", "/etc");
-        named.volume_options = Some(VolumeOptions { labels: labels.clone(), ..VolumeOptions::default() });
-        let mut plan = node.plan(1, "echo mine > /etc/group; echo other > /private/file; mknod /private/null c 1 3");
+        named.volume_options = Some(VolumeOptions {
+            labels: labels.clone(),
+            ..VolumeOptions::default()
+        });
+        let mut plan = node.plan(
+            1,
+            "echo mine > /etc/group; echo other > /private/file; mknod /private/null c 1 3",
+        );
         plan.spec.mounts = vec![named.clone(), volume("", "/private")];
         output(&driver, &plan).await?;
         let private = node.container(&plan).join("volumes/1/_data/file");
         ensure!(fs::read_to_string(&private)? == "other\n");
         driver.remove(plan.task).await?;
-        ensure!(!private.exists(), "a volume without a name outlives its container");
+        ensure!(
+            !private.exists(),
+            "a volume without a name outlives its container"
+        );
 
         let place = node.data.path().join("volumes/kept");
         let record: VolumeRecord = serde_json::from_slice(&fs::read(place.join("volume.json"))?)?;
@@ -32,7 +46,10 @@ fn volumes_are_kept_and_filled_once() {
         let mut plan = node.plan(2, "cat /etc/group; id -un nobody; cat /etc/partial");
         plan.spec.mounts = vec![named.clone()];
         let lines = output(&driver, &plan).await?;
-        ensure!(lines[..2] == ["mine", "nobody"], "the copy goes on and overwrites nothing: {lines:?}");
+        ensure!(
+            lines[..2] == ["mine", "nobody"],
+            "the copy goes on and overwrites nothing: {lines:?}"
+        );
         ensure!(!place.join("filling").exists() && !place.join("partial").exists());
         driver.remove(plan.task).await?;
         node.close(driver).await
@@ -48,12 +65,21 @@ fn mounts_that_a_node_cannot_have_are_refused() {
             kind: MountKind::Bind,
             source: source.to_owned(),
             target: "/mnt".to_owned(),
-            bind_options: Some(BindOptions { propagation, ..BindOptions::default() }),
+            bind_options: Some(BindOptions {
+                propagation,
+                ..BindOptions::default()
+            }),
             ..Mount::default()
         };
         for (mount, want) in [
             (bind("/tmp", Propagation::Rshared), "shared propagation"),
-            (Mount { target: "/dev".to_owned(), ..bind("/tmp", Propagation::Unset) }, "a bind mount at /dev"),
+            (
+                Mount {
+                    target: "/dev".to_owned(),
+                    ..bind("/tmp", Propagation::Unset)
+                },
+                "a bind mount at /dev",
+            ),
         ] {
             let mut plan = node.plan(1, "exit 0");
             plan.spec.mounts = vec![mount];
@@ -63,12 +89,27 @@ fn mounts_that_a_node_cannot_have_are_refused() {
             }
         }
         let host = tempfile::tempdir()?;
-        ensure!(Command::new("mknod").arg(host.path().join("null")).args(["c", "1", "3"]).status()?.success());
-        for (number, propagation, want) in [(2, Propagation::Unset, false), (3, Propagation::Rslave, true)] {
-            let mut plan = node.plan(number, "cat /mnt/null || echo closed; grep ' /mnt ' /proc/self/mountinfo");
+        ensure!(
+            Command::new("mknod")
+                .arg(host.path().join("null"))
+                .args(["c", "1", "3"])
+                .status()?
+                .success()
+        );
+        for (number, propagation, want) in [
+            (2, Propagation::Unset, false),
+            (3, Propagation::Rslave, true),
+        ] {
+            let mut plan = node.plan(
+                number,
+                "cat /mnt/null || echo closed; grep ' /mnt ' /proc/self/mountinfo",
+            );
             plan.spec.mounts = vec![bind(&host.path().to_string_lossy(), propagation)];
             let lines = output(&driver, &plan).await?;
-            ensure!(lines.iter().any(|line| line == "closed"), "a device in a mount can be opened: {lines:?}");
+            ensure!(
+                lines.iter().any(|line| line == "closed"),
+                "a device in a mount can be opened: {lines:?}"
+            );
             let follows = lines.iter().any(|line| line.contains(" master:"));
             let table = fs::read_to_string("/proc/self/mountinfo")?;
             // If the host shares none of its mounts, there is nothing to follow.
@@ -92,7 +133,10 @@ fn a_missing_bind_source_is_created_on_request() {
             kind: MountKind::Bind,
             source: source.display().to_string(),
             target: "/mnt".to_owned(),
-            bind_options: Some(BindOptions { create_mountpoint: true, ..BindOptions::default() }),
+            bind_options: Some(BindOptions {
+                create_mountpoint: true,
+                ..BindOptions::default()
+            }),
             ..Mount::default()
         }];
         output(&driver, &plan).await?;

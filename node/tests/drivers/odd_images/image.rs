@@ -33,7 +33,16 @@ fn entry(kind: u8, name: impl AsRef<[u8]>, mode: u32) -> Entry {
     let link = Vec::new();
     let content = Vec::new();
     let records = Vec::new();
-    Entry { name, kind, mode, owner: (0, 0), link, device: (0, 0), content, records }
+    Entry {
+        name,
+        kind,
+        mode,
+        owner: (0, 0),
+        link,
+        device: (0, 0),
+        content,
+        records,
+    }
 }
 
 pub fn dir(name: impl AsRef<[u8]>) -> Entry {
@@ -41,31 +50,47 @@ pub fn dir(name: impl AsRef<[u8]>) -> Entry {
 }
 
 pub fn file(name: impl AsRef<[u8]>, content: impl AsRef<[u8]>) -> Entry {
-    Entry { content: content.as_ref().to_vec(), ..entry(b'0', name, 0o644) }
+    Entry {
+        content: content.as_ref().to_vec(),
+        ..entry(b'0', name, 0o644)
+    }
 }
 
 pub fn link(name: impl AsRef<[u8]>, target: impl AsRef<[u8]>) -> Entry {
-    Entry { link: target.as_ref().to_vec(), ..entry(b'2', name, 0o777) }
+    Entry {
+        link: target.as_ref().to_vec(),
+        ..entry(b'2', name, 0o777)
+    }
 }
 
 pub fn hard_link(name: impl AsRef<[u8]>, target: impl AsRef<[u8]>) -> Entry {
-    Entry { link: target.as_ref().to_vec(), ..entry(b'1', name, 0o644) }
+    Entry {
+        link: target.as_ref().to_vec(),
+        ..entry(b'1', name, 0o644)
+    }
 }
 
 /// A character device.
 pub fn device(name: impl AsRef<[u8]>, major: u32, minor: u32) -> Entry {
-    Entry { device: (major, minor), ..entry(b'3', name, 0o666) }
+    Entry {
+        device: (major, minor),
+        ..entry(b'3', name, 0o666)
+    }
 }
 
 /// An entry of a type that has no function of its own.
 pub fn other(kind: u8, name: impl AsRef<[u8]>, content: impl AsRef<[u8]>) -> Entry {
-    Entry { content: content.as_ref().to_vec(), ..entry(kind, name, 0o644) }
+    Entry {
+        content: content.as_ref().to_vec(),
+        ..entry(kind, name, 0o644)
+    }
 }
 
 impl Entry {
     /// Adds a record of the PAX format before the entry.
     pub fn record(mut self, name: &str, value: impl AsRef<[u8]>) -> Self {
-        self.records.push((name.to_owned(), value.as_ref().to_vec()));
+        self.records
+            .push((name.to_owned(), value.as_ref().to_vec()));
         self
     }
 
@@ -74,16 +99,20 @@ impl Entry {
     }
 
     pub fn owner(self, uid: u64, gid: u64) -> Self {
-        Self { owner: (uid, gid), ..self }
+        Self {
+            owner: (uid, gid),
+            ..self
+        }
     }
 
     fn write(&self, layer: &mut tar::Builder<Vec<u8>>) -> std::io::Result<()> {
         let mut records = self.records.clone();
         let mut header = tar::Header::new_ustar();
         let fields = header.as_old_mut();
-        for (record, value, field) in
-            [("path", &self.name, &mut fields.name), ("linkpath", &self.link, &mut fields.linkname)]
-        {
+        for (record, value, field) in [
+            ("path", &self.name, &mut fields.name),
+            ("linkpath", &self.link, &mut fields.linkname),
+        ] {
             let length = value.len().min(NAME_BYTES);
             field[..length].copy_from_slice(&value[..length]);
             if value.len() > NAME_BYTES {
@@ -100,7 +129,11 @@ impl Entry {
         header.set_device_minor(self.device.1)?;
         header.set_cksum();
         if !records.is_empty() {
-            layer.append_pax_extensions(records.iter().map(|(name, value)| (name.as_str(), value.as_slice())))?;
+            layer.append_pax_extensions(
+                records
+                    .iter()
+                    .map(|(name, value)| (name.as_str(), value.as_slice())),
+            )?;
         }
         layer.append(&header, self.content.as_slice())
     }
@@ -119,7 +152,9 @@ pub struct Image {
 impl Image {
     /// Returns an image of one layer, which has nothing but the program in a directory that no row touches.
     pub fn new() -> anyhow::Result<Self> {
-        let path = BUSYBOX_PATHS.iter().find(|path| std::path::Path::new(path).exists());
+        let path = BUSYBOX_PATHS
+            .iter()
+            .find(|path| std::path::Path::new(path).exists());
         let path = path.context("no busybox on this machine: install Debian's busybox-static")?;
         let architecture = match std::env::consts::ARCH {
             "x86_64" => "amd64",
@@ -131,7 +166,10 @@ impl Image {
             layers: Vec::new(),
             defaults: object(json!({"Entrypoint": ["/probe/look"]})),
             configuration: object(json!({"architecture": architecture, "os": "linux"})),
-            spec: ContainerSpec { hostname: "odd".to_owned(), ..ContainerSpec::default() },
+            spec: ContainerSpec {
+                hostname: "odd".to_owned(),
+                ..ContainerSpec::default()
+            },
         };
         image.layer(&[
             dir("probe/"),
@@ -147,7 +185,8 @@ impl Image {
         for entry in entries {
             entry.write(&mut layer).expect("memory takes every entry");
         }
-        self.layers.push(layer.into_inner().expect("memory takes the end, too"));
+        self.layers
+            .push(layer.into_inner().expect("memory takes the end, too"));
     }
 
     /// Sets a default for containers.
@@ -158,12 +197,23 @@ impl Image {
     /// Returns the image as `docker save` writes it.
     pub fn archive(&self, reference: &str) -> anyhow::Result<Vec<u8>> {
         let mut configuration = self.configuration.clone();
-        let digests: Vec<String> = self.layers.iter().map(|layer| format!("sha256:{}", sha256(layer))).collect();
-        configuration.insert("rootfs".to_owned(), json!({"type": "layers", "diff_ids": digests}));
-        configuration.entry("config").or_insert_with(|| self.defaults.clone().into());
+        let digests: Vec<String> = self
+            .layers
+            .iter()
+            .map(|layer| format!("sha256:{}", sha256(layer)))
+            .collect();
+        configuration.insert(
+            "rootfs".to_owned(),
+            json!({"type": "layers", "diff_ids": digests}),
+        );
+        configuration
+            .entry("config")
+            .or_insert_with(|| self.defaults.clone().into());
         let configuration = serde_json::to_vec(&configuration)?;
         let name = format!("{}.json", sha256(&configuration));
-        let layers: Vec<String> = (0..self.layers.len()).map(|number| format!("{number}/layer.tar")).collect();
+        let layers: Vec<String> = (0..self.layers.len())
+            .map(|number| format!("{number}/layer.tar"))
+            .collect();
         let manifest = json!([{"Config": name, "RepoTags": [reference], "Layers": layers}]);
         let mut archive = tar::Builder::new(Vec::new());
         file(name, configuration).write(&mut archive)?;

@@ -40,11 +40,30 @@ impl Row {
     }
 }
 
-const fn row(builder: &'static str, name: &'static str, make: fn(&mut Image), shows: &'static [&'static str]) -> Row {
-    Row { builder, name, make, shows, end: End::ByItself, differs: &[] }
+const fn row(
+    builder: &'static str,
+    name: &'static str,
+    make: fn(&mut Image),
+    shows: &'static [&'static str],
+) -> Row {
+    Row {
+        builder,
+        name,
+        make,
+        shows,
+        end: End::ByItself,
+        differs: &[],
+    }
 }
 
 pub fn all() -> Vec<Row> {
-    [layers::ROWS, mount_points::ROWS, defaults::PROGRAMS, defaults::USERS, defaults::ENVIRONMENTS, defaults::ENDS]
-        .concat()
+    [
+        layers::ROWS,
+        mount_points::ROWS,
+        defaults::PROGRAMS,
+        defaults::USERS,
+        defaults::ENVIRONMENTS,
+        defaults::ENDS,
+    ]
+    .concat()
 }

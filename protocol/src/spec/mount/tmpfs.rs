@@ -50,7 +50,10 @@ impl TmpfsOptions {
     pub fn mount_options(&self) -> Vec<String> {
         let mode = (self.mode > 0).then(|| format!("mode={:o}", self.mode));
         let size = (self.size_bytes > 0).then(|| format!("size={}", self.size_bytes));
-        mode.into_iter().chain(size).chain(self.options.iter().map(|option| option.join("="))).collect()
+        mode.into_iter()
+            .chain(size)
+            .chain(self.options.iter().map(|option| option.join("=")))
+            .collect()
     }
 
     pub(super) fn validate(&self) -> Result<(), SpecError> {
@@ -61,9 +64,14 @@ impl TmpfsOptions {
             return invalid(format!("invalid tmpfs size {}", self.size_bytes));
         }
         if self.options.len() > OPTIONS_MAX {
-            return invalid(format!("{} tmpfs options exceed the limit of {OPTIONS_MAX}", self.options.len()));
+            return invalid(format!(
+                "{} tmpfs options exceed the limit of {OPTIONS_MAX}",
+                self.options.len()
+            ));
         }
-        let Some(option) = self.options.iter().find(|option| !is_valid(option)) else { return Ok(()) };
+        let Some(option) = self.options.iter().find(|option| !is_valid(option)) else {
+            return Ok(());
+        };
         invalid(format!(
             "invalid tmpfs option {:?}: use a flag such as exec or noatime, or a number for uid, gid, size, nr_blocks \
              or nr_inodes",
@@ -74,7 +82,9 @@ impl TmpfsOptions {
 
 fn is_valid(option: &[String]) -> bool {
     let is_number = |text: &str, units: &str| {
-        let digits = text.strip_suffix(|unit| units.contains(unit)).unwrap_or(text);
+        let digits = text
+            .strip_suffix(|unit| units.contains(unit))
+            .unwrap_or(text);
         !digits.starts_with('+') && digits.parse::<u64>().is_ok()
     };
     match option.iter().map(String::as_str).collect::<Vec<_>>()[..] {
@@ -93,8 +103,14 @@ mod tests {
     #[test]
     fn only_known_options_reach_the_kernel() {
         for (json, want) in [
-            (r#"{"Mode":448,"SizeBytes":9,"Options":[["exec"],["uid","7"]]}"#, Some("mode=700,size=9,exec,uid=7")),
-            (r#"{"Options":[["size","50%"],["nr_inodes","4k"]]}"#, Some("size=50%,nr_inodes=4k")),
+            (
+                r#"{"Mode":448,"SizeBytes":9,"Options":[["exec"],["uid","7"]]}"#,
+                Some("mode=700,size=9,exec,uid=7"),
+            ),
+            (
+                r#"{"Options":[["size","50%"],["nr_inodes","4k"]]}"#,
+                Some("size=50%,nr_inodes=4k"),
+            ),
             (r#"{"Options":null}"#, Some("")),
             (r#"{"Options":[[]]}"#, None),
             (r#"{"Options":[["bind"]]}"#, None),
@@ -103,7 +119,15 @@ mod tests {
             (r#"{"Options":[["nr_inodes","5%"]]}"#, None),
         ] {
             let options: TmpfsOptions = crate::json::read(json).unwrap();
-            assert_eq!(options.validate().ok().map(|()| options.mount_options().join(",")).as_deref(), want, "{json}");
+            assert_eq!(
+                options
+                    .validate()
+                    .ok()
+                    .map(|()| options.mount_options().join(","))
+                    .as_deref(),
+                want,
+                "{json}"
+            );
         }
     }
 }

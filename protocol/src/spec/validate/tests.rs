@@ -67,7 +67,10 @@ fn supported_fields_pass() {
 #[test]
 fn jobs_that_make_no_sense_are_refused() {
     for (patch, want) in [
-        (r#"{"Mode":{"GlobalJob":{}}}"#, "must specify only one service mode"),
+        (
+            r#"{"Mode":{"GlobalJob":{}}}"#,
+            "must specify only one service mode",
+        ),
         (
             r#"{"Mode":{"Replicated":null,"ReplicatedJob":{"TotalCompletions":100001}}}"#,
             "100001 completions exceed the limit of 100000",
@@ -76,13 +79,20 @@ fn jobs_that_make_no_sense_are_refused() {
             r#"{"Mode":{"Replicated":null,"ReplicatedJob":{"TotalCompletions":1,"MaxConcurrent":0}}}"#,
             "a job whose tasks may not run never completes: MaxConcurrent must be at least 1",
         ),
-        (r#"{"Mode":{"Replicated":null,"GlobalJob":{}},"UpdateConfig":{}}"#, "Jobs may not have an update config"),
+        (
+            r#"{"Mode":{"Replicated":null,"GlobalJob":{}},"UpdateConfig":{}}"#,
+            "Jobs may not have an update config",
+        ),
         (
             r#"{"Mode":{"Replicated":null,"ReplicatedJob":{}},"RollbackConfig":{}}"#,
             "Jobs may not have a rollback config",
         ),
     ] {
-        assert_eq!(ServiceSpec::parse(&spec(patch)), Err(SpecError::Invalid(want.to_owned())), "{patch}");
+        assert_eq!(
+            ServiceSpec::parse(&spec(patch)),
+            Err(SpecError::Invalid(want.to_owned())),
+            "{patch}"
+        );
     }
 }
 
@@ -98,20 +108,45 @@ fn placement_and_resources_that_make_no_sense_are_refused() {
             "cannot ask for negative resource gpu",
         ),
     ] {
-        assert_eq!(ServiceSpec::parse(&spec(patch)), Err(SpecError::Invalid(want.to_owned())), "{patch}");
+        assert_eq!(
+            ServiceSpec::parse(&spec(patch)),
+            Err(SpecError::Invalid(want.to_owned())),
+            "{patch}"
+        );
     }
 }
 
 #[test]
 fn invalid_specs_are_refused() {
     for (patch, want) in [
-        (r#"{"Name":"badname!"}"#, "name must be valid as a DNS name component"),
-        (r#"{"Name":""}"#, "name must be valid as a DNS name component"),
-        (r#"{"Name":"-a"}"#, "name must be valid as a DNS name component"),
-        (r#"{"Name":"a.b"}"#, "name must be valid as a DNS name component"),
-        (r#"{"TaskTemplate":{"ContainerSpec":{"Image":""}}}"#, "ContainerSpec: image reference must be provided"),
-        (r#"{"RollbackConfig":{"FailureAction":"rollback"}}"#, "unrecognized rollback failure action rollback"),
-        (r#"{"TaskTemplate":{"ContainerSpec":null}}"#, "ContainerSpec: image reference must be provided"),
+        (
+            r#"{"Name":"badname!"}"#,
+            "name must be valid as a DNS name component",
+        ),
+        (
+            r#"{"Name":""}"#,
+            "name must be valid as a DNS name component",
+        ),
+        (
+            r#"{"Name":"-a"}"#,
+            "name must be valid as a DNS name component",
+        ),
+        (
+            r#"{"Name":"a.b"}"#,
+            "name must be valid as a DNS name component",
+        ),
+        (
+            r#"{"TaskTemplate":{"ContainerSpec":{"Image":""}}}"#,
+            "ContainerSpec: image reference must be provided",
+        ),
+        (
+            r#"{"RollbackConfig":{"FailureAction":"rollback"}}"#,
+            "unrecognized rollback failure action rollback",
+        ),
+        (
+            r#"{"TaskTemplate":{"ContainerSpec":null}}"#,
+            "ContainerSpec: image reference must be provided",
+        ),
         (
             r#"{"TaskTemplate":{"Resources":{"Limits":{"MemoryBytes":1024}}}}"#,
             "invalid memory value 1024: Must be at least 4MiB",
@@ -124,8 +159,14 @@ fn invalid_specs_are_refused() {
             r#"{"TaskTemplate":{"Placement":{"Constraints":["node.role"]}}}"#,
             "constraint expected one operator from ==, !=",
         ),
-        (r#"{"Mode":{"Replicated":{},"Global":{}}}"#, "must specify only one service mode"),
-        (r#"{"Mode":{"Replicated":{"Replicas":100001}}}"#, "100001 replicas exceed the limit of 100000"),
+        (
+            r#"{"Mode":{"Replicated":{},"Global":{}}}"#,
+            "must specify only one service mode",
+        ),
+        (
+            r#"{"Mode":{"Replicated":{"Replicas":100001}}}"#,
+            "100001 replicas exceed the limit of 100000",
+        ),
         (
             r#"{"UpdateConfig":{"MaxFailureRatio":1.5}}"#,
             "TaskSpec: update-maxfailureratio cannot be less than 0 or bigger than 1",
@@ -138,22 +179,41 @@ fn invalid_specs_are_refused() {
             r#"{"EndpointSpec":{"Ports":[{"TargetPort":80,"PublishedPort":80},{"TargetPort":81,"PublishedPort":80}]}}"#,
             "EndpointSpec: duplicate published ports provided",
         ),
-        (r#"{"EndpointSpec":{"Ports":[{"PublishedPort":80}]}}"#, "EndpointSpec: target port must be provided"),
+        (
+            r#"{"EndpointSpec":{"Ports":[{"PublishedPort":80}]}}"#,
+            "EndpointSpec: target port must be provided",
+        ),
         (
             r#"{"TaskTemplate":{"ContainerSpec":{"Mounts":[{"Type":"bind","Source":"a","Target":"/b"}]}}}"#,
             "invalid bind mount source, must be an absolute path: a",
         ),
     ] {
-        assert_eq!(ServiceSpec::parse(&spec(patch)), Err(SpecError::Invalid(want.to_owned())), "{patch}");
+        assert_eq!(
+            ServiceSpec::parse(&spec(patch)),
+            Err(SpecError::Invalid(want.to_owned())),
+            "{patch}"
+        );
     }
     let long = format!(r#"{{"Name":"{}"}}"#, "a".repeat(64));
-    assert_eq!(ServiceSpec::parse(&spec(&long)).unwrap_err().to_string(), "name must be 63 characters or fewer");
+    assert_eq!(
+        ServiceSpec::parse(&spec(&long)).unwrap_err().to_string(),
+        "name must be 63 characters or fewer"
+    );
     for (json, want) in [
         ("[]", "spec is not a JSON object"),
         ("{", "spec is not JSON"),
-        (&spec(r#"{"TaskTemplate":{"RestartPolicy":{"Delay":-1}}}"#), "spec is malformed"),
-        (&spec(r#"{"TaskTemplate":{"RestartPolicy":{"Condition":"x"}}}"#), "spec is malformed"),
-        (&spec(r#"{"EndpointSpec":{"Ports":[{"TargetPort":70000}]}}"#), "spec is malformed"),
+        (
+            &spec(r#"{"TaskTemplate":{"RestartPolicy":{"Delay":-1}}}"#),
+            "spec is malformed",
+        ),
+        (
+            &spec(r#"{"TaskTemplate":{"RestartPolicy":{"Condition":"x"}}}"#),
+            "spec is malformed",
+        ),
+        (
+            &spec(r#"{"EndpointSpec":{"Ports":[{"TargetPort":70000}]}}"#),
+            "spec is malformed",
+        ),
         (&spec(r#"{"TaskTemplate":"x"}"#), "spec is malformed"),
         (
             &spec(r#"{"UpdateConfig":{"FailureAction":"cry"}}"#),
@@ -163,7 +223,10 @@ fn invalid_specs_are_refused() {
             &spec(r#"{"UpdateConfig":{"Order":"none"}}"#),
             "spec is malformed: UpdateConfig.Order: unknown variant `none`",
         ),
-        (&" ".repeat(SPEC_BYTES_MAX + 1), "spec of 262145 bytes is larger"),
+        (
+            &" ".repeat(SPEC_BYTES_MAX + 1),
+            "spec of 262145 bytes is larger",
+        ),
     ] {
         let error = ServiceSpec::parse(json).unwrap_err().to_string();
         assert!(error.starts_with(want), "{error}");
@@ -175,16 +238,44 @@ fn unsupported_fields_are_refused_by_name() {
     let container = |field: &str| format!(r#"{{"TaskTemplate":{{"ContainerSpec":{{{field}}}}}}}"#);
     let mount = |fields: &str| container(&format!(r#""Mounts":[{{{fields},"Target":"/d"}}]"#));
     for (patch, want) in [
-        (r#"{"TaskTemplate":{"Runtime":"plugin"}}"#.to_owned(), "task runtimes other than 'container' are"),
-        (r#"{"EndpointSpec":{"Ports":[{"TargetPort":53,"Protocol":"sctp"}]}}"#.to_owned(), "sctp ports are"),
-        (container(r#""Privileges":{"Seccomp":{"Mode":"custom","Profile":"e30="}}"#), "custom seccomp profiles are"),
-        (container(r#""Privileges":{"SELinuxContext":{"Type":"x"}}"#), "SELinux labels are"),
-        (r#"{"TaskTemplate":{"Resources":{"SwapBytes":1}}}"#.to_owned(), "swap limits are"),
-        (mount(r#""Type":"npipe","Source":"a""#), "mounts of type 'npipe' are"),
-        (mount(r#""Type":"cluster","Source":"csi-v""#), "mounts of type 'cluster' are"),
-        (mount(r#""Type":"image","Source":"i""#), "mounts of type 'image' are"),
+        (
+            r#"{"TaskTemplate":{"Runtime":"plugin"}}"#.to_owned(),
+            "task runtimes other than 'container' are",
+        ),
+        (
+            r#"{"EndpointSpec":{"Ports":[{"TargetPort":53,"Protocol":"sctp"}]}}"#.to_owned(),
+            "sctp ports are",
+        ),
+        (
+            container(r#""Privileges":{"Seccomp":{"Mode":"custom","Profile":"e30="}}"#),
+            "custom seccomp profiles are",
+        ),
+        (
+            container(r#""Privileges":{"SELinuxContext":{"Type":"x"}}"#),
+            "SELinux labels are",
+        ),
+        (
+            r#"{"TaskTemplate":{"Resources":{"SwapBytes":1}}}"#.to_owned(),
+            "swap limits are",
+        ),
+        (
+            mount(r#""Type":"npipe","Source":"a""#),
+            "mounts of type 'npipe' are",
+        ),
+        (
+            mount(r#""Type":"cluster","Source":"csi-v""#),
+            "mounts of type 'cluster' are",
+        ),
+        (
+            mount(r#""Type":"image","Source":"i""#),
+            "mounts of type 'image' are",
+        ),
     ] {
-        assert_eq!(ServiceSpec::parse(&spec(&patch)), Err(SpecError::Unsupported(want.to_owned())), "{patch}");
+        assert_eq!(
+            ServiceSpec::parse(&spec(&patch)),
+            Err(SpecError::Unsupported(want.to_owned())),
+            "{patch}"
+        );
     }
 }
 
@@ -193,16 +284,30 @@ fn networks_of_the_service_count_where_the_template_names_none() {
     for (networks, want) in [("", "b"), (r#""Networks":[{"Target":"a"}]"#, "a")] {
         let spec = format!(r#"{{"TaskTemplate":{{{networks}}},"Networks":[{{"Target":"b"}}]}}"#);
         let spec = ServiceSpec::read(&spec).unwrap();
-        assert_eq!((&*spec.networks()[0].target, spec.template().networks.len()), (want, 1));
-        assert!(spec.to_json().ends_with(r#""Networks":[{"Target":"b"}]}"#), "they are shown where they were written");
+        assert_eq!(
+            (&*spec.networks()[0].target, spec.template().networks.len()),
+            (want, 1)
+        );
+        assert!(
+            spec.to_json().ends_with(r#""Networks":[{"Target":"b"}]}"#),
+            "they are shown where they were written"
+        );
     }
 }
 
 #[test]
 fn an_update_policy_with_gaps_is_filled_in() {
-    let spec =
-        ServiceSpec::parse(&spec(r#"{"UpdateConfig":{"Parallelism":2,"FailureAction":"","Monitor":0}}"#)).unwrap();
-    assert_eq!(spec.update_policy(), UpdateConfig { parallelism: 2, ..UpdateConfig::swarm_default() });
+    let spec = ServiceSpec::parse(&spec(
+        r#"{"UpdateConfig":{"Parallelism":2,"FailureAction":"","Monitor":0}}"#,
+    ))
+    .unwrap();
+    assert_eq!(
+        spec.update_policy(),
+        UpdateConfig {
+            parallelism: 2,
+            ..UpdateConfig::swarm_default()
+        }
+    );
 }
 
 #[test]
@@ -215,6 +320,9 @@ fn a_spec_is_the_same_after_it_was_written_and_read() {
         "DNSConfig": {}, "Isolation": "default"}, "Resources": {}, "ForceUpdate": 0}, "Networks": [{"Target": "n1"}],
         "Mode": {"Replicated": {"Replicas": 2}}, "UpdateConfig": {"Parallelism": 3, "FailureAction": "pause", "MaxFailureRatio": 0,
         "Order": "stop-first"}});
-    assert_eq!(serde_json::from_str::<Value>(&read.to_json()).unwrap(), want);
+    assert_eq!(
+        serde_json::from_str::<Value>(&read.to_json()).unwrap(),
+        want
+    );
     assert_eq!(ServiceSpec::parse(&read.to_json()), Ok(read));
 }

@@ -67,7 +67,10 @@ impl Args {
         let most = self.up_to.map_or(least, |most| most as f64);
         let part = (seed % 100) as f64 / 99.0;
         let nodes = (1.0 / ((1.0 - part) / least + part / most)).round() as usize;
-        Options { mesh_limit: self.mesh_limit, ..Options::new(seed, nodes) }
+        Options {
+            mesh_limit: self.mesh_limit,
+            ..Options::new(seed, nodes)
+        }
     }
 }
 
@@ -82,7 +85,10 @@ fn main() -> anyhow::Result<ExitCode> {
         None => *seed <= args.last.unwrap_or(args.seed),
     };
     let mut seeds = 0;
-    let mix = Mix { storm: args.storm, ..Mix::all() };
+    let mix = Mix {
+        storm: args.storm,
+        ..Mix::all()
+    };
     let mut found: BTreeMap<&str, Vec<(u64, String)>> = BTreeMap::new();
     let mut counts = Counts::default();
     let mut answers = [0; 4];
@@ -102,35 +108,59 @@ fn main() -> anyhow::Result<ExitCode> {
             Scenario::Storm => {
                 let report = workload::run(args.options(seed, 3 + seed % 7));
                 counts += report.counts;
-                report.violations.into_iter().map(|text| ("storm", text)).collect()
+                report
+                    .violations
+                    .into_iter()
+                    .map(|text| ("storm", text))
+                    .collect()
             }
             Scenario::Rivals => {
                 let outcome = run(args.options(seed, 3 + seed % 5), mix);
                 counts += outcome.counts;
                 simulated += outcome.simulated;
-                answers.iter_mut().zip(outcome.answers).for_each(|(sum, count)| *sum += count);
+                answers
+                    .iter_mut()
+                    .zip(outcome.answers)
+                    .for_each(|(sum, count)| *sum += count);
                 outcome.violations
             }
         };
-        violations.into_iter().for_each(|(kind, text)| found.entry(kind).or_default().push((seed, text)));
+        violations
+            .into_iter()
+            .for_each(|(kind, text)| found.entry(kind).or_default().push((seed, text)));
     }
     match args.scenario {
         Scenario::Cuts => println!("{seeds} seeds, with a cut in each"),
         Scenario::Outage => println!("{seeds} seeds, with an outage in each"),
         Scenario::Upgrades => println!("{seeds} seeds, with an upgrade in each"),
-        Scenario::Clocks => println!("{seeds} seeds, whole after {simulated:?} at most, {counts:?}"),
+        Scenario::Clocks => {
+            println!("{seeds} seeds, whole after {simulated:?} at most, {counts:?}")
+        }
         Scenario::Storm => println!("{seeds} seeds, {counts:?}"),
         Scenario::Rivals => {
             let [done, denied, refused, unsure] = answers;
-            println!("{seeds} seeds, {:.1} simulated hours, {counts:?}", simulated.as_secs_f64() / 3600.0);
+            println!(
+                "{seeds} seeds, {:.1} simulated hours, {counts:?}",
+                simulated.as_secs_f64() / 3600.0
+            );
             println!("writes: {done} done, {denied} denied, {refused} refused, {unsure} unsure");
         }
     }
     for (kind, seen) in &found {
         let mut seeds: Vec<u64> = seen.iter().map(|(seed, _)| *seed).collect();
         seeds.dedup();
-        println!("{kind}: {} times, seeds {:?}", seen.len(), &seeds[..seeds.len().min(SEEDS_NAMED_MAX)]);
-        seen.iter().take(3).for_each(|(seed, text)| println!("  {seed}: {text}"));
+        println!(
+            "{kind}: {} times, seeds {:?}",
+            seen.len(),
+            &seeds[..seeds.len().min(SEEDS_NAMED_MAX)]
+        );
+        seen.iter()
+            .take(3)
+            .for_each(|(seed, text)| println!("  {seed}: {text}"));
     }
-    Ok(if found.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if found.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }

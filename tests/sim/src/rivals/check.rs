@@ -9,7 +9,9 @@ use super::{Clients, LISTS, Op, Operation, Outcome, Reply, Sim, log_of};
 
 /// Adds a violation to the outcome for each answer that the final state contradicts.
 pub(super) fn check(sim: &Sim, clients: &Clients, outcome: &mut Outcome) {
-    let Some(control) = sim.hosts().iter().find_map(|host| host.control()) else { return };
+    let Some(control) = sim.hosts().iter().find_map(|host| host.control()) else {
+        return;
+    };
     for op in clients.ops.values() {
         let answer = match &op.answered {
             Some((_, Reply::Done)) => 0,
@@ -19,7 +21,11 @@ pub(super) fn check(sim: &Sim, clients: &Clients, outcome: &mut Outcome) {
         };
         outcome.answers[answer] += 1;
     }
-    let mut check = Check { store: control.store(), clients, violations: &mut outcome.violations };
+    let mut check = Check {
+        store: control.store(),
+        clients,
+        violations: &mut outcome.violations,
+    };
     (1..=LISTS).map(ServiceId).for_each(|list| check.list(list));
     check.names();
     check.services();
@@ -41,13 +47,22 @@ impl Check<'_> {
         let asked = op.asked.0;
         match &op.answered {
             Some((at, Reply::Done)) if !is_there => {
-                self.violation("lost", format!("{what}, asked {asked}, acknowledged {}", at.0));
+                self.violation(
+                    "lost",
+                    format!("{what}, asked {asked}, acknowledged {}", at.0),
+                );
             }
             Some((at, Reply::Denied(why))) if is_there => {
-                self.violation("denied but done", format!("{what}, asked {asked}, denied {}: {why}", at.0));
+                self.violation(
+                    "denied but done",
+                    format!("{what}, asked {asked}, denied {}: {why}", at.0),
+                );
             }
             Some((at, Reply::Refused)) if is_there => {
-                self.violation("refused but done", format!("{what}, asked {asked}, refused {}", at.0));
+                self.violation(
+                    "refused but done",
+                    format!("{what}, asked {asked}, refused {}", at.0),
+                );
             }
             Some(_) | None => {}
         }
@@ -60,13 +75,22 @@ impl Check<'_> {
             return self.violation("lost", format!("list {} is gone", list.0));
         };
         let log = log_of(&object.spec);
-        let places: BTreeMap<&str, usize> = log.iter().enumerate().map(|(place, tag)| (tag.as_str(), place)).collect();
+        let places: BTreeMap<&str, usize> = log
+            .iter()
+            .enumerate()
+            .map(|(place, tag)| (tag.as_str(), place))
+            .collect();
         if places.len() != log.len() {
-            self.violation("twice", format!("a tag is in list {} twice: {log:?}", list.0));
+            self.violation(
+                "twice",
+                format!("a tag is in list {} twice: {log:?}", list.0),
+            );
         }
         let mut done: Vec<(usize, Time, Time, &str)> = Vec::new();
         for op in self.clients.ops.values() {
-            let Operation::Append { list: other, tag } = &op.what else { continue };
+            let Operation::Append { list: other, tag } = &op.what else {
+                continue;
+            };
             if *other != list {
                 continue;
             }
@@ -77,10 +101,15 @@ impl Check<'_> {
             }
         }
         for (place, asked, _, tag) in &done {
-            if let Some((.., before)) = done.iter().find(|(other, _, answered, _)| answered < asked && other > place) {
+            if let Some((.., before)) = done
+                .iter()
+                .find(|(other, _, answered, _)| answered < asked && other > place)
+            {
                 self.violation(
                     "order",
-                    format!("{tag} was requested after {before} was acknowledged, and comes before it"),
+                    format!(
+                        "{tag} was requested after {before} was acknowledged, and comes before it"
+                    ),
                 );
             }
         }
@@ -106,15 +135,22 @@ impl Check<'_> {
             }
         }
         for op in self.clients.ops.values() {
-            let Operation::Create { id } = op.what else { continue };
+            let Operation::Create { id } = op.what else {
+                continue;
+            };
             let is_there = self.store.service(id).is_some();
             let tried = removals.get(&id).map(Vec::as_slice).unwrap_or_default();
-            let is_certain = |op: &&Op| matches!(op.answered, Some((_, Reply::Refused | Reply::Denied(_))));
+            let is_certain =
+                |op: &&Op| matches!(op.answered, Some((_, Reply::Refused | Reply::Denied(_))));
             let may_be_gone = !tried.iter().all(is_certain);
             if is_there || !may_be_gone {
                 self.answer(&format!("service {id}"), op, is_there);
             }
-            if is_there && tried.iter().any(|op| matches!(op.answered, Some((_, Reply::Done)))) {
+            if is_there
+                && tried
+                    .iter()
+                    .any(|op| matches!(op.answered, Some((_, Reply::Done))))
+            {
                 self.violation("back", format!("service {id} was removed"));
             }
         }

@@ -60,17 +60,28 @@ impl World {
             fatal: BTreeSet::new(),
         };
         world.find_holder();
-        let shown = json!({"HTTP": {"ACME": {"Directory": "https://model.letsencrypt.test"}}}).to_string();
-        let cluster = Box::new(ClusterObject { shown, ..world.store().cluster().expect("it is formed").clone() });
+        let shown =
+            json!({"HTTP": {"ACME": {"Directory": "https://model.letsencrypt.test"}}}).to_string();
+        let cluster = Box::new(ClusterObject {
+            shown,
+            ..world.store().cluster().expect("it is formed").clone()
+        });
         assert!(world.write(Write::UpdateCluster { cluster }));
         let mut spec = shoal_sim::spec("web", 1, 0);
         spec["Labels"] = json!({"shoal.http.80": names});
-        assert!(world.write(Write::CreateService { id: ServiceId(1), spec: spec.to_string(), credentials: None }));
+        assert!(world.write(Write::CreateService {
+            id: ServiceId(1),
+            spec: spec.to_string(),
+            credentials: None
+        }));
         world
     }
 
     fn store(&self) -> &Store {
-        self.sim.hosts()[self.holder].control().expect("the holder runs").store()
+        self.sim.hosts()[self.holder]
+            .control()
+            .expect("the holder runs")
+            .store()
     }
 
     fn now(&self) -> WallTime {
@@ -78,17 +89,30 @@ impl World {
     }
 
     fn routes(&self) -> Vec<RouteStatus> {
-        status::check(self.store(), |_| Health::Alive, self.now(), &mut Findings::default())
+        status::check(
+            self.store(),
+            |_| Health::Alive,
+            self.now(),
+            &mut Findings::default(),
+        )
     }
 
     fn write(&mut self, write: Write) -> bool {
         let request = self.sim.request(self.holder, write);
-        assert!(self.sim.run_until(WAIT, |sim| sim.answer(request).is_some()), "a write got no answer");
+        assert!(
+            self.sim
+                .run_until(WAIT, |sim| sim.answer(request).is_some()),
+            "a write got no answer"
+        );
         self.sim.answer(request).is_some_and(Result::is_ok)
     }
 
     fn find_holder(&mut self) {
-        assert!(self.sim.run_until(WAIT, |sim| holder_of(sim, LeaseId::CATALOG).is_some()), "nobody took the lease");
+        assert!(
+            self.sim
+                .run_until(WAIT, |sim| holder_of(sim, LeaseId::CATALOG).is_some()),
+            "nobody took the lease"
+        );
         self.holder = holder_of(&self.sim, LeaseId::CATALOG).expect("just seen");
         self.machine = Acme::default();
     }
@@ -116,7 +140,9 @@ impl World {
             let step = machine.next_step(self.store(), time);
             let dies = match step {
                 Step::Wait(pause) => {
-                    self.skipped += pause.min(end.since(self.now())).max(Duration::from_millis(1));
+                    self.skipped += pause
+                        .min(end.since(self.now()))
+                        .max(Duration::from_millis(1));
                     false
                 }
                 Step::Write(_) | Step::Call(_) if self.is_fatal_point() => true,
@@ -141,7 +167,11 @@ impl World {
                 self.kill_holder();
             }
         }
-        assert!(self.sim.violations().is_empty(), "{:?}", self.sim.violations());
+        assert!(
+            self.sim.violations().is_empty(),
+            "{:?}",
+            self.sim.violations()
+        );
     }
 }
 
@@ -149,13 +179,26 @@ impl World {
 fn a_name_gets_one_certificate_at_whichever_step_the_holder_dies() {
     let mut undisturbed = World::new(0, NAME);
     undisturbed.run_for(HOUR);
-    assert_eq!((undisturbed.ca.orders.len(), undisturbed.ca.certificates.len()), (1, 1));
+    assert_eq!(
+        (
+            undisturbed.ca.orders.len(),
+            undisturbed.ca.certificates.len()
+        ),
+        (1, 1)
+    );
     for point in 1..=undisturbed.points {
         let mut world = World::new(point as u64, NAME);
         world.fatal.insert(point);
         world.run_for(HOUR);
-        assert!(world.down.is_some() && world.ca.orders.len() <= 2, "point {point}");
-        assert_eq!((world.ca.certificates.len(), world.routes()[0].days_left), (1, Some(89)), "point {point}");
+        assert!(
+            world.down.is_some() && world.ca.orders.len() <= 2,
+            "point {point}"
+        );
+        assert_eq!(
+            (world.ca.certificates.len(), world.routes()[0].days_left),
+            (1, Some(89)),
+            "point {point}"
+        );
     }
     println!("a holder died at each of {} points", undisturbed.points);
 }
@@ -168,7 +211,14 @@ fn holders_that_die_again_and_again_get_one_certificate_for_each_name() {
         world.fatal = (0..20).map(|_| random.random_range(1..200)).collect();
         world.run_for(DAY);
         assert_eq!(world.ca.certificates.len(), 3, "seed {seed}");
-        assert!(world.routes().iter().all(|route| route.days_left == Some(89)), "seed {seed}: {:?}", world.routes());
+        assert!(
+            world
+                .routes()
+                .iter()
+                .all(|route| route.days_left == Some(89)),
+            "seed {seed}: {:?}",
+            world.routes()
+        );
     }
 }
 
@@ -183,11 +233,21 @@ fn a_renewal_comes_at_two_thirds_and_a_refusal_keeps_the_old_certificate() {
         world.run_for(DAY);
     }
     let route = &world.routes()[0];
-    assert!(route.days_left == Some(20) && route.problem.contains("CAA record"), "{route:?}");
-    assert!((10..=25).contains(&world.ca.orders.len()), "{} orders", world.ca.orders.len());
+    assert!(
+        route.days_left == Some(20) && route.problem.contains("CAA record"),
+        "{route:?}"
+    );
+    assert!(
+        (10..=25).contains(&world.ca.orders.len()),
+        "{} orders",
+        world.ca.orders.len()
+    );
     world.ca.refusal = None;
     world.run_for(DAY + HOUR);
-    assert_eq!((world.ca.certificates.len(), &*world.routes()[0].problem), (2, ""));
+    assert_eq!(
+        (world.ca.certificates.len(), &*world.routes()[0].problem),
+        (2, "")
+    );
 }
 
 #[test]
@@ -201,7 +261,13 @@ fn a_renewal_follows_the_window_of_the_ca_but_not_beyond_its_limits() {
     world.ca.window = Some(Duration::ZERO);
     world.run_for(DAY * 13);
     assert_eq!(world.ca.certificates.len(), 9);
-    assert!(world.routes()[0].problem.contains("limit on certificates for the name"), "{:?}", world.routes());
+    assert!(
+        world.routes()[0]
+            .problem
+            .contains("limit on certificates for the name"),
+        "{:?}",
+        world.routes()
+    );
 }
 
 #[test]
@@ -213,7 +279,10 @@ fn a_successor_obeys_the_retry_after_that_the_last_holder_got() {
         world.kill_holder();
     }
     world.run_for(HOUR * 2);
-    assert_eq!((world.ca.limited_requests, world.ca.certificates.len()), (1, 1));
+    assert_eq!(
+        (world.ca.limited_requests, world.ca.certificates.len()),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -223,7 +292,10 @@ fn a_wrong_record_is_named_and_its_correction_is_noticed_within_minutes() {
     world.ca.refusal = Some("connection");
     world.run_for(DAY * 2);
     let problem = &world.routes()[0].problem;
-    assert!(problem.starts_with("www.a.test resolves to 192.0.2.9, which is no node of this cluster"), "{problem}");
+    assert!(
+        problem.starts_with("www.a.test resolves to 192.0.2.9, which is no node of this cluster"),
+        "{problem}"
+    );
     (world.ca.wrong_address, world.ca.refusal) = (None, None);
     world.run_for(Duration::from_secs(150));
     assert_eq!(world.routes()[0].days_left, Some(89));
@@ -234,14 +306,18 @@ fn a_name_behind_nat_gets_its_certificate_although_the_self_check_fails() {
     let mut world = World::new(5, NAME);
     world.ca.wrong_address = Some([192, 0, 2, 9].into());
     world.run_for(Duration::from_secs(90));
-    assert_eq!((world.routes()[0].days_left, &*world.routes()[0].problem), (Some(89), ""));
+    assert_eq!(
+        (world.routes()[0].days_left, &*world.routes()[0].problem),
+        (Some(89), "")
+    );
 }
 
 #[test]
 #[ignore = "makes thousands of writes"]
 fn hundreds_of_names_stay_within_the_limits_of_the_account_and_the_domain() {
-    let names =
-        (0..60).map(|number| format!("{number}.a.test")).chain((0..260).map(|number| format!("n{number}.test")));
+    let names = (0..60)
+        .map(|number| format!("{number}.a.test"))
+        .chain((0..260).map(|number| format!("n{number}.test")));
     let mut world = World::new(6, &Vec::from_iter(names).join(","));
     world.ca.window = Some(DAY * 60);
     world.run_for(HOUR);
@@ -251,5 +327,8 @@ fn hundreds_of_names_stay_within_the_limits_of_the_account_and_the_domain() {
     assert_eq!(world.ca.certificates.len(), 308);
     world.skipped += DAY * 7;
     world.run_for(HOUR);
-    assert_eq!((world.ca.orders.len(), world.ca.certificates.len()), (320, 320));
+    assert_eq!(
+        (world.ca.orders.len(), world.ca.certificates.len()),
+        (320, 320)
+    );
 }

@@ -21,10 +21,25 @@ fn every_cluster_is_whole_soon_after_its_clocks_are_right() {
     for seed in seeds.unwrap_or(0..SEEDS) {
         let outcome = run(seed);
         longest = longest.max(outcome.whole_after);
-        (refused, rotations) = (refused + outcome.counts.strangers, rotations + outcome.counts.rotations);
-        broken.extend(outcome.violations.into_iter().map(|(kind, text)| format!("seed {seed}: {kind}: {text}")));
+        (refused, rotations) = (
+            refused + outcome.counts.strangers,
+            rotations + outcome.counts.rotations,
+        );
+        broken.extend(
+            outcome
+                .violations
+                .into_iter()
+                .map(|(kind, text)| format!("seed {seed}: {kind}: {text}")),
+        );
     }
-    println!("whole after {longest:?} at most; {refused} connections refused, keys replaced {rotations} times");
-    assert!(broken.is_empty(), "{} of them: {:#?}", broken.len(), &broken[..broken.len().min(12)]);
+    println!(
+        "whole after {longest:?} at most; {refused} connections refused, keys replaced {rotations} times"
+    );
+    assert!(
+        broken.is_empty(),
+        "{} of them: {:#?}",
+        broken.len(),
+        &broken[..broken.len().min(12)]
+    );
     assert!(rotations > 0 && longest <= WHOLE_WITHIN);
 }

@@ -32,7 +32,13 @@ fn service(sim: &mut Sim, at: usize, id: u128, replicas: u64) -> ServiceId {
     service_on(sim, at, id, replicas, &[])
 }
 
-fn service_on(sim: &mut Sim, at: usize, id: u128, replicas: u64, constraints: &[&str]) -> ServiceId {
+fn service_on(
+    sim: &mut Sim,
+    at: usize,
+    id: u128,
+    replicas: u64,
+    constraints: &[&str],
+) -> ServiceId {
     let id = ServiceId(id);
     let spec = serde_json::json!({
         "Name": format!("web-{}", id.0),
@@ -40,22 +46,40 @@ fn service_on(sim: &mut Sim, at: usize, id: u128, replicas: u64, constraints: &[
         "Mode": {"Replicated": {"Replicas": replicas}},
     });
     let spec = spec.to_string();
-    let request = sim.request(at, Write::CreateService { id, spec, credentials: None });
-    assert!(sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()), "no answer");
-    sim.answer(request).expect("just seen").as_ref().expect("the service is created");
+    let request = sim.request(
+        at,
+        Write::CreateService {
+            id,
+            spec,
+            credentials: None,
+        },
+    );
+    assert!(
+        sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()),
+        "no answer"
+    );
+    sim.answer(request)
+        .expect("just seen")
+        .as_ref()
+        .expect("the service is created");
     id
 }
 
 fn settle(sim: &mut Sim, wanted: &BTreeMap<ServiceId, u64>) {
-    let settled = sim.run_until(Duration::from_secs(60), |sim| sim.unsettled(wanted).is_none());
+    let settled = sim.run_until(Duration::from_secs(60), |sim| {
+        sim.unsettled(wanted).is_none()
+    });
     assert!(settled, "{:?}", sim.unsettled(wanted));
     assert!(sim.violations().is_empty(), "{:?}", sim.violations());
 }
 
 fn holder_of(sim: &Sim, lease: LeaseId) -> Option<usize> {
     let now = sim.now().time;
-    (0..sim.len())
-        .find(|&at| sim.hosts()[at].control().is_some_and(|control| control.writable_epoch(lease, now).is_some()))
+    (0..sim.len()).find(|&at| {
+        sim.hosts()[at]
+            .control()
+            .is_some_and(|control| control.writable_epoch(lease, now).is_some())
+    })
 }
 
 #[test]
@@ -81,10 +105,19 @@ fn tasks_behind_a_pulled_cable_run_elsewhere_within_two_seconds_at_any_size() {
         let cut_at = sim.now().time;
         assert_eq!(sim.hosts()[cut].running().count(), 1);
         sim.cut(cut);
-        let is_replaced = |sim: &Sim| sim.hosts()[..cut].iter().flat_map(|host| host.running()).count() == nodes;
+        let is_replaced = |sim: &Sim| {
+            sim.hosts()[..cut]
+                .iter()
+                .flat_map(|host| host.running())
+                .count()
+                == nodes
+        };
         assert!(sim.run_until(Duration::from_secs(10), is_replaced));
         let took = sim.now().time.since(cut_at);
-        assert!(took <= Duration::from_secs(2), "{nodes} nodes, seed {seed}: {took:?}");
+        assert!(
+            took <= Duration::from_secs(2),
+            "{nodes} nodes, seed {seed}: {took:?}"
+        );
     }
 }
 
@@ -111,11 +144,23 @@ fn a_rebooted_machine_starts_no_old_task_before_it_hears_a_manager() {
     assert_eq!(sim.hosts()[3].running().count(), 1);
     sim.cut(3);
     sim.crash(3, true);
-    let is_replaced = |sim: &Sim| (0..3).map(|at| sim.hosts()[at].running().count()).sum::<usize>() == 4;
-    assert!(sim.run_until(Duration::from_secs(20), is_replaced), "its task runs nowhere else");
+    let is_replaced = |sim: &Sim| {
+        (0..3)
+            .map(|at| sim.hosts()[at].running().count())
+            .sum::<usize>()
+            == 4
+    };
+    assert!(
+        sim.run_until(Duration::from_secs(20), is_replaced),
+        "its task runs nowhere else"
+    );
     sim.start(3);
     sim.run_for(Duration::from_secs(20));
-    assert_eq!(sim.hosts()[3].running().count(), 0, "its task runs on another node by now");
+    assert_eq!(
+        sim.hosts()[3].running().count(),
+        0,
+        "its task runs on another node by now"
+    );
     sim.heal(3);
     settle(&mut sim, &wanted);
 }
@@ -132,12 +177,24 @@ fn a_rebooted_machine_does_not_take_the_word_of_a_manager_that_is_cut_off() {
         sim.mute(here, away);
         sim.mute(away, here);
     }
-    let are_replaced = |sim: &Sim| (0..2).map(|at| sim.hosts()[at].running().count()).sum::<usize>() == 4;
-    assert!(sim.run_until(Duration::from_secs(20), are_replaced), "the tasks run nowhere else");
+    let are_replaced = |sim: &Sim| {
+        (0..2)
+            .map(|at| sim.hosts()[at].running().count())
+            .sum::<usize>()
+            == 4
+    };
+    assert!(
+        sim.run_until(Duration::from_secs(20), are_replaced),
+        "the tasks run nowhere else"
+    );
     sim.crash(3, true);
     sim.start(3);
     sim.run_for(Duration::from_secs(20));
-    assert_eq!(sim.hosts()[3].running().count(), 0, "its task runs on another node by now");
+    assert_eq!(
+        sim.hosts()[3].running().count(),
+        0,
+        "its task runs on another node by now"
+    );
     sim.unmute();
     settle(&mut sim, &wanted);
 }
@@ -150,16 +207,24 @@ fn full_disks_remember_that_a_task_was_replaced() {
         let web = service(&mut sim, 0, 7, 1);
         let wanted = BTreeMap::from([(web, 1)]);
         settle(&mut sim, &wanted);
-        let first = (0..3).find(|at| sim.hosts()[*at].running().count() == 1).expect("the task runs");
+        let first = (0..3)
+            .find(|at| sim.hosts()[*at].running().count() == 1)
+            .expect("the task runs");
         let full = [first, (first + 1) % 3];
         sim.run_for(Duration::from_secs(1));
         sim.full.extend(full);
-        sim.change_node(first, first, |spec| spec.availability = Availability::Drain).expect("it is listed");
-        assert!(sim.run_until(Duration::from_secs(20), |sim| sim.hosts()[first].running().count() == 0));
+        sim.change_node(first, first, |spec| spec.availability = Availability::Drain)
+            .expect("it is listed");
+        assert!(sim.run_until(
+            Duration::from_secs(20),
+            |sim| sim.hosts()[first].running().count() == 0
+        ));
         sim.run_for(Duration::from_secs(3));
         (0..3).for_each(|at| sim.crash(at, true));
         full.into_iter().for_each(|at| sim.start(at));
-        let runs_again = sim.run_until(Duration::from_secs(20), |sim| sim.hosts()[first].running().count() > 0);
+        let runs_again = sim.run_until(Duration::from_secs(20), |sim| {
+            sim.hosts()[first].running().count() > 0
+        });
         assert!(!runs_again, "seed {seed}");
         sim.end_faults();
         settle(&mut sim, &wanted);
@@ -186,18 +251,37 @@ fn without_a_quorum_writes_are_refused_and_tasks_stay() {
     sim.crash(1, true);
     sim.crash(2, true);
     let request = sim.request(0, Write::RemoveService { id: web });
-    assert!(sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()), "no answer");
-    assert!(matches!(sim.answer(request), Some(Err(WriteError::NoQuorum(_)))), "{:?}", sim.answer(request));
+    assert!(
+        sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()),
+        "no answer"
+    );
+    assert!(
+        matches!(sim.answer(request), Some(Err(WriteError::NoQuorum(_)))),
+        "{:?}",
+        sim.answer(request)
+    );
     let running: Vec<_> = sim.hosts()[0].running().collect();
-    assert!(kept.iter().all(|task| running.contains(task)), "{kept:?} {running:?}");
+    assert!(
+        kept.iter().all(|task| running.contains(task)),
+        "{kept:?} {running:?}"
+    );
     // As its answer says, a write that was started may still take effect once there is a majority. Nothing else may
     // change.
-    let may_happen = sim.answer(request).is_some_and(|answer| format!("{answer:?}").contains("may still take effect"));
+    let may_happen = sim
+        .answer(request)
+        .is_some_and(|answer| format!("{answer:?}").contains("may still take effect"));
     sim.start(1);
     let wanted = [BTreeMap::from([(web, 4)]), BTreeMap::new()];
-    let is_settled =
-        |sim: &Sim| wanted[..=usize::from(may_happen)].iter().any(|wanted| sim.unsettled(wanted).is_none());
-    assert!(sim.run_until(Duration::from_secs(60), is_settled), "{:?}", sim.unsettled(&wanted[0]));
+    let is_settled = |sim: &Sim| {
+        wanted[..=usize::from(may_happen)]
+            .iter()
+            .any(|wanted| sim.unsettled(wanted).is_none())
+    };
+    assert!(
+        sim.run_until(Duration::from_secs(60), is_settled),
+        "{:?}",
+        sim.unsettled(&wanted[0])
+    );
 }
 
 #[test]
@@ -210,17 +294,27 @@ fn a_paused_holder_changes_nothing_when_it_wakes() {
     let holder = holder_of(&sim, shard).expect("a manager schedules");
     sim.pause(holder);
     sim.run_for(Duration::from_secs(5));
-    assert_ne!(holder_of(&sim, shard), Some(holder), "a lease ends by itself");
+    assert_ne!(
+        holder_of(&sim, shard),
+        Some(holder),
+        "a lease ends by itself"
+    );
     sim.resume(holder);
     settle(&mut sim, &wanted);
 }
 
 fn scale(sim: &mut Sim, at: usize, id: ServiceId, replicas: u64) {
-    change(sim, at, id, |spec| spec["Mode"]["Replicated"]["Replicas"] = replicas.into());
+    change(sim, at, id, |spec| {
+        spec["Mode"]["Replicated"]["Replicas"] = replicas.into()
+    });
 }
 
 fn change(sim: &mut Sim, at: usize, id: ServiceId, how: impl FnOnce(&mut serde_json::Value)) {
-    let object = sim.hosts()[at].control().and_then(|control| control.store().service(id)).expect("it exists").clone();
+    let object = sim.hosts()[at]
+        .control()
+        .and_then(|control| control.store().service(id))
+        .expect("it exists")
+        .clone();
     let mut spec: serde_json::Value = serde_json::from_str(&object.spec).expect("it was JSON");
     how(&mut spec);
     let write = Write::UpdateService {
@@ -231,39 +325,71 @@ fn change(sim: &mut Sim, at: usize, id: ServiceId, how: impl FnOnce(&mut serde_j
         credentials: CredentialsChange::Keep,
     };
     let request = sim.request(at, write);
-    assert!(sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()), "no answer");
-    sim.answer(request).expect("just seen").as_ref().expect("the service is changed");
+    assert!(
+        sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()),
+        "no answer"
+    );
+    sim.answer(request)
+        .expect("just seen")
+        .as_ref()
+        .expect("the service is changed");
 }
 
 /// A holder schedules a third task and is paused while its messages are in flight. The user scales back to two tasks, a
 /// successor takes over, and only then the messages arrive. Returns the number of containers that were created in all.
 fn containers_after_a_late_write(seed: u64, faults: Faults) -> usize {
-    let mut sim = Sim::new(Options { faults, ..Options::new(seed, 5) });
+    let mut sim = Sim::new(Options {
+        faults,
+        ..Options::new(seed, 5)
+    });
     sim.run_for(Duration::from_secs(120)); // leases move only to nodes that have been stable for a while
     let registry = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
-    let elsewhere = |id: &u128| holder_of(&sim, LeaseId::of_service(ServiceId(*id))).is_some_and(|at| at != registry);
+    let elsewhere = |id: &u128| {
+        holder_of(&sim, LeaseId::of_service(ServiceId(*id))).is_some_and(|at| at != registry)
+    };
     let id = (1..64).find(elsewhere).expect("leases are spread");
     // The tasks run on workers only, since the holder's own tasks would not have to wait for its messages.
     let web = service_on(&mut sim, registry, id, 2, &["node.role == worker"]);
     settle(&mut sim, &BTreeMap::from([(web, 2)]));
     let shard = LeaseId::of_service(web);
     let late = holder_of(&sim, shard).expect("a manager schedules");
-    let slots =
-        |sim: &Sim, at: usize| sim.hosts()[at].control().map_or(0, |control| control.store().slots(web).count());
+    let slots = |sim: &Sim, at: usize| {
+        sim.hosts()[at]
+            .control()
+            .map_or(0, |control| control.store().slots(web).count())
+    };
 
     sim.delay_from(late);
     scale(&mut sim, registry, web, 3);
-    assert!(sim.run_until(Duration::from_secs(2), |sim| slots(sim, late) == 3), "no third task was scheduled");
+    assert!(
+        sim.run_until(Duration::from_secs(2), |sim| slots(sim, late) == 3),
+        "no third task was scheduled"
+    );
     sim.pause(late);
     scale(&mut sim, registry, web, 2);
     // A node obeys the last holder until it has heard of the next one.
     let is_replaced = |sim: &Sim| {
-        let knows = |at: usize| sim.hosts()[at].control()?.leases().holder(shard).map(|(holder, _)| holder);
+        let knows = |at: usize| {
+            sim.hosts()[at]
+                .control()?
+                .leases()
+                .holder(shard)
+                .map(|(holder, _)| holder)
+        };
         let late_id = sim.hosts()[late].id;
-        (0..sim.len()).filter(|at| *at != late).all(|at| knows(at).is_some_and(|holder| holder != late_id))
+        (0..sim.len())
+            .filter(|at| *at != late)
+            .all(|at| knows(at).is_some_and(|holder| holder != late_id))
     };
-    assert!(sim.run_until(Duration::from_secs(20), is_replaced), "the lease does not end by itself");
-    assert_eq!(slots(&sim, registry), 2, "the third task was heard of too early: this shows nothing");
+    assert!(
+        sim.run_until(Duration::from_secs(20), is_replaced),
+        "the lease does not end by itself"
+    );
+    assert_eq!(
+        slots(&sim, registry),
+        2,
+        "the third task was heard of too early: this shows nothing"
+    );
     sim.deliver_from(late);
     sim.run_for(Duration::from_secs(1));
     sim.resume(late);
@@ -277,21 +403,35 @@ const LATE: std::ops::Range<u64> = 0..12;
 #[test]
 fn a_replaced_holders_late_write_starts_nothing() {
     for seed in LATE {
-        assert_eq!(containers_after_a_late_write(seed, Faults::default()), 2, "seed {seed}");
+        assert_eq!(
+            containers_after_a_late_write(seed, Faults::default()),
+            2,
+            "seed {seed}"
+        );
     }
 }
 
 #[test]
 fn without_fencing_a_replaced_holders_late_write_starts_a_task() {
-    let faults = Faults { no_fencing: true, ..Faults::default() };
-    let made: Vec<usize> = LATE.map(|seed| containers_after_a_late_write(seed, faults)).collect();
-    assert!(made.contains(&3), "the check above would not notice that no node checks epochs: {made:?}");
+    let faults = Faults {
+        no_fencing: true,
+        ..Faults::default()
+    };
+    let made: Vec<usize> = LATE
+        .map(|seed| containers_after_a_late_write(seed, faults))
+        .collect();
+    assert!(
+        made.contains(&3),
+        "the check above would not notice that no node checks epochs: {made:?}"
+    );
 }
 
 #[test]
 fn all_nodes_at_once_come_back_with_everything_acknowledged() {
     let mut sim = Sim::new(Options::new(6, 5));
-    let wanted: BTreeMap<_, _> = (1..6).map(|id| (service(&mut sim, id as usize % 3, id, 2), 2)).collect();
+    let wanted: BTreeMap<_, _> = (1..6)
+        .map(|id| (service(&mut sim, id as usize % 3, id, 2), 2))
+        .collect();
     for at in 0..5 {
         sim.crash(at, true);
     }
@@ -308,8 +448,9 @@ fn a_task_waits_for_the_record_of_its_service() {
         let mut sim = Sim::new(Options::new(seed, 4));
         sim.run_for(Duration::from_secs(120)); // leases move only to nodes that have been stable for a while
         let catalog = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
-        let elsewhere =
-            |id: &u128| holder_of(&sim, LeaseId::of_service(ServiceId(*id))).is_some_and(|at| at != catalog);
+        let elsewhere = |id: &u128| {
+            holder_of(&sim, LeaseId::of_service(ServiceId(*id))).is_some_and(|at| at != catalog)
+        };
         let web = ServiceId((1..64).find(elsewhere).expect("leases are spread"));
         sim.mute(catalog, 3);
         let spec = serde_json::json!({
@@ -321,18 +462,40 @@ fn a_task_waits_for_the_record_of_its_service() {
             },
             "Mode": {"Replicated": {"Replicas": 1}},
         });
-        sim.request(catalog, Write::CreateService { id: web, spec: spec.to_string(), credentials: None });
+        sim.request(
+            catalog,
+            Write::CreateService {
+                id: web,
+                spec: spec.to_string(),
+                credentials: None,
+            },
+        );
         let knows_the_task_alone = |sim: &Sim| {
             let store = sim.hosts()[3].control().map(|control| control.store());
-            store.is_some_and(|store| store.slots(web).next().is_some() && store.service(web).is_none())
+            store.is_some_and(|store| {
+                store.slots(web).next().is_some() && store.service(web).is_none()
+            })
         };
-        assert!(sim.run_until(Duration::from_secs(10), knows_the_task_alone), "seed {seed}: this shows nothing");
+        assert!(
+            sim.run_until(Duration::from_secs(10), knows_the_task_alone),
+            "seed {seed}: this shows nothing"
+        );
         sim.unmute();
         settle(&mut sim, &BTreeMap::from([(web, 1)]));
         let plans: Vec<_> = sim.hosts()[3].plans().collect();
-        let [plan] = plans[..] else { panic!("seed {seed}: {plans:?}") };
-        assert!(plan.name.starts_with("web.1."), "seed {seed}: {}", plan.name);
-        assert!(plan.spec.env.contains(&"OF=web front".to_owned()), "seed {seed}: {:?}", plan.spec.env);
+        let [plan] = plans[..] else {
+            panic!("seed {seed}: {plans:?}")
+        };
+        assert!(
+            plan.name.starts_with("web.1."),
+            "seed {seed}: {}",
+            plan.name
+        );
+        assert!(
+            plan.spec.env.contains(&"OF=web front".to_owned()),
+            "seed {seed}: {:?}",
+            plan.spec.env
+        );
     }
 }
 
@@ -349,11 +512,20 @@ fn a_restart_of_the_daemon_changes_nothing_about_ended_tasks() {
     // Three tasks were told to end, and three crashed.
     let ended = |sim: &Sim| {
         let store = sim.hosts()[0].control().expect("it runs").store();
-        let all = sim.hosts().iter().flat_map(|host| store.reports_of(host.id));
+        let all = sim
+            .hosts()
+            .iter()
+            .flat_map(|host| store.reports_of(host.id));
         let ended = all.filter(|(_, report)| report.state.is_terminal());
-        ended.map(|(task, report)| (task, report.clone())).collect::<BTreeMap<_, _>>()
+        ended
+            .map(|(task, report)| (task, report.clone()))
+            .collect::<BTreeMap<_, _>>()
     };
-    assert!(sim.run_until(Duration::from_secs(30), |sim| ended(sim).len() == 6), "{:#?}", ended(&sim));
+    assert!(
+        sim.run_until(Duration::from_secs(30), |sim| ended(sim).len() == 6),
+        "{:#?}",
+        ended(&sim)
+    );
     sim.run_for(Duration::from_secs(1)); // until all of it is on disk
     let before = ended(&sim);
     for at in 0..3 {
@@ -376,9 +548,15 @@ fn slow_disks_let_another_manager_take_over() {
         sim.crash(holder, true);
         let other = (0..3).find(|at| *at != holder).expect("three managers");
         let is_taken = |sim: &Sim| holder_of(sim, LeaseId::CATALOG).is_some();
-        assert!(sim.run_until(Duration::from_secs(40), is_taken), "seed {seed}: nobody takes over");
+        assert!(
+            sim.run_until(Duration::from_secs(40), is_taken),
+            "seed {seed}: nobody takes over"
+        );
         let request = sim.request(other, Write::RemoveService { id: first });
-        assert!(sim.run_until(Duration::from_secs(30), |sim| sim.answer(request).is_some()), "seed {seed}: no answer");
+        assert!(
+            sim.run_until(Duration::from_secs(30), |sim| sim.answer(request).is_some()),
+            "seed {seed}: no answer"
+        );
         assert!(sim.violations().is_empty(), "{:?}", sim.violations());
     }
 }

@@ -4,22 +4,41 @@ use super::*;
 
 fn gives_role(sim: &mut Sim, at: usize, node: usize, role: Role) {
     let request = sim.give_role(at, node, role).expect("it is listed");
-    assert!(sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()), "no answer");
-    sim.answer(request).expect("just seen").as_ref().expect("the role is changed");
+    assert!(
+        sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()),
+        "no answer"
+    );
+    sim.answer(request)
+        .expect("just seen")
+        .as_ref()
+        .expect("the role is changed");
 }
 
 /// Waits until exactly these nodes act as managers, and `voters` of them are voters.
 fn expect_managers(sim: &mut Sim, managers: &[usize], voters: usize) {
     let ids: BTreeSet<NodeId> = managers.iter().map(|at| sim.hosts()[*at].id).collect();
     let is_so = |sim: &Sim| {
-        let sets =
-            sim.hosts().iter().filter_map(|host| host.control()).map(|control| &control.leases().voters().members);
-        let vote = sets.clone().all(|set| set.len() == voters && set.iter().all(|voter| ids.contains(voter)));
+        let sets = sim
+            .hosts()
+            .iter()
+            .filter_map(|host| host.control())
+            .map(|control| &control.leases().voters().members);
+        let vote = sets
+            .clone()
+            .all(|set| set.len() == voters && set.iter().all(|voter| ids.contains(voter)));
         sim.managers() == managers && vote
     };
-    let sets: Vec<_> =
-        sim.hosts().iter().filter_map(|host| host.control()).map(|control| control.leases().voters().clone()).collect();
-    assert!(sim.run_until(Duration::from_secs(60), is_so), "managers are {:?}, {sets:?}", sim.managers());
+    let sets: Vec<_> = sim
+        .hosts()
+        .iter()
+        .filter_map(|host| host.control())
+        .map(|control| control.leases().voters().clone())
+        .collect();
+    assert!(
+        sim.run_until(Duration::from_secs(60), is_so),
+        "managers are {:?}, {sets:?}",
+        sim.managers()
+    );
 }
 
 #[test]
@@ -46,8 +65,14 @@ fn a_promoted_node_votes_and_a_demoted_one_does_not() {
 fn remove_manager(sim: &mut Sim, at: usize, node: usize, (web, replicas): (ServiceId, u64)) {
     let id = sim.hosts()[node].id;
     let request = sim.request(at, Write::RemoveNode { id, force: true });
-    assert!(sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()), "no answer");
-    sim.answer(request).expect("just seen").as_ref().expect("the node is removed");
+    assert!(
+        sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()),
+        "no answer"
+    );
+    sim.answer(request)
+        .expect("just seen")
+        .as_ref()
+        .expect("the node is removed");
     scale(sim, at, web, replicas);
     settle(sim, &BTreeMap::from([(web, replicas)]));
     assert!(!sim.hosts()[node].is_running(), "it is told");
@@ -78,15 +103,25 @@ fn the_only_voter_can_be_demoted_and_the_last_manager_cannot() {
         settle(&mut sim, &BTreeMap::from([(web, 2)]));
         let voter = (0..2).find(|at| {
             let host = &sim.hosts()[*at];
-            host.control().is_some_and(|control| control.leases().voters().contains(host.id))
+            host.control()
+                .is_some_and(|control| control.leases().voters().contains(host.id))
         });
         let voter = voter.expect("there is one");
         let other = 1 - voter;
         gives_role(&mut sim, voter, voter, Role::Worker);
         expect_managers(&mut sim, &[other], 1);
-        let request = sim.give_role(other, other, Role::Worker).expect("it is listed");
-        assert!(sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()), "no answer");
-        let refusal = sim.answer(request).expect("just seen").as_ref().expect_err("the last manager has to stay");
+        let request = sim
+            .give_role(other, other, Role::Worker)
+            .expect("it is listed");
+        assert!(
+            sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()),
+            "no answer"
+        );
+        let refusal = sim
+            .answer(request)
+            .expect("just seen")
+            .as_ref()
+            .expect_err("the last manager has to stay");
         assert!(refusal.to_string().contains("last manager"), "{refusal}");
         sim.crash(voter, true);
         scale(&mut sim, other, web, 1);
@@ -100,20 +135,35 @@ fn keys_are_replaced_although_a_manager_is_dead() {
     for seed in 0..8 {
         let mut sim = Sim::new(Options::new(seed, 5));
         let request = sim.give_role(0, 3, Role::Manager).expect("it is listed");
-        assert!(sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some_and(Result::is_ok)));
+        assert!(sim.run_until(Duration::from_secs(20), |sim| {
+            sim.answer(request).is_some_and(Result::is_ok)
+        }));
         sim.run_for(Duration::from_secs(5));
         let dead = seed as usize % 4;
         let demoted = (seed as usize + 1 + seed as usize / 4) % 4;
-        let at = (0..4).find(|at| *at != dead && *at != demoted).expect("there are four");
+        let at = (0..4)
+            .find(|at| *at != dead && *at != demoted)
+            .expect("there are four");
         sim.crash(dead, true);
         sim.run_for(Duration::from_secs(4));
-        sim.give_role(at, demoted, Role::Worker).expect("it is listed");
+        sim.give_role(at, demoted, Role::Worker)
+            .expect("it is listed");
         let generation = |sim: &Sim, at: usize| sim.hosts()[at].granted.key_generation;
-        let others = |sim: &Sim| (0..5).filter(|at| *at != dead).all(|at| generation(sim, at) == 2);
-        assert!(sim.run_until(Duration::from_secs(30), others), "seed {seed}: the keys are the old ones");
+        let others = |sim: &Sim| {
+            (0..5)
+                .filter(|at| *at != dead)
+                .all(|at| generation(sim, at) == 2)
+        };
+        assert!(
+            sim.run_until(Duration::from_secs(30), others),
+            "seed {seed}: the keys are the old ones"
+        );
         sim.start(dead);
         let is_back = |sim: &Sim| generation(sim, dead) == 2 && sim.hosts()[dead].keys.contains(&2);
-        assert!(sim.run_until(Duration::from_secs(30), is_back), "seed {seed}: the dead manager got no key");
+        assert!(
+            sim.run_until(Duration::from_secs(30), is_back),
+            "seed {seed}: the dead manager got no key"
+        );
         assert!(sim.violations().is_empty(), "{:?}", sim.violations());
     }
 }

@@ -21,7 +21,14 @@ fn crowded(change: impl FnOnce(&mut Value)) -> Sim {
     let mut spec = shoal_sim::spec("web", 6, 0);
     spec["TaskTemplate"]["Placement"] = json!({"Constraints": ["node.role==worker"]});
     change(&mut spec);
-    sim.request(0, Write::CreateService { id: WEB, spec: spec.to_string(), credentials: None });
+    sim.request(
+        0,
+        Write::CreateService {
+            id: WEB,
+            spec: spec.to_string(),
+            credentials: None,
+        },
+    );
     sim.run_for(Duration::from_secs(25));
     lose_second_worker(&mut sim);
     sim
@@ -39,12 +46,23 @@ fn counts(sim: &Sim) -> [usize; 2] {
 }
 
 fn status(sim: &Sim) -> RebalanceStatus {
-    sim.hosts()[3].control().expect("the first worker runs").rebalance_status(WEB)
+    sim.hosts()[3]
+        .control()
+        .expect("the first worker runs")
+        .rebalance_status(WEB)
 }
 
 fn request(sim: &mut Sim) {
-    let object = sim.hosts()[0].control().and_then(|control| control.store().service(WEB)).expect("it exists");
-    let write = Write::Rebalance { id: WEB, version: object.index, before: None, after: Rebalance::new(true).into() };
+    let object = sim.hosts()[0]
+        .control()
+        .and_then(|control| control.store().service(WEB))
+        .expect("it exists");
+    let write = Write::Rebalance {
+        id: WEB,
+        version: object.index,
+        before: None,
+        after: Rebalance::new(true).into(),
+    };
     sim.request(0, write);
     assert!(sim.run_until(Duration::from_secs(10), |sim| status(sim).moved.is_some()));
 }
@@ -58,10 +76,23 @@ fn one_task_moves_at_a_time_in_the_update_order_although_the_holder_dies() {
         assert!(sim.run_until(Duration::from_secs(30), |sim| counts(sim)[1] == 1));
         sim.crash(holder_of(&sim, LeaseId::CATALOG).unwrap(), true);
         assert!(sim.run_until(Duration::from_secs(90), |sim| {
-            assert!(running.contains(&counts(sim).iter().sum::<usize>()), "{order}: {:?}", counts(sim));
+            assert!(
+                running.contains(&counts(sim).iter().sum::<usize>()),
+                "{order}: {:?}",
+                counts(sim)
+            );
             !status(sim).active
         }));
-        assert_eq!((counts(&sim), status(&sim)), ([3, 3], RebalanceStatus { moved: Some(3), ..Default::default() }));
+        assert_eq!(
+            (counts(&sim), status(&sim)),
+            (
+                [3, 3],
+                RebalanceStatus {
+                    moved: Some(3),
+                    ..Default::default()
+                }
+            )
+        );
         settle(&mut sim, &BTreeMap::from([(WEB, 6)]));
     }
 }
@@ -74,9 +105,17 @@ fn a_task_that_cannot_start_stops_the_rebalancing_and_no_other_task() {
         sim.missing.insert("fake");
         request(&mut sim);
         sim.run_for(Duration::from_secs(10));
-        assert!(status(&sim).error.contains("No such image"), "{:?}", status(&sim));
+        assert!(
+            status(&sim).error.contains("No such image"),
+            "{:?}",
+            status(&sim)
+        );
         settle(&mut sim, &BTreeMap::from([(WEB, 6)]));
-        assert_eq!(sim.hosts()[3].running().collect::<Vec<_>>(), before, "{order}");
+        assert_eq!(
+            sim.hosts()[3].running().collect::<Vec<_>>(),
+            before,
+            "{order}"
+        );
     }
 }
 
@@ -84,11 +123,16 @@ fn a_task_that_cannot_start_stops_the_rebalancing_and_no_other_task() {
 fn tasks_with_a_volume_stay() {
     let mut sim = crowded(|spec| {
         spec["Labels"] = json!({"shoal.patience": "0s"});
-        spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([{"Type": "volume", "Source": "db", "Target": "/a"}]);
+        spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+            json!([{"Type": "volume", "Source": "db", "Target": "/a"}]);
     });
     request(&mut sim);
     sim.run_for(Duration::from_secs(5));
-    assert!(status(&sim).error.contains("have data") && counts(&sim) == [6, 0], "{:?}", status(&sim));
+    assert!(
+        status(&sim).error.contains("have data") && counts(&sim) == [6, 0],
+        "{:?}",
+        status(&sim)
+    );
 }
 
 #[test]
@@ -97,7 +141,10 @@ fn the_label_waits_five_minutes_for_a_node_and_longer_if_it_fails_again() {
     for minutes in [5, 10] {
         sim.run_for(Duration::from_secs(minutes * 60 - 10));
         assert_eq!(counts(&sim), [6, 0], "before {minutes} minutes");
-        assert!(sim.run_until(Duration::from_secs(90), |sim| counts(sim) == [3, 3] && !status(sim).active));
+        assert!(
+            sim.run_until(Duration::from_secs(90), |sim| counts(sim) == [3, 3]
+                && !status(sim).active)
+        );
         lose_second_worker(&mut sim);
     }
 }

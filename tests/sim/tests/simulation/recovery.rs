@@ -16,8 +16,14 @@ use shoal_sim::{self as sim, Options, Sim};
 /// Returns the seeds of a test: `count` of them, five times as many if SHOAL_MORE_SEEDS is set,
 /// or the one in SHOAL_SEED.
 fn seeds(count: u64) -> std::ops::Range<u64> {
-    let one = std::env::var("SHOAL_SEED").ok().and_then(|seed| seed.parse::<u64>().ok());
-    let count = if std::env::var_os("SHOAL_MORE_SEEDS").is_some() { count * 5 } else { count };
+    let one = std::env::var("SHOAL_SEED")
+        .ok()
+        .and_then(|seed| seed.parse::<u64>().ok());
+    let count = if std::env::var_os("SHOAL_MORE_SEEDS").is_some() {
+        count * 5
+    } else {
+        count
+    };
     one.map_or(0..count, |seed| seed..seed + 1)
 }
 
@@ -27,26 +33,44 @@ fn create(id: u128, replicas: u64) -> Write {
 
 fn submit(sim: &mut Sim, at: usize, write: Write) -> Result<u64, WriteError> {
     let request = sim.request(at, write);
-    assert!(sim.run_until(Duration::from_secs(30), |sim| sim.answer(request).is_some()), "no answer");
-    sim.answer(request).expect("just seen").as_ref().map(|written| written.index).map_err(Clone::clone)
+    assert!(
+        sim.run_until(Duration::from_secs(30), |sim| sim.answer(request).is_some()),
+        "no answer"
+    );
+    sim.answer(request)
+        .expect("just seen")
+        .as_ref()
+        .map(|written| written.index)
+        .map_err(Clone::clone)
 }
 
 fn settle(sim: &mut Sim, wanted: &BTreeMap<ServiceId, u64>) {
     let is_settled = |sim: &Sim| sim.unsettled(wanted).is_none();
-    assert!(sim.run_until(Duration::from_secs(90), is_settled), "{:?}", sim.unsettled(wanted));
+    assert!(
+        sim.run_until(Duration::from_secs(90), is_settled),
+        "{:?}",
+        sim.unsettled(wanted)
+    );
     assert!(sim.violations().is_empty(), "{:?}", sim.violations());
 }
 
 fn running(sim: &Sim) -> BTreeSet<(usize, TaskId)> {
-    (0..sim.len()).flat_map(|at| sim.hosts()[at].running().map(move |task| (at, task))).collect()
+    (0..sim.len())
+        .flat_map(|at| sim.hosts()[at].running().map(move |task| (at, task)))
+        .collect()
 }
 
 fn troubles(sim: &Sim, at: usize) -> String {
-    sim.hosts()[at].control().map(|control| control.warnings().join("\n")).unwrap_or_default()
+    sim.hosts()[at]
+        .control()
+        .map(|control| control.warnings().join("\n"))
+        .unwrap_or_default()
 }
 
 fn voters(sim: &Sim, at: usize) -> usize {
-    sim.hosts()[at].control().map_or(0, |control| control.leases().voters().members.len())
+    sim.hosts()[at]
+        .control()
+        .map_or(0, |control| control.leases().voters().members.len())
 }
 
 /// Creates a cluster of `nodes` nodes, `count` of them managers.
@@ -58,7 +82,9 @@ fn managers_with(options: Options, count: usize) -> Sim {
     let mut sim = Sim::new(options);
     for node in 3..count {
         let request = sim.give_role(0, node, Role::Manager).expect("it is listed");
-        assert!(sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some_and(Result::is_ok)));
+        assert!(sim.run_until(Duration::from_secs(20), |sim| {
+            sim.answer(request).is_some_and(Result::is_ok)
+        }));
     }
     let all_vote = |sim: &Sim| (0..sim.len()).all(|at| voters(sim, at) == (count - 1) / 2 * 2 + 1);
     assert!(sim.run_until(Duration::from_secs(60), all_vote));
@@ -73,11 +99,18 @@ fn five_managers_outlive_the_loss_of_three_one_after_the_other() {
         for (lost, id) in [(0, 1), (1, 2), (2, 3)] {
             sim.crash(lost, true);
             sim.run_for(Duration::from_secs(60));
-            assert!(submit(&mut sim, 4, create(id, 1)).is_ok(), "seed {seed}: after the loss of {} managers", lost + 1);
+            assert!(
+                submit(&mut sim, 4, create(id, 1)).is_ok(),
+                "seed {seed}: after the loss of {} managers",
+                lost + 1
+            );
         }
         (0..3).for_each(|at| sim.start(at));
         settle(&mut sim, &(1..4).map(|id| (ServiceId(id), 1)).collect());
-        assert!(sim.run_until(Duration::from_secs(60), |sim| voters(sim, 0) == 5), "all vote again");
+        assert!(
+            sim.run_until(Duration::from_secs(60), |sim| voters(sim, 0) == 5),
+            "all vote again"
+        );
     }
 }
 
@@ -88,9 +121,15 @@ fn a_recovered_cluster_keeps_its_tasks_and_takes_in_who_comes_back() {
         let mut sim = Sim::new(Options::new(seed, 5));
         submit(&mut sim, 0, create(1, 5)).expect("created");
         settle(&mut sim, &BTreeMap::from([(ServiceId(1), 5)]));
-        assert!(matches!(sim.recover(0), Err(WriteError::Precondition(_))), "nothing is lost");
+        assert!(
+            matches!(sim.recover(0), Err(WriteError::Precondition(_))),
+            "nothing is lost"
+        );
 
-        let before: Vec<_> = running(&sim).into_iter().filter(|(at, _)| ![1, 2].contains(at)).collect();
+        let before: Vec<_> = running(&sim)
+            .into_iter()
+            .filter(|(at, _)| ![1, 2].contains(at))
+            .collect();
         assert!(before.len() >= 2);
 
         sim.cut(0);
@@ -112,18 +151,34 @@ fn a_recovered_cluster_keeps_its_tasks_and_takes_in_who_comes_back() {
         let wanted = BTreeMap::from([(ServiceId(1), 5), (ServiceId(4), 2)]);
         settle(&mut sim, &wanted);
         let kept = running(&sim);
-        assert!(before.iter().all(|task| kept.contains(task)), "seed {seed}: {before:?} {kept:?}");
+        assert!(
+            before.iter().all(|task| kept.contains(task)),
+            "seed {seed}: {before:?} {kept:?}"
+        );
 
         sim.start(1);
         sim.start(2);
         settle(&mut sim, &wanted);
         assert!(
-            sim.run_until(Duration::from_secs(90), |sim| (0..5).all(|at| voters(sim, at) == 3)),
+            sim.run_until(Duration::from_secs(90), |sim| (0..5)
+                .all(|at| voters(sim, at) == 3)),
             "three vote again"
         );
-        assert!(troubles(&sim, 1).contains("service s2"), "seed {seed}: {}", troubles(&sim, 1));
-        assert!(!troubles(&sim, 1).contains("s1"), "seed {seed}: {}", troubles(&sim, 1));
-        assert!(!troubles(&sim, 0).contains("recovered"), "{}", troubles(&sim, 0));
+        assert!(
+            troubles(&sim, 1).contains("service s2"),
+            "seed {seed}: {}",
+            troubles(&sim, 1)
+        );
+        assert!(
+            !troubles(&sim, 1).contains("s1"),
+            "seed {seed}: {}",
+            troubles(&sim, 1)
+        );
+        assert!(
+            !troubles(&sim, 0).contains("recovered"),
+            "{}",
+            troubles(&sim, 0)
+        );
         submit(&mut sim, 2, create(5, 1)).expect("all is as it was");
     }
 }
@@ -145,10 +200,15 @@ fn writes_that_an_earlier_recovery_lost_stay_listed() {
             sim.run_for(Duration::from_secs(1));
             (1..3).for_each(|at| sim.start(at));
             settle(&mut sim, &BTreeMap::from([(ServiceId(1), 0)]));
-            assert!(sim.run_until(Duration::from_secs(90), |sim| (0..3).all(|at| voters(sim, at) == 3)));
+            assert!(sim.run_until(Duration::from_secs(90), |sim| {
+                (0..3).all(|at| voters(sim, at) == 3)
+            }));
         }
         let told = troubles(&sim, 1);
-        assert!(told.contains("service s2") && told.contains("service s3"), "seed {seed}: {told}");
+        assert!(
+            told.contains("service s2") && told.contains("service s3"),
+            "seed {seed}: {told}"
+        );
     }
 }
 
@@ -162,9 +222,15 @@ fn a_restarted_manager_recovers_no_healthy_cluster() {
         submit(&mut sim, 0, create(2, 1)).expect("the others go on");
         sim.start(2);
         sim.run_for(Duration::from_millis(seed * 100));
-        let refused = sim.recover(2).expect_err("it would lose the second service").to_string();
+        let refused = sim
+            .recover(2)
+            .expect_err("it would lose the second service")
+            .to_string();
         assert!(refused.contains("nothing to recover"), "{refused}");
-        settle(&mut sim, &BTreeMap::from([(ServiceId(1), 3), (ServiceId(2), 1)]));
+        settle(
+            &mut sim,
+            &BTreeMap::from([(ServiceId(1), 3), (ServiceId(2), 1)]),
+        );
     }
 }
 
@@ -178,7 +244,8 @@ fn of_two_recovered_halves_the_later_one_wins() {
         let one = [0, 1, 4];
         let other = [2, 3, 5];
         // The clocks of those who recover first may be ahead.
-        one.iter().for_each(|at| sim.set_time_of_day(*at, seed as i64 % 3));
+        one.iter()
+            .for_each(|at| sim.set_time_of_day(*at, seed as i64 % 3));
         sim.run_for(Duration::from_secs(60));
         for a in one {
             for b in other {
@@ -187,18 +254,30 @@ fn of_two_recovered_halves_the_later_one_wins() {
             }
         }
         // The side with the majority of the three voters loses one, so that it has to be recovered too.
-        let voter =
-            |sim: &Sim, at: &usize| sim.hosts()[*at].control().unwrap().leases().voters().contains(sim.hosts()[*at].id);
+        let voter = |sim: &Sim, at: &usize| {
+            sim.hosts()[*at]
+                .control()
+                .unwrap()
+                .leases()
+                .voters()
+                .contains(sim.hosts()[*at].id)
+        };
         let dead: Vec<usize> = [one, other]
             .iter()
             .filter_map(|side| {
-                let voting: Vec<usize> = side.iter().copied().filter(|at| voter(&sim, at)).collect();
+                let voting: Vec<usize> =
+                    side.iter().copied().filter(|at| voter(&sim, at)).collect();
                 (voting.len() > 1).then(|| voting[0])
             })
             .collect();
         dead.iter().for_each(|at| sim.crash(*at, true));
-        let left =
-            |side: [usize; 3]| side[..2].iter().copied().find(|at| !dead.contains(at)).expect("two managers each");
+        let left = |side: [usize; 3]| {
+            side[..2]
+                .iter()
+                .copied()
+                .find(|at| !dead.contains(at))
+                .expect("two managers each")
+        };
         let first = left(one);
         let second = left(other);
         sim.run_for(Duration::from_secs(10));
@@ -210,8 +289,15 @@ fn of_two_recovered_halves_the_later_one_wins() {
         sim.run_for(Duration::from_secs(10));
         sim.unmute();
         dead.iter().for_each(|at| sim.start(*at));
-        settle(&mut sim, &BTreeMap::from([(ServiceId(1), 3), (ServiceId(3), 1)]));
-        assert!(troubles(&sim, first).contains("service s2"), "seed {seed}: {}", troubles(&sim, first));
+        settle(
+            &mut sim,
+            &BTreeMap::from([(ServiceId(1), 3), (ServiceId(3), 1)]),
+        );
+        assert!(
+            troubles(&sim, first).contains("service s2"),
+            "seed {seed}: {}",
+            troubles(&sim, first)
+        );
     }
 }
 
@@ -252,22 +338,39 @@ fn a_majority_that_lives_keeps_its_state_and_takes_the_recovered_side_back() {
         sim.run_for(Duration::from_secs(seed));
         sim.unmute();
         let healed = sim.now().time;
-        settle(&mut sim, &BTreeMap::from([(ServiceId(1), 5), (ServiceId(2), 1), (ServiceId(4), 1)]));
+        settle(
+            &mut sim,
+            &BTreeMap::from([(ServiceId(1), 5), (ServiceId(2), 1), (ServiceId(4), 1)]),
+        );
         assert!(
-            sim.run_until(Duration::from_secs(60), |sim| (0..5).all(|at| voters(sim, at) == 3)),
+            sim.run_until(Duration::from_secs(60), |sim| (0..5)
+                .all(|at| voters(sim, at) == 3)),
             "three vote again"
         );
-        println!("seed {seed}: one cluster again after {:?}", sim.now().time.since(healed));
+        println!(
+            "seed {seed}: one cluster again after {:?}",
+            sim.now().time.since(healed)
+        );
         assert_eq!(sim.counts.successions, 1);
         let after = running(&sim);
-        let kept = before.iter().filter(|(at, _)| [1, 2, 4].contains(at)).all(|task| after.contains(task));
-        assert!(kept, "seed {seed}: a task on the side of the majority was replaced: {before:?}, now {after:?}");
+        let kept = before
+            .iter()
+            .filter(|(at, _)| [1, 2, 4].contains(at))
+            .all(|task| after.contains(task));
+        assert!(
+            kept,
+            "seed {seed}: a task on the side of the majority was replaced: {before:?}, now {after:?}"
+        );
         let told = troubles(&sim, 0);
         assert!(
             told.contains("service s3") && !told.contains("s2") && !told.contains("node host"),
             "seed {seed}: {told}"
         );
-        assert!((1..3).all(|at| !troubles(&sim, at).contains("recovered")), "seed {seed}: {}", troubles(&sim, 1));
+        assert!(
+            (1..3).all(|at| !troubles(&sim, at).contains("recovered")),
+            "seed {seed}: {}",
+            troubles(&sim, 1)
+        );
         submit(&mut sim, 0, create(5, 1)).expect("all is as it was");
     }
 }
@@ -294,7 +397,10 @@ fn a_majority_goes_on_although_each_of_its_daemons_restarts() {
         sim.crash(1, false);
         sim.unmute();
         sim.start(1);
-        settle(&mut sim, &BTreeMap::from([(ServiceId(1), 1), (ServiceId(3), 1)]));
+        settle(
+            &mut sim,
+            &BTreeMap::from([(ServiceId(1), 1), (ServiceId(3), 1)]),
+        );
     }
 }
 
@@ -324,9 +430,16 @@ fn a_majority_that_comes_back_from_the_dead_follows_the_recovered_manager() {
         sim.unmute();
         sim.run_for(Duration::from_secs(30));
         sim.start(4);
-        settle(&mut sim, &BTreeMap::from([(ServiceId(1), 1), (ServiceId(3), 1)]));
+        settle(
+            &mut sim,
+            &BTreeMap::from([(ServiceId(1), 1), (ServiceId(3), 1)]),
+        );
         assert_eq!(sim.counts.successions, 0);
-        assert!(troubles(&sim, 1).contains("service s2"), "seed {seed}: {}", troubles(&sim, 1));
+        assert!(
+            troubles(&sim, 1).contains("service s2"),
+            "seed {seed}: {}",
+            troubles(&sim, 1)
+        );
     }
 }
 
@@ -342,7 +455,13 @@ fn no_recovery_takes_a_write_from_a_majority_that_lives() {
         let mut sim = managers(seed, count, count + 1 + (seed % 3) as usize);
         // The checks of tasks date them by their managers' clocks, so where those are wrong there are no tasks.
         let are_clocks_wrong = seed % 3 != 0;
-        let hours = |random: &mut StdRng| if are_clocks_wrong { random.random_range(-30..30) } else { 0 };
+        let hours = |random: &mut StdRng| {
+            if are_clocks_wrong {
+                random.random_range(-30..30)
+            } else {
+                0
+            }
+        };
         let replicas = u64::from(!are_clocks_wrong);
         (0..sim.len()).for_each(|at| sim.set_time_of_day(at, hours(&mut random)));
         let mut next = 1;
@@ -362,7 +481,11 @@ fn no_recovery_takes_a_write_from_a_majority_that_lives() {
             part(&mut sim, &away);
             for _ in 0..random.random_range(1..6) {
                 match random.random_range(0..4) {
-                    0 => restart(&mut sim, living[random.random_range(0..living.len())], random.random_range(0..3_000)),
+                    0 => restart(
+                        &mut sim,
+                        living[random.random_range(0..living.len())],
+                        random.random_range(0..3_000),
+                    ),
                     1 => sim.set_time_of_day(random.random_range(0..count), hours(&mut random)),
                     2 => {
                         let at = away[0];
@@ -374,7 +497,13 @@ fn no_recovery_takes_a_write_from_a_majority_that_lives() {
                     }
                     _ => {}
                 }
-                if submit(&mut sim, living[random.random_range(0..living.len())], create(next, replicas)).is_ok() {
+                if submit(
+                    &mut sim,
+                    living[random.random_range(0..living.len())],
+                    create(next, replicas),
+                )
+                .is_ok()
+                {
                     acknowledged.insert(ServiceId(next));
                 }
                 next += 1;
@@ -384,21 +513,36 @@ fn no_recovery_takes_a_write_from_a_majority_that_lives() {
             // Somebody who restarts now meets the recovered manager first, perhaps.
             sim.run_for(Duration::from_millis(random.random_range(0..5_000)));
             if random.random() {
-                restart(&mut sim, living[random.random_range(0..living.len())], random.random_range(0..2_000));
+                restart(
+                    &mut sim,
+                    living[random.random_range(0..living.len())],
+                    random.random_range(0..2_000),
+                );
             }
-            let all_know = |sim: &Sim| (0..count).all(|at| acknowledged.iter().all(|id| knows(sim, at, id.0)));
+            let all_know =
+                |sim: &Sim| (0..count).all(|at| acknowledged.iter().all(|id| knows(sim, at, id.0)));
             let is_whole = |sim: &Sim| {
                 (0..count).all(|at| {
                     sim.hosts()[at].control().is_some_and(|control| {
-                        control.has_quorum(sim.now().time) && control.diverged_for(sim.now().time).is_zero()
+                        control.has_quorum(sim.now().time)
+                            && control.diverged_for(sim.now().time).is_zero()
                     })
                 })
             };
-            let is_done = sim.run_until(Duration::from_secs(120), |sim| all_know(sim) && is_whole(sim));
-            assert!(is_done, "seed {seed}: a write was lost, or no end was found");
+            let is_done = sim.run_until(Duration::from_secs(120), |sim| {
+                all_know(sim) && is_whole(sim)
+            });
+            assert!(
+                is_done,
+                "seed {seed}: a write was lost, or no end was found"
+            );
             sim.run_for(Duration::from_secs(random.random_range(0..15)));
         }
-        assert!(sim.violations().is_empty(), "seed {seed}: {:?}", sim.violations());
+        assert!(
+            sim.violations().is_empty(),
+            "seed {seed}: {:?}",
+            sim.violations()
+        );
         succeeded += sim.counts.successions;
     }
     println!("{recovered} managers were recovered, the cluster went on {succeeded} times");
@@ -418,7 +562,8 @@ fn recoveries_by_any_node_end_in_one_state() {
         for _ in 0..3 {
             // A single voter that is only cut off would be a majority that lives.
             assert!(
-                sim.run_until(Duration::from_secs(120), |sim| (0..3).all(|at| voters(sim, at) == 3)),
+                sim.run_until(Duration::from_secs(120), |sim| (0..3)
+                    .all(|at| voters(sim, at) == 3)),
                 "seed {seed}"
             );
             let sides: Vec<bool> = (0..sim.len()).map(|_| random.random()).collect();
@@ -429,7 +574,8 @@ fn recoveries_by_any_node_end_in_one_state() {
             }
             // No side keeps two of the three managers.
             for at in 0..3 {
-                let is_second = (0..at).any(|other| sim.hosts()[other].is_running() && sides[other] == sides[at]);
+                let is_second = (0..at)
+                    .any(|other| sim.hosts()[other].is_running() && sides[other] == sides[at]);
                 if is_second || random.random_range(0..3) == 0 {
                     sim.crash(at, random.random());
                 }
@@ -455,25 +601,43 @@ fn recoveries_by_any_node_end_in_one_state() {
         }
         let services = |sim: &Sim| -> BTreeMap<ServiceId, u64> {
             let store = sim.hosts()[0].control().expect("it runs").store();
-            store.services().map(|(id, ..)| (id, if id.0 == 1 { 2 } else { 1 })).collect()
+            store
+                .services()
+                .map(|(id, ..)| (id, if id.0 == 1 { 2 } else { 1 }))
+                .collect()
         };
         let is_settled = |sim: &Sim| sim.unsettled(&services(sim)).is_none();
         let settled = sim.run_until(Duration::from_secs(180), is_settled);
         assert!(settled, "seed {seed}: {:?}", sim.unsettled(&services(&sim)));
-        assert!(sim.violations().is_empty(), "seed {seed}: {:?}", sim.violations());
+        assert!(
+            sim.violations().is_empty(),
+            "seed {seed}: {:?}",
+            sim.violations()
+        );
         let kept: BTreeSet<ServiceId> = services(&sim).into_keys().collect();
-        assert!(acknowledged.is_subset(&kept), "seed {seed}: {acknowledged:?} of {kept:?}");
+        assert!(
+            acknowledged.is_subset(&kept),
+            "seed {seed}: {acknowledged:?} of {kept:?}"
+        );
     }
 }
 
 fn knows(sim: &Sim, at: usize, id: u128) -> bool {
-    sim.hosts()[at].control().is_some_and(|control| control.store().service_spec(ServiceId(id)).is_some())
+    sim.hosts()[at]
+        .control()
+        .is_some_and(|control| control.store().service_spec(ServiceId(id)).is_some())
 }
 
 /// Two of three managers store a write while the third is away. One of the two is put back to an earlier copy of its
 /// disk, and the other one fails. Returns the cluster with those two that know nothing of the write.
 fn without_a_witness(seed: u64, faults: Faults) -> Sim {
-    let mut sim = managers_with(Options { faults, ..Options::new(seed, 4) }, 3);
+    let mut sim = managers_with(
+        Options {
+            faults,
+            ..Options::new(seed, 4)
+        },
+        3,
+    );
     sim.crash(2, false);
     let copy = sim.copy_disk(2);
     sim.start(2);
@@ -495,12 +659,23 @@ fn a_manager_with_an_earlier_copy_of_its_disk_is_no_witness() {
     for seed in 0..10 {
         let mut sim = without_a_witness(seed, Faults::default());
         submit(&mut sim, 1, create(3, 1)).expect_err("nobody here knows of an acknowledged write");
-        assert!(troubles(&sim, 2).contains("earlier copy"), "seed {seed}: {}", troubles(&sim, 2));
+        assert!(
+            troubles(&sim, 2).contains("earlier copy"),
+            "seed {seed}: {}",
+            troubles(&sim, 2)
+        );
         sim.start(0);
         let all_know = |sim: &Sim| (0..3).all(|at| knows(sim, at, 2));
-        assert!(sim.run_until(Duration::from_secs(60), all_know), "seed {seed}: an acknowledged write is lost");
+        assert!(
+            sim.run_until(Duration::from_secs(60), all_know),
+            "seed {seed}: an acknowledged write is lost"
+        );
         // It has caught up, and is as good a voter as any other.
-        assert!(sim.run_until(Duration::from_secs(60), |sim| troubles(sim, 2).is_empty()), "{}", troubles(&sim, 2));
+        assert!(
+            sim.run_until(Duration::from_secs(60), |sim| troubles(sim, 2).is_empty()),
+            "{}",
+            troubles(&sim, 2)
+        );
         sim.run_for(Duration::from_secs(5));
         sim.crash(0, false);
         submit(&mut sim, 1, create(4, 1)).expect("two of three are there");
@@ -511,7 +686,13 @@ fn a_manager_with_an_earlier_copy_of_its_disk_is_no_witness() {
 #[test]
 fn without_doubt_in_its_disk_a_manager_helps_to_lose_a_write() {
     let lost = (0..10).filter(|seed| {
-        let mut sim = without_a_witness(*seed, Faults { no_rollback_detection: true, ..Faults::default() });
+        let mut sim = without_a_witness(
+            *seed,
+            Faults {
+                no_rollback_detection: true,
+                ..Faults::default()
+            },
+        );
         submit(&mut sim, 1, create(3, 1)).is_ok() && !knows(&sim, 1, 2)
     });
     assert!(lost.count() > 0, "the simulator does not notice it");
@@ -533,7 +714,10 @@ fn a_manager_with_an_earlier_copy_of_its_disk_acknowledges_nothing_false() {
         sim.start(2);
         for id in 11..=15 {
             submit(&mut sim, 2, create(id, 1)).expect("the other two vote");
-            assert!(sim.run_until(Duration::from_secs(5), |sim| knows(sim, 0, id)), "seed {seed}: {id} does not exist");
+            assert!(
+                sim.run_until(Duration::from_secs(5), |sim| knows(sim, 0, id)),
+                "seed {seed}: {id} does not exist"
+            );
         }
     }
 }
@@ -554,10 +738,17 @@ fn a_removed_service_stays_away_although_an_earlier_copy_of_a_disk_has_it() {
         submit(&mut sim, 0, Write::RemoveService { id: ServiceId(1) }).expect("all are there");
         let has_trace = |sim: &Sim, at: usize| {
             let store = sim.hosts()[at].control().map(|control| control.store());
-            store.is_some_and(|store| store.keys().any(|key| matches!(key, Key::Service(_) | Key::Slot(..))))
+            store.is_some_and(|store| {
+                store
+                    .keys()
+                    .any(|key| matches!(key, Key::Service(_) | Key::Slot(..)))
+            })
         };
         let is_forgotten = |sim: &Sim| !(0..4).any(|at| has_trace(sim, at));
-        assert!(sim.run_until(Duration::from_secs(600), is_forgotten), "seed {seed}: tombstones are not collected");
+        assert!(
+            sim.run_until(Duration::from_secs(600), is_forgotten),
+            "seed {seed}: tombstones are not collected"
+        );
 
         sim.crash(at, false);
         sim.put_back(at, copy);
@@ -565,7 +756,10 @@ fn a_removed_service_stays_away_although_an_earlier_copy_of_a_disk_has_it() {
         assert!(has_trace(&sim, at));
         for _ in 0..300 {
             sim.run_for(Duration::from_millis(100));
-            assert!(!(0..4).any(|other| other != at && knows(&sim, other, 1)), "seed {seed}: the service is back");
+            assert!(
+                !(0..4).any(|other| other != at && knows(&sim, other, 1)),
+                "seed {seed}: the service is back"
+            );
         }
         assert!(!knows(&sim, at, 1), "seed {seed}: it still has the service");
         settle(&mut sim, &BTreeMap::new());

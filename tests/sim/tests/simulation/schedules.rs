@@ -38,46 +38,83 @@ fn job(image: &str, expression: &str) -> Value {
 
 impl Trial {
     fn new(seed: u64) -> Self {
-        Self { sim: Sim::new(Options::new(seed, 4)), started: BTreeMap::new() }
+        Self {
+            sim: Sim::new(Options::new(seed, 4)),
+            started: BTreeMap::new(),
+        }
     }
 
     fn write(&mut self, write: Write) -> Result<Written, WriteError> {
         let request = self.sim.request(0, write);
-        assert!(self.sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()), "no answer");
+        assert!(
+            self.sim
+                .run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some()),
+            "no answer"
+        );
         self.sim.answer(request).expect("just seen").clone()
     }
 
     fn deploy(&mut self, spec: &Value) -> Result<Written, WriteError> {
         let spec = spec.to_string();
-        self.write(match self.worker().store().service(JOB).map(|object| object.index) {
-            None => Write::CreateService { id: JOB, spec, credentials: None },
-            Some(version) => {
-                Write::UpdateService { id: JOB, version, spec, rollback: false, credentials: CredentialsChange::Keep }
-            }
-        })
+        self.write(
+            match self
+                .worker()
+                .store()
+                .service(JOB)
+                .map(|object| object.index)
+            {
+                None => Write::CreateService {
+                    id: JOB,
+                    spec,
+                    credentials: None,
+                },
+                Some(version) => Write::UpdateService {
+                    id: JOB,
+                    version,
+                    spec,
+                    rollback: false,
+                    credentials: CredentialsChange::Keep,
+                },
+            },
+        )
     }
 
     fn pass(&mut self, seconds: u64) {
         for _ in 0..seconds * 20 {
             self.sim.run_for(Duration::from_millis(50));
             for plan in self.sim.hosts().iter().flat_map(|host| host.plans()) {
-                let time = plan.spec.env.iter().find_map(|variable| variable.strip_prefix("SHOAL_SCHEDULED_TIME="));
-                self.started.entry(time.unwrap_or("unscheduled").to_owned()).or_default().insert(plan.task);
+                let time = plan
+                    .spec
+                    .env
+                    .iter()
+                    .find_map(|variable| variable.strip_prefix("SHOAL_SCHEDULED_TIME="));
+                self.started
+                    .entry(time.unwrap_or("unscheduled").to_owned())
+                    .or_default()
+                    .insert(plan.task);
             }
         }
-        assert!(self.sim.violations().is_empty(), "{:?}", self.sim.violations());
+        assert!(
+            self.sim.violations().is_empty(),
+            "{:?}",
+            self.sim.violations()
+        );
     }
 
     /// Sets all clocks to an hour such as `2024-03-31T00`. The minutes stay.
     fn set_clocks(&mut self, hour: &str) {
         let hours = |time: WallTime| i64::try_from(time.0 / HOUR_NANOS).expect("hours are few");
-        let offset = hours(WallTime::parse_loosely(hour).expect("an hour")) - hours(self.sim.now().wall);
+        let offset =
+            hours(WallTime::parse_loosely(hour).expect("an hour")) - hours(self.sim.now().wall);
         (0..self.sim.len()).for_each(|at| self.sim.set_time_of_day(at, offset));
     }
 
     /// Returns the time of each container that has run.
     fn times(&self) -> Vec<&str> {
-        self.started.iter().flat_map(|(time, tasks)| tasks.iter().map(move |_| time.as_str())).collect()
+        self.started
+            .iter()
+            .flat_map(|(time, tasks)| tasks.iter().map(move |_| time.as_str()))
+            .collect()
     }
 
     fn worker(&self) -> &Control {
@@ -109,13 +146,26 @@ fn each_time_starts_one_run_whenever_the_holder_dies() {
         for round in 0..6 {
             let next = trial.runs().next.unwrap();
             want.push(format!("{:.19}Z", next.to_string()));
-            trial.sim.run_for(next.since(trial.sim.now().wall).saturating_sub(Duration::from_millis(50)));
+            trial.sim.run_for(
+                next.since(trial.sim.now().wall)
+                    .saturating_sub(Duration::from_millis(50)),
+            );
             let holder = holder_of(&trial.sim, LeaseId::CATALOG).unwrap();
             if round % 2 == 0 {
-                trial.sim.run_for(Duration::from_millis((seed * 3 + round) * 75));
+                trial
+                    .sim
+                    .run_for(Duration::from_millis((seed * 3 + round) * 75));
             } else {
                 // The holder knows that the run has started, and the others may not.
-                let next_at = |sim: &Sim| sim.hosts()[holder].control()?.store().service(JOB)?.runs.as_ref()?.next;
+                let next_at = |sim: &Sim| {
+                    sim.hosts()[holder]
+                        .control()?
+                        .store()
+                        .service(JOB)?
+                        .runs
+                        .as_ref()?
+                        .next
+                };
                 let has_started = |_| {
                     trial.sim.run_for(Duration::from_millis(1));
                     next_at(&trial.sim) > Some(next)
@@ -128,13 +178,20 @@ fn each_time_starts_one_run_whenever_the_holder_dies() {
             trial.pass(7);
         }
         assert_eq!(trial.times(), want, "seed {seed}");
-        assert_eq!((trial.runs().skipped, &trial.runs().last_failure), (0, &None), "seed {seed}");
+        assert_eq!(
+            (trial.runs().skipped, &trial.runs().last_failure),
+            (0, &None),
+            "seed {seed}"
+        );
     }
 }
 
 #[test]
 fn summer_time_gives_one_run_in_the_night_of_either_change() {
-    for (day, want) in [("2024-03-31", "2024-03-31T01:00:00Z"), ("2024-10-27", "2024-10-27T00:14:00Z")] {
+    for (day, want) in [
+        ("2024-03-31", "2024-03-31T01:00:00Z"),
+        ("2024-10-27", "2024-10-27T00:14:00Z"),
+    ] {
         let mut trial = Trial::new(1);
         trial.set_clocks(&format!("{day}T00"));
         trial.pass(3);
@@ -163,7 +220,10 @@ fn one_wrong_clock_changes_nothing_and_without_a_majority_nothing_starts() {
         assert_eq!(trial.times().len(), 1, "no two clocks agree");
         trial.sim.set_time_of_day(holder, 0);
         trial.pass(8);
-        assert_eq!(trial.times(), ["2023-11-14T22:14:00Z", "2023-11-14T22:16:00Z"]);
+        assert_eq!(
+            trial.times(),
+            ["2023-11-14T22:14:00Z", "2023-11-14T22:16:00Z"]
+        );
     }
 }
 
@@ -172,12 +232,29 @@ fn clocks_that_were_all_wrong_neither_block_nor_repeat_runs() {
     let mut trial = Trial::new(3);
     trial.deploy(&job(JOB_IMAGE, "14 * * * *")).unwrap();
     trial.pass(45);
-    for hour in ["1999-01-01T00", "2023-11-14T22", "2033-01-01T00", "2023-11-14T22", "2023-11-14T23"] {
+    for hour in [
+        "1999-01-01T00",
+        "2023-11-14T22",
+        "2033-01-01T00",
+        "2023-11-14T22",
+        "2023-11-14T23",
+    ] {
         trial.set_clocks(hour);
         trial.pass(STEP_SECONDS);
     }
-    assert_eq!(trial.times(), ["2023-11-14T22:14:00Z", "2023-11-14T23:14:00Z", "2033-01-01T00:14:00Z"]);
-    assert!(trial.status().contains("clocks went back from 2033-01-01"), "{}", trial.status());
+    assert_eq!(
+        trial.times(),
+        [
+            "2023-11-14T22:14:00Z",
+            "2023-11-14T23:14:00Z",
+            "2033-01-01T00:14:00Z"
+        ]
+    );
+    assert!(
+        trial.status().contains("clocks went back from 2033-01-01"),
+        "{}",
+        trial.status()
+    );
 }
 
 #[test]
@@ -191,7 +268,12 @@ fn an_outage_is_followed_by_one_run_unless_its_deadline_has_passed() {
         (0..4).for_each(|at| trial.sim.start(at));
         trial.pass(20);
         assert_eq!(trial.times(), ["2023-12-20T02:00:00Z"]);
-        assert_eq!(trial.status().contains("2023-12-23 03:00:00 CET failed: it was not started within 6h"), is_missed);
+        assert_eq!(
+            trial
+                .status()
+                .contains("2023-12-23 03:00:00 CET failed: it was not started within 6h"),
+            is_missed
+        );
     }
 }
 
@@ -204,18 +286,37 @@ fn a_run_that_hangs_outlives_a_deployment_skips_others_and_ends_at_its_limit() {
     trial.pass(40);
     spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(JOB_IMAGE);
     trial.deploy(&spec).unwrap();
-    assert!(trial.write(Write::RunJob { id: JOB }).unwrap_err().to_string().contains("is in progress"));
+    assert!(
+        trial
+            .write(Write::RunJob { id: JOB })
+            .unwrap_err()
+            .to_string()
+            .contains("is in progress")
+    );
     trial.pass(30);
-    assert_eq!((trial.runs().skipped, trial.sim.hosts()[3].running().count()), (2, 0));
-    assert!(trial.status().contains("it did not end within 25s"), "{}", trial.status());
+    assert_eq!(
+        (trial.runs().skipped, trial.sim.hosts()[3].running().count()),
+        (2, 0)
+    );
+    assert!(
+        trial.status().contains("it did not end within 25s"),
+        "{}",
+        trial.status()
+    );
     trial.pass(25);
-    assert_eq!(trial.times(), ["2023-11-14T22:14:00Z", "2023-11-14T22:14:50Z"]);
+    assert_eq!(
+        trial.times(),
+        ["2023-11-14T22:14:00Z", "2023-11-14T22:14:50Z"]
+    );
     assert!(!trial.runs().is_failing);
 }
 
 #[test]
 fn a_failed_run_keeps_its_task_beyond_the_history_and_only_a_command_starts_another() {
-    for (mode, attempts) in [(json!({"ReplicatedJob": {}}), 0), (json!({"GlobalJob": {}}), 2)] {
+    for (mode, attempts) in [
+        (json!({"ReplicatedJob": {}}), 0),
+        (json!({"GlobalJob": {}}), 2),
+    ] {
         let mut trial = Trial::new(6);
         let mut spec = job(CRASHING_IMAGE, "@yearly");
         spec["Mode"] = mode;
@@ -226,25 +327,54 @@ fn a_failed_run_keeps_its_task_beyond_the_history_and_only_a_command_starts_anot
         spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(JOB_IMAGE);
         let version = trial.deploy(&spec).unwrap().index;
         trial.pass(3);
-        assert_eq!((trial.times().len(), trial.runs().is_failing), (attempts + 1, true));
-        let failed = trial.runs().last_failure.as_ref().and_then(|failure| failure.task).unwrap();
+        assert_eq!(
+            (trial.times().len(), trial.runs().is_failing),
+            (attempts + 1, true)
+        );
+        let failed = trial
+            .runs()
+            .last_failure
+            .as_ref()
+            .and_then(|failure| failure.task)
+            .unwrap();
         for _ in 0..7 {
             trial.write(Write::RunJob { id: JOB }).unwrap();
             trial.pass(5);
         }
-        let kept: Vec<_> =
-            trial.worker().store().slots(JOB).flat_map(|(_, slot)| &slot.tasks).map(|task| task.id).collect();
+        let kept: Vec<_> = trial
+            .worker()
+            .store()
+            .slots(JOB)
+            .flat_map(|(_, slot)| &slot.tasks)
+            .map(|task| task.id)
+            .collect();
         assert_eq!((kept.len(), kept.last()), (6, Some(&failed)));
-        assert_eq!((trial.runs().is_failing, trial.object().index), (false, version));
+        assert_eq!(
+            (trial.runs().is_failing, trial.object().index),
+            (false, version)
+        );
     }
 }
 
 #[test]
 fn a_label_from_before_the_upgrade_is_only_a_label() {
-    let sim = Sim::new(Options { level: Level(3), ..Options::new(7, 4) });
-    let mut trial = Trial { sim, started: BTreeMap::new() };
+    let sim = Sim::new(Options {
+        level: Level(3),
+        ..Options::new(7, 4)
+    });
+    let mut trial = Trial {
+        sim,
+        started: BTreeMap::new(),
+    };
     trial.deploy(&job(JOB_IMAGE, "* * * * * *")).unwrap();
     trial.pass(10);
-    assert_eq!((trial.times(), &trial.object().runs), (vec!["unscheduled"], &None));
-    assert!(trial.status().contains("has no effect until"), "{}", trial.status());
+    assert_eq!(
+        (trial.times(), &trial.object().runs),
+        (vec!["unscheduled"], &None)
+    );
+    assert!(
+        trial.status().contains("has no effect until"),
+        "{}",
+        trial.status()
+    );
 }

@@ -27,19 +27,28 @@ struct Run {
 
 fn create(policy: &str, constraints: &[&str]) -> Write {
     let mut spec = shoal_sim::spec("db", 1, 0);
-    let mount = |name: &str| json!({"Type": "volume", "Source": name, "Target": format!("/{name}")});
+    let mount =
+        |name: &str| json!({"Type": "volume", "Source": name, "Target": format!("/{name}")});
     spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = Value::from_iter(VOLUMES.map(mount));
     spec["TaskTemplate"]["Placement"] = json!({"Constraints": constraints});
     spec["Labels"] = json!({"shoal.standby": "1s", "shoal.on-node-loss": policy});
     if policy == "promote" {
         spec["Labels"]["shoal.patience"] = "2s".into();
     }
-    Write::CreateService { id: ServiceId(1), spec: spec.to_string(), credentials: None }
+    Write::CreateService {
+        id: ServiceId(1),
+        spec: spec.to_string(),
+        credentials: None,
+    }
 }
 
 impl Run {
     fn new(seed: u64, nodes: usize, service: Write) -> Self {
-        let mut run = Self { sim: Sim::new(Options::new(seed, nodes)), seed, rows: 0 };
+        let mut run = Self {
+            sim: Sim::new(Options::new(seed, nodes)),
+            seed,
+            rows: 0,
+        };
         run.sim.request(0, service);
         run.settle();
         run
@@ -52,42 +61,82 @@ impl Run {
             self.sim.step_volumes();
             for host in self.writers() {
                 let volumes = &mut self.sim.storage_mut(host).volumes;
-                assert_eq!(volumes["db"].rows, volumes["log"].rows, "not of one moment; SHOAL_SEED={}", self.seed);
-                assert!(self.rows == 0 || !volumes["db"].rows.is_empty(), "an empty volume; SHOAL_SEED={}", self.seed);
-                volumes.values_mut().for_each(|volume| volume.rows.push(self.rows));
+                assert_eq!(
+                    volumes["db"].rows, volumes["log"].rows,
+                    "not of one moment; SHOAL_SEED={}",
+                    self.seed
+                );
+                assert!(
+                    self.rows == 0 || !volumes["db"].rows.is_empty(),
+                    "an empty volume; SHOAL_SEED={}",
+                    self.seed
+                );
+                volumes
+                    .values_mut()
+                    .for_each(|volume| volume.rows.push(self.rows));
                 self.rows += 1;
             }
         }
     }
 
     fn writers(&self) -> Vec<usize> {
-        (0..self.sim.len()).filter(|host| !self.sim.volumes_in_use(*host).is_empty()).collect()
+        (0..self.sim.len())
+            .filter(|host| !self.sim.volumes_in_use(*host).is_empty())
+            .collect()
     }
 
     /// Returns the newest record that any daemon has, with the hosts of its primary and its standby.
     fn record(&self) -> (VolumeRecord, [usize; 2]) {
-        let records = self.sim.hosts().iter().filter_map(|host| host.control()?.store().volume("db"));
-        let record = records.max_by_key(|record| record.identity.generation).expect("the volume has a record");
-        let host = |id| self.sim.hosts().iter().position(|host| Some(host.id) == id).expect("a standby is chosen");
-        (record.clone(), [host(Some(record.primary)), host(record.standby)])
+        let records = self
+            .sim
+            .hosts()
+            .iter()
+            .filter_map(|host| host.control()?.store().volume("db"));
+        let record = records
+            .max_by_key(|record| record.identity.generation)
+            .expect("the volume has a record");
+        let host = |id| {
+            self.sim
+                .hosts()
+                .iter()
+                .position(|host| Some(host.id) == id)
+                .expect("a standby is chosen")
+        };
+        (
+            record.clone(),
+            [host(Some(record.primary)), host(record.standby)],
+        )
     }
 
     fn decide<T>(&self, host: usize, decide: impl FnOnce(Facts<'_>) -> T) -> Option<T> {
         let control = self.sim.hosts()[host].control()?;
-        Some(with_facts(control.store(), control.nodes(), self.sim.now().time, decide))
+        Some(with_facts(
+            control.store(),
+            control.nodes(),
+            self.sim.now().time,
+            decide,
+        ))
     }
 
     fn promote(&mut self, host: usize, force: bool) {
         let now = self.sim.now().wall;
-        if let Some(Ok((_, changes))) = self.decide(host, |facts| promotion::by_request(facts, "db", force, now)) {
+        if let Some(Ok((_, changes))) =
+            self.decide(host, |facts| promotion::by_request(facts, "db", force, now))
+        {
             self.sim.request(host, Write::UpdateVolumes { changes });
         }
     }
 
     fn problems(&self) -> String {
         let mut findings = Findings::default();
-        self.decide(0, |facts| health::check(facts, self.sim.now().wall, &mut findings));
-        findings.problems.into_iter().map(|problem| problem.message).collect()
+        self.decide(0, |facts| {
+            health::check(facts, self.sim.now().wall, &mut findings)
+        });
+        findings
+            .problems
+            .into_iter()
+            .map(|problem| problem.message)
+            .collect()
     }
 
     /// Checks that one task runs, on the newest generation and with a copy, and that every row is still in a volume.
@@ -96,37 +145,85 @@ impl Run {
         let (record, [primary, standby]) = self.record();
         let context = format!("{record:?} {}; SHOAL_SEED={}", self.problems(), self.seed);
         assert_eq!(self.writers(), [primary], "{context}");
-        assert!(self.problems().is_empty() && primary != standby, "{context}");
+        assert!(
+            self.problems().is_empty() && primary != standby,
+            "{context}"
+        );
         let mut kept: BTreeSet<u64> = BTreeSet::new();
         for (index, host) in self.sim.hosts().iter().enumerate() {
             let storage = &host.storage;
             let identity = storage.volumes.get("db").and_then(|volume| volume.identity);
-            assert_eq!(identity, (index == primary).then_some(record.identity), "{context}");
-            assert_eq!(storage.copies.len(), if index == standby { 2 } else { 0 }, "{context}");
-            kept.extend(storage.volumes.values().map(|volume| &volume.rows).chain(&storage.aside).flatten());
+            assert_eq!(
+                identity,
+                (index == primary).then_some(record.identity),
+                "{context}"
+            );
+            assert_eq!(
+                storage.copies.len(),
+                if index == standby { 2 } else { 0 },
+                "{context}"
+            );
+            kept.extend(
+                storage
+                    .volumes
+                    .values()
+                    .map(|volume| &volume.rows)
+                    .chain(&storage.aside)
+                    .flatten(),
+            );
         }
-        assert_eq!(kept.len() as u64, self.rows, "a volume was removed: {context}");
+        assert_eq!(
+            kept.len() as u64,
+            self.rows,
+            "a volume was removed: {context}"
+        );
     }
 }
 
 #[test]
 fn promotions_and_returns_leave_no_task_on_an_older_generation_and_remove_no_volume() {
-    let one = std::env::var("SHOAL_SEED").ok().and_then(|seed| seed.parse::<u64>().ok());
-    let count = if std::env::var_os("SHOAL_MORE_SEEDS").is_some() { 200 } else { 8 };
+    let one = std::env::var("SHOAL_SEED")
+        .ok()
+        .and_then(|seed| seed.parse::<u64>().ok());
+    let count = if std::env::var_os("SHOAL_MORE_SEEDS").is_some() {
+        200
+    } else {
+        8
+    };
     let mut promotions = 0;
     for seed in one.map_or(0..count, |seed| seed..seed + 1) {
         let mut random = StdRng::seed_from_u64(seed);
-        let mut run = Run::new(seed, 4, create(if seed % 2 == 0 { "promote" } else { "wait" }, &[]));
+        let mut run = Run::new(
+            seed,
+            4,
+            create(if seed % 2 == 0 { "promote" } else { "wait" }, &[]),
+        );
         for _ in 0..25 {
             let (_, [primary, standby]) = run.record();
-            let host = [primary, primary, standby, random.random_range(0..4)][random.random_range(0..4)];
-            let are_enough_up = run.sim.hosts().iter().filter(|host| host.is_running()).count() > 1;
+            let host =
+                [primary, primary, standby, random.random_range(0..4)][random.random_range(0..4)];
+            let are_enough_up = run
+                .sim
+                .hosts()
+                .iter()
+                .filter(|host| host.is_running())
+                .count()
+                > 1;
             match random.random_range(0..8) {
-                0 | 1 if are_enough_up && run.sim.hosts()[host].is_running() => run.sim.crash(host, random.random()),
+                0 | 1 if are_enough_up && run.sim.hosts()[host].is_running() => {
+                    run.sim.crash(host, random.random())
+                }
                 2 => run.sim.cut(host),
                 3 | 4 => run.promote(random.random_range(0..3), random.random()),
                 // An operator creates an empty volume of the same name.
-                5 => _ = run.sim.storage_mut(host).volumes.entry("db".to_owned()).or_default(),
+                5 => {
+                    _ = run
+                        .sim
+                        .storage_mut(host)
+                        .volumes
+                        .entry("db".to_owned())
+                        .or_default()
+                }
                 _ => run.sim.end_faults(),
             }
             run.pass(random.random_range(0..8));
@@ -151,7 +248,11 @@ fn a_late_copy_fails_the_status_and_is_promoted_only_by_hand() {
     run.sim.crash(primary, true);
     run.sim.start(standby);
     run.pass(60);
-    assert!(run.writers().is_empty() && run.problems().contains("shoal volume promote db"), "{}", run.problems());
+    assert!(
+        run.writers().is_empty() && run.problems().contains("shoal volume promote db"),
+        "{}",
+        run.problems()
+    );
     run.promote(0, false);
     run.pass(10);
     assert_eq!(run.writers(), [standby]);
@@ -162,30 +263,67 @@ fn a_service_whose_data_are_gone_waits_for_a_restore_and_takes_no_older_namesake
     let mut run = Run::new(2, 7, create("wait", &["node.role==worker"]));
     let (_, lost) = run.record();
     let backup = run.sim.storage_mut(lost[0]).volumes["db"].rows.clone();
-    let stale = (3..7).find(|host| !lost.contains(host)).expect("there are four workers");
-    run.sim.storage_mut(stale).volumes.extend(VOLUMES.map(|name| (name.to_owned(), Volume::default())));
+    let stale = (3..7)
+        .find(|host| !lost.contains(host))
+        .expect("there are four workers");
+    run.sim
+        .storage_mut(stale)
+        .volumes
+        .extend(VOLUMES.map(|name| (name.to_owned(), Volume::default())));
     run.pass(5);
     for host in lost {
         run.sim.crash(host, true);
-        run.sim.request(0, Write::RemoveNode { id: run.sim.hosts()[host].id, force: true });
+        run.sim.request(
+            0,
+            Write::RemoveNode {
+                id: run.sim.hosts()[host].id,
+                force: true,
+            },
+        );
     }
     run.pass(60);
-    assert!(run.writers().is_empty() && run.problems().contains("shoal volume restore"), "{}", run.problems());
-    let new = (3..7).rfind(|host| !lost.contains(host)).expect("two workers are left");
+    assert!(
+        run.writers().is_empty() && run.problems().contains("shoal volume restore"),
+        "{}",
+        run.problems()
+    );
+    let new = (3..7)
+        .rfind(|host| !lost.contains(host))
+        .expect("two workers are left");
     for name in VOLUMES {
-        run.sim.storage_mut(new).volumes.insert(name.to_owned(), Volume { identity: None, rows: backup.clone() });
+        run.sim.storage_mut(new).volumes.insert(
+            name.to_owned(),
+            Volume {
+                identity: None,
+                rows: backup.clone(),
+            },
+        );
         run.pass(20);
     }
-    assert!(run.writers().is_empty() && run.problems().contains("another volume of that"), "{}", run.problems());
+    assert!(
+        run.writers().is_empty() && run.problems().contains("another volume of that"),
+        "{}",
+        run.problems()
+    );
     run.sim.storage_mut(stale).volumes.clear();
     run.pass(20);
-    assert_eq!((run.writers(), run.record().1[0], run.problems()), (vec![new], new, String::new()));
+    assert_eq!(
+        (run.writers(), run.record().1[0], run.problems()),
+        (vec![new], new, String::new())
+    );
 }
 
 #[test]
 fn a_standby_is_refused_before_the_upgrade_is_finished() {
-    let mut sim = Sim::new(Options { level: Level(3), ..Options::new(3, 1) });
+    let mut sim = Sim::new(Options {
+        level: Level(3),
+        ..Options::new(3, 1)
+    });
     let request = sim.request(0, create("wait", &[]));
     sim.run_for(Duration::from_secs(20));
-    assert!(format!("{:?}", sim.answer(request)).contains("shoal upgrade finish"), "{:?}", sim.answer(request));
+    assert!(
+        format!("{:?}", sim.answer(request)).contains("shoal upgrade finish"),
+        "{:?}",
+        sim.answer(request)
+    );
 }

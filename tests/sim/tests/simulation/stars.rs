@@ -5,11 +5,20 @@ use shoal_control::view::Health;
 use super::*;
 
 fn health(sim: &Sim, at: usize, of: usize) -> Health {
-    sim.hosts()[at].control().expect("it runs").nodes().health(sim.hosts()[of].id)
+    sim.hosts()[at]
+        .control()
+        .expect("it runs")
+        .nodes()
+        .health(sim.hosts()[of].id)
 }
 
 fn links(sim: &Sim, at: usize) -> usize {
-    sim.hosts()[at].control().expect("it runs").nodes().connected().len()
+    sim.hosts()[at]
+        .control()
+        .expect("it runs")
+        .nodes()
+        .connected()
+        .len()
 }
 
 /// Returns a cluster with one task for each node.
@@ -27,7 +36,10 @@ fn a_worker_knows_all_nodes_with_nine_links() {
     let (sim, _) = busy(Options::new(1, 40));
     for at in 0..sim.len() {
         assert_eq!(links(&sim, at), if at < 3 { 39 } else { 9 }, "node {at}");
-        assert!((0..sim.len()).all(|of| health(&sim, at, of) == Health::Alive), "node {at}");
+        assert!(
+            (0..sim.len()).all(|of| health(&sim, at, of) == Health::Alive),
+            "node {at}"
+        );
     }
 }
 
@@ -35,7 +47,11 @@ fn a_worker_knows_all_nodes_with_nine_links() {
 fn a_tenth_of_the_nodes_lose_power_and_no_other_one_is_called_dead() {
     for (seed, nodes) in [(1, 40), (2, 100)] {
         let violations = outage::run(Options::new(seed, nodes));
-        assert_eq!(violations, [], "replay: scripts/sim {seed} --scenario outage --nodes {nodes}");
+        assert_eq!(
+            violations,
+            [],
+            "replay: scripts/sim {seed} --scenario outage --nodes {nodes}"
+        );
     }
 }
 
@@ -56,7 +72,9 @@ fn a_new_holder_sends_no_slot_again() {
     let holder = holder_of(&sim, LeaseId::of_service(web)).unwrap();
     let epochs = |sim: &Sim| -> BTreeSet<(u64, u64)> {
         let store = sim.hosts()[39].control().unwrap().store();
-        let stamps = store.slots(web).filter_map(|(name, _)| store.stamp(&shoal_protocol::Key::Slot(web, name)));
+        let stamps = store
+            .slots(web)
+            .filter_map(|(name, _)| store.stamp(&shoal_protocol::Key::Slot(web, name)));
         stamps.map(|stamp| (stamp.epoch, stamp.seq)).collect()
     };
     let before = epochs(&sim).last().unwrap().0;
@@ -64,7 +82,11 @@ fn a_new_holder_sends_no_slot_again() {
     settle(&mut sim, &wanted);
     let after = epochs(&sim);
     assert!(after.iter().all(|(epoch, _)| *epoch > before), "{after:?}");
-    assert_eq!(after.len(), 2, "only the slot of the lost task has a stamp of its own: {after:?}");
+    assert_eq!(
+        after.len(),
+        2,
+        "only the slot of the lost task has a stamp of its own: {after:?}"
+    );
 }
 
 #[test]
@@ -76,8 +98,17 @@ fn a_cluster_becomes_a_star_while_it_is_upgraded() {
 
 #[test]
 fn stars_hold_in_storms() {
-    for (seed, nodes, mesh_limit) in (0..12).map(|seed| (seed, 6 + seed as usize, 3)).chain([(12, 40, 32)]) {
-        let Report { violations, .. } = workload::run(Options { mesh_limit, ..Options::new(seed, nodes) });
-        assert!(violations.is_empty(), "--nodes {nodes} --mesh-limit {mesh_limit}: {violations:#?}");
+    for (seed, nodes, mesh_limit) in (0..12)
+        .map(|seed| (seed, 6 + seed as usize, 3))
+        .chain([(12, 40, 32)])
+    {
+        let Report { violations, .. } = workload::run(Options {
+            mesh_limit,
+            ..Options::new(seed, nodes)
+        });
+        assert!(
+            violations.is_empty(),
+            "--nodes {nodes} --mesh-limit {mesh_limit}: {violations:#?}"
+        );
     }
 }

@@ -13,7 +13,10 @@ const PARTS: u64 = 4;
 
 /// Returns the seeds to run: those of a part, or only `SHOAL_SEED` if it is set.
 fn seeds(part: u64) -> Vec<u64> {
-    match std::env::var("SHOAL_SEED").ok().and_then(|seed| seed.parse().ok()) {
+    match std::env::var("SHOAL_SEED")
+        .ok()
+        .and_then(|seed| seed.parse().ok())
+    {
         Some(seed) => vec![seed],
         None => (0..SEEDS).filter(|seed| seed % PARTS == part).collect(),
     }
@@ -25,14 +28,31 @@ fn storm(part: u64) {
     let seeds = seeds(part);
     for &seed in &seeds {
         let options = Options::new(seed, 3 + (seed % 7) as usize);
-        let Report { violations, counts: seen, acknowledged: writes } = workload::run(options);
+        let Report {
+            violations,
+            counts: seen,
+            acknowledged: writes,
+        } = workload::run(options);
         assert!(violations.is_empty(), "{violations:#?}");
         counts += seen;
         acknowledged += writes;
     }
-    println!("{} seeds, {acknowledged} acknowledged writes, {counts:?}", seeds.len());
+    println!(
+        "{} seeds, {acknowledged} acknowledged writes, {counts:?}",
+        seeds.len()
+    );
     if seeds.len() > 1 {
-        let Counts { crashes, cuts, lost, delayed, pauses, roles, rotations, unread: _, .. } = counts;
+        let Counts {
+            crashes,
+            cuts,
+            lost,
+            delayed,
+            pauses,
+            roles,
+            rotations,
+            unread: _,
+            ..
+        } = counts;
         for (name, count) in [
             ("crashes", crashes),
             ("cuts", cuts),
@@ -44,7 +64,10 @@ fn storm(part: u64) {
         ] {
             assert!(count > 0, "no {name} happened, so the run proves nothing");
         }
-        assert!(acknowledged > 0, "no write was acknowledged, so the run proves nothing");
+        assert!(
+            acknowledged > 0,
+            "no write was acknowledged, so the run proves nothing"
+        );
     }
 }
 
@@ -74,7 +97,11 @@ fn upgrades_in_any_order_restart_nothing() {
     let mut back = 0;
     for seed in seeds(0) {
         let outcome = upgrades::run(seed);
-        assert_eq!(outcome.violations, [], "replay: scripts/sim {seed} --scenario upgrades");
+        assert_eq!(
+            outcome.violations,
+            [],
+            "replay: scripts/sim {seed} --scenario upgrades"
+        );
         (upgraded, back) = (upgraded + outcome.upgraded, back + outcome.back);
     }
     println!("{upgraded} upgrades, {back} returns to the version before");
@@ -84,14 +111,20 @@ fn upgrades_in_any_order_restart_nothing() {
 /// Runs seeds until one has a violation, and returns that.
 fn first_violation(faults: Faults) -> Option<String> {
     (0..SEARCHED).find_map(|seed| {
-        let options = Options { faults, ..Options::new(seed, 3 + (seed % 7) as usize) };
+        let options = Options {
+            faults,
+            ..Options::new(seed, 3 + (seed % 7) as usize)
+        };
         workload::run(options).violations.into_iter().next()
     })
 }
 
 #[test]
 fn without_repair_documents_stay_apart() {
-    let faults = Faults { no_repair: true, ..Faults::default() };
+    let faults = Faults {
+        no_repair: true,
+        ..Faults::default()
+    };
     let violation = first_violation(faults).expect("lost messages must show");
     assert!(violation.contains("not settled"), "{violation}");
 }
@@ -99,9 +132,17 @@ fn without_repair_documents_stay_apart() {
 #[test]
 #[ignore = "searches for minutes"]
 fn without_a_restarted_voters_wait_two_nodes_hold_a_lease() {
-    let leases = lease::Faults { forget_grants_on_restart: true, no_restart_wait: true, ..lease::Faults::default() };
+    let leases = lease::Faults {
+        forget_grants_on_restart: true,
+        no_restart_wait: true,
+        ..lease::Faults::default()
+    };
     // A voter that doubts its disk waits for others, which hides the fault in most runs.
-    let faults = Faults { leases, no_rollback_detection: true, ..Faults::default() };
+    let faults = Faults {
+        leases,
+        no_rollback_detection: true,
+        ..Faults::default()
+    };
     let violation = first_violation(faults).expect("a forgotten grant must show");
     assert!(violation.contains("lease"), "{violation}");
 }

@@ -4,14 +4,17 @@ use super::*;
 
 /// Updates a service with four tasks to `image`. The holder of its shard dies after `until_crash` and comes back 3 s
 /// later. Returns the final state of the update and the images that the tasks run.
-fn update_without_its_holder(seed: u64, image: &str, until_crash: Duration) -> (UpdateState, Vec<String>) {
+fn update_without_its_holder(
+    seed: u64,
+    image: &str,
+    until_crash: Duration,
+) -> (UpdateState, Vec<String>) {
     let mut sim = Sim::new(Options::new(seed, 5));
     let web = service(&mut sim, 0, 7, 4);
     settle(&mut sim, &BTreeMap::from([(web, 4)]));
     change(&mut sim, 0, web, |spec| {
         spec["TaskTemplate"]["ContainerSpec"]["Image"] = image.into();
-        spec["UpdateConfig"] =
-            serde_json::json!({"Parallelism": 1, "Monitor": 500_000_000, "FailureAction": "rollback"});
+        spec["UpdateConfig"] = serde_json::json!({"Parallelism": 1, "Monitor": 500_000_000, "FailureAction": "rollback"});
         spec["RollbackConfig"] = serde_json::json!({"Parallelism": 1, "Monitor": 500_000_000});
     });
     sim.run_for(until_crash);
@@ -21,18 +24,33 @@ fn update_without_its_holder(seed: u64, image: &str, until_crash: Duration) -> (
         sim.run_for(Duration::from_secs(3));
         sim.start(holder);
     }
-    let progress = |sim: &Sim| sim.hosts()[0].control().and_then(|control| control.store().progress(web).cloned());
+    let progress = |sim: &Sim| {
+        sim.hosts()[0]
+            .control()
+            .and_then(|control| control.store().progress(web).cloned())
+    };
     let is_over = |sim: &Sim| {
-        let ends = [UpdateState::Completed, UpdateState::Paused, UpdateState::RollbackCompleted];
+        let ends = [
+            UpdateState::Completed,
+            UpdateState::Paused,
+            UpdateState::RollbackCompleted,
+        ];
         progress(sim).is_some_and(|progress| ends.contains(&progress.state))
     };
-    assert!(sim.run_until(Duration::from_secs(120), is_over), "seed {seed}: {:?}", progress(&sim));
+    assert!(
+        sim.run_until(Duration::from_secs(120), is_over),
+        "seed {seed}: {:?}",
+        progress(&sim)
+    );
     settle(&mut sim, &BTreeMap::from([(web, 4)]));
     let control = sim.hosts()[0].control().expect("it runs");
     let image_of = |task: &SlotTask| -> String {
         let template = control.store().template(web, task).expect("it is there");
         let template: serde_json::Value = serde_json::from_str(template).expect("it was JSON");
-        template["ContainerSpec"]["Image"].as_str().unwrap_or_default().to_owned()
+        template["ContainerSpec"]["Image"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned()
     };
     let slots = control.store().slots(web);
     let images = slots.flat_map(|(_, slot)| slot.current().map(image_of).collect::<Vec<_>>());
@@ -44,7 +62,11 @@ fn an_update_goes_on_when_its_holder_dies_at_any_moment() {
     for seed in 0..40 {
         let until_crash = Duration::from_millis(seed * 100);
         let (state, images) = update_without_its_holder(seed, "better", until_crash);
-        assert_eq!((state, images), (UpdateState::Completed, vec!["better".to_owned(); 4]), "seed {seed}");
+        assert_eq!(
+            (state, images),
+            (UpdateState::Completed, vec!["better".to_owned(); 4]),
+            "seed {seed}"
+        );
     }
 }
 
@@ -53,7 +75,11 @@ fn a_failing_update_is_rolled_back_when_its_holder_dies_at_any_moment() {
     for seed in 0..40 {
         let until_crash = Duration::from_millis(seed * 100);
         let (state, images) = update_without_its_holder(seed, BROKEN_IMAGE, until_crash);
-        assert_eq!((state, images), (UpdateState::RollbackCompleted, vec!["fake".to_owned(); 4]), "seed {seed}");
+        assert_eq!(
+            (state, images),
+            (UpdateState::RollbackCompleted, vec!["fake".to_owned(); 4]),
+            "seed {seed}"
+        );
     }
 }
 
@@ -63,7 +89,9 @@ fn a_failing_update_is_rolled_back_when_its_holder_dies_at_any_moment() {
 fn nothing_that_runs_is_stopped_for_what_cannot_be_prepared() {
     let image = |image: &'static str| {
         move |sim: &mut Sim, web| {
-            change(sim, 0, web, |spec| spec["TaskTemplate"]["ContainerSpec"]["Image"] = image.into())
+            change(sim, 0, web, |spec| {
+                spec["TaskTemplate"]["ContainerSpec"]["Image"] = image.into()
+            })
         }
     };
     let set = |sim: &mut Sim, nodes: std::ops::Range<usize>, availability| {
@@ -78,17 +106,24 @@ fn nothing_that_runs_is_stopped_for_what_cannot_be_prepared() {
     };
     let constrain = |sim: &mut Sim, web| {
         let constraints = serde_json::json!(["node.role==worker"]);
-        change(sim, 0, web, |spec| spec["TaskTemplate"]["Placement"]["Constraints"] = constraints);
+        change(sim, 0, web, |spec| {
+            spec["TaskTemplate"]["Placement"]["Constraints"] = constraints
+        });
     };
     type Change<'a> = (&'a str, &'a dyn Fn(&mut Sim, ServiceId));
-    let changes: [Change<'_>; 3] =
-        [("an update", &image("typo")), ("a drain", &drain), ("a changed constraint", &constrain)];
+    let changes: [Change<'_>; 3] = [
+        ("an update", &image("typo")),
+        ("a drain", &drain),
+        ("a changed constraint", &constrain),
+    ];
     for (name, change) in changes {
         for seed in 0..10 {
             let mut sim = Sim::new(Options::new(seed, 5));
             let web = service(&mut sim, 0, 7, 4);
             settle(&mut sim, &BTreeMap::from([(web, 4)]));
-            let running = |sim: &Sim| -> BTreeSet<_> { sim.hosts().iter().flat_map(|host| host.running()).collect() };
+            let running = |sim: &Sim| -> BTreeSet<_> {
+                sim.hosts().iter().flat_map(|host| host.running()).collect()
+            };
             let before = running(&sim);
             sim.missing = BTreeSet::from(["fake", "typo"]);
             change(&mut sim, web);
@@ -119,7 +154,14 @@ fn job_without_its_holder(seed: u64, machine: bool) -> usize {
         "TaskTemplate": {"ContainerSpec": {"Image": JOB_IMAGE}, "RestartPolicy": {"Delay": 1_000_000}},
         "Mode": {"ReplicatedJob": {"TotalCompletions": 8, "MaxConcurrent": 3}},
     });
-    sim.request(0, Write::CreateService { id: job, spec: spec.to_string(), credentials: None });
+    sim.request(
+        0,
+        Write::CreateService {
+            id: job,
+            spec: spec.to_string(),
+            credentials: None,
+        },
+    );
     let go_on = |sim: &mut Sim, millis: u64| {
         for _ in 0..millis / 10 {
             sim.run_for(Duration::from_millis(10));
@@ -143,7 +185,11 @@ fn job_without_its_holder(seed: u64, machine: bool) -> usize {
 #[test]
 fn a_job_completes_when_its_holders_daemon_dies_at_any_moment() {
     for seed in 0..40 {
-        assert_eq!(job_without_its_holder(seed, false), 8, "seed {seed}: what is done is not done again");
+        assert_eq!(
+            job_without_its_holder(seed, false),
+            8,
+            "seed {seed}: what is done is not done again"
+        );
     }
 }
 
@@ -166,11 +212,13 @@ fn crash_in_an_update(
     let mut sim = Sim::new(Options::new(seed, 5));
     let web = service(&mut sim, 0, 7, 6);
     settle(&mut sim, &BTreeMap::from([(web, 6)]));
-    let running = |sim: &Sim| -> BTreeSet<_> { sim.hosts().iter().flat_map(|host| host.running()).collect() };
+    let running =
+        |sim: &Sim| -> BTreeSet<_> { sim.hosts().iter().flat_map(|host| host.running()).collect() };
     let before = running(&sim);
     change(&mut sim, 0, web, |spec| {
         spec["TaskTemplate"]["ContainerSpec"]["Image"] = CRASHING_IMAGE.into();
-        spec["UpdateConfig"] = serde_json::json!({"Parallelism": parallelism, "FailureAction": action});
+        spec["UpdateConfig"] =
+            serde_json::json!({"Parallelism": parallelism, "FailureAction": action});
     });
     if let Some(after) = until_scaled {
         sim.run_for(after);
@@ -178,23 +226,43 @@ fn crash_in_an_update(
     }
     let state = |sim: &Sim| Some(sim.hosts()[0].control()?.store().progress(web)?.state);
     let is_over = |sim: &Sim| {
-        matches!(state(sim), Some(UpdateState::Paused | UpdateState::RollbackCompleted | UpdateState::Completed))
+        matches!(
+            state(sim),
+            Some(UpdateState::Paused | UpdateState::RollbackCompleted | UpdateState::Completed)
+        )
     };
-    assert!(sim.run_until(Duration::from_secs(60), is_over), "seed {seed}: {:?}", state(&sim));
+    assert!(
+        sim.run_until(Duration::from_secs(60), is_over),
+        "seed {seed}: {:?}",
+        state(&sim)
+    );
     if action == "rollback" {
-        settle(&mut sim, &BTreeMap::from([(web, if until_scaled.is_some() { 7 } else { 6 })]));
+        settle(
+            &mut sim,
+            &BTreeMap::from([(web, if until_scaled.is_some() { 7 } else { 6 })]),
+        );
     }
     sim.run_for(Duration::from_secs(20)); // it stays so
-    (state(&sim).expect("just seen"), before.intersection(&running(&sim)).count())
+    (
+        state(&sim).expect("just seen"),
+        before.intersection(&running(&sim)).count(),
+    )
 }
 
 #[test]
 fn an_image_that_crashes_after_two_seconds_costs_one_batch() {
-    for (action, end) in [("pause", UpdateState::Paused), ("rollback", UpdateState::RollbackCompleted)] {
+    for (action, end) in [
+        ("pause", UpdateState::Paused),
+        ("rollback", UpdateState::RollbackCompleted),
+    ] {
         for parallelism in [1, 2] {
             for seed in 0..3 {
                 let got = crash_in_an_update(seed, action, parallelism, None);
-                assert_eq!(got, (end, 6 - parallelism), "seed {seed}, {action}, {parallelism} at a time");
+                assert_eq!(
+                    got,
+                    (end, 6 - parallelism),
+                    "seed {seed}, {action}, {parallelism} at a time"
+                );
             }
         }
     }
@@ -202,7 +270,10 @@ fn an_image_that_crashes_after_two_seconds_costs_one_batch() {
 
 #[test]
 fn an_update_is_watched_when_the_service_is_scaled_meanwhile() {
-    for (action, end) in [("pause", UpdateState::Paused), ("rollback", UpdateState::RollbackCompleted)] {
+    for (action, end) in [
+        ("pause", UpdateState::Paused),
+        ("rollback", UpdateState::RollbackCompleted),
+    ] {
         for seed in 0..6 {
             // The first task of the new version crashes after two seconds at the earliest.
             let until_scaled = Duration::from_millis(seed * 350);

@@ -10,7 +10,14 @@ const WORKER: usize = 3;
 const SECOND: Duration = Duration::from_secs(1);
 
 fn uplinks() -> impl Iterator<Item = (u64, Uplink)> {
-    let table = [(30, 0, false), (120, 1, false), (300, 3, false), (1, 0, true), (120, 1, true), (300, 3, true)];
+    let table = [
+        (30, 0, false),
+        (120, 1, false),
+        (300, 3, false),
+        (1, 0, true),
+        (120, 1, true),
+        (300, 3, true),
+    ];
     (1..).zip(table.map(|(ms, loss_percent, is_behind_nat)| Uplink {
         round_trip: Duration::from_millis(ms),
         loss_percent,
@@ -24,18 +31,26 @@ fn cluster(seed: u64, remote: &[usize], uplink: Uplink) -> Sim {
     let mut sim = Sim::new(Options::new(seed, NODES));
     let web = service(&mut sim, 0, 7, NODES as u64);
     settle(&mut sim, &BTreeMap::from([(web, NODES as u64)]));
-    remote.iter().for_each(|index| sim.set_uplink(*index, uplink));
+    remote
+        .iter()
+        .for_each(|index| sim.set_uplink(*index, uplink));
     sim.run_for(SECOND * 10);
     assert!(has_first_tasks(&sim));
     sim
 }
 
 fn has_first_tasks(sim: &Sim) -> bool {
-    sim.hosts().iter().all(|host| host.made == 1 && host.running().count() == 1)
+    sim.hosts()
+        .iter()
+        .all(|host| host.made == 1 && host.running().count() == 1)
 }
 
 fn is_worker_replaced(sim: &Sim) -> bool {
-    sim.hosts()[..WORKER].iter().flat_map(|host| host.running()).count() == NODES
+    sim.hosts()[..WORKER]
+        .iter()
+        .flat_map(|host| host.running())
+        .count()
+        == NODES
 }
 
 #[test]
@@ -57,7 +72,10 @@ fn a_node_that_stays_silent_is_replaced_after_its_grace_period() {
     for (seed, uplink) in uplinks() {
         let mut sim = cluster(seed, &[WORKER], uplink);
         sim.cut(WORKER);
-        assert!(!sim.run_until(SECOND * 14, is_worker_replaced), "{uplink:?}");
+        assert!(
+            !sim.run_until(SECOND * 14, is_worker_replaced),
+            "{uplink:?}"
+        );
         assert!(sim.run_until(SECOND * 6, is_worker_replaced), "{uplink:?}");
     }
 }
@@ -67,7 +85,10 @@ fn a_far_node_whose_address_refuses_is_replaced_at_once() {
     for (seed, uplink) in uplinks().filter(|(_, uplink)| !uplink.is_behind_nat) {
         let mut sim = cluster(seed, &[WORKER], uplink);
         sim.crash(WORKER, true);
-        assert!(sim.run_until(SECOND * 3 / 2, is_worker_replaced), "{uplink:?}");
+        assert!(
+            sim.run_until(SECOND * 3 / 2, is_worker_replaced),
+            "{uplink:?}"
+        );
     }
 }
 
@@ -86,9 +107,23 @@ fn a_node_that_only_one_manager_hears_keeps_its_task() {
 
 #[test]
 fn a_verdict_waits_for_the_answers_of_far_helpers() {
-    let mut sim = cluster(1, &[1, 2], Uplink { round_trip: Duration::from_millis(200), ..Uplink::default() });
+    let mut sim = cluster(
+        1,
+        &[1, 2],
+        Uplink {
+            round_trip: Duration::from_millis(200),
+            ..Uplink::default()
+        },
+    );
     sim.cut(WORKER);
-    let has_failed = |sim: &Sim| sim.hosts()[0].control().unwrap().nodes().health(sim.hosts()[WORKER].id).is_gone();
+    let has_failed = |sim: &Sim| {
+        sim.hosts()[0]
+            .control()
+            .unwrap()
+            .nodes()
+            .health(sim.hosts()[WORKER].id)
+            .is_gone()
+    };
     assert!(sim.run_until(SECOND * 5, has_failed));
 }
 
@@ -107,13 +142,29 @@ fn home(queue_ms: u64) -> Uplink {
 
 #[test]
 fn a_filled_uplink_costs_no_task_and_no_lease() {
-    let epoch = |sim: &Sim| sim.hosts()[0].control().unwrap().leases().held(LeaseId::CATALOG, sim.now().time);
+    let epoch = |sim: &Sim| {
+        sim.hosts()[0]
+            .control()
+            .unwrap()
+            .leases()
+            .held(LeaseId::CATALOG, sim.now().time)
+    };
     for (seed, queue_ms) in [(1, 50), (2, 300), (3, 1000)] {
         for (remote, is_behind_nat) in [(0, false), (WORKER, true)] {
-            let mut sim = cluster(seed, &[remote], Uplink { is_behind_nat, ..home(queue_ms) });
+            let mut sim = cluster(
+                seed,
+                &[remote],
+                Uplink {
+                    is_behind_nat,
+                    ..home(queue_ms)
+                },
+            );
             let first = epoch(&sim).expect("the founder holds the lease");
             sim.fill_uplink(remote, SECOND * 30);
-            assert!(!sim.run_until(SECOND * 40, |sim| epoch(sim) != Some(first)), "n{remote}, {queue_ms} ms");
+            assert!(
+                !sim.run_until(SECOND * 40, |sim| epoch(sim) != Some(first)),
+                "n{remote}, {queue_ms} ms"
+            );
             assert!(has_first_tasks(&sim), "n{remote}, {queue_ms} ms");
         }
     }
@@ -121,23 +172,68 @@ fn a_filled_uplink_costs_no_task_and_no_lease() {
 
 #[test]
 fn a_write_takes_the_time_that_rate_queue_and_jitter_add() {
-    let fast = Uplink { round_trip: Duration::from_millis(10), queue: SECOND, ..Uplink::default() };
+    let fast = Uplink {
+        round_trip: Duration::from_millis(10),
+        queue: SECOND,
+        ..Uplink::default()
+    };
     // The write has 0.4 Mbit. It goes up to the holder, and comes down again as a record.
     for (name, uplink, filled_seconds, want_ms) in [
         ("no limit", fast, 0, 0..200),
-        ("narrow upwards", Uplink { up_mbit: Some(0.5), ..fast }, 0, 800..1200),
-        ("narrow downwards", Uplink { down_mbit: Some(0.5), ..fast }, 0, 800..2000),
-        ("a full queue", Uplink { up_mbit: Some(100.0), ..fast }, 10, 1000..1300),
-        ("jitter", Uplink { jitter: SECOND / 2, ..fast }, 0, 200..1200),
+        (
+            "narrow upwards",
+            Uplink {
+                up_mbit: Some(0.5),
+                ..fast
+            },
+            0,
+            800..1200,
+        ),
+        (
+            "narrow downwards",
+            Uplink {
+                down_mbit: Some(0.5),
+                ..fast
+            },
+            0,
+            800..2000,
+        ),
+        (
+            "a full queue",
+            Uplink {
+                up_mbit: Some(100.0),
+                ..fast
+            },
+            10,
+            1000..1300,
+        ),
+        (
+            "jitter",
+            Uplink {
+                jitter: SECOND / 2,
+                ..fast
+            },
+            0,
+            200..1200,
+        ),
     ] {
         let mut sim = cluster(1, &[MANAGER], uplink);
         sim.fill_uplink(MANAGER, SECOND * filled_seconds);
         let mut spec = shoal_sim::spec("large", 0, 0);
         spec["TaskTemplate"]["ContainerSpec"]["Args"] = serde_json::json!(["x".repeat(50_000)]);
         let start = sim.now().time;
-        let write = Write::CreateService { id: ServiceId(8), spec: spec.to_string(), credentials: None };
+        let write = Write::CreateService {
+            id: ServiceId(8),
+            spec: spec.to_string(),
+            credentials: None,
+        };
         let request = sim.request(MANAGER, write);
-        assert!(sim.run_until(SECOND * 10, |sim| sim.answer(request).is_some_and(Result::is_ok)), "{name}");
+        assert!(
+            sim.run_until(SECOND * 10, |sim| sim
+                .answer(request)
+                .is_some_and(Result::is_ok)),
+            "{name}"
+        );
         let took = sim.now().time.since(start);
         assert!(want_ms.contains(&took.as_millis()), "{name}: {took:?}");
     }

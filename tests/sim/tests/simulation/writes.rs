@@ -11,8 +11,11 @@ use shoal_sim::{self as sim, Options, Sim, rivals};
 
 fn holder_of(sim: &Sim, lease: LeaseId) -> Option<usize> {
     let now = sim.now().time;
-    (0..sim.len())
-        .find(|&at| sim.hosts()[at].control().is_some_and(|control| control.writable_epoch(lease, now).is_some()))
+    (0..sim.len()).find(|&at| {
+        sim.hosts()[at]
+            .control()
+            .is_some_and(|control| control.writable_epoch(lease, now).is_some())
+    })
 }
 
 fn spec(name: &str, replicas: u64, port: u16) -> String {
@@ -25,13 +28,22 @@ fn create(id: u128, name: &str, port: u16) -> Write {
 
 fn submit(sim: &mut Sim, at: usize, write: Write) -> Result<u64, WriteError> {
     let request = sim.request(at, write);
-    assert!(sim.run_until(Duration::from_secs(30), |sim| sim.answer(request).is_some()), "no answer");
-    sim.answer(request).expect("just seen").as_ref().map(|written| written.index).map_err(Clone::clone)
+    assert!(
+        sim.run_until(Duration::from_secs(30), |sim| sim.answer(request).is_some()),
+        "no answer"
+    );
+    sim.answer(request)
+        .expect("just seen")
+        .as_ref()
+        .map(|written| written.index)
+        .map_err(Clone::clone)
 }
 
 fn settle(sim: &mut Sim, wanted: &BTreeMap<ServiceId, u64>) {
     assert!(
-        sim.run_until(Duration::from_secs(90), |sim| sim.unsettled(wanted).is_none()),
+        sim.run_until(Duration::from_secs(90), |sim| sim
+            .unsettled(wanted)
+            .is_none()),
         "{:?}",
         sim.unsettled(wanted)
     );
@@ -48,17 +60,27 @@ fn a_removal_that_was_given_up_stays_undone() {
         settle(&mut sim, &wanted);
         let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
         sim.cut(holder);
-        let refusal = submit(&mut sim, holder, Write::RemoveService { id: web }).expect_err("there is no quorum");
-        assert!(refusal.to_string().contains("may still take effect"), "{refusal}");
+        let refusal = submit(&mut sim, holder, Write::RemoveService { id: web })
+            .expect_err("there is no quorum");
+        assert!(
+            refusal.to_string().contains("may still take effect"),
+            "{refusal}"
+        );
         sim.heal(holder);
         settle(&mut sim, &wanted);
         sim.run_for(Duration::from_secs(600));
-        assert!(sim.unsettled(&wanted).is_none(), "seed {seed}: ten minutes later all is as it was");
+        assert!(
+            sim.unsettled(&wanted).is_none(),
+            "seed {seed}: ten minutes later all is as it was"
+        );
         sim.crash(holder, false);
         sim.start(holder);
         sim.run_for(Duration::from_secs(30));
-        let is_there =
-            |at: usize| sim.hosts()[at].control().is_some_and(|control| control.store().service(web).is_some());
+        let is_there = |at: usize| {
+            sim.hosts()[at]
+                .control()
+                .is_some_and(|control| control.store().service(web).is_some())
+        };
         assert!(
             (0..3).all(is_there),
             "seed {seed}: a restart carried out the removal that was given up ten minutes ago"
@@ -73,16 +95,29 @@ fn a_removal_of_a_node_that_was_given_up_stays_undone() {
     let worker = sim.hosts()[3].id;
     let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
     sim.cut(holder);
-    let refusal =
-        submit(&mut sim, holder, Write::RemoveNode { id: worker, force: true }).expect_err("there is no quorum");
-    assert!(refusal.to_string().contains("may still take effect"), "{refusal}");
+    let refusal = submit(
+        &mut sim,
+        holder,
+        Write::RemoveNode {
+            id: worker,
+            force: true,
+        },
+    )
+    .expect_err("there is no quorum");
+    assert!(
+        refusal.to_string().contains("may still take effect"),
+        "{refusal}"
+    );
     sim.heal(holder);
     sim.run_for(Duration::from_secs(600));
     assert!(sim.hosts()[3].is_running());
     sim.crash(holder, false);
     sim.start(holder);
     sim.run_for(Duration::from_secs(30));
-    assert!(sim.hosts()[3].is_running(), "a restart carried out the removal that was given up ten minutes ago");
+    assert!(
+        sim.hosts()[3].is_running(),
+        "a restart carried out the removal that was given up ten minutes ago"
+    );
 }
 
 /// A client's `create` is refused, so it creates the service through another manager. Later all machines restart.
@@ -134,7 +169,10 @@ fn two_clients_cannot_both_win() {
     };
     let first = submit(&mut sim, 0, update.clone());
     let second = submit(&mut sim, 1, update);
-    assert!(first.is_ok() && second.is_err(), "both have won with one version: {first:?} {second:?}");
+    assert!(
+        first.is_ok() && second.is_err(),
+        "both have won with one version: {first:?} {second:?}"
+    );
 }
 
 /// The only voter of two managers is removed through the other one.
@@ -143,14 +181,19 @@ fn a_cluster_survives_the_removal_of_its_voter() {
     let mut sim = Sim::new(Options::new(1, 2));
     sim.run_for(Duration::from_secs(120));
     let is_voter = |at: &usize| {
-        sim.hosts()[*at].control().is_some_and(|control| control.leases().voters().contains(sim.hosts()[*at].id))
+        sim.hosts()[*at]
+            .control()
+            .is_some_and(|control| control.leases().voters().contains(sim.hosts()[*at].id))
     };
     let voter = (0..2).find(is_voter).expect("there is one");
     let id = sim.hosts()[voter].id;
     let removed = submit(&mut sim, 1 - voter, Write::RemoveNode { id, force: true });
     sim.run_for(Duration::from_secs(120));
     let created = submit(&mut sim, 1 - voter, create(7, "web", 0));
-    assert!(created.is_ok(), "the removal was {removed:?}, and now: {created:?}");
+    assert!(
+        created.is_ok(),
+        "the removal was {removed:?}, and now: {created:?}"
+    );
 }
 
 /// The voter of two managers is demoted. It takes about three seconds until the other one orders writes. Meanwhile,
@@ -161,15 +204,21 @@ fn changes_of_roles_leave_somebody_who_can_order_writes() {
     for seed in 0..20 {
         let mut sim = Sim::new(Options::new(seed, 2));
         let change = |sim: &mut Sim, at: usize, node: usize, role: Role| {
-            assert!(sim.run_until(Duration::from_secs(60), |sim| sim.unsettled(&BTreeMap::new()).is_none()));
+            assert!(sim.run_until(Duration::from_secs(60), |sim| {
+                sim.unsettled(&BTreeMap::new()).is_none()
+            }));
             let is_done = (0..30).any(|_| {
                 let request = sim.give_role(at, node, role).expect("it is listed");
-                sim.run_until(Duration::from_secs(1), |sim| sim.answer(request).is_some_and(Result::is_ok))
+                sim.run_until(Duration::from_secs(1), |sim| {
+                    sim.answer(request).is_some_and(Result::is_ok)
+                })
             });
             assert!(is_done, "{node} does not become a {role}");
         };
         let is_voter = |at: &usize| {
-            sim.hosts()[*at].control().is_some_and(|control| control.leases().voters().contains(sim.hosts()[*at].id))
+            sim.hosts()[*at]
+                .control()
+                .is_some_and(|control| control.leases().voters().contains(sim.hosts()[*at].id))
         };
         let voter = (0..2).find(is_voter).expect("there is one");
         let other = 1 - voter;
@@ -177,10 +226,14 @@ fn changes_of_roles_leave_somebody_who_can_order_writes() {
         change(&mut sim, voter, other, Role::Manager);
         change(&mut sim, voter, voter, Role::Worker);
         assert!(sim.run_until(Duration::from_secs(10), |sim| sim.managers() == [other]));
-        let requests = [sim.give_role(other, voter, Role::Manager), sim.give_role(other, other, Role::Worker)];
+        let requests = [
+            sim.give_role(other, voter, Role::Manager),
+            sim.give_role(other, other, Role::Worker),
+        ];
         sim.run_for(Duration::from_secs(120));
         let answers = requests.map(|request| {
-            sim.answer(request.expect("listed")).map(|result| result.clone().map_err(|error| error.to_string()))
+            sim.answer(request.expect("listed"))
+                .map(|result| result.clone().map_err(|error| error.to_string()))
         });
         let managers = sim.managers();
         let request = sim.request(managers[0], create(7, "web", 0));
@@ -189,7 +242,12 @@ fn changes_of_roles_leave_somebody_who_can_order_writes() {
             stuck.push((answers, managers, sim.answer(request).cloned()));
         }
     }
-    assert!(stuck.is_empty(), "{} of 20 clusters take no writes two minutes later: {:?}", stuck.len(), stuck[0]);
+    assert!(
+        stuck.is_empty(),
+        "{} of 20 clusters take no writes two minutes later: {:?}",
+        stuck.len(),
+        stuck[0]
+    );
 }
 
 /// There are four nodes, three of them managers. The manager that schedules is cut off together with the worker for
@@ -199,7 +257,11 @@ fn tasks_on_the_side_of_the_quorum_are_not_restarted() {
     for seed in 0..10 {
         let mut sim = Sim::new(Options::new(seed, 4));
         let web = ServiceId(7);
-        let write = Write::CreateService { id: web, spec: spec("web", 8, 0), credentials: None };
+        let write = Write::CreateService {
+            id: web,
+            spec: spec("web", 8, 0),
+            credentials: None,
+        };
         submit(&mut sim, 0, write).expect("created");
         let wanted = BTreeMap::from([(web, 8)]);
         settle(&mut sim, &wanted);
@@ -211,13 +273,24 @@ fn tasks_on_the_side_of_the_quorum_are_not_restarted() {
                 sim.mute(other, at);
             }
         }
-        let before: Vec<_> = here.iter().flat_map(|at| sim.hosts()[*at].running().collect::<Vec<_>>()).collect();
+        let before: Vec<_> = here
+            .iter()
+            .flat_map(|at| sim.hosts()[*at].running().collect::<Vec<_>>())
+            .collect();
         sim.run_for(Duration::from_secs(8));
         sim.unmute();
         settle(&mut sim, &wanted);
-        let after: Vec<_> = here.iter().flat_map(|at| sim.hosts()[*at].running().collect::<Vec<_>>()).collect();
+        let after: Vec<_> = here
+            .iter()
+            .flat_map(|at| sim.hosts()[*at].running().collect::<Vec<_>>())
+            .collect();
         let gone = before.iter().filter(|task| !after.contains(task)).count();
-        assert_eq!(gone, 0, "seed {seed}: of {} healthy tasks on the side of the quorum", before.len());
+        assert_eq!(
+            gone,
+            0,
+            "seed {seed}: of {} healthy tasks on the side of the quorum",
+            before.len()
+        );
     }
 }
 
@@ -231,7 +304,10 @@ fn a_cluster_survives_the_removal_of_a_live_manager_while_another_is_dead() {
     let removed = submit(&mut sim, 0, Write::RemoveNode { id, force: true });
     sim.run_for(Duration::from_secs(60));
     let created = submit(&mut sim, 0, create(7, "web", 0));
-    assert!(created.is_ok(), "the removal was {removed:?}, and now: {created:?}");
+    assert!(
+        created.is_ok(),
+        "the removal was {removed:?}, and now: {created:?}"
+    );
 }
 
 /// Two of five managers are cut off, among them the holder. A write that the holder cannot commit becomes visible on
@@ -244,12 +320,15 @@ fn an_index_means_one_content() {
         let mut sim = Sim::new(Options::new(seed, 5));
         for node in [3, 4] {
             let request = sim.give_role(0, node, Role::Manager).expect("it is listed");
-            assert!(sim.run_until(Duration::from_secs(20), |sim| sim.answer(request).is_some_and(Result::is_ok)));
+            assert!(sim.run_until(Duration::from_secs(20), |sim| {
+                sim.answer(request).is_some_and(Result::is_ok)
+            }));
         }
         let five_vote = |sim: &Sim| {
-            sim.hosts()
-                .iter()
-                .all(|host| host.control().is_some_and(|control| control.leases().voters().members.len() == 5))
+            sim.hosts().iter().all(|host| {
+                host.control()
+                    .is_some_and(|control| control.leases().voters().members.len() == 5)
+            })
         };
         assert!(sim.run_until(Duration::from_secs(60), five_vote));
         let version = submit(&mut sim, 0, create(7, "web", 0)).expect("created");
@@ -273,8 +352,10 @@ fn an_index_means_one_content() {
         }
         submit(&mut sim, holder, update(version, 2)).expect_err("there is no quorum");
         let read = |sim: &Sim, at: usize| {
-            let object =
-                sim.hosts()[at].control().and_then(|control| control.store().service(ServiceId(7))).expect("there");
+            let object = sim.hosts()[at]
+                .control()
+                .and_then(|control| control.store().service(ServiceId(7)))
+                .expect("there");
             (object.index, object.spec.clone())
         };
         let (index, _) = read(&sim, with);
@@ -287,7 +368,10 @@ fn an_index_means_one_content() {
         sim.run_for(Duration::from_secs(5));
         lost += usize::from(won.is_ok() && read(&sim, others[0]).1 != spec("web", 3, 0));
     }
-    assert_eq!(lost, 0, "of 10 acknowledged updates were overwritten by clients that had never seen them");
+    assert_eq!(
+        lost, 0,
+        "of 10 acknowledged updates were overwritten by clients that had never seen them"
+    );
 }
 
 /// The manager that orders writes and another one cannot reach each other. Both reach the third one.
@@ -303,7 +387,10 @@ fn one_dead_link_stops_no_writes() {
             let asked = sim.now().time;
             let created = submit(&mut sim, other, create(id, &format!("s{id}"), 0));
             assert!(created.is_ok(), "seed {seed}: write {id}: {created:?}");
-            assert!(sim.now().time.since(asked) < Duration::from_secs(9), "seed {seed}: write {id} waited too long");
+            assert!(
+                sim.now().time.since(asked) < Duration::from_secs(9),
+                "seed {seed}: write {id} waited too long"
+            );
             let is_there = |sim: &Sim| {
                 let control = sim.hosts()[other].control();
                 control.is_some_and(|control| control.store().service(ServiceId(id)).is_some())
@@ -314,7 +401,10 @@ fn one_dead_link_stops_no_writes() {
             );
             sim.run_for(Duration::from_secs(2));
         }
-        let troubles = sim.hosts()[other].control().map(|control| control.warnings().join("; ")).unwrap_or_default();
+        let troubles = sim.hosts()[other]
+            .control()
+            .map(|control| control.warnings().join("; "))
+            .unwrap_or_default();
         assert!(troubles.contains("failed to reach node"), "{troubles}");
     }
 }
@@ -329,7 +419,10 @@ fn full_disks_take_what_frees_room_and_nothing_else() {
         let holder = holder_of(&sim, LeaseId::CATALOG).expect("a manager orders writes");
         sim.full.extend((0..3).filter(|at| *at != holder));
         let refused = submit(&mut sim, holder, create(2, "new", 0));
-        assert!(matches!(refused, Err(WriteError::Storage(_))), "seed {seed}: {refused:?}");
+        assert!(
+            matches!(refused, Err(WriteError::Storage(_))),
+            "seed {seed}: {refused:?}"
+        );
         let removed = submit(&mut sim, holder, Write::RemoveService { id: ServiceId(1) });
         assert!(removed.is_ok(), "seed {seed}: {removed:?}");
         sim.full.clear();
@@ -344,8 +437,12 @@ fn clocks_that_jump_by_hours_change_nothing() {
     submit(&mut sim, 0, create(1, "web", 0)).expect("created");
     let wanted = BTreeMap::from([(ServiceId(1), 1)]);
     settle(&mut sim, &wanted);
-    let running =
-        |sim: &Sim| -> Vec<_> { sim.hosts().iter().flat_map(|host| host.running().collect::<Vec<_>>()).collect() };
+    let running = |sim: &Sim| -> Vec<_> {
+        sim.hosts()
+            .iter()
+            .flat_map(|host| host.running().collect::<Vec<_>>())
+            .collect()
+    };
     let before = running(&sim);
     for (at, hours) in [(0, 5), (1, -7), (2, 20_000), (0, -30), (3, 1)] {
         sim.set_time_of_day(at, hours);
@@ -358,8 +455,18 @@ fn clocks_that_jump_by_hours_change_nothing() {
         let version = version.expect("it is there");
         let spec = spec("web", 1, 9000 + at as u16);
         let credentials = CredentialsChange::Keep;
-        submit(&mut sim, at % 3, Write::UpdateService { id, version, spec, rollback: false, credentials })
-            .expect("updated");
+        submit(
+            &mut sim,
+            at % 3,
+            Write::UpdateService {
+                id,
+                version,
+                spec,
+                rollback: false,
+                credentials,
+            },
+        )
+        .expect("updated");
     }
     settle(&mut sim, &wanted);
     assert_eq!(running(&sim).len(), before.len());
@@ -396,21 +503,55 @@ fn a_restarted_node_gets_no_answer_that_was_meant_for_its_predecessor() {
 #[test]
 fn seeds_that_were_broken_hold() {
     for (seed, what) in [
-        (67, "a returned write was sent again at once, without an end"),
-        (399, "a write that was refused for want of room was done when another copy of it came"),
-        (1239, "after a power failure a node believed a manager that was as far behind, and started a replaced task"),
+        (
+            67,
+            "a returned write was sent again at once, without an end",
+        ),
+        (
+            399,
+            "a write that was refused for want of room was done when another copy of it came",
+        ),
+        (
+            1239,
+            "after a power failure a node believed a manager that was as far behind, and started a replaced task",
+        ),
         (
             5065,
             "a full disk did not note where a task had gone: after a power failure the one that was replaced started",
         ),
-        (647, "the voters changed while a node compared its records with them, and it never started a task again"),
-        (2763, "a denied write was done when another copy of it came by way of a third manager"),
-        (5289, "two of three voters had full disks, and no write came that would have taken their slots along"),
-        (2900, "a disk had new voters and not their record: after a restart the keys were never replaced"),
-        (3781, "all managers that a worker knew were demoted while it was away, and it believed nobody"),
-        (1078, "the late refusal of a holder was taken for the answer to a write that was sent again and done"),
+        (
+            647,
+            "the voters changed while a node compared its records with them, and it never started a task again",
+        ),
+        (
+            2763,
+            "a denied write was done when another copy of it came by way of a third manager",
+        ),
+        (
+            5289,
+            "two of three voters had full disks, and no write came that would have taken their slots along",
+        ),
+        (
+            2900,
+            "a disk had new voters and not their record: after a restart the keys were never replaced",
+        ),
+        (
+            3781,
+            "all managers that a worker knew were demoted while it was away, and it believed nobody",
+        ),
+        (
+            1078,
+            "the late refusal of a holder was taken for the answer to a write that was sent again and done",
+        ),
     ] {
-        let outcome = rivals::run(Options::new(seed, 3 + (seed % 5) as usize), rivals::Mix::all());
-        assert!(outcome.violations.is_empty(), "{what}: {:?}", outcome.violations);
+        let outcome = rivals::run(
+            Options::new(seed, 3 + (seed % 5) as usize),
+            rivals::Mix::all(),
+        );
+        assert!(
+            outcome.violations.is_empty(),
+            "{what}: {:?}",
+            outcome.violations
+        );
     }
 }

@@ -51,7 +51,12 @@ pub(crate) enum Disturbance {
 }
 
 /// Injects faults into a cluster of five nodes for `length`, and prints the alarms.
-pub(crate) fn false_alarms(printer: &Printer, args: &LabArgs, what: Disturbance, length: Duration) -> Result<()> {
+pub(crate) fn false_alarms(
+    printer: &Printer,
+    args: &LabArgs,
+    what: Disturbance,
+    length: Duration,
+) -> Result<()> {
     let lab = five_nodes(args)?;
     serve(&lab)?;
     match what {
@@ -61,7 +66,12 @@ pub(crate) fn false_alarms(printer: &Printer, args: &LabArgs, what: Disturbance,
 }
 
 /// Counts alarms and replaced tasks while `disturb` runs. It has to return the number of injected faults.
-fn watch(printer: &Printer, lab: &Lab, name: &str, disturb: impl FnOnce() -> Result<u64>) -> Result<()> {
+fn watch(
+    printer: &Printer,
+    lab: &Lab,
+    name: &str,
+    disturb: impl FnOnce() -> Result<u64>,
+) -> Result<()> {
     let before = counts(lab)?;
     let started = Instant::now();
     let load = load_average();
@@ -74,17 +84,28 @@ fn watch(printer: &Printer, lab: &Lab, name: &str, disturb: impl FnOnce() -> Res
         started.elapsed().as_secs_f64(),
         load_average()
     );
-    let count =
-        |part: &str, value: f64| printer.figure(&format!("false-alarms-{name}-{part}"), value, "", faults, None);
+    let count = |part: &str, value: f64| {
+        printer.figure(
+            &format!("false-alarms-{name}-{part}"),
+            value,
+            "",
+            faults,
+            None,
+        )
+    };
     count("suspicions", (after.suspect - before.suspect) as f64);
     count("verdicts", (after.failed - before.failed) as f64);
-    count("replaced", after.tasks.difference(&before.tasks).count() as f64);
+    count(
+        "replaced",
+        after.tasks.difference(&before.tasks).count() as f64,
+    );
     Ok(())
 }
 
 /// Drops packets on all nodes for `length`. Returns the number of dropped packets.
 fn lose_packets(lab: &Lab, length: Duration) -> Result<u64> {
-    lab.nodes().try_for_each(|node| nft(node, &[LOSS_RULES]).map(|_| ()))?;
+    lab.nodes()
+        .try_for_each(|node| nft(node, &[LOSS_RULES]).map(|_| ()))?;
     let deadline = Instant::now() + length;
     while Instant::now() < deadline {
         std::thread::sleep(LOOK_EVERY);
@@ -93,8 +114,14 @@ fn lose_packets(lab: &Lab, length: Duration) -> Result<u64> {
     let mut lost = 0;
     for node in lab.nodes() {
         let rules = nft(node, &["list table inet bench_loss"])?;
-        let mut words = rules.split_whitespace().skip_while(|word| *word != "packets").skip(1);
-        lost += words.next().and_then(|count| count.parse::<u64>().ok()).context("no counter in the rules")?;
+        let mut words = rules
+            .split_whitespace()
+            .skip_while(|word| *word != "packets")
+            .skip(1);
+        lost += words
+            .next()
+            .and_then(|count| count.parse::<u64>().ok())
+            .context("no counter in the rules")?;
         nft(node, &["delete table inet bench_loss"])?;
     }
     Ok(lost)
@@ -102,10 +129,17 @@ fn lose_packets(lab: &Lab, length: Duration) -> Result<u64> {
 
 fn nft(node: Node<'_>, arguments: &[&str]) -> Result<String> {
     const LIMIT: Duration = Duration::from_secs(10);
-    let namespace = SHOAL.path(node.index).context("the node has no namespace")?;
+    let namespace = SHOAL
+        .path(node.index)
+        .context("the node has no namespace")?;
     let mut command = Command::new("nsenter");
-    command.arg(format!("--net={}", namespace.display())).args(["--", "nft"]).args(arguments);
-    shoal::run(command, LIMIT)?.success().with_context(|| format!("nft {}", arguments.join(" ")))
+    command
+        .arg(format!("--net={}", namespace.display()))
+        .args(["--", "nft"])
+        .args(arguments);
+    shoal::run(command, LIMIT)?
+        .success()
+        .with_context(|| format!("nft {}", arguments.join(" ")))
 }
 
 /// Pauses each daemon once per period, alternately one after the other and all at once. Returns the number of pauses.
@@ -136,12 +170,28 @@ fn sleep_until(at: Instant) {
 }
 
 fn counts(lab: &Lab) -> Result<Counts> {
-    let mut counts = Counts { suspect: 0, failed: 0, daemons: BTreeSet::new(), tasks: BTreeSet::new() };
+    let mut counts = Counts {
+        suspect: 0,
+        failed: 0,
+        daemons: BTreeSet::new(),
+        tasks: BTreeSet::new(),
+    };
     for node in lab.nodes() {
-        counts.daemons.insert(node.daemon().with_context(|| format!("daemon {} ended", node.index))?);
-        let changes = |health: &str| node.metric(&format!("shoal_health_changes_total{{health=\"{health}\"}}"));
+        counts.daemons.insert(
+            node.daemon()
+                .with_context(|| format!("daemon {} ended", node.index))?,
+        );
+        let changes = |health: &str| {
+            node.metric(&format!(
+                "shoal_health_changes_total{{health=\"{health}\"}}"
+            ))
+        };
         // Each daemon has marked the others as alive at least once. If that is missing, the counter itself is.
-        ensure!(changes("alive")? > 0, "node {} does not count changes of health", node.index);
+        ensure!(
+            changes("alive")? > 0,
+            "node {} does not count changes of health",
+            node.index
+        );
         counts.suspect += changes("suspect")?;
         counts.failed += changes("failed")?;
     }

@@ -33,20 +33,41 @@ const LS_TASKS_EACH: usize = 100;
 
 /// Other paths that are measured with the same tasks: those of `node ls`, `service ps`, `service inspect`, `info` and
 /// monitoring.
-const API_PATHS: [&str; 7] = ["/_ping", "/info", "/nodes", "/services/many-0", "/tasks", "/shoal/status", "/metrics"];
+const API_PATHS: [&str; 7] = [
+    "/_ping",
+    "/info",
+    "/nodes",
+    "/services/many-0",
+    "/tasks",
+    "/shoal/status",
+    "/metrics",
+];
 
 /// Measures the scheduler alone by running its example. Each result is a line of its output that ends with `a second`.
 pub(crate) fn placement(printer: &Printer) -> Result<()> {
     let mut command = Command::new("cargo");
     let profile = std::env::var("SHOAL_BENCH_PROFILE").unwrap_or_else(|_| "dev".to_owned());
-    command.current_dir(repository()).args(["run", "--quiet", "--profile", &profile]);
+    command
+        .current_dir(repository())
+        .args(["run", "--quiet", "--profile", &profile]);
     command.args(["--package", "shoal-control", "--example", "placement"]);
     let printed = shoal::run(command, EXAMPLE_WAIT)?.success()?;
     let mut figures = 0;
     for line in printed.lines() {
-        let Some(value) = line.strip_suffix(" a second").and_then(|line| line.rsplit(' ').next()) else { continue };
+        let Some(value) = line
+            .strip_suffix(" a second")
+            .and_then(|line| line.rsplit(' ').next())
+        else {
+            continue;
+        };
         let what = line.split(':').next().unwrap_or_default().replace(' ', "-");
-        printer.figure(&format!("placement-{what}"), value.parse().with_context(|| line.to_owned())?, "per s", 1, None);
+        printer.figure(
+            &format!("placement-{what}"),
+            value.parse().with_context(|| line.to_owned())?,
+            "per s",
+            1,
+            None,
+        );
         figures += 1;
     }
     ensure!(figures > 0, "the example printed no figure: {printed}");
@@ -63,17 +84,33 @@ pub(crate) fn assign(printer: &Printer, args: &LabArgs) -> Result<()> {
         let name = format!("assign-{round}");
         let start = Instant::now();
         let mount = json!({"Type": "bind", "Source": "/nowhere", "Target": "/data"});
-        create_with(&lab, &name, 10, json!({"ContainerSpec": {"Image": IMAGE, "Mounts": [mount]}}))?;
-        let path = format!("/tasks?filters={}", http::encoded(&json!({"service": {&name: true}}).to_string()));
+        create_with(
+            &lab,
+            &name,
+            10,
+            json!({"ContainerSpec": {"Image": IMAGE, "Mounts": [mount]}}),
+        )?;
+        let path = format!(
+            "/tasks?filters={}",
+            http::encoded(&json!({"service": {&name: true}}).to_string())
+        );
         loop {
             let tasks = get(&lab, &path)?;
             let tasks = tasks.as_array().context("tasks are not a list")?;
-            let assigned = tasks.iter().filter(|task| !shoal::text(task, "NodeID").is_empty());
-            let assigned = assigned.filter_map(|task| task["Slot"].as_u64()).collect::<BTreeSet<_>>().len();
+            let assigned = tasks
+                .iter()
+                .filter(|task| !shoal::text(task, "NodeID").is_empty());
+            let assigned = assigned
+                .filter_map(|task| task["Slot"].as_u64())
+                .collect::<BTreeSet<_>>()
+                .len();
             if assigned == 10 {
                 break;
             }
-            ensure!(start.elapsed() < API_WAIT, "only {assigned} tasks were assigned");
+            ensure!(
+                start.elapsed() < API_WAIT,
+                "only {assigned} tasks were assigned"
+            );
         }
         took_ms.push(start.elapsed().as_secs_f64() * 1000.0);
         remove(&lab, &name)?;
@@ -88,19 +125,31 @@ pub(crate) fn assign(printer: &Printer, args: &LabArgs) -> Result<()> {
 pub(crate) fn ls(printer: &Printer, args: &LabArgs) -> Result<()> {
     let lab = five_nodes(args)?;
     for service in 0..LS_SERVICES {
-        create(&lab, &format!("many-{service}"), LS_TASKS_EACH, &["node.labels.nowhere==true"])?;
+        create(
+            &lab,
+            &format!("many-{service}"),
+            LS_TASKS_EACH,
+            &["node.labels.nowhere==true"],
+        )?;
     }
     wait_until("a thousand tasks are listed", API_WAIT, || {
-        Ok(get(&lab, "/tasks")?.as_array().is_some_and(|tasks| tasks.len() == LS_SERVICES * LS_TASKS_EACH))
+        Ok(get(&lab, "/tasks")?
+            .as_array()
+            .is_some_and(|tasks| tasks.len() == LS_SERVICES * LS_TASKS_EACH))
     })?;
     let mut took_ms = Vec::new();
     for _ in 0..LS_ROUNDS {
         let start = Instant::now();
         let services = get(&lab, "/services?status=true")?;
         took_ms.push(start.elapsed().as_secs_f64() * 1000.0);
-        let desired = |service: &Value| service["ServiceStatus"]["DesiredTasks"].as_u64() == Some(LS_TASKS_EACH as u64);
+        let desired = |service: &Value| {
+            service["ServiceStatus"]["DesiredTasks"].as_u64() == Some(LS_TASKS_EACH as u64)
+        };
         let all = services.as_array().context("services are not a list")?;
-        ensure!(all.len() == LS_SERVICES && all.iter().all(desired), "not all services were counted: {services}");
+        ensure!(
+            all.len() == LS_SERVICES && all.iter().all(desired),
+            "not all services were counted: {services}"
+        );
     }
     printer.spread("ls-1000", &took_ms, "ms", &[]);
     for path in API_PATHS {
@@ -117,14 +166,26 @@ pub(crate) fn ls(printer: &Printer, args: &LabArgs) -> Result<()> {
 
 /// Creates a service with placement constraints through node 1.
 pub(crate) fn create(lab: &Lab, name: &str, replicas: usize, constraints: &[&str]) -> Result<()> {
-    let template = json!({"ContainerSpec": {"Image": IMAGE}, "Placement": {"Constraints": constraints}});
+    let template =
+        json!({"ContainerSpec": {"Image": IMAGE}, "Placement": {"Constraints": constraints}});
     create_with(lab, name, replicas, template)
 }
 
 fn create_with(lab: &Lab, name: &str, replicas: usize, template: Value) -> Result<()> {
     let spec = json!({"Name": name, "TaskTemplate": template, "Mode": {"Replicated": {"Replicas": replicas}}});
-    let answer = http::unix(&lab.node(1).socket(), "POST", "/services/create", &spec.to_string(), API_WAIT)?;
-    ensure!(answer.status == 201, "create: {} {}", answer.status, String::from_utf8_lossy(&answer.body));
+    let answer = http::unix(
+        &lab.node(1).socket(),
+        "POST",
+        "/services/create",
+        &spec.to_string(),
+        API_WAIT,
+    )?;
+    ensure!(
+        answer.status == 201,
+        "create: {} {}",
+        answer.status,
+        String::from_utf8_lossy(&answer.body)
+    );
     Ok(())
 }
 
@@ -139,25 +200,52 @@ fn remove(lab: &Lab, name: &str) -> Result<()> {
 /// Stores a small config through node 1.
 pub(crate) fn create_config(lab: &Lab, name: &str) -> Result<()> {
     let spec = json!({"Name": name, "Data": "bmV3cw=="}).to_string();
-    let answer = http::unix(&lab.node(1).socket(), "POST", "/configs/create", &spec, API_WAIT)?;
-    ensure!(answer.status == 201, "create: {} {}", answer.status, String::from_utf8_lossy(&answer.body));
+    let answer = http::unix(
+        &lab.node(1).socket(),
+        "POST",
+        "/configs/create",
+        &spec,
+        API_WAIT,
+    )?;
+    ensure!(
+        answer.status == 201,
+        "create: {} {}",
+        answer.status,
+        String::from_utf8_lossy(&answer.body)
+    );
     Ok(())
 }
 
 /// Returns whether a node knows a config.
 pub(crate) fn has_config(node: Node<'_>, name: &str) -> Result<bool> {
-    let answer = http::unix(&node.socket(), "GET", &format!("/configs/{name}"), "", API_WAIT)?;
-    ensure!([200, 404].contains(&answer.status), "{}", String::from_utf8_lossy(&answer.body));
+    let answer = http::unix(
+        &node.socket(),
+        "GET",
+        &format!("/configs/{name}"),
+        "",
+        API_WAIT,
+    )?;
+    ensure!(
+        [200, 404].contains(&answer.status),
+        "{}",
+        String::from_utf8_lossy(&answer.body)
+    );
     Ok(answer.status == 200)
 }
 
 fn get(lab: &Lab, path: &str) -> Result<Value> {
-    serde_json::from_slice(&get_bytes(lab.node(1), path)?).with_context(|| format!("{path}: not JSON"))
+    serde_json::from_slice(&get_bytes(lab.node(1), path)?)
+        .with_context(|| format!("{path}: not JSON"))
 }
 
 fn get_bytes(node: Node<'_>, path: &str) -> Result<Vec<u8>> {
     let answer = http::unix(&node.socket(), "GET", path, "", API_WAIT)?;
-    ensure!(answer.status == 200, "{path}: {} {}", answer.status, String::from_utf8_lossy(&answer.body));
+    ensure!(
+        answer.status == 200,
+        "{path}: {} {}",
+        answer.status,
+        String::from_utf8_lossy(&answer.body)
+    );
     Ok(answer.body)
 }
 

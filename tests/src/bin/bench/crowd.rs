@@ -31,15 +31,22 @@ pub(crate) fn crowd(printer: &Printer, args: &LabArgs) -> Result<()> {
     let (managers, workers): (Vec<_>, Vec<_>) = lab.nodes().partition(|node| node.is_manager());
     wait_until("each worker has few links", WAIT, || {
         std::thread::sleep(SETTLE);
-        workers.iter().try_fold(true, |all, worker| Ok(all && links(*worker)? < 20.0))
+        workers
+            .iter()
+            .try_fold(true, |all, worker| Ok(all && links(*worker)? < 20.0))
     })?;
     for (role, nodes) in [("worker", &workers), ("manager", &managers)] {
-        let counts = nodes.iter().map(|node| links(*node)).collect::<Result<Vec<_>>>()?;
+        let counts = nodes
+            .iter()
+            .map(|node| links(*node))
+            .collect::<Result<Vec<_>>>()?;
         printer.spread(&format!("crowd-{role}-links"), &counts, "links", &[]);
         Cost::of_each(nodes, WINDOW)?.print(printer, &format!("crowd-{role}"));
     }
     for (name, loss) in [("crash", Loss::Crash), ("cut", Loss::CutThenKill)] {
-        let victim = lab.running().find(|node| !node.is_manager() && !node.tasks().is_empty());
+        let victim = lab
+            .running()
+            .find(|node| !node.is_manager() && !node.tasks().is_empty());
         let seconds = lab.lose(loss, victim.context("no worker has a task")?.index)?;
         printer.figure(&format!("crowd-failover-{name}"), seconds, "s", 1, None);
     }
@@ -62,23 +69,57 @@ fn join(lab: &Lab) -> Result<Duration> {
 
 fn links(node: Node<'_>) -> Result<f64> {
     let status = node.shoal().status()?;
-    let nodes = status["Nodes"].as_array().context("the status has no nodes")?;
-    Ok(nodes.iter().filter(|other| other["Link"].is_object()).count() as f64)
+    let nodes = status["Nodes"]
+        .as_array()
+        .context("the status has no nodes")?;
+    Ok(nodes
+        .iter()
+        .filter(|other| other["Link"].is_object())
+        .count() as f64)
 }
 
 /// Returns the time from the creation of a service until a container on every node finds its name.
 fn rename(lab: &Lab) -> Result<Duration> {
     let shoal = lab.node(1).shoal();
     shoal.ok(&["service", "rm", "http"])?;
-    shoal.ok(&["network", "create", "-d", "overlay", "--subnet", "10.9.0.0/16", "all"])?;
-    shoal.ok(&["service", "create", "--detach", "--name", "askers", "--mode", "global", "--network", "all", IMAGE])?;
+    shoal.ok(&[
+        "network",
+        "create",
+        "-d",
+        "overlay",
+        "--subnet",
+        "10.9.0.0/16",
+        "all",
+    ])?;
+    shoal.ok(&[
+        "service",
+        "create",
+        "--detach",
+        "--name",
+        "askers",
+        "--mode",
+        "global",
+        "--network",
+        "all",
+        IMAGE,
+    ])?;
     let finds = |namespace: &PathBuf, name: &str| {
-        anyhow::Ok(!http::in_namespace(Some(namespace), || dns::resolve(name, Duration::from_secs(1)))?.is_empty())
+        anyhow::Ok(
+            !http::in_namespace(Some(namespace), || {
+                dns::resolve(name, Duration::from_secs(1))
+            })?
+            .is_empty(),
+        )
     };
     let mut askers = BTreeSet::new();
     for node in lab.running() {
         let (namespace, _) = wait_for("a container finds names", WAIT, || {
-            let pid = node.tasks().into_values().flatten().next_back().context("no container runs")?;
+            let pid = node
+                .tasks()
+                .into_values()
+                .flatten()
+                .next_back()
+                .context("no container runs")?;
             let namespace = PathBuf::from(format!("/proc/{pid}/ns/net"));
             Ok(finds(&namespace, "askers")?.then_some(namespace))
         })?;
@@ -86,9 +127,20 @@ fn rename(lab: &Lab) -> Result<Duration> {
     }
     std::thread::sleep(SETTLE);
     let start = Instant::now();
-    shoal.ok(&["service", "create", "--detach", "--name", "news", "--network", "all", IMAGE])?;
+    shoal.ok(&[
+        "service",
+        "create",
+        "--detach",
+        "--name",
+        "news",
+        "--network",
+        "all",
+        IMAGE,
+    ])?;
     for namespace in &askers {
-        wait_until("the new name is found", WAIT, || finds(namespace, "tasks.news"))?;
+        wait_until("the new name is found", WAIT, || {
+            finds(namespace, "tasks.news")
+        })?;
     }
     Ok(start.elapsed())
 }

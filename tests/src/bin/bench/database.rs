@@ -106,13 +106,25 @@ pub(crate) fn database(printer: &Printer, args: &LabArgs, with_swarm: bool) -> R
         let directory = Shared::create()?; // dropped after the machines, which write to it
         let hosts = Hosts::create(&args.swarm_dir(), HOSTS)?;
         let joined = |host: usize| SWARM.address(host).to_string();
-        docker(&hosts, 1, &["swarm", "init", "--advertise-addr", &joined(1)])?;
+        docker(
+            &hosts,
+            1,
+            &["swarm", "init", "--advertise-addr", &joined(1)],
+        )?;
         let token = docker(&hosts, 1, &["swarm", "join-token", "-q", "worker"])?;
         for host in 2..=HOSTS {
             docker(
                 &hosts,
                 host,
-                &["swarm", "join", "--advertise-addr", &joined(host), "--token", token.trim(), &joined(1)],
+                &[
+                    "swarm",
+                    "join",
+                    "--advertise-addr",
+                    &joined(host),
+                    "--token",
+                    token.trim(),
+                    &joined(1),
+                ],
             )?;
         }
         Trial::begin(&hosts, &archive, &directory)?.measure("Swarm")?
@@ -120,11 +132,23 @@ pub(crate) fn database(printer: &Printer, args: &LabArgs, with_swarm: bool) -> R
         Vec::new()
     };
     let directory = Shared::create()?;
-    let lab = Guard(Lab::create(LabConfig { managers: 1, ..LabConfig::new(&args.dir, HOSTS, args.driver)? })?);
+    let lab = Guard(Lab::create(LabConfig {
+        managers: 1,
+        ..LabConfig::new(&args.dir, HOSTS, args.driver)?
+    })?);
     lab.form()?;
-    for (place, (name, seconds)) in Trial::begin(&*lab, &archive, &directory)?.measure("shoal")?.into_iter().enumerate()
+    for (place, (name, seconds)) in Trial::begin(&*lab, &archive, &directory)?
+        .measure("shoal")?
+        .into_iter()
+        .enumerate()
     {
-        printer.figure(&format!("database-{name}"), seconds, "s", 1, peers.get(place).map(|(_, seconds)| *seconds));
+        printer.figure(
+            &format!("database-{name}"),
+            seconds,
+            "s",
+            1,
+            peers.get(place).map(|(_, seconds)| *seconds),
+        );
     }
     Ok(())
 }
@@ -132,8 +156,13 @@ pub(crate) fn database(printer: &Printer, args: &LabArgs, with_swarm: bool) -> R
 /// Runs Docker's client with the daemon of a machine. Returns its output.
 fn docker(site: &dyn Site, host: usize, arguments: &[&str]) -> Result<String> {
     let mut command = Command::new("docker");
-    command.arg("-H").arg(format!("unix://{}", site.socket(host).display())).args(arguments);
-    run(command, WAIT)?.success().with_context(|| format!("docker {}", arguments.join(" ")))
+    command
+        .arg("-H")
+        .arg(format!("unix://{}", site.socket(host).display()))
+        .args(arguments);
+    run(command, WAIT)?
+        .success()
+        .with_context(|| format!("docker {}", arguments.join(" ")))
 }
 
 struct Trial<'a> {
@@ -168,7 +197,11 @@ impl<'a> Trial<'a> {
         let trial = Self { site, directory };
         let docker = |arguments: &[&str]| docker(site, 1, arguments);
         for host in 1..=HOSTS {
-            self::docker(site, host, &["load", "-q", "-i", &archive.to_string_lossy()])?;
+            self::docker(
+                site,
+                host,
+                &["load", "-q", "-i", &archive.to_string_lossy()],
+            )?;
         }
         for name in ["db", "client"] {
             let script = repository().join(format!("tests/stacks/database/{name}.sh"));
@@ -180,17 +213,50 @@ impl<'a> Trial<'a> {
         }
         docker(&["network", "create", "-d", "overlay", "app"])?;
         // DNS instead of virtual addresses, because those need a kernel module in Swarm that may be missing.
-        let common = ["service", "create", "-d", "--no-resolve-image", "--endpoint-mode", "dnsrr"];
-        let mount = format!("type=bind,source={},target=/data", trial.directory.0.join("data").display());
-        let server = ["--name", "db", "--network", "app", "--env", PATHS, "--stop-signal", "SIGINT"];
+        let common = [
+            "service",
+            "create",
+            "-d",
+            "--no-resolve-image",
+            "--endpoint-mode",
+            "dnsrr",
+        ];
+        let mount = format!(
+            "type=bind,source={},target=/data",
+            trial.directory.0.join("data").display()
+        );
+        let server = [
+            "--name",
+            "db",
+            "--network",
+            "app",
+            "--env",
+            PATHS,
+            "--stop-signal",
+            "SIGINT",
+        ];
         // docs/databases.md recommends this label for shared directories. Swarm ignores it.
-        let waits = ["--label", "shoal.on-node-loss=wait", "--constraint", "node.labels.disk==shared"];
+        let waits = [
+            "--label",
+            "shoal.on-node-loss=wait",
+            "--constraint",
+            "node.labels.disk==shared",
+        ];
         let files = ["--config", "source=db,target=/db", "--mount", &mount];
         docker(&[&common[..], &server, &waits, &files, &[IMAGE, "sh", "/db"]].concat())?;
         let client = database::client_flags(&trial.out());
         let client: Vec<&str> = client.iter().map(String::as_str).collect();
-        docker(&[&common[..], &client, &["--constraint", "node.role==manager", IMAGE, "sh", "/client"]].concat())?;
-        wait_until("rows are acknowledged", WAIT, || Ok(database::acknowledged(&trial.out())?.len() > 10))?;
+        docker(
+            &[
+                &common[..],
+                &client,
+                &["--constraint", "node.role==manager", IMAGE, "sh", "/client"],
+            ]
+            .concat(),
+        )?;
+        wait_until("rows are acknowledged", WAIT, || {
+            Ok(database::acknowledged(&trial.out())?.len() > 10)
+        })?;
         Ok(trial)
     }
 
@@ -202,17 +268,53 @@ impl<'a> Trial<'a> {
     /// Fails if a row that the database acknowledged is missing.
     fn check_rows(&self) -> Result<()> {
         let acknowledged = database::acknowledged(&self.out())?;
-        let client = docker(self.site, 1, &["ps", "-q", "--filter", "label=com.docker.swarm.service.name=client"])?;
-        let stored = docker(self.site, 1, &[&["exec", client.trim()], &PRINT_ROWS[..]].concat())?;
+        let client = docker(
+            self.site,
+            1,
+            &[
+                "ps",
+                "-q",
+                "--filter",
+                "label=com.docker.swarm.service.name=client",
+            ],
+        )?;
+        let stored = docker(
+            self.site,
+            1,
+            &[&["exec", client.trim()], &PRINT_ROWS[..]].concat(),
+        )?;
         database::check_rows(&acknowledged, &stored)
     }
 
     /// Returns the number and the node identifier of the machine that runs the database.
     fn holder(&self) -> Result<(usize, String)> {
-        let running = ["service", "ps", "--filter", "desired-state=running", "--format", "{{.Node}}", "db"];
-        let name = docker(self.site, 1, &running)?.lines().next().context("the database has no node")?.to_owned();
-        let number = name.trim_start_matches(|char: char| !char.is_ascii_digit()).parse()?;
-        Ok((number, docker(self.site, 1, &["node", "inspect", "--format", "{{.ID}}", &name])?.trim().to_owned()))
+        let running = [
+            "service",
+            "ps",
+            "--filter",
+            "desired-state=running",
+            "--format",
+            "{{.Node}}",
+            "db",
+        ];
+        let name = docker(self.site, 1, &running)?
+            .lines()
+            .next()
+            .context("the database has no node")?
+            .to_owned();
+        let number = name
+            .trim_start_matches(|char: char| !char.is_ascii_digit())
+            .parse()?;
+        Ok((
+            number,
+            docker(
+                self.site,
+                1,
+                &["node", "inspect", "--format", "{{.ID}}", &name],
+            )?
+            .trim()
+            .to_owned(),
+        ))
     }
 
     /// Runs all steps one after another. Returns the downtime of each in seconds.
@@ -224,21 +326,35 @@ impl<'a> Trial<'a> {
             let seen = database::watch(&self.out(), WAIT, || action(host, &id));
             let seen = seen.with_context(|| format!("{whose}: {name}"))?;
             let seconds = seen.longest_silence.as_secs_f64();
-            let twice = if seen.ran_twice { ", TWO SERVERS ON ONE DIRECTORY" } else { "" };
-            let rows = self.check_rows().map_or_else(|error| format!("{error:#}"), |()| "no row lost".to_owned());
+            let twice = if seen.ran_twice {
+                ", TWO SERVERS ON ONE DIRECTORY"
+            } else {
+                ""
+            };
+            let rows = self
+                .check_rows()
+                .map_or_else(|error| format!("{error:#}"), |()| "no row lost".to_owned());
             eprintln!("{whose}, {name}: {seconds:.1} s without an acknowledged row, {rows}{twice}");
             figures.push((name, seconds));
             Ok(())
         };
-        during("update", &|_, _| docker(&["service", "update", "-q", "--env-add", "A=b", "db"]))?;
-        during("rollback", &|_, _| docker(&["service", "rollback", "-q", "db"]))?;
-        during("drain", &|_, id| docker(&["node", "update", "--availability", "drain", id]))?;
+        during("update", &|_, _| {
+            docker(&["service", "update", "-q", "--env-add", "A=b", "db"])
+        })?;
+        during("rollback", &|_, _| {
+            docker(&["service", "rollback", "-q", "db"])
+        })?;
+        during("drain", &|_, id| {
+            docker(&["node", "update", "--availability", "drain", id])
+        })?;
         for node in self::docker(self.site, 1, &["node", "ls", "-q"])?.lines() {
             docker(&["node", "update", "--availability", "active", node])?;
         }
         during("label", &|_, id| {
             docker(&["node", "update", "--label-rm", "disk", id])?;
-            wait_until("it leaves", WAIT, || Ok(self.holder().is_ok_and(|(_, now)| now != id)))?;
+            wait_until("it leaves", WAIT, || {
+                Ok(self.holder().is_ok_and(|(_, now)| now != id))
+            })?;
             docker(&["node", "update", "--label-add", "disk=shared", id])
         })?;
         during("daemon", &|host, _| self.site.restart_daemon(host))?;

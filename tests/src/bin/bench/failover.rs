@@ -95,21 +95,37 @@ pub(crate) trait Cluster {
 pub(crate) type Took = BTreeMap<&'static str, Vec<f64>>;
 
 /// Measures failovers on Swarm and on shoal, for the given numbers of rounds.
-pub(crate) fn compare(printer: &Printer, args: &LabArgs, loss: Loss, ours: usize, swarms: usize) -> Result<()> {
+pub(crate) fn compare(
+    printer: &Printer,
+    args: &LabArgs,
+    loss: Loss,
+    ours: usize,
+    swarms: usize,
+) -> Result<()> {
     let mut peer = Took::new();
     if swarms > 0 {
         let swarm = Swarm::create(&args.swarm_dir())?;
         peer = rounds("swarm", &swarm, loss, swarms)?;
     }
     for (kind, values) in &peer {
-        printer.spread(&format!("swarm-failover-{}{kind}", loss.name()), values, "s", &[]);
+        printer.spread(
+            &format!("swarm-failover-{}{kind}", loss.name()),
+            values,
+            "s",
+            &[],
+        );
     }
     if ours > 0 {
         let lab = five_nodes(args)?;
         serve(&lab)?;
         for (kind, values) in rounds("shoal", &*lab, loss, ours)? {
             let beside = peer.get(kind).map(Vec::as_slice).unwrap_or_default();
-            printer.spread(&format!("failover-{}{kind}", loss.name()), &values, "s", beside);
+            printer.spread(
+                &format!("failover-{}{kind}", loss.name()),
+                &values,
+                "s",
+                beside,
+            );
         }
     }
     Ok(())
@@ -129,14 +145,21 @@ pub(crate) fn rounds(name: &str, cluster: &dyn Cluster, loss: Loss, rounds: usiz
         while !cluster.has_task(victim)? {
             (kind, victim) = ("-worker", *others.next().context("no worker runs a task")?);
         }
-        let what = format!("{name}, round {}: {} of {} {victim}", round + 1, loss.name(), &kind[1..]);
+        let what = format!(
+            "{name}, round {}: {} of {} {victim}",
+            round + 1,
+            loss.name(),
+            &kind[1..]
+        );
         let load = load_average();
         let seconds = cluster.lose(loss, victim).with_context(|| what.clone())?;
         eprintln!("{what}: {seconds:.2} s (load {load})");
         took.entry(kind).or_default().push(seconds);
         took.entry("").or_default().push(seconds);
         if round + 1 < rounds {
-            cluster.recover(loss, victim).with_context(|| format!("{what}: afterwards"))?;
+            cluster
+                .recover(loss, victim)
+                .with_context(|| format!("{what}: afterwards"))?;
         }
     }
     Ok(took)
@@ -144,7 +167,10 @@ pub(crate) fn rounds(name: &str, cluster: &dyn Cluster, loss: Loss, rounds: usiz
 
 impl Cluster for Lab {
     fn workers(&self) -> Vec<usize> {
-        self.nodes().filter(|node| !node.is_manager()).map(|node| node.index).collect()
+        self.nodes()
+            .filter(|node| !node.is_manager())
+            .map(|node| node.index)
+            .collect()
     }
 
     fn holder(&self) -> Result<usize> {
@@ -158,18 +184,28 @@ impl Cluster for Lab {
     fn lose(&self, loss: Loss, victim: usize) -> Result<f64> {
         let lost: BTreeSet<String> = self.node(victim).tasks().into_keys().collect();
         ensure!(!lost.is_empty(), "the victim runs nothing");
-        let through = self.running().map(|node| node.index).find(|index| *index != victim).context("no survivor")?;
+        let through = self
+            .running()
+            .map(|node| node.index)
+            .find(|index| *index != victim)
+            .context("no survivor")?;
         let mut missing: BTreeSet<String> = evidence::ask_all(self, through, PORT, REPLICAS)?
             .into_iter()
             .filter(|seen| lost.contains(&seen.task))
             .map(|seen| seen.slot)
             .collect();
-        ensure!(missing.len() == lost.len(), "not all tasks of the victim answered before");
+        ensure!(
+            missing.len() == lost.len(),
+            "not all tasks of the victim answered before"
+        );
         let start = loss.inflict(self.node(victim))?.start;
         let address = SocketAddr::new(self.node(through).address(), PORT);
         http::in_namespace(self.client_namespace().as_deref(), || {
             while !missing.is_empty() {
-                ensure!(start.elapsed() < ROUND_WAIT, "slots {missing:?} were not replaced within {ROUND_WAIT:?}");
+                ensure!(
+                    start.elapsed() < ROUND_WAIT,
+                    "slots {missing:?} were not replaced within {ROUND_WAIT:?}"
+                );
                 let answer = http::get(address, "/", evidence::REQUEST_WAIT);
                 if let Ok(seen) = answer.and_then(|answer| Seen::read(&answer))
                     && !lost.contains(&seen.task)
@@ -197,14 +233,28 @@ impl Cluster for Lab {
 pub(crate) fn serve(lab: &Lab) -> Result<()> {
     let replicas = REPLICAS.to_string();
     let ports = format!("{PORT}:80");
-    lab.node(1).shoal().ok(&["service", "create", "--name", "http", "--replicas", &replicas, "-p", &ports, IMAGE])?;
+    lab.node(1).shoal().ok(&[
+        "service",
+        "create",
+        "--name",
+        "http",
+        "--replicas",
+        &replicas,
+        "-p",
+        &ports,
+        IMAGE,
+    ])?;
     wait_well(lab)
 }
 
 fn wait_well(lab: &Lab) -> Result<()> {
     wait_until("ten replicas run and answer", RECOVER_WAIT, || {
         let faults = evidence::faults_of(lab, PORT, REPLICAS, &BTreeSet::new());
-        if faults.is_empty() { Ok(true) } else { bail!(faults.join("; ")) }
+        if faults.is_empty() {
+            Ok(true)
+        } else {
+            bail!(faults.join("; "))
+        }
     })
     .map(|_| ())
 }

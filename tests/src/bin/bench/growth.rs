@@ -29,14 +29,30 @@ pub(crate) fn growth(printer: &Printer, args: &LabArgs) -> Result<()> {
         let lab = Guard(Lab::create(LabConfig::new(&args.dir, nodes, args.driver)?)?);
         let start = Instant::now();
         lab.form()?;
-        printer.figure(&format!("growth-{nodes}-join"), start.elapsed().as_secs_f64(), "s", 1, None);
-        printer.spread(&format!("growth-{nodes}-converge"), &converge(&lab)?, "ms", &[]);
+        printer.figure(
+            &format!("growth-{nodes}-join"),
+            start.elapsed().as_secs_f64(),
+            "s",
+            1,
+            None,
+        );
+        printer.spread(
+            &format!("growth-{nodes}-converge"),
+            &converge(&lab)?,
+            "ms",
+            &[],
+        );
         lab.load_image()?;
         serve(&lab)?;
         std::thread::sleep(SETTLE);
         Cost::of(&lab, WINDOW)?.print(printer, &format!("growth-{nodes}"));
         for (kind, seconds) in rounds(&format!("{nodes} nodes"), &*lab, Loss::Crash, LOSSES)? {
-            printer.spread(&format!("growth-{nodes}-failover-crash{kind}"), &seconds, "s", &[]);
+            printer.spread(
+                &format!("growth-{nodes}-failover-crash{kind}"),
+                &seconds,
+                "s",
+                &[],
+            );
         }
     }
     Ok(())

@@ -53,24 +53,49 @@ type Sample = [f64; FIGURES.len()];
 pub(crate) fn https(printer: &Printer, args: &LabArgs, rounds: usize) -> Result<()> {
     PEERS.iter().try_for_each(proxies::Peer::print_version)?;
     let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    )?;
     let lab = Guard(Lab::create(LabConfig::new(&args.dir, 2, args.driver)?)?);
-    let bench = Bench { lab: &lab, client: deploy(&lab)?, connections: AtomicU32::new(0), printer, rounds };
+    let bench = Bench {
+        lab: &lab,
+        client: deploy(&lab)?,
+        connections: AtomicU32::new(0),
+        printer,
+        rounds,
+    };
     let tasks = task_addresses(lab.node(1))?;
     let mut proxies = vec![Proxy::shoal("shoal", lab.node(1))?];
     for (peer, port) in PEERS.iter().zip(8441..) {
         proxies.push(peer.start(lab.node(1), port, &tasks)?);
     }
     let tunnel = Proxy::shoal("tunnel", lab.node(2))?;
-    proxies.iter().chain([&tunnel]).try_for_each(|proxy| bench.wait_status(proxy, HOST, Some(200)))?;
+    proxies
+        .iter()
+        .chain([&tunnel])
+        .try_for_each(|proxy| bench.wait_status(proxy, HOST, Some(200)))?;
 
     // This comes first, while no proxy has free memory from an earlier load.
-    let idle = proxies.iter().map(|proxy| bench.idle_megabytes(proxy).context(proxy.name));
-    bench.print("https-idle", "MB", 1, &proxies, &idle.collect::<Result<Vec<_>>>()?);
+    let idle = proxies
+        .iter()
+        .map(|proxy| bench.idle_megabytes(proxy).context(proxy.name));
+    bench.print(
+        "https-idle",
+        "MB",
+        1,
+        &proxies,
+        &idle.collect::<Result<Vec<_>>>()?,
+    );
     bench.compare("https-h1", &proxies, |proxy| bench.h2load(proxy, HTTP1))?;
     bench.compare("https-h2", &proxies, |proxy| bench.h2load(proxy, HTTP2))?;
     bench.compare("https-new", &proxies, |proxy| bench.handshakes(proxy))?;
-    bench.compare("https-h1", std::slice::from_ref(&tunnel), |proxy| bench.h2load(proxy, HTTP1))?;
+    bench.compare("https-h1", std::slice::from_ref(&tunnel), |proxy| {
+        bench.h2load(proxy, HTTP1)
+    })?;
     bench.many_routes(&proxies[0], &tunnel)?;
     eprintln!("load average {}", load_average());
     Ok(())
@@ -83,7 +108,9 @@ fn deploy(lab: &Lab) -> Result<TlsClient> {
     let made = rcgen::generate_simple_self_signed([HOST.to_owned(), format!("*.{HOST}")])?;
     let path = lab.config.dir.join("site.pem");
     fs::write(&path, made.cert.pem() + &made.signing_key.serialize_pem())?;
-    lab.node(1).shoal().ok(&["secret", "create", "site", &path.to_string_lossy()])?;
+    lab.node(1)
+        .shoal()
+        .ok(&["secret", "create", "site", &path.to_string_lossy()])?;
     create(lab, "http", HOST, 2)?;
     TlsClient::new(&made.cert.pem())
 }
@@ -93,7 +120,10 @@ fn create(lab: &Lab, name: &str, hosts: &str, replicas: usize) -> Result<()> {
         "service create -d --name {name} --replicas {replicas} --constraint node.hostname==n1 \
          --label shoal.http.80={hosts} --label shoal.http.80.tls=secret:site {IMAGE}"
     );
-    lab.node(1).shoal().ok(&Vec::from_iter(line.split(' '))).map(drop)
+    lab.node(1)
+        .shoal()
+        .ok(&Vec::from_iter(line.split(' ')))
+        .map(drop)
 }
 
 struct Bench<'a> {
@@ -107,17 +137,33 @@ struct Bench<'a> {
 
 impl Bench<'_> {
     /// Measures the proxies in turns, in a changing order, and prints the medians.
-    fn compare(&self, name: &str, proxies: &[Proxy], load: impl Fn(&Proxy) -> Result<Vec<Duration>>) -> Result<()> {
+    fn compare(
+        &self,
+        name: &str,
+        proxies: &[Proxy],
+        load: impl Fn(&Proxy) -> Result<Vec<Duration>>,
+    ) -> Result<()> {
         let mut samples = vec![Vec::new(); proxies.len()];
         for round in 0..self.rounds {
             for index in (0..proxies.len()).map(|turn| (round + turn) % proxies.len()) {
                 let proxy = &proxies[index];
-                samples[index].push(sample(proxy, &load).with_context(|| format!("{name} of {}", proxy.name))?);
+                samples[index].push(
+                    sample(proxy, &load).with_context(|| format!("{name} of {}", proxy.name))?,
+                );
             }
         }
         for (figure, (suffix, unit)) in FIGURES.into_iter().enumerate() {
-            let medians: Vec<f64> = samples.iter().map(|samples| median_of(samples, figure)).collect();
-            self.print(&format!("{name}{suffix}"), unit, self.rounds, proxies, &medians);
+            let medians: Vec<f64> = samples
+                .iter()
+                .map(|samples| median_of(samples, figure))
+                .collect();
+            self.print(
+                &format!("{name}{suffix}"),
+                unit,
+                self.rounds,
+                proxies,
+                &medians,
+            );
         }
         Ok(())
     }
@@ -125,7 +171,14 @@ impl Bench<'_> {
     fn print(&self, name: &str, unit: &str, count: usize, proxies: &[Proxy], values: &[f64]) {
         for (index, (proxy, value)) in proxies.iter().zip(values).enumerate() {
             let own = (index > 0).then_some(values[0]);
-            self.printer.against("shoal", &format!("{name}-{}", proxy.name), *value, unit, count, own);
+            self.printer.against(
+                "shoal",
+                &format!("{name}-{}", proxy.name),
+                *value,
+                unit,
+                count,
+                own,
+            );
         }
     }
 
@@ -133,8 +186,9 @@ impl Bench<'_> {
     fn many_routes(&self, shoal: &Proxy, other: &Proxy) -> Result<()> {
         let services: Vec<String> = (0..SERVICES).map(|number| format!("s{number}")).collect();
         let last_host = format!("s{}-0.{HOST}", SERVICES - 1);
-        let hosts =
-            |service: &String| Vec::from_iter((0..NAMES_PER_SERVICE).map(|it| format!("{service}-{it}.{HOST}")));
+        let hosts = |service: &String| {
+            Vec::from_iter((0..NAMES_PER_SERVICE).map(|it| format!("{service}-{it}.{HOST}")))
+        };
         let mut one = Vec::new();
         let mut many = Vec::new();
         for _ in 0..self.rounds {
@@ -144,18 +198,31 @@ impl Bench<'_> {
             }
             // Installing the certificates is no cost of a request.
             for host in services.iter().flat_map(hosts) {
-                [shoal, other].into_iter().try_for_each(|proxy| self.wait_status(proxy, &host, Some(503)))?;
+                [shoal, other]
+                    .into_iter()
+                    .try_for_each(|proxy| self.wait_status(proxy, &host, Some(503)))?;
             }
             many.push(sample(shoal, |proxy| self.h2load(proxy, HTTP1))?);
-            services
-                .iter()
-                .try_for_each(|service| self.lab.node(1).shoal().ok(&["service", "rm", service]).map(drop))?;
+            services.iter().try_for_each(|service| {
+                self.lab
+                    .node(1)
+                    .shoal()
+                    .ok(&["service", "rm", service])
+                    .map(drop)
+            })?;
             self.wait_status(shoal, &last_host, None)?;
         }
         for (figure, (suffix, unit)) in FIGURES.into_iter().enumerate() {
             let name = format!("https-1000-routes{suffix}");
             let base = Some(median_of(&one, figure));
-            self.printer.against("one route", &name, median_of(&many, figure), unit, self.rounds, base);
+            self.printer.against(
+                "one route",
+                &name,
+                median_of(&many, figure),
+                unit,
+                self.rounds,
+                base,
+            );
         }
         Ok(())
     }
@@ -166,11 +233,22 @@ impl Bench<'_> {
         fs::write(&log, "")?;
         let mut command = Command::new("h2load");
         command.args(flags.split(' ')).arg("--log-file").arg(&log);
-        command.args([format!("-D{}", WINDOW.as_secs()), format!("--connect-to=127.0.0.1:{}", proxy.port)]);
+        command.args([
+            format!("-D{}", WINDOW.as_secs()),
+            format!("--connect-to=127.0.0.1:{}", proxy.port),
+        ]);
         command.arg(format!("https://{HOST}/health"));
-        let report = http::in_namespace(proxy.namespace.as_deref(), || shoal::run(command, LIMIT))?.success()?;
-        ensure!(report.contains(" 0 failed") && report.contains(" 0 3xx, 0 4xx, 0 5xx"), "requests failed: {report}");
-        let latency = |line: &str| Ok(Duration::from_micros(line.split('\t').nth(2).context("no latency")?.parse()?));
+        let report = http::in_namespace(proxy.namespace.as_deref(), || shoal::run(command, LIMIT))?
+            .success()?;
+        ensure!(
+            report.contains(" 0 failed") && report.contains(" 0 3xx, 0 4xx, 0 5xx"),
+            "requests failed: {report}"
+        );
+        let latency = |line: &str| {
+            Ok(Duration::from_micros(
+                line.split('\t').nth(2).context("no latency")?.parse()?,
+            ))
+        };
         fs::read_to_string(log)?.lines().map(latency).collect()
     }
 
@@ -179,19 +257,26 @@ impl Bench<'_> {
         let end = Instant::now() + WINDOW;
         in_parallel(proxy, || {
             let starts = std::iter::repeat_with(Instant::now).take_while(|start| *start < end);
-            starts.map(|start| self.open(proxy).map(|_| start.elapsed())).collect()
+            starts
+                .map(|start| self.open(proxy).map(|_| start.elapsed()))
+                .collect()
         })
     }
 
     /// Returns by how much a proxy grows for connections that are kept after one request with HTTP/1.1.
     fn idle_megabytes(&self, proxy: &Proxy) -> Result<f64> {
-        let count = std::env::var("SHOAL_CONNECTIONS").map_or(Ok(IDLE_CONNECTIONS), |number| number.parse())?;
+        let count = std::env::var("SHOAL_CONNECTIONS")
+            .map_or(Ok(IDLE_CONNECTIONS), |number| number.parse())?;
         let before = proxy.memory_kb()?;
-        let sockets = in_parallel(proxy, || (0..count / CLIENTS).map(|_| self.open(proxy)).collect())?;
+        let sockets = in_parallel(proxy, || {
+            (0..count / CLIENTS).map(|_| self.open(proxy)).collect()
+        })?;
         let growth = proxy.memory_kb()?.saturating_sub(before);
         for socket in sockets {
             socket.set_nonblocking(true)?;
-            let is_open = socket.peek(&mut [0]).is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock);
+            let is_open = socket
+                .peek(&mut [0])
+                .is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock);
             ensure!(
                 is_open,
                 "an idle connection timed out or was evicted; lower SHOAL_CONNECTIONS, or raise ulimit -Hn"
@@ -202,9 +287,19 @@ impl Bench<'_> {
 
     /// Waits until a request for `host` gets a status, or none.
     fn wait_status(&self, proxy: &Proxy, host: &str, want: Option<u16>) -> Result<()> {
-        let status = || http::in_namespace(proxy.namespace.as_deref(), || Ok(self.request(proxy, host)?.0));
-        let waited = wait_until(&format!("{} answers {want:?}", proxy.name), 3 * LIMIT, || Ok(status().ok() == want));
-        waited.map(drop).with_context(|| fs::read_to_string(&proxy.log).unwrap_or_default())
+        let status = || {
+            http::in_namespace(proxy.namespace.as_deref(), || {
+                Ok(self.request(proxy, host)?.0)
+            })
+        };
+        let waited = wait_until(
+            &format!("{} answers {want:?}", proxy.name),
+            3 * LIMIT,
+            || Ok(status().ok() == want),
+        );
+        waited
+            .map(drop)
+            .with_context(|| fs::read_to_string(&proxy.log).unwrap_or_default())
     }
 
     fn open(&self, proxy: &Proxy) -> Result<TcpStream> {
@@ -215,12 +310,24 @@ impl Bench<'_> {
 
     /// Sends a request from the next of 1,000 loopback addresses, since shoal limits the handshakes of one client.
     fn request(&self, proxy: &Proxy, host: &str) -> Result<(u16, TcpStream)> {
-        let source = Ipv4Addr::new(127, 1, 0, 0).to_bits() + self.connections.fetch_add(1, Ordering::Relaxed) % 1000;
-        let socket = rustix::net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+        let source = Ipv4Addr::new(127, 1, 0, 0).to_bits()
+            + self.connections.fetch_add(1, Ordering::Relaxed) % 1000;
+        let socket = rustix::net::socket_with(
+            AddressFamily::INET,
+            SocketType::STREAM,
+            SocketFlags::CLOEXEC,
+            None,
+        )?;
         rustix::net::bind(&socket, &SocketAddr::from((Ipv4Addr::from_bits(source), 0)))?;
-        rustix::net::connect(&socket, &SocketAddr::from((Ipv4Addr::LOCALHOST, proxy.port)))?;
+        rustix::net::connect(
+            &socket,
+            &SocketAddr::from((Ipv4Addr::LOCALHOST, proxy.port)),
+        )?;
         let mut socket = TcpStream::from(socket);
-        Ok((self.client.get(&mut socket, host, "/health", LIMIT)?.status, socket))
+        Ok((
+            self.client.get(&mut socket, host, "/health", LIMIT)?.status,
+            socket,
+        ))
     }
 }
 
@@ -229,9 +336,15 @@ fn sample(proxy: &Proxy, load: impl Fn(&Proxy) -> Result<Vec<Duration>>) -> Resu
     let mut latencies = load(proxy)?;
     let cpu = proxy.cpu_time()? - cpu_before;
     latencies.sort_unstable();
-    let p99 = latencies.get(latencies.len() * 99 / 100).context("no request was answered")?;
+    let p99 = latencies
+        .get(latencies.len() * 99 / 100)
+        .context("no request was answered")?;
     let count = latencies.len() as f64;
-    Ok([count / WINDOW.as_secs_f64(), p99.as_secs_f64() * 1e3, cpu.as_secs_f64() * 1e6 / count])
+    Ok([
+        count / WINDOW.as_secs_f64(),
+        p99.as_secs_f64() * 1e3,
+        cpu.as_secs_f64() * 1e6 / count,
+    ])
 }
 
 fn median_of(samples: &[Sample], figure: usize) -> f64 {
@@ -243,7 +356,8 @@ fn median_of(samples: &[Sample], figure: usize) -> f64 {
 /// Runs `work` in [`CLIENTS`] threads on the node of a proxy, and joins their results.
 fn in_parallel<T: Send>(proxy: &Proxy, work: impl Fn() -> Result<Vec<T>> + Sync) -> Result<Vec<T>> {
     std::thread::scope(|scope| {
-        let spawn = |_| scope.spawn(|| http::enter(proxy.namespace.as_deref()).and_then(|()| work()));
+        let spawn =
+            |_| scope.spawn(|| http::enter(proxy.namespace.as_deref()).and_then(|()| work()));
         let threads: Vec<_> = (0..CLIENTS).map(spawn).collect();
         let mut all = Vec::new();
         for thread in threads {

@@ -54,7 +54,12 @@ impl Cost {
 
     /// Measures some nodes for the time `window`.
     pub(crate) fn of_each(nodes: &[Node<'_>], window: Duration) -> Result<Self> {
-        let usages = || nodes.iter().map(|node| usage(*node)).collect::<Result<Vec<_>>>();
+        let usages = || {
+            nodes
+                .iter()
+                .map(|node| usage(*node))
+                .collect::<Result<Vec<_>>>()
+        };
         let start = Instant::now();
         let before = usages()?;
         let mut rss_mb = vec![Vec::new(); nodes.len()];
@@ -67,11 +72,21 @@ impl Cost {
         let seconds = start.elapsed().as_secs_f64();
         let after = usages()?;
         let per_second = |part: fn(&Usage) -> f64, factor: f64| -> Vec<f64> {
-            before.iter().zip(&after).map(|(before, after)| (part(after) - part(before)) / seconds * factor).collect()
+            before
+                .iter()
+                .zip(&after)
+                .map(|(before, after)| (part(after) - part(before)) / seconds * factor)
+                .collect()
         };
         Ok(Self {
-            rss_mb: rss_mb.iter().map(|samples| samples.iter().sum::<f64>() / samples.len() as f64).collect(),
-            private_mb: nodes.iter().map(|node| memory_of(*node, "RssAnon:")).collect::<Result<_>>()?,
+            rss_mb: rss_mb
+                .iter()
+                .map(|samples| samples.iter().sum::<f64>() / samples.len() as f64)
+                .collect(),
+            private_mb: nodes
+                .iter()
+                .map(|node| memory_of(*node, "RssAnon:"))
+                .collect::<Result<_>>()?,
             cpu_percent: per_second(|usage| usage.cpu_s, 100.0),
             received_kb: per_second(|usage| usage.received, 1e-3),
             sent_kb: per_second(|usage| usage.sent, 1e-3),
@@ -82,7 +97,12 @@ impl Cost {
     pub(crate) fn print(&self, printer: &Printer, name: &str) {
         printer.spread(&format!("{name}-rss"), &self.rss_mb, "MB", &[]);
         printer.spread(&format!("{name}-private"), &self.private_mb, "MB", &[]);
-        printer.spread(&format!("{name}-cpu"), &self.cpu_percent, "% of a core", &[]);
+        printer.spread(
+            &format!("{name}-cpu"),
+            &self.cpu_percent,
+            "% of a core",
+            &[],
+        );
         printer.spread(&format!("{name}-received"), &self.received_kb, "kB/s", &[]);
         printer.spread(&format!("{name}-sent"), &self.sent_kb, "kB/s", &[]);
     }
@@ -91,7 +111,17 @@ impl Cost {
 /// Measures the daemons of five nodes with a service of ten replicas.
 pub(crate) fn idle(printer: &Printer, args: &LabArgs) -> Result<()> {
     let lab = five_nodes(args)?;
-    lab.node(1).shoal().ok(&["service", "create", "--name", "idle", "--replicas", "10", "-p", "8080:80", IMAGE])?;
+    lab.node(1).shoal().ok(&[
+        "service",
+        "create",
+        "--name",
+        "idle",
+        "--replicas",
+        "10",
+        "-p",
+        "8080:80",
+        IMAGE,
+    ])?;
     std::thread::sleep(SETTLE);
     Cost::of(&lab, WINDOW)?.print(printer, "idle");
     Ok(())
@@ -106,7 +136,11 @@ pub(crate) fn memory(printer: &Printer, args: &LabArgs) -> Result<()> {
         lab.nodes().map(rss_of).collect()
     };
     let growth = |before: &[f64], after: &[f64]| -> Vec<f64> {
-        before.iter().zip(after).map(|(before, after)| after - before).collect()
+        before
+            .iter()
+            .zip(after)
+            .map(|(before, after)| after - before)
+            .collect()
     };
     let empty = rss()?;
     for service in 0..SERVICES {
@@ -114,14 +148,30 @@ pub(crate) fn memory(printer: &Printer, args: &LabArgs) -> Result<()> {
     }
     let services = rss()?;
     printer.spread("memory-empty", &empty, "MB", &[]);
-    printer.spread("memory-1000-services", &growth(&empty, &services), "MB more", &[]);
+    printer.spread(
+        "memory-1000-services",
+        &growth(&empty, &services),
+        "MB more",
+        &[],
+    );
     for service in 0..SLOTTED {
-        control::create(&lab, &format!("slots-{service}"), SLOTS / SLOTTED, &["node.labels.nowhere==true"])?;
+        control::create(
+            &lab,
+            &format!("slots-{service}"),
+            SLOTS / SLOTTED,
+            &["node.labels.nowhere==true"],
+        )?;
     }
     wait_until("all slots are listed everywhere", SLOTS_WAIT, || {
         let filter = http::encoded(&json!({"desired-state": ["running"]}).to_string());
         for node in lab.nodes() {
-            let answer = http::unix(&node.socket(), "GET", &format!("/tasks?filters={filter}"), "", SLOTS_WAIT)?;
+            let answer = http::unix(
+                &node.socket(),
+                "GET",
+                &format!("/tasks?filters={filter}"),
+                "",
+                SLOTS_WAIT,
+            )?;
             let tasks: Vec<serde::de::IgnoredAny> = serde_json::from_slice(&answer.body)?;
             if tasks.len() != SLOTS {
                 return Ok(false);
@@ -130,7 +180,12 @@ pub(crate) fn memory(printer: &Printer, args: &LabArgs) -> Result<()> {
         Ok(true)
     })?;
     // Includes the memory that listing all tasks took, since the allocator does not return it.
-    printer.spread("memory-10000-slots", &growth(&services, &rss()?), "MB more", &[]);
+    printer.spread(
+        "memory-10000-slots",
+        &growth(&services, &rss()?),
+        "MB more",
+        &[],
+    );
     Ok(())
 }
 
@@ -138,16 +193,36 @@ fn usage(node: Node<'_>) -> Result<Usage> {
     let pid = node.daemon().context("a daemon ended")?;
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     // The program's name may contain spaces and parentheses, so the fields are counted from the last parenthesis.
-    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-    let ticks = |index: usize| fields.get(index).and_then(|field| field.parse::<f64>().ok()).unwrap_or_default();
+    let fields: Vec<&str> = stat
+        .rsplit(')')
+        .next()
+        .unwrap_or_default()
+        .split_whitespace()
+        .collect();
+    let ticks = |index: usize| {
+        fields
+            .get(index)
+            .and_then(|field| field.parse::<f64>().ok())
+            .unwrap_or_default()
+    };
     let cpu_s = (ticks(11) + ticks(12)) / TICKS_PER_SECOND;
     let devices = http::in_namespace(node.namespace().as_deref(), || {
         fs::read_to_string("/proc/thread-self/net/dev").context("read traffic")
     })?;
-    let line = devices.lines().find_map(|line| line.trim().strip_prefix("eth0:")).context("no eth0")?;
-    let counters: Vec<f64> = line.split_whitespace().filter_map(|field| field.parse().ok()).collect();
+    let line = devices
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("eth0:"))
+        .context("no eth0")?;
+    let counters: Vec<f64> = line
+        .split_whitespace()
+        .filter_map(|field| field.parse().ok())
+        .collect();
     let counter = |index: usize| counters.get(index).copied().unwrap_or_default();
-    Ok(Usage { cpu_s, received: counter(0), sent: counter(8) })
+    Ok(Usage {
+        cpu_s,
+        received: counter(0),
+        sent: counter(8),
+    })
 }
 
 fn rss_of(node: Node<'_>) -> Result<f64> {
@@ -158,7 +233,10 @@ fn rss_of(node: Node<'_>) -> Result<f64> {
 fn memory_of(node: Node<'_>, key: &str) -> Result<f64> {
     let pid = node.daemon().context("a daemon ended")?;
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix(key)).with_context(|| format!("no {key}"))?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix(key))
+        .with_context(|| format!("no {key}"))?;
     let kib: f64 = line.trim().trim_end_matches("kB").trim().parse()?;
     Ok(kib * 1024.0 / 1e6)
 }

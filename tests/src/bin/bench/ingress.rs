@@ -30,8 +30,20 @@ pub(crate) fn ingress(printer: &Printer, args: &LabArgs) -> Result<()> {
     let node = lab.node(1);
     let other = lab.node(2);
     let ports = format!("{PORT}:80");
-    let place = ["--constraint", "node.hostname==n1", "--replicas", REPLICAS, "-p", &ports];
-    node.shoal().ok(&[&["service", "create", "--name", "http"], &place[..], &[IMAGE]].concat())?;
+    let place = [
+        "--constraint",
+        "node.hostname==n1",
+        "--replicas",
+        REPLICAS,
+        "-p",
+        &ports,
+    ];
+    node.shoal().ok(&[
+        &["service", "create", "--name", "http"],
+        &place[..],
+        &[IMAGE],
+    ]
+    .concat())?;
     let tasks = task_addresses(node)?;
     for node in [node, other] {
         have_many_ports(node)?;
@@ -43,10 +55,23 @@ pub(crate) fn ingress(printer: &Printer, args: &LabArgs) -> Result<()> {
         addresses: vec![(node.address(), port).into()],
     };
     let ways = [
-        Route { name: "ingress", ..through(node, PORT) },
-        Route { name: "haproxy", ..through(node, PEER_PORT) },
-        Route { name: "bare", namespace: node.namespace(), addresses: tasks },
-        Route { name: "tunnel", ..through(other, PORT) },
+        Route {
+            name: "ingress",
+            ..through(node, PORT)
+        },
+        Route {
+            name: "haproxy",
+            ..through(node, PEER_PORT)
+        },
+        Route {
+            name: "bare",
+            namespace: node.namespace(),
+            addresses: tasks,
+        },
+        Route {
+            name: "tunnel",
+            ..through(other, PORT)
+        },
     ];
     wait_open(&ways)?;
     for kind in [Kind::New, Kind::Kept, Kind::Bulk] {
@@ -58,7 +83,11 @@ pub(crate) fn ingress(printer: &Printer, args: &LabArgs) -> Result<()> {
         }
     }
     let congestion = fs::read_to_string("/proc/sys/net/ipv4/tcp_congestion_control")?;
-    eprintln!("load average {}, congestion control {}", load_average(), congestion.trim());
+    eprintln!(
+        "load average {}, congestion control {}",
+        load_average(),
+        congestion.trim()
+    );
     proxy.stop()
 }
 
@@ -66,9 +95,16 @@ pub(crate) fn ingress(printer: &Printer, args: &LabArgs) -> Result<()> {
 pub(crate) fn task_addresses(node: Node<'_>) -> Result<Vec<SocketAddr>> {
     let mut addresses = Vec::new();
     wait_until("the tasks run", LIMIT, || {
-        let pids: Vec<i32> = node.tasks().values().filter_map(|pids| pids.first().copied()).collect();
-        addresses =
-            pids.into_iter().filter_map(|pid| address_of(pid).ok()).map(|address| (address, 80).into()).collect();
+        let pids: Vec<i32> = node
+            .tasks()
+            .values()
+            .filter_map(|pids| pids.first().copied())
+            .collect();
+        addresses = pids
+            .into_iter()
+            .filter_map(|pid| address_of(pid).ok())
+            .map(|address| (address, 80).into())
+            .collect();
         Ok(addresses.len().to_string() == REPLICAS)
     })?;
     Ok(addresses)
@@ -77,10 +113,17 @@ pub(crate) fn task_addresses(node: Node<'_>) -> Result<Vec<SocketAddr>> {
 fn address_of(pid: i32) -> Result<IpAddr> {
     let namespace = PathBuf::from(format!("/proc/{pid}/ns/net"));
     let output = http::in_namespace(Some(&namespace), || {
-        Command::new("ip").args(["-4", "-o", "addr", "show", "scope", "global"]).output().context("run ip")
+        Command::new("ip")
+            .args(["-4", "-o", "addr", "show", "scope", "global"])
+            .output()
+            .context("run ip")
     })?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let address = text.split_whitespace().skip_while(|word| *word != "inet").nth(1).context("no address")?;
+    let address = text
+        .split_whitespace()
+        .skip_while(|word| *word != "inet")
+        .nth(1)
+        .context("no address")?;
     Ok(address.split('/').next().unwrap_or_default().parse()?)
 }
 
@@ -101,7 +144,12 @@ pub(crate) struct Proxy {
 
 impl Proxy {
     fn start(node: Node<'_>, dir: &Path, tasks: &[SocketAddr]) -> Result<Self> {
-        Self::start_in(node.namespace().as_deref(), (node.address(), PEER_PORT).into(), dir, tasks)
+        Self::start_in(
+            node.namespace().as_deref(),
+            (node.address(), PEER_PORT).into(),
+            dir,
+            tasks,
+        )
     }
 
     /// Starts it at an address in a network namespace, with its configuration in `dir`.
@@ -111,7 +159,10 @@ impl Proxy {
         dir: &Path,
         tasks: &[SocketAddr],
     ) -> Result<Self> {
-        let servers = tasks.iter().enumerate().map(|(index, task)| format!("  server task{index} {task}\n"));
+        let servers = tasks
+            .iter()
+            .enumerate()
+            .map(|(index, task)| format!("  server task{index} {task}\n"));
         let config = format!(
             "global\n  nbthread 2\n  maxconn 8192\ndefaults\n  mode tcp\n  timeout connect 3s\n  timeout client 1m\n  timeout server 1m\n\
              frontend published\n  bind {bind}\n  default_backend tasks\nbackend tasks\n  balance random(2)\n{}",
@@ -122,7 +173,11 @@ impl Proxy {
         let child = http::in_namespace(namespace, || {
             // In its own session, as the daemon is, because the kernel first divides the CPU time among sessions.
             let haproxy = ["haproxy", "-db", "-f"];
-            let command = Command::new("setsid").args(haproxy).arg(&path).stdout(Stdio::null()).spawn();
+            let command = Command::new("setsid")
+                .args(haproxy)
+                .arg(&path)
+                .stdout(Stdio::null())
+                .spawn();
             command.context("failed to start haproxy: install the Debian package 'haproxy'")
         })?;
         Ok(Self { child })

@@ -90,8 +90,16 @@ impl fmt::Display for Row {
 /// Measures the chosen rows. A row that fails does not stop the others.
 pub(crate) fn links(printer: &Printer, args: &LabArgs, options: &Options) -> Result<()> {
     let mut rows = rows();
-    rows.retain(|row| options.rows.as_ref().is_none_or(|pattern| pattern.is_match(&row.to_string())));
-    ensure!(!rows.is_empty(), "no row matches --rows: see --help for their names");
+    rows.retain(|row| {
+        options
+            .rows
+            .as_ref()
+            .is_none_or(|pattern| pattern.is_match(&row.to_string()))
+    });
+    ensure!(
+        !rows.is_empty(),
+        "no row matches --rows: see --help for their names"
+    );
     let waiting = Mutex::new(rows.iter());
     let next = || waiting.lock().next();
     let failed = Mutex::new(Vec::new());
@@ -129,29 +137,77 @@ fn rows() -> Vec<Row> {
     let mut rows = Vec::new();
     for table in [Table::Faults, Table::FaultsBehindNat, Table::Throughput] {
         for round_trip_ms in ROUND_TRIPS_MS {
-            rows.extend(LOSSES_PERCENT.map(|loss_percent| Row { table, round_trip_ms, loss_percent }));
+            rows.extend(LOSSES_PERCENT.map(|loss_percent| Row {
+                table,
+                round_trip_ms,
+                loss_percent,
+            }));
         }
     }
-    rows.push(Row { table: Table::Requests, round_trip_ms: 30, loss_percent: 1 });
+    rows.push(Row {
+        table: Table::Requests,
+        round_trip_ms: 30,
+        loss_percent: 1,
+    });
     rows
 }
 
 impl Row {
-    fn measure(self, printer: &Printer, args: &LabArgs, options: &Options, dir: &Path) -> Result<()> {
+    fn measure(
+        self,
+        printer: &Printer,
+        args: &LabArgs,
+        options: &Options,
+        dir: &Path,
+    ) -> Result<()> {
         stand_apart()?;
-        let pair = LabConfig { managers: 1, ..LabConfig::new(dir, 2, args.driver)? };
+        let pair = LabConfig {
+            managers: 1,
+            ..LabConfig::new(dir, 2, args.driver)?
+        };
         let (config, near, far, rate) = match self.table {
-            Table::Faults => (LabConfig { nodes: 3, managers: 3, ..pair }, 2, 1, NARROW_MBIT),
-            Table::FaultsBehindNat => (LabConfig { nat: [(2, Nat::Masquerade)].into(), ..pair }, 1, 2, NARROW_MBIT),
+            Table::Faults => (
+                LabConfig {
+                    nodes: 3,
+                    managers: 3,
+                    ..pair
+                },
+                2,
+                1,
+                NARROW_MBIT,
+            ),
+            Table::FaultsBehindNat => (
+                LabConfig {
+                    nat: [(2, Nat::Masquerade)].into(),
+                    ..pair
+                },
+                1,
+                2,
+                NARROW_MBIT,
+            ),
             Table::Throughput | Table::Requests => (pair, 1, 2, WIDE_MBIT),
         };
         let lab = Guard(Lab::create(config)?);
-        let link = Link::wan(self.round_trip_ms, self.loss_percent.into(), options.rate.unwrap_or(rate));
-        lab.node(far).set_link(Link { queue: options.queue.unwrap_or(link.queue), ..link })?;
-        let flags: Vec<&str> = options.network_opt.iter().flat_map(|option| ["--opt", option]).collect();
+        let link = Link::wan(
+            self.round_trip_ms,
+            self.loss_percent.into(),
+            options.rate.unwrap_or(rate),
+        );
+        lab.node(far).set_link(Link {
+            queue: options.queue.unwrap_or(link.queue),
+            ..link
+        })?;
+        let flags: Vec<&str> = options
+            .network_opt
+            .iter()
+            .flat_map(|option| ["--opt", option])
+            .collect();
         let measured = lab.form().and_then(|()| {
             lab.load_image()?;
-            let _devices = options.wireguard_go.then(|| WireGuardGo::start_if_needed(&lab)).transpose()?;
+            let _devices = options
+                .wireguard_go
+                .then(|| WireGuardGo::start_if_needed(&lab))
+                .transpose()?;
             let testbed = Testbed::between(lab.node(near), lab.node(far), &flags)?;
             match self.table {
                 Table::Faults | Table::FaultsBehindNat => self.faults(printer, testbed),
@@ -174,23 +230,53 @@ impl Row {
             let has_lease = || Ok(testbed.far.metric("shoal_leases_held")? > 0);
             wait_until("the far manager has a lease to lose", LEASE_WAIT, has_lease)?;
         }
-        let fill = |bulk| trial(format!("filled by {bulk:?}"), &|| testbed.fill(bulk, WINDOW));
-        self.print_harm(printer, "filled", &Bulk::ALL.into_iter().map(fill).collect::<Result<Vec<_>>>()?);
+        let fill = |bulk| {
+            trial(format!("filled by {bulk:?}"), &|| {
+                testbed.fill(bulk, WINDOW)
+            })
+        };
+        self.print_harm(
+            printer,
+            "filled",
+            &Bulk::ALL
+                .into_iter()
+                .map(fill)
+                .collect::<Result<Vec<_>>>()?,
+        );
         // On a LAN, silence is meant to count as a failure.
         if self.round_trip_ms > 1 || testbed.far.is_behind_nat() {
-            let interrupt = |length| trial(format!("outage of {length:?}"), &|| testbed.far.interrupt(length));
-            let harms = OUTAGES_SECONDS.into_iter().map(Duration::from_secs).map(interrupt);
+            let interrupt = |length| {
+                trial(format!("outage of {length:?}"), &|| {
+                    testbed.far.interrupt(length)
+                })
+            };
+            let harms = OUTAGES_SECONDS
+                .into_iter()
+                .map(Duration::from_secs)
+                .map(interrupt);
             self.print_harm(printer, "outages", &harms.collect::<Result<Vec<_>>>()?);
         }
         // A LAN counts as far while its queue is full, until the nodes have measured it again.
         std::thread::sleep(WINDOW);
-        printer.figure(&format!("{self}/failover"), testbed.lose_far_node()?.as_secs_f64(), "s", 1, None);
+        printer.figure(
+            &format!("{self}/failover"),
+            testbed.lose_far_node()?.as_secs_f64(),
+            "s",
+            1,
+            None,
+        );
         Ok(())
     }
 
     fn print_harm(self, printer: &Printer, cause: &str, harms: &[Harm]) {
         let print = |name: &str, count: fn(&Harm) -> f64| {
-            printer.figure(&format!("{self}/{cause}-{name}"), harms.iter().map(count).sum(), "", harms.len(), None);
+            printer.figure(
+                &format!("{self}/{cause}-{name}"),
+                harms.iter().map(count).sum(),
+                "",
+                harms.len(),
+                None,
+            );
         };
         print("verdicts", |harm| harm.verdicts as f64);
         print("replaced", |harm| harm.replaced as f64);
@@ -202,11 +288,22 @@ impl Row {
         let vxlan = testbed.vxlan()?;
         for flows in [1, 8] {
             let print = |name: &str, rate, peer| {
-                printer.against("VXLAN", &format!("{self}/{name}-{flows}"), rate, "Mbit/s", 1, peer);
+                printer.against(
+                    "VXLAN",
+                    &format!("{self}/{name}-{flows}"),
+                    rate,
+                    "Mbit/s",
+                    1,
+                    peer,
+                );
             };
             let peer = Rates::measure(&vxlan, flows)?;
             print("vxlan", peer.steady, None);
-            print("overlay", Rates::measure(&testbed.overlay, flows)?.steady, Some(peer.steady));
+            print(
+                "overlay",
+                Rates::measure(&testbed.overlay, flows)?.steady,
+                Some(peer.steady),
+            );
             let published = Rates::measure(&testbed.published, flows)?;
             print("published", published.steady, Some(peer.steady));
             // A move is timed as a whole, so it is compared with a whole transfer that takes about as long.
@@ -218,10 +315,14 @@ impl Row {
 
     fn requests(self, printer: &Printer, testbed: &Testbed<'_>) -> Result<()> {
         let peer = latencies_beside_transfer(&testbed.vxlan()?)?;
-        for (name, route) in [("overlay", &testbed.overlay), ("published", &testbed.published)] {
+        for (name, route) in [
+            ("overlay", &testbed.overlay),
+            ("published", &testbed.published),
+        ] {
             let ours = latencies_beside_transfer(route)?;
             for percent in [50, 90] {
-                let ms = |sorted: &[Duration]| sorted[sorted.len() * percent / 100].as_secs_f64() * 1e3;
+                let ms =
+                    |sorted: &[Duration]| sorted[sorted.len() * percent / 100].as_secs_f64() * 1e3;
                 let name = format!("{self}/{name}-p{percent}");
                 printer.against("VXLAN", &name, ms(&ours), "ms", ours.len(), Some(ms(&peer)));
             }
@@ -250,7 +351,11 @@ impl Rates {
         transfer.stop()?;
         // A new connection gets through once the queues on its way are empty.
         route.connect()?;
-        Ok(Self { steady, overall, bytes })
+        Ok(Self {
+            steady,
+            overall,
+            bytes,
+        })
     }
 }
 

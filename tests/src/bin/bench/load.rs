@@ -29,7 +29,11 @@ pub(crate) fn under_load(printer: &Printer, args: &LabArgs, loss: Loss) -> Resul
 }
 
 fn lose(printer: &Printer, lab: &Lab, loss: Loss, kind: &str, victim: usize) -> Result<()> {
-    let through = lab.nodes().map(|node| node.index).find(|index| *index != victim).context("no survivor")?;
+    let through = lab
+        .nodes()
+        .map(|node| node.index)
+        .find(|index| *index != victim)
+        .context("no survivor")?;
     let load = Load::start(lab, &[through], PORT, PER_SECOND);
     let started = Instant::now();
     std::thread::sleep(BEFORE);
@@ -38,19 +42,41 @@ fn lose(printer: &Printer, lab: &Lab, loss: Loss, kind: &str, victim: usize) -> 
     let requests = load.stop()?;
     let seconds = started.elapsed().as_secs_f64();
     let tally = Tally::of(&requests, &onset);
-    tally.faults().iter().take(10).for_each(|fault| eprintln!("{fault}"));
-    let slowest = requests.iter().map(|request| request.ended.duration_since(request.begun)).max().unwrap_or_default();
+    tally
+        .faults()
+        .iter()
+        .take(10)
+        .for_each(|fault| eprintln!("{fault}"));
+    let slowest = requests
+        .iter()
+        .map(|request| request.ended.duration_since(request.begun))
+        .max()
+        .unwrap_or_default();
     let name = |part: &str| match loss {
         Loss::Crash => format!("load-kill-{kind}-{part}"),
         Loss::Cut => format!("load-cut-{kind}-{part}"),
         Loss::CutThenKill => format!("load-cut-kill-{kind}-{part}"),
     };
-    let count = |part: &str, value: usize| printer.figure(&name(part), value as f64, "requests", tally.all, None);
-    printer.figure(&name("rate"), tally.all as f64 / seconds, "per s", tally.all, None);
+    let count = |part: &str, value: usize| {
+        printer.figure(&name(part), value as f64, "requests", tally.all, None)
+    };
+    printer.figure(
+        &name("rate"),
+        tally.all as f64 / seconds,
+        "per s",
+        tally.all,
+        None,
+    );
     count("failed-before", tally.failed_before.len());
     count("open", tally.open);
     count("failed-open", tally.failed_open);
     count("failed-after", tally.failed_after.len());
-    printer.figure(&name("slowest"), slowest.as_secs_f64() * 1000.0, "ms", tally.all, None);
+    printer.figure(
+        &name("slowest"),
+        slowest.as_secs_f64() * 1000.0,
+        "ms",
+        tally.all,
+        None,
+    );
     Ok(())
 }

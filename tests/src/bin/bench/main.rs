@@ -144,7 +144,15 @@ impl Printer {
     }
 
     /// Prints one figure, and its ratio to `peer`, the same figure of the program named `whom`.
-    pub(crate) fn against(&self, whom: &str, name: &str, value: f64, unit: &str, n: usize, peer: Option<f64>) {
+    pub(crate) fn against(
+        &self,
+        whom: &str,
+        name: &str,
+        value: f64,
+        unit: &str,
+        n: usize,
+        peer: Option<f64>,
+    ) {
         let ratio = peer.filter(|peer| *peer != 0.0).map(|peer| value / peer);
         match self.format {
             Format::Json => {
@@ -152,7 +160,9 @@ impl Printer {
                 println!("{line}");
             }
             Format::Text => {
-                let against = ratio.map(|ratio| format!("  ({ratio:.3} of {whom})")).unwrap_or_default();
+                let against = ratio
+                    .map(|ratio| format!("  ({ratio:.3} of {whom})"))
+                    .unwrap_or_default();
                 println!("{name:<40} {value:>12.3} {unit:<12} n={n}{against}");
             }
         }
@@ -161,10 +171,18 @@ impl Printer {
     /// Prints the median, minimum and maximum of some measurements, and their ratios to those of Swarm if there are
     /// any.
     pub(crate) fn spread(&self, name: &str, values: &[f64], unit: &str, peers: &[f64]) {
-        let Some([middle, least, greatest]) = spread(values) else { return };
+        let Some([middle, least, greatest]) = spread(values) else {
+            return;
+        };
         let peers = spread(peers);
         let print = |suffix: &str, value: f64, place: usize| {
-            self.figure(&format!("{name}{suffix}"), value, unit, values.len(), peers.map(|peers| peers[place]));
+            self.figure(
+                &format!("{name}{suffix}"),
+                value,
+                unit,
+                values.len(),
+                peers.map(|peers| peers[place]),
+            );
         };
         print("", middle, 0);
         print("-min", least, 1);
@@ -233,13 +251,20 @@ fn main() -> ExitCode {
 
 fn run(args: &Args) -> Result<()> {
     use failover::Loss;
-    let printer = Printer { format: args.format };
-    let lab = LabArgs { dir: args.dir.clone(), driver: args.driver };
+    let printer = Printer {
+        format: args.format,
+    };
+    let lab = LabArgs {
+        dir: args.dir.clone(),
+        driver: args.driver,
+    };
     if args.down {
         return down(&lab);
     }
     let failover = |loss| failover::compare(&printer, &lab, loss, args.rounds, args.swarm);
-    let names = args.name.map_or(Name::value_variants().to_vec(), |name| vec![name]);
+    let names = args
+        .name
+        .map_or(Name::value_variants().to_vec(), |name| vec![name]);
     for name in names {
         match name {
             Name::Placement => control::placement(&printer)?,
@@ -257,8 +282,12 @@ fn run(args: &Args) -> Result<()> {
             Name::FailoverCrash => failover(Loss::Crash)?,
             Name::FailoverCutKill => failover(Loss::CutThenKill)?,
             Name::FailoverCut => failover(Loss::Cut)?,
-            Name::FalseAlarmsLoss => alarms::false_alarms(&printer, &lab, Disturbance::Loss, args.duration)?,
-            Name::FalseAlarmsPause => alarms::false_alarms(&printer, &lab, Disturbance::Pause, args.duration)?,
+            Name::FalseAlarmsLoss => {
+                alarms::false_alarms(&printer, &lab, Disturbance::Loss, args.duration)?
+            }
+            Name::FalseAlarmsPause => {
+                alarms::false_alarms(&printer, &lab, Disturbance::Pause, args.duration)?
+            }
             Name::Https => https::https(&printer, &lab, args.rounds)?,
             Name::Ingress => ingress::ingress(&printer, &lab)?,
             Name::Networks => networks::networks(&printer, &lab, &args.networks)?,

@@ -63,7 +63,10 @@ pub(crate) struct Options {
 
 /// Measures all ways and prints their rates, for shoal's with the ratios to the others.
 pub(crate) fn networks(printer: &Printer, args: &LabArgs, options: &Options) -> Result<()> {
-    let lab = Guard(Lab::create(LabConfig { managers: 1, ..LabConfig::new(&args.dir, 3, args.driver)? })?);
+    let lab = Guard(Lab::create(LabConfig {
+        managers: 1,
+        ..LabConfig::new(&args.dir, 3, args.driver)?
+    })?);
     lab.form()?;
     lab.load_image()?;
     let _devices = WireGuardGo::start_if_needed(&lab)?;
@@ -73,27 +76,67 @@ pub(crate) fn networks(printer: &Printer, args: &LabArgs, options: &Options) -> 
     let hosts = Hosts::create(&args.swarm_dir(), 2)?;
     serve_in_swarm(&hosts, has_wireguard)?;
 
-    let wireguard = route(if has_wireguard { "wireguard" } else { "wireguard-go" }, "shoal", ENCRYPTED, "n2")?;
+    let wireguard = route(
+        if has_wireguard {
+            "wireguard"
+        } else {
+            "wireguard-go"
+        },
+        "shoal",
+        ENCRYPTED,
+        "n2",
+    )?;
     let near = SocketAddr::from((Ipv4Addr::LOCALHOST, HOST_PORT));
     let far = SocketAddr::new(wireguard.addresses[0].ip(), HOST_PORT);
     let _proxies = [
-        Proxy::start_in(wireguard.namespace.as_deref(), near, &lab.node(1).dir(), &[far])?,
-        Proxy::start_in(Some(&find("shoal-encrypted-n2")?), far, &lab.node(2).dir(), &wireguard.addresses)?,
+        Proxy::start_in(
+            wireguard.namespace.as_deref(),
+            near,
+            &lab.node(1).dir(),
+            &[far],
+        )?,
+        Proxy::start_in(
+            Some(&find("shoal-encrypted-n2")?),
+            far,
+            &lab.node(2).dir(),
+            &wireguard.addresses,
+        )?,
     ];
     let first = lab.node(1);
     let mut ways = vec![
-        Route { name: "published", namespace: first.namespace(), addresses: vec![(first.address(), HOST_PORT).into()] },
-        Route { name: "proxies", namespace: wireguard.namespace.clone(), addresses: vec![near] },
+        Route {
+            name: "published",
+            namespace: first.namespace(),
+            addresses: vec![(first.address(), HOST_PORT).into()],
+        },
+        Route {
+            name: "proxies",
+            namespace: wireguard.namespace.clone(),
+            addresses: vec![near],
+        },
         wireguard,
         route("stream", "shoal", ENCRYPTED, "n3")?,
         route("vxlan", "shoal", PLAIN, "n2")?,
         route("swarm", "swarm", PLAIN, "n2")?,
         route("within", "shoal", PLAIN, "n1-b")?,
         route("swarm-within", "swarm", PLAIN, "n1-b")?,
-        Route { name: "hosts", namespace: SWARM.path(1), addresses: vec![(SWARM.address(2), HOST_PORT).into()] },
+        Route {
+            name: "hosts",
+            namespace: SWARM.path(1),
+            addresses: vec![(SWARM.address(2), HOST_PORT).into()],
+        },
     ];
-    ways.extend(has_wireguard.then(|| route("swarm-encrypted", "swarm", ENCRYPTED, "n2")).transpose()?);
-    ways.retain(|way| options.ways.as_ref().is_none_or(|pattern| pattern.is_match(way.name)));
+    ways.extend(
+        has_wireguard
+            .then(|| route("swarm-encrypted", "swarm", ENCRYPTED, "n2"))
+            .transpose()?,
+    );
+    ways.retain(|way| {
+        options
+            .ways
+            .as_ref()
+            .is_none_or(|pattern| pattern.is_match(way.name))
+    });
     ensure!(!ways.is_empty(), "no way matches --ways");
     PacketPath::WireGuard.wait_for(first, 1)?;
     PacketPath::Vxlan.wait_for(first, 2)?;
@@ -101,28 +144,54 @@ pub(crate) fn networks(printer: &Printer, args: &LabArgs, options: &Options) -> 
     let samples = options.samples.get();
     for kind in [Kind::Bulk, Kind::Kept, Kind::New] {
         let measured = measure(&ways, kind, samples)?;
-        print(printer, &ways, kind.name(), kind.unit(), samples, |way| measured[way].rate);
+        print(printer, &ways, kind.name(), kind.unit(), samples, |way| {
+            measured[way].rate
+        });
         if kind == Kind::Bulk {
-            print(printer, &ways, "cpu", "s/GB", samples, |way| measured[way].cpu_seconds * 1e3);
+            print(printer, &ways, "cpu", "s/GB", samples, |way| {
+                measured[way].cpu_seconds * 1e3
+            });
         }
     }
     eprintln!("load average {}", load_average());
     let has_changed = std::fs::read_to_string(first.log_path())?.contains("path is down");
-    ensure!(!has_changed, "a path went down during the run, so its figures include the stream");
+    ensure!(
+        !has_changed,
+        "a path went down during the run, so its figures include the stream"
+    );
     Ok(())
 }
 
 /// Prints a figure of each way, once for each peer that was measured.
-fn print(printer: &Printer, ways: &[Route], figure: &str, unit: &str, samples: usize, value: impl Fn(usize) -> f64) {
+fn print(
+    printer: &Printer,
+    ways: &[Route],
+    figure: &str,
+    unit: &str,
+    samples: usize,
+    value: impl Fn(usize) -> f64,
+) {
     for (index, way) in ways.iter().enumerate() {
         let name = format!("{}-{figure}", way.name);
-        let peers = PEERS.iter().filter(|(of, _)| *of == way.name).flat_map(|(_, peers)| *peers);
-        let peers: Vec<usize> = peers.filter_map(|peer| ways.iter().position(|way| way.name == *peer)).collect();
+        let peers = PEERS
+            .iter()
+            .filter(|(of, _)| *of == way.name)
+            .flat_map(|(_, peers)| *peers);
+        let peers: Vec<usize> = peers
+            .filter_map(|peer| ways.iter().position(|way| way.name == *peer))
+            .collect();
         if peers.is_empty() {
             printer.figure(&name, value(index), unit, samples, None);
         }
         for peer in peers {
-            printer.against(ways[peer].name, &name, value(index), unit, samples, Some(value(peer)));
+            printer.against(
+                ways[peer].name,
+                &name,
+                value(index),
+                unit,
+                samples,
+                Some(value(peer)),
+            );
         }
     }
 }
@@ -136,23 +205,58 @@ fn serve(lab: &Lab) -> Result<()> {
     lab.node(3).stop()?;
     lab.node(3).start_with(&["--wireguard-port=0".to_owned()])?;
     let create = |name: &str, flags: &[&str]| {
-        shoal.ok(&[&["service", "create", "-d", "--name", name], flags, &[IMAGE]].concat()).map(drop)
+        shoal
+            .ok(&[
+                &["service", "create", "-d", "--name", name],
+                flags,
+                &[IMAGE],
+            ]
+            .concat())
+            .map(drop)
     };
-    for ((name, [a, b, c]), path) in [(PLAIN, PacketPath::Vxlan), (ENCRYPTED, PacketPath::WireGuard)] {
+    for ((name, [a, b, c]), path) in [
+        (PLAIN, PacketPath::Vxlan),
+        (ENCRYPTED, PacketPath::WireGuard),
+    ] {
         let subnet = format!("{a}.{b}.{c}.0/24");
-        shoal.ok(&[&["network", "create", "-d", "overlay", "--subnet", &subnet, name], path.flags()].concat())?;
+        shoal.ok(&[
+            &[
+                "network", "create", "-d", "overlay", "--subnet", &subnet, name,
+            ],
+            path.flags(),
+        ]
+        .concat())?;
         let place = format!("{VARIABLE}=shoal-{name}-{{{{.Node.Hostname}}}}");
         create(name, &["--network", name, "--mode", "global", "-e", &place])?;
     }
     let place = format!("{VARIABLE}=shoal-plain-n1-b");
-    create("other", &["--network", PLAIN.0, "--constraint", "node.hostname==n1", "-e", &place])?;
-    create("published", &["--constraint", "node.hostname==n2", "-p", &format!("{HOST_PORT}:80")])
+    create(
+        "other",
+        &[
+            "--network",
+            PLAIN.0,
+            "--constraint",
+            "node.hostname==n1",
+            "-e",
+            &place,
+        ],
+    )?;
+    create(
+        "published",
+        &[
+            "--constraint",
+            "node.hostname==n2",
+            "-p",
+            &format!("{HOST_PORT}:80"),
+        ],
+    )
 }
 
 /// Joins two engines into a swarm and starts the same containers in overlay networks. Starts one more in the network of
 /// the second host.
 fn serve_in_swarm(hosts: &Hosts, with_encryption: bool) -> Result<()> {
-    let ask = |host, path: &str, body: &Value| call(&hosts.socket(host), "POST", path, body, START_WAIT);
+    let ask =
+        |host, path: &str, body: &Value| call(&hosts.socket(host), "POST", path, body, START_WAIT);
     let own = |host| json!({"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": SWARM.address(host).to_string()});
     let mut init = own(1);
     // A busy emulator misses heartbeats of five seconds.
@@ -163,29 +267,46 @@ fn serve_in_swarm(hosts: &Hosts, with_encryption: bool) -> Result<()> {
     join["RemoteAddrs"] = json!([format!("{}:2377", SWARM.address(1))]);
     join["JoinToken"] = tokens["JoinTokens"]["Worker"].clone();
     ask(2, "/swarm/join", &join)?;
-    for ((name, [a, b, c]), options) in [(PLAIN, json!({})), (ENCRYPTED, json!({"encrypted": ""}))] {
+    for ((name, [a, b, c]), options) in [(PLAIN, json!({})), (ENCRYPTED, json!({"encrypted": ""}))]
+    {
         let ipam = json!({"Config": [{"Subnet": format!("{a}.{b}.{c}.0/24")}]});
         let network = json!({"Name": name, "Driver": "overlay", "Attachable": true, "IPAM": ipam, "Options": options});
         ask(1, "/networks/create", &network)?;
     }
-    let mut containers = vec![(1, PLAIN.0, "n1"), (1, PLAIN.0, "n1-b"), (2, PLAIN.0, "n2"), (2, "host", "n2")];
+    let mut containers = vec![
+        (1, PLAIN.0, "n1"),
+        (1, PLAIN.0, "n1-b"),
+        (2, PLAIN.0, "n2"),
+        (2, "host", "n2"),
+    ];
     if with_encryption {
         containers.extend([(1, ENCRYPTED.0, "n1"), (2, ENCRYPTED.0, "n2")]);
     }
     for (host, network, place) in containers {
         let port = if network == "host" { HOST_PORT } else { 80 };
-        let told = [format!("{VARIABLE}=swarm-{network}-{place}"), format!("PORT={port}")];
-        let container = json!({"Image": IMAGE, "Env": told, "HostConfig": {"NetworkMode": network}});
+        let told = [
+            format!("{VARIABLE}=swarm-{network}-{place}"),
+            format!("PORT={port}"),
+        ];
+        let container =
+            json!({"Image": IMAGE, "Env": told, "HostConfig": {"NetworkMode": network}});
         let created = ask(host, "/containers/create", &container)?;
         let start = format!("/containers/{}/start", text(&created, "Id"));
         // On a slow machine the engine may give up before Swarm has attached the container.
-        wait_for("a container of Swarm starts", START_WAIT, || ask(host, &start, &Value::Null).map(Some))?;
+        wait_for("a container of Swarm starts", START_WAIT, || {
+            ask(host, &start, &Value::Null).map(Some)
+        })?;
     }
     Ok(())
 }
 
 /// Returns the way from a cluster's container on the first node to the one at the place `to`.
-fn route(name: &'static str, cluster: &str, (network, prefix): (&str, [u8; 3]), to: &str) -> Result<Route> {
+fn route(
+    name: &'static str,
+    cluster: &str,
+    (network, prefix): (&str, [u8; 3]),
+    to: &str,
+) -> Result<Route> {
     let address = address_within(&find(&format!("{cluster}-{network}-{to}"))?, prefix)?;
     Ok(Route {
         name,
@@ -197,14 +318,24 @@ fn route(name: &'static str, cluster: &str, (network, prefix): (&str, [u8; 3]), 
 /// Waits until a container runs. Returns its network namespace.
 fn find(place: &str) -> Result<PathBuf> {
     let told = format!("{VARIABLE}={place}");
-    Ok(wait_for(&told, START_WAIT, || Ok(process::told(&told).map(process::network)))?.0)
+    Ok(wait_for(&told, START_WAIT, || {
+        Ok(process::told(&told).map(process::network))
+    })?
+    .0)
 }
 
 fn address_within(namespace: &Path, network: [u8; 3]) -> Result<Ipv4Addr> {
     let output = http::in_namespace(Some(namespace), || {
-        Command::new("ip").args(["-4", "-o", "addr", "show", "scope", "global"]).output().context("run ip")
+        Command::new("ip")
+            .args(["-4", "-o", "addr", "show", "scope", "global"])
+            .output()
+            .context("run ip")
     })?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let mut addresses = text.split_whitespace().filter_map(|word| word.split_once('/')?.0.parse::<Ipv4Addr>().ok());
-    addresses.find(|address| address.octets()[..3] == network).with_context(|| format!("no address in {text}"))
+    let mut addresses = text
+        .split_whitespace()
+        .filter_map(|word| word.split_once('/')?.0.parse::<Ipv4Addr>().ok());
+    addresses
+        .find(|address| address.octets()[..3] == network)
+        .with_context(|| format!("no address in {text}"))
 }

@@ -47,7 +47,9 @@ pub(crate) fn scale(printer: &Printer, args: &LabArgs, swarms: usize) -> Result<
     compare(printer, args, "scale-10-100", swarms, |socket| {
         let start = Instant::now();
         let replicas = |count: usize| {
-            change(socket, |spec| spec["Mode"]["Replicated"]["Replicas"] = json!(count))?;
+            change(socket, |spec| {
+                spec["Mode"]["Replicated"]["Replicas"] = json!(count)
+            })?;
             wait("the tasks run", || Ok(running(socket)? == count))
         };
         replicas(MANY)?;
@@ -63,7 +65,10 @@ pub(crate) fn load_update(printer: &Printer, args: &LabArgs) -> Result<()> {
     let lab = five_nodes(args)?;
     serve(&lab)?;
     let socket = lab.node(1).socket();
-    for (order, name) in [("start-first", "load-update-start-first"), ("stop-first", "load-update-stop-first")] {
+    for (order, name) in [
+        ("start-first", "load-update-start-first"),
+        ("stop-first", "load-update-stop-first"),
+    ] {
         roll(&socket, |spec| {
             // The image has no shell.
             spec["TaskTemplate"]["ContainerSpec"]["Healthcheck"] = json!({"Test": ["CMD", "/whoami", "check"],
@@ -78,12 +83,28 @@ pub(crate) fn load_update(printer: &Printer, args: &LabArgs) -> Result<()> {
         let seconds = start.elapsed().as_secs_f64();
         let requests = load.stop()?;
         rolled?;
-        let failed = || requests.iter().filter_map(|request| request.result.as_ref().err());
+        let failed = || {
+            requests
+                .iter()
+                .filter_map(|request| request.result.as_ref().err())
+        };
         failed().take(10).for_each(|fault| eprintln!("{fault}"));
         let all = requests.len();
         printer.figure(&format!("{name}-took"), seconds, "s", 1, None);
-        printer.figure(&format!("{name}-rate"), all as f64 / seconds, "per s", all, None);
-        printer.figure(&format!("{name}-failed"), failed().count() as f64, "requests", all, None);
+        printer.figure(
+            &format!("{name}-rate"),
+            all as f64 / seconds,
+            "per s",
+            all,
+            None,
+        );
+        printer.figure(
+            &format!("{name}-failed"),
+            failed().count() as f64,
+            "requests",
+            all,
+            None,
+        );
     }
     Ok(())
 }
@@ -115,14 +136,23 @@ fn compare(
     printer.spread(&format!("swarm-{name}"), &peers, "s", &[]);
     let lab = five_nodes(args)?;
     serve(&lab)?;
-    printer.spread(name, &rounds("shoal", ROUNDS, &lab.node(1).socket())?, "s", &peers);
+    printer.spread(
+        name,
+        &rounds("shoal", ROUNDS, &lab.node(1).socket())?,
+        "s",
+        &peers,
+    );
     Ok(())
 }
 
 /// Changes the service's spec.
 fn change(socket: &Path, edit: impl FnOnce(&mut Value)) -> Result<()> {
     let mut service = service(socket)?;
-    let path = format!("/services/{}/update?version={}", text(&service, "ID"), service["Version"]["Index"]);
+    let path = format!(
+        "/services/{}/update?version={}",
+        text(&service, "ID"),
+        service["Version"]["Index"]
+    );
     edit(&mut service["Spec"]);
     call(socket, "POST", &path, &service["Spec"], API_WAIT).map(drop)
 }
@@ -146,22 +176,42 @@ fn force(spec: &mut Value) {
 }
 
 fn service(socket: &Path) -> Result<Value> {
-    call(socket, "GET", &format!("/services/{SERVICE}"), &Value::Null, API_WAIT)
+    call(
+        socket,
+        "GET",
+        &format!("/services/{SERVICE}"),
+        &Value::Null,
+        API_WAIT,
+    )
 }
 
 /// Returns the number of running tasks of the service.
 fn running(socket: &Path) -> Result<usize> {
     let filters = http::encoded(&json!({"service": [SERVICE]}).to_string());
-    let tasks = call(socket, "GET", &format!("/tasks?filters={filters}"), &Value::Null, API_WAIT)?;
+    let tasks = call(
+        socket,
+        "GET",
+        &format!("/tasks?filters={filters}"),
+        &Value::Null,
+        API_WAIT,
+    )?;
     let runs = |task: &&Value| text(&task["Status"], "State") == "running";
-    Ok(tasks.as_array().context("tasks are not a list")?.iter().filter(runs).count())
+    Ok(tasks
+        .as_array()
+        .context("tasks are not a list")?
+        .iter()
+        .filter(runs)
+        .count())
 }
 
 /// Waits until a condition holds. Checks it more often than the tests' `wait_until`, for precise times.
 fn wait(what: &str, is_so: impl Fn() -> Result<bool>) -> Result<()> {
     let start = Instant::now();
     while !is_so()? {
-        ensure!(start.elapsed() < ROUND_WAIT, "not within {ROUND_WAIT:?}: {what}");
+        ensure!(
+            start.elapsed() < ROUND_WAIT,
+            "not within {ROUND_WAIT:?}: {what}"
+        );
         std::thread::sleep(LOOK_EVERY);
     }
     Ok(())

@@ -27,17 +27,35 @@ const WRITTEN: &str = "SELECT pg_current_wal_lsn() - '0/0' + 8192 * (buffers_che
                        buffers_backend) FROM pg_stat_bgwriter";
 
 pub(crate) fn standby(printer: &Printer, args: &LabArgs) -> Result<()> {
-    let setting = |name: &str, default: &str| std::env::var(name).unwrap_or_else(|_| default.to_owned());
-    let megabytes: u64 = setting("SHOAL_STANDBY_MB", "2000").parse().context("SHOAL_STANDBY_MB")?;
+    let setting =
+        |name: &str, default: &str| std::env::var(name).unwrap_or_else(|_| default.to_owned());
+    let megabytes: u64 = setting("SHOAL_STANDBY_MB", "2000")
+        .parse()
+        .context("SHOAL_STANDBY_MB")?;
     let seconds = setting("SHOAL_STANDBY_SECONDS", "180");
     for kind in setting("SHOAL_STANDBY_FS", "ext4,xfs").split(',') {
-        let lab = Guard(Lab::create(LabConfig { managers: 1, ..LabConfig::new(&args.dir, 3, Driver::Embedded)? })?);
-        lab.nodes().skip(1).try_for_each(|node| mount_disk(node, kind, megabytes * 4 + 16_000))?;
+        let lab = Guard(Lab::create(LabConfig {
+            managers: 1,
+            ..LabConfig::new(&args.dir, 3, Driver::Embedded)?
+        })?);
+        lab.nodes()
+            .skip(1)
+            .try_for_each(|node| mount_disk(node, kind, megabytes * 4 + 16_000))?;
         lab.form()?;
         prepare(&lab)?;
         create(&lab, DB, "serve", &[])?;
         wait_for_answer(&lab)?;
-        exec(&lab, DB, &["pgbench", "-iq", "-s", &megabytes.div_ceil(MB_PER_SCALE).to_string()], WAIT)?;
+        exec(
+            &lab,
+            DB,
+            &[
+                "pgbench",
+                "-iq",
+                "-s",
+                &megabytes.div_ceil(MB_PER_SCALE).to_string(),
+            ],
+            WAIT,
+        )?;
         measure(printer, &lab, kind, &seconds).inspect_err(|_| lab.print_logs())?;
     }
     Ok(())
@@ -47,22 +65,38 @@ pub(crate) fn standby(printer: &Printer, args: &LabArgs) -> Result<()> {
 fn mount_disk(node: Node<'_>, kind: &str, megabytes: u64) -> Result<()> {
     let disk = node.dir().join("disk");
     File::create(&disk)?.set_len(megabytes << 20)?;
-    let made = Command::new(format!("mkfs.{kind}")).arg("-q").arg(&disk).status();
-    ensure!(made.with_context(|| format!("run mkfs.{kind}"))?.success(), "mkfs.{kind} failed");
-    let mounted = Command::new("mount").args(["-o", "loop"]).arg(&disk).arg(node.data_dir()).status()?;
+    let made = Command::new(format!("mkfs.{kind}"))
+        .arg("-q")
+        .arg(&disk)
+        .status();
+    ensure!(
+        made.with_context(|| format!("run mkfs.{kind}"))?.success(),
+        "mkfs.{kind} failed"
+    );
+    let mounted = Command::new("mount")
+        .args(["-o", "loop"])
+        .arg(&disk)
+        .arg(node.data_dir())
+        .status()?;
     ensure!(mounted.success(), "failed to mount {}", disk.display());
     Ok(fs::remove_file(disk)?)
 }
 
 fn wait_for_answer(lab: &Lab) -> Result<Duration> {
-    wait_until("the database answers", WAIT, || exec(lab, DB, &["sql", "SELECT 1"], WAIT).map(|_| true))
+    wait_until("the database answers", WAIT, || {
+        exec(lab, DB, &["sql", "SELECT 1"], WAIT).map(|_| true)
+    })
 }
 
 /// Returns the transactions a second of one run, which begins after a checkpoint.
 fn load(lab: &Lab, seconds: &str) -> Result<f64> {
     let output = exec(lab, DB, &["pgbench", "-n", "-c", "4", "-T", seconds], WAIT)?;
-    let rate = output.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next());
-    Ok(rate.with_context(|| format!("pgbench printed {output}"))?.parse()?)
+    let rate = output
+        .lines()
+        .find_map(|line| line.strip_prefix("tps = ")?.split(' ').next());
+    Ok(rate
+        .with_context(|| format!("pgbench printed {output}"))?
+        .parse()?)
 }
 
 fn measure(printer: &Printer, lab: &Lab, kind: &str, seconds: &str) -> Result<()> {
@@ -85,30 +119,82 @@ fn measure(printer: &Printer, lab: &Lab, kind: &str, seconds: &str) -> Result<()
             let copies = copies(lab)?;
             if copies[0].error != failure {
                 failure.clone_from(&copies[0].error);
-                eprintln!("{kind}: {}", if failure.is_empty() { "rounds work again" } else { &failure });
+                eprintln!(
+                    "{kind}: {}",
+                    if failure.is_empty() {
+                        "rounds work again"
+                    } else {
+                        &failure
+                    }
+                );
             }
-            if copies[0].copied_at != first[0].copied_at && !rounds.contains_key(&copies[0].copied_at) {
+            if copies[0].copied_at != first[0].copied_at
+                && !rounds.contains_key(&copies[0].copied_at)
+            {
                 rounds.insert(copies[0].copied_at.clone(), (copies, written()? - before));
             }
         }
         load.join().map_err(|_| anyhow!("the load failed"))?
     })?;
     let name = |figure: &str| format!("standby-{kind}-{figure}");
-    printer.against("no standby", &name("transactions"), with, "1/s", 1, Some(without));
-    let (_, written) = rounds.values().last().context("no round succeeded under load")?;
+    printer.against(
+        "no standby",
+        &name("transactions"),
+        with,
+        "1/s",
+        1,
+        Some(without),
+    );
+    let (_, written) = rounds
+        .values()
+        .last()
+        .context("no round succeeded under load")?;
     let all = || rounds.values().flat_map(|(copies, _)| copies);
     let pause = all().map(|copy| copy.pause_ms).max().unwrap_or(0);
-    printer.figure(&name("pause-max"), pause as f64 / 1e3, "s", rounds.len(), None);
+    printer.figure(
+        &name("pause-max"),
+        pause as f64 / 1e3,
+        "s",
+        rounds.len(),
+        None,
+    );
     let sent = all().map(|copy| copy.sent_bytes).sum::<u64>() as f64;
-    printer.against("the bytes written", &name("sent"), sent / 1e6, "MB", rounds.len(), Some(written / 1e6));
+    printer.against(
+        "the bytes written",
+        &name("sent"),
+        sent / 1e6,
+        "MB",
+        rounds.len(),
+        Some(written / 1e6),
+    );
 
     lab.node(2).crash()?;
-    wait_until("n2 is down", WAIT, || shoal.ok(&["volume", "promote", "--dry-run", DB]).map(|_| true))?;
+    wait_until("n2 is down", WAIT, || {
+        shoal
+            .ok(&["volume", "promote", "--dry-run", DB])
+            .map(|_| true)
+    })?;
     let began = Instant::now();
     shoal.ok(&["volume", "promote", "-dy", DB])?;
-    wait_until("the task runs", WAIT, || Ok(!lab.node(3).tasks().is_empty()))?;
-    printer.figure(&name("promote-to-task"), began.elapsed().as_secs_f64(), "s", 1, None);
+    wait_until("the task runs", WAIT, || {
+        Ok(!lab.node(3).tasks().is_empty())
+    })?;
+    printer.figure(
+        &name("promote-to-task"),
+        began.elapsed().as_secs_f64(),
+        "s",
+        1,
+        None,
+    );
     wait_for_answer(lab)?;
-    printer.figure(&name("promote-to-answer"), began.elapsed().as_secs_f64(), "s", 1, None);
-    exec(lab, DB, &["check"], WAIT).map(drop).context("the promoted database fails its check")
+    printer.figure(
+        &name("promote-to-answer"),
+        began.elapsed().as_secs_f64(),
+        "s",
+        1,
+        None,
+    );
+    exec(lab, DB, &["check"], WAIT)
+        .map(drop)
+        .context("the promoted database fails its check")
 }

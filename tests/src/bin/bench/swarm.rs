@@ -59,19 +59,25 @@ impl Swarm {
     /// Starts the hosts, joins them into a swarm and starts the service. Removes hosts that an earlier run left in
     /// `dir`.
     pub(crate) fn create(dir: &Path) -> Result<Self> {
-        let mut swarm = Self { hosts: Hosts::create(dir, HOSTS)?, ids: Vec::new() };
+        let mut swarm = Self {
+            hosts: Hosts::create(dir, HOSTS)?,
+            ids: Vec::new(),
+        };
         swarm.form()?;
         swarm.serve()?;
         Ok(swarm)
     }
 
     fn form(&mut self) -> Result<()> {
-        let own =
-            |index: usize| json!({"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": SWARM.address(index).to_string()});
+        let own = |index: usize| json!({"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": SWARM.address(index).to_string()});
         call(&self.socket(1), "POST", "/swarm/init", &own(1), JOIN_WAIT)?;
         let tokens = call(&self.socket(1), "GET", "/swarm", &Value::Null, API_WAIT)?;
         for index in 2..=HOSTS {
-            let role = if index <= MANAGERS { "Manager" } else { "Worker" };
+            let role = if index <= MANAGERS {
+                "Manager"
+            } else {
+                "Worker"
+            };
             let mut join = own(index);
             join["RemoteAddrs"] = json!([format!("{}:2377", SWARM.address(1))]);
             join["JoinToken"] = tokens["JoinTokens"][role].clone();
@@ -92,18 +98,25 @@ impl Swarm {
             "Mode": {"Replicated": {"Replicas": REPLICAS}},
         });
         self.request(0, "POST", "/services/create", &spec)?;
-        wait_until("ten replicas run", RECOVER_WAIT, || Ok(self.running_tasks(0)?.len() == REPLICAS)).map(|_| ())
+        wait_until("ten replicas run", RECOVER_WAIT, || {
+            Ok(self.running_tasks(0)?.len() == REPLICAS)
+        })
+        .map(|_| ())
     }
 
     /// Waits until every host is ready and every manager reachable.
     fn settle(&self) -> Result<()> {
         let is_well = |node: &Value| {
-            let reachability = node["ManagerStatus"]["Reachability"].as_str().unwrap_or("reachable");
+            let reachability = node["ManagerStatus"]["Reachability"]
+                .as_str()
+                .unwrap_or("reachable");
             text(&node["Status"], "State") == "ready" && reachability == "reachable"
         };
         wait_until("all hosts are ready", RECOVER_WAIT, || {
             let nodes = self.request(0, "GET", "/nodes", &Value::Null)?;
-            Ok(nodes.as_array().is_some_and(|nodes| nodes.len() == HOSTS && nodes.iter().all(is_well)))
+            Ok(nodes
+                .as_array()
+                .is_some_and(|nodes| nodes.len() == HOSTS && nodes.iter().all(is_well)))
         })
         .map(|_| ())
     }
@@ -124,8 +137,14 @@ impl Swarm {
 
     /// Returns the running tasks that are meant to run, as a manager other than `lost` reports them.
     fn running_tasks(&self, lost: usize) -> Result<Vec<Task>> {
-        let filters = http::encoded(&json!({"service": [SERVICE], "desired-state": ["running"]}).to_string());
-        let tasks = self.request(lost, "GET", &format!("/tasks?filters={filters}"), &Value::Null)?;
+        let filters =
+            http::encoded(&json!({"service": [SERVICE], "desired-state": ["running"]}).to_string());
+        let tasks = self.request(
+            lost,
+            "GET",
+            &format!("/tasks?filters={filters}"),
+            &Value::Null,
+        )?;
         let task = |task: &Value| Task {
             id: text(task, "ID").to_owned(),
             slot: task["Slot"].as_u64().unwrap_or_default(),
@@ -133,15 +152,27 @@ impl Swarm {
             container: text(&task["Status"]["ContainerStatus"], "ContainerID").to_owned(),
         };
         let runs = |task: &&Value| text(&task["Status"], "State") == "running";
-        Ok(tasks.as_array().context("tasks are not a list")?.iter().filter(runs).map(task).collect())
+        Ok(tasks
+            .as_array()
+            .context("tasks are not a list")?
+            .iter()
+            .filter(runs)
+            .map(task)
+            .collect())
     }
 
     /// Returns whether a task's container answers HTTP at its own address.
     fn answers(&self, task: &Task) -> Result<bool> {
-        let index = 1 + self.ids.iter().position(|id| *id == task.node).context("a task of an unknown host")?;
+        let index = 1 + self
+            .ids
+            .iter()
+            .position(|id| *id == task.node)
+            .context("a task of an unknown host")?;
         let path = format!("/containers/{}/json", task.container);
         let container = call(&self.socket(index), "GET", &path, &Value::Null, API_WAIT)?;
-        let networks = container["NetworkSettings"]["Networks"].as_object().context("a container without networks")?;
+        let networks = container["NetworkSettings"]["Networks"]
+            .as_object()
+            .context("a container without networks")?;
         let address: IpAddr = networks
             .values()
             .find_map(|network| text(network, "IPAddress").parse().ok())
@@ -168,12 +199,22 @@ impl Swarm {
     /// Removes the service and waits until its containers are gone. The next service is then spread evenly again.
     fn clear(&self) -> Result<()> {
         wait_until("the service is removed", RECOVER_WAIT, || {
-            self.request(0, "DELETE", &format!("/services/{SERVICE}"), &Value::Null).map(|_| true)
+            self.request(0, "DELETE", &format!("/services/{SERVICE}"), &Value::Null)
+                .map(|_| true)
         })?;
         wait_until("its containers are gone", RECOVER_WAIT, || {
             for index in 1..=HOSTS {
-                let all = call(&self.socket(index), "GET", "/containers/json?all=1", &Value::Null, API_WAIT)?;
-                if all.as_array().is_none_or(|containers| !containers.is_empty()) {
+                let all = call(
+                    &self.socket(index),
+                    "GET",
+                    "/containers/json?all=1",
+                    &Value::Null,
+                    API_WAIT,
+                )?;
+                if all
+                    .as_array()
+                    .is_none_or(|containers| !containers.is_empty())
+                {
                     return Ok(false);
                 }
             }
@@ -197,14 +238,20 @@ impl Cluster for Swarm {
         let (leader, _) = wait_for("there is a leader", RECOVER_WAIT, || {
             let nodes = self.request(0, "GET", "/nodes", &Value::Null)?;
             let leads = |node: &&Value| node["ManagerStatus"]["Leader"].as_bool() == Some(true);
-            let leader = nodes.as_array().and_then(|nodes| nodes.iter().find(leads)).map(|node| text(node, "ID"));
+            let leader = nodes
+                .as_array()
+                .and_then(|nodes| nodes.iter().find(leads))
+                .map(|node| text(node, "ID"));
             Ok(leader.and_then(|leader| self.ids.iter().position(|id| id == leader)))
         })?;
         Ok(leader + 1)
     }
 
     fn has_task(&self, node: usize) -> Result<bool> {
-        Ok(self.running_tasks(0)?.iter().any(|task| task.node == self.ids[node - 1]))
+        Ok(self
+            .running_tasks(0)?
+            .iter()
+            .any(|task| task.node == self.ids[node - 1]))
     }
 
     fn lose(&self, loss: Loss, victim: usize) -> Result<f64> {
@@ -218,7 +265,10 @@ impl Cluster for Swarm {
         let mut missing: BTreeSet<u64> = lost.values().copied().collect();
         let start = self.inflict(loss, victim)?;
         while !missing.is_empty() {
-            ensure!(start.elapsed() < ROUND_WAIT, "slots {missing:?} were not replaced within {ROUND_WAIT:?}");
+            ensure!(
+                start.elapsed() < ROUND_WAIT,
+                "slots {missing:?} were not replaced within {ROUND_WAIT:?}"
+            );
             // Managers do not answer while they elect a leader, so errors are ignored.
             for task in self.running_tasks(victim).unwrap_or_default() {
                 let is_new = task.node != self.ids[victim - 1] && !lost.contains_key(&task.id);

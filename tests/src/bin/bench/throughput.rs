@@ -57,7 +57,11 @@ impl Kind {
     }
 
     pub(crate) fn unit(self) -> &'static str {
-        if self == Self::Bulk { "MB/s" } else { "requests/s" }
+        if self == Self::Bulk {
+            "MB/s"
+        } else {
+            "requests/s"
+        }
     }
 }
 
@@ -79,40 +83,63 @@ pub(crate) struct Measured {
 
 /// Measures all ways in turn. Returns the median rate of each.
 pub(crate) fn compare(ways: &[Route], kind: Kind) -> Result<Vec<f64>> {
-    Ok(measure(ways, kind, ROUNDS)?.iter().map(|measured| measured.rate).collect())
+    Ok(measure(ways, kind, ROUNDS)?
+        .iter()
+        .map(|measured| measured.rate)
+        .collect())
 }
 
 /// Measures all ways in turn, so many times.
 pub(crate) fn measure(ways: &[Route], kind: Kind, rounds: usize) -> Result<Vec<Measured>> {
     let mut samples = vec![(Vec::new(), Vec::new()); ways.len()];
-    for index in (0..rounds).flat_map(|round| (0..ways.len()).map(move |turn| (round + turn) % ways.len())) {
+    for index in
+        (0..rounds).flat_map(|round| (0..ways.len()).map(move |turn| (round + turn) % ways.len()))
+    {
         let way = &ways[index];
         let start = Instant::now();
         let busy = busy_seconds()?;
-        let measured = rate(way, kind, patient(WINDOW)).with_context(|| format!("{} {}", way.name, kind.name()))?;
+        let measured = rate(way, kind, patient(WINDOW))
+            .with_context(|| format!("{} {}", way.name, kind.name()))?;
         samples[index].0.push(measured);
-        samples[index].1.push((busy_seconds()? - busy) / (measured * start.elapsed().as_secs_f64()));
+        samples[index]
+            .1
+            .push((busy_seconds()? - busy) / (measured * start.elapsed().as_secs_f64()));
     }
     let middle = |mut values: Vec<f64>| {
         values.sort_by(f64::total_cmp);
         median(&values)
     };
-    Ok(samples.into_iter().map(|(rates, costs)| Measured { rate: middle(rates), cpu_seconds: middle(costs) }).collect())
+    Ok(samples
+        .into_iter()
+        .map(|(rates, costs)| Measured {
+            rate: middle(rates),
+            cpu_seconds: middle(costs),
+        })
+        .collect())
 }
 
 /// Returns the time that all processors have spent in programs, the kernel and interrupts. Source: proc_stat(5).
 fn busy_seconds() -> Result<f64> {
     const TICKS_PER_SECOND: f64 = 100.0;
     let text = std::fs::read_to_string("/proc/stat")?;
-    let ticks: Vec<f64> = text.split_whitespace().skip(1).map_while(|word| word.parse().ok()).collect();
-    let [user, nice, system, _idle, _iowait, irq, softirq, ..] = ticks[..] else { bail!("failed to read /proc/stat") };
+    let ticks: Vec<f64> = text
+        .split_whitespace()
+        .skip(1)
+        .map_while(|word| word.parse().ok())
+        .collect();
+    let [user, nice, system, _idle, _iowait, irq, softirq, ..] = ticks[..] else {
+        bail!("failed to read /proc/stat")
+    };
     Ok((user + nice + system + irq + softirq) / TICKS_PER_SECOND)
 }
 
 /// Waits until requests succeed over each way.
 pub(crate) fn wait_open(ways: &[Route]) -> Result<()> {
     ways.iter().try_for_each(|way| {
-        wait_until(way.name, LIMIT, || Ok(rate(way, Kind::New, Duration::from_millis(100)).is_ok())).map(drop)
+        wait_until(way.name, LIMIT, || {
+            Ok(rate(way, Kind::New, Duration::from_millis(100)).is_ok())
+        })
+        .map(drop)
     })
 }
 
@@ -133,46 +160,75 @@ fn rate(way: &Route, kind: Kind, window: Duration) -> Result<f64> {
                 http::enter(way.namespace.as_deref())?;
                 let mut kept = None;
                 while start.elapsed() < window {
-                    done.fetch_add(send_request(address, kind, &mut kept, start + window)?, Ordering::Relaxed);
+                    done.fetch_add(
+                        send_request(address, kind, &mut kept, start + window)?,
+                        Ordering::Relaxed,
+                    );
                 }
                 Ok(())
             })
         };
         let threads: Vec<_> = (0..clients).map(work).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|_| bail!("a client panicked")))
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().unwrap_or_else(|_| bail!("a client panicked")))
     })?;
     let count = done.load(Ordering::Relaxed) as f64 / start.elapsed().as_secs_f64();
-    Ok(if kind == Kind::Bulk { count / 1e6 } else { count })
+    Ok(if kind == Kind::Bulk {
+        count / 1e6
+    } else {
+        count
+    })
 }
 
 /// Runs one `wrk` for each address of a way, for the whole seconds of `window`. Returns the sum of their requests per
 /// second.
 fn rate_of_wrk(way: &Route, window: Duration) -> Result<f64> {
     let each = |number: usize| (number / way.addresses.len()).max(1);
-    let limits = [format!("-t{}", each(WRK_THREADS)), format!("-c{}", each(WRK_CONNECTIONS))];
+    let limits = [
+        format!("-t{}", each(WRK_THREADS)),
+        format!("-c{}", each(WRK_CONNECTIONS)),
+    ];
     let seconds = format!("-d{}s", window.as_secs());
     let start = |address: &SocketAddr| {
         let mut command = Command::new("wrk");
         command.arg(format!("--timeout={}s", LIMIT.as_secs()));
-        command.args(&limits).args([&seconds, &format!("http://{address}/health")]);
-        command.stdout(Stdio::piped()).spawn().context("failed to start wrk: install the Debian package 'wrk'")
+        command
+            .args(&limits)
+            .args([&seconds, &format!("http://{address}/health")]);
+        command
+            .stdout(Stdio::piped())
+            .spawn()
+            .context("failed to start wrk: install the Debian package 'wrk'")
     };
-    let started =
-        http::in_namespace(way.namespace.as_deref(), || Ok(way.addresses.iter().map(start).collect::<Vec<_>>()))?;
+    let started = http::in_namespace(way.namespace.as_deref(), || {
+        Ok(way.addresses.iter().map(start).collect::<Vec<_>>())
+    })?;
     let mut rates = 0.0;
     for child in started {
         let output = child?.wait_with_output()?;
         let text = String::from_utf8_lossy(&output.stdout);
         ensure!(output.status.success(), "wrk failed: {text}");
-        ensure!(!text.contains("Non-2xx") && !text.contains("Socket errors"), "requests failed: {text}");
-        let rate = text.lines().find_map(|line| line.strip_prefix("Requests/sec:")).context("wrk says no rate")?;
+        ensure!(
+            !text.contains("Non-2xx") && !text.contains("Socket errors"),
+            "requests failed: {text}"
+        );
+        let rate = text
+            .lines()
+            .find_map(|line| line.strip_prefix("Requests/sec:"))
+            .context("wrk says no rate")?;
         rates += rate.trim().parse::<f64>()?;
     }
     Ok(rates)
 }
 
 /// Sends one request and reads its answer. Returns the size of a large answer in bytes, and 1 for a small one.
-fn send_request(address: SocketAddr, kind: Kind, kept: &mut Option<TcpStream>, end: Instant) -> Result<usize> {
+fn send_request(
+    address: SocketAddr,
+    kind: Kind,
+    kept: &mut Option<TcpStream>,
+    end: Instant,
+) -> Result<usize> {
     let mut stream = match kept.take() {
         Some(stream) => stream,
         None => {
@@ -182,9 +238,20 @@ fn send_request(address: SocketAddr, kind: Kind, kept: &mut Option<TcpStream>, e
             stream
         }
     };
-    let path = if kind == Kind::Bulk { format!("/bytes?n={BULK_BYTES}") } else { "/health".to_owned() };
-    let connection = if kind == Kind::Bulk { "keep-alive" } else { "close" };
-    stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: bench\r\nConnection: {connection}\r\n\r\n").as_bytes())?;
+    let path = if kind == Kind::Bulk {
+        format!("/bytes?n={BULK_BYTES}")
+    } else {
+        "/health".to_owned()
+    };
+    let connection = if kind == Kind::Bulk {
+        "keep-alive"
+    } else {
+        "close"
+    };
+    stream.write_all(
+        format!("GET {path} HTTP/1.1\r\nHost: bench\r\nConnection: {connection}\r\n\r\n")
+            .as_bytes(),
+    )?;
     let body = read_answer(&mut stream, end)?;
     if kind == Kind::Bulk {
         *kept = Some(stream);
@@ -201,16 +268,24 @@ fn read_answer(stream: &mut TcpStream, deadline: Instant) -> Result<usize> {
         let read = stream.read(&mut buffer[filled..])?;
         ensure!(read > 0, "the connection ended");
         filled += read;
-        if let Some(end) = buffer[..filled].windows(4).position(|window| window == b"\r\n\r\n") {
+        if let Some(end) = buffer[..filled]
+            .windows(4)
+            .position(|window| window == b"\r\n\r\n")
+        {
             break end + 4;
         }
         ensure!(filled < buffer.len(), "the answer's head has no end");
     };
     let head = String::from_utf8_lossy(&buffer[..end]).to_lowercase();
     ensure!(head.starts_with("http/1.1 200"), "{head}");
-    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")).context("no length")?;
+    let length = head
+        .lines()
+        .find_map(|line| line.strip_prefix("content-length: "))
+        .context("no length")?;
     let length: usize = length.trim().parse()?;
-    let mut left = length.checked_sub(filled - end).context("more than was announced")?;
+    let mut left = length
+        .checked_sub(filled - end)
+        .context("more than was announced")?;
     while left > 0 && Instant::now() < deadline {
         let read = stream.read(&mut buffer)?;
         ensure!(read > 0, "the connection ended");

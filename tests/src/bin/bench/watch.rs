@@ -18,7 +18,12 @@ use super::{LabArgs, Printer};
 const NODES: usize = 20;
 
 /// Names of the services, with the number of their replicas: 200 together.
-const SERVICES: [(&str, &str); 4] = [("web", "80"), ("api", "60"), ("worker", "40"), ("cache", "20")];
+const SERVICES: [(&str, &str); 4] = [
+    ("web", "80"),
+    ("api", "60"),
+    ("worker", "40"),
+    ("cache", "20"),
+];
 
 const URL: &str = "http://127.0.0.1:2375/";
 
@@ -40,10 +45,23 @@ pub(crate) fn watch(printer: &Printer, args: &LabArgs, pictures: Option<&Path>) 
     wait_until("all nodes are ready", WAIT, || lab.all_ready())?;
     for (index, (name, replicas)) in SERVICES.into_iter().enumerate() {
         let port = format!("{}:80", 8080 + index);
-        let create = ["service", "create", "--detach", "--name", name, "--replicas", replicas, "-p", &port, IMAGE];
+        let create = [
+            "service",
+            "create",
+            "--detach",
+            "--name",
+            name,
+            "--replicas",
+            replicas,
+            "-p",
+            &port,
+            IMAGE,
+        ];
         node.shoal().ok(&create)?;
     }
-    wait_until("all tasks run", WAIT, || Ok(lab.nodes().map(|node| node.tasks().len()).sum::<usize>() == NODES * 10))?;
+    wait_until("all tasks run", WAIT, || {
+        Ok(lab.nodes().map(|node| node.tasks().len()).sum::<usize>() == NODES * 10)
+    })?;
     let measure = |name: &str| -> Result<()> {
         std::thread::sleep(SETTLE);
         Cost::of_each(&[node], WINDOW)?.print(printer, name);
@@ -55,14 +73,23 @@ pub(crate) fn watch(printer: &Printer, args: &LabArgs, pictures: Option<&Path>) 
     {
         let shoal = node.shoal();
         let mut command = Command::new(&shoal.binary);
-        command.arg("-H").arg(format!("unix://{}", shoal.socket.display())).arg("top");
+        command
+            .arg("-H")
+            .arg(format!("unix://{}", shoal.socket.display()))
+            .arg("top");
         let mut top = Terminal::run(&command, 120, 36)?;
-        top.wait("the services are shown", WAIT, |text| text.contains("80/80"))?;
+        top.wait("the services are shown", WAIT, |text| {
+            text.contains("80/80")
+        })?;
         measure("watch-top")?;
         if let Some(pictures) = pictures {
             let browser = Browser::start(None, &directory)?;
             let screens = [("1", "n20"), ("2", "web"), ("3", "api.1")];
-            for ((key, shown), name) in screens.into_iter().zip(["top-nodes", "top-services", "top-tasks"]) {
+            for ((key, shown), name) in
+                screens
+                    .into_iter()
+                    .zip(["top-nodes", "top-services", "top-tasks"])
+            {
                 top.press(key)?;
                 top.wait("it is shown", WAIT, |text| text.contains(shown))?;
                 let page = directory.join(format!("{name}.html"));
@@ -76,7 +103,9 @@ pub(crate) fn watch(printer: &Printer, args: &LabArgs, pictures: Option<&Path>) 
     let browser = Browser::start(node.namespace().as_deref(), &directory)?;
     browser.resize(1280, 900)?;
     browser.open(URL)?;
-    browser.wait("the services are shown", WAIT, |text| text.contains("80 of 80"))?;
+    browser.wait("the services are shown", WAIT, |text| {
+        text.contains("80 of 80")
+    })?;
     measure("watch-page")?;
     if let Some(pictures) = pictures {
         for (width, height, name) in [(1280, 900, "page"), (390, 844, "page-phone")] {

@@ -89,7 +89,13 @@ impl Cluster {
             }
         };
         let started = SystemTime::now();
-        let mut cluster = Self { nodes, dir, clients, normaliser: Normaliser::default(), started };
+        let mut cluster = Self {
+            nodes,
+            dir,
+            clients,
+            normaliser: Normaliser::default(),
+            started,
+        };
         fs::create_dir_all(cluster.dir().join("client"))?;
         cluster.normaliser = Normaliser::new(cluster.versions()?);
         Ok(cluster)
@@ -98,8 +104,14 @@ impl Cluster {
     /// Returns the versions of the daemon and its components.
     fn versions(&self) -> Result<Vec<String>> {
         let mut command = self.docker(1);
-        command.args(["version", "--format", "{{.Server.Version}}{{range .Server.Components}} {{.Version}}{{end}}"]);
-        let printed = shoal::run(command, VERSION_WAIT)?.success().context("docker version")?;
+        command.args([
+            "version",
+            "--format",
+            "{{.Server.Version}}{{range .Server.Components}} {{.Version}}{{end}}",
+        ]);
+        let printed = shoal::run(command, VERSION_WAIT)?
+            .success()
+            .context("docker version")?;
         Ok(printed.split_whitespace().map(str::to_owned).collect())
     }
 
@@ -113,7 +125,9 @@ impl Cluster {
 
     /// Returns the API sockets of all nodes.
     pub fn sockets(&self) -> Vec<String> {
-        (1..=NODES).map(|index| self.socket(index).display().to_string()).collect()
+        (1..=NODES)
+            .map(|index| self.socket(index).display().to_string())
+            .collect()
     }
 
     /// Returns shoal's test cluster; `None` for Swarm.
@@ -146,8 +160,13 @@ impl Cluster {
 
     fn client(&self, docker: &Path, index: usize) -> Command {
         let mut command = Command::new(docker);
-        command.arg("-H").arg(format!("unix://{}", self.socket(index).display()));
-        command.env("DOCKER_CONFIG", self.dir.join("client")).env("DOCKER_CLI_HINTS", "false").env("NO_COLOR", "1");
+        command
+            .arg("-H")
+            .arg(format!("unix://{}", self.socket(index).display()));
+        command
+            .env("DOCKER_CONFIG", self.dir.join("client"))
+            .env("DOCKER_CLI_HINTS", "false")
+            .env("NO_COLOR", "1");
         for name in ["DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_API_VERSION"] {
             command.env_remove(name);
         }
@@ -161,8 +180,14 @@ impl Cluster {
             Nodes::Swarm(_) => SWARM.address(index).to_string(),
             Nodes::Shoal(lab) => lab.node(index).address().to_string(),
         };
-        let mut known: BTreeMap<_, _> = (1..=NODES).map(|index| (format!("n{index}"), address(index))).collect();
-        let start = self.started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+        let mut known: BTreeMap<_, _> = (1..=NODES)
+            .map(|index| (format!("n{index}"), address(index)))
+            .collect();
+        let start = self
+            .started
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_secs();
         known.insert("start".to_owned(), start.to_string());
         known
     }

@@ -41,12 +41,22 @@ impl fmt::Display for Difference {
 pub fn differences(swarm: &[Record], shoal: &[Record]) -> Result<Vec<Difference>> {
     let mut found = Vec::new();
     for (place, theirs) in swarm.iter().enumerate() {
-        let Some(ours) = shoal.get(place) else { bail!("shoal was not asked: {}", theirs.at) };
+        let Some(ours) = shoal.get(place) else {
+            bail!("shoal was not asked: {}", theirs.at)
+        };
         if ours.at != theirs.at {
-            bail!("the scripts went different ways: {} and {}", theirs.at, ours.at);
+            bail!(
+                "the scripts went different ways: {} and {}",
+                theirs.at,
+                ours.at
+            );
         }
         let lines = difference(&theirs.lines, &ours.lines);
-        found.extend(lines.into_iter().map(|(side, line)| Difference { at: ours.at.clone(), side, line }));
+        found.extend(lines.into_iter().map(|(side, line)| Difference {
+            at: ours.at.clone(),
+            side,
+            line,
+        }));
     }
     if let Some(more) = shoal.get(swarm.len()) {
         bail!("Swarm was not asked: {}", more.at);
@@ -60,7 +70,11 @@ fn difference(a: &[String], b: &[String]) -> Vec<(char, String)> {
     let mut common = vec![vec![0_usize; b.len() + 1]; a.len() + 1];
     for i in (0..a.len()).rev() {
         for j in (0..b.len()).rev() {
-            common[i][j] = if a[i] == b[j] { common[i + 1][j + 1] + 1 } else { common[i + 1][j].max(common[i][j + 1]) };
+            common[i][j] = if a[i] == b[j] {
+                common[i + 1][j + 1] + 1
+            } else {
+                common[i + 1][j].max(common[i][j + 1])
+            };
         }
     }
     let mut i = 0;
@@ -116,7 +130,10 @@ pub fn read(text: &str) -> Result<Vec<Entry>> {
             continue;
         }
         if let Some(title) = line.strip_prefix("== ") {
-            entries.push(Entry { title: title.to_owned(), ..Entry::default() });
+            entries.push(Entry {
+                title: title.to_owned(),
+                ..Entry::default()
+            });
             at = None;
             continue;
         }
@@ -133,7 +150,11 @@ pub fn read(text: &str) -> Result<Vec<Entry>> {
             at = Some(command);
         } else if let Some(side @ ('-' | '+')) = line.chars().next() {
             let at = at.with_context(wrong)?.to_owned();
-            entry.lines.push(Pattern { at, side, line: line[1..].trim_start().to_owned() });
+            entry.lines.push(Pattern {
+                at,
+                side,
+                line: line[1..].trim_start().to_owned(),
+            });
         } else {
             bail!("{}: neither a field nor a line", wrong());
         }
@@ -150,8 +171,11 @@ pub fn unexpected(
     asked: &[&str],
 ) -> (Vec<Difference>, Vec<String>) {
     let of_driver = |entry: &&Entry| entry.on.is_empty() || entry.on.iter().any(|on| on == driver);
-    let patterns: Vec<(&Entry, &Pattern)> =
-        listed.iter().filter(of_driver).flat_map(|entry| entry.lines.iter().map(move |line| (entry, line))).collect();
+    let patterns: Vec<(&Entry, &Pattern)> = listed
+        .iter()
+        .filter(of_driver)
+        .flat_map(|entry| entry.lines.iter().map(move |line| (entry, line)))
+        .collect();
     let mut used = vec![false; patterns.len()];
     let mut unlisted = Vec::new();
     for difference in found {
@@ -170,16 +194,27 @@ pub fn unexpected(
     let was_asked = |pattern: &Pattern| asked.iter().any(|at| is_like(at, &pattern.at));
     let stale = patterns.iter().zip(used);
     let stale = stale.filter(|((entry, line), used)| !used && !entry.by_chance && was_asked(line));
-    let stale = stale.map(|((entry, line), _)| format!("{}: at {}: {} {}", entry.title, line.at, line.side, line.line));
+    let stale = stale.map(|((entry, line), _)| {
+        format!(
+            "{}: at {}: {} {}",
+            entry.title, line.at, line.side, line.line
+        )
+    });
     (unlisted, stale.collect())
 }
 
 /// Returns true if a text matches a pattern in which `*` stands for any text.
 fn is_like(text: &str, pattern: &str) -> bool {
-    let Some((head, mut rest)) = pattern.split_once('*') else { return text == pattern };
-    let Some(mut text) = text.strip_prefix(head) else { return false };
+    let Some((head, mut rest)) = pattern.split_once('*') else {
+        return text == pattern;
+    };
+    let Some(mut text) = text.strip_prefix(head) else {
+        return false;
+    };
     while let Some((part, after)) = rest.split_once('*') {
-        let Some(found) = text.find(part) else { return false };
+        let Some(found) = text.find(part) else {
+            return false;
+        };
         text = &text[found + part.len()..];
         rest = after;
     }
@@ -190,7 +225,10 @@ fn is_like(text: &str, pattern: &str) -> bool {
 pub fn print(differences: &[Difference]) {
     let mut by_command: BTreeMap<&str, Vec<&Difference>> = BTreeMap::new();
     for difference in differences {
-        by_command.entry(&difference.at).or_default().push(difference);
+        by_command
+            .entry(&difference.at)
+            .or_default()
+            .push(difference);
     }
     for (at, lines) in by_command {
         println!("  at: {at}");
@@ -215,8 +253,10 @@ mod tests {
             ("a x c", "a y c", "-x +y"),
             ("", "a", "+a"),
         ] {
-            let got: Vec<String> =
-                difference(&lines(a), &lines(b)).into_iter().map(|(side, line)| format!("{side}{line}")).collect();
+            let got: Vec<String> = difference(&lines(a), &lines(b))
+                .into_iter()
+                .map(|(side, line)| format!("{side}{line}"))
+                .collect();
             assert_eq!(got.join(" "), want, "{a} and {b}");
         }
     }
@@ -240,18 +280,42 @@ mod tests {
     fn unlisted_and_stale_differences_are_reported() {
         let list = "# why\n== no roots\n docs: words\n on: embedded\n at: n1 *\n - a*\n + b\n at: n2 x\n - c\n== more\n at: *\n + d\n";
         let listed = read(list).unwrap();
-        assert_eq!((listed.len(), listed[0].docs.as_str(), listed[0].lines.len()), (2, "words", 3));
-        let found = |at: &str, side, line: &str| Difference { at: at.into(), side, line: line.into() };
-        let all =
-            [found("n1 ls", '-', "abc"), found("n1 ls", '+', "b"), found("n2 x", '-', "c"), found("n2", '+', "d")];
+        assert_eq!(
+            (listed.len(), listed[0].docs.as_str(), listed[0].lines.len()),
+            (2, "words", 3)
+        );
+        let found = |at: &str, side, line: &str| Difference {
+            at: at.into(),
+            side,
+            line: line.into(),
+        };
+        let all = [
+            found("n1 ls", '-', "abc"),
+            found("n1 ls", '+', "b"),
+            found("n2 x", '-', "c"),
+            found("n2", '+', "d"),
+        ];
         let asked = ["n1 ls", "n2 x", "n2"];
-        assert_eq!(unexpected(&all, &listed, "embedded", &asked), (vec![], vec![]));
+        assert_eq!(
+            unexpected(&all, &listed, "embedded", &asked),
+            (vec![], vec![])
+        );
         let (unlisted, stale) = unexpected(&all[1..], &listed, "embedded", &asked);
-        assert_eq!((unlisted, stale), (vec![], vec!["no roots: at n1 *: - a*".to_owned()]));
-        assert_eq!(unexpected(&all[2..], &listed, "embedded", &asked[1..]), (vec![], vec![]), "it was not asked");
+        assert_eq!(
+            (unlisted, stale),
+            (vec![], vec!["no roots: at n1 *: - a*".to_owned()])
+        );
+        assert_eq!(
+            unexpected(&all[2..], &listed, "embedded", &asked[1..]),
+            (vec![], vec![]),
+            "it was not asked"
+        );
         let (unlisted, stale) = unexpected(&all, &listed, "docker", &asked);
         assert_eq!((unlisted.len(), stale.len()), (3, 0));
         let chance = read(&list.replace(" on:", " by: chance\n on:")).unwrap();
-        assert_eq!(unexpected(&all[3..], &chance, "embedded", &asked), (vec![], vec![]));
+        assert_eq!(
+            unexpected(&all[3..], &chance, "embedded", &asked),
+            (vec![], vec![])
+        );
     }
 }

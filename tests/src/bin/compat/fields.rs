@@ -27,32 +27,60 @@ const NAME: &str = "fields";
 const NO_ANSWER: u16 = 0;
 
 /// The changes that are tried with each field.
-const CHANGES: [&str; 6] = ["absent", "null", "empty", "zero", "another type", "another case"];
+const CHANGES: [&str; 6] = [
+    "absent",
+    "null",
+    "empty",
+    "zero",
+    "another type",
+    "another case",
+];
 
 /// Sends all changed services to a manager. Returns one step per field.
 pub fn run(socket: &Path) -> Result<Steps> {
     let ask = |method: &str, path: &str, body: &Value| -> Result<(u16, Value)> {
-        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let body = if body.is_null() {
+            String::new()
+        } else {
+            body.to_string()
+        };
         // An engine that panics in a request closes the connection.
         let Ok(answer) = http::unix(socket, method, &format!("{API}{path}"), &body, WAIT) else {
             return Ok((NO_ANSWER, Value::Null));
         };
-        Ok((answer.status, serde_json::from_slice(&answer.body).unwrap_or_default()))
+        Ok((
+            answer.status,
+            serde_json::from_slice(&answer.body).unwrap_or_default(),
+        ))
     };
     let made = |path: &str, id: &str, body: Value| -> Result<String> {
         let (status, answer) = ask("POST", path, &body)?;
         ensure!(status == 201, "{path}: {status} {answer}");
         Ok(answer[id].as_str().context("no identifier")?.to_owned())
     };
-    let secret = made("/secrets/create", "ID", json!({"Name": NAME, "Data": "YQ=="}))?;
-    let config = made("/configs/create", "ID", json!({"Name": NAME, "Data": "YQ=="}))?;
-    let network = made("/networks/create", "Id", json!({"Name": NAME, "Driver": "overlay"}))?;
+    let secret = made(
+        "/secrets/create",
+        "ID",
+        json!({"Name": NAME, "Data": "YQ=="}),
+    )?;
+    let config = made(
+        "/configs/create",
+        "ID",
+        json!({"Name": NAME, "Data": "YQ=="}),
+    )?;
+    let network = made(
+        "/networks/create",
+        "Id",
+        json!({"Name": NAME, "Driver": "overlay"}),
+    )?;
     let whole = service(&secret, &config, &network);
     let mut steps = Steps::new();
     for path in paths(&whole) {
         let mut answers = Vec::new();
         for change in CHANGES {
-            let Some(body) = changed(&whole, &path, change) else { continue };
+            let Some(body) = changed(&whole, &path, change) else {
+                continue;
+            };
             let (status, created) = ask("POST", "/services/create", &body)?;
             let mut told = status.to_string();
             if status == 201 {
@@ -64,7 +92,10 @@ pub fn run(socket: &Path) -> Result<Steps> {
                     let path = format!("{service}/update?version={}", found["Version"]["Index"]);
                     let (status, answer) = ask("POST", &path, &found["Spec"])?;
                     updated = status;
-                    if !answer["message"].as_str().is_some_and(|text| text.contains(OUTPACED)) {
+                    if !answer["message"]
+                        .as_str()
+                        .is_some_and(|text| text.contains(OUTPACED))
+                    {
                         break;
                     }
                 }
@@ -75,7 +106,11 @@ pub fn run(socket: &Path) -> Result<Steps> {
         }
         steps.push((path, answers.join("\n")));
     }
-    for (kind, id) in [("secrets", secret), ("configs", config), ("networks", network)] {
+    for (kind, id) in [
+        ("secrets", secret),
+        ("configs", config),
+        ("networks", network),
+    ] {
         ask("DELETE", &format!("/{kind}/{id}"), &Value::Null)?;
     }
     Ok(steps)
@@ -134,7 +169,10 @@ fn paths(value: &Value) -> Vec<String> {
             .collect::<Vec<_>>()
     };
     match value {
-        Value::Object(members) => members.iter().flat_map(|(name, value)| below(name.clone(), value)).collect(),
+        Value::Object(members) => members
+            .iter()
+            .flat_map(|(name, value)| below(name.clone(), value))
+            .collect(),
         // Only the fields of an item are listed, because the item itself has no name.
         Value::Array(items) => items
             .iter()
@@ -161,7 +199,9 @@ fn changed(whole: &Value, path: &str, change: &str) -> Option<Value> {
         ("zero", Value::Number(_)) => (name.to_owned(), json!(0)),
         ("zero", Value::Bool(_)) => (name.to_owned(), json!(false)),
         ("another type", Value::String(_) | Value::Bool(_)) => (name.to_owned(), json!(7)),
-        ("another type", Value::Number(_) | Value::Array(_) | Value::Object(_)) => (name.to_owned(), json!("x")),
+        ("another type", Value::Number(_) | Value::Array(_) | Value::Object(_)) => {
+            (name.to_owned(), json!("x"))
+        }
         ("another case", value) => (name.to_lowercase(), value),
         _ => return None,
     };
@@ -206,7 +246,10 @@ mod tests {
         for (parent, name) in ZeroValues::of_type::<ServiceSpec>().names() {
             let is_refused = ZeroValues::of_type::<ServiceSpec>().is_opaque(parent, name);
             let is_there = paths.iter().any(|path| path.ends_with(&format!("/{name}")));
-            assert!(is_refused || is_there || OTHERS.contains(&name), "{parent}.{name}");
+            assert!(
+                is_refused || is_there || OTHERS.contains(&name),
+                "{parent}.{name}"
+            );
         }
         assert!(paths.iter().all(|path| whole.pointer(path).is_some()));
     }

@@ -84,22 +84,51 @@ fn run(args: &Args) -> Result<()> {
     if args.down {
         return down(&args.dir);
     }
-    ensure!(rustix::process::geteuid().is_root(), "this makes network namespaces: run it as root");
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "this makes network namespaces: run it as root"
+    );
     let list = fs::read_to_string(data("differences.txt"))?;
     let mut listed = diff::read(&list).context("differences.txt")?;
-    listed.retain(|entry| entry.files.iter().all(|(path, exists)| Path::new(path).exists() == *exists));
+    listed.retain(|entry| {
+        entry
+            .files
+            .iter()
+            .all(|(path, exists)| Path::new(path).exists() == *exists)
+    });
     let scripts = scripts(&args.scripts)?;
-    let drivers = if args.driver.is_empty() { vec![Driver::Docker, Driver::Embedded] } else { args.driver.clone() };
+    let drivers = if args.driver.is_empty() {
+        vec![Driver::Docker, Driver::Embedded]
+    } else {
+        args.driver.clone()
+    };
     print_clients(args)?;
     // Swarm and shoal run at the same time. They use different names for their devices, and mostly wait.
     let (swarm, ours) = std::thread::scope(|scope| {
-        let swarm = scope.spawn(|| if args.alone { Ok(Records::new()) } else { record(Peer::Swarm, args, &scripts) });
-        let ours = drivers.iter().map(|driver| (*driver, record(Peer::Shoal(*driver), args, &scripts)));
-        let ours: BTreeMap<&str, Result<Records>> = ours.map(|(driver, records)| (driver.name(), records)).collect();
-        (swarm.join().unwrap_or_else(|_| bail!("the thread for Swarm panicked")), ours)
+        let swarm = scope.spawn(|| {
+            if args.alone {
+                Ok(Records::new())
+            } else {
+                record(Peer::Swarm, args, &scripts)
+            }
+        });
+        let ours = drivers
+            .iter()
+            .map(|driver| (*driver, record(Peer::Shoal(*driver), args, &scripts)));
+        let ours: BTreeMap<&str, Result<Records>> = ours
+            .map(|(driver, records)| (driver.name(), records))
+            .collect();
+        (
+            swarm
+                .join()
+                .unwrap_or_else(|_| bail!("the thread for Swarm panicked")),
+            ours,
+        )
     });
     let broken = |(peer, error): (&str, &anyhow::Error)| println!("{peer}: {error:#}");
-    ours.iter().filter_map(|(driver, records)| Some((*driver, records.as_ref().err()?))).for_each(broken);
+    ours.iter()
+        .filter_map(|(driver, records)| Some((*driver, records.as_ref().err()?)))
+        .for_each(broken);
     let swarm = swarm.context("swarm")?;
     let mut failed = false;
     for (driver, records) in ours {
@@ -108,7 +137,10 @@ fn run(args: &Args) -> Result<()> {
             Err(_) => true,
         }
     }
-    ensure!(!failed, "a script failed, or there are differences that are not listed, or listed ones that do not occur");
+    ensure!(
+        !failed,
+        "a script failed, or there are differences that are not listed, or listed ones that do not occur"
+    );
     Ok(())
 }
 
@@ -119,10 +151,17 @@ type Records = BTreeMap<String, Vec<Record>>;
 fn record(peer: Peer, args: &Args, scripts: &BTreeMap<String, String>) -> Result<Records> {
     let mut records = Records::new();
     let begun = Instant::now();
-    let clients = Clients { docker: args.docker.clone(), newest: args.newest.clone() };
+    let clients = Clients {
+        docker: args.docker.clone(),
+        newest: args.newest.clone(),
+    };
     let cluster = Cluster::create(peer, &args.dir, clients)
         .inspect_err(|error| println!("{}: failed to start: {error:#}", peer.name()))?;
-    println!("{}: started in {:.1} s", peer.name(), begun.elapsed().as_secs_f64());
+    println!(
+        "{}: started in {:.1} s",
+        peer.name(),
+        begun.elapsed().as_secs_f64()
+    );
     for (name, text) in scripts {
         let begun = Instant::now();
         let recorded = script::run(&cluster, &args.python, name, text);
@@ -132,7 +171,12 @@ fn record(peer: Peer, args: &Args, scripts: &BTreeMap<String, String>) -> Result
             cluster.lab().inspect(|lab| lab.print_logs());
         }
         let recorded = recorded?;
-        println!("{}: {name}: {} commands in {:.1} s", peer.name(), recorded.len(), begun.elapsed().as_secs_f64());
+        println!(
+            "{}: {name}: {} commands in {:.1} s",
+            peer.name(),
+            recorded.len(),
+            begun.elapsed().as_secs_f64()
+        );
         if args.verbose {
             show(peer, &recorded);
         }
@@ -149,20 +193,37 @@ fn show(peer: Peer, records: &[Record]) {
 }
 
 /// Compares the records and prints the result. Returns true if exactly the listed differences occur.
-fn judge(driver: &str, swarm: &Records, shoal: &Records, listed: &[diff::Entry], is_whole: bool) -> Result<bool> {
+fn judge(
+    driver: &str,
+    swarm: &Records,
+    shoal: &Records,
+    listed: &[diff::Entry],
+    is_whole: bool,
+) -> Result<bool> {
     let mut found = Vec::new();
     for (name, theirs) in swarm {
-        let ours = shoal.get(name).with_context(|| format!("{name} did not run"))?;
+        let ours = shoal
+            .get(name)
+            .with_context(|| format!("{name} did not run"))?;
         found.extend(diff::differences(theirs, ours).with_context(|| name.clone())?);
         print_answers(driver, theirs, ours);
     }
-    let asked: Vec<&str> = swarm.values().flatten().map(|record| record.at.as_str()).collect();
+    let asked: Vec<&str> = swarm
+        .values()
+        .flatten()
+        .map(|record| record.at.as_str())
+        .collect();
     let (unlisted, mut stale) = diff::unexpected(&found, listed, driver, &asked);
     if !is_whole {
         // Other scripts may ask what differs.
         stale.clear();
     }
-    println!("\n{driver}: {}; {} lines differ, {} of them unlisted", extent(swarm), found.len(), unlisted.len());
+    println!(
+        "\n{driver}: {}; {} lines differ, {} of them unlisted",
+        extent(swarm),
+        found.len(),
+        unlisted.len()
+    );
     diff::print(&unlisted);
     if !stale.is_empty() {
         println!("{driver}: listed, and not seen:");
@@ -174,10 +235,18 @@ fn judge(driver: &str, swarm: &Records, shoal: &Records, listed: &[diff::Entry],
 /// Prints the answers of a real Swarm, and those of shoal that differ.
 fn print_answers(driver: &str, swarm: &[Record], shoal: &[Record]) {
     let is_question = |record: &&Record| QUESTIONS.iter().any(|first| record.at.starts_with(first));
-    for (theirs, ours) in swarm.iter().filter(is_question).zip(shoal.iter().filter(is_question)) {
+    for (theirs, ours) in swarm
+        .iter()
+        .filter(is_question)
+        .zip(shoal.iter().filter(is_question))
+    {
         println!("{:45} {}", theirs.at, theirs.lines.join(", "));
         if ours.lines != theirs.lines {
-            println!("{:>45} {}", format!("with shoal ({driver}):"), ours.lines.join(", "));
+            println!(
+                "{:>45} {}",
+                format!("with shoal ({driver}):"),
+                ours.lines.join(", ")
+            );
         }
     }
 }
@@ -187,12 +256,18 @@ fn extent(records: &Records) -> String {
     let all = || records.values().flatten();
     let flags: BTreeSet<&str> = all().flat_map(|record| flags(&record.at)).collect();
     let lines: usize = all().map(|record| record.lines.len()).sum();
-    format!("{} commands with {} different flags, {lines} lines compared", all().count(), flags.len())
+    format!(
+        "{} commands with {} different flags, {lines} lines compared",
+        all().count(),
+        flags.len()
+    )
 }
 
 /// Returns the long and short flags of a command.
 fn flags(command: &str) -> impl Iterator<Item = &str> {
-    let flags = command.split_whitespace().filter(|word| word.starts_with('-') && word.len() > 1);
+    let flags = command
+        .split_whitespace()
+        .filter(|word| word.starts_with('-') && word.len() > 1);
     flags.map(|flag| flag.split('=').next().unwrap_or(flag))
 }
 
@@ -202,7 +277,9 @@ fn print_clients(args: &Args) -> Result<()> {
         let mut command = std::process::Command::new(client);
         command.arg("--version");
         let version = shoal_tests::shoal::run(command, std::time::Duration::from_secs(20));
-        let version = version.with_context(|| format!("failed to run {}", client.display()))?.success()?;
+        let version = version
+            .with_context(|| format!("failed to run {}", client.display()))?
+            .success()?;
         println!("client: {}", version.trim());
     }
     Ok(())
@@ -213,12 +290,17 @@ fn scripts(wanted: &[String]) -> Result<BTreeMap<String, String>> {
     if let [path] = wanted
         && path.ends_with(".steps")
     {
-        return Ok(BTreeMap::from([(path.clone(), fs::read_to_string(path).with_context(|| path.clone())?)]));
+        return Ok(BTreeMap::from([(
+            path.clone(),
+            fs::read_to_string(path).with_context(|| path.clone())?,
+        )]));
     }
     let mut scripts = BTreeMap::new();
     for entry in fs::read_dir(data(""))?.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        let Some(name) = name.strip_suffix(".steps") else { continue };
+        let Some(name) = name.strip_suffix(".steps") else {
+            continue;
+        };
         if wanted.is_empty() && !LONG.contains(&name)
             || name.starts_with(FIRST)
             || wanted.iter().any(|wanted| name.contains(wanted))
@@ -226,7 +308,10 @@ fn scripts(wanted: &[String]) -> Result<BTreeMap<String, String>> {
             scripts.insert(name.to_owned(), fs::read_to_string(entry.path())?);
         }
     }
-    ensure!(scripts.len() > 1 || wanted.iter().all(|wanted| FIRST.contains(wanted)), "there is no such script");
+    ensure!(
+        scripts.len() > 1 || wanted.iter().all(|wanted| FIRST.contains(wanted)),
+        "there is no such script"
+    );
     Ok(scripts)
 }
 

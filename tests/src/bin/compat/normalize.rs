@@ -48,8 +48,9 @@ static RULES: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
 });
 
 /// Progress lines of a client that waits. Their number depends on the time that it waits.
-static WAITING: LazyLock<Regex> =
-    LazyLock::new(|| Regex::new(r"^(overall progress: |\d+/\d+:|verify: Waiting |<id>:)").expect("a constant"));
+static WAITING: LazyLock<Regex> = LazyLock::new(|| {
+    Regex::new(r"^(overall progress: |\d+/\d+:|verify: Waiting |<id>:)").expect("a constant")
+});
 
 /// Number of characters of a shortened ID.
 const SHORT: usize = 12;
@@ -87,9 +88,13 @@ impl Normaliser {
     fn plain(&self, text: &str) -> Vec<String> {
         let text = self.text(text);
         let blanks = Regex::new("[ \t]{2,}|\t").expect("a constant");
-        let lines = text.lines().map(|line| blanks.replace_all(line.trim_end(), "  ").into_owned());
+        let lines = text
+            .lines()
+            .map(|line| blanks.replace_all(line.trim_end(), "  ").into_owned());
         let lines: Vec<String> = lines.filter(|line| !line.is_empty()).collect();
-        let last_progress = lines.iter().rposition(|line| line.starts_with("overall progress: "));
+        let last_progress = lines
+            .iter()
+            .rposition(|line| line.starts_with("overall progress: "));
         let kept = |(place, line): (usize, String)| {
             let tells_the_end = Some(place) == last_progress;
             (tells_the_end || !WAITING.is_match(&line)).then_some(line)
@@ -102,16 +107,21 @@ impl Normaliser {
         let mut text = text.to_owned();
         for (rule, with) in RULES.iter() {
             text = match *with {
-                "<short>" => {
-                    rule.replace_all(&text, |found: &regex::Captures<'_>| {
-                        if found[0].len() == SHORT { "<id>".to_owned() } else { found[0].to_owned() }
+                "<short>" => rule
+                    .replace_all(&text, |found: &regex::Captures<'_>| {
+                        if found[0].len() == SHORT {
+                            "<id>".to_owned()
+                        } else {
+                            found[0].to_owned()
+                        }
                     })
-                    .into_owned()
-                }
+                    .into_owned(),
                 with => rule.replace_all(&text, with).into_owned(),
             };
         }
-        self.versions.iter().fold(text, |text, version| text.replace(version, "<version>"))
+        self.versions
+            .iter()
+            .fold(text, |text, version| text.replace(version, "<version>"))
     }
 
     fn flatten(&self, path: &str, value: &Value, lines: &mut Vec<String>) {
@@ -168,23 +178,44 @@ mod tests {
                 "ax71cpsr0tts   web.1     lab/web:1   n1   Running   Running 11 seconds ago   ",
                 "<id>  web.1  lab/web:1  n1  Running  Running <time> ago",
             ),
-            ("less than a second ago, About a minute ago, 2 hours ago", "<time> ago, <time> ago, <time> ago"),
-            ("Joined at:             \t2026-11-23 01:52:10.345749459 +0000 utc", "Joined at:  <time>"),
-            ("2026-11-23T01:52:37.331476108Z listening", "<time> listening"),
+            (
+                "less than a second ago, About a minute ago, 2 hours ago",
+                "<time> ago, <time> ago, <time> ago",
+            ),
+            (
+                "Joined at:             \t2026-11-23 01:52:10.345749459 +0000 utc",
+                "Joined at:  <time>",
+            ),
+            (
+                "2026-11-23T01:52:37.331476108Z listening",
+                "<time> listening",
+            ),
             (
                 "docker swarm join --token SWMTKN-1-3u8f6v2rqpntv67eqm4oijkewd9iihknxlso2mt2n947fl3d0h-06fluu2cr03dmzmelj576bzh1 10.77.0.1:2377",
                 "docker swarm join --token <token> <address>",
             ),
-            ("Subnet 10.0.1.0/24, at 10.0.0.7:2377", "Subnet <address>/24, at <address>"),
-            ("-----BEGIN CERTIFICATE-----\nMIIB/+=\nabc\n-----END CERTIFICATE-----\n", "<certificate>"),
-            ("*:30000->80/tcp *:8080->80/tcp", "*:<port>->80/tcp *:8080->80/tcp"),
+            (
+                "Subnet 10.0.1.0/24, at 10.0.0.7:2377",
+                "Subnet <address>/24, at <address>",
+            ),
+            (
+                "-----BEGIN CERTIFICATE-----\nMIIB/+=\nabc\n-----END CERTIFICATE-----\n",
+                "<certificate>",
+            ),
+            (
+                "*:30000->80/tcp *:8080->80/tcp",
+                "*:<port>->80/tcp *:8080->80/tcp",
+            ),
             (
                 "replicated 3/3 100% memory 67108864, 5s, 250000000",
                 "replicated 3/3 100% memory 67108864, 5s, 250000000",
             ),
             ("[x", "[x"),
             ("Public Key: MCowBQYDK2VwAyEAAAAA+/8=", "Public Key: <id>"),
-            ("JEBW:T4AN:EI77:CQCL:DZPQ:POFP:SNEH:UAP2:O3LT:FAN7:2RCG:4HQ3", "<id>"),
+            (
+                "JEBW:T4AN:EI77:CQCL:DZPQ:POFP:SNEH:UAP2:O3LT:FAN7:2RCG:4HQ3",
+                "<id>",
+            ),
         ] {
             assert_eq!(normaliser.lines(text).join("\n"), want, "{text}");
         }
@@ -210,7 +241,11 @@ mod tests {
         let text = "id\noverall progress: 0 out of 2 tasks\n1/2:  \noverall progress: 1 out of 2 tasks\n1/2: running   \n\
                     overall progress: 2 out of 2 tasks\nverify: Waiting 5 seconds to verify that tasks are stable...\n\
                     verify: Service converged\n";
-        let want = ["id", "overall progress: 2 out of 2 tasks", "verify: Service converged"];
+        let want = [
+            "id",
+            "overall progress: 2 out of 2 tasks",
+            "verify: Service converged",
+        ];
         assert_eq!(Normaliser::default().lines(text), want);
     }
 }

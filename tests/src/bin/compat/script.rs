@@ -111,13 +111,22 @@ enum Kind {
 /// Runs a script and returns the records of its commands. An error has the number of the line.
 pub fn run(cluster: &Cluster, python: &Path, name: &str, text: &str) -> Result<Vec<Record>> {
     let steps = parse(text).with_context(|| name.to_owned())?;
-    let mut runner = Runner { cluster, python, known: cluster.variables(), records: Vec::new() };
+    let mut runner = Runner {
+        cluster,
+        python,
+        known: cluster.variables(),
+        records: Vec::new(),
+    };
     for step in &steps {
         let what = || format!("{name}, line {}: {}", step.number, step.text);
         if let Err(error) = runner.step(step).with_context(what) {
             eprintln!("{name}: these had failed before, as some shall:");
-            let failed =
-                runner.records.iter().filter(|record| record.lines.first().is_none_or(|line| line != "exit status 0"));
+            let failed = runner.records.iter().filter(|record| {
+                record
+                    .lines
+                    .first()
+                    .is_none_or(|line| line != "exit status 0")
+            });
             failed.for_each(|record| eprintln!("  {}: {}", record.at, record.lines.join("; ")));
             return Err(error);
         }
@@ -165,20 +174,35 @@ impl Runner<'_> {
             }
             Kind::Python => {
                 let mut command = Command::new(self.python);
-                command.args(&step.words).arg(self.cluster.socket(step.node));
+                command
+                    .args(&step.words)
+                    .arg(self.cluster.socket(step.node));
                 command.env("SHOAL_COMPAT_SOCKETS", self.cluster.sockets().join(" "));
                 command.current_dir(repository().join("tests/compat"));
                 let printed = shoal::run(command, PYTHON_WAIT)?.success()?;
-                let steps = printed.split("## ").skip(1).map(|step| step.split_once('\n').unwrap_or((step, "")));
+                let steps = printed
+                    .split("## ")
+                    .skip(1)
+                    .map(|step| step.split_once('\n').unwrap_or((step, "")));
                 self.record_all(step.words.get(1).map_or("docker-py", String::as_str), steps);
             }
             Kind::Bollard => {
                 let steps = rust_client::run(&self.cluster.socket(step.node), now()?)?;
-                self.record_all("bollard", steps.iter().map(|(name, text)| (name.as_str(), text.as_str())));
+                self.record_all(
+                    "bollard",
+                    steps
+                        .iter()
+                        .map(|(name, text)| (name.as_str(), text.as_str())),
+                );
             }
             Kind::Fields => {
                 let steps = fields::run(&self.cluster.socket(step.node))?;
-                self.record_all("fields", steps.iter().map(|(name, text)| (name.as_str(), text.as_str())));
+                self.record_all(
+                    "fields",
+                    steps
+                        .iter()
+                        .map(|(name, text)| (name.as_str(), text.as_str())),
+                );
             }
             Kind::Load if step.words.is_empty() => {
                 if self.cluster.lab().is_some() {
@@ -188,14 +212,19 @@ impl Runner<'_> {
             Kind::Load => {
                 let archive = self.cluster.dir().join("images.tar");
                 let mut command = Command::new(self.python);
-                command.arg(repository().join("tests/compat/images.py")).arg(&archive).args(&step.words);
+                command
+                    .arg(repository().join("tests/compat/images.py"))
+                    .arg(&archive)
+                    .args(&step.words);
                 shoal::run(command, COMMAND_WAIT)?.success()?;
                 let mut command = self.cluster.docker(step.node);
                 command.args(["load", "-q", "-i"]).arg(&archive);
                 shoal::run(command, COMMAND_WAIT)?.success()?;
             }
             Kind::Answers(count) => {
-                let Some(lab) = self.cluster.lab() else { return Ok(()) };
+                let Some(lab) = self.cluster.lab() else {
+                    return Ok(());
+                };
                 let port = step.words.first().context("no port")?.parse()?;
                 wait_for("tasks answer", WAIT, || {
                     let seen = evidence::ask_all(lab, step.node, port, *count)?;
@@ -212,17 +241,25 @@ impl Runner<'_> {
         if sorted {
             printed.sort();
         }
-        let errors = normaliser.lines(&output.stderr).into_iter().map(|line| format!("stderr: {line}"));
+        let errors = normaliser
+            .lines(&output.stderr)
+            .into_iter()
+            .map(|line| format!("stderr: {line}"));
         let mut lines = vec![format!("exit status {}", output.code)];
         lines.extend(printed.into_iter().chain(errors));
-        self.records.push(Record { at: step.text.clone(), lines });
+        self.records.push(Record {
+            at: step.text.clone(),
+            lines,
+        });
     }
 
     /// Records the steps of a client library.
     fn record_all<'s>(&mut self, client: &str, steps: impl Iterator<Item = (&'s str, &'s str)>) {
         let normaliser = self.cluster.normaliser();
-        let record =
-            |(name, text): (&str, &str)| Record { at: format!("{client} {name}"), lines: normaliser.lines(text) };
+        let record = |(name, text): (&str, &str)| Record {
+            at: format!("{client} {name}"),
+            lines: normaliser.lines(text),
+        };
         self.records.extend(steps.map(record));
     }
 
@@ -230,9 +267,15 @@ impl Runner<'_> {
         // Rounded up, so that events of the current second are before `{now}`.
         self.known.insert("now".into(), (now()? + 1).to_string());
         let (mut command, words) = match (&step.words[..], self.cluster.lab()) {
-            ([first, words @ ..], Some(lab)) if first == "shoal" => (lab.node(step.node).shoal().command(&[]), words),
-            ([first, words @ ..], None) if first == "shoal" => (self.cluster.docker(step.node), words),
-            ([first, words @ ..], _) if first == "newest" => (self.cluster.newest_docker(step.node), words),
+            ([first, words @ ..], Some(lab)) if first == "shoal" => {
+                (lab.node(step.node).shoal().command(&[]), words)
+            }
+            ([first, words @ ..], None) if first == "shoal" => {
+                (self.cluster.docker(step.node), words)
+            }
+            ([first, words @ ..], _) if first == "newest" => {
+                (self.cluster.newest_docker(step.node), words)
+            }
             (words, _) => (self.cluster.docker(step.node), words),
         };
         command.current_dir(repository().join("tests/compat"));
@@ -261,57 +304,93 @@ impl Runner<'_> {
     /// Runs a command in a terminal and presses keys once the screen shows the wanted text.
     fn in_terminal(&mut self, step: &Step, wanted: &str, keys: &str) -> Result<Output> {
         let mut terminal = Terminal::run(&self.command(step)?, COLUMNS, ROWS)?;
-        terminal.wait(&format!("it shows {wanted}"), WAIT, |text| text.contains(wanted))?;
+        terminal.wait(&format!("it shows {wanted}"), WAIT, |text| {
+            text.contains(wanted)
+        })?;
         let code = if keys.is_empty() {
             0
         } else {
             terminal.press(keys)?;
-            terminal.wait_end(COMMAND_WAIT)?.code().context("the command was killed")?
+            terminal
+                .wait_end(COMMAND_WAIT)?
+                .code()
+                .context("the command was killed")?
         };
-        Ok(Output { code, stdout: terminal.text().trim_end().to_owned(), stderr: String::new(), took: Duration::ZERO })
+        Ok(Output {
+            code,
+            stdout: terminal.text().trim_end().to_owned(),
+            stderr: String::new(),
+            took: Duration::ZERO,
+        })
     }
 
     /// Runs a command and stops it once it has printed the wanted text.
     fn follow(&mut self, step: &Step, wanted: &str) -> Result<Output> {
         let path = self.cluster.dir().join("followed");
         let mut command = self.command(step)?;
-        let mut child = command.stdin(Stdio::null()).stdout(File::create(&path)?).stderr(Stdio::null()).spawn()?;
+        let mut child = command
+            .stdin(Stdio::null())
+            .stdout(File::create(&path)?)
+            .stderr(Stdio::null())
+            .spawn()?;
         let printed = wait_until(&format!("it prints {wanted}"), WAIT, || {
             ensure!(child.try_wait()?.is_none(), "it has ended");
             Ok(fs::read_to_string(&path)?.contains(wanted))
         });
-        let process = Pid::from_raw(i32::try_from(child.id())?).context("a process without a number")?;
+        let process =
+            Pid::from_raw(i32::try_from(child.id())?).context("a process without a number")?;
         // Fails if the command has ended by itself.
         let _ = kill_process(process, Signal::TERM);
         child.wait()?;
         let stdout = fs::read_to_string(&path)?;
         printed.with_context(|| format!("it printed: {stdout}"))?;
-        Ok(Output { code: 0, stdout, stderr: String::new(), took: Duration::ZERO })
+        Ok(Output {
+            code: 0,
+            stdout,
+            stderr: String::new(),
+            took: Duration::ZERO,
+        })
     }
 }
 
 fn now() -> Result<u64> {
-    Ok(SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs())
+    Ok(SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)?
+        .as_secs())
 }
 
 /// Replaces `{NAME}` by the value of that variable. Go templates, which have two braces, are not changed.
 fn fill_in(word: &str, known: &BTreeMap<String, String>) -> String {
-    known.iter().fold(word.to_owned(), |word, (name, value)| word.replace(&format!("{{{name}}}"), value))
+    known.iter().fold(word.to_owned(), |word, (name, value)| {
+        word.replace(&format!("{{{name}}}"), value)
+    })
 }
 
 fn parse(text: &str) -> Result<Vec<Step>> {
-    let lines = text.lines().enumerate().map(|(place, line)| (place + 1, line.trim()));
+    let lines = text
+        .lines()
+        .enumerate()
+        .map(|(place, line)| (place + 1, line.trim()));
     let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-    lines.map(|(number, line)| parse_line(number, line).with_context(|| format!("line {number}: {line}"))).collect()
+    lines
+        .map(|(number, line)| {
+            parse_line(number, line).with_context(|| format!("line {number}: {line}"))
+        })
+        .collect()
 }
 
 fn parse_line(number: usize, line: &str) -> Result<Step> {
     let (line, input) = line.split_once(" <<< ").unwrap_or((line, ""));
-    let (first, rest) = line.split_once(' ').context("expected a node and a command")?;
+    let (first, rest) = line
+        .split_once(' ')
+        .context("expected a node and a command")?;
     let (kind, text) = match first {
         "sorted" => (Kind::Run { sorted: true }, rest),
         "follow" | "until" | "balanced" => {
-            let (quoted, rest) = rest.strip_prefix('"').and_then(|rest| rest.split_once("\" ")).context("no text")?;
+            let (quoted, rest) = rest
+                .strip_prefix('"')
+                .and_then(|rest| rest.split_once("\" "))
+                .context("no text")?;
             let kind = match first {
                 "follow" => Kind::Follow,
                 "until" => Kind::Until,
@@ -327,7 +406,10 @@ fn parse_line(number: usize, line: &str) -> Result<Step> {
             let _ = next()?;
             let keys = next()?;
             let rest = next()?;
-            (Kind::Terminal(text.to_owned(), read_keys(keys)), rest.trim_start())
+            (
+                Kind::Terminal(text.to_owned(), read_keys(keys)),
+                rest.trim_start(),
+            )
         }
         "let" => {
             let (name, rest) = rest.split_once(" = ").context("expected NAME = COMMAND")?;
@@ -344,8 +426,18 @@ fn parse_line(number: usize, line: &str) -> Result<Step> {
         _ => (Kind::Run { sorted: false }, line),
     };
     let mut words = split(text)?.into_iter();
-    let node = words.next().and_then(|node| node.strip_prefix('n')?.parse().ok()).context("expected a node")?;
-    Ok(Step { number, kind, node, text: text.to_owned(), words: words.collect(), input: input.to_owned() })
+    let node = words
+        .next()
+        .and_then(|node| node.strip_prefix('n')?.parse().ok())
+        .context("expected a node")?;
+    Ok(Step {
+        number,
+        kind,
+        node,
+        text: text.to_owned(),
+        words: words.collect(),
+        input: input.to_owned(),
+    })
 }
 
 /// Returns the characters that a terminal sends for keys. `^C` is the letter with the control key, `\n` is Enter.
@@ -398,16 +490,43 @@ mod tests {
         };
         let run = |sorted| Kind::Run { sorted };
         let none = String::new;
-        assert_eq!(kind("n1 service ls"), (run(false), 1, "service|ls".into(), none()));
-        assert_eq!(kind("sorted n2 ps -f 'a b' \"\""), (run(true), 2, "ps|-f|a b|".into(), none()));
-        assert_eq!(kind("let t = n1 x"), (Kind::Let("t".into()), 1, "x".into(), none()));
-        assert_eq!(kind("until \"1/1 x\" n1 y"), (Kind::Until("1/1 x".into()), 1, "y".into(), none()));
-        assert_eq!(kind("balanced \"a\" n1 y"), (Kind::Balanced("a".into()), 1, "y".into(), none()));
+        assert_eq!(
+            kind("n1 service ls"),
+            (run(false), 1, "service|ls".into(), none())
+        );
+        assert_eq!(
+            kind("sorted n2 ps -f 'a b' \"\""),
+            (run(true), 2, "ps|-f|a b|".into(), none())
+        );
+        assert_eq!(
+            kind("let t = n1 x"),
+            (Kind::Let("t".into()), 1, "x".into(), none())
+        );
+        assert_eq!(
+            kind("until \"1/1 x\" n1 y"),
+            (Kind::Until("1/1 x".into()), 1, "y".into(), none())
+        );
+        assert_eq!(
+            kind("balanced \"a\" n1 y"),
+            (Kind::Balanced("a".into()), 1, "y".into(), none())
+        );
         let terminal = Kind::Terminal("ready".into(), "a\r\u{3}".into());
-        assert_eq!(kind("terminal \"ready\" \"a\\n^C\" n1 x \"y z\""), (terminal, 1, "x|y z".into(), none()));
-        assert_eq!(kind("load n1 busybox"), (Kind::Load, 1, "busybox".into(), none()));
-        assert_eq!(kind("follow \"a\" n1 y"), (Kind::Follow("a".into()), 1, "y".into(), none()));
-        assert_eq!(kind("answers 3 n2 8080"), (Kind::Answers(3), 2, "8080".into(), none()));
+        assert_eq!(
+            kind("terminal \"ready\" \"a\\n^C\" n1 x \"y z\""),
+            (terminal, 1, "x|y z".into(), none())
+        );
+        assert_eq!(
+            kind("load n1 busybox"),
+            (Kind::Load, 1, "busybox".into(), none())
+        );
+        assert_eq!(
+            kind("follow \"a\" n1 y"),
+            (Kind::Follow("a".into()), 1, "y".into(), none())
+        );
+        assert_eq!(
+            kind("answers 3 n2 8080"),
+            (Kind::Answers(3), 2, "8080".into(), none())
+        );
         assert_eq!(
             kind("n1 secret create s - <<< hidden"),
             (run(false), 1, "secret|create|s|-".into(), "hidden".into())
@@ -420,6 +539,9 @@ mod tests {
     #[test]
     fn templates_are_left_alone() {
         let known = BTreeMap::from([("n1".to_owned(), "10.0.0.1".to_owned())]);
-        assert_eq!(fill_in("{n1}:2377 {{.ID}} {n2}", &known), "10.0.0.1:2377 {{.ID}} {n2}");
+        assert_eq!(
+            fill_in("{n1}:2377 {{.ID}} {n2}", &known),
+            "10.0.0.1:2377 {{.ID}} {n2}"
+        );
     }
 }

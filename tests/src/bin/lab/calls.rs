@@ -93,7 +93,10 @@ struct Run {
 
 /// Returns true if no call has failed that had to succeed.
 pub(crate) fn run(lab: Lab, args: &Args) -> Result<bool> {
-    ensure!(lab.config.nodes >= 3, "this needs at least three nodes, so that one may be lost");
+    ensure!(
+        lab.config.nodes >= 3,
+        "this needs at least three nodes, so that one may be lost"
+    );
     let run = Run {
         lab,
         services: args.services,
@@ -106,7 +109,10 @@ pub(crate) fn run(lab: Lab, args: &Args) -> Result<bool> {
     let outcome = std::thread::scope(|scope| {
         scope.spawn(|| run.watch());
         let outcome = run.settle().and_then(|()| {
-            let ways: Vec<Route> = CALLERS.iter().flat_map(|&(way, count)| (0..count).map(move |_| way)).collect();
+            let ways: Vec<Route> = CALLERS
+                .iter()
+                .flat_map(|&(way, count)| (0..count).map(move |_| way))
+                .collect();
             let run = &run;
             let every = Duration::from_secs(ways.len() as u64) / args.rate;
             for (way, seed) in ways.into_iter().zip(args.run.seed..) {
@@ -146,8 +152,24 @@ impl Run {
         for number in 0..self.services {
             let name = Self::name(number);
             let replicas = REPLICAS.to_string();
-            let create = ["service", "create", "--detach", "--update-monitor", "1s", "--network", NETWORK];
-            let service = ["--name", &name, "--replicas", &replicas, "-e", &format!("{VARIABLE}={name}"), IMAGE];
+            let create = [
+                "service",
+                "create",
+                "--detach",
+                "--update-monitor",
+                "1s",
+                "--network",
+                NETWORK,
+            ];
+            let service = [
+                "--name",
+                &name,
+                "--replicas",
+                &replicas,
+                "-e",
+                &format!("{VARIABLE}={name}"),
+                IMAGE,
+            ];
             let publish = ["--publish", &format!("{}:80", FIRST_PORT + number)];
             shoal.ok(&[&create[..], &publish, &service].concat())?;
         }
@@ -162,9 +184,13 @@ impl Run {
             for node in self.lab.nodes() {
                 for (id, processes) in node.tasks() {
                     if !known.contains_key(&id)
-                        && let Some(task) = processes.iter().find_map(|pid| Task::from_process(&id, node.index, *pid))
+                        && let Some(task) = processes
+                            .iter()
+                            .find_map(|pid| Task::from_process(&id, node.index, *pid))
                     {
-                        self.seen().ledger.record(Instant::now(), Change::Began(task.service.clone()));
+                        self.seen()
+                            .ledger
+                            .record(Instant::now(), Change::Began(task.service.clone()));
                         known.insert(id.clone(), Arc::new(task));
                     }
                     running.insert(id);
@@ -174,7 +200,8 @@ impl Run {
             known.retain(|id, task| {
                 let runs = running.contains(id);
                 if !runs {
-                    seen.ledger.record(Instant::now(), Change::Ended(task.service.clone()));
+                    seen.ledger
+                        .record(Instant::now(), Change::Ended(task.service.clone()));
                 }
                 runs
             });
@@ -187,7 +214,10 @@ impl Run {
     /// Waits until each service has its tasks and node 1 reaches all of them.
     fn settle(&self) -> Result<()> {
         wait_until("all services run", SETTLE_WAIT, || {
-            Ok(self.seen().tasks.len() == usize::from(self.services) * REPLICAS && self.lab.all_ready()?)
+            Ok(
+                self.seen().tasks.len() == usize::from(self.services) * REPLICAS
+                    && self.lab.all_ready()?,
+            )
         })?;
         wait_until("all tasks are reached", SETTLE_WAIT, || {
             Ok(self.lab.node(1).shoal().ok(&["network", "check"]).is_ok())
@@ -199,14 +229,22 @@ impl Run {
     fn between_workers(&self, way: Route) -> Vec<u64> {
         let workers = || self.lab.config.managers + 1..=self.lab.config.nodes;
         let seen = self.seen();
-        let pairs = workers().flat_map(|from| workers().filter(move |to| *to != from).map(move |to| (way, from, to)));
-        pairs.map(|pair| seen.answers.get(&pair).copied().unwrap_or(0)).collect()
+        let pairs = workers().flat_map(|from| {
+            workers()
+                .filter(move |to| *to != from)
+                .map(move |to| (way, from, to))
+        });
+        pairs
+            .map(|pair| seen.answers.get(&pair).copied().unwrap_or(0))
+            .collect()
     }
 
     fn wait_for_all_pairs(&self) -> Result<()> {
         for (way, _) in CALLERS {
             let what = format!("{way:?} has led from each worker to each other");
-            wait_until(&what, PAIRS_WAIT, || Ok(!self.between_workers(way).contains(&0)))?;
+            wait_until(&what, PAIRS_WAIT, || {
+                Ok(!self.between_workers(way).contains(&0))
+            })?;
         }
         Ok(())
     }
@@ -224,7 +262,9 @@ impl Run {
             }
             let caller = &tasks[random.random_range(0..tasks.len())];
             let called = random.random_range(0..self.services);
-            let manager = self.lab.node(random.random_range(1..=self.lab.config.managers));
+            let manager = self
+                .lab
+                .node(random.random_range(1..=self.lab.config.managers));
             self.call(way, caller, called, manager);
         }
     }
@@ -234,14 +274,25 @@ impl Run {
         let asked = Instant::now();
         let (address, daemons) = match way {
             Route::Name => (caller.resolve(&service).map(Some), vec![]),
-            Route::Port => (caller.published(&self.lab, FIRST_PORT + called).map(Some), vec![caller.node]),
+            Route::Port => (
+                caller.published(&self.lab, FIRST_PORT + called).map(Some),
+                vec![caller.node],
+            ),
             Route::Exec => (Ok(None), vec![caller.node, manager.index]),
         };
         let began = Instant::now();
         // A change may excuse the inner error, but never the outer one.
-        let answer = address.map(|address| address.map_or_else(|| caller.exec(manager, &service), caller::get));
+        let answer = address
+            .map(|address| address.map_or_else(|| caller.exec(manager, &service), caller::get));
         let inside = (way == Route::Exec).then(|| caller.service.clone());
-        let call = Call { from: caller.node, daemons, inside, service, began, ended: Instant::now() };
+        let call = Call {
+            from: caller.node,
+            daemons,
+            inside,
+            service,
+            began,
+            ended: Instant::now(),
+        };
         if !matches!(answer, Ok(Ok(_))) {
             std::thread::sleep(SEEN_WITHIN);
         }
@@ -261,60 +312,104 @@ impl Run {
             Ok(node) => *seen.answers.entry((way, caller.node, node)).or_default() += 1,
             Err(error) => {
                 let at = asked - self.began;
-                seen.violations.push(format!("{at:.1?}: {} on node {}: {error:#}", call.service, caller.node));
+                seen.violations.push(format!(
+                    "{at:.1?}: {} on node {}: {error:#}",
+                    call.service, caller.node
+                ));
             }
         }
     }
 
     /// Causes one random fault or update, and waits until the cluster is healthy again.
     fn break_something(&self, random: &mut StdRng) -> Result<()> {
-        let LabConfig { nodes, managers, .. } = self.lab.config;
+        let LabConfig {
+            nodes, managers, ..
+        } = self.lab.config;
         // Fewer than three managers cannot spare one.
         let first = if managers < 3 { managers + 1 } else { 1 };
         let victim = self.lab.node(random.random_range(first..=nodes));
-        let other = self.lab.running().find(|node| node.is_manager() && node.index != victim.index);
+        let other = self
+            .lab
+            .running()
+            .find(|node| node.is_manager() && node.index != victim.index);
         let shoal = other.context("no other manager runs")?.shoal();
         let service = Self::name(random.random_range(0..self.services));
         let began = Instant::now();
         let what = match random.random_range(0..5) {
             0 => {
-                self.seen().ledger.record(Instant::now(), Change::Killed(victim.index));
+                self.seen()
+                    .ledger
+                    .record(Instant::now(), Change::Killed(victim.index));
                 let crash = Fault::Crash.begin(&self.lab, victim.index)?;
                 self.settle_without(victim.index)?;
                 crash.end()?;
-                self.seen().ledger.record(Instant::now(), Change::Started(victim.index));
+                self.seen()
+                    .ledger
+                    .record(Instant::now(), Change::Started(victim.index));
                 "killed and started node"
             }
             1 => {
-                self.seen().ledger.record(Instant::now(), Change::Cut(victim.index));
+                self.seen()
+                    .ledger
+                    .record(Instant::now(), Change::Cut(victim.index));
                 Fault::Cut.begin(&self.lab, victim.index)?.end_after(CUT)?;
-                self.seen().ledger.record(Instant::now(), Change::Healed(victim.index));
+                self.seen()
+                    .ledger
+                    .record(Instant::now(), Change::Healed(victim.index));
                 "pulled the cable of node"
             }
             2 => {
-                self.seen().ledger.record(Instant::now(), Change::Killed(victim.index));
+                self.seen()
+                    .ledger
+                    .record(Instant::now(), Change::Killed(victim.index));
                 Fault::Kill.begin(&self.lab, victim.index)?.end()?;
-                self.seen().ledger.record(Instant::now(), Change::Started(victim.index));
+                self.seen()
+                    .ledger
+                    .record(Instant::now(), Change::Started(victim.index));
                 "killed the daemon of node"
             }
             3 => {
-                shoal.ok(&["service", "update", "--force", "--update-order", "start-first", &service])?;
+                shoal.ok(&[
+                    "service",
+                    "update",
+                    "--force",
+                    "--update-order",
+                    "start-first",
+                    &service,
+                ])?;
                 "replaced the tasks of a service, start first; asked not node"
             }
             _ => {
-                shoal.ok(&["service", "update", "--force", "--update-order", "stop-first", &service])?;
+                shoal.ok(&[
+                    "service",
+                    "update",
+                    "--force",
+                    "--update-order",
+                    "stop-first",
+                    &service,
+                ])?;
                 "replaced the tasks of a service, stop first; asked not node"
             }
         };
-        println!("{:.1?}: {what} {} ({:.1?})", began - self.began, victim.index, began.elapsed());
+        println!(
+            "{:.1?}: {what} {} ({:.1?})",
+            began - self.began,
+            victim.index,
+            began.elapsed()
+        );
         self.settle()
     }
 
     fn settle_without(&self, node: usize) -> Result<()> {
-        wait_until("the tasks of a killed node run elsewhere", SETTLE_WAIT, || {
-            let tasks = self.seen().tasks.clone();
-            Ok(tasks.len() == usize::from(self.services) * REPLICAS && tasks.iter().all(|task| task.node != node))
-        })
+        wait_until(
+            "the tasks of a killed node run elsewhere",
+            SETTLE_WAIT,
+            || {
+                let tasks = self.seen().tasks.clone();
+                Ok(tasks.len() == usize::from(self.services) * REPLICAS
+                    && tasks.iter().all(|task| task.node != node))
+            },
+        )
         .map(drop)
     }
 
@@ -343,7 +438,10 @@ impl Run {
     fn verdict(&self) -> bool {
         self.judge();
         for (way, _) in CALLERS {
-            println!("{way:?}: answers between each two workers: {:?}", self.between_workers(way));
+            println!(
+                "{way:?}: answers between each two workers: {:?}",
+                self.between_workers(way)
+            );
         }
         let seen = self.seen();
         let rate = seen.calls as f64 / self.began.elapsed().as_secs_f64();
@@ -351,9 +449,22 @@ impl Run {
             "{} calls, {rate:.0} a second; those that failed began {:?} after a change at most",
             seen.calls, seen.longest_excused
         );
-        println!("longest time without an answer for a name: {:?}", seen.name_waited);
-        seen.violations.iter().take(VIOLATIONS_MAX).for_each(|violation| println!("violation: {violation}"));
-        println!("{}", if seen.violations.is_empty() { "pass" } else { "fail" });
+        println!(
+            "longest time without an answer for a name: {:?}",
+            seen.name_waited
+        );
+        seen.violations
+            .iter()
+            .take(VIOLATIONS_MAX)
+            .for_each(|violation| println!("violation: {violation}"));
+        println!(
+            "{}",
+            if seen.violations.is_empty() {
+                "pass"
+            } else {
+                "fail"
+            }
+        );
         seen.violations.is_empty()
     }
 }

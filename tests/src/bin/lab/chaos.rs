@@ -78,7 +78,10 @@ struct Run {
 
 /// Returns true if the cluster has kept its guarantees.
 pub(crate) fn run(lab: Lab, args: &Args) -> Result<bool> {
-    ensure!(lab.config.nodes >= 3, "chaos needs at least three nodes, so that one may be lost");
+    ensure!(
+        lab.config.nodes >= 3,
+        "chaos needs at least three nodes, so that one may be lost"
+    );
     let replicas = 2 * lab.config.nodes;
     let mut run = Run {
         lab,
@@ -107,10 +110,23 @@ impl Run {
     fn prepare(&mut self) -> Result<()> {
         let shoal = self.lab.node(1).shoal();
         let services = shoal.json(&["service", "ls"])?;
-        ensure!(services.is_empty(), "chaos needs a cluster without services: it counts containers");
+        ensure!(
+            services.is_empty(),
+            "chaos needs a cluster without services: it counts containers"
+        );
         let replicas = self.replicas.to_string();
         let ports = format!("{PORT}:80");
-        shoal.ok(&["service", "create", "--name", SERVICE, "--replicas", &replicas, "-p", &ports, IMAGE])?;
+        shoal.ok(&[
+            "service",
+            "create",
+            "--name",
+            SERVICE,
+            "--replicas",
+            &replicas,
+            "-p",
+            &ports,
+            IMAGE,
+        ])?;
         let took = self.converge("the service runs", &BTreeSet::new())?;
         self.report("none", 0, Some(took));
         Ok(())
@@ -153,7 +169,9 @@ impl Run {
             _ => {
                 self.replicas = self.rng.random_range(1..=3 * self.lab.config.nodes);
                 let target = format!("{SERVICE}={}", self.replicas);
-                self.manager_other_than(0)?.shoal().ok(&["service", "scale", "--detach", &target])?;
+                self.manager_other_than(0)?
+                    .shoal()
+                    .ok(&["service", "scale", "--detach", &target])?;
                 self.converge_back("scale", victim)?;
             }
         }
@@ -163,7 +181,9 @@ impl Run {
     /// Causes a fault at `victim` while requests go through the other nodes, and checks that no request failed that
     /// started later. A pause has a random length; other faults last until the node's tasks run elsewhere.
     fn under_load(&mut self, fault: Fault, name: &str, victim: usize) -> Result<()> {
-        let others: Vec<usize> = (1..=self.lab.config.nodes).filter(|index| *index != victim).collect();
+        let others: Vec<usize> = (1..=self.lab.config.nodes)
+            .filter(|index| *index != victim)
+            .collect();
         let load = Load::start(&self.lab, &others, PORT, LOAD_PER_SECOND);
         let ongoing = fault.begin(&self.lab, victim)?;
         let onset = ongoing.onset.clone();
@@ -171,12 +191,19 @@ impl Run {
             ongoing.end_after(Duration::from_millis(self.rng.random_range(100..5000)))?;
             None
         } else {
-            self.converge(&format!("after the {name}, the node's tasks run elsewhere"), &BTreeSet::from([victim]))?;
+            self.converge(
+                &format!("after the {name}, the node's tasks run elsewhere"),
+                &BTreeSet::from([victim]),
+            )?;
             Some(ongoing)
         };
         let took = onset.start.elapsed();
         let faults = Tally::of(&load.stop()?, &onset).faults();
-        self.violations.extend(faults.into_iter().map(|fault| format!("{name} of node {victim}: {fault}")));
+        self.violations.extend(
+            faults
+                .into_iter()
+                .map(|fault| format!("{name} of node {victim}: {fault}")),
+        );
         self.report(name, victim, Some(took));
         lasting.map_or(Ok(()), ActiveFault::end)
     }
@@ -191,14 +218,20 @@ impl Run {
     fn converge(&self, what: &str, excused: &BTreeSet<usize>) -> Result<Duration> {
         wait_until(what, CONVERGE_WAIT, || {
             let faults = evidence::faults_of(&self.lab, PORT, self.replicas, excused);
-            if faults.is_empty() { Ok(true) } else { bail!(faults.join("; ")) }
+            if faults.is_empty() {
+                Ok(true)
+            } else {
+                bail!(faults.join("; "))
+            }
         })
     }
 
     fn same_containers(&mut self, victim: usize, before: &BTreeSet<String>) {
         let after: BTreeSet<String> = self.lab.node(victim).tasks().into_keys().collect();
         if *before != after {
-            self.violations.push(format!("an announced restart of node {victim} changed its tasks"));
+            self.violations.push(format!(
+                "an announced restart of node {victim} changed its tasks"
+            ));
         }
     }
 
@@ -206,14 +239,25 @@ impl Run {
     fn write(&mut self, victim: usize) -> Result<()> {
         let name = format!("{SERVICE}-{}", self.acknowledged.len());
         let manager = self.manager_other_than(victim)?;
-        manager.shoal().ok(&["service", "create", "--detach", "--name", &name, "--replicas", "0", IMAGE])?;
+        manager.shoal().ok(&[
+            "service",
+            "create",
+            "--detach",
+            "--name",
+            &name,
+            "--replicas",
+            "0",
+            IMAGE,
+        ])?;
         self.acknowledged.push(name);
         Ok(())
     }
 
     fn manager_other_than(&self, victim: usize) -> Result<shoal_tests::lab::Node<'_>> {
         let mut managers = self.lab.running().filter(|node| node.is_manager());
-        managers.find(|node| node.index != victim).context("no other manager runs")
+        managers
+            .find(|node| node.index != victim)
+            .context("no other manager runs")
     }
 
     /// Records the greatest epoch of each lease that a manager has shown. Managers may lag behind each other. A manager
@@ -233,12 +277,17 @@ impl Run {
             let now = epochs(manager)?;
             let fell = |(name, greatest): (&String, &u64)| {
                 let epoch = now.get(name).copied().unwrap_or_default();
-                (epoch < *greatest).then(|| format!("the epoch of lease {name} fell from {greatest} to {epoch}"))
+                (epoch < *greatest)
+                    .then(|| format!("the epoch of lease {name} fell from {greatest} to {epoch}"))
             };
             Ok(self.epochs.iter().filter_map(fell).collect())
         };
         // A lease that has no holder for a moment is taken under the next epoch.
-        if wait_until("epochs have grown", CONVERGE_WAIT, || Ok(fallen()?.is_empty())).is_err() {
+        if wait_until("epochs have grown", CONVERGE_WAIT, || {
+            Ok(fallen()?.is_empty())
+        })
+        .is_err()
+        {
             let fallen = fallen()?;
             self.violations.extend(fallen);
         }
@@ -254,12 +303,24 @@ impl Run {
         self.check_epochs()?;
         let rows = self.lab.node(asked).shoal().json(&["service", "ls"])?;
         let names: BTreeSet<&str> = rows.iter().map(|row| text(row, "Name")).collect();
-        let lost: Vec<&String> = self.acknowledged.iter().filter(|name| !names.contains(name.as_str())).collect();
-        self.violations.extend(lost.iter().map(|name| format!("acknowledged object {name} is lost")));
-        let all: Vec<&str> = ["service", "rm"].into_iter().chain(names.iter().copied()).collect();
+        let lost: Vec<&String> = self
+            .acknowledged
+            .iter()
+            .filter(|name| !names.contains(name.as_str()))
+            .collect();
+        self.violations.extend(
+            lost.iter()
+                .map(|name| format!("acknowledged object {name} is lost")),
+        );
+        let all: Vec<&str> = ["service", "rm"]
+            .into_iter()
+            .chain(names.iter().copied())
+            .collect();
         self.manager_other_than(0)?.shoal().ok(&all)?;
         wait_until("no container is left", CONVERGE_WAIT, || {
-            Ok(evidence::containers(&self.lab).values().all(BTreeSet::is_empty))
+            Ok(evidence::containers(&self.lab)
+                .values()
+                .all(BTreeSet::is_empty))
         })?;
         Ok(())
     }
@@ -270,18 +331,33 @@ impl Run {
         match self.format {
             Format::Json => {
                 let t = (t * 1000.0).round() / 1000.0;
-                println!("{}", json!({"t": t, "fault": fault, "node": node, "converged_ms": converged_ms}));
+                println!(
+                    "{}",
+                    json!({"t": t, "fault": fault, "node": node, "converged_ms": converged_ms})
+                );
             }
-            Format::Text => println!("{t:8.2} s  {fault:<12} node {node}  {} ms", converged_ms.unwrap_or_default()),
+            Format::Text => println!(
+                "{t:8.2} s  {fault:<12} node {node}  {} ms",
+                converged_ms.unwrap_or_default()
+            ),
         }
     }
 
     fn verdict(&self) {
-        let verdict = if self.violations.is_empty() { "pass" } else { "fail" };
+        let verdict = if self.violations.is_empty() {
+            "pass"
+        } else {
+            "fail"
+        };
         match self.format {
-            Format::Json => println!("{}", json!({"verdict": verdict, "violations": self.violations})),
+            Format::Json => println!(
+                "{}",
+                json!({"verdict": verdict, "violations": self.violations})
+            ),
             Format::Text => {
-                self.violations.iter().for_each(|violation| println!("violation: {violation}"));
+                self.violations
+                    .iter()
+                    .for_each(|violation| println!("violation: {violation}"));
                 println!("{verdict}");
             }
         }
@@ -291,10 +367,19 @@ impl Run {
 /// Returns the epoch of each lease according to a manager.
 fn epochs(manager: shoal_tests::lab::Node<'_>) -> Result<BTreeMap<String, u64>> {
     let status = manager.shoal().status()?;
-    let leases = status.get("Leases").and_then(Value::as_array).context("status has no Leases")?;
+    let leases = status
+        .get("Leases")
+        .and_then(Value::as_array)
+        .context("status has no Leases")?;
     let epoch = |lease: &Value| {
         let name = lease.get("Lease").map(Value::to_string).unwrap_or_default();
-        (name, lease.get("Epoch").and_then(Value::as_u64).unwrap_or_default())
+        (
+            name,
+            lease
+                .get("Epoch")
+                .and_then(Value::as_u64)
+                .unwrap_or_default(),
+        )
     };
     Ok(leases.iter().map(epoch).collect())
 }

@@ -17,7 +17,11 @@ pub(crate) struct Args {
     #[arg(long, value_enum, default_value_t = Driver::Embedded)]
     driver: Driver,
     /// The Docker Engine for the docker driver
-    #[arg(long, env = "DOCKER_HOST", default_value = "unix:///var/run/docker.sock")]
+    #[arg(
+        long,
+        env = "DOCKER_HOST",
+        default_value = "unix:///var/run/docker.sock"
+    )]
     docker_host: String,
     /// Leave the nodes running at the end
     #[arg(long)]
@@ -29,7 +33,11 @@ pub(crate) struct Args {
 
 pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
     let start = Instant::now();
-    ensure!(args.image.is_file(), "there is no image at {}", args.image.display());
+    ensure!(
+        args.image.is_file(),
+        "there is no image at {}",
+        args.image.display()
+    );
     let mut config = LabConfig::new(dir, 3, args.driver)?;
     config.layout = Layout::Loopback;
     config.bare = true;
@@ -39,11 +47,21 @@ pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
     if result.is_err() {
         lab.print_logs();
     } else {
-        let more = if args.verbose { "" } else { " With --verbose the demo shows every command." };
-        println!("All steps passed, in {:.0} s.{more}", start.elapsed().as_secs_f64());
+        let more = if args.verbose {
+            ""
+        } else {
+            " With --verbose the demo shows every command."
+        };
+        println!(
+            "All steps passed, in {:.0} s.{more}",
+            start.elapsed().as_secs_f64()
+        );
     }
     if args.keep {
-        println!("The nodes stay. For example: shoal -H unix://{} service ls", lab.node(1).socket().display());
+        println!(
+            "The nodes stay. For example: shoal -H unix://{} service ls",
+            lab.node(1).socket().display()
+        );
         println!("Remove them: scripts/demo --down");
         std::mem::forget(lab);
     }

@@ -108,7 +108,8 @@ fn attack(lab: &Lab, args: &Args) -> Result<()> {
     let goes_on = || {
         let took = begun.elapsed();
         let tally = tally.lock();
-        let is_over = |tally: &Tally| took >= args.duration + MISSED_WAIT || tally.missed().is_empty();
+        let is_over =
+            |tally: &Tally| took >= args.duration + MISSED_WAIT || tally.missed().is_empty();
         tally.faults.is_empty() && (took < args.duration || !is_over(&tally))
     };
     std::thread::scope(|scope| {
@@ -118,7 +119,8 @@ fn attack(lab: &Lab, args: &Args) -> Result<()> {
             let shared = &shared;
             let goes_on = &goes_on;
             scope.spawn(move || {
-                let mut random = StdRng::seed_from_u64(args.seed.wrapping_mul(CLIENTS).wrapping_add(client));
+                let mut random =
+                    StdRng::seed_from_u64(args.seed.wrapping_mul(CLIENTS).wrapping_add(client));
                 while goes_on() {
                     let missed = match begun.elapsed() < args.duration {
                         true => None,
@@ -156,14 +158,44 @@ fn attack(lab: &Lab, args: &Args) -> Result<()> {
     let tally = tally.into_inner();
     let peak = memory(daemon, "VmHWM")?;
     tally.report(begun.elapsed(), before, peak);
-    ensure!(tally.faults.is_empty(), "seed {}: {}", args.seed, tally.faults.join("\n"));
-    ensure!(node.daemon() == Some(daemon), "seed {}: the daemon ended", args.seed);
+    ensure!(
+        tally.faults.is_empty(),
+        "seed {}: {}",
+        args.seed,
+        tally.faults.join("\n")
+    );
+    ensure!(
+        node.daemon() == Some(daemon),
+        "seed {}: the daemon ended",
+        args.seed
+    );
     let log = fs::read_to_string(node.log_path())?;
-    let panics: Vec<&str> = log.lines().filter(|line| line.contains("panicked")).collect();
-    ensure!(panics.is_empty(), "seed {}: {}", args.seed, panics.join("\n"));
-    let missed: Vec<String> = tally.missed().into_iter().map(|place| ENDPOINTS[place].to_string()).collect();
-    ensure!(missed.is_empty(), "seed {}: no answer from these endpoints: {}", args.seed, missed.join(", "));
-    ensure!(peak < before + GROWTH_MAX, "seed {}: the daemon had {peak} bytes, {before} at first", args.seed);
+    let panics: Vec<&str> = log
+        .lines()
+        .filter(|line| line.contains("panicked"))
+        .collect();
+    ensure!(
+        panics.is_empty(),
+        "seed {}: {}",
+        args.seed,
+        panics.join("\n")
+    );
+    let missed: Vec<String> = tally
+        .missed()
+        .into_iter()
+        .map(|place| ENDPOINTS[place].to_string())
+        .collect();
+    ensure!(
+        missed.is_empty(),
+        "seed {}: no answer from these endpoints: {}",
+        args.seed,
+        missed.join(", ")
+    );
+    ensure!(
+        peak < before + GROWTH_MAX,
+        "seed {}: the daemon had {peak} bytes, {before} at first",
+        args.seed
+    );
     is_well(lab, &socket)
 }
 
@@ -176,7 +208,12 @@ fn one(socket: &Path, request: &Request, random: &mut StdRng, tally: &Mutex<Tall
     let told = match outcome {
         Ok(Outcome::Status(status)) => {
             if let Some(endpoint) = request.endpoint {
-                *tally.endpoints.entry(endpoint).or_default().entry(status).or_default() += 1;
+                *tally
+                    .endpoints
+                    .entry(endpoint)
+                    .or_default()
+                    .entry(status)
+                    .or_default() += 1;
             }
             format!("{}xx", status / 100)
         }
@@ -198,9 +235,19 @@ fn keep_steady(lab: &Lab, socket: &Path, look: usize) -> Result<()> {
     let client = lab.node(1).shoal();
     // Requests drain the node and remove the image or the service.
     client.run(&["node", "update", "--availability", "active", "self"])?;
-    let tasks = http::unix(socket, "GET", "/tasks?filters=%7B%22service%22%3A%5B%22steady%22%5D%7D", "", WAIT)?;
+    let tasks = http::unix(
+        socket,
+        "GET",
+        "/tasks?filters=%7B%22service%22%3A%5B%22steady%22%5D%7D",
+        "",
+        WAIT,
+    )?;
     let tasks: Vec<Value> = serde_json::from_slice(&tasks.body).unwrap_or_default();
-    if !tasks.iter().any(|task| text(&task["Status"], "State") == "running") && look.is_multiple_of(LOOKS_A_SWEEP) {
+    if !tasks
+        .iter()
+        .any(|task| text(&task["Status"], "State") == "running")
+        && look.is_multiple_of(LOOKS_A_SWEEP)
+    {
         lab.load_image()?;
         client.run(&["service", "rm", STEADY])?;
         let volume = "type=volume,source=vol,target=/v";
@@ -217,7 +264,9 @@ fn keep_steady(lab: &Lab, socket: &Path, look: usize) -> Result<()> {
             IMAGE,
         ])?;
     }
-    let moving = format!(r#"{{"Name": "{MOVING}", "TaskTemplate": {{"ContainerSpec": {{"Image": "{IMAGE}"}}}}}}"#);
+    let moving = format!(
+        r#"{{"Name": "{MOVING}", "TaskTemplate": {{"ContainerSpec": {{"Image": "{IMAGE}"}}}}}}"#
+    );
     http::unix(socket, "POST", "/services/create", &moving, WAIT)?;
     for kind in ["secrets", "configs"] {
         let body = format!(r#"{{"Name": "{STEADY}", "Data": "aGlkZGVu"}}"#);
@@ -228,14 +277,25 @@ fn keep_steady(lab: &Lab, socket: &Path, look: usize) -> Result<()> {
 
 /// Removes everything that requests may have created, except objects called `kept`.
 fn sweep(socket: &Path, kept: Option<&str>) -> Result<()> {
-    for (list, id) in [("services", "ID"), ("secrets", "ID"), ("configs", "ID"), ("networks", "Id")] {
+    for (list, id) in [
+        ("services", "ID"),
+        ("secrets", "ID"),
+        ("configs", "ID"),
+        ("networks", "Id"),
+    ] {
         let answer = http::unix(socket, "GET", &format!("/{list}"), "", WAIT)?;
         let objects: Vec<Value> = serde_json::from_slice(&answer.body).unwrap_or_default();
         for object in objects {
             if kept.is_some() && object["Spec"]["Name"].as_str() == kept {
                 continue;
             }
-            http::unix(socket, "DELETE", &format!("/{list}/{}", text(&object, id)), "", WAIT)?;
+            http::unix(
+                socket,
+                "DELETE",
+                &format!("/{list}/{}", text(&object, id)),
+                "",
+                WAIT,
+            )?;
         }
     }
     Ok(())
@@ -252,10 +312,24 @@ fn is_well(lab: &Lab, socket: &Path) -> Result<()> {
     lab.load_image()?;
     let node = lab.node(1).shoal();
     node.ok(&["node", "update", "--availability", "active", "self"])?;
-    node.ok(&["service", "create", "--name", "well", "--replicas", "2", "-p", &format!("{PORT}:80"), IMAGE])?;
+    node.ok(&[
+        "service",
+        "create",
+        "--name",
+        "well",
+        "--replicas",
+        "2",
+        "-p",
+        &format!("{PORT}:80"),
+        IMAGE,
+    ])?;
     wait_until("two replicas answer", WAIT, || {
         let seen = evidence::ask_all(lab, 1, PORT, 2)?;
-        if seen.len() == 2 { Ok(true) } else { bail!("only {} answer", seen.len()) }
+        if seen.len() == 2 {
+            Ok(true)
+        } else {
+            bail!("only {} answer", seen.len())
+        }
     })?;
     println!("the node is healthy afterwards");
     Ok(())
@@ -264,7 +338,10 @@ fn is_well(lab: &Lab, socket: &Path) -> Result<()> {
 /// Returns a field of the kernel's statistics of a process's memory, in bytes. Source: proc(5), `status`.
 fn memory(pid: i32, field: &str) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).context("the daemon ended")?;
-    let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')).context("no such field")?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))
+        .context("no such field")?;
     let kilobytes: u64 = line.trim().trim_end_matches(" kB").parse()?;
     Ok(kilobytes << 10)
 }

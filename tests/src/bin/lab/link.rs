@@ -70,7 +70,17 @@ pub(crate) struct NatArgs {
 }
 
 pub(crate) fn link(node: Node<'_>, args: &LinkArgs) -> Result<()> {
-    let Properties { delay, jitter, loss, up, down, queue, mtu, block_udp, block_node } = args.properties;
+    let Properties {
+        delay,
+        jitter,
+        loss,
+        up,
+        down,
+        queue,
+        mtu,
+        block_udp,
+        block_node,
+    } = args.properties;
     let link = Link {
         delay,
         jitter,
@@ -85,7 +95,11 @@ pub(crate) fn link(node: Node<'_>, args: &LinkArgs) -> Result<()> {
     };
     link.validate()?;
     let is_other = |index| index != node.index && (1..=node.lab.config.nodes).contains(&index);
-    ensure!(block_node.is_none_or(is_other), "--block-node takes another of the nodes 1 to {}", node.lab.config.nodes);
+    ensure!(
+        block_node.is_none_or(is_other),
+        "--block-node takes another of the nodes 1 to {}",
+        node.lab.config.nodes
+    );
     if !node.has_shaper() {
         start_shaper(node)?;
     }
@@ -99,11 +113,24 @@ pub(crate) fn link(node: Node<'_>, args: &LinkArgs) -> Result<()> {
 fn start_shaper(node: Node<'_>) -> Result<()> {
     let log = node.dir().join("shaper-errors");
     let mut command = Command::new(std::env::current_exe()?);
-    command.arg("--dir").arg(&node.lab.config.dir).args(["shape", &node.index.to_string()]);
-    command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?);
+    command
+        .arg("--dir")
+        .arg(&node.lab.config.dir)
+        .args(["shape", &node.index.to_string()]);
+    command
+        .process_group(0)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(File::create(&log)?);
     let mut child = command.spawn()?;
-    wait_until("the shaper runs", START_WAIT, || Ok(node.has_shaper() || child.try_wait()?.is_some()))?;
-    ensure!(node.has_shaper(), "the shaper has ended: {}", fs::read_to_string(log)?.trim());
+    wait_until("the shaper runs", START_WAIT, || {
+        Ok(node.has_shaper() || child.try_wait()?.is_some())
+    })?;
+    ensure!(
+        node.has_shaper(),
+        "the shaper has ended: {}",
+        fs::read_to_string(log)?.trim()
+    );
     Ok(())
 }
 
@@ -120,7 +147,10 @@ pub(crate) fn nat(node: Node<'_>, args: &NatArgs) -> Result<()> {
 /// Parses `I` or `I=KIND`.
 pub(crate) fn parse_nat(text: &str) -> Result<(usize, Nat), String> {
     let (index, kind) = text.split_once('=').unwrap_or((text, "masquerade"));
-    let index = index.parse().map_err(|_| format!("'{index}' is not the number of a node"))?;
-    let unknown = |_| format!("'{kind}' is not a kind of NAT: use masquerade, symmetric or one-to-one");
+    let index = index
+        .parse()
+        .map_err(|_| format!("'{index}' is not the number of a node"))?;
+    let unknown =
+        |_| format!("'{kind}' is not a kind of NAT: use masquerade, symmetric or one-to-one");
     Ok((index, Nat::from_str(kind, false).map_err(unknown)?))
 }

@@ -151,7 +151,14 @@ fn main() -> ExitCode {
 
 fn run(args: Args) -> Result<ExitCode> {
     match args.command {
-        Command::Up { n, managers, driver, bare, mesh_limit, nat } => {
+        Command::Up {
+            n,
+            managers,
+            driver,
+            bare,
+            mesh_limit,
+            nat,
+        } => {
             let mut config = LabConfig::new(&args.dir, n, driver)?;
             config.managers = managers.unwrap_or(config.managers);
             (config.bare, config.mesh_limit) = (bare, mesh_limit);
@@ -197,19 +204,28 @@ fn run(args: Args) -> Result<ExitCode> {
 }
 
 fn exit_code(has_held: bool) -> ExitCode {
-    if has_held { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if has_held {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 /// Returns `dir` for a command that makes a test cluster of its own, which must not replace the user's.
 fn unused(dir: &Path) -> Result<&Path> {
-    ensure!(!dir.join("lab.json").exists(), "{} has a test cluster: remove it with 'scripts/lab down'", dir.display());
+    ensure!(
+        !dir.join("lab.json").exists(),
+        "{} has a test cluster: remove it with 'scripts/lab down'",
+        dir.display()
+    );
     Ok(dir)
 }
 
 /// Starts the daemons of a new test cluster. If that fails, takes the test cluster down again.
 fn up(lab: Lab) -> Result<()> {
     let started = if lab.config.bare {
-        lab.nodes().try_for_each(|node| node.start_and_wait(START_WAIT).map(|_| ()))
+        lab.nodes()
+            .try_for_each(|node| node.start_and_wait(START_WAIT).map(|_| ()))
     } else {
         lab.form().and_then(|()| lab.load_image())
     };
@@ -219,13 +235,22 @@ fn up(lab: Lab) -> Result<()> {
         return Err(error);
     }
     for node in lab.nodes() {
-        println!("n{} {} {}", node.index, node.address(), node.socket().display());
+        println!(
+            "n{} {} {}",
+            node.index,
+            node.address(),
+            node.socket().display()
+        );
     }
     Ok(())
 }
 
 fn node_of(dir: &Path, index: usize) -> Result<Lab> {
     let lab = Lab::open(dir)?;
-    ensure!((1..=lab.config.nodes).contains(&index), "there are nodes 1 to {}", lab.config.nodes);
+    ensure!(
+        (1..=lab.config.nodes).contains(&index),
+        "there are nodes 1 to {}",
+        lab.config.nodes
+    );
     Ok(lab)
 }

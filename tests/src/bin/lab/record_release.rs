@@ -23,8 +23,11 @@ pub(crate) struct Args {
 
 pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
     fs::create_dir_all(&args.into)?;
-    let release = Release { dir: fs::canonicalize(&args.into)? };
-    let write = |name: &str, lines: Vec<String>| fs::write(release.dir.join(name), lines.join("\n") + "\n");
+    let release = Release {
+        dir: fs::canonicalize(&args.into)?,
+    };
+    let write =
+        |name: &str, lines: Vec<String>| fs::write(release.dir.join(name), lines.join("\n") + "\n");
     let mut config = LabConfig::new(dir, 2, Driver::Embedded)?;
     config.managers = 1;
     match &args.programs {
@@ -36,7 +39,9 @@ pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
     let manager = lab.node(1);
     manager.start_and_wait(START_WAIT)?;
     // Later versions are started with these certificates for years.
-    manager.shoal().ok(&["swarm", "update", "--cert-expiry", "50000h"])?;
+    manager
+        .shoal()
+        .ok(&["swarm", "update", "--cert-expiry", "50000h"])?;
     lab.record_tokens(manager)?;
     lab.node(2).start_and_wait(START_WAIT)?;
     wait_until("both nodes are ready", START_WAIT, || lab.all_ready())?;
@@ -48,12 +53,21 @@ pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
     write("stored.txt", surface::stored(&lab)?.into_iter().collect())?;
     let passphrase = lab.config.dir.join("passphrase");
     fs::write(&passphrase, PASSPHRASE)?;
-    let mut backup = lab.node(1).shoal().command(&["backup", "--passphrase-file"]);
-    let backup = backup.arg(passphrase).output().context("run shoal backup")?;
+    let mut backup = lab
+        .node(1)
+        .shoal()
+        .command(&["backup", "--passphrase-file"]);
+    let backup = backup
+        .arg(passphrase)
+        .output()
+        .context("run shoal backup")?;
     if backup.status.success() {
         fs::write(release.dir.join("backup"), backup.stdout)?;
     } else {
-        eprintln!("this version writes no backup: {}", String::from_utf8_lossy(&backup.stderr).trim());
+        eprintln!(
+            "this version writes no backup: {}",
+            String::from_utf8_lossy(&backup.stderr).trim()
+        );
     }
     for node in lab.nodes() {
         // The daemon ends as at a shutdown, and the containers with the machine.

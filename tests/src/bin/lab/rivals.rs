@@ -41,7 +41,12 @@ pub(crate) struct Args {
     #[arg(long)]
     equal: bool,
     /// Faults to choose from; a fault that is given twice occurs twice as often
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "cut,kill,restart,crash,pause,link,loss,role,all")]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "cut,kill,restart,crash,pause,link,loss,role,all"
+    )]
     faults: Vec<Fault>,
 }
 
@@ -68,7 +73,9 @@ struct Attempt {
 /// Returns true if all answers agree with the final state.
 pub(crate) fn run(lab: Lab, args: &Args) -> Result<bool> {
     let violations = find_violations(lab, args)?;
-    violations.iter().for_each(|violation| println!("violation: {violation}"));
+    violations
+        .iter()
+        .for_each(|violation| println!("violation: {violation}"));
     if violations.is_empty() {
         println!("held");
     }
@@ -83,7 +90,13 @@ fn find_violations(lab: Lab, args: &Args) -> Result<Vec<String>> {
             "TaskTemplate": {"ContainerSpec": {"Image": IMAGE}},
             "Mode": {"Replicated": {"Replicas": 0}},
         });
-        call(&lab, 1, "DELETE", &format!("/services/{}", name(object)), &Value::Null)?;
+        call(
+            &lab,
+            1,
+            "DELETE",
+            &format!("/services/{}", name(object)),
+            &Value::Null,
+        )?;
         let (status, answer) = call(&lab, 1, "POST", "/services/create", &spec)?;
         ensure!(status == 201, "failed to create {}: {answer}", name(object));
     }
@@ -95,21 +108,35 @@ fn find_violations(lab: Lab, args: &Args) -> Result<Vec<String>> {
             let attempts = &attempts;
             scope.spawn(move || compete(lab, args, client, end, attempts));
         }
-        scope.spawn(|| strike(&lab, args, end)).join().unwrap_or_else(|_| bail!("a fault could not be ended"))
+        scope
+            .spawn(|| strike(&lab, args, end))
+            .join()
+            .unwrap_or_else(|_| bail!("a fault could not be ended"))
     })?;
     let attempts = attempts.into_inner();
     let logs = agreed(&lab)?;
     let mut said: BTreeMap<Said, usize> = BTreeMap::new();
-    attempts.iter().for_each(|attempt| *said.entry(attempt.said).or_default() += 1);
-    let slowest = attempts.iter().filter(|attempt| attempt.said == Said::Done).map(Attempt::took).max();
+    attempts
+        .iter()
+        .for_each(|attempt| *said.entry(attempt.said).or_default() += 1);
+    let slowest = attempts
+        .iter()
+        .filter(|attempt| attempt.said == Said::Done)
+        .map(Attempt::took)
+        .max();
     println!(
         "{} writes {said:?}, faults {faults:?}, slowest acknowledged {:.1?}",
         attempts.len(),
         slowest.unwrap_or_default()
     );
-    ensure!(said.contains_key(&Said::Done), "no write was acknowledged, so the run proves nothing");
+    ensure!(
+        said.contains_key(&Said::Done),
+        "no write was acknowledged, so the run proves nothing"
+    );
     let check = if args.equal { count } else { compare };
-    Ok((0..OBJECTS).flat_map(|object| check(&logs[object], &of(&attempts, object))).collect())
+    Ok((0..OBJECTS)
+        .flat_map(|object| check(&logs[object], &of(&attempts, object)))
+        .collect())
 }
 
 fn name(object: usize) -> String {
@@ -117,14 +144,24 @@ fn name(object: usize) -> String {
 }
 
 fn of(attempts: &[Attempt], object: usize) -> Vec<&Attempt> {
-    attempts.iter().filter(|attempt| attempt.object == object).collect()
+    attempts
+        .iter()
+        .filter(|attempt| attempt.object == object)
+        .collect()
 }
 
 /// Sends a request to a node's API. Returns the status and the body, or null if that is not JSON.
 fn call(lab: &Lab, node: usize, method: &str, path: &str, body: &Value) -> Result<(u16, Value)> {
-    let body = if body.is_null() { String::new() } else { body.to_string() };
+    let body = if body.is_null() {
+        String::new()
+    } else {
+        body.to_string()
+    };
     let answer = http::unix(&lab.node(node).socket(), method, path, &body, ANSWER_WAIT)?;
-    Ok((answer.status, serde_json::from_slice(&answer.body).unwrap_or_default()))
+    Ok((
+        answer.status,
+        serde_json::from_slice(&answer.body).unwrap_or_default(),
+    ))
 }
 
 /// Changes random objects through random managers until `end`.
@@ -146,17 +183,33 @@ fn compete(lab: &Lab, args: &Args, client: u64, end: Instant, attempts: &Mutex<V
 
 /// Changes one object. Returns `None` if the object could not be read.
 fn change(lab: &Lab, equal: bool, node: usize, object: usize, tag: String) -> Option<Attempt> {
-    let (status, now) = call(lab, node, "GET", &format!("/services/{}", name(object)), &Value::Null).ok()?;
+    let (status, now) = call(
+        lab,
+        node,
+        "GET",
+        &format!("/services/{}", name(object)),
+        &Value::Null,
+    )
+    .ok()?;
     let version = now["Version"]["Index"].as_u64().filter(|_| status == 200)?;
     let mut spec = now["Spec"].clone();
-    let log = spec["Labels"]["log"].as_str().unwrap_or_default().to_owned();
+    let log = spec["Labels"]["log"]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned();
     let next = match equal {
         true => (log.parse::<u64>().unwrap_or_default() + 1).to_string(),
         false => format!("{log} {tag}").trim().to_owned(),
     };
     spec["Labels"]["log"] = next.into();
     let asked = Instant::now();
-    let answer = call(lab, node, "POST", &format!("/services/{}/update?version={version}", name(object)), &spec);
+    let answer = call(
+        lab,
+        node,
+        "POST",
+        &format!("/services/{}/update?version={version}", name(object)),
+        &spec,
+    );
     let (said, text) = match answer {
         Ok((200, _)) => (Said::Done, String::new()),
         Ok((status, answer)) => {
@@ -171,7 +224,15 @@ fn change(lab: &Lab, equal: bool, node: usize, object: usize, tag: String) -> Op
         }
         Err(error) => (Said::Unsure, format!("{error:#}")),
     };
-    Some(Attempt { object, tag, node, asked, answered: Instant::now(), said, text })
+    Some(Attempt {
+        object,
+        tag,
+        node,
+        asked,
+        answered: Instant::now(),
+        said,
+        text,
+    })
 }
 
 impl Attempt {
@@ -189,13 +250,26 @@ fn strike(lab: &Lab, args: &Args, end: Instant) -> Result<BTreeMap<Fault, usize>
         let at = random.random_range(1..=lab.config.nodes);
         let other = random.random_range(1..=lab.config.nodes);
         // Most faults hit the node that orders writes.
-        let at = if random.random_range(0..10) < 6 { holder(lab).unwrap_or(at) } else { at };
+        let at = if random.random_range(0..10) < 6 {
+            holder(lab).unwrap_or(at)
+        } else {
+            at
+        };
         let length = Duration::from_millis(random.random_range(300..7_000));
         // Half of the daemons that end come back at once.
-        let ends_daemon = matches!(fault, Fault::Kill | Fault::Restart | Fault::Crash | Fault::All);
-        let length = if ends_daemon && length.as_millis().is_multiple_of(2) { Duration::ZERO } else { length };
+        let ends_daemon = matches!(
+            fault,
+            Fault::Kill | Fault::Restart | Fault::Crash | Fault::All
+        );
+        let length = if ends_daemon && length.as_millis().is_multiple_of(2) {
+            Duration::ZERO
+        } else {
+            length
+        };
         *counts.entry(fault).or_default() += 1;
-        let ended = fault.begin_between(lab, at, other).and_then(|ongoing| ongoing.end_after(length));
+        let ended = fault
+            .begin_between(lab, at, other)
+            .and_then(|ongoing| ongoing.end_after(length));
         ended.with_context(|| format!("{fault:?} of node {at}"))?;
         std::thread::sleep(Duration::from_millis(random.random_range(0..3_000)));
     }
@@ -206,23 +280,41 @@ fn strike(lab: &Lab, args: &Args, end: Instant) -> Result<BTreeMap<Fault, usize>
 fn holder(lab: &Lab) -> Option<usize> {
     let status = lab.running().find_map(|node| node.shoal().status().ok())?;
     let leases = status["Leases"].as_array()?;
-    let holder = leases.iter().find(|lease| lease["Lease"] == "catalog")?["Holder"].as_str()?.to_owned();
-    lab.nodes().find(|node| node.id().is_ok_and(|id| id == holder)).map(|node| node.index)
+    let holder = leases.iter().find(|lease| lease["Lease"] == "catalog")?["Holder"]
+        .as_str()?
+        .to_owned();
+    lab.nodes()
+        .find(|node| node.id().is_ok_and(|id| id == holder))
+        .map(|node| node.index)
 }
 
 /// Waits until all nodes return the same lists or counters, and returns them.
 fn agreed(lab: &Lab) -> Result<Vec<String>> {
     let read = |node: usize| -> Result<Vec<String>> {
         let log = |object| {
-            let (_, service) = call(lab, node, "GET", &format!("/services/{}", name(object)), &Value::Null)?;
-            let log = service["Spec"]["Labels"]["log"].as_str().context("the service has no log")?;
+            let (_, service) = call(
+                lab,
+                node,
+                "GET",
+                &format!("/services/{}", name(object)),
+                &Value::Null,
+            )?;
+            let log = service["Spec"]["Labels"]["log"]
+                .as_str()
+                .context("the service has no log")?;
             Ok(log.to_owned())
         };
         (0..OBJECTS).map(log).collect()
     };
     let (logs, _) = wait_for("all nodes agree", AGREE_WAIT, || {
-        let seen = (1..=lab.config.nodes).map(read).collect::<Result<BTreeSet<_>>>()?;
-        Ok(if seen.len() == 1 { seen.into_iter().next() } else { None })
+        let seen = (1..=lab.config.nodes)
+            .map(read)
+            .collect::<Result<BTreeSet<_>>>()?;
+        Ok(if seen.len() == 1 {
+            seen.into_iter().next()
+        } else {
+            None
+        })
     })?;
     Ok(logs)
 }
@@ -231,17 +323,31 @@ fn agreed(lab: &Lab) -> Result<Vec<String>> {
 fn compare(log: &str, attempts: &[&Attempt]) -> Vec<String> {
     let mut broken = Vec::new();
     let tags: Vec<&str> = log.split(' ').filter(|tag| !tag.is_empty()).collect();
-    let places: BTreeMap<&str, usize> = tags.iter().enumerate().map(|(place, tag)| (*tag, place)).collect();
+    let places: BTreeMap<&str, usize> = tags
+        .iter()
+        .enumerate()
+        .map(|(place, tag)| (*tag, place))
+        .collect();
     if places.len() != tags.len() {
         broken.push(format!("a change was made twice: {log}"));
     }
     let place = |attempt: &Attempt| places.get(attempt.tag.as_str()).copied();
     for attempt in attempts {
-        let Attempt { tag, node, said, text, .. } = attempt;
+        let Attempt {
+            tag,
+            node,
+            said,
+            text,
+            ..
+        } = attempt;
         match (said, place(attempt)) {
-            (Said::Done, None) => broken.push(format!("{tag}, acknowledged by node {node}, is lost")),
+            (Said::Done, None) => {
+                broken.push(format!("{tag}, acknowledged by node {node}, is lost"))
+            }
             (Said::Denied | Said::Refused, Some(_)) => {
-                broken.push(format!("{tag} was {said:?} by node {node} and is there: {text}"));
+                broken.push(format!(
+                    "{tag} was {said:?} by node {node} and is there: {text}"
+                ));
             }
             _ => {}
         }
@@ -261,13 +367,20 @@ fn compare(log: &str, attempts: &[&Attempt]) -> Vec<String> {
 /// Checks a counter against the results of the attempts to increment it. Returns a description of the violation, if
 /// any.
 fn count(log: &str, attempts: &[&Attempt]) -> Vec<String> {
-    let of = |said: &[Said]| attempts.iter().filter(|attempt| said.contains(&attempt.said)).count();
+    let of = |said: &[Said]| {
+        attempts
+            .iter()
+            .filter(|attempt| said.contains(&attempt.said))
+            .count()
+    };
     let counted = log.parse().unwrap_or(0);
     let done = of(&[Said::Done]);
     let unsure = of(&[Said::Unsure]);
     match (done..=done + unsure).contains(&counted) {
         true => Vec::new(),
-        false => vec![format!("the counter is {counted}; {done} changes were acknowledged, {unsure} are unsure")],
+        false => vec![format!(
+            "the counter is {counted}; {done} changes were acknowledged, {unsure} are unsure"
+        )],
     }
 }
 
@@ -280,7 +393,15 @@ mod tests {
         let object = 0;
         let node = 1;
         let text = String::new();
-        Attempt { object, tag: tag.to_owned(), node, asked: at(asked), answered: at(asked + 1), said, text }
+        Attempt {
+            object,
+            tag: tag.to_owned(),
+            node,
+            asked: at(asked),
+            answered: at(asked + 1),
+            said,
+            text,
+        }
     }
 
     #[test]
@@ -288,8 +409,18 @@ mod tests {
         for (name, log, said, want) in [
             ("all is well", "a b", [Said::Done, Said::Done], 0),
             ("one is lost", "b", [Said::Done, Said::Done], 1),
-            ("one was denied and done", "a b", [Said::Done, Said::Denied], 1),
-            ("one was refused and done", "a b", [Said::Done, Said::Refused], 1),
+            (
+                "one was denied and done",
+                "a b",
+                [Said::Done, Said::Denied],
+                1,
+            ),
+            (
+                "one was refused and done",
+                "a b",
+                [Said::Done, Said::Refused],
+                1,
+            ),
             ("nobody knows", "a b", [Said::Done, Said::Unsure], 0),
             ("in the wrong order", "b a", [Said::Done, Said::Done], 1),
             ("twice", "a b a", [Said::Done, Said::Done], 2),

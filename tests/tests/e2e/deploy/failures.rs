@@ -14,8 +14,13 @@ fn on_one_node(test: impl FnOnce(&Lab, &Laptop) -> Result<()>) -> Result<()> {
 }
 
 fn expect_services(laptop: &Laptop, want: &str) -> Result<()> {
-    let listed = laptop.stack(&["services", "app", "--format", "{{.Name}} {{.Replicas}}"])?.success()?;
-    ensure!(listed.lines().collect::<Vec<_>>().join(", ") == want, "{listed}");
+    let listed = laptop
+        .stack(&["services", "app", "--format", "{{.Name}} {{.Replicas}}"])?
+        .success()?;
+    ensure!(
+        listed.lines().collect::<Vec<_>>().join(", ") == want,
+        "{listed}"
+    );
     Ok(())
 }
 
@@ -23,7 +28,9 @@ fn expect_services(laptop: &Laptop, want: &str) -> Result<()> {
 #[ignore = "needs root"]
 fn a_refused_file_changes_nothing() -> Result<()> {
     on_one_node(|_, laptop| {
-        laptop.compose("services: {a: {<<: *idle, ports: ['8080:80']}, b: {<<: *idle, ports: ['8080:81']}}")?;
+        laptop.compose(
+            "services: {a: {<<: *idle, ports: ['8080:80']}, b: {<<: *idle, ports: ['8080:81']}}",
+        )?;
         for flags in [&["--dry-run"][..], &[]] {
             ensure!(laptop.fail(flags, &["already in use"])?.stdout.is_empty());
         }
@@ -44,13 +51,22 @@ volumes: {data: }";
         laptop.fail(&[], &["app_web is not deployed"])?;
         laptop.expect("db", "touch /data/schema", "")?;
         laptop.deploy(&[])?;
-        expect_services(laptop, "app_db 1/1, app_migrate 0/1 (1/1 completed), app_web 1/1")?;
+        expect_services(
+            laptop,
+            "app_db 1/1, app_migrate 0/1 (1/1 completed), app_web 1/1",
+        )?;
         let page = http::unix(&lab.node(1).socket(), "GET", "/shoal/page", "", WAIT)?;
         ensure!(String::from_utf8_lossy(&page.body).contains(r#"<span class="dot well">done"#));
         ensure!(laptop.deploy(&[])? == "nothing to change\n");
 
         laptop.compose(&file.replace("schema", "typo"))?;
-        laptop.fail(&[], &["app_web is left as it was", "| cat: can't open '/data/typo'"])?;
+        laptop.fail(
+            &[],
+            &[
+                "app_web is left as it was",
+                "| cat: can't open '/data/typo'",
+            ],
+        )?;
         expect_services(laptop, "app_db 1/1, app_migrate 0/1, app_web 1/1")
     })
 }
@@ -60,11 +76,20 @@ volumes: {data: }";
 fn a_wait_that_cannot_succeed_ends_with_its_cause() -> Result<()> {
     on_one_node(|_, laptop| {
         laptop.compose("services: {a: {<<: *idle, restart: always, command: cat /missing}}")?;
-        laptop.fail(&[], &["fail again and again", "| cat: can't open '/missing'"])?;
-        laptop.compose("services: {b: {<<: *idle, deploy: {placement: {constraints: [node.hostname==none]}}}}")?;
+        laptop.fail(
+            &[],
+            &["fail again and again", "| cat: can't open '/missing'"],
+        )?;
+        laptop.compose(
+            "services: {b: {<<: *idle, deploy: {placement: {constraints: [node.hostname==none]}}}}",
+        )?;
         laptop.fail(&[], &["no suitable node"])?;
-        laptop.compose("services: {c: {<<: *idle, healthcheck: {test: 'false', start_period: 1h}}}")?;
-        laptop.fail(&["--timeout", "2s"], &["timed out after 2s"]).map(drop)
+        laptop.compose(
+            "services: {c: {<<: *idle, healthcheck: {test: 'false', start_period: 1h}}}",
+        )?;
+        laptop
+            .fail(&["--timeout", "2s"], &["timed out after 2s"])
+            .map(drop)
     })
 }
 
@@ -73,17 +98,35 @@ fn a_wait_that_cannot_succeed_ends_with_its_cause() -> Result<()> {
 fn a_broken_version_prunes_nothing_and_the_stack_is_rolled_back() -> Result<()> {
     on_one_node(|_, laptop| {
         let web = "web: {<<: *idle, scale: 2, restart: always";
-        laptop.compose(&format!("services: {{{web}}}, old: {{<<: *idle, ports: ['8080:80']}}}}"))?;
+        laptop.compose(&format!(
+            "services: {{{web}}}, old: {{<<: *idle, ports: ['8080:80']}}}}"
+        ))?;
         laptop.deploy(&[])?;
-        laptop.compose(&format!("services: {{{web}, command: cat /missing}}, new: *idle}}"))?;
+        laptop.compose(&format!(
+            "services: {{{web}, command: cat /missing}}, new: *idle}}"
+        ))?;
         for _ in 0..2 {
-            laptop.fail(&["--prune"], &["app_old is not removed", "still answers", "can't open '/missing'"])?;
+            laptop.fail(
+                &["--prune"],
+                &[
+                    "app_old is not removed",
+                    "still answers",
+                    "can't open '/missing'",
+                ],
+            )?;
         }
         laptop.stack(&["rollback", "app"])?.success()?;
         expect_services(laptop, "app_old 1/1, app_web 2/2")?;
-        ensure!(laptop.stack(&["rollback", "app"])?.stderr.contains("no earlier deployment"));
+        ensure!(
+            laptop
+                .stack(&["rollback", "app"])?
+                .stderr
+                .contains("no earlier deployment")
+        );
 
-        laptop.compose(&format!("services: {{{web}, profiles: [web]}}, new: {{<<: *idle, ports: ['8080:80']}}}}"))?;
+        laptop.compose(&format!(
+            "services: {{{web}, profiles: [web]}}, new: {{<<: *idle, ports: ['8080:80']}}}}"
+        ))?;
         laptop.deploy(&["--prune"])?;
         expect_services(laptop, "app_new 1/1, app_web 2/2")?;
         laptop.stack(&["rollback", "app"])?.success()?;
@@ -100,11 +143,17 @@ fn a_rollback_returns_to_the_image_that_a_tag_had() -> Result<()> {
 
 fn moved_tag(lab: &Lab) -> Result<()> {
     let post = |path: &str, body: &str| http::unix(&lab.node(1).socket(), "POST", path, body, WAIT);
-    post("/containers/create?name=base", &format!(r#"{{"Image": "{}", "Cmd": ["true"]}}"#, load_busybox(lab)?))?;
+    post(
+        "/containers/create?name=base",
+        &format!(r#"{{"Image": "{}", "Cmd": ["true"]}}"#, load_busybox(lab)?),
+    )?;
     let laptop = Laptop::new(lab, "shop")?;
     laptop.compose("services: {web: *idle}")?;
     for version in ["1", "2"] {
-        post(&format!("/commit?container=base&repo=shop&changes=ENV+V%3D{version}"), "")?;
+        post(
+            &format!("/commit?container=base&repo=shop&changes=ENV+V%3D{version}"),
+            "",
+        )?;
         laptop.deploy(&[])?;
         laptop.expect("web", "echo $V", version)?;
     }

@@ -22,7 +22,12 @@ pub(super) struct Laptop {
 impl Laptop {
     pub(super) fn new(lab: &Lab, image: &str) -> Result<Self> {
         let shoal = lab.node(1).shoal();
-        Ok(Self { shoal, image: image.to_owned(), files: tempfile::tempdir()?, mount_point: tempfile::tempdir()? })
+        Ok(Self {
+            shoal,
+            image: image.to_owned(),
+            files: tempfile::tempdir()?,
+            mount_point: tempfile::tempdir()?,
+        })
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -38,33 +43,52 @@ impl Laptop {
     /// Writes `compose.yml`, in which `<<: *idle` is a service that sleeps.
     pub(super) fn compose(&self, text: &str) -> Result<()> {
         let deploy = "{update_config: {monitor: 1s}, rollback_config: {monitor: 1s}}";
-        let idle = format!("{{image: '{}', command: sleep 999, stop_signal: KILL, deploy: {deploy}}}", self.image);
+        let idle = format!(
+            "{{image: '{}', command: sleep 999, stop_signal: KILL, deploy: {deploy}}}",
+            self.image
+        );
         self.write("compose.yml", &format!("x-idle: &idle {idle}\n{text}"))
     }
 
     pub(super) fn stack(&self, args: &[&str]) -> Result<Output> {
         let client = self.shoal.command(&[&["stack"], args].concat());
         let mut command = Command::new("unshare");
-        command.args(["-m", "sh", "-c", r#"mount --bind "$0" "$1" && cd "$1/app" && shift && exec "$@""#]);
-        command.arg(self.files.path()).arg(self.mount_point.path()).arg(client.get_program()).args(client.get_args());
+        command.args([
+            "-m",
+            "sh",
+            "-c",
+            r#"mount --bind "$0" "$1" && cd "$1/app" && shift && exec "$@""#,
+        ]);
+        command
+            .arg(self.files.path())
+            .arg(self.mount_point.path())
+            .arg(client.get_program())
+            .args(client.get_args());
         run(command, WAIT)
     }
 
     /// Deploys the stack, and returns standard output.
     pub(super) fn deploy(&self, flags: &[&str]) -> Result<String> {
-        self.stack(&[&["deploy", "-q", "-c", "compose.yml", "app"], flags].concat())?.success()
+        self.stack(&[&["deploy", "-q", "-c", "compose.yml", "app"], flags].concat())?
+            .success()
     }
 
     /// Runs a deployment that has to fail, with all these texts on standard error.
     pub(super) fn fail(&self, flags: &[&str], texts: &[&str]) -> Result<Output> {
-        let output = self.stack(&[&["deploy", "-q", "-c", "compose.yml", "app"], flags].concat())?;
-        ensure!(output.code == 1 && texts.iter().all(|text| output.stderr.contains(text)), "{texts:?}: {output:?}");
+        let output =
+            self.stack(&[&["deploy", "-q", "-c", "compose.yml", "app"], flags].concat())?;
+        ensure!(
+            output.code == 1 && texts.iter().all(|text| output.stderr.contains(text)),
+            "{texts:?}: {output:?}"
+        );
         Ok(output)
     }
 
     /// Runs a script in a task of the stack, and compares its output.
     pub(super) fn expect(&self, task: &str, script: &str, want: &str) -> Result<()> {
-        let output = self.shoal.ok(&["exec", &format!("app_{task}"), "sh", "-ec", script])?;
+        let output = self
+            .shoal
+            .ok(&["exec", &format!("app_{task}"), "sh", "-ec", script])?;
         ensure!(output.trim_end() == want, "{task}: {script}: {output}");
         Ok(())
     }

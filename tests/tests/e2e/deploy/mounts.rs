@@ -34,7 +34,11 @@ fn settings(lab: &Lab) -> Result<()> {
   other: {<<: *idle, volumes: ['./config:/config']}
 secrets: {token: {file: ./token}}",
     )?;
-    let edit = |text| ["site.key", "token", "conf/sub/a"].iter().try_for_each(|name| laptop.write(name, text));
+    let edit = |text| {
+        ["site.key", "token", "conf/sub/a"]
+            .iter()
+            .try_for_each(|name| laptop.write(name, text))
+    };
     let read = "cat /site.key /run/secrets/token /srv/conf/sub/a /srv/conf/empty";
     edit("1")?;
     laptop.write("config/a", "old")?;
@@ -43,9 +47,16 @@ secrets: {token: {file: ./token}}",
     fs::set_permissions(laptop.path("conf/run"), Permissions::from_mode(0o755))?;
     laptop.deploy(&[])?;
     laptop.expect("web.2", read, "111")?;
-    laptop.expect("web.1", "/srv/conf/run; touch /srv/conf/new || echo refused", "ran\nrefused")?;
+    laptop.expect(
+        "web.1",
+        "/srv/conf/run; touch /srv/conf/new || echo refused",
+        "ran\nrefused",
+    )?;
     laptop.expect("other", "echo kept >/config/state", "")?;
-    ensure!(shoal.ok(&["config", "ls", "-q"])?.is_empty(), "a mounted file can be read through the API");
+    ensure!(
+        shoal.ok(&["config", "ls", "-q"])?.is_empty(),
+        "a mounted file can be read through the API"
+    );
     ensure!(laptop.stack(&["deploy", "--dry-run"])?.success()? == "nothing to change\n");
 
     edit("2")?;
@@ -57,7 +68,14 @@ secrets: {token: {file: ./token}}",
     laptop.deploy(&[])?;
     laptop.expect("web.2", read, "333")?;
     laptop.expect("other", "cat /config/a /config/state", "newkept")?;
-    let versions = shoal.ok(&["secret", "ls", "-f", "name=app_token", "--format", "{{.Name}}"])?;
+    let versions = shoal.ok(&[
+        "secret",
+        "ls",
+        "-f",
+        "name=app_token",
+        "--format",
+        "{{.Name}}",
+    ])?;
     ensure!(versions == "app_token.v2\napp_token.v3\n", "{versions}");
     shoal.ok(&["stack", "rollback", "app"])?;
     laptop.expect("web.2", read, "222")
@@ -89,7 +107,11 @@ services:
     first.write("app.sqlite", "")?;
     first.deploy(&[])?;
     first.expect("db", "echo orders >/db/table", "")?;
-    first.expect("seeded", "echo written >>/uploads/a; echo row >/app.sqlite", "")?;
+    first.expect(
+        "seeded",
+        "echo written >>/uploads/a; echo row >/app.sqlite",
+        "",
+    )?;
     first.expect("host", "touch /host/file", "")?;
     ensure!(absolute.join("file").exists());
 
@@ -106,7 +128,9 @@ services:
 
     lab.node(2).crash()?;
     wait_until("the database waits for its node", WAIT, || {
-        Ok(shoal.ok(&["service", "ps", "--no-trunc", "app_db"])?.contains("until it is back"))
+        Ok(shoal
+            .ok(&["service", "ps", "--no-trunc", "app_db"])?
+            .contains("until it is back"))
     })?;
     let planned = first.deploy(&["--dry-run"])?;
     ensure!(planned == "nothing to change\n", "{planned}");

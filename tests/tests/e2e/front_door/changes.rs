@@ -25,7 +25,11 @@ fn on_three_nodes(test: impl FnOnce(&Lab) -> Result<()>) -> Result<()> {
 }
 
 /// Runs `change` under several loads, each through a node. Returns the number of failed requests of each.
-fn under_load(site: Site<'_>, loads: &[(usize, &str)], change: impl FnOnce() -> Result<()>) -> Result<Vec<usize>> {
+fn under_load(
+    site: Site<'_>,
+    loads: &[(usize, &str)],
+    change: impl FnOnce() -> Result<()>,
+) -> Result<Vec<usize>> {
     let is_done = AtomicBool::new(false);
     let batches = AtomicUsize::new(0);
     let send = |node, flags| {
@@ -37,13 +41,25 @@ fn under_load(site: Site<'_>, loads: &[(usize, &str)], change: impl FnOnce() -> 
         Ok(failed)
     };
     std::thread::scope(|scope| {
-        let threads: Vec<_> = loads.iter().map(|&(node, flags)| scope.spawn(move || send(node, flags))).collect();
-        let started = wait_until("the load runs", WAIT, || Ok(batches.load(Ordering::Relaxed) >= loads.len()));
-        let changed = started.and_then(|_| site.curl("", "/work")).and_then(|_| change());
+        let threads: Vec<_> = loads
+            .iter()
+            .map(|&(node, flags)| scope.spawn(move || send(node, flags)))
+            .collect();
+        let started = wait_until("the load runs", WAIT, || {
+            Ok(batches.load(Ordering::Relaxed) >= loads.len())
+        });
+        let changed = started
+            .and_then(|_| site.curl("", "/work"))
+            .and_then(|_| change());
         is_done.store(true, Ordering::Relaxed);
-        let joined = threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a load panicked"))?);
+        let joined = threads
+            .into_iter()
+            .map(|thread| thread.join().map_err(|_| anyhow!("a load panicked"))?);
         let failed = joined.collect::<Result<Vec<_>>>()?;
-        println!("{} requests, failed for each load: {failed:?}", batches.load(Ordering::Relaxed) * BATCH);
+        println!(
+            "{} requests, failed for each load: {failed:?}",
+            batches.load(Ordering::Relaxed) * BATCH
+        );
         changed.map(|()| failed)
     })
 }
@@ -55,8 +71,16 @@ fn without_loss(site: Site<'_>, change: impl FnOnce() -> Result<()>) -> Result<(
 }
 
 fn wait_tasks(lab: &Lab, nodes: &[usize], count: usize) -> Result<()> {
-    let running = || nodes.iter().map(|node| lab.node(*node).tasks().len()).sum::<usize>();
-    wait_until(&format!("nodes {nodes:?} run {count} tasks"), WAIT, || Ok(running() == count)).map(drop)
+    let running = || {
+        nodes
+            .iter()
+            .map(|node| lab.node(*node).tasks().len())
+            .sum::<usize>()
+    };
+    wait_until(&format!("nodes {nodes:?} run {count} tasks"), WAIT, || {
+        Ok(running() == count)
+    })
+    .map(drop)
 }
 
 #[test]
@@ -66,7 +90,9 @@ fn twenty_updates_a_drain_and_a_scale_down_lose_no_request() -> Result<()> {
         let site = Site::deploy(lab, "shop", "http", "--replicas 3")?;
         without_loss(site, || {
             for order in ["stop-first", "start-first"].repeat(10) {
-                site.shoal(&format!("service update --force --update-monitor 200ms --update-order {order} shop"))?;
+                site.shoal(&format!(
+                    "service update --force --update-monitor 200ms --update-order {order} shop"
+                ))?;
             }
             site.shoal("node update --availability drain n3")?;
             wait_tasks(lab, &[3], 0)?;
@@ -81,12 +107,22 @@ fn twenty_updates_a_drain_and_a_scale_down_lose_no_request() -> Result<()> {
 fn requests_wait_for_a_lone_task_and_its_streams_end_with_it() -> Result<()> {
     const TIMED_OUT: i32 = 28;
     on_three_nodes(|lab| {
-        let site = Site::deploy(lab, "shop", "http", "--stop-grace-period 2s --update-order stop-first")?;
+        let site = Site::deploy(
+            lab,
+            "shop",
+            "http",
+            "--stop-grace-period 2s --update-order stop-first",
+        )?;
         let mut events = site.spawn(site.curl_command("", "/events"))?;
         events.expect_line("data: 1")?;
-        without_loss(site, || (0..3).try_for_each(|_| site.shoal("service update --force shop").map(drop)))?;
+        without_loss(site, || {
+            (0..3).try_for_each(|_| site.shoal("service update --force shop").map(drop))
+        })?;
         let status = events.child.wait()?;
-        ensure!(!status.success() && status.code() != Some(TIMED_OUT), "the stream ended with {status}");
+        ensure!(
+            !status.success() && status.code() != Some(TIMED_OUT),
+            "the stream ended with {status}"
+        );
         Ok(())
     })
 }
@@ -99,9 +135,15 @@ fn a_lost_node_fails_only_requests_that_cannot_be_repeated() -> Result<()> {
         let lose = |fault: &dyn Fn() -> Result<()>| {
             let failed = under_load(site, &[(1, GET_H2), (2, GET_H1), (1, POST_H2)], || {
                 fault()?;
-                wait_until("the node is down", WAIT, || Ok(site.shoal("node ls")?.contains("Down"))).map(drop)
+                wait_until("the node is down", WAIT, || {
+                    Ok(site.shoal("node ls")?.contains("Down"))
+                })
+                .map(drop)
             })?;
-            ensure!(failed[..2] == [0, 0] && failed[2] <= IN_FLIGHT, "requests failed: {failed:?}");
+            ensure!(
+                failed[..2] == [0, 0] && failed[2] <= IN_FLIGHT,
+                "requests failed: {failed:?}"
+            );
             Ok(())
         };
         lose(&|| lab.node(3).crash().map(drop))?;
@@ -118,20 +160,40 @@ fn a_websocket_outlives_a_hundred_changes_of_routes_and_a_new_certificate() -> R
     on_three_nodes(|lab| {
         let chat = Site::deploy(lab, "chat", "websocket", "--constraint node.hostname==n2")?;
         let other = Site::deploy(lab, "other", "http", "")?;
-        let mut sockets =
-            [chat.spawn(chat.python("websocket"))?, chat.spawn(Site { node: 2, ..chat }.python("websocket"))?];
-        let mut echo = |line: &str| sockets.iter_mut().try_for_each(|socket| socket.expect_echo(line));
+        let mut sockets = [
+            chat.spawn(chat.python("websocket"))?,
+            chat.spawn(Site { node: 2, ..chat }.python("websocket"))?,
+        ];
+        let mut echo = |line: &str| {
+            sockets
+                .iter_mut()
+                .try_for_each(|socket| socket.expect_echo(line))
+        };
         for change in 0..100 {
             echo(&format!("before change {change}"))?;
-            other.shoal(&format!("service update -d --label-add shoal.http.8000=other.test/{change} other"))?;
+            other.shoal(&format!(
+                "service update -d --label-add shoal.http.8000=other.test/{change} other"
+            ))?;
             other.expect_soon("", &format!("/{change}"), "HTTP/2 200")?;
         }
         let made = rcgen::generate_simple_self_signed(["chat.test".to_owned()])?;
-        std::fs::write(chat.file("new.pem"), made.cert.pem() + &made.signing_key.serialize_pem())?;
-        lab.node(1).shoal().ok(&["secret", "create", "new", &chat.file("new.pem").to_string_lossy()])?;
+        std::fs::write(
+            chat.file("new.pem"),
+            made.cert.pem() + &made.signing_key.serialize_pem(),
+        )?;
+        lab.node(1).shoal().ok(&[
+            "secret",
+            "create",
+            "new",
+            &chat.file("new.pem").to_string_lossy(),
+        ])?;
         chat.shoal("service update -d --label-add shoal.http.8000.tls=secret:new chat")?;
         for node in [1, 2] {
-            Site { node, ..chat }.expect_soon("--cacert new.pem", "/.well-known/shoal/health", "HTTP/2 200")?;
+            Site { node, ..chat }.expect_soon(
+                "--cacert new.pem",
+                "/.well-known/shoal/health",
+                "HTTP/2 200",
+            )?;
         }
         echo("with the new certificate")
     })

@@ -28,15 +28,25 @@ pub(super) fn with_pebble(
     test: impl FnOnce(&mut Pebble<'_>) -> Result<()>,
 ) -> Result<()> {
     let lab = cluster(3, Driver::Embedded, |config| config.managers = managers)?;
-    let site = Site { lab: &lab, name: "www", node: 3 };
+    let site = Site {
+        lab: &lab,
+        name: "www",
+        node: 3,
+    };
     // The test has mounts of its own, which its daemons inherit.
     fs::write(site.file("resolv.conf"), format!("nameserver {ADDRESS}\n"))?;
     rustix::mount::mount_bind(site.file("resolv.conf"), "/etc/resolv.conf")?;
     let unused = "-defaultIPv4= -defaultIPv6= -http01= -https01= -tlsalpn01=";
-    let _dns = site.spawn(site.command("pebble-challtestsrv", &format!("-dns01 {ADDRESS}:53 {unused}")))?;
+    let _dns = site.spawn(site.command(
+        "pebble-challtestsrv",
+        &format!("-dns01 {ADDRESS}:53 {unused}"),
+    ))?;
     lab.form()?;
     lab.load_image()?;
-    check(&lab, Pebble::start(site, config).and_then(|mut pebble| test(&mut pebble)))
+    check(
+        &lab,
+        Pebble::start(site, config).and_then(|mut pebble| test(&mut pebble)),
+    )
 }
 
 impl<'a> Pebble<'a> {
@@ -49,27 +59,58 @@ impl<'a> Pebble<'a> {
         config["certificate"] = "acme.pem".into();
         config["privateKey"] = "acme.key".into();
         config["httpPort"] = 80.into();
-        fs::write(site.file("pebble.json"), json!({"pebble": config}).to_string())?;
+        fs::write(
+            site.file("pebble.json"),
+            json!({"pebble": config}).to_string(),
+        )?;
         let mut server = site.command("sh", "-c");
-        server.arg(format!("exec pebble -config pebble.json -dnsserver {ADDRESS}:53 >pebble.log"));
-        server.envs([("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_AUTHZREUSE", "0"), ("PEBBLE_WFE_NONCEREJECT", "5")]);
+        server.arg(format!(
+            "exec pebble -config pebble.json -dnsserver {ADDRESS}:53 >pebble.log"
+        ));
+        server.envs([
+            ("PEBBLE_VA_NOSLEEP", "1"),
+            ("PEBBLE_AUTHZREUSE", "0"),
+            ("PEBBLE_WFE_NONCEREJECT", "5"),
+        ]);
         let mut faults = site.command("/usr/bin/python3", "");
-        faults.arg(repository().join("tests/front_door/acme_faults.py")).arg(ADDRESS);
+        faults
+            .arg(repository().join("tests/front_door/acme_faults.py"))
+            .arg(ADDRESS);
         faults.stderr(fs::File::create(site.file("requests.log"))?);
-        let pebble = Self { site, servers: vec![site.spawn(server)?, site.spawn(faults)?] };
+        let pebble = Self {
+            site,
+            servers: vec![site.spawn(server)?, site.spawn(faults)?],
+        };
         wait_until("pebble answers", WAIT, || {
-            pebble.curl(&format!("-o pebble-root.pem https://{ADDRESS}:15000/roots/0"))?;
-            Ok(pebble.curl(&format!("https://{ADDRESS}/dir"))?.contains("newOrder"))
+            pebble.curl(&format!(
+                "-o pebble-root.pem https://{ADDRESS}:15000/roots/0"
+            ))?;
+            Ok(pebble
+                .curl(&format!("https://{ADDRESS}/dir"))?
+                .contains("newOrder"))
         })?;
         pebble.resolve(&[&site.address().to_string()])?;
         let root = site.file("acme.pem");
-        pebble.shoal(&format!("route config --acme-directory https://{ADDRESS}/dir --acme-root {}", root.display()))?;
+        pebble.shoal(&format!(
+            "route config --acme-directory https://{ADDRESS}/dir --acme-root {}",
+            root.display()
+        ))?;
         Ok(pebble)
     }
 
     /// Runs `shoal` on the first node that is up.
     pub(super) fn shoal(&self, line: &str) -> Result<String> {
-        Site { node: self.site.lab.running().next().context("no node is up")?.index, ..self.site }.shoal(line)
+        Site {
+            node: self
+                .site
+                .lab
+                .running()
+                .next()
+                .context("no node is up")?
+                .index,
+            ..self.site
+        }
+        .shoal(line)
     }
 
     /// Creates the site's service on node 3.
@@ -81,7 +122,8 @@ impl<'a> Pebble<'a> {
 
     /// Replaces the A and AAAA records of the site.
     pub(super) fn resolve(&self, addresses: &[&str]) -> Result<()> {
-        let (v6, v4): (Vec<&str>, Vec<&str>) = addresses.iter().partition(|address| address.contains(':'));
+        let (v6, v4): (Vec<&str>, Vec<&str>) =
+            addresses.iter().partition(|address| address.contains(':'));
         for (kind, addresses) in [("aaaa", v6), ("a", v4)] {
             let body = json!({"host": "www.test", "addresses": addresses});
             self.curl(&format!("-d {body} http://{ADDRESS}:8055/clear-{kind}"))?;
@@ -96,7 +138,9 @@ impl<'a> Pebble<'a> {
     pub(super) fn orders(&self) -> (Vec<String>, Vec<f64>) {
         let log = fs::read_to_string(self.site.file("orders")).unwrap_or_default();
         let orders = log.lines().filter_map(|line| line.split_once(' '));
-        orders.filter_map(|(kind, time)| Some((kind.to_owned(), time.parse::<f64>().ok()?))).unzip()
+        orders
+            .filter_map(|(kind, time)| Some((kind.to_owned(), time.parse::<f64>().ok()?)))
+            .unzip()
     }
 
     /// Waits until all nodes that are up serve one certificate from pebble other than `former`. Returns its serial.
@@ -106,17 +150,32 @@ impl<'a> Pebble<'a> {
 
     pub(super) fn wait_served_by(&self, root: &str, former: &str) -> Result<String> {
         let serial_at = |node| -> Result<String> {
-            let output = Site { node, ..self.site }
-                .curl(&format!("--cacert {root} -w %{{certs}}"), "/.well-known/shoal/health")?;
-            let serial = output.lines().find_map(|line| line.strip_prefix("Serial Number:"));
-            Ok(serial.context("curl shows no certificate")?.replace(':', ""))
+            let output = Site { node, ..self.site }.curl(
+                &format!("--cacert {root} -w %{{certs}}"),
+                "/.well-known/shoal/health",
+            )?;
+            let serial = output
+                .lines()
+                .find_map(|line| line.strip_prefix("Serial Number:"));
+            Ok(serial
+                .context("curl shows no certificate")?
+                .replace(':', ""))
         };
         let served = wait_for("a new certificate is served", WAIT * 2, || {
-            let mut serials = self.site.lab.running().map(|node| serial_at(node.index)).collect::<Result<Vec<_>>>()?;
+            let mut serials = self
+                .site
+                .lab
+                .running()
+                .map(|node| serial_at(node.index))
+                .collect::<Result<Vec<_>>>()?;
             serials.dedup();
-            Ok(serials.pop().filter(|serial| serials.is_empty() && serial != former))
+            Ok(serials
+                .pop()
+                .filter(|serial| serials.is_empty() && serial != former))
         });
-        Ok(served.with_context(|| self.shoal("route ls").unwrap_or_default())?.0)
+        Ok(served
+            .with_context(|| self.shoal("route ls").unwrap_or_default())?
+            .0)
     }
 
     /// Waits until node 3 shows this problem of the site; with an empty text, until it shows none.
@@ -124,17 +183,29 @@ impl<'a> Pebble<'a> {
         let shown = wait_until(&format!("the problem is '{expected}'"), WAIT, || {
             let routes = self.site.lab.node(3).shoal().json(&["route", "ls"])?;
             let problem = text(routes.first().context("no route")?, "Problem");
-            ensure!(problem.contains(expected) && problem.is_empty() == expected.is_empty(), "it is '{problem}'");
+            ensure!(
+                problem.contains(expected) && problem.is_empty() == expected.is_empty(),
+                "it is '{problem}'"
+            );
             Ok(true)
         });
         shown.map(drop)
     }
 
     pub(super) fn is_revoked(&self, serial: &str) -> Result<bool> {
-        Ok(self.curl(&format!("https://{ADDRESS}:15000/cert-status-by-serial/{serial}"))?.contains("Revoked"))
+        Ok(self
+            .curl(&format!(
+                "https://{ADDRESS}:15000/cert-status-by-serial/{serial}"
+            ))?
+            .contains("Revoked"))
     }
 
     fn curl(&self, arguments: &str) -> Result<String> {
-        self.site.run(self.site.command("curl", &format!("-qfsS --cacert acme.pem {arguments}")))?.success()
+        self.site
+            .run(
+                self.site
+                    .command("curl", &format!("-qfsS --cacert acme.pem {arguments}")),
+            )?
+            .success()
     }
 }

@@ -26,12 +26,27 @@ pub(super) struct Site<'a> {
 impl<'a> Site<'a> {
     /// Runs `tests/front_door/app.py` with this machine's Python, and waits until all nodes have its certificate.
     pub(super) fn deploy(lab: &'a Lab, name: &'a str, kind: &str, flags: &str) -> Result<Self> {
-        let mut line = format!("--name {name} --http {name}.test:8000,tls=internal --entrypoint {PYTHON} {flags}");
-        for path in ["/usr", "/lib", "/lib64"].into_iter().filter(|path| std::path::Path::new(path).exists()) {
+        let mut line = format!(
+            "--name {name} --http {name}.test:8000,tls=internal --entrypoint {PYTHON} {flags}"
+        );
+        for path in ["/usr", "/lib", "/lib64"]
+            .into_iter()
+            .filter(|path| std::path::Path::new(path).exists())
+        {
             line += &format!(" --mount type=bind,source={path},target={path},readonly");
         }
-        let program = [IMAGE, "-c", include_str!("../../../front_door/app.py"), kind];
-        lab.node(1).shoal().ok(&[&CREATE[..], &Vec::from_iter(line.split_whitespace()), &program].concat())?;
+        let program = [
+            IMAGE,
+            "-c",
+            include_str!("../../../front_door/app.py"),
+            kind,
+        ];
+        lab.node(1).shoal().ok(&[
+            &CREATE[..],
+            &Vec::from_iter(line.split_whitespace()),
+            &program,
+        ]
+        .concat())?;
         let site = Self { lab, name, node: 1 };
         for node in 1..=lab.config.nodes {
             wait_until(&format!("node {node} serves {name}.test"), WAIT, || {
@@ -43,7 +58,10 @@ impl<'a> Site<'a> {
     }
 
     pub(super) fn shoal(self, line: &str) -> Result<String> {
-        self.lab.node(self.node).shoal().ok(&Vec::from_iter(line.split_whitespace()))
+        self.lab
+            .node(self.node)
+            .shoal()
+            .ok(&Vec::from_iter(line.split_whitespace()))
     }
 
     /// Returns a path in the cluster's directory, in which clients run.
@@ -58,26 +76,46 @@ impl<'a> Site<'a> {
     /// Returns a command without the proxy settings of this machine.
     pub(super) fn command(self, program: &str, arguments: &str) -> Command {
         let mut command = Command::new(program);
-        command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
-        command.current_dir(&self.lab.config.dir).args(arguments.split_whitespace());
+        command
+            .env_clear()
+            .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        command
+            .current_dir(&self.lab.config.dir)
+            .args(arguments.split_whitespace());
         command
     }
 
     pub(super) fn run(self, command: Command) -> Result<Output> {
-        in_namespace(self.lab.client_namespace().as_deref(), || shoal::run(command, WAIT))
+        in_namespace(self.lab.client_namespace().as_deref(), || {
+            shoal::run(command, WAIT)
+        })
     }
 
     pub(super) fn spawn(self, mut command: Command) -> Result<Running> {
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = in_namespace(self.lab.client_namespace().as_deref(), || Ok(command.spawn()?))?;
-        Ok(Running { output: BufReader::new(child.stdout.take().context("no output")?), child })
+        let mut child = in_namespace(self.lab.client_namespace().as_deref(), || {
+            Ok(command.spawn()?)
+        })?;
+        Ok(Running {
+            output: BufReader::new(child.stdout.take().context("no output")?),
+            child,
+        })
     }
 
     /// `target` is a path of the site, or a whole URL. Every name leads to the node.
     pub(super) fn curl_command(self, flags: &str, target: &str) -> Command {
-        let origin = if target.starts_with('/') { format!("https://{}.test", self.name) } else { String::new() };
+        let origin = if target.starts_with('/') {
+            format!("https://{}.test", self.name)
+        } else {
+            String::new()
+        };
         let node = self.address();
-        self.command("curl", &format!("-qsSN -m 120 --cacert root.pem {flags} --connect-to ::{node}: {origin}{target}"))
+        self.command(
+            "curl",
+            &format!(
+                "-qsSN -m 120 --cacert root.pem {flags} --connect-to ::{node}: {origin}{target}"
+            ),
+        )
     }
 
     pub(super) fn curl(self, flags: &str, target: &str) -> Result<String> {
@@ -87,13 +125,19 @@ impl<'a> Site<'a> {
     /// Checks that the head or the body of a response contains `want`.
     pub(super) fn expect(self, flags: &str, target: &str, want: &str) -> Result<()> {
         let response = self.curl(&format!("-i {flags}"), target)?;
-        ensure!(response.contains(want), "curl {flags} {target}: no {want:?} in {response}");
+        ensure!(
+            response.contains(want),
+            "curl {flags} {target}: no {want:?} in {response}"
+        );
         Ok(())
     }
 
     /// Waits until a change has reached the node, and a response contains `want`.
     pub(super) fn expect_soon(self, flags: &str, target: &str, want: &str) -> Result<()> {
-        wait_until(want, WAIT, || self.expect(flags, target, want).map(|()| true)).map(drop)
+        wait_until(want, WAIT, || {
+            self.expect(flags, target, want).map(|()| true)
+        })
+        .map(drop)
     }
 
     /// Returns what the application saw of a request.
@@ -104,17 +148,37 @@ impl<'a> Site<'a> {
 
     /// Sends `count` requests with h2load, and returns how many did not get a whole response with status 2xx.
     pub(super) fn h2load(self, flags: &str, count: usize, path: &str) -> Result<usize> {
-        let line = format!("{flags} -n {count} --connect-to {} https://{}.test{path}", self.address(), self.name);
+        let line = format!(
+            "{flags} -n {count} --connect-to {} https://{}.test{path}",
+            self.address(),
+            self.name
+        );
         let report = self.run(self.command("h2load", &line))?.success()?;
-        let number = |unit| report.split(unit).next()?.split_whitespace().last()?.parse::<usize>().ok();
-        Ok(count - number(" succeeded").min(number(" 2xx")).with_context(|| report.clone())?)
+        let number = |unit| {
+            report
+                .split(unit)
+                .next()?
+                .split_whitespace()
+                .last()?
+                .parse::<usize>()
+                .ok()
+        };
+        Ok(count
+            - number(" succeeded")
+                .min(number(" 2xx"))
+                .with_context(|| report.clone())?)
     }
 
     /// Returns the command for a client of `tests/front_door/client.py`.
     pub(super) fn python(self, kind: &str) -> Command {
         let mut command = self.command(PYTHON, "");
         command.arg(repository().join("tests/front_door/client.py"));
-        command.args([kind, &format!("{}.test", self.name), &self.address().to_string(), "root.pem"]);
+        command.args([
+            kind,
+            &format!("{}.test", self.name),
+            &self.address().to_string(),
+            "root.pem",
+        ]);
         command
     }
 }

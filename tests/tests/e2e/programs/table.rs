@@ -32,7 +32,15 @@ const GET: &[u8] = b"GET / HTTP/1.1\r\nHost: program\r\nConnection: close\r\n\r\
 
 /// A program that answers HTTP requests and keeps nothing.
 const fn web(name: &'static str, port: u16, answer: &'static [u8]) -> Program {
-    Program { name, flags: &[], arguments: &[], port, question: GET, answer, data: None }
+    Program {
+        name,
+        flags: &[],
+        arguments: &[],
+        port,
+        question: GET,
+        answer,
+        data: None,
+    }
 }
 
 pub const PROGRAMS: &[Program] = &[
@@ -69,7 +77,11 @@ pub const PROGRAMS: &[Program] = &[
     Program {
         arguments: &["--appendonly", "yes"],
         question: b"PING\r\n",
-        data: Some(Data { directory: "/data", write: "redis-cli set word kept", read: "redis-cli get word" }),
+        data: Some(Data {
+            directory: "/data",
+            write: "redis-cli set word kept",
+            read: "redis-cli get word",
+        }),
         ..web("redis", 6379, b"+PONG")
     },
     Program {

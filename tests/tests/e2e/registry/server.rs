@@ -50,8 +50,11 @@ impl Registry {
     pub fn of_cluster_with(lab: &Lab, flags: &[&str]) -> Result<Self> {
         let registry = Self::start(lab.node(1))?;
         let address = registry.address.to_string();
-        let flags: Vec<String> =
-            ["--insecure-registry", &address].iter().chain(flags).map(|flag| (*flag).to_owned()).collect();
+        let flags: Vec<String> = ["--insecure-registry", &address]
+            .iter()
+            .chain(flags)
+            .map(|flag| (*flag).to_owned())
+            .collect();
         for node in lab.nodes() {
             node.stop()?;
             node.start_with(&flags)?;
@@ -74,14 +77,24 @@ impl Registry {
             "auth": {"htpasswd": {"realm": "lab", "path": file("htpasswd")}},
         });
         fs::write(file("config.yml"), config.to_string())?; // all JSON is YAML
-        let namespace = node.namespace().context("the node has no namespace of its own")?;
-        let registry = Self { address, child: serve(&namespace, directory.path())?, namespace, directory };
+        let namespace = node
+            .namespace()
+            .context("the node has no namespace of its own")?;
+        let registry = Self {
+            address,
+            child: serve(&namespace, directory.path())?,
+            namespace,
+            directory,
+        };
         registry.wait_answers()?;
         Ok(registry)
     }
 
     fn wait_answers(&self) -> Result<()> {
-        wait_until("the registry answers", WAIT, || Ok(self.send("GET", "/v2/", "", &[])?.0 == 200)).map(drop)
+        wait_until("the registry answers", WAIT, || {
+            Ok(self.send("GET", "/v2/", "", &[])?.0 == 200)
+        })
+        .map(drop)
     }
 
     pub fn stop(&mut self) -> Result<()> {
@@ -92,12 +105,17 @@ impl Registry {
 
     /// Removes all images of a registry that is stopped.
     pub fn forget(&self) -> Result<()> {
-        Ok(shoal_images::fs::remove_tree(&self.directory.path().join("data"))?)
+        Ok(shoal_images::fs::remove_tree(
+            &self.directory.path().join("data"),
+        )?)
     }
 
     /// Has the registry refuse the password from now on.
     pub fn refuse_password(&self) -> Result<()> {
-        Ok(fs::write(self.directory.path().join("htpasswd"), HTPASSWD.replace(USER, "another"))?)
+        Ok(fs::write(
+            self.directory.path().join("htpasswd"),
+            HTPASSWD.replace(USER, "another"),
+        )?)
     }
 
     /// Undoes what kept users from their images.
@@ -112,8 +130,12 @@ impl Registry {
     /// Returns the bytes of all blobs that the registry has sent. Its log has the format of Apache's.
     pub fn sent_bytes(&self) -> Result<u64> {
         let requests = fs::read_to_string(self.directory.path().join("requests"))?;
-        let of_blobs = requests.lines().filter(|line| line.contains("\"GET /v2/") && line.contains("/blobs/"));
-        Ok(of_blobs.filter_map(|line| line.split(' ').nth(9)?.parse::<u64>().ok()).sum())
+        let of_blobs = requests
+            .lines()
+            .filter(|line| line.contains("\"GET /v2/") && line.contains("/blobs/"));
+        Ok(of_blobs
+            .filter_map(|line| line.split(' ').nth(9)?.parse::<u64>().ok())
+            .sum())
     }
 
     pub fn image(&self, tag: &str) -> String {
@@ -124,10 +146,16 @@ impl Registry {
     pub fn shoal(&self, node: Node<'_>, password: &str, args: &[&str]) -> Result<Output> {
         let auth = STANDARD.encode(format!("{USER}:{password}"));
         let config = json!({"auths": {self.address.to_string(): {"auth": auth}}});
-        fs::write(self.directory.path().join("config.json"), config.to_string())?;
+        fs::write(
+            self.directory.path().join("config.json"),
+            config.to_string(),
+        )?;
         let shoal = node.shoal();
         let mut command = Command::new(&shoal.binary);
-        command.arg("-H").arg(format!("unix://{}", shoal.socket.display())).args(args);
+        command
+            .arg("-H")
+            .arg(format!("unix://{}", shoal.socket.display()))
+            .args(args);
         run(
             {
                 command.env("DOCKER_CONFIG", self.directory.path());
@@ -153,12 +181,23 @@ impl Registry {
             entry.read_to_end(&mut bytes)?;
             blobs.insert(path, bytes);
         }
-        let blob = |path: &str| blobs.get(path).with_context(|| format!("the demo image has no {path}"));
+        let blob = |path: &str| {
+            blobs
+                .get(path)
+                .with_context(|| format!("the demo image has no {path}"))
+        };
         let of_digest = |digest: &Value| {
-            blob(&format!("blobs/sha256/{}", digest.as_str().unwrap_or_default().trim_start_matches("sha256:")))
+            blob(&format!(
+                "blobs/sha256/{}",
+                digest
+                    .as_str()
+                    .unwrap_or_default()
+                    .trim_start_matches("sha256:")
+            ))
         };
         let index: Value = serde_json::from_slice(blob("index.json")?)?;
-        let mut manifest: Value = serde_json::from_slice(of_digest(&index["manifests"][0]["digest"])?)?;
+        let mut manifest: Value =
+            serde_json::from_slice(of_digest(&index["manifests"][0]["digest"])?)?;
         let mut config: Value = serde_json::from_slice(of_digest(&manifest["config"]["digest"])?)?;
         let layer = of_digest(&manifest["layers"][0]["digest"])?.clone();
         config["config"]["Env"] = json!([format!("{VERSION}={version}")]);
@@ -172,7 +211,10 @@ impl Registry {
             self.upload(&own)?;
             let kind = "application/vnd.oci.image.layer.v1.tar";
             append(&mut config["rootfs"]["diff_ids"], json!(digest(&own)))?;
-            append(&mut manifest["layers"], json!({"mediaType": kind, "digest": digest(&own), "size": own.len()}))?;
+            append(
+                &mut manifest["layers"],
+                json!({"mediaType": kind, "digest": digest(&own), "size": own.len()}),
+            )?;
         }
         let config = config.to_string().into_bytes();
         manifest["config"]["digest"] = json!(digest(&config));
@@ -196,8 +238,12 @@ impl Registry {
             files.insert(name, bytes);
         }
         let file = |name: &Value| {
-            let name = name.as_str().context("the archive's manifest is not one of Docker's")?;
-            files.get(name).with_context(|| format!("the archive has no {name}"))
+            let name = name
+                .as_str()
+                .context("the archive's manifest is not one of Docker's")?;
+            files
+                .get(name)
+                .with_context(|| format!("the archive has no {name}"))
         };
         let shown: Value = serde_json::from_slice(file(&json!("manifest.json"))?)?;
         let push = |name: &Value, kind: &str| -> Result<Value> {
@@ -206,10 +252,16 @@ impl Registry {
             let kind = format!("application/vnd.oci.image.{kind}");
             Ok(json!({"mediaType": kind, "digest": digest(bytes), "size": bytes.len()}))
         };
-        let layers = shown[0]["Layers"].as_array().context("the image has no layers")?;
-        let layers: Vec<Value> = layers.iter().map(|layer| push(layer, "layer.v1.tar")).collect::<Result<_>>()?;
+        let layers = shown[0]["Layers"]
+            .as_array()
+            .context("the image has no layers")?;
+        let layers: Vec<Value> = layers
+            .iter()
+            .map(|layer| push(layer, "layer.v1.tar"))
+            .collect::<Result<_>>()?;
         let config = push(&shown[0]["Config"], "config.v1+json")?;
-        let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": layers});
+        let manifest =
+            json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": layers});
         self.put_manifest(tag, manifest.to_string().as_bytes())
     }
 
@@ -221,9 +273,12 @@ impl Registry {
     }
 
     fn upload(&self, bytes: &[u8]) -> Result<()> {
-        let (status, place) = self.send("POST", &format!("/v2/{REPOSITORY}/blobs/uploads/"), "", &[])?;
+        let (status, place) =
+            self.send("POST", &format!("/v2/{REPOSITORY}/blobs/uploads/"), "", &[])?;
         ensure!(status == 202, "status {status} for an upload");
-        let path = place.split_once(&self.address.to_string()).map_or(&*place, |(_, path)| path);
+        let path = place
+            .split_once(&self.address.to_string())
+            .map_or(&*place, |(_, path)| path);
         let mark = if path.contains('?') { '&' } else { '?' };
         let path = format!("{path}{mark}digest={}", digest(bytes));
         let (status, _) = self.send("PUT", &path, "application/octet-stream", bytes)?;
@@ -249,10 +304,19 @@ impl Registry {
             let mut answer = Vec::new();
             stream.read_to_end(&mut answer)?;
             let answer = String::from_utf8_lossy(&answer);
-            let status = answer.split(' ').nth(1).and_then(|status| status.parse().ok());
+            let status = answer
+                .split(' ')
+                .nth(1)
+                .and_then(|status| status.parse().ok());
             let places = answer.lines().filter_map(|line| line.split_once(": "));
-            let place = places.filter(|(name, _)| name.eq_ignore_ascii_case("location")).map(|(_, place)| place).next();
-            Ok((status.context("no status")?, place.unwrap_or_default().to_owned()))
+            let place = places
+                .filter(|(name, _)| name.eq_ignore_ascii_case("location"))
+                .map(|(_, place)| place)
+                .next();
+            Ok((
+                status.context("no status")?,
+                place.unwrap_or_default().to_owned(),
+            ))
         })
     }
 }
@@ -266,15 +330,27 @@ impl Drop for Registry {
 }
 
 fn serve(namespace: &Path, directory: &Path) -> Result<Child> {
-    let requests = fs::File::options().create(true).append(true).open(directory.join("requests"))?;
+    let requests = fs::File::options()
+        .create(true)
+        .append(true)
+        .open(directory.join("requests"))?;
     let mut command = Command::new("nsenter");
-    command.arg(format!("--net={}", namespace.display())).args(["--", "docker-registry", "serve"]);
-    command.arg(directory.join("config.yml")).stdin(Stdio::null()).stdout(requests);
-    command.spawn().context("run docker-registry (Debian's package docker-registry)")
+    command
+        .arg(format!("--net={}", namespace.display()))
+        .args(["--", "docker-registry", "serve"]);
+    command
+        .arg(directory.join("config.yml"))
+        .stdin(Stdio::null())
+        .stdout(requests);
+    command
+        .spawn()
+        .context("run docker-registry (Debian's package docker-registry)")
 }
 
 fn append(list: &mut Value, entry: Value) -> Result<()> {
-    list.as_array_mut().context("the demo image has no layers")?.push(entry);
+    list.as_array_mut()
+        .context("the demo image has no layers")?
+        .push(entry);
     Ok(())
 }
 

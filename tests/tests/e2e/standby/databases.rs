@@ -36,17 +36,22 @@ fn promoted_databases_are_whole_with_engines() -> Result<()> {
 
 fn kill_and_promote(lab: &Lab) -> Result<()> {
     let rounds: usize = std::env::var("SHOAL_ROUNDS").map_or(Ok(2), |rounds| rounds.parse())?;
-    let seed = std::env::var("SHOAL_SEED").map_or_else(|_| Ok(rand::rng().random()), |seed| seed.parse())?;
+    let seed = std::env::var("SHOAL_SEED")
+        .map_or_else(|_| Ok(rand::rng().random()), |seed| seed.parse())?;
     println!("repeat with SHOAL_SEED={seed}");
     let mut random = StdRng::seed_from_u64(seed);
     let out = lab.config.dir.join("out");
     fs::create_dir(&out)?;
     prepare(lab)?;
     let mount = format!("--mount=type=bind,source={},target=/out", out.display());
-    KINDS.iter().try_for_each(|kind| create(lab, kind, "write", &["--env=BUFFERS=256kB", &mount]))?;
+    KINDS
+        .iter()
+        .try_for_each(|kind| create(lab, kind, "write", &["--env=BUFFERS=256kB", &mount]))?;
     let all_write = || Ok(KINDS.iter().all(|kind| out.join(kind).exists()));
     wait_until("all databases are initialised", WAIT * 3, all_write)?;
-    KINDS.iter().try_for_each(|kind| shoal(lab, &format!("service update -d --standby 1s {kind}")).map(drop))?;
+    KINDS.iter().try_for_each(|kind| {
+        shoal(lab, &format!("service update -d --standby 1s {kind}")).map(drop)
+    })?;
     let mut promised: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     for round in 0..2 * rounds {
         let primary = lab.node(2 + round % 2);
@@ -68,14 +73,23 @@ fn kill_and_promote(lab: &Lab) -> Result<()> {
         }
         for kind in KINDS {
             let dry_run = format!("volume promote --dry-run {kind}");
-            wait_until("the copy can be promoted", WAIT, || shoal(lab, &dry_run).map(|_| true))?;
-            promised.entry(kind).or_default().extend(take_rows_before_copy(lab, kind, &out)?);
+            wait_until("the copy can be promoted", WAIT, || {
+                shoal(lab, &dry_run).map(|_| true)
+            })?;
+            promised
+                .entry(kind)
+                .or_default()
+                .extend(take_rows_before_copy(lab, kind, &out)?);
             shoal(lab, &format!("volume promote -dy {kind}"))?;
         }
         for (kind, promised) in &promised {
-            check_database(lab, kind, promised).with_context(|| format!("{kind} in round {round}"))?;
+            check_database(lab, kind, promised)
+                .with_context(|| format!("{kind} in round {round}"))?;
         }
-        println!("round {round}: {:?} rows", Vec::from_iter(promised.values().map(BTreeSet::len)));
+        println!(
+            "round {round}: {:?} rows",
+            Vec::from_iter(promised.values().map(BTreeSet::len))
+        );
         primary.start_and_wait(START_WAIT)?;
     }
     Ok(())
@@ -84,20 +98,37 @@ fn kill_and_promote(lab: &Lab) -> Result<()> {
 /// Waits until the standby of a volume is receiving a round.
 fn wait_for_round(lab: &Lab, volume: &str) -> Result<()> {
     let files = super::files_of(lab, &format!("{volume}@standby"))?;
-    wait_until("a round begins", WAIT, || Ok(files.with_file_name("incoming").exists())).map(drop)
+    wait_until("a round begins", WAIT, || {
+        Ok(files.with_file_name("incoming").exists())
+    })
+    .map(drop)
 }
 
 /// Returns the rows that were acknowledged before the time that `status` shows for the copy, and removes their list.
 fn take_rows_before_copy(lab: &Lab, kind: &str, out: &Path) -> Result<Vec<String>> {
-    let copy = copies(lab)?.into_iter().find(|copy| copy.volume == kind).context("no copy is shown")?;
-    let copied = Duration::from_nanos(WallTime::parse(&copy.copied_at).context("the copy has no time")?.0);
-    let uptime: f64 = fs::read_to_string("/proc/uptime")?.split(' ').next().unwrap_or_default().parse()?;
+    let copy = copies(lab)?
+        .into_iter()
+        .find(|copy| copy.volume == kind)
+        .context("no copy is shown")?;
+    let copied = Duration::from_nanos(
+        WallTime::parse(&copy.copied_at)
+            .context("the copy has no time")?
+            .0,
+    );
+    let uptime: f64 = fs::read_to_string("/proc/uptime")?
+        .split(' ')
+        .next()
+        .unwrap_or_default()
+        .parse()?;
     // Uptimes are rounded down to a hundredth of a second.
     let limit = uptime - (UNIX_EPOCH.elapsed()? - copied).as_secs_f64() - 0.01;
     let text = fs::read_to_string(out.join(kind))?;
     fs::remove_file(out.join(kind))?;
     let rows = text.lines().filter_map(|line| line.split_once(' '));
-    Ok(rows.filter(|(_, at)| at.parse::<f64>().is_ok_and(|at| at < limit)).map(|(id, _)| id.to_owned()).collect())
+    Ok(rows
+        .filter(|(_, at)| at.parse::<f64>().is_ok_and(|at| at < limit))
+        .map(|(id, _)| id.to_owned())
+        .collect())
 }
 
 fn check_database(lab: &Lab, kind: &str, promised: &BTreeSet<String>) -> Result<()> {
@@ -106,6 +137,10 @@ fn check_database(lab: &Lab, kind: &str, promised: &BTreeSet<String>) -> Result<
     let (stored, _) = wait_for("the database answers", WAIT, rows).with_context(log)?;
     let stored: BTreeSet<String> = stored.lines().map(str::to_owned).collect();
     let lost: Vec<&String> = promised.difference(&stored).collect();
-    ensure!(lost.is_empty() && !promised.is_empty(), "of {} rows these are lost: {lost:?}", promised.len());
+    ensure!(
+        lost.is_empty() && !promised.is_empty(),
+        "of {} rows these are lost: {lost:?}",
+        promised.len()
+    );
     exec(lab, kind, &["check"], WAIT).map(drop)
 }

@@ -48,11 +48,22 @@ mod tests {
     #[test]
     fn tasks_are_merged_by_time_and_each_keeps_its_own_order() {
         let mut buffer = ReorderBuffer::default();
-        for (task, time, text) in [("new", 5, "c"), ("new", 2, "d"), ("old", 1, "a"), ("old", 4, "b"), ("old", 6, "e")]
-        {
+        for (task, time, text) in [
+            ("new", 5, "c"),
+            ("new", 2, "d"),
+            ("old", 1, "a"),
+            ("old", 4, "b"),
+            ("old", 6, "e"),
+        ] {
             buffer.push(task, WallTime(time), Stream::Stdout, text.into());
         }
-        assert_eq!(buffer.drain().flat_map(|(_, line)| line).collect::<Vec<_>>(), b"abcde");
+        assert_eq!(
+            buffer
+                .drain()
+                .flat_map(|(_, line)| line)
+                .collect::<Vec<_>>(),
+            b"abcde"
+        );
         assert_eq!(buffer.drain().count(), 0);
     }
 }

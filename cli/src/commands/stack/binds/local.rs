@@ -50,15 +50,23 @@ pub(super) fn scan(source: &str, excluded: &BTreeSet<&str>) -> io::Result<Vec<En
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         root => root?,
     };
-    let too_large = || io::Error::other(format!("it has more than {ENTRIES_MAX} files or {}", bytes_size(BYTES_MAX)));
+    let too_large = || {
+        io::Error::other(format!(
+            "it has more than {ENTRIES_MAX} files or {}",
+            bytes_size(BYTES_MAX)
+        ))
+    };
     let mut entries = Vec::new();
     let mut pending = vec![String::new()];
     while let Some(name) = pending.pop() {
-        let Some(entry) = inspect(&root, name)? else { continue };
+        let Some(entry) = inspect(&root, name)? else {
+            continue;
+        };
         if entry.kind == EntryKind::Directory {
             for child in fs::read_dir(root.join(&entry.name))? {
                 let child = child?.file_name().into_string();
-                let child = child.map_err(|name| io::Error::other(format!("the name {name:?} is not UTF-8")))?;
+                let child = child
+                    .map_err(|name| io::Error::other(format!("the name {name:?} is not UTF-8")))?;
                 let name = join(&entry.name, &child);
                 if !IGNORED.contains(&&*child) && !excluded.contains(&*join(source, &name)) {
                     pending.push(name);
@@ -74,15 +82,25 @@ pub(super) fn scan(source: &str, excluded: &BTreeSet<&str>) -> io::Result<Vec<En
         return Err(io::Error::other("it is neither a file nor a directory"));
     }
     entries.sort_by(|a, b| a.name.cmp(&b.name));
-    let size = |entry: &Entry| if let EntryKind::OnDisk(_, bytes) = entry.kind { Some(bytes) } else { None };
+    let size = |entry: &Entry| {
+        if let EntryKind::OnDisk(_, bytes) = entry.kind {
+            Some(bytes)
+        } else {
+            None
+        }
+    };
     let sizes: Vec<u64> = entries.iter().filter_map(size).collect();
-    let total = sizes.iter().fold(0, |sum: u64, bytes| sum.saturating_add(*bytes));
+    let total = sizes
+        .iter()
+        .fold(0, |sum: u64, bytes| sum.saturating_add(*bytes));
     if total > BYTES_MAX {
         return Err(too_large());
     }
     let is_small = sizes.len() <= SETTINGS_FILES_MAX && total <= SETTINGS_BYTES_MAX;
     for entry in &mut entries {
-        let EntryKind::OnDisk(path, bytes) = &entry.kind else { continue };
+        let EntryKind::OnDisk(path, bytes) = &entry.kind else {
+            continue;
+        };
         // Large files are opened too, so that an unreadable one is found before anything is changed.
         let file = fs::File::open(path)?;
         if is_small && *bytes < DATA_BYTES_LIMIT as u64 {
@@ -97,8 +115,15 @@ pub(super) fn scan(source: &str, excluded: &BTreeSet<&str>) -> io::Result<Vec<En
 /// Describes one entry; `None` for a socket, pipe or device. A link is only followed to a file of the source itself,
 /// so nothing is sent that a bind mount would not show.
 fn inspect(root: &Path, name: String) -> io::Result<Option<Entry>> {
-    let path = if name.is_empty() { root.to_owned() } else { root.join(&name) };
-    let path = fs::canonicalize(&path).ok().filter(|real| real.starts_with(root) && real.is_file()).unwrap_or(path);
+    let path = if name.is_empty() {
+        root.to_owned()
+    } else {
+        root.join(&name)
+    };
+    let path = fs::canonicalize(&path)
+        .ok()
+        .filter(|real| real.starts_with(root) && real.is_file())
+        .unwrap_or(path);
     let metadata = fs::symlink_metadata(&path)?;
     let kind = match metadata.file_type() {
         kind if kind.is_dir() => EntryKind::Directory,
@@ -107,7 +132,14 @@ fn inspect(root: &Path, name: String) -> io::Result<Option<Entry>> {
         _ => return Ok(None),
     };
     let modified = metadata.mtime().try_into().unwrap_or(0);
-    Ok(Some(Entry { name, kind, mode: metadata.mode() & 0o777, uid: metadata.uid(), gid: metadata.gid(), modified }))
+    Ok(Some(Entry {
+        name,
+        kind,
+        mode: metadata.mode() & 0o777,
+        uid: metadata.uid(),
+        gid: metadata.gid(),
+        modified,
+    }))
 }
 
 /// Joins two paths, either of which may be empty.
@@ -122,7 +154,11 @@ pub(super) fn join(directory: &str, name: &str) -> String {
 pub(crate) fn archive(entries: &[Entry]) -> io::Result<fs::File> {
     let mut builder = tar::Builder::new(tempfile::tempfile()?);
     for entry in entries {
-        let name = if entry.name.is_empty() { "." } else { &entry.name };
+        let name = if entry.name.is_empty() {
+            "."
+        } else {
+            &entry.name
+        };
         let mut header = tar::Header::new_gnu();
         header.set_mode(entry.mode);
         header.set_uid(entry.uid.into());
@@ -142,7 +178,9 @@ pub(crate) fn archive(entries: &[Entry]) -> io::Result<fs::File> {
                 header.set_size(*bytes);
                 builder.append_data(&mut header, name, fs::File::open(path)?.take(*bytes))?;
                 if fs::metadata(path)?.len() != *bytes {
-                    return Err(io::Error::other(format!("{name} is being written; stop the program that uses it")));
+                    return Err(io::Error::other(format!(
+                        "{name} is being written; stop the program that uses it"
+                    )));
                 }
             }
             EntryKind::Link(target) => {
@@ -174,12 +212,32 @@ mod tests {
         symlink("../private", source.join("outside")).unwrap();
         let source = source.to_str().unwrap();
         let entries = scan(source, &[&*join(source, "nested")].into()).unwrap();
-        let found: Vec<_> = entries.iter().map(|entry| (&*entry.name, entry.kind.clone())).collect();
+        let found: Vec<_> = entries
+            .iter()
+            .map(|entry| (&*entry.name, entry.kind.clone()))
+            .collect();
         let file = EntryKind::Loaded(b"conf/a".to_vec());
         let link = EntryKind::Link("../private".into());
-        assert_eq!(found, [("", EntryKind::Directory), ("a", file.clone()), ("inside", file), ("outside", link)]);
-        assert_eq!(tar::Archive::new(archive(&entries).unwrap()).entries().unwrap().count(), 4);
-        assert_eq!(scan(&join(source, "missing"), &BTreeSet::new()).unwrap(), []);
+        assert_eq!(
+            found,
+            [
+                ("", EntryKind::Directory),
+                ("a", file.clone()),
+                ("inside", file),
+                ("outside", link)
+            ]
+        );
+        assert_eq!(
+            tar::Archive::new(archive(&entries).unwrap())
+                .entries()
+                .unwrap()
+                .count(),
+            4
+        );
+        assert_eq!(
+            scan(&join(source, "missing"), &BTreeSet::new()).unwrap(),
+            []
+        );
     }
 
     #[test]
@@ -189,7 +247,10 @@ mod tests {
             file.as_file().set_len(bytes).unwrap();
             scan(file.path().to_str().unwrap(), &BTreeSet::new())
         };
-        assert!(matches!(scan_with(DATA_BYTES_LIMIT as u64).unwrap()[0].kind, EntryKind::OnDisk(..)));
+        assert!(matches!(
+            scan_with(DATA_BYTES_LIMIT as u64).unwrap()[0].kind,
+            EntryKind::OnDisk(..)
+        ));
         assert!(scan_with(BYTES_MAX + 1).is_err());
     }
 }

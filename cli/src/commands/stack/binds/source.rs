@@ -16,14 +16,34 @@ use crate::commands::stack::short_hash;
 const RUNTIME_DIRECTORIES: [&str; 5] = ["/dev", "/proc", "/run", "/sys", "/var/run"];
 /// Words in the name of a directory that holds data.
 const DATA_WORDS: [&str; 14] = [
-    "backup", "backups", "cache", "data", "database", "db", "log", "logs", "media", "pgdata", "state", "storage",
-    "upload", "uploads",
+    "backup", "backups", "cache", "data", "database", "db", "log", "logs", "media", "pgdata",
+    "state", "storage", "upload", "uploads",
 ];
 /// Endings of the names of files that programs write.
-const DATA_FILES: [&str; 10] =
-    [".aof", ".db", ".log", ".rdb", ".sqlite", ".sqlite3", ".wt", "PG_VERSION", "acme.json", "ibdata1"];
+const DATA_FILES: [&str; 10] = [
+    ".aof",
+    ".db",
+    ".log",
+    ".rdb",
+    ".sqlite",
+    ".sqlite3",
+    ".wt",
+    "PG_VERSION",
+    "acme.json",
+    "ibdata1",
+];
 /// Names of directories that programs only read, and beginnings of such targets.
-const SETTINGS_NAMES: [&str; 9] = ["conf", "conf.d", "html", "public", "scripts", "site", "static", "templates", "www"];
+const SETTINGS_NAMES: [&str; 9] = [
+    "conf",
+    "conf.d",
+    "html",
+    "public",
+    "scripts",
+    "site",
+    "static",
+    "templates",
+    "www",
+];
 const SETTINGS_TARGETS: [&str; 3] = ["/docker-entrypoint", "/etc/", "/usr/"];
 /// Upper bound on the readable part of a generated name. Hash and version have to fit into a secret's 64 characters.
 const NAME_CHARS_MAX: usize = 48;
@@ -72,15 +92,24 @@ pub(crate) fn sources(stack: &Stack) -> Sources {
                 continue;
             }
             let key = key(&path, bind, &stack.directory);
-            let new = Source { path: path.clone(), key, mounts: Vec::new(), is_writable: false, local: Ok(Vec::new()) };
+            let new = Source {
+                path: path.clone(),
+                key,
+                mounts: Vec::new(),
+                is_writable: false,
+                local: Ok(Vec::new()),
+            };
             let source = sources.entry(path).or_insert(new);
             source.is_writable |= !bind.read_only;
             source.mounts.push((index, bind.clone()));
         }
     }
     for path in sources.keys().cloned().collect::<Vec<_>>() {
-        if parents(&path).any(|parent| sources.get(parent).is_some_and(|parent| parent.is_writable)) {
-            sources.entry(path).and_modify(|source| source.is_writable = true);
+        if parents(&path).any(|parent| sources.get(parent).is_some_and(|parent| parent.is_writable))
+        {
+            sources
+                .entry(path)
+                .and_modify(|source| source.is_writable = true);
         }
     }
     sources
@@ -88,7 +117,9 @@ pub(crate) fn sources(stack: &Stack) -> Sources {
 
 /// Returns true for a path that the kernel or a running program provides, and that is never created or sent.
 pub(super) fn is_runtime_path(path: &str) -> bool {
-    RUNTIME_DIRECTORIES.iter().any(|directory| Path::new(path).starts_with(directory))
+    RUNTIME_DIRECTORIES
+        .iter()
+        .any(|directory| Path::new(path).starts_with(directory))
 }
 
 fn key(path: &str, bind: &Bind, project: &str) -> String {
@@ -96,7 +127,8 @@ fn key(path: &str, bind: &Bind, project: &str) -> String {
         return format!("~{}", clean_path(in_home));
     }
     let mut directories = Path::new(project).ancestors().enumerate();
-    let common = directories.find_map(|(up, directory)| Some((up, Path::new(path).strip_prefix(directory).ok()?)));
+    let common = directories
+        .find_map(|(up, directory)| Some((up, Path::new(path).strip_prefix(directory).ok()?)));
     let key = match common {
         Some((0, rest)) if bind.is_relative || project != "/" => format!("./{}", rest.display()),
         Some((up, rest)) if bind.is_relative => format!("{}{}", "../".repeat(up), rest.display()),
@@ -107,23 +139,35 @@ fn key(path: &str, bind: &Bind, project: &str) -> String {
 
 /// Returns the directories above a path or key, nearest first.
 pub(super) fn parents(path: &str) -> impl Iterator<Item = &str> {
-    path.rmatch_indices('/').map(|(at, _)| &path[..at]).filter(|parent| !parent.is_empty())
+    path.rmatch_indices('/')
+        .map(|(at, _)| &path[..at])
+        .filter(|parent| !parent.is_empty())
 }
 
 /// Returns the sources below a path, each with its path from there.
-pub(super) fn nested<'a>(sources: &'a Sources, path: &str) -> impl Iterator<Item = (&'a str, &'a Source)> + use<'a> {
+pub(super) fn nested<'a>(
+    sources: &'a Sources,
+    path: &str,
+) -> impl Iterator<Item = (&'a str, &'a Source)> + use<'a> {
     let prefix = format!("{path}/");
-    sources.range(prefix.clone()..).map_while(move |(path, source)| Some((path.strip_prefix(&prefix)?, source)))
+    sources
+        .range(prefix.clone()..)
+        .map_while(move |(path, source)| Some((path.strip_prefix(&prefix)?, source)))
 }
 
 /// Returns the name of the volume or secret for a key. Later deployments find their data by it, so it must never
 /// change. The hash tells `./a/b` from `./a-b`, and `./data` from a volume called `data`.
 pub(super) fn object_name(stack: &str, key: &str) -> String {
     let words = |text: &str| {
-        let words = text.split(|char: char| !char.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+        let words = text
+            .split(|char: char| !char.is_ascii_alphanumeric())
+            .filter(|word| !word.is_empty());
         words.collect::<Vec<_>>().join("-")
     };
-    let readable: String = format!("{stack}_{}", words(key)).chars().take(NAME_CHARS_MAX).collect();
+    let readable: String = format!("{stack}_{}", words(key))
+        .chars()
+        .take(NAME_CHARS_MAX)
+        .collect();
     format!("{readable}-{}", short_hash(&format!("{stack}\0{key}")))
 }
 
@@ -138,18 +182,32 @@ impl Source {
     }
 
     pub(super) fn is_file(&self) -> bool {
-        self.entries().first().is_some_and(|entry| entry.kind != EntryKind::Directory)
+        self.entries()
+            .first()
+            .is_some_and(|entry| entry.kind != EntryKind::Directory)
     }
 
     pub(super) fn content(&self) -> Content {
-        let Ok(entries) = &self.local else { return Content::Unsendable };
-        let files: Vec<&Entry> = entries.iter().filter(|entry| entry.kind != EntryKind::Directory).collect();
+        let Ok(entries) = &self.local else {
+            return Content::Unsendable;
+        };
+        let files: Vec<&Entry> = entries
+            .iter()
+            .filter(|entry| entry.kind != EntryKind::Directory)
+            .collect();
         if files.is_empty() {
-            return if entries.is_empty() { Content::Missing } else { Content::Empty };
+            return if entries.is_empty() {
+                Content::Missing
+            } else {
+                Content::Empty
+            };
         }
         if self.is_writable && self.looks_like_data(&files) {
             Content::Data
-        } else if !files.iter().all(|file| matches!(file.kind, EntryKind::Loaded(_))) {
+        } else if !files
+            .iter()
+            .all(|file| matches!(file.kind, EntryKind::Loaded(_)))
+        {
             Content::Unsendable
         } else if !self.is_writable || self.is_file() || self.looks_like_settings() {
             Content::Settings
@@ -164,15 +222,25 @@ impl Source {
             // People create an empty file so that Docker does not make a directory of it.
             return is_data_file(&self.path) || files[0].kind == EntryKind::Loaded(Vec::new());
         }
-        let has_data_word = |path| base_name(path).split(['-', '_', '.']).any(|word| DATA_WORDS.contains(&word));
+        let has_data_word = |path| {
+            base_name(path)
+                .split(['-', '_', '.'])
+                .any(|word| DATA_WORDS.contains(&word))
+        };
         files.iter().any(|file| is_data_file(&file.name))
             || self.targets().any(has_data_word)
             || has_data_word(&self.key) && !self.looks_like_settings()
     }
 
     fn looks_like_settings(&self) -> bool {
-        self.targets().chain([&*self.key]).any(|path| SETTINGS_NAMES.contains(&base_name(path)))
-            || self.targets().all(|target| SETTINGS_TARGETS.iter().any(|start| target.starts_with(start)))
+        self.targets()
+            .chain([&*self.key])
+            .any(|path| SETTINGS_NAMES.contains(&base_name(path)))
+            || self.targets().all(|target| {
+                SETTINGS_TARGETS
+                    .iter()
+                    .any(|start| target.starts_with(start))
+            })
     }
 
     fn targets(&self) -> impl Iterator<Item = &str> {
@@ -181,5 +249,7 @@ impl Source {
 }
 
 pub(super) fn base_name(path: &str) -> &str {
-    path.rsplit('/').find(|name| !name.is_empty()).unwrap_or_default()
+    path.rsplit('/')
+        .find(|name| !name.is_empty())
+        .unwrap_or_default()
 }

@@ -48,14 +48,24 @@ pub(super) fn choose(
     sources: &Sources,
     cluster: &Cluster,
 ) -> Result<(BTreeMap<String, Storage>, Vec<String>), String> {
-    let running = || cluster.services_of(&stack.name).map(|service| &service.spec.task_template.container_spec);
-    let mounted = running().flat_map(|container| &container.mounts).map(|mount| &mount.source);
-    let files = running().flat_map(|container| container.files()).filter_map(|file| cluster.file(file.kind, file.name));
+    let running = || {
+        cluster
+            .services_of(&stack.name)
+            .map(|service| &service.spec.task_template.container_spec)
+    };
+    let mounted = running()
+        .flat_map(|container| &container.mounts)
+        .map(|mount| &mount.source);
+    let files = running()
+        .flat_map(|container| container.files())
+        .filter_map(|file| cluster.file(file.kind, file.name));
     let mut chooser = Chooser {
         stack,
         cluster,
         volumes: cluster.volumes.keys().chain(mounted).collect(),
-        sent: files.filter_map(|file| file.spec.labels.get(SOURCE_LABEL)).collect(),
+        sent: files
+            .filter_map(|file| file.spec.labels.get(SOURCE_LABEL))
+            .collect(),
         predecessors: predecessors(stack, sources, cluster),
         warnings: Vec::new(),
     };
@@ -67,14 +77,27 @@ pub(super) fn choose(
             Some(Storage::Secrets | Storage::Volume(_)) | None => false,
         });
         let storage = chooser.choose(source, is_in_host_directory);
-        chosen.insert(path.clone(), storage.map_err(|reason| format!("failed to mount {}: {reason}", source.key))?);
+        chosen.insert(
+            path.clone(),
+            storage.map_err(|reason| format!("failed to mount {}: {reason}", source.key))?,
+        );
     }
     Ok((chosen, chooser.warnings))
 }
 
 /// Returns the mount that a deployed service has at a target.
-pub(super) fn running_mount<'a>(cluster: &'a Cluster, service: &str, target: &str) -> Option<&'a Mount> {
-    cluster.spec(service)?.task_template.container_spec.mounts.iter().find(|mount| mount.target == target)
+pub(super) fn running_mount<'a>(
+    cluster: &'a Cluster,
+    service: &str,
+    target: &str,
+) -> Option<&'a Mount> {
+    cluster
+        .spec(service)?
+        .task_template
+        .container_spec
+        .mounts
+        .iter()
+        .find(|mount| mount.target == target)
 }
 
 /// Returns the deployed mounts whose place each source takes, by its path. If its services or targets were renamed,
@@ -85,33 +108,62 @@ pub(super) fn predecessors<'a>(
     cluster: &'a Cluster,
 ) -> BTreeMap<&'a str, Vec<&'a Mount>> {
     fn mounts(spec: &ServiceSpec) -> impl Iterator<Item = ([&str; 2], &Mount)> {
-        spec.task_template.container_spec.mounts.iter().map(|mount| ([&*spec.name, &*mount.target], mount))
+        spec.task_template
+            .container_spec
+            .mounts
+            .iter()
+            .map(|mount| ([&*spec.name, &*mount.target], mount))
     }
-    let wanted: BTreeSet<_> =
-        stack.services.iter().flat_map(|service| mounts(&service.spec)).map(|(at, _)| at).collect();
-    let active =
-        cluster.services_of(&stack.name).filter(|service| !stack.inactive.services.contains(&service.spec.name));
+    let wanted: BTreeSet<_> = stack
+        .services
+        .iter()
+        .flat_map(|service| mounts(&service.spec))
+        .map(|(at, _)| at)
+        .collect();
+    let active = cluster
+        .services_of(&stack.name)
+        .filter(|service| !stack.inactive.services.contains(&service.spec.name));
     let mut dropped: BTreeMap<&str, Vec<&Mount>> = BTreeMap::new();
     for (at, mount) in active.flat_map(|service| mounts(&service.spec)) {
         if !wanted.contains(&at) && !mount.read_only {
-            at.into_iter().for_each(|name| dropped.entry(name).or_default().push(mount));
+            at.into_iter()
+                .for_each(|name| dropped.entry(name).or_default().push(mount));
         }
     }
     let find = |source: &Source| {
-        let places = || source.mounts.iter().map(|(index, bind)| [&*stack.services[*index].spec.name, &*bind.target]);
-        let mut found: Vec<&Mount> =
-            places().filter_map(|[name, target]| running_mount(cluster, name, target)).collect();
+        let places = || {
+            source
+                .mounts
+                .iter()
+                .map(|(index, bind)| [&*stack.services[*index].spec.name, &*bind.target])
+        };
+        let mut found: Vec<&Mount> = places()
+            .filter_map(|[name, target]| running_mount(cluster, name, target))
+            .collect();
         if found.is_empty() {
-            found.extend(places().flatten().filter_map(|name| dropped.get(name)).flatten());
-            found.retain(|mount| mount.kind != MountKind::Bind || base_name(&mount.source) == base_name(&source.key));
+            found.extend(
+                places()
+                    .flatten()
+                    .filter_map(|name| dropped.get(name))
+                    .flatten(),
+            );
+            found.retain(|mount| {
+                mount.kind != MountKind::Bind || base_name(&mount.source) == base_name(&source.key)
+            });
         }
         found
     };
-    sources.iter().map(|(path, source)| (path.as_str(), find(source))).collect()
+    sources
+        .iter()
+        .map(|(path, source)| (path.as_str(), find(source)))
+        .collect()
 }
 
 pub(super) fn creates_source(mount: &Mount) -> bool {
-    mount.bind_options.as_ref().is_some_and(|options| options.create_mountpoint)
+    mount
+        .bind_options
+        .as_ref()
+        .is_some_and(|options| options.create_mountpoint)
 }
 
 struct Chooser<'a> {
@@ -148,10 +200,15 @@ impl Chooser<'_> {
         let storage = match content {
             Content::Unsendable => return Err(self.explain_unsendable(source)),
             Content::Missing if !source.mounts.iter().any(|(_, bind)| bind.create_host_path) => {
-                return Err("it exists neither here nor on a node; create it, or set create_host_path".to_owned());
+                return Err(
+                    "it exists neither here nor on a node; create it, or set create_host_path"
+                        .to_owned(),
+                );
             }
             Content::Settings => Storage::Secrets,
-            Content::Missing | Content::Empty if !is_relative || is_in_host_directory => Storage::NewDirectory,
+            Content::Missing | Content::Empty if !is_relative || is_in_host_directory => {
+                Storage::NewDirectory
+            }
             Content::Missing | Content::Empty if !source.is_writable => Storage::Secrets,
             Content::Mixed => Storage::Volume(self.volume(source, Layout::Overlay)),
             Content::Data if source.is_file() => Storage::Volume(self.volume(source, Layout::File)),
@@ -166,7 +223,12 @@ impl Chooser<'_> {
     /// Returns false if a mount has never worked, because no node has its source.
     fn may_exist(&self, mount: &Mount) -> bool {
         let path = clean_path(&mount.source);
-        creates_source(mount) || self.cluster.nodes.iter().any(|node| self.cluster.has_path(node, &path) != Some(false))
+        creates_source(mount)
+            || self
+                .cluster
+                .nodes
+                .iter()
+                .any(|node| self.cluster.has_path(node, &path) != Some(false))
     }
 
     /// Returns the path of the nodes that deployed services use for a source, if they are to go on using it. It differs
@@ -174,15 +236,29 @@ impl Chooser<'_> {
     fn path_in_use(&mut self, source: &Source) -> Option<String> {
         let mut mounts = self.predecessors[&*source.path].clone();
         mounts.retain(|mount| mount.kind == MountKind::Bind && self.may_exist(mount));
-        if mounts.iter().any(|mount| clean_path(&mount.source) == source.path) {
+        if mounts
+            .iter()
+            .any(|mount| clean_path(&mount.source) == source.path)
+        {
             return Some(source.path.clone());
         }
         if !source.is_in_project() || source.content() == Content::Settings {
             return None;
         }
-        let tail: Vec<&str> = source.key.split('/').skip_while(|name| [".", "..", "~"].contains(name)).collect();
-        let old = &mounts.iter().find(|mount| Path::new(&mount.source).ends_with(tail.join("/")))?.source;
-        let mut statuses = self.cluster.paths.values().filter_map(|paths| paths.get(&source.path));
+        let tail: Vec<&str> = source
+            .key
+            .split('/')
+            .skip_while(|name| [".", "..", "~"].contains(name))
+            .collect();
+        let old = &mounts
+            .iter()
+            .find(|mount| Path::new(&mount.source).ends_with(tail.join("/")))?
+            .source;
+        let mut statuses = self
+            .cluster
+            .paths
+            .values()
+            .filter_map(|paths| paths.get(&source.path));
         if statuses.any(|status| status.missing_components == 0 && !status.is_empty_directory) {
             self.warn_of_abandoned_data(source);
             return Some(source.path.clone());
@@ -197,7 +273,8 @@ impl Chooser<'_> {
     /// Returns the volume that an earlier deployment made for a source or for a directory above it.
     fn existing_volume(&mut self, source: &Source) -> Result<Option<Volume>, String> {
         let content = source.content();
-        let own = [Layout::Directory, Layout::File, Layout::Overlay].map(|layout| self.volume(source, layout));
+        let own = [Layout::Directory, Layout::File, Layout::Overlay]
+            .map(|layout| self.volume(source, layout));
         let is_declared_read_only = source.mounts.iter().all(|(_, bind)| bind.read_only);
         if content == Content::Settings && is_declared_read_only {
             return Ok(None);
@@ -209,8 +286,12 @@ impl Chooser<'_> {
                                 move those out of it"
                         .to_owned());
                 }
-                (Content::Missing | Content::Empty, _) | (Content::Settings | Content::Mixed, true) => {}
-                (Content::Settings | Content::Mixed | Content::Data | Content::Unsendable, false) => {
+                (Content::Missing | Content::Empty, _)
+                | (Content::Settings | Content::Mixed, true) => {}
+                (
+                    Content::Settings | Content::Mixed | Content::Data | Content::Unsendable,
+                    false,
+                ) => {
                     self.warnings.push(format!(
                         "{} is not sent, as its data are in volume {}; if it holds settings, mount it with :ro",
                         source.key, volume.name
@@ -222,25 +303,50 @@ impl Chooser<'_> {
         if content == Content::Settings {
             return Ok(None);
         }
-        let mut above = parents(&source.key).flat_map(|key| [(key, Layout::Directory), (key, Layout::Overlay)]);
+        let mut above =
+            parents(&source.key).flat_map(|key| [(key, Layout::Directory), (key, Layout::Overlay)]);
         Ok(above.find_map(|(key, layout)| {
             let name = layout.volume_name(&self.stack.name, key);
             let subpath = source.key[key.len() + 1..].to_owned();
-            self.volumes.contains(&name).then_some(Volume { name, subpath, has_overlay: false, is_new: false })
+            self.volumes.contains(&name).then_some(Volume {
+                name,
+                subpath,
+                has_overlay: false,
+                is_new: false,
+            })
         }))
     }
 
     fn volume(&self, source: &Source, layout: Layout) -> Volume {
         let name = layout.volume_name(&self.stack.name, &source.key);
-        let subpath = if layout == Layout::File { base_name(&source.key) } else { "" }.to_owned();
-        Volume { is_new: !self.volumes.contains(&name), name, subpath, has_overlay: layout == Layout::Overlay }
+        let subpath = if layout == Layout::File {
+            base_name(&source.key)
+        } else {
+            ""
+        }
+        .to_owned();
+        Volume {
+            is_new: !self.volumes.contains(&name),
+            name,
+            subpath,
+            has_overlay: layout == Layout::Overlay,
+        }
     }
 
     /// Returns true if a source is a path of the nodes, as it is for Swarm.
     fn is_on_nodes(&self, source: &Source) -> bool {
-        let specs = source.mounts.iter().map(|(index, _)| &self.stack.services[*index].spec);
-        let eligible: Vec<&Node> = specs.flat_map(|spec| self.cluster.eligible_nodes(spec)).collect();
-        let any = |answer| eligible.iter().any(|node| self.cluster.has_path(node, &source.path) == Some(answer));
+        let specs = source
+            .mounts
+            .iter()
+            .map(|(index, _)| &self.stack.services[*index].spec);
+        let eligible: Vec<&Node> = specs
+            .flat_map(|spec| self.cluster.eligible_nodes(spec))
+            .collect();
+        let any = |answer| {
+            eligible
+                .iter()
+                .any(|node| self.cluster.has_path(node, &source.path) == Some(answer))
+        };
         if self.cluster.nodes_with(&source.path).is_empty() {
             // Daemons before 0.3 do not answer, and the node for a service may not have joined yet.
             return self.cluster.paths.is_empty() || !source.is_in_project() && !any(false);
@@ -251,9 +357,13 @@ impl Chooser<'_> {
     }
 
     fn warn_of_abandoned_data(&mut self, source: &Source) {
-        let has_data =
-            |mount: &Mount| mount.is_named_volume() || mount.kind == MountKind::Bind && self.may_exist(mount);
-        if let Some(old) = self.predecessors[&*source.path].iter().find(|mount| !mount.read_only && has_data(mount)) {
+        let has_data = |mount: &Mount| {
+            mount.is_named_volume() || mount.kind == MountKind::Bind && self.may_exist(mount)
+        };
+        if let Some(old) = self.predecessors[&*source.path]
+            .iter()
+            .find(|mount| !mount.read_only && has_data(mount))
+        {
             self.warnings.push(format!(
                 "{} takes the place of {} at {}; what was written there is kept, but not copied",
                 source.key, old.source, old.target

@@ -5,16 +5,32 @@ use crate::commands::stack::testing::Fixture;
 
 /// Returns a file with the services `a`, `b` and so on, each with these mounts.
 fn file(mounts: &[&str]) -> String {
-    let services = ('a'..).zip(mounts).map(|(name, mounts)| format!("  {name}: {{image: i, volumes: [{mounts}]}}\n"));
-    format!("services:\n{}volumes: {{named: }}\n", services.collect::<String>())
+    let services = ('a'..)
+        .zip(mounts)
+        .map(|(name, mounts)| format!("  {name}: {{image: i, volumes: [{mounts}]}}\n"));
+    format!(
+        "services:\n{}volumes: {{named: }}\n",
+        services.collect::<String>()
+    )
 }
 
 /// Summarises the mounts, secrets and constraints of a deployed service.
 fn summary(fixture: &Fixture, service: &str) -> String {
     let template = &fixture.cluster.services[service].spec.task_template;
-    let mounts = template.container_spec.mounts.iter().map(|mount| format!("{} {}", mount.kind.name(), mount.target));
-    let files = template.container_spec.files().map(|file| format!("{} {}", file.kind.name(), file.path().unwrap()));
-    mounts.chain(files).chain(template.placement.constraints.clone()).collect::<Vec<_>>().join(", ")
+    let mounts = template
+        .container_spec
+        .mounts
+        .iter()
+        .map(|mount| format!("{} {}", mount.kind.name(), mount.target));
+    let files = template
+        .container_spec
+        .files()
+        .map(|file| format!("{} {}", file.kind.name(), file.path().unwrap()));
+    mounts
+        .chain(files)
+        .chain(template.placement.constraints.clone())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 #[test]
@@ -25,12 +41,22 @@ fn a_mount_becomes_what_its_source_needs() {
         ("./x:/x:ro", "x/sub/a", "", "tmpfs /x, secret /x/sub/a"),
         ("./x:/etc/x", "x/a", "", "tmpfs /etc/x, secret /etc/x/a"),
         ("./x:/etc/x", "x/a.db", "", "volume /etc/x"),
-        ("./config:/config", "config/a", "", "volume /config, secret /config/a"),
+        (
+            "./config:/config",
+            "config/a",
+            "",
+            "volume /config, secret /config/a",
+        ),
         ("./x:/x", "other", "", "volume /x"),
         ("./x:/etc/x", "x/.gitkeep", "", "volume /etc/x"),
         ("./data:/x", "data/a", "", "volume /x"),
         ("./a.sqlite:/a", "a.sqlite", "", "volume /a"),
-        ("./x:/x:ro, named:/x/sub", "x/sub/a", "", "tmpfs /x, volume /x/sub"),
+        (
+            "./x:/x:ro, named:/x/sub",
+            "x/sub/a",
+            "",
+            "tmpfs /x, volume /x/sub",
+        ),
         ("./x:/x:ro", "x/a", "n1 n2", "bind /x"),
         ("./x:/x:ro", "x/a", "n2", "tmpfs /x, secret /x/a"),
         ("./data:/x", "data/a", "n2", "bind /x, node.id==n2"),
@@ -41,38 +67,68 @@ fn a_mount_becomes_what_its_source_needs() {
         let mut fixture = Fixture::new();
         fixture.write(local, "text");
         let source = fixture.path(mount.split(':').next().unwrap().trim_start_matches("./"));
-        fixture.host_paths = nodes.split_whitespace().map(|node| (node.to_owned(), source.clone())).collect();
+        fixture.host_paths = nodes
+            .split_whitespace()
+            .map(|node| (node.to_owned(), source.clone()))
+            .collect();
         fixture.deploy(&file(&[mount]));
-        assert_eq!(summary(&fixture, "s_a"), want, "{mount} with {local} on [{nodes}]");
-        assert_eq!(fixture.deploy(&file(&[mount])), [""; 0], "{mount} with {local}, again");
+        assert_eq!(
+            summary(&fixture, "s_a"),
+            want,
+            "{mount} with {local} on [{nodes}]"
+        );
+        assert_eq!(
+            fixture.deploy(&file(&[mount])),
+            [""; 0],
+            "{mount} with {local}, again"
+        );
     }
 }
 
 #[test]
 fn replicas_share_a_named_volume_unless_they_were_deployed_for_swarm() {
-    let for_swarm = "services: {a: {image: i, volumes: ['v:/v'], deploy: {replicas: 2}}}\nvolumes: {v: }";
+    let for_swarm =
+        "services: {a: {image: i, volumes: ['v:/v'], deploy: {replicas: 2}}}\nvolumes: {v: }";
     let for_compose = &for_swarm.replace("image: i", "image: i, restart: always")[..];
-    for (files, want) in [([for_compose; 2], true), ([for_swarm; 2], false), ([for_swarm, for_compose], false)] {
+    for (files, want) in [
+        ([for_compose; 2], true),
+        ([for_swarm; 2], false),
+        ([for_swarm, for_compose], false),
+    ] {
         let mut fixture = Fixture::new();
         for file in files {
             fixture.deploy(file);
         }
-        assert_eq!(fixture.cluster.services["s_a"].spec.shares_volumes(), want, "{files:?}");
+        assert_eq!(
+            fixture.cluster.services["s_a"].spec.shares_volumes(),
+            want,
+            "{files:?}"
+        );
     }
 }
 
 #[test]
 fn the_plan_names_a_device_or_label_that_no_node_has() {
-    let refusal = Fixture::new().plan(&file(&["/dev/dri:/dev/dri"])).err().unwrap();
-    assert!(refusal.contains("/dev/dri in s_a: no node has it"), "{refusal}");
-    let plan = Fixture::new().plan("services: {a: {image: i, deploy: {placement: {constraints: [node.labels.a==b]}}}}");
+    let refusal = Fixture::new()
+        .plan(&file(&["/dev/dri:/dev/dri"]))
+        .err()
+        .unwrap();
+    assert!(
+        refusal.contains("/dev/dri in s_a: no node has it"),
+        "{refusal}"
+    );
+    let plan = Fixture::new()
+        .plan("services: {a: {image: i, deploy: {placement: {constraints: [node.labels.a==b]}}}}");
     assert!(plan.unwrap().warnings[0].contains("no node satisfies node.labels.a==b"));
 }
 
 #[test]
 fn the_names_by_which_data_are_found_never_change() {
     assert_eq!(object_name("shop", "./data/db"), "shop_data-db-436d180f");
-    assert_ne!(object_name("shop", "./data-db"), object_name("shop", "./data/db"));
+    assert_ne!(
+        object_name("shop", "./data-db"),
+        object_name("shop", "./data/db")
+    );
 }
 
 #[test]
@@ -81,12 +137,18 @@ fn another_client_finds_the_same_data() {
         for local in ["other", "pg/PG_VERSION", "pg/notes"] {
             for up in [vec!["n1", "n2"], vec!["n1"]] {
                 let mut fixture = Fixture::new();
-                fixture.host_paths.extend(is_on_node.then(|| ("n2".to_owned(), fixture.path("pg"))));
+                fixture
+                    .host_paths
+                    .extend(is_on_node.then(|| ("n2".to_owned(), fixture.path("pg"))));
                 fixture.deploy(&file(&["./pg:/pg"]));
                 fixture.project = tempfile::tempdir().unwrap();
                 fixture.write(local, "of a developer");
                 fixture.up = up;
-                assert_eq!(fixture.deploy(&file(&["./pg:/pg"])), [""; 0], "{is_on_node}, {local}");
+                assert_eq!(
+                    fixture.deploy(&file(&["./pg:/pg"])),
+                    [""; 0],
+                    "{is_on_node}, {local}"
+                );
             }
         }
     }
@@ -101,7 +163,15 @@ fn a_directory_on_a_node_is_found_after_its_service_or_target_was_renamed() {
         fixture.deploy(&file(&["./pg:/pg"]));
         fixture.project = tempfile::tempdir().unwrap();
         fixture.deploy(&file(mounts));
-        assert_eq!(fixture.cluster.services[service].spec.task_template.container_spec.mounts[0].source, path);
+        assert_eq!(
+            fixture.cluster.services[service]
+                .spec
+                .task_template
+                .container_spec
+                .mounts[0]
+                .source,
+            path
+        );
     }
 }
 
@@ -112,7 +182,10 @@ fn a_bind_mount_of_an_older_version_stays_if_a_node_has_its_source() {
         let up = std::mem::take(&mut fixture.up);
         fixture.deploy(&file(&["./x:/x"]));
         fixture.up = up;
-        fixture.host_paths = nodes.iter().map(|node| (node.to_string(), fixture.path("x"))).collect();
+        fixture.host_paths = nodes
+            .iter()
+            .map(|node| (node.to_string(), fixture.path("x")))
+            .collect();
         fixture.deploy(&file(&["./x:/x"]));
         assert_eq!(summary(&fixture, "s_a"), want);
     }
@@ -121,9 +194,18 @@ fn a_bind_mount_of_an_older_version_stays_if_a_node_has_its_source() {
 #[test]
 fn services_that_share_storage_are_pinned_to_the_node_that_has_some() {
     let mut fixture = Fixture::new();
-    fixture.cluster.volumes.insert("s_named".to_owned(), ["n2".to_owned()].into());
-    fixture.deploy(&file(&["/nowhere/x/y:/y", "/nowhere/x:/x:ro, named:/n", "named:/n", ""]));
-    let pinned = ["s_a", "s_b", "s_c", "s_d"].map(|service| summary(&fixture, service).ends_with("node.id==n2"));
+    fixture
+        .cluster
+        .volumes
+        .insert("s_named".to_owned(), ["n2".to_owned()].into());
+    fixture.deploy(&file(&[
+        "/nowhere/x/y:/y",
+        "/nowhere/x:/x:ro, named:/n",
+        "named:/n",
+        "",
+    ]));
+    let pinned = ["s_a", "s_b", "s_c", "s_d"]
+        .map(|service| summary(&fixture, service).ends_with("node.id==n2"));
     assert_eq!(pinned, [true, true, true, false]);
 }
 
@@ -134,7 +216,11 @@ fn nested_directories_show_the_same_files_whichever_came_first() {
     fixture.deploy(&file(&["./data/db:/db", "./data:/all"]));
     assert_eq!(summary(&fixture, "s_b"), "volume /all, volume /all/db");
     fixture.deploy(&file(&["./data/logs:/logs"]));
-    let mount = &fixture.cluster.services["s_a"].spec.task_template.container_spec.mounts[0];
+    let mount = &fixture.cluster.services["s_a"]
+        .spec
+        .task_template
+        .container_spec
+        .mounts[0];
     assert_eq!(mount.source, object_name("s", "./data"));
     assert_eq!(mount.volume_options.as_ref().unwrap().subpath, "logs");
 }
@@ -144,16 +230,36 @@ fn a_directory_is_not_created_while_its_data_may_be_elsewhere() {
     let file = file(&["/nowhere/x:/x"]);
     let mut fixture = Fixture::new();
     fixture.up = vec!["n2"];
-    assert!(fixture.plan(&file).unwrap_err().contains("node n1 may have its data"));
+    assert!(
+        fixture
+            .plan(&file)
+            .unwrap_err()
+            .contains("node n1 may have its data")
+    );
     fixture.up.push("n1");
     fixture.deploy(&file);
-    let moved = file.replace("image: i", "image: i, deploy: {placement: {constraints: [node.hostname==n2]}}");
-    assert!(fixture.plan(&moved).unwrap_err().contains("it is on node n1"));
+    let moved = file.replace(
+        "image: i",
+        "image: i, deploy: {placement: {constraints: [node.hostname==n2]}}",
+    );
+    assert!(
+        fixture
+            .plan(&moved)
+            .unwrap_err()
+            .contains("it is on node n1")
+    );
     fixture.up.pop();
     assert_eq!(fixture.deploy(&file), [""; 0]);
     fixture.cluster.nodes.remove(0);
-    assert!(fixture.plan(&file).unwrap_err().contains("restore the directory"));
-    fixture.host_paths.push(("n2".to_owned(), "/nowhere/x".to_owned()));
+    assert!(
+        fixture
+            .plan(&file)
+            .unwrap_err()
+            .contains("restore the directory")
+    );
+    fixture
+        .host_paths
+        .push(("n2".to_owned(), "/nowhere/x".to_owned()));
     fixture.deploy(&file);
     assert_eq!(summary(&fixture, "s_a"), "bind /x, node.id==n2");
 }
@@ -162,10 +268,23 @@ fn a_directory_is_not_created_while_its_data_may_be_elsewhere() {
 fn files_that_cannot_be_sent_are_refused_and_data_left_behind_are_named() {
     let mut fixture = Fixture::new();
     fixture.write("large/a", &"x".repeat(1 << 20));
-    assert!(fixture.plan(&file(&["./large:/x:ro"])).unwrap_err().contains("shoal volume restore s_large-"));
+    assert!(
+        fixture
+            .plan(&file(&["./large:/x:ro"]))
+            .unwrap_err()
+            .contains("shoal volume restore s_large-")
+    );
     fixture.write("key", "text");
     fixture.deploy(&file(&["./key:/key, ./old:/x"]));
-    assert!(fixture.plan(&file(&["./new:/x"])).unwrap().warnings[0].contains("takes the place of s_old-"));
+    assert!(
+        fixture.plan(&file(&["./new:/x"])).unwrap().warnings[0]
+            .contains("takes the place of s_old-")
+    );
     fixture.project = tempfile::tempdir().unwrap();
-    assert!(fixture.plan(&file(&["./key:/key"])).unwrap_err().contains("does not exist"));
+    assert!(
+        fixture
+            .plan(&file(&["./key:/key"]))
+            .unwrap_err()
+            .contains("does not exist")
+    );
 }

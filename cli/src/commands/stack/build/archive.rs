@@ -67,12 +67,23 @@ impl SavedImage {
         };
         let read = |name: &str| {
             let mut bytes = Vec::new();
-            find(name)?.open(&file)?.take(DOCUMENT_BYTES_MAX).read_to_end(&mut bytes).map(|_| bytes)
+            find(name)?
+                .open(&file)?
+                .take(DOCUMENT_BYTES_MAX)
+                .read_to_end(&mut bytes)
+                .map(|_| bytes)
         };
         let [manifest]: [Manifest; 1] = serde_json::from_slice(&read("manifest.json")?)?;
         let config = read(&manifest.config)?;
-        let Config { architecture, rootfs } = serde_json::from_slice(&config)?;
-        let layers = manifest.layers.iter().map(|name| find(name)).collect::<io::Result<_>>()?;
+        let Config {
+            architecture,
+            rootfs,
+        } = serde_json::from_slice(&config)?;
+        let layers = manifest
+            .layers
+            .iter()
+            .map(|name| find(name))
+            .collect::<io::Result<_>>()?;
         Ok(Self {
             id: hex::encode(Sha256::digest(&config)),
             architecture,
@@ -88,12 +99,19 @@ impl SavedImage {
         let manifest = Manifest {
             config: format!("{}.json", self.id),
             repo_tags: names.clone(),
-            layers: (0..self.layers.len()).map(|index| format!("{index}.tar")).collect(),
+            layers: (0..self.layers.len())
+                .map(|index| format!("{index}.tar"))
+                .collect(),
         };
-        let mut archive = tar::Builder::new(GzEncoder::new(tempfile::tempfile()?, Compression::fast()));
+        let mut archive =
+            tar::Builder::new(GzEncoder::new(tempfile::tempfile()?, Compression::fast()));
         let json = serde_json::to_vec(&[&manifest])?;
         archive.append_data(&mut header(json.len() as u64), "manifest.json", &*json)?;
-        archive.append_data(&mut header(self.config.len() as u64), &manifest.config, &*self.config)?;
+        archive.append_data(
+            &mut header(self.config.len() as u64),
+            &manifest.config,
+            &*self.config,
+        )?;
         for (name, layer) in manifest.layers.iter().zip(&self.layers).skip(skipped) {
             archive.append_data(&mut header(layer.bytes), name, layer.open(&self.file)?)?;
         }
@@ -127,7 +145,13 @@ fn members(file: &File) -> io::Result<BTreeMap<PathBuf, Extent>> {
         if let Some(target) = entry.link_name()? {
             links.push((normalize(&path.with_file_name(&*target)), path));
         } else {
-            members.insert(path, Extent { offset: entry.raw_file_position(), bytes: entry.size() });
+            members.insert(
+                path,
+                Extent {
+                    offset: entry.raw_file_position(),
+                    bytes: entry.size(),
+                },
+            );
         }
     }
     for (target, path) in links {
@@ -159,9 +183,18 @@ mod tests {
         let mut saved = tar::Builder::new(tempfile::tempfile().unwrap());
         let mut link = header(0);
         link.set_entry_type(tar::EntryType::Symlink);
-        saved.append_link(&mut link, "z/layer.tar", "../a/layer.tar").unwrap();
-        for (name, text) in [("a/layer.tar", "A"), ("b/layer.tar", "B"), ("c", config), ("manifest.json", manifest)] {
-            saved.append_data(&mut header(text.len() as u64), name, text.as_bytes()).unwrap();
+        saved
+            .append_link(&mut link, "z/layer.tar", "../a/layer.tar")
+            .unwrap();
+        for (name, text) in [
+            ("a/layer.tar", "A"),
+            ("b/layer.tar", "B"),
+            ("c", config),
+            ("manifest.json", manifest),
+        ] {
+            saved
+                .append_data(&mut header(text.len() as u64), name, text.as_bytes())
+                .unwrap();
         }
         let mut saved = saved.into_inner().unwrap();
         saved.rewind().unwrap();
@@ -169,9 +202,16 @@ mod tests {
         let image = SavedImage::open(saved).unwrap();
         let repacked = image.repack(&["app:1".to_owned()].into(), 1).unwrap();
         let mut repacked = tar::Archive::new(flate2::read::GzDecoder::new(repacked));
-        let texts: Vec<_> =
-            repacked.entries().unwrap().map(|entry| io::read_to_string(entry.unwrap()).unwrap()).collect();
-        assert!(texts[0].ends_with(r#""RepoTags":["app:1"],"Layers":["0.tar","1.tar","2.tar"]}]"#), "{}", texts[0]);
+        let texts: Vec<_> = repacked
+            .entries()
+            .unwrap()
+            .map(|entry| io::read_to_string(entry.unwrap()).unwrap())
+            .collect();
+        assert!(
+            texts[0].ends_with(r#""RepoTags":["app:1"],"Layers":["0.tar","1.tar","2.tar"]}]"#),
+            "{}",
+            texts[0]
+        );
         assert_eq!(texts[1..], [config, "B", "A"]);
         assert_eq!(image.architecture, "arm64");
     }

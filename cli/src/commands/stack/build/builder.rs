@@ -62,24 +62,41 @@ impl Builder {
         if self.is_docker() {
             command.args(["--format", "{{json .Server}}"]);
         }
-        let Ok(Ok(output)) = tokio::time::timeout(PROBE_TIMEOUT, command.output()).await else { return false };
+        let Ok(Ok(output)) = tokio::time::timeout(PROBE_TIMEOUT, command.output()).await else {
+            return false;
+        };
         let server: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         output.status.success() && server["Platform"]["Name"] != "shoal"
     }
 
     /// Builds an image under the name `tag`, and returns a temporary file in the format of `docker save`.
-    pub(super) async fn build(self, build: &Build, tag: &str, platform: Option<&str>) -> Result<File, String> {
-        let no_file = |error: io::Error| format!("a temporary file failed: {error}; set TMPDIR to another directory");
+    pub(super) async fn build(
+        self,
+        build: &Build,
+        tag: &str,
+        platform: Option<&str>,
+    ) -> Result<File, String> {
+        let no_file = |error: io::Error| {
+            format!("a temporary file failed: {error}; set TMPDIR to another directory")
+        };
         let scratch = tempfile::tempdir().map_err(no_file)?;
         let id_file = scratch.path().join("id");
         let mut command = self.command();
-        command.args(self.arguments(build, tag, platform)).arg("--iidfile").arg(&id_file);
+        command
+            .args(self.arguments(build, tag, platform))
+            .arg("--iidfile")
+            .arg(&id_file);
         if let Some(text) = &build.dockerfile_inline {
             let dockerfile = scratch.path().join("Dockerfile");
             fs::write(&dockerfile, text).map_err(no_file)?;
             command.arg("--file").arg(dockerfile);
         }
-        self.run(command.envs(&build.secret_variables).args(["--", &build.context])).await?;
+        self.run(
+            command
+                .envs(&build.secret_variables)
+                .args(["--", &build.context]),
+        )
+        .await?;
 
         let archive = scratch.path().join("image.tar");
         let mut command = self.command();
@@ -89,10 +106,21 @@ impl Builder {
             // With containerd's store, the ID that a build reports need not be one that `save` knows.
             Self::Docker | Self::LocalDocker => {
                 let tagged = Reference::parse(tag).and_then(|tag| tag.with_default_tag().tagged());
-                command.args(["save", "--output"]).arg(&archive).arg(tagged.as_deref().unwrap_or(id))
+                command
+                    .args(["save", "--output"])
+                    .arg(&archive)
+                    .arg(tagged.as_deref().unwrap_or(id))
             }
-            Self::Podman => command.args(["save", "--quiet", "--output"]).arg(&archive).arg(id),
-            Self::Buildah => command.args(["push", "--quiet", id, &format!("docker-archive:{}", archive.display())]),
+            Self::Podman => command
+                .args(["save", "--quiet", "--output"])
+                .arg(&archive)
+                .arg(id),
+            Self::Buildah => command.args([
+                "push",
+                "--quiet",
+                id,
+                &format!("docker-archive:{}", archive.display()),
+            ]),
         };
         self.run(&mut command).await?;
         File::open(archive).map_err(no_file)
@@ -107,10 +135,13 @@ impl Builder {
         }
         // Builders look for the file in the working directory, unless the context is a URL.
         let context = Path::new(&build.context);
-        let dockerfile = build.dockerfile.as_ref().map(|file| match context.is_absolute() {
-            true => context.join(file).display().to_string(),
-            false => file.clone(),
-        });
+        let dockerfile = build
+            .dockerfile
+            .as_ref()
+            .map(|file| match context.is_absolute() {
+                true => context.join(file).display().to_string(),
+                false => file.clone(),
+            });
         for (flag, values) in [
             ("file", dockerfile.as_slice()),
             ("target", build.target.as_slice()),
@@ -124,13 +155,26 @@ impl Builder {
         ] {
             arguments.extend(values.iter().map(|value| format!("--{flag}={value}")));
         }
-        for (flag, pairs) in
-            [("build-arg", &build.args), ("label", &build.labels), ("build-context", &build.additional_contexts)]
-        {
-            arguments.extend(pairs.iter().map(|(name, value)| format!("--{flag}={name}={value}")));
+        for (flag, pairs) in [
+            ("build-arg", &build.args),
+            ("label", &build.labels),
+            ("build-context", &build.additional_contexts),
+        ] {
+            arguments.extend(
+                pairs
+                    .iter()
+                    .map(|(name, value)| format!("--{flag}={name}={value}")),
+            );
         }
         arguments.extend(build.no_cache.then(|| "--no-cache".to_owned()));
-        arguments.extend(build.pull.then(|| if self.is_docker() { "--pull" } else { "--pull=always" }.to_owned()));
+        arguments.extend(build.pull.then(|| {
+            if self.is_docker() {
+                "--pull"
+            } else {
+                "--pull=always"
+            }
+            .to_owned()
+        }));
         arguments
     }
 
@@ -142,7 +186,9 @@ impl Builder {
         let mut command = Command::new(self.to_string());
         command.stdin(Stdio::null()).kill_on_drop(true);
         if self == Self::LocalDocker {
-            command.env_remove("DOCKER_HOST").env_remove("DOCKER_TLS_VERIFY");
+            command
+                .env_remove("DOCKER_HOST")
+                .env_remove("DOCKER_TLS_VERIFY");
         }
         command
     }
@@ -171,7 +217,9 @@ mod tests {
             ..Build::default()
         };
         assert_eq!(
-            Builder::Docker.arguments(&build, "app", Some("linux/amd64")).join(" "),
+            Builder::Docker
+                .arguments(&build, "app", Some("linux/amd64"))
+                .join(" "),
             "build --tag=app --file=/src/ci/Dockerfile --platform=linux/amd64 --build-arg=A=-1 --pull"
         );
         build.context = "https://example.com/app.git".to_owned();

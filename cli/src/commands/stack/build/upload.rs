@@ -56,18 +56,42 @@ impl Images {
         stored.sort_by_key(|image| Reverse(image.created));
         stored.truncate(SEARCHED_IMAGES_MAX);
         let inspected = stream::iter(&stored).map(|image| layers_of(client, &image.id));
-        let chains: Vec<Vec<String>> = inspected.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
-        let chains = chains.iter().chain(self.uploads.iter().map(|earlier| &earlier.image.diff_ids));
-        let shared = chains.map(|chain| chain.iter().zip(&image.diff_ids).take_while(|(a, b)| a == b).count());
+        let chains: Vec<Vec<String>> = inspected
+            .buffer_unordered(CONCURRENT_REQUESTS_MAX)
+            .collect()
+            .await;
+        let chains = chains
+            .iter()
+            .chain(self.uploads.iter().map(|earlier| &earlier.image.diff_ids));
+        let shared = chains.map(|chain| {
+            chain
+                .iter()
+                .zip(&image.diff_ids)
+                .take_while(|(a, b)| a == b)
+                .count()
+        });
         let skipped = shared.max().unwrap_or(0);
-        self.uploads.push(Upload { image, names, skipped });
+        self.uploads.push(Upload {
+            image,
+            names,
+            skipped,
+        });
         Ok(())
     }
 
     /// Returns one line of the plan for each image.
     pub(crate) fn describe(&self) -> Vec<String> {
-        let unbuilt = self.unbuilt.iter().map(|service| format!("build and send the image of {service}"));
-        unbuilt.chain(self.uploads.iter().map(|upload| format!("send image {}", upload.summary()))).collect()
+        let unbuilt = self
+            .unbuilt
+            .iter()
+            .map(|service| format!("build and send the image of {service}"));
+        unbuilt
+            .chain(
+                self.uploads
+                    .iter()
+                    .map(|upload| format!("send image {}", upload.summary())),
+            )
+            .collect()
     }
 
     /// Sends the images to all ready nodes. Fails unless the manager has them afterwards.
@@ -80,7 +104,10 @@ impl Images {
                 refusal = upload.send(client).await?;
             }
             if let Some(cause) = refusal {
-                return Err(CliError::Failed(format!("failed to send image {}: {cause}", upload.summary())));
+                return Err(CliError::Failed(format!(
+                    "failed to send image {}: {cause}",
+                    upload.summary()
+                )));
             }
         }
         // Nodes that lacked the lower layers, or that have joined since the upload, get a copy from the manager.
@@ -88,7 +115,9 @@ impl Images {
             let path = format!("/shoal/images/distribute?image={}", escape(name));
             match client.upload(Method::POST, &path, tokio::io::empty()).await {
                 Ok(response) => warn(&decode::<Vec<String>>(&response)?),
-                Err(CliError::Daemon { status: 404 | 501, .. }) => warn(&[format!(
+                Err(CliError::Daemon {
+                    status: 404 | 501, ..
+                }) => warn(&[format!(
                     "new nodes may lack image {name}, as this manager is too old to copy it to them; upgrade it"
                 )]),
                 Err(error) => return Err(error),
@@ -108,27 +137,50 @@ impl Upload {
     /// Uploads the archive. Returns the nodes' errors if the manager has not stored the image.
     async fn send(&self, client: &Client) -> Result<Option<String>, CliError> {
         let failed = |error: io::Error| {
-            CliError::Failed(format!("failed to pack an image: {error}; set TMPDIR to a directory with free space"))
+            CliError::Failed(format!(
+                "failed to pack an image: {error}; set TMPDIR to a directory with free space"
+            ))
         };
-        let archive = self.image.repack(&self.names, self.skipped).map_err(failed)?;
+        let archive = self
+            .image
+            .repack(&self.names, self.skipped)
+            .map_err(failed)?;
         let size = human_size(archive.metadata().map_err(failed)?.len());
         print(&format!("Sending image {}: {size}\n", self.summary()))?;
-        let response = client.upload(Method::POST, "/images/load?all=1", tokio::fs::File::from_std(archive)).await?;
-        if has_all(&client.get::<Vec<Image>>("/images/json").await?, &self.names) {
+        let response = client
+            .upload(
+                Method::POST,
+                "/images/load?all=1",
+                tokio::fs::File::from_std(archive),
+            )
+            .await?;
+        if has_all(
+            &client.get::<Vec<Image>>("/images/json").await?,
+            &self.names,
+        ) {
             return Ok(None);
         }
-        let messages = serde_json::Deserializer::from_slice(&response).into_iter::<Value>().map_while(Result::ok);
-        let errors: Vec<String> = messages.filter_map(|message| message["error"].as_str().map(str::to_owned)).collect();
+        let messages = serde_json::Deserializer::from_slice(&response)
+            .into_iter::<Value>()
+            .map_while(Result::ok);
+        let errors: Vec<String> = messages
+            .filter_map(|message| message["error"].as_str().map(str::to_owned))
+            .collect();
         Ok(Some(errors.join("; ")))
     }
 }
 
 fn has_all(stored: &[Image], names: &BTreeSet<String>) -> bool {
-    names.iter().all(|name| stored.iter().any(|image| image.repo_tags.contains(name)))
+    names
+        .iter()
+        .all(|name| stored.iter().any(|image| image.repo_tags.contains(name)))
 }
 
 /// Returns the digests of an image's layers. There are none if the image was removed meanwhile.
 async fn layers_of(client: &Client, id: &str) -> Vec<String> {
-    let image: Value = client.get(&format!("/images/{id}/json")).await.unwrap_or_default();
+    let image: Value = client
+        .get(&format!("/images/{id}/json"))
+        .await
+        .unwrap_or_default();
     Vec::deserialize(&image["RootFS"]["Layers"]).unwrap_or_default()
 }

@@ -9,7 +9,9 @@ use shoal_protocol::object::FileSpec;
 use shoal_protocol::object::network::Ipam;
 use shoal_protocol::spec::mount::MountKind;
 use shoal_protocol::spec::schedule::{self, Schedule};
-use shoal_protocol::spec::{Mount, NodeNetwork, PublishMode, PublishedPort, ServiceSpec, SpecError};
+use shoal_protocol::spec::{
+    Mount, NodeNetwork, PublishMode, PublishedPort, ServiceSpec, SpecError,
+};
 use shoal_protocol::spec::{rebalance, templates, volume_sharing};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{Kind, Level};
@@ -22,24 +24,49 @@ use crate::commands::stack::cluster::Cluster;
 /// The daemon would refuse the port, and two databases on one directory would destroy it.
 pub(super) fn remove_replaced_first(plan: &mut Plan, cluster: &Cluster) {
     let claims = |spec: &ServiceSpec| -> BTreeSet<String> {
-        let ports = spec.endpoint_spec.ports.iter().filter(|port| port.published_port != 0);
+        let ports = spec
+            .endpoint_spec
+            .ports
+            .iter()
+            .filter(|port| port.published_port != 0);
         let has_data = |mount: &&Mount| match mount.kind == MountKind::Bind {
             true => !mount.source.ends_with(".sock"),
             false => mount.is_named_volume(),
         };
-        let mounts = spec.task_template.container_spec.mounts.iter().filter(|mount| !mount.read_only).filter(has_data);
+        let mounts = spec
+            .task_template
+            .container_spec
+            .mounts
+            .iter()
+            .filter(|mount| !mount.read_only)
+            .filter(has_data);
         let ports = ports.map(|port| format!("port {}", port.published()));
-        ports.chain(routes::claims(spec)).chain(mounts.map(|mount| mount.source.clone())).collect()
+        ports
+            .chain(routes::claims(spec))
+            .chain(mounts.map(|mount| mount.source.clone()))
+            .collect()
     };
     let mut first_claimant: BTreeMap<String, usize> = BTreeMap::new();
     for (index, step) in plan.services.iter().enumerate().rev() {
-        let before = cluster.spec(&step.spec.name).map(claims).unwrap_or_default();
-        first_claimant.extend(claims(&step.spec).difference(&before).map(|claim| (claim.clone(), index)));
-        first_claimant.extend(routes::ports(&step.spec).map(|port| (format!("port {port}"), index)));
+        let before = cluster
+            .spec(&step.spec.name)
+            .map(claims)
+            .unwrap_or_default();
+        first_claimant.extend(
+            claims(&step.spec)
+                .difference(&before)
+                .map(|claim| (claim.clone(), index)),
+        );
+        first_claimant
+            .extend(routes::ports(&step.spec).map(|port| (format!("port {port}"), index)));
     }
     for removal in std::mem::take(&mut plan.pruned) {
         let held = cluster.spec(&removal.name).map(claims).unwrap_or_default();
-        match held.iter().filter_map(|claim| first_claimant.get(claim)).min() {
+        match held
+            .iter()
+            .filter_map(|claim| first_claimant.get(claim))
+            .min()
+        {
             Some(index) => plan.services[*index].replaces.push(removal),
             None => plan.pruned.push(removal),
         }
@@ -48,8 +75,16 @@ pub(super) fn remove_replaced_first(plan: &mut Plan, cluster: &Cluster) {
 
 /// Warns of each service that loses its standby, as one that was given by `service update` is not in the file.
 pub(super) fn warn_of_ended_standbys(plan: &mut Plan, cluster: &Cluster) {
-    for name in plan.services.iter().filter(|step| step.spec.standby().is_none()).map(|step| &step.spec.name) {
-        if cluster.spec(name).is_some_and(|before| before.standby().is_some()) {
+    for name in plan
+        .services
+        .iter()
+        .filter(|step| step.spec.standby().is_none())
+        .map(|step| &step.spec.name)
+    {
+        if cluster
+            .spec(name)
+            .is_some_and(|before| before.standby().is_some())
+        {
             plan.warnings.push(format!(
                 "{name} loses the standby copy of its volumes; to have one, deploy it with the label shoal.standby"
             ));
@@ -62,24 +97,53 @@ pub(super) fn check(plan: &Plan, cluster: &Cluster) -> Result<(), String> {
     let mut errors = missing_objects(plan, cluster);
     errors.extend(subnet_conflicts(plan, cluster));
     for (kind, body) in &plan.new_files {
-        errors.extend(check_file(*kind, body).err().map(|error| format!("{} {}: {error}", kind.name(), body.name)));
+        errors.extend(
+            check_file(*kind, body)
+                .err()
+                .map(|error| format!("{} {}: {error}", kind.name(), body.name)),
+        );
     }
-    for step in plan.services.iter().filter(|step| step.action != Action::Keep) {
+    for step in plan
+        .services
+        .iter()
+        .filter(|step| step.action != Action::Keep)
+    {
         let error = check_service(&step.spec, &plan.stack, cluster).err();
         // The daemon decides about a label that an earlier version stored with any value.
-        let was_valid = cluster.spec(&step.spec.name).is_none_or(|before| before.check_standby().is_ok());
-        let error = error.or_else(|| Some(step.spec.check_standby().err().filter(|_| was_valid)?.to_string()));
+        let was_valid = cluster
+            .spec(&step.spec.name)
+            .is_none_or(|before| before.check_standby().is_ok());
+        let error = error.or_else(|| {
+            Some(
+                step.spec
+                    .check_standby()
+                    .err()
+                    .filter(|_| was_valid)?
+                    .to_string(),
+            )
+        });
         errors.extend(error.map(|error| format!("service {}: {error}", step.spec.name)));
     }
     errors.extend(port_conflicts(plan, cluster));
     errors.extend(routes::check(plan, cluster));
-    if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(errors.join("\n"))
+    }
 }
 
 fn missing_objects(plan: &Plan, cluster: &Cluster) -> Vec<String> {
-    let networks = plan.networks.iter().map(|network| (Kind::Network, &*network.name));
-    let new: BTreeSet<(Kind, &str)> =
-        plan.new_files.iter().map(|(kind, body)| (*kind, &*body.name)).chain(networks).collect();
+    let networks = plan
+        .networks
+        .iter()
+        .map(|network| (Kind::Network, &*network.name));
+    let new: BTreeSet<(Kind, &str)> = plan
+        .new_files
+        .iter()
+        .map(|(kind, body)| (*kind, &*body.name))
+        .chain(networks)
+        .collect();
     let mut errors = BTreeSet::new();
     for spec in plan.services.iter().map(|step| &step.spec) {
         for name in spec.networks().iter().map(|network| &*network.target) {
@@ -96,7 +160,9 @@ fn missing_objects(plan: &Plan, cluster: &Cluster) -> Vec<String> {
             };
         }
         for file in spec.task_template.container_spec.files() {
-            if !new.contains(&(file.kind, file.name)) && cluster.file(file.kind, file.name).is_none() {
+            if !new.contains(&(file.kind, file.name))
+                && cluster.file(file.kind, file.name).is_none()
+            {
                 let kind = file.kind.name();
                 let name = file.name;
                 errors
@@ -109,12 +175,21 @@ fn missing_objects(plan: &Plan, cluster: &Cluster) -> Vec<String> {
 
 fn subnet_conflicts(plan: &Plan, cluster: &Cluster) -> Vec<String> {
     fn subnets<'a>(name: &'a str, ipam: &'a Ipam) -> impl Iterator<Item = (&'a str, Subnet)> {
-        ipam.config.iter().filter_map(move |block| Some((name, block.subnet.parse().ok()?)))
+        ipam.config
+            .iter()
+            .filter_map(move |block| Some((name, block.subnet.parse().ok()?)))
     }
-    let mut taken: Vec<_> =
-        cluster.networks.values().flat_map(|network| subnets(&network.name, &network.ipam)).collect();
+    let mut taken: Vec<_> = cluster
+        .networks
+        .values()
+        .flat_map(|network| subnets(&network.name, &network.ipam))
+        .collect();
     let mut errors = Vec::new();
-    for (name, subnet) in plan.networks.iter().flat_map(|network| subnets(&network.name, &network.ipam)) {
+    for (name, subnet) in plan
+        .networks
+        .iter()
+        .flat_map(|network| subnets(&network.name, &network.ipam))
+    {
         if let Some((other, _)) = taken.iter().find(|(_, other)| other.overlaps(subnet)) {
             errors.push(format!(
                 "network {name}: {subnet} overlaps with network {other}; choose another subnet, or none"
@@ -126,9 +201,30 @@ fn subnet_conflicts(plan: &Plan, cluster: &Cluster) -> Vec<String> {
 }
 
 fn check_file(kind: Kind, body: &FileBody) -> Result<(), SpecError> {
-    let FileBody { name, labels, driver, templating, data } = body.clone();
-    if FileSpec::parse(kind, &FileSpec { name, labels, driver, templating }.to_json())?.is_template() {
-        templates::check_payload(&data.and_then(|data| STANDARD.decode(data).ok()).unwrap_or_default())?;
+    let FileBody {
+        name,
+        labels,
+        driver,
+        templating,
+        data,
+    } = body.clone();
+    if FileSpec::parse(
+        kind,
+        &FileSpec {
+            name,
+            labels,
+            driver,
+            templating,
+        }
+        .to_json(),
+    )?
+    .is_template()
+    {
+        templates::check_payload(
+            &data
+                .and_then(|data| STANDARD.decode(data).ok())
+                .unwrap_or_default(),
+        )?;
     }
     Ok(())
 }
@@ -137,17 +233,26 @@ fn check_service(spec: &ServiceSpec, stack: &str, cluster: &Cluster) -> Result<(
     shoal_protocol::spec::validate(spec).map_err(|error| error.to_string())?;
     if let Some(running) = cluster.spec(&spec.name) {
         if !belongs(&running.labels, stack) {
-            return Err("a service of this name exists outside of the stack; remove or rename one of them".to_owned());
+            return Err(
+                "a service of this name exists outside of the stack; remove or rename one of them"
+                    .to_owned(),
+            );
         }
         let [old, new] = [running, spec].map(|spec| spec.mode.kind().name());
         if old != new {
             let name = &spec.name;
-            return Err(format!("its mode cannot change from {old} to {new}; first run 'shoal service rm {name}'"));
+            return Err(format!(
+                "its mode cannot change from {old} to {new}; first run 'shoal service rm {name}'"
+            ));
         }
     }
     let is_shared = volume_sharing::label_value(&spec.labels) == Some(volume_sharing::SHARED);
     let shared = is_shared.then_some(("a volume that replicas share", Level::DATA_RULES));
-    let extended = spec.task_template.container_spec.extended_setting().map(|name| (name, Level::EXTENDED_SETTINGS));
+    let extended = spec
+        .task_template
+        .container_spec
+        .extended_setting()
+        .map(|name| (name, Level::EXTENDED_SETTINGS));
     let mut settings: Vec<_> = shared.into_iter().chain(extended).collect();
     if schedule::is_changed(spec, cluster.spec(&spec.name)) {
         Schedule::of(spec).map_err(|error| error.to_string())?;
@@ -164,7 +269,11 @@ fn check_service(spec: &ServiceSpec, stack: &str, cluster: &Cluster) -> Result<(
             ));
         }
     }
-    if let Some(setting) = spec.task_template.engine_only_setting().filter(|_| spec.tasks_at_once() != Some(0)) {
+    if let Some(setting) = spec
+        .task_template
+        .engine_only_setting()
+        .filter(|_| spec.tasks_at_once() != Some(0))
+    {
         let eligible = cluster.eligible_nodes(spec);
         if !eligible.is_empty() && !eligible.into_iter().any(Node::has_engine) {
             return Err(format!(
@@ -180,21 +289,51 @@ fn port_conflicts(plan: &Plan, cluster: &Cluster) -> Vec<String> {
     let mut owners: BTreeMap<PublishedPort, BTreeMap<&str, PublishMode>> = BTreeMap::new();
     for (name, service) in &cluster.services {
         for port in &service.endpoint.ports {
-            owners.entry(port.published()).or_default().insert(name, port.publish_mode);
+            owners
+                .entry(port.published())
+                .or_default()
+                .insert(name, port.publish_mode);
         }
     }
     let mut errors = Vec::new();
-    for step in plan.services.iter().filter(|step| step.action != Action::Keep) {
+    for step in plan
+        .services
+        .iter()
+        .filter(|step| step.action != Action::Keep)
+    {
         let name = &step.spec.name;
-        for released in step.replaces.iter().map(|removal| &removal.name).chain([name]) {
-            for port in cluster.services.get(released).into_iter().flat_map(|service| &service.endpoint.ports) {
-                owners.entry(port.published()).or_default().remove(released.as_str());
+        for released in step
+            .replaces
+            .iter()
+            .map(|removal| &removal.name)
+            .chain([name])
+        {
+            for port in cluster
+                .services
+                .get(released)
+                .into_iter()
+                .flat_map(|service| &service.endpoint.ports)
+            {
+                owners
+                    .entry(port.published())
+                    .or_default()
+                    .remove(released.as_str());
             }
         }
-        for port in step.spec.endpoint_spec.ports.iter().filter(|port| port.published_port != 0) {
+        for port in step
+            .spec
+            .endpoint_spec
+            .ports
+            .iter()
+            .filter(|port| port.published_port != 0)
+        {
             let owners = owners.entry(port.published()).or_default();
-            let conflicts = |mode: PublishMode| [mode, port.publish_mode].contains(&PublishMode::Ingress);
-            if let Some((other, _)) = owners.iter().find(|(other, mode)| *other != name && conflicts(**mode)) {
+            let conflicts =
+                |mode: PublishMode| [mode, port.publish_mode].contains(&PublishMode::Ingress);
+            if let Some((other, _)) = owners
+                .iter()
+                .find(|(other, mode)| *other != name && conflicts(**mode))
+            {
                 errors.push(format!(
                     "service {name}: port '{}' is already in use by service '{other}'; publish another one, or first \
                      take it from that service (--prune removes one that has left the file)",

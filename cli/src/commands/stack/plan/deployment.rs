@@ -19,10 +19,24 @@ use crate::commands::stack::history::{Previous, Record};
 use crate::progress::newest_by_slot;
 
 /// Returns the plan for a stack whose bind mounts are translated, or the reasons why it cannot be deployed.
-pub(crate) fn plan(stack: Stack, binds: Translation, prunes: bool, cluster: &Cluster) -> Result<Plan, String> {
-    let mut plan = Plan { stack: stack.name.clone(), storage: binds.created, ..Plan::default() };
+pub(crate) fn plan(
+    stack: Stack,
+    binds: Translation,
+    prunes: bool,
+    cluster: &Cluster,
+) -> Result<Plan, String> {
+    let mut plan = Plan {
+        stack: stack.name.clone(),
+        storage: binds.created,
+        ..Plan::default()
+    };
     for service in &stack.services {
-        plan.warnings.extend(cluster.spec(&service.spec.name).into_iter().flat_map(|old| service.reinterpreted(old)));
+        plan.warnings.extend(
+            cluster
+                .spec(&service.spec.name)
+                .into_iter()
+                .flat_map(|old| service.reinterpreted(old)),
+        );
     }
     plan.warnings.extend(binds.warnings);
     plan_networks(&stack, cluster, &mut plan);
@@ -34,17 +48,22 @@ pub(crate) fn plan(stack: Stack, binds: Translation, prunes: bool, cluster: &Clu
         let running = cluster.services.get(&service.spec.name);
         let old = running.map(|running| &running.spec);
         if schedule::is_changed(&service.spec, old) {
-            Schedule::of(&service.spec).map_err(|error| format!("service {}: {error}", service.spec.name))?;
+            Schedule::of(&service.spec)
+                .map_err(|error| format!("service {}: {error}", service.spec.name))?;
         }
-        plan.warnings.extend(old.and_then(|old| node_loss_warning(&service.spec, old)));
-        plan.warnings.extend(split_volume_warnings(&service.spec, old));
-        plan.warnings.extend(constraint_warning(&service.spec, cluster));
+        plan.warnings
+            .extend(old.and_then(|old| node_loss_warning(&service.spec, old)));
+        plan.warnings
+            .extend(split_volume_warnings(&service.spec, old));
+        plan.warnings
+            .extend(constraint_warning(&service.spec, cluster));
         let mut step = service_step(service, running, cluster);
         if step.action != Action::Keep {
             changed.push(Previous {
                 name: step.spec.name.clone(),
                 spec: running.map(|running| last_good_spec(running).clone()),
-                runs_once: step.is_one_shot || step.spec.mode.is_job() && running.and_then(Service::schedule).is_none(),
+                runs_once: step.is_one_shot
+                    || step.spec.mode.is_job() && running.and_then(Service::schedule).is_none(),
             });
         }
         if let Some(running) = running {
@@ -53,28 +72,51 @@ pub(crate) fn plan(stack: Stack, binds: Translation, prunes: bool, cluster: &Clu
         plan.services.push(step);
     }
 
-    let kept: BTreeSet<&String> =
-        plan.services.iter().map(|step| &step.spec.name).chain(&stack.inactive.services).collect();
-    for service in cluster.services_of(&stack.name).filter(|service| prunes && !kept.contains(&service.spec.name)) {
+    let kept: BTreeSet<&String> = plan
+        .services
+        .iter()
+        .map(|step| &step.spec.name)
+        .chain(&stack.inactive.services)
+        .collect();
+    for service in cluster
+        .services_of(&stack.name)
+        .filter(|service| prunes && !kept.contains(&service.spec.name))
+    {
         let name = service.spec.name.clone();
-        plan.pruned.push(Removal { kind: "service", name: name.clone(), id: service.id.clone() });
-        let ends = service.spec.mode.is_job() || final_states(service, cluster).contains(&TaskState::Complete);
+        plan.pruned.push(Removal {
+            kind: "service",
+            name: name.clone(),
+            id: service.id.clone(),
+        });
+        let ends = service.spec.mode.is_job()
+            || final_states(service, cluster).contains(&TaskState::Complete);
         let runs_once = ends && service.schedule().is_none();
-        changed.push(Previous { name, spec: Some(last_good_spec(service).clone()), runs_once });
+        changed.push(Previous {
+            name,
+            spec: Some(last_good_spec(service).clone()),
+            runs_once,
+        });
     }
     checks::remove_replaced_first(&mut plan, cluster);
     checks::check(&plan, cluster)?;
     checks::warn_of_ended_standbys(&mut plan, cluster);
 
     let record = plan_record(changed, cluster, &mut plan);
-    let updated = plan.services.iter().filter(|step| step.action == Action::Update);
+    let updated = plan
+        .services
+        .iter()
+        .filter(|step| step.action == Action::Update);
     let updated: BTreeSet<&String> = updated.map(|step| &step.spec.name).collect();
     let needed = cluster.services.iter().flat_map(|(name, service)| {
-        let previous =
-            if updated.contains(name) { Some(last_good_spec(service)) } else { service.previous_spec.as_ref() };
+        let previous = if updated.contains(name) {
+            Some(last_good_spec(service))
+        } else {
+            service.previous_spec.as_ref()
+        };
         previous.into_iter().chain([&service.spec])
     });
-    plan.unused_files = versions::unused(&stack.name, &chosen, needed.chain(record.specs()), cluster);
+    plan.unused_files =
+        versions::unused(&stack.name, &chosen, needed.chain(record.specs()), cluster);
     Ok(plan)
 }
 
@@ -86,37 +128,74 @@ fn plan_networks(stack: &Stack, cluster: &Cluster, plan: &mut Plan) {
             plan.networks.push(wanted.clone());
             continue;
         };
-        let has_subnet = |subnet: &str| network.ipam.config.iter().any(|block| block.subnet == subnet);
+        let has_subnet = |subnet: &str| {
+            network
+                .ipam
+                .config
+                .iter()
+                .any(|block| block.subnet == subnet)
+        };
         if !belongs(&network.labels, &stack.name) {
-            plan.warnings.push(format!("network {name} exists outside of the stack and is used; mark it as external"));
+            plan.warnings.push(format!(
+                "network {name} exists outside of the stack and is used; mark it as external"
+            ));
         } else if (network.internal, network.attachable) != (wanted.internal, wanted.attachable)
-            || !wanted.ipam.config.iter().all(|block| has_subnet(&block.subnet))
+            || !wanted
+                .ipam
+                .config
+                .iter()
+                .all(|block| has_subnet(&block.subnet))
         {
-            plan.warnings.push(format!("network {name} keeps its old settings; to change them, give it another name"));
+            plan.warnings.push(format!(
+                "network {name} keeps its old settings; to change them, give it another name"
+            ));
         }
     }
     // The cluster could otherwise choose a subnet for one network that a later one asks for.
-    plan.networks.sort_by_key(|network| network.ipam.config.is_empty());
+    plan.networks
+        .sort_by_key(|network| network.ipam.config.is_empty());
 }
 
-fn service_step(mut service: StackService, running: Option<&Service>, cluster: &Cluster) -> ServiceStep {
+fn service_step(
+    mut service: StackService,
+    running: Option<&Service>,
+    cluster: &Cluster,
+) -> ServiceStep {
     if let Some(running) = running {
         service.keep_defaults_of(&running.spec);
     }
-    let StackService { mut spec, after, is_one_shot, .. } = service;
+    let StackService {
+        mut spec,
+        after,
+        is_one_shot,
+        ..
+    } = service;
     for attachment in &mut spec.task_template.networks {
         if let Some(network) = cluster.networks.get(&attachment.target) {
             attachment.target.clone_from(&network.id);
         }
     }
-    let mut step = ServiceStep { spec, after, is_one_shot, action: Action::Create, ..ServiceStep::default() };
+    let mut step = ServiceStep {
+        spec,
+        after,
+        is_one_shot,
+        action: Action::Create,
+        ..ServiceStep::default()
+    };
     if let Some(running) = running {
         step.spec.task_template.force_update = running.spec.task_template.force_update;
         step.changes = diff::changes(&running.spec, &step.spec);
         if cluster.new_images.contains(&step.spec.name) {
-            step.changes.push(format!("{} is a new image", step.spec.task_template.container_spec.image));
+            step.changes.push(format!(
+                "{} is a new image",
+                step.spec.task_template.container_spec.image
+            ));
         }
-        step.action = if step.changes.is_empty() { Action::Keep } else { Action::Update };
+        step.action = if step.changes.is_empty() {
+            Action::Keep
+        } else {
+            Action::Update
+        };
     }
     step
 }
@@ -126,22 +205,33 @@ fn plan_rerun(step: &mut ServiceStep, running: &Service, cluster: &Cluster) {
     if step.spec.mode.is_job() {
         if step.action == Action::Keep && running.schedule().is_none() {
             step.action = Action::Update;
-            step.changes.push("the job runs again, as with each deployment".to_owned());
+            step.changes
+                .push("the job runs again, as with each deployment".to_owned());
         }
         return;
     }
-    let is_failure =
-        |state: &TaskState| *state == TaskState::Failed || step.is_one_shot && *state != TaskState::Complete;
+    let is_failure = |state: &TaskState| {
+        *state == TaskState::Failed || step.is_one_shot && *state != TaskState::Complete
+    };
     let reason = if final_states(running, cluster).iter().any(is_failure) {
         "it runs again, as it failed last time"
-    } else if matches!(update_state(running), Some(UpdateState::Paused | UpdateState::RollbackPaused)) {
+    } else if matches!(
+        update_state(running),
+        Some(UpdateState::Paused | UpdateState::RollbackPaused)
+    ) {
         "its paused update is tried again"
     } else {
         return;
     };
-    if step.spec.as_shown().has_same_tasks(&running.spec.as_shown()) && !cluster.new_images.contains(&step.spec.name) {
+    if step
+        .spec
+        .as_shown()
+        .has_same_tasks(&running.spec.as_shown())
+        && !cluster.new_images.contains(&step.spec.name)
+    {
         step.action = Action::Update;
-        step.spec.task_template.force_update = running.spec.task_template.force_update.wrapping_add(1);
+        step.spec.task_template.force_update =
+            running.spec.task_template.force_update.wrapping_add(1);
         step.changes.push(reason.to_owned());
     }
 }
@@ -149,7 +239,9 @@ fn plan_rerun(step: &mut ServiceStep, running: &Service, cluster: &Cluster) {
 /// Returns the states of a service's tasks that have ended and have no successor.
 fn final_states(service: &Service, cluster: &Cluster) -> Vec<TaskState> {
     let newest = newest_by_slot(cluster.tasks.get(&service.id).into_iter().flatten()).into_values();
-    let ended = newest.filter(|task| task.desired_state == TaskState::Shutdown && task.status.state.is_terminal());
+    let ended = newest.filter(|task| {
+        task.desired_state == TaskState::Shutdown && task.status.state.is_terminal()
+    });
     ended.map(|task| task.status.state).collect()
 }
 
@@ -159,8 +251,15 @@ fn update_state(service: &Service) -> Option<UpdateState> {
 
 /// Returns the spec to go back to: the present one, unless its update has not completed.
 fn last_good_spec(service: &Service) -> &ServiceSpec {
-    let is_unproven = matches!(update_state(service), Some(UpdateState::Updating | UpdateState::Paused));
-    service.previous_spec.as_ref().filter(|_| is_unproven).unwrap_or(&service.spec)
+    let is_unproven = matches!(
+        update_state(service),
+        Some(UpdateState::Updating | UpdateState::Paused)
+    );
+    service
+        .previous_spec
+        .as_ref()
+        .filter(|_| is_unproven)
+        .unwrap_or(&service.spec)
 }
 
 /// Plans the rollback record, and returns the one that counts after the deployment.
@@ -187,13 +286,19 @@ fn constraint_warning(spec: &ServiceSpec, cluster: &Cluster) -> Option<String> {
     let constraints = spec.task_template.placement.constraints.join(", ");
     let wants_tasks = spec.tasks_at_once().is_some_and(|tasks| tasks > 0);
     (wants_tasks && !constraints.is_empty() && cluster.eligible_nodes(spec).is_empty()).then(|| {
-        format!("{} will not start, as no node satisfies {constraints}; label a node, or change that", spec.name)
+        format!(
+            "{} will not start, as no node satisfies {constraints}; label a node, or change that",
+            spec.name
+        )
     })
 }
 
 /// Returns a warning if a file undoes `--on-node-loss wait` by leaving it out.
 fn node_loss_warning(spec: &ServiceSpec, old: &ServiceSpec) -> Option<String> {
-    let waited = old.labels.get(ON_NODE_LOSS).is_some_and(|policy| policy == WAIT);
+    let waited = old
+        .labels
+        .get(ON_NODE_LOSS)
+        .is_some_and(|policy| policy == WAIT);
     (waited && !spec.labels.contains_key(ON_NODE_LOSS)).then(|| {
         format!(
             "with this file, {} no longer waits for a lost node in any case, but follows the cluster's rule; to keep \

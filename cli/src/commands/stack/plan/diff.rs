@@ -9,7 +9,9 @@ use shoal_protocol::spec::{ContainerSpec, ServiceSpec};
 /// the logs of pipelines.
 pub(super) fn changes(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
     let mut specs = [old.as_shown(), new.as_shown()];
-    let [old, new] = specs.each_ref().map(|spec| &spec.task_template.container_spec);
+    let [old, new] = specs
+        .each_ref()
+        .map(|spec| &spec.task_template.container_spec);
     let mut changes = Vec::new();
     compare_entries(&variables(old), &variables(new), &mut changes);
     compare_entries(&files(old), &files(new), &mut changes);
@@ -24,15 +26,31 @@ pub(super) fn changes(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
 }
 
 fn variables(container: &ContainerSpec) -> BTreeMap<String, &String> {
-    let name = |entry: &str| format!("variable {}", entry.split_once('=').map_or(entry, |(name, _)| name));
-    container.env.iter().map(|entry| (name(entry), entry)).collect()
+    let name = |entry: &str| {
+        format!(
+            "variable {}",
+            entry.split_once('=').map_or(entry, |(name, _)| name)
+        )
+    };
+    container
+        .env
+        .iter()
+        .map(|entry| (name(entry), entry))
+        .collect()
 }
 
 fn files(container: &ContainerSpec) -> BTreeMap<String, impl PartialEq> {
-    container.files().map(|file| (format!("file {}", file.path().unwrap_or_default()), file)).collect()
+    container
+        .files()
+        .map(|file| (format!("file {}", file.path().unwrap_or_default()), file))
+        .collect()
 }
 
-fn compare_entries<T: PartialEq>(old: &BTreeMap<String, T>, new: &BTreeMap<String, T>, changes: &mut Vec<String>) {
+fn compare_entries<T: PartialEq>(
+    old: &BTreeMap<String, T>,
+    new: &BTreeMap<String, T>,
+    changes: &mut Vec<String>,
+) {
     for name in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
         match (old.get(name), new.get(name)) {
             (None, _) => changes.push(format!("{name} is added")),

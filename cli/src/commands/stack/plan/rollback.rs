@@ -9,27 +9,49 @@ use crate::commands::stack::history::{Previous, Record};
 
 /// Returns the plan that undoes the changes of a record, last one first.
 pub(crate) fn plan(stack: &str, record: Record, cluster: &Cluster) -> Result<Plan, String> {
-    let mut plan = Plan { stack: stack.to_owned(), record: RecordChange::Consume, ..Plan::default() };
-    for Previous { name, spec, runs_once } in record.services.into_iter().rev() {
+    let mut plan = Plan {
+        stack: stack.to_owned(),
+        record: RecordChange::Consume,
+        ..Plan::default()
+    };
+    for Previous {
+        name,
+        spec,
+        runs_once,
+    } in record.services.into_iter().rev()
+    {
         let running = cluster.services.get(&name);
         let Some(mut spec) = spec else {
             let created = running.filter(|running| belongs(&running.spec.labels, stack));
-            plan.pruned.extend(created.map(|service| Removal { kind: "service", name, id: service.id.clone() }));
+            plan.pruned.extend(created.map(|service| Removal {
+                kind: "service",
+                name,
+                id: service.id.clone(),
+            }));
             continue;
         };
         if runs_once {
-            plan.warnings.push(format!("{name} is not run again, and what it did to your data is not undone"));
+            plan.warnings.push(format!(
+                "{name} is not run again, and what it did to your data is not undone"
+            ));
             continue;
         }
         versions::resolve(&mut spec, &versions::Chosen::new(), cluster);
-        let changes = running.map(|running| differences(&running.spec, &spec)).unwrap_or_default();
+        let changes = running
+            .map(|running| differences(&running.spec, &spec))
+            .unwrap_or_default();
         let action = match running.map(|running| &running.previous_spec) {
             None => Action::Create,
             Some(_) if changes.is_empty() => Action::Keep,
             Some(Some(previous)) if differences(previous, &spec).is_empty() => Action::Rollback,
             Some(_) => Action::Update,
         };
-        plan.services.push(ServiceStep { spec, action, changes, ..ServiceStep::default() });
+        plan.services.push(ServiceStep {
+            spec,
+            action,
+            changes,
+            ..ServiceStep::default()
+        });
     }
     checks::remove_replaced_first(&mut plan, cluster);
     checks::check(&plan, cluster)?;

@@ -12,13 +12,21 @@ fn file(services: &str) -> String {
 }
 
 fn roll_back(fixture: &Fixture) -> Plan {
-    rollback::plan("s", Record::last(&fixture.cluster, "s").unwrap(), &fixture.cluster).unwrap()
+    rollback::plan(
+        "s",
+        Record::last(&fixture.cluster, "s").unwrap(),
+        &fixture.cluster,
+    )
+    .unwrap()
 }
 
 #[test]
 fn a_plan_names_only_what_changes_in_the_order_of_its_steps() {
     let job = "a: {image: i, deploy: {mode: global-job}}";
-    let renamed = ["remove service s_a, whose port or data s_b takes", "create service s_b from i"];
+    let renamed = [
+        "remove service s_a, whose port or data s_b takes",
+        "create service s_b from i",
+    ];
     for (before, after, want) in [
         ("a: {image: i}", "a: {image: i, scale: 1}", &[][..]),
         (
@@ -31,11 +39,31 @@ fn a_plan_names_only_what_changes_in_the_order_of_its_steps() {
             "a: {image: i, environment: [A=new, B=1]}",
             &["update service s_a: variable A changes"],
         ),
-        (job, job, &["update service s_a: the job runs again, as with each deployment"]),
-        ("a: {image: i}", "b: {image: i}", &["create service s_b from i", "remove service s_a"]),
-        ("a: {image: i}, b: {image: i}", "a: {image: i}, b: {image: i, profiles: [debug]}", &[]),
-        ("a: {image: i, ports: ['80:80']}", "b: {image: i, ports: ['80:80']}", &renamed),
-        ("a: {image: i, volumes: ['data:/d']}", "b: {image: i, volumes: ['data:/d']}", &renamed),
+        (
+            job,
+            job,
+            &["update service s_a: the job runs again, as with each deployment"],
+        ),
+        (
+            "a: {image: i}",
+            "b: {image: i}",
+            &["create service s_b from i", "remove service s_a"],
+        ),
+        (
+            "a: {image: i}, b: {image: i}",
+            "a: {image: i}, b: {image: i, profiles: [debug]}",
+            &[],
+        ),
+        (
+            "a: {image: i, ports: ['80:80']}",
+            "b: {image: i, ports: ['80:80']}",
+            &renamed,
+        ),
+        (
+            "a: {image: i, volumes: ['data:/d']}",
+            "b: {image: i, volumes: ['data:/d']}",
+            &renamed,
+        ),
     ] {
         let mut fixture = Fixture::new();
         fixture.deploy(&file(before));
@@ -48,27 +76,66 @@ fn what_the_daemon_would_refuse_is_refused_by_the_plan() {
     let web = "web: {image: i, ports: ['80:80']}";
     let subnet = "{ipam: {config: [{subnet: 10.9.0.0/24}]}}";
     for (service, rest, want) in [
-        ("a: {image: i, ports: ['80:81']}", "", "port '80' is already in use by service 's_web'"),
-        ("a: {image: i, ports: ['81:80']}, b: {image: i, ports: ['81:80']}", "", "in use by service 's_a'"),
-        ("a: {image: i, deploy: {mode: global}}", "", "first run 'shoal service rm s_a'"),
-        ("a: {image: i, logging: {driver: gelf}}", "", "'gelf' needs Docker Engine"),
-        ("a: {image: i, secrets: [k]}", "secrets: {k: {external: true}}", "secret not found: k"),
-        ("a: {image: i, configs: [k]}", "configs: {k: {name: 'k-', content: x}}", "invalid name"),
-        ("a: {image: i, networks: [k]}", "networks: {k: {external: true}}", "could not be found"),
-        ("a: {image: i, networks: [k, l]}", &format!("networks: {{k: {subnet}, l: {subnet}}}"), "overlaps"),
+        (
+            "a: {image: i, ports: ['80:81']}",
+            "",
+            "port '80' is already in use by service 's_web'",
+        ),
+        (
+            "a: {image: i, ports: ['81:80']}, b: {image: i, ports: ['81:80']}",
+            "",
+            "in use by service 's_a'",
+        ),
+        (
+            "a: {image: i, deploy: {mode: global}}",
+            "",
+            "first run 'shoal service rm s_a'",
+        ),
+        (
+            "a: {image: i, logging: {driver: gelf}}",
+            "",
+            "'gelf' needs Docker Engine",
+        ),
+        (
+            "a: {image: i, secrets: [k]}",
+            "secrets: {k: {external: true}}",
+            "secret not found: k",
+        ),
+        (
+            "a: {image: i, configs: [k]}",
+            "configs: {k: {name: 'k-', content: x}}",
+            "invalid name",
+        ),
+        (
+            "a: {image: i, networks: [k]}",
+            "networks: {k: {external: true}}",
+            "could not be found",
+        ),
+        (
+            "a: {image: i, networks: [k, l]}",
+            &format!("networks: {{k: {subnet}, l: {subnet}}}"),
+            "overlaps",
+        ),
         ("other: {image: i}", "", "exists outside of the stack"),
     ] {
         let mut fixture = Fixture::new();
         fixture.deploy(&file(&format!("{web}, a: {{image: i}}")));
-        fixture.cluster.services.insert("s_other".to_owned(), Default::default());
-        let error = fixture.plan(&(file(&format!("{web}, {service}")) + rest)).unwrap_err();
+        fixture
+            .cluster
+            .services
+            .insert("s_other".to_owned(), Default::default());
+        let error = fixture
+            .plan(&(file(&format!("{web}, {service}")) + rest))
+            .unwrap_err();
         assert!(error.contains(want), "{service}: {error}");
     }
 }
 
 #[test]
 fn a_service_is_retried_only_if_the_cluster_has_given_up() {
-    let file = file("m: {image: i}, a: {image: i, depends_on: {m: {condition: service_completed_successfully}}}");
+    let file = file(
+        "m: {image: i}, a: {image: i, depends_on: {m: {condition: service_completed_successfully}}}",
+    );
     for (desired, state, update, retries) in [
         ("shutdown", "failed", "completed", 1),
         ("shutdown", "orphaned", "completed", 1),
@@ -79,11 +146,26 @@ fn a_service_is_retried_only_if_the_cluster_has_given_up() {
         let mut fixture = Fixture::new();
         fixture.deploy(&file);
         let tasks = json!([{"Slot": 1, "DesiredState": desired, "Status": {"State": state}}]);
-        fixture.cluster.tasks.insert("s_m".to_owned(), read_value(tasks).unwrap());
-        fixture.cluster.services.get_mut("s_m").unwrap().update_status = read_value(json!({"State": update})).unwrap();
+        fixture
+            .cluster
+            .tasks
+            .insert("s_m".to_owned(), read_value(tasks).unwrap());
+        fixture
+            .cluster
+            .services
+            .get_mut("s_m")
+            .unwrap()
+            .update_status = read_value(json!({"State": update})).unwrap();
         let plan = fixture.plan(&file).unwrap();
-        assert_eq!(plan.services[0].spec.task_template.force_update, retries, "{state}, {update}");
-        assert_eq!(plan.record, RecordChange::Keep, "a retry is nothing to roll back");
+        assert_eq!(
+            plan.services[0].spec.task_template.force_update, retries,
+            "{state}, {update}"
+        );
+        assert_eq!(
+            plan.record,
+            RecordChange::Keep,
+            "a retry is nothing to roll back"
+        );
     }
 }
 
@@ -91,29 +173,49 @@ fn a_service_is_retried_only_if_the_cluster_has_given_up() {
 fn a_value_that_is_now_read_differently_is_named_first() {
     let mut fixture = Fixture::new();
     fixture.write("env", "PASSWORD=\"hidden\"\n");
-    fixture.deploy(&file("a: {image: i, environment: {PASSWORD: '\"hidden\"'}}"));
-    let plan = fixture.plan(&file("a: {image: i, env_file: env, scale: 2, volumes: ['data:/d']}")).unwrap();
+    fixture.deploy(&file(
+        "a: {image: i, environment: {PASSWORD: '\"hidden\"'}}",
+    ));
+    let plan = fixture
+        .plan(&file(
+            "a: {image: i, env_file: env, scale: 2, volumes: ['data:/d']}",
+        ))
+        .unwrap();
     assert!(plan.warnings[0].contains("PASSWORD"), "{:?}", plan.warnings);
     assert!(!(plan.warnings.concat() + &plan.describe().concat()).contains("hidden"));
 }
 
 #[test]
 fn an_edited_secret_gets_a_version_and_the_one_for_a_rollback_stays() {
-    let with = |content: &str| file("a: {image: i, secrets: [k]}") + &format!("secrets: {{k: {{content: {content}}}}}");
+    let with = |content: &str| {
+        file("a: {image: i, secrets: [k]}") + &format!("secrets: {{k: {{content: {content}}}}}")
+    };
     let update = "update service s_a: file /run/secrets/k changes";
     let mut fixture = Fixture::new();
-    assert!(fixture.deploy(&with("one")).contains(&"create secret s_k".to_owned()));
+    assert!(
+        fixture
+            .deploy(&with("one"))
+            .contains(&"create secret s_k".to_owned())
+    );
     for (content, want) in [
         ("one", &[][..]),
         ("two", &["create secret s_k.v2", update]),
-        ("three", &["create secret s_k.v3", update, "remove secret s_k"]),
+        (
+            "three",
+            &["create secret s_k.v3", update, "remove secret s_k"],
+        ),
         ("three", &[]),
         ("two", &[update]),
     ] {
         assert_eq!(fixture.deploy(&with(content)), want, "{content}");
     }
-    let external = file("a: {image: i, secrets: [k]}") + "secrets: {k: {external: true, name: s_k}}";
-    assert_eq!(fixture.deploy(&external), [""; 0], "the first name stands for the version in use");
+    let external =
+        file("a: {image: i, secrets: [k]}") + "secrets: {k: {external: true, name: s_k}}";
+    assert_eq!(
+        fixture.deploy(&external),
+        [""; 0],
+        "the first name stands for the version in use"
+    );
 }
 
 #[test]
@@ -122,8 +224,14 @@ fn a_rollback_undoes_the_last_deployment_and_no_earlier_one() {
     let mut fixture = Fixture::new();
     fixture.deploy(&file("db: {image: i}"));
     assert_eq!(Record::last(&fixture.cluster, "s"), None);
-    fixture.deploy(&file(&format!("db: {{image: j}}, web: {{image: i}}, old: {{image: i}}, {}", job(1))));
-    let last = file(&format!("db: {{image: j}}, web: {{image: i, scale: 2}}, new: {{image: i}}, {}", job(2)));
+    fixture.deploy(&file(&format!(
+        "db: {{image: j}}, web: {{image: i}}, old: {{image: i}}, {}",
+        job(1)
+    )));
+    let last = file(&format!(
+        "db: {{image: j}}, web: {{image: i, scale: 2}}, new: {{image: i}}, {}",
+        job(2)
+    ));
     fixture.deploy(&last);
     fixture.deploy(&last);
     let plan = roll_back(&fixture);
@@ -142,21 +250,34 @@ fn a_rollback_goes_back_beyond_all_deployments_that_failed() {
     let mut fixture = Fixture::new();
     fixture.deploy(&file("a: {image: i}"));
     for replicas in [2, 3] {
-        let plan = fixture.plan(&file(&format!("a: {{image: i, scale: {replicas}}}"))).unwrap();
+        let plan = fixture
+            .plan(&file(&format!("a: {{image: i, scale: {replicas}}}")))
+            .unwrap();
         fixture.apply(&plan);
     }
     let plan = roll_back(&fixture);
-    assert_eq!(plan.describe(), ["update service s_a: Mode.Replicated.Replicas: 3 -> 1"]);
+    assert_eq!(
+        plan.describe(),
+        ["update service s_a: Mode.Replicated.Replicas: 3 -> 1"]
+    );
     assert_eq!(plan.services[0].action, Action::Update);
 }
 
 #[test]
 fn a_deployment_or_a_rollback_that_ends_a_standby_says_so() {
-    let with = |labels: &str| file(&format!("db: {{image: i, volumes: ['data:/d'], deploy: {{labels: [{labels}]}}}}"));
+    let with = |labels: &str| {
+        file(&format!(
+            "db: {{image: i, volumes: ['data:/d'], deploy: {{labels: [{labels}]}}}}"
+        ))
+    };
     let mut fixture = Fixture::new();
     fixture.deploy(&with(""));
     fixture.deploy(&with("shoal.standby=1m"));
-    let warns = |plan: Plan| plan.warnings.iter().any(|line| line.starts_with("s_db loses the standby copy"));
+    let warns = |plan: Plan| {
+        plan.warnings
+            .iter()
+            .any(|line| line.starts_with("s_db loses the standby copy"))
+    };
     assert!(warns(fixture.plan(&with("")).unwrap()));
     assert!(warns(roll_back(&fixture)));
     assert!(!warns(fixture.plan(&with("shoal.standby=2m")).unwrap()));

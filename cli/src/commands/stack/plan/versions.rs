@@ -37,26 +37,48 @@ pub(crate) fn defined(stack: &Stack) -> impl Iterator<Item = (Kind, &FileBody)> 
 }
 
 fn first_name(file: &File) -> &String {
-    file.spec.labels.get(VERSION_OF_LABEL).unwrap_or(&file.spec.name)
+    file.spec
+        .labels
+        .get(VERSION_OF_LABEL)
+        .unwrap_or(&file.spec.name)
 }
 
 fn number(file: &File) -> u32 {
-    let suffix = file.spec.name.rsplit_once(".v").filter(|_| file.spec.labels.contains_key(VERSION_OF_LABEL));
-    suffix.and_then(|(_, number)| number.parse().ok()).unwrap_or(1)
+    let suffix = file
+        .spec
+        .name
+        .rsplit_once(".v")
+        .filter(|_| file.spec.labels.contains_key(VERSION_OF_LABEL));
+    suffix
+        .and_then(|(_, number)| number.parse().ok())
+        .unwrap_or(1)
 }
 
 impl<'a> Versions<'a> {
     pub(crate) fn new(cluster: &'a Cluster) -> Self {
         let mut by_name: BTreeMap<(Kind, &str), Vec<&File>> = BTreeMap::new();
         for ((kind, _), file) in &cluster.files {
-            by_name.entry((*kind, first_name(file))).or_default().push(file);
+            by_name
+                .entry((*kind, first_name(file)))
+                .or_default()
+                .push(file);
         }
-        by_name.values_mut().for_each(|versions| versions.sort_by_key(|file| number(file)));
+        by_name
+            .values_mut()
+            .for_each(|versions| versions.sort_by_key(|file| number(file)));
         let used = cluster.services.values().flat_map(|service| {
             let stack = service.spec.labels.get(NAMESPACE_LABEL);
-            service.spec.task_template.container_spec.files().map(move |file| (stack, file.id))
+            service
+                .spec
+                .task_template
+                .container_spec
+                .files()
+                .map(move |file| (stack, file.id))
         });
-        Self { by_name, used: used.collect() }
+        Self {
+            by_name,
+            used: used.collect(),
+        }
     }
 
     /// Returns the versions of a secret or config, oldest first.
@@ -66,7 +88,10 @@ impl<'a> Versions<'a> {
 
     /// Returns the version that its own stack uses, or else the newest.
     fn current(&self, kind: Kind, name: &'a str) -> Option<&'a File> {
-        let is_used = |file: &&File| self.used.contains(&(file.spec.labels.get(NAMESPACE_LABEL), &file.id));
+        let is_used = |file: &&File| {
+            self.used
+                .contains(&(file.spec.labels.get(NAMESPACE_LABEL), &file.id))
+        };
         self.of(kind, name).iter().copied().max_by_key(is_used)
     }
 }
@@ -80,56 +105,95 @@ pub(super) fn choose(stack: &Stack, cluster: &Cluster, plan: &mut Plan) -> Chose
             continue;
         }
         let stored = versions.of(kind, &wanted.name);
-        let is_same =
-            |file: &&&File| cluster.unchanged_files.contains(&file.id) && file.spec.templating == wanted.templating;
+        let is_same = |file: &&&File| {
+            cluster.unchanged_files.contains(&file.id) && file.spec.templating == wanted.templating
+        };
         let same = stored.iter().rfind(is_same);
         let mut body = wanted.clone();
         if let Some(file) = same {
             body.name.clone_from(&file.spec.name);
         } else if let Some(last) = stored.last() {
-            let mut names =
-                (u64::from(number(last)) + 1..).map(|next| suffixed_name(&wanted.name, &format!(".v{next}")));
-            body.name = names.find(|name| cluster.file(kind, name).is_none()).expect("a cluster has fewer objects");
+            let mut names = (u64::from(number(last)) + 1..)
+                .map(|next| suffixed_name(&wanted.name, &format!(".v{next}")));
+            body.name = names
+                .find(|name| cluster.file(kind, name).is_none())
+                .expect("a cluster has fewer objects");
         }
         if body.name != wanted.name {
-            body.labels.insert(VERSION_OF_LABEL.to_owned(), wanted.name.clone());
+            body.labels
+                .insert(VERSION_OF_LABEL.to_owned(), wanted.name.clone());
         }
         chosen.insert((kind, wanted.name.clone()), body.name.clone());
         match same {
             None => plan.new_files.push((kind, body)),
             Some(file) if file.spec.labels == body.labels => {}
-            Some(&file) => plan.relabelled_files.push((kind, File { spec: body, ..file.clone() })),
+            Some(&file) => plan.relabelled_files.push((
+                kind,
+                File {
+                    spec: body,
+                    ..file.clone()
+                },
+            )),
         }
     }
-    for used in stack.services.iter().flat_map(|service| service.spec.task_template.container_spec.files()) {
+    for used in stack
+        .services
+        .iter()
+        .flat_map(|service| service.spec.task_template.container_spec.files())
+    {
         if let Some(external) = versions.current(used.kind, used.name) {
-            chosen.entry((used.kind, used.name.to_owned())).or_insert_with(|| external.spec.name.clone());
+            chosen
+                .entry((used.kind, used.name.to_owned()))
+                .or_insert_with(|| external.spec.name.clone());
         }
     }
     chosen
 }
 
 /// Returns the kind, name and ID in each of a spec's references to secrets and configs.
-pub(crate) fn references(spec: &mut ServiceSpec) -> impl Iterator<Item = (Kind, &mut String, &mut String)> {
+pub(crate) fn references(
+    spec: &mut ServiceSpec,
+) -> impl Iterator<Item = (Kind, &mut String, &mut String)> {
     let container = &mut spec.task_template.container_spec;
-    let secrets = container.secrets.iter_mut().map(|one| (Kind::Secret, &mut one.secret_name, &mut one.secret_id));
-    secrets.chain(container.configs.iter_mut().map(|one| (Kind::Config, &mut one.config_name, &mut one.config_id)))
+    let secrets = container
+        .secrets
+        .iter_mut()
+        .map(|one| (Kind::Secret, &mut one.secret_name, &mut one.secret_id));
+    secrets.chain(
+        container
+            .configs
+            .iter_mut()
+            .map(|one| (Kind::Config, &mut one.config_name, &mut one.config_id)),
+    )
 }
 
 /// Returns the IDs of the secrets and configs that a spec mounts or takes certificates from.
-pub(crate) fn used_ids<'a>(spec: &'a ServiceSpec, cluster: &'a Cluster) -> impl Iterator<Item = &'a str> {
-    let for_tls = labels::secrets(&spec.labels).filter_map(|name| Some(cluster.file(Kind::Secret, name)?.id.as_str()));
-    spec.task_template.container_spec.files().map(|file| file.id).chain(for_tls)
+pub(crate) fn used_ids<'a>(
+    spec: &'a ServiceSpec,
+    cluster: &'a Cluster,
+) -> impl Iterator<Item = &'a str> {
+    let for_tls = labels::secrets(&spec.labels)
+        .filter_map(|name| Some(cluster.file(Kind::Secret, name)?.id.as_str()));
+    spec.task_template
+        .container_spec
+        .files()
+        .map(|file| file.id)
+        .chain(for_tls)
 }
 
 /// Points a spec's references to the chosen versions.
 pub(super) fn resolve(spec: &mut ServiceSpec, chosen: &Chosen, cluster: &Cluster) {
-    labels::rename_secrets(&mut spec.labels, |name| chosen.get(&(Kind::Secret, name.to_owned())).cloned());
+    labels::rename_secrets(&mut spec.labels, |name| {
+        chosen.get(&(Kind::Secret, name.to_owned())).cloned()
+    });
     for (kind, name, id) in references(spec) {
         if let Some(version) = chosen.get(&(kind, name.clone())) {
             name.clone_from(version);
         }
-        cluster.file(kind, name).map_or(PLACEHOLDER_ID, |file| &file.id).clone_into(id);
+        cluster
+            .file(kind, name)
+            .map_or(PLACEHOLDER_ID, |file| &file.id)
+            .clone_into(id);
     }
 }
 
@@ -142,12 +206,20 @@ pub(super) fn unused<'a>(
     cluster: &Cluster,
 ) -> Vec<Removal> {
     let needed: BTreeSet<&str> = needed.flat_map(|spec| used_ids(spec, cluster)).collect();
-    let is_obsolete = |kind: Kind, file: &File| match chosen.get(&(kind, first_name(file).clone())) {
+    let is_obsolete = |kind: Kind, file: &File| match chosen.get(&(kind, first_name(file).clone()))
+    {
         Some(current) => *current != file.spec.name,
         None => file.spec.labels.contains_key(SOURCE_LABEL),
     };
-    let own = cluster.files.iter().filter(|(_, file)| belongs(&file.spec.labels, stack));
+    let own = cluster
+        .files
+        .iter()
+        .filter(|(_, file)| belongs(&file.spec.labels, stack));
     own.filter(|((kind, _), file)| is_obsolete(*kind, file) && !needed.contains(&*file.id))
-        .map(|((kind, name), file)| Removal { kind: kind.name(), name: name.clone(), id: file.id.clone() })
+        .map(|((kind, name), file)| Removal {
+            kind: kind.name(),
+            name: name.clone(),
+            id: file.id.clone(),
+        })
         .collect()
 }

@@ -30,7 +30,11 @@ impl NetworkNames {
     pub(super) fn new(networks: &[ObjectView]) -> Self {
         let named = |network: &ObjectView| {
             let name_and_id = (network.head.name.clone(), network.id);
-            names_in_engine(network).into_iter().flatten().map(|name| (name, name_and_id.clone())).collect::<Vec<_>>()
+            names_in_engine(network)
+                .into_iter()
+                .flatten()
+                .map(|name| (name, name_and_id.clone()))
+                .collect::<Vec<_>>()
         };
         Self(networks.iter().flat_map(named).collect())
     }
@@ -48,10 +52,20 @@ impl NetworkNames {
     pub(super) fn engine_uri(&self, uri: &Uri) -> Uri {
         with_filter(uri, "network", |values| {
             for value in std::mem::take(values) {
-                let is_match = |(name, id): &(String, ObjectId)| *name == value || id.to_string().starts_with(&value);
-                let matched: Vec<String> =
-                    self.0.iter().filter(|(_, network)| is_match(network)).map(|(engine, _)| engine.clone()).collect();
-                values.extend(if matched.is_empty() { BTreeSet::from([value]) } else { matched.into_iter().collect() });
+                let is_match = |(name, id): &(String, ObjectId)| {
+                    *name == value || id.to_string().starts_with(&value)
+                };
+                let matched: Vec<String> = self
+                    .0
+                    .iter()
+                    .filter(|(_, network)| is_match(network))
+                    .map(|(engine, _)| engine.clone())
+                    .collect();
+                values.extend(if matched.is_empty() {
+                    BTreeSet::from([value])
+                } else {
+                    matched.into_iter().collect()
+                });
             }
         })
     }
@@ -59,10 +73,14 @@ impl NetworkNames {
     /// Returns the engine's response about one or more containers with the users' names for networks; `None` if there
     /// is nothing to change.
     pub(super) fn translate_response(&self, response: &[u8]) -> Option<String> {
-        let text = str::from_utf8(response).ok().filter(|text| text.contains(NETWORK_NAME_PREFIX))?;
+        let text = str::from_utf8(response)
+            .ok()
+            .filter(|text| text.contains(NETWORK_NAME_PREFIX))?;
         let mut translated: Value = serde_json::from_str(text).ok()?;
         match &mut translated {
-            Value::Array(containers) => containers.iter_mut().for_each(|container| self.translate_container(container)),
+            Value::Array(containers) => containers
+                .iter_mut()
+                .for_each(|container| self.translate_container(container)),
             container => self.translate_container(container),
         }
         Some(translated.to_string())
@@ -77,7 +95,10 @@ impl NetworkNames {
         if let Some((name, mode)) = matched {
             *mode = name.into();
         }
-        let Some(Value::Object(networks)) = container.pointer_mut("/NetworkSettings/Networks") else { return };
+        let Some(Value::Object(networks)) = container.pointer_mut("/NetworkSettings/Networks")
+        else {
+            return;
+        };
         for (engine_name, mut settings) in std::mem::take(networks) {
             match self.0.get(&engine_name) {
                 Some((name, id)) => {
@@ -93,34 +114,63 @@ impl NetworkNames {
 
 /// Returns the names that a network may have in the engine; `None` if the network's record cannot be read.
 pub(super) fn names_in_engine(network: &ObjectView) -> Option<[String; 2]> {
-    let block = codec::decode::<NetworkState>(&network.data).ok()?.block_in_use()?;
+    let block = codec::decode::<NetworkState>(&network.data)
+        .ok()?
+        .block_in_use()?;
     Some(engine_names(network.id, &network.head.name, block.subnet))
 }
 
 /// Returns a URI with changed values of one filter. Returns it unchanged if the filters are malformed, so that the
 /// engine refuses them.
 pub(crate) fn with_filter(uri: &Uri, key: &str, change: impl FnOnce(&mut BTreeSet<String>)) -> Uri {
-    let Ok(Query(query)) = Query::<FilterQuery>::try_from_uri(uri) else { return uri.clone() };
-    let text = query.filters.filter(|text| !text.is_empty()).unwrap_or_else(|| "{}".to_owned());
-    let Ok(Some(filters)) = serde_json::from_str::<Option<BTreeMap<String, FilterValues>>>(&text) else {
+    let Ok(Query(query)) = Query::<FilterQuery>::try_from_uri(uri) else {
         return uri.clone();
     };
-    let mut filters: BTreeMap<String, BTreeSet<String>> =
-        filters.into_iter().map(|(key, values)| (key, values.into())).collect();
+    let text = query
+        .filters
+        .filter(|text| !text.is_empty())
+        .unwrap_or_else(|| "{}".to_owned());
+    let Ok(Some(filters)) = serde_json::from_str::<Option<BTreeMap<String, FilterValues>>>(&text)
+    else {
+        return uri.clone();
+    };
+    let mut filters: BTreeMap<String, BTreeSet<String>> = filters
+        .into_iter()
+        .map(|(key, values)| (key, values.into()))
+        .collect();
     let values = filters.entry(key.to_owned()).or_default();
     let before = values.clone();
     change(values);
     if *values == before {
         return uri.clone();
     }
-    let to_map = |values: BTreeSet<String>| values.into_iter().map(|value| (value, true)).collect::<BTreeMap<_, _>>();
-    let filters: BTreeMap<_, _> = filters.into_iter().map(|(key, values)| (key, to_map(values))).collect();
-    let others = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.starts_with("filters="));
+    let to_map = |values: BTreeSet<String>| {
+        values
+            .into_iter()
+            .map(|value| (value, true))
+            .collect::<BTreeMap<_, _>>()
+    };
+    let filters: BTreeMap<_, _> = filters
+        .into_iter()
+        .map(|(key, values)| (key, to_map(values)))
+        .collect();
+    let others = uri
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .filter(|pair| !pair.starts_with("filters="));
     let others: Vec<&str> = others.filter(|pair| !pair.is_empty()).collect();
-    let query =
-        [others.join("&"), format!("filters={}", utf8_percent_encode(&json!(filters).to_string(), NON_ALPHANUMERIC))]
-            .join("&");
-    format!("{}?{}", uri.path(), query.trim_start_matches('&')).parse().unwrap_or_else(|_| uri.clone())
+    let query = [
+        others.join("&"),
+        format!(
+            "filters={}",
+            utf8_percent_encode(&json!(filters).to_string(), NON_ALPHANUMERIC)
+        ),
+    ]
+    .join("&");
+    format!("{}?{}", uri.path(), query.trim_start_matches('&'))
+        .parse()
+        .unwrap_or_else(|_| uri.clone())
 }
 
 #[derive(Deserialize)]
@@ -139,9 +189,11 @@ enum FilterValues {
 impl From<FilterValues> for BTreeSet<String> {
     fn from(values: FilterValues) -> Self {
         match values {
-            FilterValues::Map(values) => {
-                values.into_iter().filter(|(_, is_enabled)| *is_enabled).map(|(value, _)| value).collect()
-            }
+            FilterValues::Map(values) => values
+                .into_iter()
+                .filter(|(_, is_enabled)| *is_enabled)
+                .map(|(value, _)| value)
+                .collect(),
             FilterValues::List(values) => values,
         }
     }
@@ -166,12 +218,22 @@ impl CreateBody {
         let mode = if mode.is_null() { "" } else { mode.as_str()? }.to_owned();
         let mut networking = take_object(&mut body, "NetworkingConfig")?;
         let endpoints = take_object(&mut networking, "EndpointsConfig")?;
-        Some(Self { body, host, mode, networking, endpoints })
+        Some(Self {
+            body,
+            host,
+            mode,
+            networking,
+            endpoints,
+        })
     }
 
     /// Returns the names of all networks that the container is to be connected to.
     pub(super) fn networks(&self) -> impl Iterator<Item = &str> {
-        let others = self.endpoints.keys().map(String::as_str).filter(|name| *name != self.mode);
+        let others = self
+            .endpoints
+            .keys()
+            .map(String::as_str)
+            .filter(|name| *name != self.mode);
         std::iter::once(self.mode.as_str()).chain(others)
     }
 
@@ -190,34 +252,57 @@ impl CreateBody {
     ) -> Value {
         for (name, (attachment, engine_name)) in attachments {
             let endpoint = self.endpoints.remove(name).unwrap_or_default();
-            self.endpoints.insert(engine_name.clone(), with_reserved_address(endpoint, attachment, node));
+            self.endpoints.insert(
+                engine_name.clone(),
+                with_reserved_address(endpoint, attachment, node),
+            );
         }
         // The engine forwards queries for unknown names to the first DNS server, which is the node. The node forwards
         // them to the container's own servers.
-        let user_dns =
-            json::take(&mut self.host, "Dns").and_then(|user_dns| user_dns.as_array().cloned()).unwrap_or_default();
-        let gateway = attachments.values().next().map(|(attachment, _)| json!(attachment.gateway));
-        self.host.insert("Dns".to_owned(), gateway.into_iter().chain(user_dns).collect());
-        let user_dns =
-            Dns { search: self.take_strings("DnsSearch"), options: self.take_strings("DnsOptions"), ..Dns::default() };
-        let dns =
-            machine.prefer_services_in_docker(&user_dns, attachments.values().map(|(attachment, _)| &*attachment.name));
+        let user_dns = json::take(&mut self.host, "Dns")
+            .and_then(|user_dns| user_dns.as_array().cloned())
+            .unwrap_or_default();
+        let gateway = attachments
+            .values()
+            .next()
+            .map(|(attachment, _)| json!(attachment.gateway));
+        self.host.insert(
+            "Dns".to_owned(),
+            gateway.into_iter().chain(user_dns).collect(),
+        );
+        let user_dns = Dns {
+            search: self.take_strings("DnsSearch"),
+            options: self.take_strings("DnsOptions"),
+            ..Dns::default()
+        };
+        let dns = machine.prefer_services_in_docker(
+            &user_dns,
+            attachments
+                .values()
+                .map(|(attachment, _)| &*attachment.name),
+        );
         for (name, texts) in [("DnsSearch", dns.search), ("DnsOptions", dns.options)] {
             if !texts.is_empty() {
                 self.host.insert(name.to_owned(), texts.into());
             }
         }
-        let mode = attachments.get(&self.mode).map_or(self.mode, |(_, engine_name)| engine_name.clone());
+        let mode = attachments
+            .get(&self.mode)
+            .map_or(self.mode, |(_, engine_name)| engine_name.clone());
         self.host.insert("NetworkMode".to_owned(), mode.into());
-        self.networking.insert("EndpointsConfig".to_owned(), self.endpoints.into());
+        self.networking
+            .insert("EndpointsConfig".to_owned(), self.endpoints.into());
         self.body.insert("HostConfig".to_owned(), self.host.into());
-        self.body.insert("NetworkingConfig".to_owned(), self.networking.into());
+        self.body
+            .insert("NetworkingConfig".to_owned(), self.networking.into());
         self.body.into()
     }
 
     /// Removes a list of strings from `HostConfig`. A malformed one stays there, for the engine to report.
     fn take_strings(&mut self, name: &str) -> Vec<String> {
-        let Some(value) = json::take(&mut self.host, name) else { return Vec::new() };
+        let Some(value) = json::take(&mut self.host, name) else {
+            return Vec::new();
+        };
         serde_json::from_value::<Option<Vec<String>>>(value.clone()).map_or_else(
             |_| {
                 self.host.insert(name.to_owned(), value);
@@ -241,19 +326,31 @@ fn take_object(of: &mut Map<String, Value>, name: &str) -> Option<Map<String, Va
 pub(super) fn has_static_address(endpoint: &Value) -> bool {
     let mut endpoint = endpoint.as_object().cloned().unwrap_or_default();
     let mut addresses = take_object(&mut endpoint, "IPAMConfig").unwrap_or_default();
-    let mut is_chosen = |name| json::take(&mut addresses, name).is_some_and(|address| !json::is_zero(&address));
+    let mut is_chosen =
+        |name| json::take(&mut addresses, name).is_some_and(|address| !json::is_zero(&address));
     is_chosen("IPv4Address") || is_chosen("IPv6Address")
 }
 
 /// Returns a connection's settings with the reserved address and the ID of the node that reserved it.
-pub(super) fn with_reserved_address(endpoint: Value, attachment: &Attachment, node: NodeId) -> Value {
-    let mut endpoint = if let Value::Object(endpoint) = endpoint { endpoint } else { Map::new() };
+pub(super) fn with_reserved_address(
+    endpoint: Value,
+    attachment: &Attachment,
+    node: NodeId,
+) -> Value {
+    let mut endpoint = if let Value::Object(endpoint) = endpoint {
+        endpoint
+    } else {
+        Map::new()
+    };
     let mut addresses = take_object(&mut endpoint, "IPAMConfig").unwrap_or_default();
     json::take(&mut addresses, "IPv4Address");
     json::take(&mut addresses, "IPv6Address");
     addresses.insert("IPv4Address".to_owned(), json!(attachment.address));
     if let Some(ipv6) = attachment.ipv6 {
-        addresses.insert("IPv6Address".to_owned(), json!(ipv6.ipv6_of(attachment.address)));
+        addresses.insert(
+            "IPv6Address".to_owned(),
+            json!(ipv6.ipv6_of(attachment.address)),
+        );
     }
     let mut options = take_object(&mut endpoint, "DriverOpts").unwrap_or_default();
     options.insert(LABEL_NODE.to_owned(), node.to_string().into());
@@ -272,7 +369,10 @@ mod tests {
     const ENGINE_NAME: &str = "shoal-skynet-1";
 
     fn names() -> NetworkNames {
-        NetworkNames(BTreeMap::from([(ENGINE_NAME.to_owned(), ("skynet".to_owned(), NETWORK))]))
+        NetworkNames(BTreeMap::from([(
+            ENGINE_NAME.to_owned(),
+            ("skynet".to_owned(), NETWORK),
+        )]))
     }
 
     fn attachments(name: &str) -> BTreeMap<String, (Attachment, String)> {
@@ -292,9 +392,9 @@ mod tests {
     #[test]
     fn a_container_is_created_in_the_engines_network() {
         let addresses = json!({"IPv4Address": "10.0.1.9", "IPv6Address": "fd00:1::a00:109"});
-        let attachment = json!({"IPAMConfig": addresses, "DriverOpts": {LABEL_NODE: NodeId(7).to_string()}});
-        let aliases =
-            json!({"Aliases": ["x"], "IPAMConfig": attachment["IPAMConfig"], "DriverOpts": attachment["DriverOpts"]});
+        let attachment =
+            json!({"IPAMConfig": addresses, "DriverOpts": {LABEL_NODE: NodeId(7).to_string()}});
+        let aliases = json!({"Aliases": ["x"], "IPAMConfig": attachment["IPAMConfig"], "DriverOpts": attachment["DriverOpts"]});
         for (name, body, networks, want) in [
             (
                 "as Docker's client sends it",
@@ -329,9 +429,18 @@ mod tests {
         ] {
             let creation = CreateBody::parse(body.to_string().as_bytes()).unwrap();
             assert_eq!(creation.networks().collect::<Vec<_>>(), networks, "{name}");
-            assert_eq!(creation.connect(&attachments("skynet"), NodeId(7), ResolvConf::default()), want, "{name}");
+            assert_eq!(
+                creation.connect(&attachments("skynet"), NodeId(7), ResolvConf::default()),
+                want,
+                "{name}"
+            );
         }
-        for body in ["", "[]", r#"{"HostConfig": 1}"#, r#"{"HostConfig": {"NetworkMode": {}}}"#] {
+        for body in [
+            "",
+            "[]",
+            r#"{"HostConfig": 1}"#,
+            r#"{"HostConfig": {"NetworkMode": {}}}"#,
+        ] {
             assert!(CreateBody::parse(body.as_bytes()).is_none(), "{body}");
         }
     }
@@ -355,35 +464,67 @@ mod tests {
         let attachment = json!({"NetworkID": "", "IPAddress": "10.0.1.9"});
         let translated = json!({"NetworkID": NETWORK.to_string(), "IPAddress": "10.0.1.9"});
         for (mode, want_mode, want) in [
-            (ENGINE_NAME, "skynet", json!({"skynet": translated, "own": {}})),
-            ("bridge", "bridge", json!({"skynet": translated, "own": {}, "bridge": {}})),
+            (
+                ENGINE_NAME,
+                "skynet",
+                json!({"skynet": translated, "own": {}}),
+            ),
+            (
+                "bridge",
+                "bridge",
+                json!({"skynet": translated, "own": {}, "bridge": {}}),
+            ),
         ] {
             let networks = json!({ENGINE_NAME: attachment, "own": {}, "bridge": {}});
-            let container =
-                json!({"HostConfig": {"NetworkMode": mode}, "NetworkSettings": {"Networks": networks, "Ports": {}}});
-            let want =
-                json!({"HostConfig": {"NetworkMode": want_mode}, "NetworkSettings": {"Networks": want, "Ports": {}}});
-            assert_eq!(names().translate_response(container.to_string().as_bytes()), Some(want.to_string()));
+            let container = json!({"HostConfig": {"NetworkMode": mode}, "NetworkSettings": {"Networks": networks, "Ports": {}}});
+            let want = json!({"HostConfig": {"NetworkMode": want_mode}, "NetworkSettings": {"Networks": want, "Ports": {}}});
+            assert_eq!(
+                names().translate_response(container.to_string().as_bytes()),
+                Some(want.to_string())
+            );
             assert_eq!(
                 names().translate_response(json!([container, 1]).to_string().as_bytes()),
                 Some(json!([want, 1]).to_string())
             );
         }
-        assert_eq!(names().translate_response(br#"{"HostConfig": {"NetworkMode": "own"}}"#), None);
+        assert_eq!(
+            names().translate_response(br#"{"HostConfig": {"NetworkMode": "own"}}"#),
+            None
+        );
     }
 
     #[test]
     fn filters_name_the_engines_networks() {
         let escape = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
-        let translate =
-            |query: &str| names().engine_uri(&format!("/v1.41/containers/json{query}").parse().unwrap()).to_string();
-        let want = format!("/v1.41/containers/json?all=1&filters={}", escape(r#"{"network":{"shoal-skynet-1":true}}"#));
-        for filters in [r#"{"network":["skynet"]}"#, r#"{"network":{"skynet":true,"x":false}}"#] {
-            assert_eq!(translate(&format!("?filters={}&all=1", escape(filters))), want, "{filters}");
+        let translate = |query: &str| {
+            names()
+                .engine_uri(&format!("/v1.41/containers/json{query}").parse().unwrap())
+                .to_string()
+        };
+        let want = format!(
+            "/v1.41/containers/json?all=1&filters={}",
+            escape(r#"{"network":{"shoal-skynet-1":true}}"#)
+        );
+        for filters in [
+            r#"{"network":["skynet"]}"#,
+            r#"{"network":{"skynet":true,"x":false}}"#,
+        ] {
+            assert_eq!(
+                translate(&format!("?filters={}&all=1", escape(filters))),
+                want,
+                "{filters}"
+            );
         }
-        let local = format!("?filters={}", escape(r#"{"label":["a=b"],"network":["own"]}"#));
+        let local = format!(
+            "?filters={}",
+            escape(r#"{"label":["a=b"],"network":["own"]}"#)
+        );
         for query in [&local, "?all=1", "?filters=x"] {
-            assert_eq!(translate(query), format!("/v1.41/containers/json{query}"), "it names none of the cluster's");
+            assert_eq!(
+                translate(query),
+                format!("/v1.41/containers/json{query}"),
+                "it names none of the cluster's"
+            );
         }
     }
 }

@@ -25,14 +25,29 @@ pub(super) async fn create(
     let id = hex::encode(rand::random::<[u8; 32]>());
     let networks = requested.networks()?;
     api.container_manager().await?;
-    let image = api.backend.inventory().await?.image(requested.image()).await?;
-    let mut new =
-        requested.container(id.clone(), name, &networks, &image.config, api.inherited_mounts(&requested).await?)?;
+    let image = api
+        .backend
+        .inventory()
+        .await?
+        .image(requested.image())
+        .await?;
+    let mut new = requested.container(
+        id.clone(),
+        name,
+        &networks,
+        &image.config,
+        api.inherited_mounts(&requested).await?,
+    )?;
     let (endpoints, reserved) = api.reserve_endpoints(&networks.networks).await?;
     new.endpoints = endpoints;
-    let created = api.run_detached(|manager| async move { manager.create(new).await }).await;
+    let created = api
+        .run_detached(|manager| async move { manager.create(new).await })
+        .await;
     api.release_on_error(created, reserved).await?;
-    Ok((StatusCode::CREATED, Json(json!({"Id": id, "Warnings": requested.warnings()}))))
+    Ok((
+        StatusCode::CREATED,
+        Json(json!({"Id": id, "Warnings": requested.warnings()})),
+    ))
 }
 
 impl Api {
@@ -42,9 +57,20 @@ impl Api {
         for (name, read_only) in requested.volumes_from() {
             let other = self.container(name).await?;
             // The mounts of a task include its secrets, and volumes that are removed with it.
-            other.standalone.as_ref().ok_or_else(|| managed_by_service(&other, "mount the volumes of"))?;
-            let shared = other.plan.spec.mounts.into_iter().filter(|mount| mount.kind != MountKind::Tmpfs);
-            mounts.extend(shared.map(|mount| Mount { read_only: mount.read_only || read_only, ..mount }));
+            other
+                .standalone
+                .as_ref()
+                .ok_or_else(|| managed_by_service(&other, "mount the volumes of"))?;
+            let shared = other
+                .plan
+                .spec
+                .mounts
+                .into_iter()
+                .filter(|mount| mount.kind != MountKind::Tmpfs);
+            mounts.extend(shared.map(|mount| Mount {
+                read_only: mount.read_only || read_only,
+                ..mount
+            }));
         }
         Ok(mounts)
     }

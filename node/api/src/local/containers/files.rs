@@ -38,17 +38,26 @@ pub(crate) async fn archive(
     Path(name): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let Query(query) =
-        Query::<CopyQuery>::try_from_uri(request.uri()).map_err(|error| ApiError::invalid(error.body_text()))?;
+    let Query(query) = Query::<CopyQuery>::try_from_uri(request.uri())
+        .map_err(|error| ApiError::invalid(error.body_text()))?;
     let path = query.path;
     if path.is_empty() {
         return Err(ApiError::invalid("bad parameter: path cannot be empty"));
     }
     let inventory = api.backend.inventory().await?;
-    let task = containers::find(inventory.containers(false).await?, &name)?.plan.task;
-    let missing =
-        || ApiError::new(StatusCode::NOT_FOUND, format!("Could not find the file {path} in container {name}"));
-    let status = inventory.stat_path(task, &path).await?.ok_or_else(missing)?;
+    let task = containers::find(inventory.containers(false).await?, &name)?
+        .plan
+        .task;
+    let missing = || {
+        ApiError::new(
+            StatusCode::NOT_FOUND,
+            format!("Could not find the file {path} in container {name}"),
+        )
+    };
+    let status = inventory
+        .stat_path(task, &path)
+        .await?
+        .ok_or_else(missing)?;
     let stat_header = [(PATH_STAT_HEADER, encode_path_stat(&status))];
     match *request.method() {
         Method::HEAD => Ok(stat_header.into_response()),
@@ -57,13 +66,22 @@ pub(crate) async fn archive(
                 no_overwrite_dir_non_dir: is_true(query.no_overwrite_dir_non_dir.as_deref()),
                 copy_uid_gid: is_true(query.copy_uid_gid.as_deref()),
             };
-            let archive = request.into_body().into_data_stream().map_err(io::Error::other).boxed();
+            let archive = request
+                .into_body()
+                .into_data_stream()
+                .map_err(io::Error::other)
+                .boxed();
             inventory.copy_in(task, &path, archive, options).await?;
             Ok(StatusCode::OK.into_response())
         }
         _ => {
             let archive = Body::from_stream(inventory.copy_out(task, &path).await?);
-            Ok((stat_header, [(header::CONTENT_TYPE, "application/x-tar")], archive).into_response())
+            Ok((
+                stat_header,
+                [(header::CONTENT_TYPE, "application/x-tar")],
+                archive,
+            )
+                .into_response())
         }
     }
 }
@@ -80,18 +98,37 @@ pub(crate) async fn changes(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<Json<Option<Vec<FilesystemChange>>>, ApiError> {
-    let changes = api.backend.inventory().await?.changes(api.container(&name).await?.plan.task).await?;
+    let changes = api
+        .backend
+        .inventory()
+        .await?
+        .changes(api.container(&name).await?.plan.task)
+        .await?;
     let show = |Change { path, kind }| FilesystemChange {
         path: format!("/{}", String::from_utf8_lossy(&path)),
         kind: kind as u8,
     };
-    Ok(Json((!changes.is_empty()).then(|| changes.into_iter().map(show).collect())))
+    Ok(Json(
+        (!changes.is_empty()).then(|| changes.into_iter().map(show).collect()),
+    ))
 }
 
 /// `GET /containers/{id}/export`.
-pub(crate) async fn export(State(api): State<Api>, Path(name): Path<String>) -> Result<Response, ApiError> {
-    let archive = api.backend.inventory().await?.export(api.container(&name).await?.plan.task).await?;
-    Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(archive)).into_response())
+pub(crate) async fn export(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<Response, ApiError> {
+    let archive = api
+        .backend
+        .inventory()
+        .await?
+        .export(api.container(&name).await?.plan.task)
+        .await?;
+    Ok((
+        [(header::CONTENT_TYPE, "application/x-tar")],
+        Body::from_stream(archive),
+    )
+        .into_response())
 }
 
 fn encode_path_stat(status: &PathStatus) -> String {
@@ -117,7 +154,10 @@ fn go_mode(mode: u32) -> u32 {
         FileType::RegularFile | FileType::Unknown => 0,
     };
     let special = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
-    special.iter().filter(|(bit, _)| mode & bit != 0).fold(kind | mode & 0o777, |all, (_, flag)| all | flag)
+    special
+        .iter()
+        .filter(|(bit, _)| mode & bit != 0)
+        .fold(kind | mode & 0o777, |all, (_, flag)| all | flag)
 }
 
 #[cfg(test)]

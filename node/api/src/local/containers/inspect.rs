@@ -23,7 +23,10 @@ pub(super) async fn inspect(
     Query(query): Query<InspectQuery>,
 ) -> Result<Json<Value>, ApiError> {
     let inventory = api.backend.inventory().await?;
-    let container = find(inventory.containers(is_true(query.size.as_deref())).await?, &name)?;
+    let container = find(
+        inventory.containers(is_true(query.size.as_deref())).await?,
+        &name,
+    )?;
     Ok(Json(render::container(&container)))
 }
 

@@ -14,10 +14,19 @@ use crate::{Api, ApiError, render};
 
 /// The supported keys of `filters` in container listings.
 const FILTERS: [&str; 12] = [
-    "ancestor", "before", "exited", "health", "id", "is-task", "label", "name", "network", "since", "status", "volume",
+    "ancestor", "before", "exited", "health", "id", "is-task", "label", "name", "network", "since",
+    "status", "volume",
 ];
 /// Docker's container states. Containers here only have five of them.
-const STATES: [&str; 7] = ["created", "dead", "exited", "paused", "removing", "restarting", "running"];
+const STATES: [&str; 7] = [
+    "created",
+    "dead",
+    "exited",
+    "paused",
+    "removing",
+    "restarting",
+    "running",
+];
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct ListQuery {
@@ -28,53 +37,91 @@ pub(crate) struct ListQuery {
 }
 
 /// `GET /containers/json`.
-pub(crate) async fn list(State(api): State<Api>, Query(query): Query<ListQuery>) -> Result<Json<Vec<Value>>, ApiError> {
+pub(crate) async fn list(
+    State(api): State<Api>,
+    Query(query): Query<ListQuery>,
+) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = Filters::parse(query.filters.as_deref(), &FILTERS)?;
     validate_filters(&filters)?;
     let inventory = api.backend.inventory().await?;
-    let limit = query.limit.and_then(|limit| usize::try_from(limit).ok()).filter(|limit| *limit > 0);
+    let limit = query
+        .limit
+        .and_then(|limit| usize::try_from(limit).ok())
+        .filter(|limit| *limit > 0);
     // As with Docker, `limit` and a filter for states include containers that do not run.
-    let all = is_true(query.all.as_deref()) || limit.is_some() || !filters.values("status").is_empty();
+    let all =
+        is_true(query.all.as_deref()) || limit.is_some() || !filters.values("status").is_empty();
     let ancestors = ancestors(inventory.as_ref(), &filters).await?;
     let mut found = inventory.containers(is_true(query.size.as_deref())).await?;
-    let created = |key| filters.values(key).iter().map(|name| Ok(find(found.clone(), name)?.created)).collect();
+    let created = |key| {
+        filters
+            .values(key)
+            .iter()
+            .map(|name| Ok(find(found.clone(), name)?.created))
+            .collect()
+    };
     let before: Result<Vec<_>, ApiError> = created("before");
     let since: Result<Vec<_>, ApiError> = created("since");
     let before = before?;
     let since = since?;
     found.retain(|container| {
-        (all || matches!(render::container_state(container), "running" | "paused" | "restarting"))
-            && before.iter().all(|time| container.created < *time)
+        (all || matches!(
+            render::container_state(container),
+            "running" | "paused" | "restarting"
+        )) && before.iter().all(|time| container.created < *time)
             && since.iter().all(|time| container.created > *time)
             && matches_filters(container, &filters)
-            && ancestors.as_ref().is_none_or(|images| images.contains(&container.image_id))
+            && ancestors
+                .as_ref()
+                .is_none_or(|images| images.contains(&container.image_id))
     });
     sort_newest_first(&mut found);
     found.truncate(limit.unwrap_or(usize::MAX));
     let now = api.backend.now();
-    Ok(Json(found.iter().map(|container| render::container_summary(container, now)).collect()))
+    Ok(Json(
+        found
+            .iter()
+            .map(|container| render::container_summary(container, now))
+            .collect(),
+    ))
 }
 
 /// Sorts containers as Docker lists them: newest first.
 pub(crate) fn sort_newest_first(containers: &mut [ContainerInfo]) {
-    containers.sort_by(|one, other| other.created.cmp(&one.created).then_with(|| one.id.cmp(&other.id)));
+    containers.sort_by(|one, other| {
+        other
+            .created
+            .cmp(&one.created)
+            .then_with(|| one.id.cmp(&other.id))
+    });
 }
 
 /// Refuses filter values that no container can match.
 fn validate_filters(filters: &Filters) -> Result<(), ApiError> {
-    let invalid = |key: &str, value: &str| ApiError::invalid(format!("invalid filter '{key}={value}'"));
+    let invalid =
+        |key: &str, value: &str| ApiError::invalid(format!("invalid filter '{key}={value}'"));
     let states = filters.values("status");
-    if let Some(state) = states.iter().find(|state| !STATES.contains(&state.as_str())) {
+    if let Some(state) = states
+        .iter()
+        .find(|state| !STATES.contains(&state.as_str()))
+    {
         return Err(invalid("status", state));
     }
-    if let Some(code) = filters.values("exited").iter().find(|code| code.parse::<i32>().is_err()) {
+    if let Some(code) = filters
+        .values("exited")
+        .iter()
+        .find(|code| code.parse::<i32>().is_err())
+    {
         return Err(invalid("exited", code));
     }
     Ok(())
 }
 
 /// Returns the IDs of the images that the `ancestor` filter allows; `None` without that filter.
-async fn ancestors(inventory: &dyn Inventory, filters: &Filters) -> Result<Option<Vec<String>>, ApiError> {
+async fn ancestors(
+    inventory: &dyn Inventory,
+    filters: &Filters,
+) -> Result<Option<Vec<String>>, ApiError> {
     let wanted = filters.values("ancestor");
     if wanted.is_empty() {
         return Ok(None);
@@ -110,7 +157,10 @@ fn matches_filters(container: &ContainerInfo, filters: &Filters) -> bool {
 
 fn is_in_network(container: &ContainerInfo, network: &str) -> bool {
     let is_match = |(name, settings): (&String, &Value)| {
-        name == network || settings["NetworkID"].as_str().is_some_and(|id| id.starts_with(network))
+        name == network
+            || settings["NetworkID"]
+                .as_str()
+                .is_some_and(|id| id.starts_with(network))
     };
     render::container_networks(container).iter().any(is_match)
 }

@@ -26,25 +26,36 @@ pub(super) async fn remove(
     Query(query): Query<RemoveQuery>,
 ) -> Result<StatusCode, ApiError> {
     if is_true(query.link.as_deref()) {
-        return Err(ApiError::invalid("a link cannot be removed on its own; remove its container"));
+        return Err(ApiError::invalid(
+            "a link cannot be removed on its own; remove its container",
+        ));
     }
     let inventory = api.backend.inventory().await?;
     let container = containers::find(inventory.containers(false).await?, &name)?;
     if container.standalone.is_some() {
         let [force, volumes] = [query.force, query.v].map(|value| is_true(value.as_deref()));
-        api.remove_standalone(container.plan.task, force, volumes).await?;
+        api.remove_standalone(container.plan.task, force, volumes)
+            .await?;
         return Ok(StatusCode::NO_CONTENT);
     }
     let refused = |why: &str| {
-        let text = format!("cannot remove container \"/{}\": {why}", container.plan.name);
+        let text = format!(
+            "cannot remove container \"/{}\": {why}",
+            container.plan.name
+        );
         Err(ApiError::new(StatusCode::CONFLICT, text))
     };
     match container.state {
-        ContainerState::Created => return refused("its task is about to start: scale or remove its service"),
-        ContainerState::Running { .. } if !is_true(query.force.as_deref()) => {
-            return refused("container is running: stop the container before removing or force remove");
+        ContainerState::Created => {
+            return refused("its task is about to start: scale or remove its service");
         }
-        ContainerState::Running { .. } => match inventory.signal(container.plan.task, "KILL").await {
+        ContainerState::Running { .. } if !is_true(query.force.as_deref()) => {
+            return refused(
+                "container is running: stop the container before removing or force remove",
+            );
+        }
+        ContainerState::Running { .. } => match inventory.signal(container.plan.task, "KILL").await
+        {
             // It may have ended by itself meanwhile.
             Ok(()) | Err(DriverError::Refused(_) | DriverError::NoSuchTask(_)) => {}
             Err(error) => return Err(error.into()),
@@ -57,10 +68,26 @@ pub(super) async fn remove(
 
 impl Api {
     /// Removes a standalone container: with `force` also a running one, with `volumes` also its anonymous volumes.
-    pub(crate) async fn remove_standalone(&self, task: TaskId, force: bool, volumes: bool) -> Result<(), ApiError> {
-        if self.backend.container_manager().await.is_err_and(|error| error == ApiError::not_in_cluster()) {
-            return Ok(self.backend.inventory().await?.remove_unmanaged(task, volumes).await?);
+    pub(crate) async fn remove_standalone(
+        &self,
+        task: TaskId,
+        force: bool,
+        volumes: bool,
+    ) -> Result<(), ApiError> {
+        if self
+            .backend
+            .container_manager()
+            .await
+            .is_err_and(|error| error == ApiError::not_in_cluster())
+        {
+            return Ok(self
+                .backend
+                .inventory()
+                .await?
+                .remove_unmanaged(task, volumes)
+                .await?);
         }
-        self.run_detached(|manager| async move { manager.remove(task, force, volumes).await }).await
+        self.run_detached(|manager| async move { manager.remove(task, force, volumes).await })
+            .await
     }
 }

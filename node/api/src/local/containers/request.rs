@@ -10,7 +10,9 @@ use shoal_containers::driver::container_manager::{Endpoint, NewContainer, Standa
 use shoal_protocol::json::{self, Unsupported};
 use shoal_protocol::spec::container::{CAPABILITY_ALL, Dns, STDIN_ONCE};
 use shoal_protocol::spec::validate::validate_standalone;
-use shoal_protocol::spec::{ContainerSpec, Healthcheck, Mount, NodeNetwork, STOP_GRACE_NANOS_DEFAULT};
+use shoal_protocol::spec::{
+    ContainerSpec, Healthcheck, Mount, NodeNetwork, STOP_GRACE_NANOS_DEFAULT,
+};
 
 use self::host_config::{HostConfig, ignored_warning};
 use crate::ApiError;
@@ -126,8 +128,8 @@ pub(crate) struct RequestedNetworks {
 
 impl CreateRequest {
     pub(crate) fn parse(body: &str) -> Result<Self, ApiError> {
-        let mut body: Map<String, Value> =
-            serde_json::from_str(body).map_err(|error| ApiError::invalid(format!("invalid JSON: {error}")))?;
+        let mut body: Map<String, Value> = serde_json::from_str(body)
+            .map_err(|error| ApiError::invalid(format!("invalid JSON: {error}")))?;
         let mut part = |name| json::take(&mut body, name).unwrap_or_else(|| json!({}));
         let host = part("HostConfig");
         let networking = part("NetworkingConfig");
@@ -139,7 +141,9 @@ impl CreateRequest {
             config: json::read_value(body.into()).map_err(invalid)?,
         };
         if requested.config.image.is_empty() {
-            return Err(ApiError::invalid("config cannot be empty in order to create a container: it needs an Image"));
+            return Err(ApiError::invalid(
+                "config cannot be empty in order to create a container: it needs an Image",
+            ));
         }
         requested.host.refuse_unsupported().map(|()| requested)
     }
@@ -150,26 +154,47 @@ impl CreateRequest {
 
     /// Returns the containers of `--volumes-from`, each with its read-only flag.
     pub(crate) fn volumes_from(&self) -> impl Iterator<Item = (&str, bool)> {
-        let read = |text| str::split_once(text, ':').map_or((text, false), |(name, mode)| (name, mode == "ro"));
+        let read = |text| {
+            str::split_once(text, ':').map_or((text, false), |(name, mode)| (name, mode == "ro"))
+        };
         self.host.volumes_from.iter().map(String::as_str).map(read)
     }
 
     /// Returns a warning for each setting that is ignored because the container works without it.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let mut endpoints = self.networking.endpoints_config.values().flatten();
-        let has_mac = self.config.mac_address.is_set || endpoints.any(|endpoint| endpoint.mac_address.is_set);
-        let explicit = [(has_mac, "MacAddress"), (!self.config.domainname.is_empty(), "Domainname")];
-        let ignored = explicit.into_iter().filter(|(is_given, _)| *is_given).map(|(_, name)| name);
+        let has_mac =
+            self.config.mac_address.is_set || endpoints.any(|endpoint| endpoint.mac_address.is_set);
+        let explicit = [
+            (has_mac, "MacAddress"),
+            (!self.config.domainname.is_empty(), "Domainname"),
+        ];
+        let ignored = explicit
+            .into_iter()
+            .filter(|(is_given, _)| *is_given)
+            .map(|(_, name)| name);
         let ignored = ignored.chain(self.host.ignored(&self.raw_host_config));
         ignored.map(ignored_warning).collect()
     }
 
     pub(crate) fn networks(&self) -> Result<RequestedNetworks, ApiError> {
-        let name_of = |name: &str| if matches!(name, "" | "default") { "bridge" } else { name }.to_owned();
+        let name_of = |name: &str| {
+            if matches!(name, "" | "default") {
+                "bridge"
+            } else {
+                name
+            }
+            .to_owned()
+        };
         let given = self.networking.endpoints_config.iter();
-        let mut given: BTreeMap<_, _> =
-            given.map(|(name, endpoint)| (name_of(name), endpoint.clone().unwrap_or_default())).collect();
-        let mode = if self.config.network_disabled { "none" } else { &self.host.network_mode };
+        let mut given: BTreeMap<_, _> = given
+            .map(|(name, endpoint)| (name_of(name), endpoint.clone().unwrap_or_default()))
+            .collect();
+        let mode = if self.config.network_disabled {
+            "none"
+        } else {
+            &self.host.network_mode
+        };
         if mode.starts_with("container:") {
             return Err(ApiError::unsupported_with_hint(
                 "the network of another container",
@@ -177,14 +202,19 @@ impl CreateRequest {
             ));
         }
         // Without a mode, the networks of the endpoints replace the default one.
-        let first = Some(name_of(mode)).filter(|_| !matches!(mode, "" | "default") || given.is_empty());
-        let first = first.map(|first| given.remove_entry(&first).unwrap_or((first, EndpointConfig::default())));
+        let first =
+            Some(name_of(mode)).filter(|_| !matches!(mode, "" | "default") || given.is_empty());
+        let first = first.map(|first| {
+            given
+                .remove_entry(&first)
+                .unwrap_or((first, EndpointConfig::default()))
+        });
         let mut requested_networks = RequestedNetworks::default();
         for (name, mut endpoint) in first.into_iter().chain(given) {
             match NodeNetwork::named(&name) {
-                Some(NodeNetwork::Bridge) => {
-                    endpoint.check_for_bridge().map(|()| requested_networks.has_bridge = true)?
-                }
+                Some(NodeNetwork::Bridge) => endpoint
+                    .check_for_bridge()
+                    .map(|()| requested_networks.has_bridge = true)?,
                 Some(mode) => requested_networks.mode = mode,
                 None => {
                     endpoint.links.extend(self.host.links.iter().cloned());
@@ -192,9 +222,12 @@ impl CreateRequest {
                 }
             }
         }
-        if requested_networks.mode != NodeNetwork::Bridge && !requested_networks.networks.is_empty() {
+        if requested_networks.mode != NodeNetwork::Bridge && !requested_networks.networks.is_empty()
+        {
             let mode = requested_networks.mode.name();
-            return Err(ApiError::invalid(format!("a container in the network {mode} cannot be in another one")));
+            return Err(ApiError::invalid(format!(
+                "a container in the network {mode} cannot be in another one"
+            )));
         }
         if requested_networks.networks.is_empty() && !self.host.links.is_empty() {
             return Err(ApiError::unsupported_with_hint(
@@ -215,21 +248,39 @@ impl CreateRequest {
         image: &str,
         inherited: Vec<Mount>,
     ) -> Result<NewContainer, ApiError> {
-        let image =
-            serde_json::from_str::<Value>(image).ok().and_then(|mut image| image.get_mut("config").map(Value::take));
+        let image = serde_json::from_str::<Value>(image)
+            .ok()
+            .and_then(|mut image| image.get_mut("config").map(Value::take));
         // The driver reports errors in the image's configuration.
-        let image: Config = image.and_then(|image| json::read_value(image).ok()).unwrap_or_default();
+        let image: Config = image
+            .and_then(|image| json::read_value(image).ok())
+            .unwrap_or_default();
         let config = &self.config;
         let host = &self.host;
         let (entrypoint, cmd) = config.command(&image);
         if entrypoint.is_empty() && cmd.is_empty() {
             return Err(ApiError::invalid("no command specified"));
         }
-        let exposed: Map<_, _> = image.exposed_ports.into_iter().chain(config.exposed_ports.clone()).collect();
-        let labels: BTreeMap<_, _> = image.labels.into_iter().chain(config.labels.clone()).collect();
+        let exposed: Map<_, _> = image
+            .exposed_ports
+            .into_iter()
+            .chain(config.exposed_ports.clone())
+            .collect();
+        let labels: BTreeMap<_, _> = image
+            .labels
+            .into_iter()
+            .chain(config.labels.clone())
+            .collect();
         let name_of = |variable: &str| variable.split('=').next().map(str::to_owned);
-        let explicit: BTreeSet<_> = config.env.iter().map(|variable| name_of(variable)).collect();
-        let from_image = image.env.iter().filter(|variable| !explicit.contains(&name_of(variable)));
+        let explicit: BTreeSet<_> = config
+            .env
+            .iter()
+            .map(|variable| name_of(variable))
+            .collect();
+        let from_image = image
+            .env
+            .iter()
+            .filter(|variable| !explicit.contains(&name_of(variable)));
         let shown = json!({
             "Config": {
                 "AttachStdin": config.attach_stdin, "AttachStdout": config.attach_stdout,
@@ -242,15 +293,28 @@ impl CreateRequest {
             "HostConfig": self.raw_host_config,
         });
         let spec = ContainerSpec {
-            labels: labels.into_iter().chain(config.stdin_once.then(|| (STDIN_ONCE.into(), "true".into()))).collect(),
+            labels: labels
+                .into_iter()
+                .chain(
+                    config
+                        .stdin_once
+                        .then(|| (STDIN_ONCE.into(), "true".into())),
+                )
+                .collect(),
             // `[""]` means no entrypoint; an empty list would mean the image's.
-            command: if entrypoint.is_empty() { vec![String::new()] } else { entrypoint },
+            command: if entrypoint.is_empty() {
+                vec![String::new()]
+            } else {
+                entrypoint
+            },
             args: cmd,
-            mounts: mounts::collect(host, config.volumes.keys(), inherited).map_err(ApiError::invalid)?,
+            mounts: mounts::collect(host, config.volumes.keys(), inherited)
+                .map_err(ApiError::invalid)?,
             ..self.spec()?
         };
         let limits = host.limits();
-        validate_standalone(&spec, &limits).map_err(|error| ApiError::invalid(error.to_string()))?;
+        validate_standalone(&spec, &limits)
+            .map_err(|error| ApiError::invalid(error.to_string()))?;
         let settings = StandaloneSettings {
             restart: host.restart().map_err(ApiError::invalid)?,
             removes_itself: host.auto_remove,
@@ -260,22 +324,42 @@ impl CreateRequest {
             shown,
         };
         let grace = |seconds| {
-            u64::try_from(seconds).map_or(STOP_TIMEOUT_INFINITE, Duration::from_secs).min(STOP_TIMEOUT_INFINITE)
+            u64::try_from(seconds)
+                .map_or(STOP_TIMEOUT_INFINITE, Duration::from_secs)
+                .min(STOP_TIMEOUT_INFINITE)
         };
-        let stop_grace = config.stop_timeout.map_or(Duration::from_nanos(STOP_GRACE_NANOS_DEFAULT), grace);
-        let spec = ContainerSpec { mounts: spec.mounts.iter().map(Mount::cleaned).collect(), ..spec };
+        let stop_grace = config
+            .stop_timeout
+            .map_or(Duration::from_nanos(STOP_GRACE_NANOS_DEFAULT), grace);
+        let spec = ContainerSpec {
+            mounts: spec.mounts.iter().map(Mount::cleaned).collect(),
+            ..spec
+        };
         let network = requested_networks.mode;
         let log_driver = host.log_driver();
         let endpoints = Vec::new();
-        Ok(NewContainer { id, name, spec, network, stop_grace, log_driver, limits, settings, endpoints })
+        Ok(NewContainer {
+            id,
+            name,
+            spec,
+            network,
+            stop_grace,
+            log_driver,
+            limits,
+            settings,
+            endpoints,
+        })
     }
 
     /// Returns the settings that standalone containers have in common with tasks.
     fn spec(&self) -> Result<ContainerSpec, ApiError> {
         let config = &self.config;
         let host = &self.host;
-        let dns =
-            Dns { nameservers: host.dns.clone(), search: host.dns_search.clone(), options: host.dns_options.clone() };
+        let dns = Dns {
+            nameservers: host.dns.clone(),
+            search: host.dns_search.clone(),
+            options: host.dns_options.clone(),
+        };
         Ok(ContainerSpec {
             image: config.image.clone(),
             hostname: config.hostname.clone(),
@@ -293,8 +377,16 @@ impl CreateRequest {
             hosts: host.hosts(),
             dns: dns.into(),
             sysctls: host.sysctls.clone(),
-            capability_add: if host.privileged { vec![CAPABILITY_ALL.to_owned()] } else { host.cap_add.clone() },
-            capability_drop: if host.privileged { Vec::new() } else { host.cap_drop.clone() },
+            capability_add: if host.privileged {
+                vec![CAPABILITY_ALL.to_owned()]
+            } else {
+                host.cap_add.clone()
+            },
+            capability_drop: if host.privileged {
+                Vec::new()
+            } else {
+                host.cap_drop.clone()
+            },
             ulimits: host.ulimits.clone(),
             oom_score_adj: host.oom_score_adj,
             privileged: host.privileged,
@@ -310,9 +402,24 @@ impl Config {
         let words = |words: &Option<StringOrList>| words.clone().map(Vec::from).unwrap_or_default();
         let explicit = words(&self.entrypoint);
         let cmd = words(&self.cmd);
-        let cmd = if cmd.is_empty() && explicit.is_empty() { words(&image.cmd) } else { cmd };
-        let entrypoint = if self.entrypoint.is_some() { explicit } else { words(&image.entrypoint) };
-        (if entrypoint == [""] { Vec::new() } else { entrypoint }, cmd)
+        let cmd = if cmd.is_empty() && explicit.is_empty() {
+            words(&image.cmd)
+        } else {
+            cmd
+        };
+        let entrypoint = if self.entrypoint.is_some() {
+            explicit
+        } else {
+            words(&image.entrypoint)
+        };
+        (
+            if entrypoint == [""] {
+                Vec::new()
+            } else {
+                entrypoint
+            },
+            cmd,
+        )
     }
 }
 
@@ -327,10 +434,16 @@ impl EndpointConfig {
                 "it is derived from the IPv4 address",
             ));
         }
-        let chosen = Some(ipv4).filter(|ipv4| !ipv4.is_empty()).map(|ipv4| ipv4.parse()).transpose();
-        let chosen = chosen.map_err(|_| ApiError::invalid(format!("invalid IPv4 address: {ipv4}")))?;
+        let chosen = Some(ipv4)
+            .filter(|ipv4| !ipv4.is_empty())
+            .map(|ipv4| ipv4.parse())
+            .transpose();
+        let chosen =
+            chosen.map_err(|_| ApiError::invalid(format!("invalid IPv4 address: {ipv4}")))?;
         if !is_local && (chosen.is_some() || !self.links.is_empty()) {
-            return Err(ApiError::unsupported("a static address or a link in an overlay network"));
+            return Err(ApiError::unsupported(
+                "a static address or a link in an overlay network",
+            ));
         }
         // `inspect` shows a link as `/container:/own/alias`, and clients send that back.
         let link = |link: &String| {
@@ -340,26 +453,43 @@ impl EndpointConfig {
         };
         let aliases = self.aliases.clone();
         let links = self.links.iter().map(link).collect();
-        Ok(Endpoint { is_local, chosen, aliases, links, interface: 0 })
+        Ok(Endpoint {
+            is_local,
+            chosen,
+            aliases,
+            links,
+            interface: 0,
+        })
     }
 
     /// Rejects settings that the default bridge does not support, with Docker's messages.
     pub(crate) fn check_for_bridge(&self) -> Result<(), ApiError> {
-        let only =
-            |what| Err(ApiError::invalid(format!("{what} is supported only for containers in user defined networks")));
+        let only = |what| {
+            Err(ApiError::invalid(format!(
+                "{what} is supported only for containers in user defined networks"
+            )))
+        };
         match self {
             _ if !self.aliases.is_empty() => only("network-scoped alias"),
-            _ if !self.addresses.ipv4.is_empty() || self.addresses.ipv6.is_set => only("user specified IP address"),
+            _ if !self.addresses.ipv4.is_empty() || self.addresses.ipv6.is_set => {
+                only("user specified IP address")
+            }
             _ => self.refuse_unsupported(),
         }
     }
 
     /// Rejects link-local addresses and driver options.
     fn refuse_unsupported(&self) -> Result<(), ApiError> {
-        let given = [(self.addresses.link_local, "--link-local-ip"), (self.driver_opts, "--driver-opt")];
+        let given = [
+            (self.addresses.link_local, "--link-local-ip"),
+            (self.driver_opts, "--driver-opt"),
+        ];
         let flag = given.into_iter().find(|(setting, _)| setting.is_set);
         flag.map_or(Ok(()), |(_, flag)| {
-            Err(ApiError::unsupported_with_hint(flag, "it needs a node with Docker Engine"))
+            Err(ApiError::unsupported_with_hint(
+                flag,
+                "it needs a node with Docker Engine",
+            ))
         })
     }
 }
@@ -369,8 +499,13 @@ pub(crate) fn validate_name(requested: &str) -> Result<String, ApiError> {
     let name = requested.strip_prefix('/').unwrap_or(requested);
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     let starts_alphanumeric = name.starts_with(|first: char| first.is_ascii_alphanumeric());
-    if starts_alphanumeric && (2..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain) {
+    if starts_alphanumeric
+        && (2..=NAME_BYTES_MAX).contains(&name.len())
+        && name.bytes().all(is_plain)
+    {
         return Ok(name.to_owned());
     }
-    Err(ApiError::invalid(format!("Invalid container name ({requested}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed")))
+    Err(ApiError::invalid(format!(
+        "Invalid container name ({requested}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed"
+    )))
 }

@@ -9,24 +9,45 @@ use super::managed_by_service;
 use crate::{Api, ApiError};
 
 /// `POST /containers/{id}/start`.
-pub(super) async fn start(State(api): State<Api>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
+pub(super) async fn start(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<StatusCode, ApiError> {
     let container = api.container(&name).await?;
     if container.is_paused {
-        return Err(ApiError::new(StatusCode::CONFLICT, "cannot start a paused container, try unpause instead"));
+        return Err(ApiError::new(
+            StatusCode::CONFLICT,
+            "cannot start a paused container, try unpause instead",
+        ));
     }
     if matches!(container.state, ContainerState::Running { .. }) {
         return Ok(StatusCode::NOT_MODIFIED);
     }
-    let standalone = container.standalone.as_ref().ok_or_else(|| managed_by_service(&container, "start"))?;
-    for (attachment, _) in
-        container.plan.attachments.iter().zip(&standalone.endpoints).filter(|(_, endpoint)| !endpoint.is_local)
+    let standalone = container
+        .standalone
+        .as_ref()
+        .ok_or_else(|| managed_by_service(&container, "start"))?;
+    for (attachment, _) in container
+        .plan
+        .attachments
+        .iter()
+        .zip(&standalone.endpoints)
+        .filter(|(_, endpoint)| !endpoint.is_local)
     {
-        let network = api.object(Kind::Network, &attachment.network.to_string()).await;
+        let network = api
+            .object(Kind::Network, &attachment.network.to_string())
+            .await;
         network.map_err(|error| ApiError {
             message: format!("network {}: {}", attachment.name, error.message),
             ..error
         })?;
     }
-    let has_started = api.run_detached(|manager| async move { manager.start(container.plan.task).await }).await?;
-    Ok(if has_started { StatusCode::NO_CONTENT } else { StatusCode::NOT_MODIFIED })
+    let has_started = api
+        .run_detached(|manager| async move { manager.start(container.plan.task).await })
+        .await?;
+    Ok(if has_started {
+        StatusCode::NO_CONTENT
+    } else {
+        StatusCode::NOT_MODIFIED
+    })
 }

@@ -41,15 +41,27 @@ pub(super) async fn stats(
     Path(name): Path<String>,
     Query(query): Query<StatsQuery>,
 ) -> Result<Response, ApiError> {
-    let container = containers::find(api.backend.inventory().await?.containers(false).await?, &name)?;
+    let container = containers::find(
+        api.backend.inventory().await?.containers(false).await?,
+        &name,
+    )?;
     if !is_running(&container) {
         let name = format!("/{}", container.plan.name);
         let never = render::ZERO_TIME.to_owned();
-        let empty =
-            ContainerStats { name, id: container.id, read: never.clone(), preread: never, ..Default::default() };
+        let empty = ContainerStats {
+            name,
+            id: container.id,
+            read: never.clone(),
+            preread: never,
+            ..Default::default()
+        };
         return Ok(Json(empty).into_response());
     }
-    let mut sampler = StatsSampler { api, task: container.plan.task, previous: None };
+    let mut sampler = StatsSampler {
+        api,
+        task: container.plan.task,
+        previous: None,
+    };
     let is_followed = query.stream.is_none_or(|stream| is_true(Some(&stream)));
     if !is_followed {
         if !is_true(query.one_shot.as_deref()) {
@@ -67,10 +79,16 @@ pub(super) async fn stats(
                 sampler.sample().await.ok()? // the container has ended
             }
         };
-        let line = serde_json::to_string(&stats).map(|line| line + "\n").map_err(io::Error::from);
+        let line = serde_json::to_string(&stats)
+            .map(|line| line + "\n")
+            .map_err(io::Error::from);
         Some((line, (sampler, None)))
     });
-    Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(later)).into_response())
+    Ok((
+        [(header::CONTENT_TYPE, "application/json")],
+        Body::from_stream(later),
+    )
+        .into_response())
 }
 
 /// `GET /containers/{id}/top`.
@@ -79,11 +97,24 @@ pub(super) async fn top(
     Path(name): Path<String>,
     Query(query): Query<TopQuery>,
 ) -> Result<Json<Processes>, ApiError> {
-    let container = containers::find(api.backend.inventory().await?.containers(false).await?, &name)?;
+    let container = containers::find(
+        api.backend.inventory().await?.containers(false).await?,
+        &name,
+    )?;
     if !is_running(&container) {
-        return Err(ApiError::new(StatusCode::CONFLICT, format!("Container {} is not running", container.id)));
+        return Err(ApiError::new(
+            StatusCode::CONFLICT,
+            format!("Container {} is not running", container.id),
+        ));
     }
-    Ok(Json(api.backend.processes(container.plan.task, query.ps_args.as_deref().unwrap_or_default()).await?))
+    Ok(Json(
+        api.backend
+            .processes(
+                container.plan.task,
+                query.ps_args.as_deref().unwrap_or_default(),
+            )
+            .await?,
+    ))
 }
 
 fn is_running(container: &ContainerInfo) -> bool {
@@ -105,6 +136,10 @@ impl StatsSampler {
             Some(previous) => (previous.read, previous.cpu_stats),
             None => (render::ZERO_TIME.to_owned(), Default::default()),
         };
-        Ok(ContainerStats { preread, precpu_stats, ..stats })
+        Ok(ContainerStats {
+            preread,
+            precpu_stats,
+            ..stats
+        })
     }
 }

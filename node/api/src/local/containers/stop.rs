@@ -26,13 +26,23 @@ impl SignalQuery {
 
     fn stop_options(&self) -> Result<StopOptions, ApiError> {
         let read = |text: &str| {
-            let seconds: i64 = text
-                .parse()
-                .map_err(|_| ApiError::invalid(format!("invalid value for t: {text}; expected a number of seconds")))?;
+            let seconds: i64 = text.parse().map_err(|_| {
+                ApiError::invalid(format!(
+                    "invalid value for t: {text}; expected a number of seconds"
+                ))
+            })?;
             Ok::<_, ApiError>(u64::try_from(seconds).map_or(Duration::MAX, Duration::from_secs))
         };
-        let grace = self.t.as_deref().filter(|text| !text.is_empty()).map(read).transpose()?;
-        Ok(StopOptions { signal: self.signal().map(str::to_owned), timeout: grace })
+        let grace = self
+            .t
+            .as_deref()
+            .filter(|text| !text.is_empty())
+            .map(read)
+            .transpose()?;
+        Ok(StopOptions {
+            signal: self.signal().map(str::to_owned),
+            timeout: grace,
+        })
     }
 }
 
@@ -46,11 +56,22 @@ pub(super) async fn kill(
     let task = container.plan.task;
     let signal = query.signal().unwrap_or("KILL").to_owned();
     let sent = match container.standalone {
-        Some(_) => api.run_detached(|manager| async move { manager.kill(task, &signal).await }).await,
-        None => api.backend.inventory().await?.signal(task, &signal).await.map_err(ApiError::from),
+        Some(_) => {
+            api.run_detached(|manager| async move { manager.kill(task, &signal).await })
+                .await
+        }
+        None => api
+            .backend
+            .inventory()
+            .await?
+            .signal(task, &signal)
+            .await
+            .map_err(ApiError::from),
     };
-    let named =
-        |error: ApiError| ApiError { message: format!("cannot kill container: {name}: {}", error.message), ..error };
+    let named = |error: ApiError| ApiError {
+        message: format!("cannot kill container: {name}: {}", error.message),
+        ..error
+    };
     sent.map(|()| StatusCode::NO_CONTENT).map_err(named)
 }
 
@@ -65,7 +86,10 @@ pub(super) async fn stop(
     let task = container.plan.task;
     let is_running = matches!(container.state, ContainerState::Running { .. });
     let has_stopped = match container.standalone {
-        Some(_) => api.run_detached(|manager| async move { manager.stop(task, &options).await }).await?,
+        Some(_) => {
+            api.run_detached(|manager| async move { manager.stop(task, &options).await })
+                .await?
+        }
         None if is_running => api
             .backend
             .inventory()
@@ -75,7 +99,11 @@ pub(super) async fn stop(
             .map(|()| true)?,
         None => false,
     };
-    Ok(if has_stopped { StatusCode::NO_CONTENT } else { StatusCode::NOT_MODIFIED })
+    Ok(if has_stopped {
+        StatusCode::NO_CONTENT
+    } else {
+        StatusCode::NOT_MODIFIED
+    })
 }
 
 /// `POST /containers/{id}/restart`.
@@ -86,7 +114,11 @@ pub(super) async fn restart(
 ) -> Result<StatusCode, ApiError> {
     let options = query.stop_options()?;
     let container = api.container(&name).await?;
-    container.standalone.as_ref().ok_or_else(|| containers::managed_by_service(&container, "restart"))?;
-    api.run_detached(|manager| async move { manager.restart(container.plan.task, &options).await }).await?;
+    container
+        .standalone
+        .as_ref()
+        .ok_or_else(|| containers::managed_by_service(&container, "restart"))?;
+    api.run_detached(|manager| async move { manager.restart(container.plan.task, &options).await })
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }

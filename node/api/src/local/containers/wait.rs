@@ -38,9 +38,15 @@ pub(super) async fn wait(
     // The container of a task never restarts, so after its exit `next-exit` waits for its removal.
     let has_ended = matches!(container.state, ContainerState::Exited { .. });
     let task = container.plan.task;
-    let is_removed = condition == WaitCondition::Removed || condition == WaitCondition::NextExit && has_ended;
+    let is_removed =
+        condition == WaitCondition::Removed || condition == WaitCondition::NextExit && has_ended;
     let waiting = match container.standalone {
-        Some(_) => api.container_manager().await?.wait(task, condition)?.map(Ok).boxed(),
+        Some(_) => api
+            .container_manager()
+            .await?
+            .wait(task, condition)?
+            .map(Ok)
+            .boxed(),
         None => async move { inventory.wait(task, is_removed).await }.boxed(),
     };
     let ended = async move {
@@ -50,5 +56,9 @@ pub(super) async fn wait(
         };
         Ok::<_, Infallible>(format!("{response}\n"))
     };
-    Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(futures::stream::once(ended))).into_response())
+    Ok((
+        [(header::CONTENT_TYPE, "application/json")],
+        Body::from_stream(futures::stream::once(ended)),
+    )
+        .into_response())
 }

@@ -45,13 +45,22 @@ pub(super) enum ExecState {
     /// The process was created and not started.
     Created,
     /// The process runs, or is about to; in that case `pid` is 0.
-    Running { pid: u32, terminal: Option<Arc<OwnedFd>> },
+    Running {
+        pid: u32,
+        terminal: Option<Arc<OwnedFd>>,
+    },
     /// The process has ended or could not be executed.
     Exited { pid: u32, code: i32 },
 }
 
 impl Instance {
-    pub(super) fn new(container: String, task: TaskId, program: Program, privileged: bool, now: Instant) -> Self {
+    pub(super) fn new(
+        container: String,
+        task: TaskId,
+        program: Program,
+        privileged: bool,
+        now: Instant,
+    ) -> Self {
         Self {
             container,
             task,
@@ -119,10 +128,16 @@ impl Instances {
     /// Adds an instance and evicts others to stay within the limits.
     pub(super) fn add(&mut self, id: String, instance: Instance) {
         let now = instance.since;
-        self.0.retain(|_, other| other.is_running() || now.duration_since(other.since) < RETENTION);
+        self.0
+            .retain(|_, other| other.is_running() || now.duration_since(other.since) < RETENTION);
         while self.0.len() >= RETAINED_MAX {
             let idle = self.0.iter().filter(|(_, other)| !other.is_running());
-            let Some(oldest) = idle.min_by_key(|(_, other)| other.since).map(|(id, _)| id.clone()) else { break };
+            let Some(oldest) = idle
+                .min_by_key(|(_, other)| other.since)
+                .map(|(id, _)| id.clone())
+            else {
+                break;
+            };
             self.0.remove(&oldest);
         }
         self.0.insert(id, instance);
@@ -135,8 +150,12 @@ impl Instances {
     /// Marks a process as running and returns it with its task. Fails if it was started before or a limit is reached.
     pub(super) fn start(&mut self, id: &str, now: Instant) -> Result<(TaskId, Program), ApiError> {
         let instance = self.get(id)?;
-        let conflict =
-            |what: &str| Err(ApiError::new(StatusCode::CONFLICT, format!("Error: Exec command {id} {what}")));
+        let conflict = |what: &str| {
+            Err(ApiError::new(
+                StatusCode::CONFLICT,
+                format!("Error: Exec command {id} {what}"),
+            ))
+        };
         match instance.state {
             ExecState::Created => {}
             ExecState::Running { .. } => return conflict("is already running"),
@@ -144,17 +163,27 @@ impl Instances {
         }
         let running = || self.0.values().filter(|other| other.is_running());
         for (count, limit, scope) in [
-            (running().filter(|other| other.task == instance.task).count(), RUNNING_PER_CONTAINER_MAX, "container"),
+            (
+                running()
+                    .filter(|other| other.task == instance.task)
+                    .count(),
+                RUNNING_PER_CONTAINER_MAX,
+                "container",
+            ),
             (running().count(), RUNNING_MAX, "node"),
         ] {
             if count >= limit {
-                let text =
-                    format!("{limit} exec processes are running in this {scope}, which is the limit; stop one of them");
+                let text = format!(
+                    "{limit} exec processes are running in this {scope}, which is the limit; stop one of them"
+                );
                 return Err(ApiError::unavailable(text));
             }
         }
         let instance = self.0.get_mut(id).ok_or_else(|| not_found(id))?;
-        instance.state = ExecState::Running { pid: 0, terminal: None };
+        instance.state = ExecState::Running {
+            pid: 0,
+            terminal: None,
+        };
         instance.since = now;
         Ok((instance.task, instance.program.clone()))
     }
@@ -170,7 +199,11 @@ impl Instances {
     /// Records that a process has ended.
     pub(super) fn set_exited(&mut self, id: &str, code: i32, now: Instant) {
         if let Some(instance) = self.0.get_mut(id) {
-            let pid = if let ExecState::Running { pid, .. } = instance.state { pid } else { 0 };
+            let pid = if let ExecState::Running { pid, .. } = instance.state {
+                pid
+            } else {
+                0
+            };
             instance.state = ExecState::Exited { pid, code };
             instance.launch.cancel();
             instance.since = now;
@@ -179,7 +212,10 @@ impl Instances {
 }
 
 pub(crate) fn not_found(id: &str) -> ApiError {
-    ApiError::new(StatusCode::NOT_FOUND, format!("No such exec instance: {id}"))
+    ApiError::new(
+        StatusCode::NOT_FOUND,
+        format!("No such exec instance: {id}"),
+    )
 }
 
 #[cfg(test)]
@@ -187,9 +223,15 @@ mod tests {
     use super::*;
 
     fn add(instances: &mut Instances, number: usize, task: u128, now: Instant) -> String {
-        let program = Program { args: vec!["sh".to_owned(), "-c".to_owned()], ..Program::default() };
+        let program = Program {
+            args: vec!["sh".to_owned(), "-c".to_owned()],
+            ..Program::default()
+        };
         let id = format!("{number:04}");
-        instances.add(id.clone(), Instance::new("c".to_owned(), TaskId(task), program, false, now));
+        instances.add(
+            id.clone(),
+            Instance::new("c".to_owned(), TaskId(task), program, false, now),
+        );
         id
     }
 
@@ -198,23 +240,43 @@ mod tests {
         let mut instances = Instances::default();
         let now = Instant::now();
         let id = add(&mut instances, 1, 1, now);
-        assert_eq!(instances.get("x").err().unwrap().message, "No such exec instance: x");
+        assert_eq!(
+            instances.get("x").err().unwrap().message,
+            "No such exec instance: x"
+        );
         assert_eq!(instances.start(&id, now).unwrap().0, TaskId(1));
-        assert_eq!(instances.start(&id, now).unwrap_err().status, StatusCode::CONFLICT);
+        assert_eq!(
+            instances.start(&id, now).unwrap_err().status,
+            StatusCode::CONFLICT
+        );
         instances.set_running(&id, 7, None);
         let rendered = instances.get(&id).unwrap().render(&id);
         assert_eq!(
-            (&rendered["Running"], &rendered["ExitCode"], &rendered["Pid"]),
+            (
+                &rendered["Running"],
+                &rendered["ExitCode"],
+                &rendered["Pid"]
+            ),
             (&json!(true), &Value::Null, &json!(7))
         );
         instances.set_exited(&id, 3, now + RETENTION);
         let rendered = instances.get(&id).unwrap().render(&id);
         assert_eq!(
-            (&rendered["Running"], &rendered["ExitCode"], &rendered["Pid"]),
+            (
+                &rendered["Running"],
+                &rendered["ExitCode"],
+                &rendered["Pid"]
+            ),
             (&json!(false), &json!(3), &json!(7))
         );
         assert_eq!(rendered["ProcessConfig"]["arguments"], json!(["-c"]));
-        assert!(instances.start(&id, now).unwrap_err().message.ends_with("has already run"));
+        assert!(
+            instances
+                .start(&id, now)
+                .unwrap_err()
+                .message
+                .ends_with("has already run")
+        );
         add(&mut instances, 2, 1, now + RETENTION);
         assert!(instances.get(&id).is_ok(), "its time counts from its end");
         add(&mut instances, 3, 1, now + 2 * RETENTION);
@@ -227,7 +289,10 @@ mod tests {
         let now = Instant::now();
         let start = |instances: &mut Instances, number: usize, task: u128| {
             let id = add(instances, number, task, now);
-            instances.start(&id, now).map(|_| ()).map_err(|error| error.status.as_u16())
+            instances
+                .start(&id, now)
+                .map(|_| ())
+                .map_err(|error| error.status.as_u16())
         };
         for number in 0..RUNNING_PER_CONTAINER_MAX {
             assert_eq!(start(&mut instances, number, 1), Ok(()));
@@ -241,7 +306,10 @@ mod tests {
             add(&mut instances, number, 3, now);
         }
         assert_eq!(instances.0.len(), RETAINED_MAX);
-        assert!(instances.get("0000").is_ok(), "what runs is never forgotten");
+        assert!(
+            instances.get("0000").is_ok(),
+            "what runs is never forgotten"
+        );
         instances.set_exited("0000", 0, now);
         assert_eq!(start(&mut instances, 5000, 1), Ok(()));
     }

@@ -50,21 +50,43 @@ pub(crate) async fn load(
     Query(query): Query<LoadQuery>,
     body: Body,
 ) -> Result<Response, ApiError> {
-    let chunks = body.into_data_stream().map(|chunk| chunk.map_err(io::Error::other)).boxed();
+    let chunks = body
+        .into_data_stream()
+        .map(|chunk| chunk.map_err(io::Error::other))
+        .boxed();
     if !query.is_for_all_nodes() {
         let (upload, node_chunks) = Upload::new();
         let load = unless_aborted(upload.aborted.clone(), api.load_locally(node_chunks));
         let ((), references) = join(broadcast(chunks, vec![upload]), load).await;
-        return Ok(json_lines_response(references?.iter().map(|reference| loaded_line(reference, None))));
+        return Ok(json_lines_response(
+            references?
+                .iter()
+                .map(|reference| loaded_line(reference, None)),
+        ));
     }
-    let snapshot = api.backend.snapshot(SnapshotQuery { nodes: Selector::All, ..SnapshotQuery::default() }).await?;
-    let ready: Vec<NodeView> =
-        snapshot.nodes.into_iter().filter(|node| node.id == snapshot.me || node.state == NodeState::Ready).collect();
+    let snapshot = api
+        .backend
+        .snapshot(SnapshotQuery {
+            nodes: Selector::All,
+            ..SnapshotQuery::default()
+        })
+        .await?;
+    let ready: Vec<NodeView> = snapshot
+        .nodes
+        .into_iter()
+        .filter(|node| node.id == snapshot.me || node.state == NodeState::Ready)
+        .collect();
     let results = api.load_on_nodes(snapshot.me, &ready, chunks).await;
-    let lines = ready.iter().zip(results).flat_map(|(node, result)| match result {
-        Ok(references) => references.iter().map(|reference| loaded_line(reference, Some(node.hostname()))).collect(),
-        Err(error) => vec![json!({"error": format!("{}: {error}", node.hostname())})],
-    });
+    let lines = ready
+        .iter()
+        .zip(results)
+        .flat_map(|(node, result)| match result {
+            Ok(references) => references
+                .iter()
+                .map(|reference| loaded_line(reference, Some(node.hostname())))
+                .collect(),
+            Err(error) => vec![json!({"error": format!("{}: {error}", node.hostname())})],
+        });
     Ok(json_lines_response(lines))
 }
 
@@ -79,8 +101,16 @@ struct Upload {
 impl Upload {
     fn new() -> (Self, Chunks) {
         let (sender, waiting) = mpsc::channel(QUEUED_CHUNKS_MAX);
-        let next = |mut waiting: mpsc::Receiver<_>| async move { waiting.recv().await.map(|chunk| (chunk, waiting)) };
-        (Self { chunks: sender, aborted: CancellationToken::new() }, stream::unfold(waiting, next).boxed())
+        let next = |mut waiting: mpsc::Receiver<_>| async move {
+            waiting.recv().await.map(|chunk| (chunk, waiting))
+        };
+        (
+            Self {
+                chunks: sender,
+                aborted: CancellationToken::new(),
+            },
+            stream::unfold(waiting, next).boxed(),
+        )
     }
 
     /// Sends a chunk; returns false if the node accepts no more.
@@ -148,14 +178,20 @@ impl Api {
         let mut loads = Vec::new();
         for node in nodes {
             let (upload, node_chunks) = Upload::new();
-            loads.push(unless_aborted(upload.aborted.clone(), self.load_on_node(me, node.id, node_chunks)));
+            loads.push(unless_aborted(
+                upload.aborted.clone(),
+                self.load_on_node(me, node.id, node_chunks),
+            ));
             uploads.push(upload);
         }
         join(broadcast(chunks, uploads), join_all(loads)).await.1
     }
 
     async fn load_locally(&self, chunks: Chunks) -> Result<Vec<String>, ApiError> {
-        let references = self.backend.load_image(Box::new(StreamReader::new(chunks))).await?;
+        let references = self
+            .backend
+            .load_image(Box::new(StreamReader::new(chunks)))
+            .await?;
         for reference in &references {
             let id = self.image_id(reference).await;
             self.emit_image_event("load", &id, &id);
@@ -163,7 +199,12 @@ impl Api {
         Ok(references)
     }
 
-    async fn load_on_node(&self, me: NodeId, node: NodeId, chunks: Chunks) -> Result<Vec<String>, ApiError> {
+    async fn load_on_node(
+        &self,
+        me: NodeId,
+        node: NodeId,
+        chunks: Chunks,
+    ) -> Result<Vec<String>, ApiError> {
         if node == me {
             return self.load_locally(chunks).await;
         }
@@ -175,17 +216,26 @@ impl Api {
             .map_err(|error| ApiError::internal(error.to_string()))?;
         let response = self.backend.forward(node, request).await?;
         let status = response.status();
-        let body = http_body_util::Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+        let body = http_body_util::Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
+            .collect()
+            .await;
         let body = body
-            .map_err(|error| ApiError::internal(format!("failed to read the node's response: {error}")))?
+            .map_err(|error| {
+                ApiError::internal(format!("failed to read the node's response: {error}"))
+            })?
             .to_bytes();
         if !status.is_success() {
             let message = serde_json::from_slice::<Value>(&body).ok();
-            let message = message.as_ref().and_then(|message| message["message"].as_str()).unwrap_or_default();
+            let message = message
+                .as_ref()
+                .and_then(|message| message["message"].as_str())
+                .unwrap_or_default();
             return Err(ApiError::new(status, message));
         }
         let lines = serde_json::Deserializer::from_slice(&body).into_iter::<Value>();
         let texts = lines.filter_map(|line| line.ok()?["stream"].as_str().map(str::to_owned));
-        Ok(texts.filter_map(|text| Some(text.strip_prefix("Loaded image: ")?.trim().to_owned())).collect())
+        Ok(texts
+            .filter_map(|text| Some(text.strip_prefix("Loaded image: ")?.trim().to_owned()))
+            .collect())
     }
 }

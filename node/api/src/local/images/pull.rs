@@ -43,44 +43,70 @@ impl CreateQuery {
     fn reference(&self) -> Result<Reference, ApiError> {
         let name = &*self.from_image;
         let tag = &*self.tag;
-        let untagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name);
+        let untagged = name
+            .rsplit_once(':')
+            .filter(|(_, tag)| !tag.contains('/'))
+            .map_or(name, |(name, _)| name);
         let text = match tag {
             _ if tag.is_empty() || name.contains('@') => name.to_owned(),
             digest if digest.contains(':') => format!("{name}@{digest}"),
             tag => format!("{untagged}:{tag}"),
         };
-        Reference::parse(&text).ok_or_else(|| ApiError::invalid(format!("invalid reference format: '{text}'")))
+        Reference::parse(&text)
+            .ok_or_else(|| ApiError::invalid(format!("invalid reference format: '{text}'")))
     }
 
     /// Rejects foreign platforms, as a node stores images for its own platform only.
     pub(crate) fn check_platform(&self) -> Result<(), ApiError> {
         let native = platform_architecture();
         let mut parts = self.platform.split('/');
-        let is_native =
-            matches!(parts.next(), Some("" | "linux")) && parts.next().is_none_or(|wanted| wanted == native);
-        let why =
-            format!("platform '{}' does not match this node, which stores images for linux/{native}", self.platform);
-        if is_native { Ok(()) } else { Err(ApiError::invalid(why)) }
+        let is_native = matches!(parts.next(), Some("" | "linux"))
+            && parts.next().is_none_or(|wanted| wanted == native);
+        let why = format!(
+            "platform '{}' does not match this node, which stores images for linux/{native}",
+            self.platform
+        );
+        if is_native {
+            Ok(())
+        } else {
+            Err(ApiError::invalid(why))
+        }
     }
 }
 
 /// `POST /images/create?fromImage=`. As with Docker, a name without a tag stands for all tags of its repository.
-pub(super) async fn pull(api: &Api, query: &CreateQuery, headers: &HeaderMap) -> Result<Response, ApiError> {
+pub(super) async fn pull(
+    api: &Api,
+    query: &CreateQuery,
+    headers: &HeaderMap,
+) -> Result<Response, ApiError> {
     let name = query.reference()?;
     let auth = auth_header(headers)?.auth;
     let inventory = api.backend.inventory().await?;
     let is_one = name == name.clone().with_default_tag();
-    let images = if is_one { vec![name.clone()] } else { inventory.tags(&name, auth.as_ref()).await? };
+    let images = if is_one {
+        vec![name.clone()]
+    } else {
+        inventory.tags(&name, auth.as_ref()).await?
+    };
     let (sender, mut lines) = mpsc::channel(LINES_MAX);
-    let job = PullJob { inventory, auth, lines: sender };
+    let job = PullJob {
+        inventory,
+        auth,
+        lines: sender,
+    };
     tokio::spawn(job.pull_all(api.clone(), name, images));
     let first = match tokio::time::timeout(FIRST_LINE_TIMEOUT, lines.recv()).await {
         Ok(Some(Err(error))) => return Err(error.into()),
         Ok(Some(Ok(line))) => Some(line),
         Ok(None) | Err(_) => None,
     };
-    let rest = stream::unfold(lines, |mut lines| async move { lines.recv().await.map(|line| (line, lines)) });
-    Ok(progress_response(stream::iter(first).chain(rest.map(|line| line.unwrap_or_else(|error| error_line(&error))))))
+    let rest = stream::unfold(lines, |mut lines| async move {
+        lines.recv().await.map(|line| (line, lines))
+    });
+    Ok(progress_response(stream::iter(first).chain(rest.map(
+        |line| line.unwrap_or_else(|error| error_line(&error)),
+    ))))
 }
 
 /// The pulls of one request, with the channel for their progress.
@@ -99,7 +125,11 @@ impl PullJob {
                 is_new |= self.pull_one(image).await?;
             }
             let name = name.to_string();
-            let status = if is_new { "Downloaded newer image for" } else { "Image is up to date for" };
+            let status = if is_new {
+                "Downloaded newer image for"
+            } else {
+                "Image is up to date for"
+            };
             api.emit_image_event("pull", &name, repository_name(&name));
             Ok(json!({"status": format!("Status: {status} {name}")}))
         };
@@ -112,7 +142,13 @@ impl PullJob {
     /// Pulls an image. Returns true if its name is new or now refers to a different image.
     async fn pull_one(&self, reference: &Reference) -> Result<bool, DriverError> {
         let name = reference.to_string();
-        let id = async || self.inventory.image(&name).await.ok().map(|image| image.info.id);
+        let id = async || {
+            self.inventory
+                .image(&name)
+                .await
+                .ok()
+                .map(|image| image.info.id)
+        };
         let before = id().await;
         let mut reported = PullState::default();
         let mut pull = self.inventory.pull(&name, self.auth.as_ref()).await?;
@@ -122,13 +158,18 @@ impl PullJob {
                 Ok(()) = pull.state.changed() => {}
             }
             let state = pull.state.borrow_and_update().clone();
-            self.send_lines(progress_lines(reference, &reported, &state)).await;
+            self.send_lines(progress_lines(reference, &reported, &state))
+                .await;
             reported = state;
             tokio::time::sleep(PROGRESS_INTERVAL).await;
         }
         let state = pull.state.borrow().clone();
         let mut last = progress_lines(reference, &reported, &state);
-        last.extend(state.digest.map(|digest| json!({"status": format!("Digest: {digest}")})));
+        last.extend(
+            state
+                .digest
+                .map(|digest| json!({"status": format!("Digest: {digest}")})),
+        );
         self.send_lines(last).await;
         Ok(id().await != before)
     }
@@ -146,8 +187,15 @@ fn progress_lines(reference: &Reference, before: &PullState, after: &PullState) 
     let has_started = after.digest.is_some() && before.digest.is_none();
     let first = has_started
         .then(|| json!({"status": format!("Pulling from {}", reference.repository()), "id": reference.version()}));
-    let changed = after.layers.iter().enumerate().filter(|(index, layer)| before.layers.get(*index) != Some(layer));
-    first.into_iter().chain(changed.map(|(_, layer)| layer_line(layer))).collect()
+    let changed = after
+        .layers
+        .iter()
+        .enumerate()
+        .filter(|(index, layer)| before.layers.get(*index) != Some(layer));
+    first
+        .into_iter()
+        .chain(changed.map(|(_, layer)| layer_line(layer)))
+        .collect()
 }
 
 fn layer_line(layer: &LayerState) -> Value {
@@ -178,12 +226,22 @@ mod tests {
     fn the_image_is_named_as_dockers_clients_name_it() {
         let digest = format!("sha256:{}", "ab".repeat(32));
         let read = |from_image: &str, tag: &str| {
-            let query =
-                CreateQuery { from_image: from_image.to_owned(), tag: tag.to_owned(), ..CreateQuery::default() };
-            query.reference().map(|reference| reference.to_string()).map_err(|error| error.status.as_u16())
+            let query = CreateQuery {
+                from_image: from_image.to_owned(),
+                tag: tag.to_owned(),
+                ..CreateQuery::default()
+            };
+            query
+                .reference()
+                .map(|reference| reference.to_string())
+                .map_err(|error| error.status.as_u16())
         };
         for (image, tag, want) in [
-            ("docker.io/library/alpine", "latest", Ok("alpine:latest".to_owned())),
+            (
+                "docker.io/library/alpine",
+                "latest",
+                Ok("alpine:latest".to_owned()),
+            ),
             ("r:5000/a", "1", Ok("r:5000/a:1".to_owned())),
             ("r:5000/a", &digest, Ok(format!("r:5000/a@{digest}"))),
             ("r:5000/a:1", "", Ok("r:5000/a:1".to_owned())),
@@ -206,7 +264,10 @@ mod tests {
             ("windows/amd64", false),
             ("linux/s390x", false),
         ] {
-            let query = CreateQuery { platform: platform.to_owned(), ..CreateQuery::default() };
+            let query = CreateQuery {
+                platform: platform.to_owned(),
+                ..CreateQuery::default()
+            };
             assert_eq!(query.check_platform().is_ok(), want, "{platform}");
         }
     }
@@ -214,8 +275,11 @@ mod tests {
     #[test]
     fn pull_progress_has_dockers_format() {
         let reference = Reference::parse("alpine:3").unwrap();
-        let layer =
-            |digits: &str, stage| LayerState { digest: format!("sha256:{}", digits.repeat(32)), bytes: 200, stage };
+        let layer = |digits: &str, stage| LayerState {
+            digest: format!("sha256:{}", digits.repeat(32)),
+            bytes: 200,
+            stage,
+        };
         let state = |first, second| PullState {
             digest: Some("sha256:00".to_owned()),
             layers: vec![layer("aa", first), layer("bb", second)],
@@ -223,16 +287,34 @@ mod tests {
         let begin = state(LayerStage::Present, LayerStage::Waiting);
         let statuses = |before: &PullState, after: &PullState| {
             let lines = progress_lines(&reference, before, after);
-            let text = |line: &Value| format!("{}: {}", line["id"].as_str().unwrap(), line["status"].as_str().unwrap());
+            let text = |line: &Value| {
+                format!(
+                    "{}: {}",
+                    line["id"].as_str().unwrap(),
+                    line["status"].as_str().unwrap()
+                )
+            };
             lines.iter().map(text).collect::<Vec<_>>()
         };
-        let want = ["3: Pulling from library/alpine", "aaaaaaaaaaaa: Already exists", "bbbbbbbbbbbb: Pulling fs layer"];
+        let want = [
+            "3: Pulling from library/alpine",
+            "aaaaaaaaaaaa: Already exists",
+            "bbbbbbbbbbbb: Pulling fs layer",
+        ];
         assert_eq!(statuses(&PullState::default(), &begin), want);
         assert_eq!(statuses(&begin, &begin), [""; 0]);
         let half = state(LayerStage::Present, LayerStage::Receiving(100));
-        let [line] = &progress_lines(&reference, &begin, &half)[..] else { panic!("one layer has changed") };
-        assert_eq!(line["progressDetail"], json!({"current": 100, "total": 200}));
-        assert_eq!(line["progress"], format!("[{}>{}]  100B/200B", "=".repeat(25), " ".repeat(25)));
+        let [line] = &progress_lines(&reference, &begin, &half)[..] else {
+            panic!("one layer has changed")
+        };
+        assert_eq!(
+            line["progressDetail"],
+            json!({"current": 100, "total": 200})
+        );
+        assert_eq!(
+            line["progress"],
+            format!("[{}>{}]  100B/200B", "=".repeat(25), " ".repeat(25))
+        );
         assert!(progress_bar(7, 0).contains("7B/0B"));
     }
 }

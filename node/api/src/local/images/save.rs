@@ -12,7 +12,15 @@ pub(super) async fn save_all(
     State(api): State<Api>,
     Query(query): Query<Vec<(String, String)>>,
 ) -> Result<Response, ApiError> {
-    save(&api, query.into_iter().filter(|(key, _)| key == "names").map(|(_, name)| name).collect()).await
+    save(
+        &api,
+        query
+            .into_iter()
+            .filter(|(key, _)| key == "names")
+            .map(|(_, name)| name)
+            .collect(),
+    )
+    .await
 }
 
 /// `GET /images/{name}/get`.
@@ -21,5 +29,9 @@ pub(super) async fn save(api: &Api, names: Vec<String>) -> Result<Response, ApiE
         return Err(ApiError::invalid("name at least one image to save"));
     }
     let archive = api.backend.inventory().await?.save(names).await?;
-    Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(archive)).into_response())
+    Ok((
+        [(header::CONTENT_TYPE, "application/x-tar")],
+        Body::from_stream(archive),
+    )
+        .into_response())
 }

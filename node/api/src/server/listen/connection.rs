@@ -69,7 +69,11 @@ pub struct Connection<S> {
 impl<S: Stream> Connection<S> {
     /// Wraps an accepted connection.
     pub(super) fn new(stream: S, caller: Caller, permit: Permit<QuotaKey>) -> Self {
-        Self { stream: Arc::new(stream), caller, _permit: permit }
+        Self {
+            stream: Arc::new(stream),
+            caller,
+            _permit: permit,
+        }
     }
 
     /// Returns a handle that detects when the client closes the connection.
@@ -103,7 +107,11 @@ where
 }
 
 impl<S: Stream> AsyncRead for Connection<S> {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         loop {
             ready!(self.stream.poll_read_ready(context))?;
             match self.stream.try_read(buffer.initialize_unfilled()) {
@@ -119,7 +127,11 @@ impl<S: Stream> AsyncRead for Connection<S> {
 }
 
 impl<S: Stream> AsyncWrite for Connection<S> {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_with(context, |stream| stream.try_write(bytes))
     }
 
@@ -140,7 +152,9 @@ impl<S: Stream> AsyncWrite for Connection<S> {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(rustix::net::shutdown(self.stream.as_fd(), Shutdown::Write).map_err(io::Error::from))
+        Poll::Ready(
+            rustix::net::shutdown(self.stream.as_fd(), Shutdown::Write).map_err(io::Error::from),
+        )
     }
 }
 
@@ -169,9 +183,20 @@ impl Hangup {
 }
 
 fn is_closed(socket: &Weak<dyn AsFd + Send + Sync>) -> bool {
-    let Some(stream) = socket.upgrade() else { return true };
+    let Some(stream) = socket.upgrade() else {
+        return true;
+    };
     let fd = (*stream).as_fd();
     let mut found = [PollFd::from_borrowed_fd(fd, PollFlags::empty())];
-    let polled = rustix::event::poll(&mut found, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
-    polled.is_ok() && found[0].revents().intersects(PollFlags::HUP | PollFlags::ERR)
+    let polled = rustix::event::poll(
+        &mut found,
+        Some(&Timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        }),
+    );
+    polled.is_ok()
+        && found[0]
+            .revents()
+            .intersects(PollFlags::HUP | PollFlags::ERR)
 }

@@ -22,10 +22,16 @@ pub(super) async fn reject(request: Request, next: Next) -> Response {
 /// which shows in `Host`, or send requests across origins, which browsers state in `Origin`. Docker's clients do
 /// neither.
 fn check(headers: &HeaderMap) -> Result<(), &'static str> {
-    let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let text = |name| {
+        headers
+            .get(name)
+            .map(|value| value.to_str().unwrap_or_default())
+    };
     let host = text(header::HOST).unwrap_or("localhost");
     if !is_localhost_or_ip(host) {
-        return Err("without TLS the API answers to localhost and to IP addresses only, not to other names");
+        return Err(
+            "without TLS the API answers to localhost and to IP addresses only, not to other names",
+        );
     }
     match text(header::ORIGIN) {
         Some(origin) if origin.strip_prefix("http://") != Some(host) => {

@@ -16,8 +16,17 @@ const LINE_BYTES_MAX: usize = 64 * 1024;
 
 /// The characters that hyper refuses in a target. The line is `METHOD TARGET VERSION` and ends with `\r`, so that and
 /// spaces stay.
-const ESCAPED: &AsciiSet =
-    &CONTROLS.remove(b'\r').add(b'"').add(b'<').add(b'>').add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');
+const ESCAPED: &AsciiSet = &CONTROLS
+    .remove(b'\r')
+    .add(b'"')
+    .add(b'<')
+    .add(b'>')
+    .add(b'\\')
+    .add(b'^')
+    .add(b'`')
+    .add(b'{')
+    .add(b'|')
+    .add(b'}');
 
 /// A connection whose first line is accepted as Go accepts it.
 pub(super) struct LenientStream<S> {
@@ -35,7 +44,10 @@ struct FirstLine {
 
 impl<S> LenientStream<S> {
     pub(super) fn new(stream: S) -> Self {
-        Self { stream, first: Some(FirstLine::default()) }
+        Self {
+            stream,
+            first: Some(FirstLine::default()),
+        }
     }
 }
 
@@ -47,7 +59,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for LenientStream<S> {
     ) -> Poll<std::io::Result<()>> {
         let this = &mut *self;
         loop {
-            let Some(first) = &mut this.first else { return Pin::new(&mut this.stream).poll_read(context, buffer) };
+            let Some(first) = &mut this.first else {
+                return Pin::new(&mut this.stream).poll_read(context, buffer);
+            };
             if let Some(consumed) = &mut first.consumed {
                 let rest = &first.bytes[*consumed..];
                 let count = rest.len().min(buffer.remaining());
@@ -64,10 +78,15 @@ impl<S: AsyncRead + Unpin> AsyncRead for LenientStream<S> {
             let chunk = chunk.filled();
             first.bytes.extend_from_slice(chunk);
             let before = first.bytes.len() - chunk.len();
-            let end = chunk.iter().position(|byte| *byte == b'\n').map(|end| before + end);
+            let end = chunk
+                .iter()
+                .position(|byte| *byte == b'\n')
+                .map(|end| before + end);
             if end.is_some() || chunk.is_empty() || first.bytes.len() > LINE_BYTES_MAX {
                 let rest = first.bytes.split_off(end.unwrap_or(0));
-                first.bytes = percent_encode(&first.bytes, ESCAPED).to_string().into_bytes();
+                first.bytes = percent_encode(&first.bytes, ESCAPED)
+                    .to_string()
+                    .into_bytes();
                 first.bytes.extend(rest);
                 first.consumed = Some(0);
                 if first.bytes.is_empty() {
@@ -80,15 +99,25 @@ impl<S: AsyncRead + Unpin> AsyncRead for LenientStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for LenientStream<S> {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<std::io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<std::io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+    fn poll_flush(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<std::io::Result<()>> {
         Pin::new(&mut self.stream).poll_flush(context)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+    fn poll_shutdown(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<std::io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 
@@ -132,7 +161,10 @@ mod tests {
                     }
                 });
                 let mut read = String::new();
-                LenientStream::new(server).read_to_string(&mut read).await.unwrap();
+                LenientStream::new(server)
+                    .read_to_string(&mut read)
+                    .await
+                    .unwrap();
                 sent.await.unwrap();
                 assert_eq!(read, format!("{want}\r{rest}"), "{step}");
             }

@@ -43,13 +43,17 @@ pub(super) trait ClientConnection: AsyncRead + AsyncWrite + Send + Unpin + 'stat
 /// Returns the HTTP settings for connections of clients and other nodes.
 fn http() -> http1::Builder {
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
+    http.timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIMEOUT);
     http
 }
 
 /// Serves the API until `shutdown` resolves and the requests in progress are answered.
-pub(super) async fn serve<L>(mut listener: L, router: Router, shutdown: impl Future<Output = ()> + Send)
-where
+pub(super) async fn serve<L>(
+    mut listener: L,
+    router: Router,
+    shutdown: impl Future<Output = ()> + Send,
+) where
     L: Listener<Io: ClientConnection>,
 {
     let draining = CancellationToken::new();
@@ -61,7 +65,13 @@ where
             (stream, _) = listener.accept() => stream,
         };
         let client = (stream.hangup(), Some(stream.caller()));
-        connections.spawn(serve_connection(http(), stream, client, router.clone(), draining.clone()));
+        connections.spawn(serve_connection(
+            http(),
+            stream,
+            client,
+            router.clone(),
+            draining.clone(),
+        ));
     }
     drop(listener);
     draining.cancel();
@@ -75,7 +85,14 @@ pub async fn serve_stream(
     closed: CancellationToken,
     router: Router,
 ) {
-    serve_connection(http(), stream, (Hangup::Peer(closed), None), router, CancellationToken::new()).await;
+    serve_connection(
+        http(),
+        stream,
+        (Hangup::Peer(closed), None),
+        router,
+        CancellationToken::new(),
+    )
+    .await;
 }
 
 /// Serves the requests of one connection until it ends. Once `draining` is cancelled, only the request in progress is
@@ -97,7 +114,9 @@ async fn serve_connection<S>(
         }
         router.call(request.map(Body::new))
     });
-    let mut connection = http.serve_connection(TokioIo::new(LenientStream::new(stream)), service).with_upgrades();
+    let mut connection = http
+        .serve_connection(TokioIo::new(LenientStream::new(stream)), service)
+        .with_upgrades();
     let ended = match draining.run_until_cancelled(&mut connection).await {
         Some(ended) => ended,
         None => {
@@ -111,7 +130,9 @@ async fn serve_connection<S>(
     // An error response may precede the end of the request. Without lingering, the client would report only a write
     // error.
     if let Some(parts) = connection.into_parts() {
-        draining.run_until_cancelled(linger(&mut parts.io.into_inner(), LINGER)).await;
+        draining
+            .run_until_cancelled(linger(&mut parts.io.into_inner(), LINGER))
+            .await;
     }
 }
 
@@ -194,13 +215,18 @@ mod tests {
         fn open() -> Self {
             let (next, allowed) = watch::channel(0);
             let follow = move || {
-                let chunks = stream::iter(["one", "two", "end"].into_iter().enumerate()).then(move |(index, chunk)| {
-                    let mut allowed = allowed.clone();
-                    async move {
-                        allowed.wait_for(|released| *released > index).await.unwrap();
-                        std::io::Result::Ok(Bytes::from_static(chunk.as_bytes()))
-                    }
-                });
+                let chunks = stream::iter(["one", "two", "end"].into_iter().enumerate()).then(
+                    move |(index, chunk)| {
+                        let mut allowed = allowed.clone();
+                        async move {
+                            allowed
+                                .wait_for(|released| *released > index)
+                                .await
+                                .unwrap();
+                            std::io::Result::Ok(Bytes::from_static(chunk.as_bytes()))
+                        }
+                    },
+                );
                 std::future::ready(Body::from_stream(chunks))
             };
             let router = Router::new()
@@ -219,7 +245,12 @@ mod tests {
                 router,
                 draining.clone(),
             ));
-            Self { stream, clock, ending: draining, next }
+            Self {
+                stream,
+                clock,
+                ending: draining,
+                next,
+            }
         }
 
         async fn send(&mut self, bytes: &[u8]) {
@@ -231,7 +262,10 @@ mod tests {
             let mut text = String::new();
             while !text.ends_with(expected) {
                 let byte = timeout(WAIT, self.stream.read_u8()).await;
-                let byte = byte.ok().and_then(Result::ok).unwrap_or_else(|| panic!("no '{expected}' in: {text}"));
+                let byte = byte
+                    .ok()
+                    .and_then(Result::ok)
+                    .unwrap_or_else(|| panic!("no '{expected}' in: {text}"));
                 text.push(char::from(byte));
             }
         }
@@ -248,19 +282,27 @@ mod tests {
         /// Waits for the end of the connection and checks that nothing more arrives.
         async fn expect_eof(&mut self) {
             let mut rest = Vec::new();
-            timeout(WAIT, self.stream.read_to_end(&mut rest)).await.expect("it goes on for ever").unwrap();
+            timeout(WAIT, self.stream.read_to_end(&mut rest))
+                .await
+                .expect("it goes on for ever")
+                .unwrap();
             assert!(rest.is_empty(), "{}", String::from_utf8_lossy(&rest));
         }
     }
 
     /// Upgrades the connection and echoes everything that is sent on it.
-    async fn upgrade_and_echo(mut request: axum::extract::Request) -> (StatusCode, [(HeaderName, &'static str); 2]) {
+    async fn upgrade_and_echo(
+        mut request: axum::extract::Request,
+    ) -> (StatusCode, [(HeaderName, &'static str); 2]) {
         let client = hyper::upgrade::on(&mut request);
         tokio::spawn(async move {
             let (mut from, mut to) = tokio::io::split(TokioIo::new(client.await.unwrap()));
             tokio::io::copy(&mut from, &mut to).await
         });
-        (StatusCode::SWITCHING_PROTOCOLS, [(header::CONNECTION, "Upgrade"), (header::UPGRADE, "tcp")])
+        (
+            StatusCode::SWITCHING_PROTOCOLS,
+            [(header::CONNECTION, "Upgrade"), (header::UPGRADE, "tcp")],
+        )
     }
 
     #[tokio::test]
@@ -268,7 +310,9 @@ mod tests {
         for sent in [&b""[..], b"G", b"GET / HTTP/1.1\r\nhost:"] {
             let mut connection = TestConnection::open();
             connection.send(sent).await;
-            connection.advance(HEAD_TIMEOUT - Duration::from_secs(1)).await;
+            connection
+                .advance(HEAD_TIMEOUT - Duration::from_secs(1))
+                .await;
             // Another byte does not extend the timeout.
             connection.send(b"x").await;
             connection.advance(Duration::from_secs(1)).await;
@@ -276,7 +320,9 @@ mod tests {
         }
         let mut connection = TestConnection::open();
         connection.send(&HEAD[..20]).await;
-        connection.advance(HEAD_TIMEOUT - Duration::from_secs(1)).await;
+        connection
+            .advance(HEAD_TIMEOUT - Duration::from_secs(1))
+            .await;
         connection.send(&HEAD[20..]).await;
         connection.expect("well").await;
     }
@@ -287,7 +333,9 @@ mod tests {
         for _ in 0..5 {
             connection.send(HEAD).await;
             connection.expect("well").await;
-            connection.advance(HEAD_TIMEOUT - Duration::from_secs(1)).await;
+            connection
+                .advance(HEAD_TIMEOUT - Duration::from_secs(1))
+                .await;
         }
         connection.advance(Duration::from_secs(1)).await;
         connection.expect_eof().await;
@@ -296,7 +344,9 @@ mod tests {
     #[tokio::test]
     async fn a_client_can_send_all_of_a_request_that_was_refused_early() {
         let mut connection = TestConnection::open();
-        connection.send(b"PUT /nosuch HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n").await;
+        connection
+            .send(b"PUT /nosuch HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n")
+            .await;
         connection.expect("404 Not Found").await;
         connection.expect("\r\n\r\n").await;
         connection.expect_eof().await;
@@ -315,13 +365,17 @@ mod tests {
     #[tokio::test]
     async fn streaming_responses_and_upgraded_connections_do_not_time_out() {
         let mut connection = TestConnection::open();
-        connection.send(b"GET /follow HTTP/1.1\r\nhost: x\r\n\r\n").await;
+        connection
+            .send(b"GET /follow HTTP/1.1\r\nhost: x\r\n\r\n")
+            .await;
         for (released, chunk) in [(1, "one"), (2, "two"), (3, "end\r\n0\r\n\r\n")] {
             connection.advance(LONG).await;
             connection.next.send_replace(released);
             connection.expect(chunk).await;
         }
-        connection.send(b"POST /leave HTTP/1.1\r\nhost: x\r\nconnection: Upgrade\r\nupgrade: tcp\r\n\r\n").await;
+        connection
+            .send(b"POST /leave HTTP/1.1\r\nhost: x\r\nconnection: Upgrade\r\nupgrade: tcp\r\n\r\n")
+            .await;
         connection.expect("\r\n\r\n").await;
         connection.advance(LONG).await;
         connection.ending.cancel();

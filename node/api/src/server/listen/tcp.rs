@@ -33,12 +33,17 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// the kernel's queue if there are too many, and are closed if the client has too many.
 const HANDSHAKE_LIMITS: Limits = Limits::new(128, 16);
 /// Limits on concurrent metrics requests: in total, per client, and reserved for local clients. Further requests wait.
-const METRICS_LIMITS: Limits = Limits { total: 4, per_source: 2, local_reserve: 1 };
+const METRICS_LIMITS: Limits = Limits {
+    total: 4,
+    per_source: 2,
+    local_reserve: 1,
+};
 /// Time that a refused client has to read the reason. Closing with unread input would make the system discard it.
 const REJECTION_LINGER: Duration = Duration::from_secs(1);
 /// The response to a client that speaks HTTP on a TLS port. Source: Go's net/http, whose words Docker's client
 /// displays.
-const NOT_TLS: &[u8] = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
+const NOT_TLS: &[u8] =
+    b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 /// Keepalive: a silent connection is probed after this time and again at the same interval. It is closed when this many
 /// probes in a row get no answer. Source: the defaults of Go's net package, which Docker's daemon uses.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
@@ -61,25 +66,52 @@ pub struct TcpSocket {
 impl TcpSocket {
     /// Opens a port. A host name stands for its first IPv4 address or, without one, for its first address, as in
     /// Docker.
-    pub(super) async fn bind(endpoint: &TcpEndpoint, tls: Option<&Tls>, read_only: bool) -> Result<Self, ListenError> {
-        let failed = |source| ListenError::Tcp { endpoint: endpoint.clone(), source };
+    pub(super) async fn bind(
+        endpoint: &TcpEndpoint,
+        tls: Option<&Tls>,
+        read_only: bool,
+    ) -> Result<Self, ListenError> {
+        let failed = |source| ListenError::Tcp {
+            endpoint: endpoint.clone(),
+            source,
+        };
         let port = endpoint.port(tls.is_some());
-        let found = tokio::net::lookup_host((endpoint.host.as_str(), port)).await.map_err(failed)?;
+        let found = tokio::net::lookup_host((endpoint.host.as_str(), port))
+            .await
+            .map_err(failed)?;
         let found: Vec<SocketAddr> = found.collect();
-        let address = found.iter().find(|address| address.is_ipv4()).or(found.first());
+        let address = found
+            .iter()
+            .find(|address| address.is_ipv4())
+            .or(found.first());
         let address = *address.ok_or_else(|| failed(io::ErrorKind::AddrNotAvailable.into()))?;
         if !may_serve(address.ip(), tls) {
-            return Err(ListenError::Unauthenticated { endpoint: endpoint.clone(), address, with_tls: tls.is_some() });
+            return Err(ListenError::Unauthenticated {
+                endpoint: endpoint.clone(),
+                address,
+                with_tls: tls.is_some(),
+            });
         }
         let tls = tls.map(|tls| TlsAcceptor::from(tls.config.clone()));
         Self::listen(address, tls, read_only).await.map_err(failed)
     }
 
-    async fn listen(address: SocketAddr, tls: Option<TlsAcceptor>, read_only: bool) -> io::Result<Self> {
+    async fn listen(
+        address: SocketAddr,
+        tls: Option<TlsAcceptor>,
+        read_only: bool,
+    ) -> io::Result<Self> {
         let listener = TcpListener::bind(address).await?;
         let connection_permits = FairSemaphore::new(CONNECTION_LIMITS);
         let handshake_permits = FairSemaphore::new(HANDSHAKE_LIMITS);
-        Ok(Self { listener, tls, read_only, connection_permits, handshakes: JoinSet::new(), handshake_permits })
+        Ok(Self {
+            listener,
+            tls,
+            read_only,
+            connection_permits,
+            handshakes: JoinSet::new(),
+            handshake_permits,
+        })
     }
 
     /// Opens a port for metrics, which every client may read.
@@ -94,20 +126,26 @@ impl TcpSocket {
         let limit = move |request: Request, next: Next| {
             let connection_permits = connection_permits.clone();
             async move {
-                let _permit =
-                    connection_permits.acquire(Caller::from_extensions(request.extensions()).quota_key()).await;
+                let _permit = connection_permits
+                    .acquire(Caller::from_extensions(request.extensions()).quota_key())
+                    .await;
                 next.run(request).await
             }
         };
-        let router = Router::new().route("/metrics", get_service(api)).layer(axum::middleware::from_fn(limit));
+        let router = Router::new()
+            .route("/metrics", get_service(api))
+            .layer(axum::middleware::from_fn(limit));
         serve::serve(self, router, shutdown).await;
     }
 
     /// Serves the API until `shutdown` resolves and the requests in progress are answered.
     pub(super) async fn serve(self, router: Router, shutdown: impl Future<Output = ()> + Send) {
         // A web page in a browser on this machine can reach a local port, but it cannot present a client certificate.
-        let router =
-            if self.tls.is_none() { router.layer(axum::middleware::from_fn(cross_origin::reject)) } else { router };
+        let router = if self.tls.is_none() {
+            router.layer(axum::middleware::from_fn(cross_origin::reject))
+        } else {
+            router
+        };
         serve::serve(self, router, shutdown).await;
     }
 
@@ -127,7 +165,9 @@ impl TcpSocket {
             let _permit = permit;
             match tokio::time::timeout(HANDSHAKE_TIMEOUT, accept_tls(tls, stream, client)).await {
                 Ok(Ok(stream)) => return stream.map(|stream| (stream, address)),
-                Ok(Err(error)) => tracing::info!(%address, %error, "refused an API client: TLS handshake failed"),
+                Ok(Err(error)) => {
+                    tracing::info!(%address, %error, "refused an API client: TLS handshake failed")
+                }
                 Err(_) => tracing::debug!(%address, "TLS handshake of an API client timed out"),
             }
             None
@@ -149,7 +189,11 @@ async fn accept_tls(
         linger(&mut stream, REJECTION_LINGER).await;
         return Ok(None);
     }
-    match tls.accept(Connection::new(stream, caller, permit)).into_fallible().await {
+    match tls
+        .accept(Connection::new(stream, caller, permit))
+        .into_fallible()
+        .await
+    {
         Ok(stream) => Ok(Some(stream)),
         Err((error, mut stream)) => {
             linger(&mut stream, REJECTION_LINGER).await;
@@ -221,7 +265,9 @@ impl ClientConnection for TcpConnection {
                 let (connection, session) = tls.get_ref();
                 let mut caller = connection.caller.clone();
                 if let Identity::TcpClient { name, .. } = &mut caller.identity {
-                    *name = session.peer_certificates().and_then(|chain| common_name(chain.first()?));
+                    *name = session
+                        .peer_certificates()
+                        .and_then(|chain| common_name(chain.first()?));
                 }
                 caller
             }
@@ -239,21 +285,41 @@ mod tests {
     #[test]
     fn one_caller_cannot_starve_another() {
         let address = |text: &str| QuotaKey::Address(client_key(text.parse().unwrap()));
-        let remotes =
-            [address("2001:db8::1"), address("10.0.0.1"), QuotaKey::Node(NodeId(1)), QuotaKey::ReadOnlyUser(0)];
-        for (name, limits) in
-            [("connections", CONNECTION_LIMITS), ("metrics", METRICS_LIMITS), ("requests", crate::REQUEST_LIMITS)]
-        {
-            for greedy in remotes.into_iter().chain([QuotaKey::User(0), address("127.0.0.1")]) {
+        let remotes = [
+            address("2001:db8::1"),
+            address("10.0.0.1"),
+            QuotaKey::Node(NodeId(1)),
+            QuotaKey::ReadOnlyUser(0),
+        ];
+        for (name, limits) in [
+            ("connections", CONNECTION_LIMITS),
+            ("metrics", METRICS_LIMITS),
+            ("requests", crate::REQUEST_LIMITS),
+        ] {
+            for greedy in remotes
+                .into_iter()
+                .chain([QuotaKey::User(0), address("127.0.0.1")])
+            {
                 let connection_permits = FairSemaphore::new(limits);
-                let held: Vec<_> = std::iter::from_fn(|| connection_permits.try_acquire(greedy)).collect();
-                let others = [QuotaKey::User(1000), QuotaKey::User(0), address("127.0.0.1"), QuotaKey::Daemon];
+                let held: Vec<_> =
+                    std::iter::from_fn(|| connection_permits.try_acquire(greedy)).collect();
+                let others = [
+                    QuotaKey::User(1000),
+                    QuotaKey::User(0),
+                    address("127.0.0.1"),
+                    QuotaKey::Daemon,
+                ];
                 for other in others.into_iter().filter(|other| *other != greedy) {
-                    assert!(connection_permits.try_acquire(other).is_some(), "{name}: {greedy:?} keeps {other:?} out");
+                    assert!(
+                        connection_permits.try_acquire(other).is_some(),
+                        "{name}: {greedy:?} keeps {other:?} out"
+                    );
                 }
                 if !greedy.is_local() {
                     assert!(
-                        connection_permits.try_acquire(address("10.0.0.2")).is_some(),
+                        connection_permits
+                            .try_acquire(address("10.0.0.2"))
+                            .is_some(),
                         "{name}: {greedy:?} keeps strangers out"
                     );
                 }
@@ -268,7 +334,10 @@ mod tests {
                     connection_permits.try_acquire(QuotaKey::Address([10, 0, 0, last].into()))
                 }));
             }
-            assert!(connection_permits.try_acquire(QuotaKey::User(0)).is_some(), "{name}");
+            assert!(
+                connection_permits.try_acquire(QuotaKey::User(0)).is_some(),
+                "{name}"
+            );
         }
     }
 }

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::routing::get;
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
+};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -23,7 +25,9 @@ type Issuer = CertifiedIssuer<'static, KeyPair>;
 
 fn authority(name: &str) -> Issuer {
     let mut params = CertificateParams::new([]).unwrap();
-    params.distinguished_name.push(rcgen::DnType::CommonName, name);
+    params
+        .distinguished_name
+        .push(rcgen::DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     Issuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
@@ -34,7 +38,10 @@ fn issue(issuer: &Issuer, usage: ExtendedKeyUsagePurpose) -> (String, String) {
     let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
     params.extended_key_usages = vec![usage];
     params.not_after = rcgen::date_time_ymd(2099, 12, 31);
-    (params.signed_by(&key, issuer).unwrap().pem(), key.serialize_pem())
+    (
+        params.signed_by(&key, issuer).unwrap().pem(),
+        key.serialize_pem(),
+    )
 }
 
 /// A TLS port that checks client certificates and answers `/`.
@@ -53,15 +60,25 @@ async fn mutual_tls_server() -> MutualTlsServer {
         fs::write(&path, text).unwrap();
         path
     };
-    let files =
-        TlsFiles { cert: file("cert", &cert), key: file("key", &key), client_ca: Some(file("ca", &authority.pem())) };
+    let files = TlsFiles {
+        cert: file("cert", &cert),
+        key: file("key", &key),
+        client_ca: Some(file("ca", &authority.pem())),
+    };
     let tls = Tls::read(&files).unwrap();
-    let endpoint = TcpEndpoint { host: "127.0.0.1".to_owned(), port: Some(0) };
+    let endpoint = TcpEndpoint {
+        host: "127.0.0.1".to_owned(),
+        port: Some(0),
+    };
     let socket = TcpSocket::bind(&endpoint, Some(&tls), false).await.unwrap();
     let address = socket.local_addr().unwrap();
     let router = Router::new().route("/", get(|| async { "well" }));
     tokio::spawn(socket.serve(router, std::future::pending()));
-    MutualTlsServer { authority, address, _directory: directory }
+    MutualTlsServer {
+        authority,
+        address,
+        _directory: directory,
+    }
 }
 
 impl MutualTlsServer {
@@ -69,7 +86,9 @@ impl MutualTlsServer {
     async fn request(&self, issuer: Option<&Issuer>) -> io::Result<String> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(self.authority.pem().as_bytes()).unwrap()).unwrap();
+        roots
+            .add(CertificateDer::from_pem_slice(self.authority.pem().as_bytes()).unwrap())
+            .unwrap();
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()
@@ -78,12 +97,22 @@ impl MutualTlsServer {
             None => config.with_no_client_auth(),
             Some((cert, key)) => {
                 let chain = vec![CertificateDer::from_pem_slice(cert.as_bytes()).unwrap()];
-                config.with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap()).unwrap()
+                config
+                    .with_client_auth_cert(
+                        chain,
+                        PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap(),
+                    )
+                    .unwrap()
             }
         };
         let stream = TcpStream::connect(self.address).await?;
         let name = ServerName::try_from("localhost").unwrap();
-        get_root(TlsConnector::from(Arc::new(config)).connect(name, stream).await?).await
+        get_root(
+            TlsConnector::from(Arc::new(config))
+                .connect(name, stream)
+                .await?,
+        )
+        .await
     }
 }
 
@@ -91,8 +120,16 @@ async fn get_root(stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<Str
     get_path("/", stream).await
 }
 
-async fn get_path(path: &str, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<String> {
-    stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").as_bytes()).await?;
+async fn get_path(
+    path: &str,
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+) -> io::Result<String> {
+    stream
+        .write_all(
+            format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")
+                .as_bytes(),
+        )
+        .await?;
     let mut response = String::new();
     tokio::time::timeout(WAIT, stream.read_to_string(&mut response)).await??;
     Ok(response)
@@ -102,13 +139,25 @@ async fn get_path(path: &str, mut stream: impl AsyncRead + AsyncWrite + Unpin) -
 async fn clients_need_a_certificate_of_the_right_authority() {
     let server = mutual_tls_server().await;
     let response = server.request(Some(&server.authority)).await.unwrap();
-    assert!(response.starts_with("HTTP/1.1 200 ") && response.ends_with("well"), "{response}");
+    assert!(
+        response.starts_with("HTTP/1.1 200 ") && response.ends_with("well"),
+        "{response}"
+    );
     let none = server.request(None).await.unwrap_err().to_string();
     assert!(none.contains("CertificateRequired"), "{none}");
-    let other = server.request(Some(&authority("theirs"))).await.unwrap_err().to_string();
+    let other = server
+        .request(Some(&authority("theirs")))
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(other.contains("UnknownCA"), "{other}");
-    let plain = get_root(TcpStream::connect(server.address).await.unwrap()).await.unwrap();
-    assert!(plain.starts_with("HTTP/1.0 400 ") && plain.contains("to an HTTPS server"), "{plain}");
+    let plain = get_root(TcpStream::connect(server.address).await.unwrap())
+        .await
+        .unwrap();
+    assert!(
+        plain.starts_with("HTTP/1.0 400 ") && plain.contains("to an HTTPS server"),
+        "{plain}"
+    );
 }
 
 /// Connects from another address than other clients of these tests do.
@@ -122,24 +171,48 @@ async fn connect_from_other_address(to: std::net::SocketAddr) -> TcpStream {
 async fn a_client_at_its_connection_limit_does_not_starve_another() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
-    let endpoint = TcpEndpoint { host: "127.0.0.1".to_owned(), port: Some(0) };
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    )
+    .unwrap();
+    let endpoint = TcpEndpoint {
+        host: "127.0.0.1".to_owned(),
+        port: Some(0),
+    };
     let socket = TcpSocket::bind(&endpoint, None, false).await.unwrap();
     let address = socket.local_addr().unwrap();
-    tokio::spawn(socket.serve(Router::new().route("/", get(|| async { "well" })), std::future::pending()));
+    tokio::spawn(socket.serve(
+        Router::new().route("/", get(|| async { "well" })),
+        std::future::pending(),
+    ));
     let mut held = Vec::new();
     for _ in 0..CONNECTION_LIMITS.total {
         held.push(TcpStream::connect(address).await.unwrap());
         tokio::task::yield_now().await;
     }
     let over_limit = get_root(TcpStream::connect(address).await.unwrap()).await;
-    assert_eq!(over_limit.unwrap_or_default(), "", "the client has more than its share");
-    assert!(get_root(connect_from_other_address(address).await).await.unwrap().ends_with("well"));
+    assert_eq!(
+        over_limit.unwrap_or_default(),
+        "",
+        "the client has more than its share"
+    );
+    assert!(
+        get_root(connect_from_other_address(address).await)
+            .await
+            .unwrap()
+            .ends_with("well")
+    );
 }
 
 #[tokio::test]
 async fn a_client_with_many_metrics_requests_does_not_starve_another() {
-    let socket = TcpSocket::bind_for_metrics((Ipv4Addr::LOCALHOST, 0).into()).await.unwrap();
+    let socket = TcpSocket::bind_for_metrics((Ipv4Addr::LOCALHOST, 0).into())
+        .await
+        .unwrap();
     let address = socket.local_addr().unwrap();
     let (started, mut stalled) = tokio::sync::mpsc::unbounded_channel();
     let metrics = move |uri: axum::http::Uri| async move {
@@ -149,15 +222,26 @@ async fn a_client_with_many_metrics_requests_does_not_starve_another() {
         }
         "well"
     };
-    tokio::spawn(socket.serve_metrics(Router::new().route("/metrics", get(metrics)), std::future::pending()));
+    tokio::spawn(socket.serve_metrics(
+        Router::new().route("/metrics", get(metrics)),
+        std::future::pending(),
+    ));
     let mut held = Vec::new();
     for _ in 0..20 {
         let mut stream = TcpStream::connect(address).await.unwrap();
-        stream.write_all(b"GET /metrics?stall HTTP/1.1\r\nhost: localhost\r\n\r\n").await.unwrap();
+        stream
+            .write_all(b"GET /metrics?stall HTTP/1.1\r\nhost: localhost\r\n\r\n")
+            .await
+            .unwrap();
         held.push(stream);
     }
     stalled.recv().await.unwrap();
-    assert!(get_path("/metrics", connect_from_other_address(address).await).await.unwrap().ends_with("well"));
+    assert!(
+        get_path("/metrics", connect_from_other_address(address).await)
+            .await
+            .unwrap()
+            .ends_with("well")
+    );
 }
 
 #[tokio::test]
@@ -174,7 +258,11 @@ async fn stalled_handshakes_release_their_permits_on_disconnect() {
         closed += usize::from(ended.is_ok());
         silent.push(stream);
     }
-    assert!(silent.len() > 16, "{} silent callers are too many already", silent.len());
+    assert!(
+        silent.len() > 16,
+        "{} silent callers are too many already",
+        silent.len()
+    );
     // The permits are released when these clients disconnect, not only when their handshakes time out.
     let started = Instant::now();
     drop(silent);
@@ -183,19 +271,37 @@ async fn stalled_handshakes_release_their_permits_on_disconnect() {
         assert!(Instant::now() < deadline, "{response:?}");
         response = server.request(Some(&server.authority)).await;
     }
-    assert!(started.elapsed() < Duration::from_secs(8), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_secs(8),
+        "{:?}",
+        started.elapsed()
+    );
 }
 
 #[tokio::test]
 async fn an_unauthenticated_port_must_be_on_loopback() {
-    let endpoint = |host: &str| TcpEndpoint { host: host.to_owned(), port: Some(0) };
+    let endpoint = |host: &str| TcpEndpoint {
+        host: host.to_owned(),
+        port: Some(0),
+    };
     for host in ["127.0.0.1", "localhost", "127.9.9.9"] {
         TcpSocket::bind(&endpoint(host), None, false).await.unwrap();
     }
     for host in ["0.0.0.0", "192.0.2.1", "::"] {
-        let error = TcpSocket::bind(&endpoint(host), None, false).await.err().unwrap();
-        assert!(matches!(error, ListenError::Unauthenticated { .. }), "{host}: {error}");
-        assert!(error.to_string().contains("use --tlsverify with --tlscacert, --tlscert and --tlskey"), "{error}");
+        let error = TcpSocket::bind(&endpoint(host), None, false)
+            .await
+            .err()
+            .unwrap();
+        assert!(
+            matches!(error, ListenError::Unauthenticated { .. }),
+            "{host}: {error}"
+        );
+        assert!(
+            error
+                .to_string()
+                .contains("use --tlsverify with --tlscacert, --tlscert and --tlskey"),
+            "{error}"
+        );
     }
     let authority = authority("ours");
     let directory = tempfile::tempdir().unwrap();
@@ -204,26 +310,61 @@ async fn an_unauthenticated_port_must_be_on_loopback() {
     fs::write(&files[0], cert).unwrap();
     fs::write(&files[1], key).unwrap();
     let [cert, key] = files;
-    let tls = Tls::read(&TlsFiles { cert, key, client_ca: None }).unwrap();
-    let error = TcpSocket::bind(&endpoint("0.0.0.0"), Some(&tls), false).await.err().unwrap();
-    assert!(error.to_string().contains("does not check client certificates"), "{error}");
+    let tls = Tls::read(&TlsFiles {
+        cert,
+        key,
+        client_ca: None,
+    })
+    .unwrap();
+    let error = TcpSocket::bind(&endpoint("0.0.0.0"), Some(&tls), false)
+        .await
+        .err()
+        .unwrap();
+    assert!(
+        error
+            .to_string()
+            .contains("does not check client certificates"),
+        "{error}"
+    );
     assert!(may_serve(Ipv4Addr::LOCALHOST.into(), Some(&tls)));
     assert!(may_serve("::ffff:127.0.0.1".parse().unwrap(), None));
 }
 
 #[tokio::test]
 async fn a_foreign_host_header_is_rejected() {
-    let socket =
-        TcpSocket::bind(&TcpEndpoint { host: "127.0.0.1".to_owned(), port: Some(0) }, None, false).await.unwrap();
+    let socket = TcpSocket::bind(
+        &TcpEndpoint {
+            host: "127.0.0.1".to_owned(),
+            port: Some(0),
+        },
+        None,
+        false,
+    )
+    .await
+    .unwrap();
     let address = socket.local_addr().unwrap();
-    tokio::spawn(socket.serve(Router::new().route("/", get(|| async { "well" })), std::future::pending()));
-    assert!(get_root(TcpStream::connect(address).await.unwrap()).await.unwrap().ends_with("well"));
+    tokio::spawn(socket.serve(
+        Router::new().route("/", get(|| async { "well" })),
+        std::future::pending(),
+    ));
+    assert!(
+        get_root(TcpStream::connect(address).await.unwrap())
+            .await
+            .unwrap()
+            .ends_with("well")
+    );
     let mut stream = TcpStream::connect(address).await.unwrap();
     let request = b"GET / HTTP/1.1\r\nhost: evil.example\r\nconnection: close\r\n\r\n";
     stream.write_all(request).await.unwrap();
     let mut response = String::new();
-    tokio::time::timeout(WAIT, stream.read_to_string(&mut response)).await.unwrap().unwrap();
-    assert!(response.starts_with("HTTP/1.1 403 ") && response.contains("not to other names"), "{response}");
+    tokio::time::timeout(WAIT, stream.read_to_string(&mut response))
+        .await
+        .unwrap()
+        .unwrap();
+    assert!(
+        response.starts_with("HTTP/1.1 403 ") && response.contains("not to other names"),
+        "{response}"
+    );
 }
 
 #[test]
@@ -237,16 +378,50 @@ fn errors_name_the_unusable_tls_file() {
     };
     let (cert, key) = issue(&authority, ExtendedKeyUsagePurpose::ServerAuth);
     let (_, other_key) = issue(&authority, ExtendedKeyUsagePurpose::ServerAuth);
-    let good =
-        TlsFiles { cert: file("cert", &cert), key: file("key", &key), client_ca: Some(file("ca", &authority.pem())) };
+    let good = TlsFiles {
+        cert: file("cert", &cert),
+        key: file("key", &key),
+        client_ca: Some(file("ca", &authority.pem())),
+    };
     assert!(Tls::read(&good).unwrap().expires.is_some());
-    let encrypted = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
+    let encrypted =
+        "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
     for (files, want) in [
-        (TlsFiles { cert: "/nowhere/cert".into(), ..good.clone() }, "--tlscert /nowhere/cert"),
-        (TlsFiles { key: file("other", &other_key), ..good.clone() }, "is not the key of"),
-        (TlsFiles { key: file("encrypted", encrypted), ..good.clone() }, "is encrypted"),
-        (TlsFiles { cert: file("empty", ""), ..good.clone() }, "holds no certificate in PEM"),
-        (TlsFiles { client_ca: Some(file("junk", &key)), ..good.clone() }, "holds no certificate in PEM"),
+        (
+            TlsFiles {
+                cert: "/nowhere/cert".into(),
+                ..good.clone()
+            },
+            "--tlscert /nowhere/cert",
+        ),
+        (
+            TlsFiles {
+                key: file("other", &other_key),
+                ..good.clone()
+            },
+            "is not the key of",
+        ),
+        (
+            TlsFiles {
+                key: file("encrypted", encrypted),
+                ..good.clone()
+            },
+            "is encrypted",
+        ),
+        (
+            TlsFiles {
+                cert: file("empty", ""),
+                ..good.clone()
+            },
+            "holds no certificate in PEM",
+        ),
+        (
+            TlsFiles {
+                client_ca: Some(file("junk", &key)),
+                ..good.clone()
+            },
+            "holds no certificate in PEM",
+        ),
     ] {
         let error = Tls::read(&files).err().unwrap().to_string();
         assert!(error.contains(want), "{error}");
@@ -258,8 +433,14 @@ async fn only_a_stale_socket_file_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("run/shoal.sock");
     let socket = UnixSocket::bind(&path, false).unwrap();
-    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, SOCKET_MODE);
-    assert!(matches!(UnixSocket::bind(&path, false), Err(ListenError::InUse(_))));
+    assert_eq!(
+        fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+        SOCKET_MODE
+    );
+    assert!(matches!(
+        UnixSocket::bind(&path, false),
+        Err(ListenError::InUse(_))
+    ));
     // A daemon that was killed leaves the file behind.
     let UnixSocket { listener, file, .. } = socket;
     std::mem::forget(file);
@@ -269,6 +450,9 @@ async fn only_a_stale_socket_file_is_replaced() {
     drop(socket);
     assert!(!path.exists());
     fs::write(&path, "").unwrap();
-    assert!(matches!(UnixSocket::bind(&path, false), Err(ListenError::NotASocket(_))));
+    assert!(matches!(
+        UnixSocket::bind(&path, false),
+        Err(ListenError::NotASocket(_))
+    ));
     assert!(path.exists());
 }

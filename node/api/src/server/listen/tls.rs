@@ -67,33 +67,45 @@ impl Tls {
         let chain = certificates("--tlscert", &files.cert)?;
         let expires = chain.first().and_then(|certificate| expires(certificate));
         let key = key(&files.key)?;
-        let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| unusable("--tlscert", &files.cert, error.to_string()))?;
+        let config =
+            ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+                .with_safe_default_protocol_versions()
+                .map_err(|error| unusable("--tlscert", &files.cert, error.to_string()))?;
         let config = match &files.client_ca {
             None => config.with_no_client_auth(),
             Some(path) => {
                 let unusable = |reason: String| unusable("--tlscacert", path, reason);
                 let mut roots = RootCertStore::empty();
                 for certificate in certificates("--tlscacert", path)? {
-                    roots.add(certificate).map_err(|error| unusable(error.to_string()))?;
+                    roots
+                        .add(certificate)
+                        .map_err(|error| unusable(error.to_string()))?;
                 }
                 let provider = Arc::new(rustls::crypto::ring::default_provider());
-                let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
+                let verifier =
+                    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
                 config.with_client_cert_verifier(
-                    verifier.build().map_err(|error: VerifierBuilderError| unusable(error.to_string()))?,
+                    verifier
+                        .build()
+                        .map_err(|error: VerifierBuilderError| unusable(error.to_string()))?,
                 )
             }
         };
         let mut config = config.with_single_cert(chain, key).map_err(|error| {
             let reason = match error {
-                rustls::Error::InconsistentKeys(_) => format!("is not the key of {}", files.cert.display()),
+                rustls::Error::InconsistentKeys(_) => {
+                    format!("is not the key of {}", files.cert.display())
+                }
                 error => error.to_string(),
             };
             unusable("--tlskey", &files.key, reason)
         })?;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Ok(Self { config: Arc::new(config), verifies_clients: files.client_ca.is_some(), expires })
+        Ok(Self {
+            config: Arc::new(config),
+            verifies_clients: files.client_ca.is_some(),
+            expires,
+        })
     }
 }
 
@@ -105,19 +117,36 @@ pub(super) fn may_serve(address: IpAddr, tls: Option<&Tls>) -> bool {
 /// Returns the common name of a certificate's subject.
 pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
-    let name = certificate.subject().iter_common_name().next()?.as_str().ok()?;
+    let name = certificate
+        .subject()
+        .iter_common_name()
+        .next()?
+        .as_str()
+        .ok()?;
     Some(name.to_owned())
 }
 
 fn unusable(what: &'static str, path: &Path, reason: String) -> TlsError {
-    TlsError::Unusable { what, path: path.to_owned(), reason }
+    TlsError::Unusable {
+        what,
+        path: path.to_owned(),
+        reason,
+    }
 }
 
 fn read(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
-    let unreadable = |source| TlsError::Unreadable { what, path: path.to_owned(), source };
+    let unreadable = |source| TlsError::Unreadable {
+        what,
+        path: path.to_owned(),
+        source,
+    };
     let length = std::fs::metadata(path).map_err(unreadable)?.len();
     if length > FILE_BYTES_MAX {
-        return Err(unusable(what, path, format!("has {length} bytes, more than {FILE_BYTES_MAX}")));
+        return Err(unusable(
+            what,
+            path,
+            format!("has {length} bytes, more than {FILE_BYTES_MAX}"),
+        ));
     }
     std::fs::read(path).map_err(unreadable)
 }
@@ -125,8 +154,17 @@ fn read(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
 fn certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let bytes = read(what, path)?;
     let found: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(&bytes).collect();
-    let found = found.map_err(|error| unusable(what, path, format!("is not valid PEM: {error}")))?;
-    if found.is_empty() { Err(unusable(what, path, "holds no certificate in PEM".to_owned())) } else { Ok(found) }
+    let found =
+        found.map_err(|error| unusable(what, path, format!("is not valid PEM: {error}")))?;
+    if found.is_empty() {
+        Err(unusable(
+            what,
+            path,
+            "holds no certificate in PEM".to_owned(),
+        ))
+    } else {
+        Ok(found)
+    }
 }
 
 fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
@@ -134,7 +172,9 @@ fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| {
         let encrypted = bytes.windows(9).any(|window| window == b"ENCRYPTED");
         let reason = match error {
-            _ if encrypted => "is encrypted, and the daemon cannot ask for the passphrase".to_owned(),
+            _ if encrypted => {
+                "is encrypted, and the daemon cannot ask for the passphrase".to_owned()
+            }
             pem::Error::NoItemsFound => "holds no private key in PEM".to_owned(),
             error => format!("is not valid PEM: {error}"),
         };

@@ -30,7 +30,8 @@ const LABELS_MAX: usize = 6;
 /// Upper bound on displayed warnings.
 const WARNINGS_MAX: usize = 20;
 
-const USAGE_HEADINGS: &str = "<th class=\"wide number\">CPU</th><th class=\"wide number\">Memory</th>";
+const USAGE_HEADINGS: &str =
+    "<th class=\"wide number\">CPU</th><th class=\"wide number\">Memory</th>";
 
 /// The data from which the page is rendered.
 #[derive(Debug)]
@@ -52,9 +53,13 @@ impl Contents {
         let mut html = Html::default();
         self.warnings(&mut html);
         self.summary(&mut html);
-        html.fragment(&self.services()).fragment(&super::routes::render(&self.status.routes));
+        html.fragment(&self.services())
+            .fragment(&super::routes::render(&self.status.routes));
         html.fragment(&super::standby::render(&self.status.standbys));
-        html.markup("<div class=\"pair\">").fragment(&self.nodes()).fragment(&self.leases()).markup("</div>");
+        html.markup("<div class=\"pair\">")
+            .fragment(&self.nodes())
+            .fragment(&self.leases())
+            .markup("</div>");
         html.fragment(&self.tasks()).fragment(&self.recent_events());
         html
     }
@@ -68,8 +73,14 @@ impl Contents {
         for warning in warnings.iter().take(WARNINGS_MAX) {
             html.markup("<li>").text(warning).markup("</li>");
         }
-        if let Some(left) = warnings.len().checked_sub(WARNINGS_MAX).filter(|left| *left > 0) {
-            html.markup("<li>and ").text(left).markup(" more: shoal status</li>");
+        if let Some(left) = warnings
+            .len()
+            .checked_sub(WARNINGS_MAX)
+            .filter(|left| *left > 0)
+        {
+            html.markup("<li>and ")
+                .text(left)
+                .markup(" more: shoal status</li>");
         }
         html.markup("</ul>");
     }
@@ -77,9 +88,17 @@ impl Contents {
     fn summary(&self, html: &mut Html) {
         let states = &self.snapshot.states;
         let of = |state: TaskState| states.get(&state).copied().unwrap_or(0);
-        let waiting: u64 =
-            states.iter().filter(|(state, _)| **state < TaskState::Running).map(|(_, count)| count).sum();
-        let ready = self.snapshot.nodes.iter().filter(|node| node.state == NodeState::Ready).count();
+        let waiting: u64 = states
+            .iter()
+            .filter(|(state, _)| **state < TaskState::Running)
+            .map(|(_, count)| count)
+            .sum();
+        let ready = self
+            .snapshot
+            .nodes
+            .iter()
+            .filter(|node| node.state == NodeState::Ready)
+            .count();
         let all = self.snapshot.nodes.len();
         let yes = |yes| if yes { ("yes", "well") } else { ("no", "bad") };
         let quorum = yes(self.status.quorum);
@@ -87,14 +106,22 @@ impl Contents {
         let waiting_is = if waiting == 0 { "" } else { "busy" };
         html.markup("<dl class=\"sums\">");
         for (name, value, class) in [
-            ("Nodes ready", format!("{ready} of {all}"), if ready == all { "well" } else { "bad" }),
+            (
+                "Nodes ready",
+                format!("{ready} of {all}"),
+                if ready == all { "well" } else { "bad" },
+            ),
             ("Services", self.snapshot.services.len().to_string(), ""),
             ("Tasks running", of(TaskState::Running).to_string(), ""),
             ("Tasks starting", waiting.to_string(), waiting_is),
             ("Quorum", quorum.0.to_owned(), quorum.1),
             ("In sync", agree.0.to_owned(), agree.1),
         ] {
-            html.markup("<div><dt>").text(name).markup("</dt><dd class=\"").text(class).markup("\">");
+            html.markup("<div><dt>")
+                .text(name)
+                .markup("</dt><dd class=\"")
+                .text(class)
+                .markup("\">");
             html.text(value).markup("</dd></div>");
         }
         html.markup("</dl>");
@@ -114,11 +141,17 @@ impl Contents {
             of.2 = of.2.max(lease.epoch);
         }
         let mut html = Html::default();
-        html.markup("<section><h2>Leases<small>").text(pluralize(self.status.voters.len(), "voter", "voters"));
+        html.markup("<section><h2>Leases<small>").text(pluralize(
+            self.status.voters.len(),
+            "voter",
+            "voters",
+        ));
         html.markup("</small></h2><table><thead><tr><th>Holder</th><th>Leases</th>");
         html.markup("<th class=\"number\">Epoch</th></tr></thead><tbody>");
-        let mut held: Vec<_> =
-            held.into_iter().map(|(id, leases)| (self.node_name(id.parse().ok(), id), leases)).collect();
+        let mut held: Vec<_> = held
+            .into_iter()
+            .map(|(id, leases)| (self.node_name(id.parse().ok(), id), leases))
+            .collect();
         sort_by_name(&mut held, |(holder, _)| holder);
         for (holder, (catalog, shards, epoch)) in held {
             html.markup("<tr><td>");
@@ -128,27 +161,40 @@ impl Contents {
             };
             html.markup("</td><td>");
             if catalog {
-                html.markup("catalog").markup(if shards > 0 { ", " } else { "" });
+                html.markup("catalog")
+                    .markup(if shards > 0 { ", " } else { "" });
             }
             if shards > 0 {
                 html.text(pluralize(shards, "shard", "shards"));
             }
-            html.markup("</td><td class=\"number\">").text(epoch).markup("</td></tr>");
+            html.markup("</td><td class=\"number\">")
+                .text(epoch)
+                .markup("</td></tr>");
         }
         html.markup("</tbody></table></section>");
         html
     }
 
     fn node_name(&self, node: Option<NodeId>, otherwise: &str) -> String {
-        let hostname = self.snapshot.nodes.iter().find(|view| Some(view.id) == node).map(NodeView::hostname);
-        hostname.filter(|name| !name.is_empty()).unwrap_or(otherwise).to_owned()
+        let hostname = self
+            .snapshot
+            .nodes
+            .iter()
+            .find(|view| Some(view.id) == node)
+            .map(NodeView::hostname);
+        hostname
+            .filter(|name| !name.is_empty())
+            .unwrap_or(otherwise)
+            .to_owned()
     }
 
     fn nodes(&self) -> Html {
         let mut nodes: Vec<&NodeView> = self.snapshot.nodes.iter().collect();
         sort_by_name(&mut nodes, |node| node.hostname());
         let mut html = Html::default();
-        html.markup("<section><h2>Nodes<small>").text(nodes.len()).markup("</small></h2><table><thead><tr>");
+        html.markup("<section><h2>Nodes<small>")
+            .text(nodes.len())
+            .markup("</small></h2><table><thead><tr>");
         html.markup("<th>Name</th><th>State</th><th>Role</th><th class=\"wide\">Address</th>");
         html.markup("<th class=\"wide\">Resources</th><th class=\"wide\">Engine</th><th class=\"number\">Tasks</th>");
         html.markup("</tr></thead><tbody>");
@@ -156,7 +202,11 @@ impl Contents {
             self.node(&mut html, node);
         }
         html.markup("</tbody></table>");
-        truncation_note(&mut html, nodes.len().saturating_sub(NODES_MAX), "shoal node ls");
+        truncation_note(
+            &mut html,
+            nodes.len().saturating_sub(NODES_MAX),
+            "shoal node ls",
+        );
         html.markup("</section>");
         html
     }
@@ -172,7 +222,10 @@ impl Contents {
             .markup("\">")
             .text(self.node_name(Some(node.id), &node.id.to_string()));
         labels(html, &node.spec.labels);
-        html.markup("</td><td class=\"short\"><span class=\"").text(class).markup("\">").text(node.state.name());
+        html.markup("</td><td class=\"short\"><span class=\"")
+            .text(class)
+            .markup("\">")
+            .text(node.state.name());
         html.markup("</span>");
         match node.spec.availability {
             Availability::Active => {}
@@ -184,7 +237,9 @@ impl Contents {
             (Role::Manager, false) => "manager",
             (Role::Worker, _) => "worker",
         };
-        html.markup("</td><td>").text(role).markup("</td><td class=\"wide short\">");
+        html.markup("</td><td>")
+            .text(role)
+            .markup("</td><td class=\"wide short\">");
         if let Some(address) = node.status.as_ref().and_then(|status| status.address) {
             html.text(address);
         }
@@ -192,11 +247,17 @@ impl Contents {
         if let Some(status) = &node.status {
             let cores = status.nano_cpus / 1_000_000_000;
             let gib = status.memory_bytes as f64 / f64::from(1 << 30);
-            html.text(format_args!("{}, {gib:.1} GiB", pluralize(cores as usize, "core", "cores")));
+            html.text(format_args!(
+                "{}, {gib:.1} GiB",
+                pluralize(cores as usize, "core", "cores")
+            ));
         }
-        html.markup("</td><td class=\"wide\">").text(node.status.as_ref().map_or("", |status| &status.engine));
+        html.markup("</td><td class=\"wide\">")
+            .text(node.status.as_ref().map_or("", |status| &status.engine));
         let running = self.snapshot.running.get(&node.id).copied().unwrap_or(0);
-        html.markup("</td><td class=\"number\">").text(running).markup("</td></tr>");
+        html.markup("</td><td class=\"number\">")
+            .text(running)
+            .markup("</td></tr>");
     }
 
     fn services(&self) -> Html {
@@ -204,69 +265,117 @@ impl Contents {
         sort_by_name(&mut services, |service| &service.spec.name);
         services.sort_by_key(|service| stack_of(service));
         let mut html = Html::default();
-        html.markup("<section><h2>Services<small>").text(services.len()).markup("</small></h2>");
+        html.markup("<section><h2>Services<small>")
+            .text(services.len())
+            .markup("</small></h2>");
         if services.is_empty() {
             html.markup("<p class=\"quiet\">No services yet: shoal service create</p></section>");
             return html;
         }
         html.markup("<table><thead><tr><th>Name</th><th>Running</th><th class=\"wide\">Mode</th>");
-        html.markup(USAGE_HEADINGS).markup("<th>Image</th><th>Ports</th></tr></thead><tbody>");
+        html.markup(USAGE_HEADINGS)
+            .markup("<th>Image</th><th>Ports</th></tr></thead><tbody>");
         let shown = &services[..services.len().min(SERVICES_MAX)];
         for group in shown.chunk_by(|one, next| stack_of(one) == stack_of(next)) {
             if let Some(stack) = stack_of(group[0]) {
-                html.markup("<tr class=\"stack\"><th colspan=\"7\">Stack ").text(stack).markup("</th></tr>");
+                html.markup("<tr class=\"stack\"><th colspan=\"7\">Stack ")
+                    .text(stack)
+                    .markup("</th></tr>");
             }
-            group.iter().for_each(|service| self.service(&mut html, service));
+            group
+                .iter()
+                .for_each(|service| self.service(&mut html, service));
         }
         html.markup("</tbody></table>");
-        truncation_note(&mut html, services.len().saturating_sub(SERVICES_MAX), "shoal service ls");
+        truncation_note(
+            &mut html,
+            services.len().saturating_sub(SERVICES_MAX),
+            "shoal service ls",
+        );
         html.markup("</section>");
         html
     }
 
     fn service(&self, html: &mut Html, service: &ServiceView) {
         let spec = &service.spec;
-        html.markup("<tr><td title=\"").text(service.id).markup("\">").text(&spec.name);
+        html.markup("<tr><td title=\"")
+            .text(service.id)
+            .markup("\">")
+            .text(&spec.name);
         labels(html, &spec.labels);
         let counts = service.counts;
-        let completed = if spec.stays_complete() { counts.completed } else { 0 };
-        let class = if counts.running + completed >= counts.desired { "dot well" } else { "dot busy" };
-        html.markup("</td><td class=\"short\"><span class=\"").text(class).markup("\">");
+        let completed = if spec.stays_complete() {
+            counts.completed
+        } else {
+            0
+        };
+        let class = if counts.running + completed >= counts.desired {
+            "dot well"
+        } else {
+            "dot busy"
+        };
+        html.markup("</td><td class=\"short\"><span class=\"")
+            .text(class)
+            .markup("\">");
         let is_done = counts.running == 0 && completed >= counts.desired.max(1);
-        let tasks = if is_done { "done".to_owned() } else { format!("{} of {}", counts.running, counts.desired) };
+        let tasks = if is_done {
+            "done".to_owned()
+        } else {
+            format!("{} of {}", counts.running, counts.desired)
+        };
         html.text(tasks).markup("</span>");
         let update = service.object.progress_of_update(service.progress.as_ref());
         if let Some(update) = update.filter(|update| update.completed.is_none()) {
-            html.markup("<small>").text(update.state.name()).markup("</small>");
+            html.markup("<small>")
+                .text(update.state.name())
+                .markup("</small>");
         }
         let mode = spec.mode.kind().name();
-        html.markup("</td><td class=\"wide\">").text(mode).markup("</td>");
+        html.markup("</td><td class=\"wide\">")
+            .text(mode)
+            .markup("</td>");
         usage_cells(html, self.usage.services.get(&spec.name));
         html.markup("<td>");
         let image = spec.task_template.container_spec.image.as_str();
-        html.text(image.split('@').next().unwrap_or(image)).markup("</td><td>");
+        html.text(image.split('@').next().unwrap_or(image))
+            .markup("</td><td>");
         ports(html, &service.object.ports, &spec.labels);
         html.markup("</td></tr>");
     }
 
     fn tasks(&self) -> Html {
-        let names: BTreeMap<ServiceId, &str> =
-            self.snapshot.services.iter().map(|service| (service.id, service.spec.name.as_str())).collect();
+        let names: BTreeMap<ServiceId, &str> = self
+            .snapshot
+            .services
+            .iter()
+            .map(|service| (service.id, service.spec.name.as_str()))
+            .collect();
         let tasks = &self.snapshot.tasks;
         let all = tasks.len() + self.snapshot.tasks_omitted;
         let mut html = Html::default();
-        html.markup("<section><h2>Tasks<small>").text(all).markup("</small></h2>");
+        html.markup("<section><h2>Tasks<small>")
+            .text(all)
+            .markup("</small></h2>");
         if tasks.is_empty() {
             html.markup("<p class=\"quiet\">No tasks.</p></section>");
             return html;
         }
         html.markup("<table><thead><tr><th>Name</th><th>State</th><th class=\"wide\">Since</th><th>Node</th>");
-        html.markup(USAGE_HEADINGS).markup("<th class=\"wide\">ID</th></tr></thead><tbody>");
+        html.markup(USAGE_HEADINGS)
+            .markup("<th class=\"wide\">ID</th></tr></thead><tbody>");
         for task in tasks {
-            self.task(&mut html, task, names.get(&task.service).copied().unwrap_or_default());
+            self.task(
+                &mut html,
+                task,
+                names.get(&task.service).copied().unwrap_or_default(),
+            );
         }
         html.markup("</tbody></table>");
-        truncation_note(&mut html, self.snapshot.tasks_omitted, "shoal service ps SERVICE");
+        truncation_note(
+            &mut html,
+            self.snapshot.tasks_omitted,
+            "shoal service ps SERVICE",
+        );
         html.markup("</section>");
         html
     }
@@ -285,13 +394,24 @@ impl Contents {
             | TaskState::Ready
             | TaskState::Starting => "dot busy",
         };
-        html.markup("<tr><td><a title=\"Show its log\" href=\"/shoal/page/log/").text(view.task.id).markup("\">");
-        html.text(service).markup(".").text(view.slot).markup("</a>");
+        html.markup("<tr><td><a title=\"Show its log\" href=\"/shoal/page/log/")
+            .text(view.task.id)
+            .markup("\">");
+        html.text(service)
+            .markup(".")
+            .text(view.slot)
+            .markup("</a>");
         let (_, error) = render::message_and_error(view, state);
         if !error.is_empty() {
-            html.markup("<small class=\"bad\">").text(error).markup("</small>");
+            html.markup("<small class=\"bad\">")
+                .text(error)
+                .markup("</small>");
         }
-        html.markup("</td><td class=\"short\"><span class=\"").text(class).markup("\">").text(state).markup("</span>");
+        html.markup("</td><td class=\"short\"><span class=\"")
+            .text(class)
+            .markup("\">")
+            .text(state)
+            .markup("</span>");
         if view.task.desired > TaskState::Running && !state.is_terminal() {
             html.markup("<small>stopping</small>");
         }
@@ -308,8 +428,16 @@ impl Contents {
             };
         }
         html.markup("</td>");
-        usage_cells(html, self.usage.tasks.get(&view.task.id.to_string()).filter(|_| state == TaskState::Running));
-        html.markup("<td class=\"wide short quiet\">").text(view.task.id).markup("</td></tr>");
+        usage_cells(
+            html,
+            self.usage
+                .tasks
+                .get(&view.task.id.to_string())
+                .filter(|_| state == TaskState::Running),
+        );
+        html.markup("<td class=\"wide short quiet\">")
+            .text(view.task.id)
+            .markup("</td></tr>");
     }
 
     fn recent_events(&self) -> Html {
@@ -321,11 +449,29 @@ impl Contents {
         }
         html.markup("<table><tbody>");
         for event in self.events.iter().rev().take(EVENTS_MAX) {
-            let name = event.attributes.get("name").filter(|name| !name.is_empty()).unwrap_or(&event.id);
-            html.markup("<tr><td class=\"short quiet\">").text(self.ago(event.time)).markup("</td><td>");
-            html.text(event.kind).markup(" ").text(event.action).markup("</td><td>").text(name).markup("<small>");
-            for (key, value) in event.attributes.iter().filter(|(key, _)| key.ends_with(".new")) {
-                html.text(key.trim_end_matches(".new")).markup(": ").text(value).markup(" ");
+            let name = event
+                .attributes
+                .get("name")
+                .filter(|name| !name.is_empty())
+                .unwrap_or(&event.id);
+            html.markup("<tr><td class=\"short quiet\">")
+                .text(self.ago(event.time))
+                .markup("</td><td>");
+            html.text(event.kind)
+                .markup(" ")
+                .text(event.action)
+                .markup("</td><td>")
+                .text(name)
+                .markup("<small>");
+            for (key, value) in event
+                .attributes
+                .iter()
+                .filter(|(key, _)| key.ends_with(".new"))
+            {
+                html.text(key.trim_end_matches(".new"))
+                    .markup(": ")
+                    .text(value)
+                    .markup(" ");
             }
             html.markup("</small></td></tr>");
         }
@@ -334,7 +480,10 @@ impl Contents {
     }
 
     fn ago(&self, then: WallTime) -> String {
-        format!("{} ago", human_duration(i128::from(self.now.0) - i128::from(then.0)).to_lowercase())
+        format!(
+            "{} ago",
+            human_duration(i128::from(self.now.0) - i128::from(then.0)).to_lowercase()
+        )
     }
 }
 
@@ -344,15 +493,22 @@ fn stack_of(service: &ServiceView) -> Option<&String> {
 
 /// Renders the cells below [`USAGE_HEADINGS`].
 fn usage_cells(html: &mut Html, usage: Option<&Usage>) {
-    let cpus = usage.and_then(|usage| usage.cpus).map(|cpus| format!("{:.1}%", cpus * 100.0));
+    let cpus = usage
+        .and_then(|usage| usage.cpus)
+        .map(|cpus| format!("{:.1}%", cpus * 100.0));
     for text in [cpus, usage.map(|usage| bytes_size(usage.memory_bytes))] {
-        html.markup("<td class=\"wide short number\">").text(text.unwrap_or_default()).markup("</td>");
+        html.markup("<td class=\"wide short number\">")
+            .text(text.unwrap_or_default())
+            .markup("</td>");
     }
 }
 
 /// Renders labels, except those of a stack, which say what the page shows anyway.
 fn labels(html: &mut Html, labels: &BTreeMap<String, String>) {
-    let labels: Vec<_> = labels.iter().filter(|(key, _)| !key.starts_with("com.docker.stack.")).collect();
+    let labels: Vec<_> = labels
+        .iter()
+        .filter(|(key, _)| !key.starts_with("com.docker.stack."))
+        .collect();
     if labels.is_empty() {
         return;
     }
@@ -364,26 +520,52 @@ fn labels(html: &mut Html, labels: &BTreeMap<String, String>) {
         }
         html.markup("</span>");
     }
-    if let Some(left) = labels.len().checked_sub(LABELS_MAX).filter(|left| *left > 0) {
+    if let Some(left) = labels
+        .len()
+        .checked_sub(LABELS_MAX)
+        .filter(|left| *left > 0)
+    {
         html.text(format_args!("and {left} more"));
     }
     html.markup("</small>");
 }
 
-fn ports(html: &mut Html, ports: &[PortConfig], labels: &std::collections::BTreeMap<String, String>) {
+fn ports(
+    html: &mut Html,
+    ports: &[PortConfig],
+    labels: &std::collections::BTreeMap<String, String>,
+) {
     let settings = shoal_protocol::spec::PortSettings::from_labels(labels);
     for port in ports {
-        if let Some(address) = settings.get(&port.published()).and_then(|settings| settings.address) {
-            html.text(if address.is_ipv6() { format!("[{address}]:") } else { format!("{address}:") });
+        if let Some(address) = settings
+            .get(&port.published())
+            .and_then(|settings| settings.address)
+        {
+            html.text(if address.is_ipv6() {
+                format!("[{address}]:")
+            } else {
+                format!("{address}:")
+            });
         }
         let protocol = port.protocol;
-        html.text(format_args!("{} → {}/{protocol}", port.published_port, port.target_port));
-        html.markup(if port.publish_mode == PublishMode::Host { " (host)<br>" } else { "<br>" });
+        html.text(format_args!(
+            "{} → {}/{protocol}",
+            port.published_port, port.target_port
+        ));
+        html.markup(if port.publish_mode == PublishMode::Host {
+            " (host)<br>"
+        } else {
+            "<br>"
+        });
     }
 }
 
 fn truncation_note(html: &mut Html, left: usize, command: &'static str) {
     if left > 0 {
-        html.markup("<p class=\"quiet\">and ").text(left).markup(" more: <code>").text(command).markup("</code></p>");
+        html.markup("<p class=\"quiet\">and ")
+            .text(left)
+            .markup(" more: <code>")
+            .text(command)
+            .markup("</code></p>");
     }
 }

@@ -19,7 +19,13 @@ impl Html {
     /// Appends a text, escaped so that it is also safe inside a quoted attribute.
     pub(super) fn text(&mut self, text: impl Display) -> &mut Self {
         // Writing to a string cannot fail.
-        let _ = write!(Escaped { html: &mut self.0, remaining: TEXT_CHARS_MAX }, "{text}");
+        let _ = write!(
+            Escaped {
+                html: &mut self.0,
+                remaining: TEXT_CHARS_MAX
+            },
+            "{text}"
+        );
         self
     }
 
@@ -64,7 +70,9 @@ impl Escaped<'_> {
             '"' => self.html.push_str("&quot;"),
             '\'' => self.html.push_str("&#39;"),
             // Control characters, and those that reverse the direction of text, could disguise a name.
-            character if character.is_control() || is_bidi_control(character) => self.html.push('\u{fffd}'),
+            character if character.is_control() || is_bidi_control(character) => {
+                self.html.push('\u{fffd}')
+            }
             character => self.html.push(character),
         }
     }

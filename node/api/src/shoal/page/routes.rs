@@ -13,7 +13,9 @@ pub(super) fn render(routes: &[RouteStatus]) -> Html {
     if routes.is_empty() {
         return html;
     }
-    html.markup("<section><h2>Routes<small>").text(routes.len()).markup("</small></h2><table><thead><tr>");
+    html.markup("<section><h2>Routes<small>")
+        .text(routes.len())
+        .markup("</small></h2><table><thead><tr>");
     html.markup("<th>Name</th><th>Service</th><th class=\"number\">Backends</th><th class=\"wide\">Issuer</th>");
     html.markup("<th class=\"number\">Days left</th></tr></thead><tbody>");
     let mut sorted = Vec::from_iter(routes);
@@ -22,15 +24,25 @@ pub(super) fn render(routes: &[RouteStatus]) -> Html {
         let [name, service, backends, issuer, days, problem] = route.cells();
         html.markup("<tr><td>").text(name);
         if !problem.is_empty() {
-            html.markup("<small class=\"bad\">").text(problem).markup("</small>");
+            html.markup("<small class=\"bad\">")
+                .text(problem)
+                .markup("</small>");
         }
-        html.markup("</td><td>").text(service).markup("</td><td class=\"number\">").text(backends);
-        html.markup("</td><td class=\"wide\">").text(issuer).markup("</td><td class=\"number\">").text(days);
+        html.markup("</td><td>")
+            .text(service)
+            .markup("</td><td class=\"number\">")
+            .text(backends);
+        html.markup("</td><td class=\"wide\">")
+            .text(issuer)
+            .markup("</td><td class=\"number\">")
+            .text(days);
         html.markup("</td></tr>");
     }
     html.markup("</tbody></table>");
     if routes.len() > ROUTES_MAX {
-        html.markup("<p class=\"quiet\">and ").text(routes.len() - ROUTES_MAX).markup(" more: shoal route ls</p>");
+        html.markup("<p class=\"quiet\">and ")
+            .text(routes.len() - ROUTES_MAX)
+            .markup(" more: shoal route ls</p>");
     }
     html.markup("</section>");
     html

@@ -10,7 +10,9 @@ pub(super) fn render(copies: &[StandbyStatus]) -> Html {
     if copies.is_empty() {
         return html;
     }
-    html.markup("<section><h2>Standby copies<small>").text(copies.len()).markup("</small></h2><table><thead><tr>");
+    html.markup("<section><h2>Standby copies<small>")
+        .text(copies.len())
+        .markup("</small></h2><table><thead><tr>");
     html.markup("<th>Volume</th><th>Node</th><th>Standby</th><th>Age</th></tr></thead><tbody>");
     for copy in copies {
         let class = match (copy.problem.is_empty(), copy.age_seconds) {
@@ -18,8 +20,15 @@ pub(super) fn render(copies: &[StandbyStatus]) -> Html {
             (true, None) => "dot busy",
             (true, Some(_)) => "dot well",
         };
-        html.markup("<tr><td>").text(&copy.volume).markup("</td><td>").text(&copy.primary).markup("</td><td>");
-        html.text(&copy.node).markup("</td><td class=\"short\"><span class=\"").text(class).markup("\">");
+        html.markup("<tr><td>")
+            .text(&copy.volume)
+            .markup("</td><td>")
+            .text(&copy.primary)
+            .markup("</td><td>");
+        html.text(&copy.node)
+            .markup("</td><td class=\"short\"><span class=\"")
+            .text(class)
+            .markup("\">");
         html.text(copy.age()).markup("</span></td></tr>");
     }
     html.markup("</tbody></table></section>");

@@ -41,8 +41,14 @@ impl UsageSample {
     fn next(&self, counters: impl Iterator<Item = TaskUsage>) -> Self {
         let mut next = Self::default();
         for task in counters {
-            let cpus = self.counters.get(&task.id).and_then(|before| task.cpu_load_since(before));
-            let usage = Usage { cpus, memory_bytes: task.memory_bytes.unwrap_or(0) };
+            let cpus = self
+                .counters
+                .get(&task.id)
+                .and_then(|before| task.cpu_load_since(before));
+            let usage = Usage {
+                cpus,
+                memory_bytes: task.memory_bytes.unwrap_or(0),
+            };
             let sum = next.services.entry(task.service.clone()).or_default();
             sum.cpus = cpus.map(|cpus| cpus + sum.cpus.unwrap_or(0.0)).or(sum.cpus);
             sum.memory_bytes = sum.memory_bytes.saturating_add(usage.memory_bytes);
@@ -79,10 +85,18 @@ pub(super) fn latest(api: &Api) -> Arc<UsageSample> {
 async fn refresh(api: Api, before: Arc<UsageSample>) {
     let started = Instant::now();
     let nodes = stats::usage_by_node(&api, false).await;
-    let last =
-        nodes.ok().map(|nodes| (Instant::now(), Arc::new(before.next(nodes.into_iter().flat_map(|node| node.tasks)))));
+    let last = nodes.ok().map(|nodes| {
+        (
+            Instant::now(),
+            Arc::new(before.next(nodes.into_iter().flat_map(|node| node.tasks))),
+        )
+    });
     let due = Some(Instant::now() + INTERVAL_MIN.max(started.elapsed() * INTERVAL_FACTOR));
-    *api.page_cache.usage.0.lock() = CacheState { last, due, is_refreshing: false };
+    *api.page_cache.usage.0.lock() = CacheState {
+        last,
+        due,
+        is_refreshing: false,
+    };
 }
 
 #[cfg(test)]
@@ -94,12 +108,38 @@ mod tests {
         let task = |id: &str, time_ns, processor_ns| {
             let id = id.to_owned();
             let service = "web".to_owned();
-            TaskUsage { id, service, time_ns, processor_ns, memory_bytes: Some(10), ..TaskUsage::default() }
+            TaskUsage {
+                id,
+                service,
+                time_ns,
+                processor_ns,
+                memory_bytes: Some(10),
+                ..TaskUsage::default()
+            }
         };
         let first = UsageSample::default().next([task("a", 0, 0), task("b", 0, 0)].into_iter());
-        assert_eq!(first.services["web"], Usage { cpus: None, memory_bytes: 20 });
-        let second = first.next([task("a", 100, 25), task("b", 100, 50), task("new", 100, 99)].into_iter());
-        assert_eq!(second.services["web"], Usage { cpus: Some(0.75), memory_bytes: 30 });
-        assert_eq!(second.tasks["new"], Usage { cpus: None, memory_bytes: 10 });
+        assert_eq!(
+            first.services["web"],
+            Usage {
+                cpus: None,
+                memory_bytes: 20
+            }
+        );
+        let second =
+            first.next([task("a", 100, 25), task("b", 100, 50), task("new", 100, 99)].into_iter());
+        assert_eq!(
+            second.services["web"],
+            Usage {
+                cpus: Some(0.75),
+                memory_bytes: 30
+            }
+        );
+        assert_eq!(
+            second.tasks["new"],
+            Usage {
+                cpus: None,
+                memory_bytes: 10
+            }
+        );
     }
 }

@@ -38,7 +38,10 @@ pub(super) async fn list(
     Query(query): Query<ListQuery>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<Json<Vec<NodeVolumes>>, ApiError> {
-    Ok(Json(api.volumes_of_nodes(is_true(query.size.as_deref()), peer.is_some()).await?))
+    Ok(Json(
+        api.volumes_of_nodes(is_true(query.size.as_deref()), peer.is_some())
+            .await?,
+    ))
 }
 
 #[derive(Debug, Deserialize)]
@@ -54,7 +57,9 @@ pub(super) async fn forward_to_node(
     mut request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    let Some(name) = query.node.filter(|name| !name.is_empty()) else { return Ok(next.run(request).await) };
+    let Some(name) = query.node.filter(|name| !name.is_empty()) else {
+        return Ok(next.run(request).await);
+    };
     let (snapshot, node) = api.node(&name).await?;
     if node.id == snapshot.me {
         return Ok(next.run(request).await);
@@ -63,7 +68,11 @@ pub(super) async fn forward_to_node(
         return Err(ApiError::not_manager());
     }
     let uri = request.uri();
-    let rest = uri.query().into_iter().flat_map(|query| query.split('&')).filter(|part| !part.starts_with("node="));
+    let rest = uri
+        .query()
+        .into_iter()
+        .flat_map(|query| query.split('&'))
+        .filter(|part| !part.starts_with("node="));
     let uri = format!("{}?{}", uri.path(), rest.collect::<Vec<_>>().join("&"));
     *request.uri_mut() = uri.parse().map_err(|_| ApiError::invalid("invalid path"))?;
     api.backend.forward(node.id, request).await
@@ -80,28 +89,50 @@ struct CreateRequest {
 /// `POST /shoal/volumes/create?node=NODE`.
 pub(super) async fn create(State(api): State<Api>, body: String) -> Result<StatusCode, ApiError> {
     let request: CreateRequest = query::json_body(&body)?;
-    let settings = VolumeSettings { labels: request.labels, options: request.options };
-    api.backend.volumes().await?.create_volume(&request.name, &settings).await?;
+    let settings = VolumeSettings {
+        labels: request.labels,
+        options: request.options,
+    };
+    api.backend
+        .volumes()
+        .await?
+        .create_volume(&request.name, &settings)
+        .await?;
     Ok(StatusCode::CREATED)
 }
 
 /// `DELETE /shoal/volumes/{name}?node=NODE`.
-pub(super) async fn remove(State(api): State<Api>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
+pub(super) async fn remove(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<StatusCode, ApiError> {
     remove_local(&api, &name, false).await
 }
 
 /// `POST /shoal/volumes/{name}/copy?node=NODE`: copies a volume within its node for a backup. Its containers are
 /// stopped only for the final pass. Responds with the progress as a move does; the last line names the copy. The node
 /// discards the copy if the client disconnects.
-pub(super) async fn copy(State(api): State<Api>, Path(name): Path<String>) -> Result<Response, ApiError> {
-    Ok(progress_response(api.backend.volume_moves().await?.copy(&name).await?))
+pub(super) async fn copy(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<Response, ApiError> {
+    Ok(progress_response(
+        api.backend.volume_moves().await?.copy(&name).await?,
+    ))
 }
 
 /// `GET /shoal/volumes/{name}/archive?node=NODE`: returns the files of a volume as a tar archive. Containers may change
 /// them meanwhile, unless `name` is that of a copy, which is removed afterwards.
-pub(super) async fn archive(State(api): State<Api>, Path(name): Path<String>) -> Result<Response, ApiError> {
+pub(super) async fn archive(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<Response, ApiError> {
     let archive = api.backend.volume_moves().await?.archive(&name).await?;
-    Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(archive)).into_response())
+    Ok((
+        [(header::CONTENT_TYPE, "application/x-tar")],
+        Body::from_stream(archive),
+    )
+        .into_response())
 }
 
 /// `POST /shoal/volumes/{name}/archive?node=NODE`: creates a volume from a tar archive.
@@ -111,14 +142,22 @@ pub(super) async fn restore(
     archive: Body,
 ) -> Result<StatusCode, ApiError> {
     let archive = archive.into_data_stream().map_err(io::Error::other).boxed();
-    api.backend.volume_moves().await?.restore(&name, archive).await?;
+    api.backend
+        .volume_moves()
+        .await?
+        .restore(&name, archive)
+        .await?;
     Ok(StatusCode::CREATED)
 }
 
 impl Api {
     /// Returns the volumes of all nodes, or only those of this node. A node that fails to answer has the reason in its
     /// entry.
-    pub(crate) async fn volumes_of_nodes(&self, sizes: bool, local_only: bool) -> Result<Vec<NodeVolumes>, ApiError> {
+    pub(crate) async fn volumes_of_nodes(
+        &self,
+        sizes: bool,
+        local_only: bool,
+    ) -> Result<Vec<NodeVolumes>, ApiError> {
         let path = format!("/shoal/volumes?size={}", u8::from(sizes));
         let nodes = target_nodes(self, local_only).await?;
         let found = stream::iter(nodes).map(async |(node, is_me)| {
@@ -127,10 +166,21 @@ impl Api {
             } else {
                 query_node::<NodeVolumes>(self, &node, &path).await
             };
-            let named = NodeVolumes { id: node.id.to_string(), hostname: hostname(&node), ..NodeVolumes::default() };
+            let named = NodeVolumes {
+                id: node.id.to_string(),
+                hostname: hostname(&node),
+                ..NodeVolumes::default()
+            };
             match found {
-                Ok(NodeVolumes { volumes, error, .. }) => NodeVolumes { volumes, error, ..named },
-                Err(error) => NodeVolumes { error: error.message, ..named },
+                Ok(NodeVolumes { volumes, error, .. }) => NodeVolumes {
+                    volumes,
+                    error,
+                    ..named
+                },
+                Err(error) => NodeVolumes {
+                    error: error.message,
+                    ..named
+                },
             }
         });
         Ok(found.buffered(CONCURRENT_NODES_MAX).collect().await)
@@ -140,7 +190,10 @@ impl Api {
         let volumes = self.backend.volumes().await?;
         let found = volumes.volumes(sizes).await?;
         let users = volumes.volume_users().await?;
-        let stored_name = |name: &str| name.strip_suffix(COPY_SUFFIX).map_or_else(|| name.to_owned(), copy_name);
+        let stored_name = |name: &str| {
+            name.strip_suffix(COPY_SUFFIX)
+                .map_or_else(|| name.to_owned(), copy_name)
+        };
         let describe = |volume: VolumeInfo| NodeVolume {
             users: users
                 .iter()
@@ -156,23 +209,36 @@ impl Api {
             created_at: volume.created.to_string(),
             mountpoint: volume.path.display().to_string(),
             size: volume.bytes,
-            written_at: volume.written.map(|time| time.to_string()).unwrap_or_default(),
+            written_at: volume
+                .written
+                .map(|time| time.to_string())
+                .unwrap_or_default(),
             copy_age_seconds: None,
         };
         let mut volumes: Vec<NodeVolume> = found.into_iter().map(describe).collect();
         if let Ok(moves) = self.backend.volume_moves().await {
             for (volume, copy) in moves.standby_copies(sizes).await? {
                 let copy_age_seconds = Some(self.backend.now().since(copy.taken).as_secs());
-                volumes.push(NodeVolume { copy_age_seconds, ..describe(volume) });
+                volumes.push(NodeVolume {
+                    copy_age_seconds,
+                    ..describe(volume)
+                });
             }
             volumes.sort_by(|one, other| one.name.cmp(&other.name));
         }
-        Ok(NodeVolumes { volumes, ..NodeVolumes::default() })
+        Ok(NodeVolumes {
+            volumes,
+            ..NodeVolumes::default()
+        })
     }
 
     /// Returns this node's identifier. Fails if it is a worker.
     pub(crate) async fn require_manager(&self) -> Result<NodeId, ApiError> {
         let snapshot = self.backend.snapshot(SnapshotQuery::default()).await?;
-        if snapshot.role == Role::Manager { Ok(snapshot.me) } else { Err(ApiError::not_manager()) }
+        if snapshot.role == Role::Manager {
+            Ok(snapshot.me)
+        } else {
+            Err(ApiError::not_manager())
+        }
     }
 }

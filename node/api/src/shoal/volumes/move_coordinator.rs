@@ -41,32 +41,55 @@ impl Api {
         let api = self.clone();
         tokio::spawn(async move {
             if let Err(error) = api.run_move(&plan, &lines).await {
-                let failed =
-                    MoveProgress { stage: "failed".to_owned(), error: error.message, ..MoveProgress::default() };
+                let failed = MoveProgress {
+                    stage: "failed".to_owned(),
+                    error: error.message,
+                    ..MoveProgress::default()
+                };
                 let _ = lines.send(failed).await;
             }
         });
         let next = |mut receiver: mpsc::Receiver<MoveProgress>| async move {
-            Some((peer_routes::progress_line(&receiver.recv().await?), receiver))
+            Some((
+                peer_routes::progress_line(&receiver.recv().await?),
+                receiver,
+            ))
         };
         Body::from_stream(stream::unfold(receiver, next).boxed()).into_response()
     }
 
     /// Moves the volumes of a plan. All are copied before the first one changes its node, so that tasks stop only for
     /// the short final copies.
-    async fn run_move(&self, plan: &MovePlan, lines: &mpsc::Sender<MoveProgress>) -> Result<(), ApiError> {
-        let tickets = try_join_all(plan.volumes.iter().map(|volume| self.offer_volume(plan, volume))).await?;
+    async fn run_move(
+        &self,
+        plan: &MovePlan,
+        lines: &mpsc::Sender<MoveProgress>,
+    ) -> Result<(), ApiError> {
+        let tickets = try_join_all(
+            plan.volumes
+                .iter()
+                .map(|volume| self.offer_volume(plan, volume)),
+        )
+        .await?;
         let take = async |(volume, ticket): (&String, &String)| {
-            let taken = self.start_copy(plan, volume, ticket, &tickets).await.map_err(|mut error| {
-                error.message = format!("failed to copy volume {volume} to the destination: {}", error.message);
-                error
-            })?;
+            let taken = self
+                .start_copy(plan, volume, ticket, &tickets)
+                .await
+                .map_err(|mut error| {
+                    error.message = format!(
+                        "failed to copy volume {volume} to the destination: {}",
+                        error.message
+                    );
+                    error
+                })?;
             relay_progress(taken, lines, "copied").await
         };
         // The destination keeps the copies only while these progress streams are open.
         let _open_streams = try_join_all(plan.volumes.iter().zip(&tickets).map(take)).await?;
         let finish = async |ticket: &String| {
-            relay_progress(self.finish_move(plan, ticket).await?, lines, "moved").await.map(drop)
+            relay_progress(self.finish_move(plan, ticket).await?, lines, "moved")
+                .await
+                .map(drop)
         };
         try_join_all(tickets.iter().map(finish)).await.map(drop)
     }
@@ -74,10 +97,20 @@ impl Api {
     /// Has the source offer a volume. Returns the ticket of the offer.
     async fn offer_volume(&self, plan: &MovePlan, volume: &str) -> Result<String, ApiError> {
         if plan.from == plan.me {
-            return Ok(self.backend.volume_moves().await?.offer(volume, plan.to).await?);
+            return Ok(self
+                .backend
+                .volume_moves()
+                .await?
+                .offer(volume, plan.to)
+                .await?);
         }
-        let response =
-            self.post_to_peer(plan.from, format!("/shoal/volumes/{volume}/offer?to={}", plan.to), "").await?;
+        let response = self
+            .post_to_peer(
+                plan.from,
+                format!("/shoal/volumes/{volume}/offer?to={}", plan.to),
+                "",
+            )
+            .await?;
         let body = axum::body::to_bytes(response.into_body(), 1024).await;
         let body = body.map_err(|error| ApiError::unavailable(error.to_string()))?;
         let offered: OfferResponse =
@@ -97,36 +130,67 @@ impl Api {
         if plan.to == plan.me {
             let tickets = (ticket.to_owned(), all.iter().cloned().collect());
             return Ok(peer_routes::progress_response(
-                self.backend.volume_moves().await?.receive_volume(volume, plan.from, tickets).await?,
+                self.backend
+                    .volume_moves()
+                    .await?
+                    .receive_volume(volume, plan.from, tickets)
+                    .await?,
             ));
         }
         let from = plan.from;
         let all = all.join(",");
-        self.post_to_peer(plan.to, format!("/shoal/volumes/{volume}/take?from={from}&ticket={ticket}&with={all}"), "")
-            .await
+        self.post_to_peer(
+            plan.to,
+            format!("/shoal/volumes/{volume}/take?from={from}&ticket={ticket}&with={all}"),
+            "",
+        )
+        .await
     }
 
     /// Has the destination complete the move of a volume. Returns its progress.
     async fn finish_move(&self, plan: &MovePlan, ticket: &str) -> Result<Response, ApiError> {
         if plan.to == plan.me {
-            return Ok(peer_routes::progress_response(self.backend.volume_moves().await?.finish(ticket)?));
+            return Ok(peer_routes::progress_response(
+                self.backend.volume_moves().await?.finish(ticket)?,
+            ));
         }
-        self.post_to_peer(plan.to, format!("/shoal/moves/{ticket}/finish"), "").await
+        self.post_to_peer(plan.to, format!("/shoal/moves/{ticket}/finish"), "")
+            .await
     }
 
     /// Creates an empty volume on a node, which may be this one, `me`.
-    pub(super) async fn create_volume_on(&self, me: NodeId, node: NodeId, volume: &str) -> Result<(), ApiError> {
+    pub(super) async fn create_volume_on(
+        &self,
+        me: NodeId,
+        node: NodeId,
+        volume: &str,
+    ) -> Result<(), ApiError> {
         if node == me {
-            self.backend.volumes().await?.create_volume(volume, &VolumeSettings::default()).await?;
+            self.backend
+                .volumes()
+                .await?
+                .create_volume(volume, &VolumeSettings::default())
+                .await?;
             return Ok(());
         }
         let body = serde_json::json!({"Name": volume}).to_string();
-        self.post_to_peer(node, "/shoal/volumes/create".to_owned(), body).await.map(drop)
+        self.post_to_peer(node, "/shoal/volumes/create".to_owned(), body)
+            .await
+            .map(drop)
     }
 
     /// Sends a request to another node. Fails if the response is an error.
-    async fn post_to_peer(&self, node: NodeId, path: String, body: impl Into<Body>) -> Result<Response, ApiError> {
-        let request = Request::builder().method(Method::POST).uri(path).header(header::HOST, "shoal").body(body.into());
+    async fn post_to_peer(
+        &self,
+        node: NodeId,
+        path: String,
+        body: impl Into<Body>,
+    ) -> Result<Response, ApiError> {
+        let request = Request::builder()
+            .method(Method::POST)
+            .uri(path)
+            .header(header::HOST, "shoal")
+            .body(body.into());
         let request = request.map_err(|error| ApiError::internal(error.to_string()))?;
         let response = self.backend.forward(node, request).await?;
         match response.status() {
@@ -143,17 +207,29 @@ async fn relay_progress(
     lines: &mpsc::Sender<MoveProgress>,
     until: &str,
 ) -> Result<impl Send, ApiError> {
-    let bytes = response.into_body().into_data_stream().map_err(io::Error::other);
+    let bytes = response
+        .into_body()
+        .into_data_stream()
+        .map_err(io::Error::other);
     let mut progress_lines = BufReader::new(StreamReader::new(bytes)).lines();
     let broken = |error: &dyn std::fmt::Display| {
-        ApiError::unavailable(format!("lost the connection to the destination node: {error}"))
+        ApiError::unavailable(format!(
+            "lost the connection to the destination node: {error}"
+        ))
     };
-    while let Some(line) = progress_lines.next_line().await.map_err(|error| broken(&error))? {
+    while let Some(line) = progress_lines
+        .next_line()
+        .await
+        .map_err(|error| broken(&error))?
+    {
         let progress: MoveProgress =
             serde_json::from_str(&line).map_err(|error| ApiError::internal(error.to_string()))?;
         let stage = progress.stage.clone();
         if stage == "failed" {
-            return Err(ApiError::unavailable(format!("volume {}: {}", progress.volume, progress.error)));
+            return Err(ApiError::unavailable(format!(
+                "volume {}: {}",
+                progress.volume, progress.error
+            )));
         }
         // A slow client may miss steps on the way, but not the end.
         if progress.is_finished() {

@@ -47,7 +47,8 @@ impl From<MoveError> for ApiError {
 /// nodes.
 pub(super) fn require_peer(peer: Option<Extension<FromPeer>>) -> Result<NodeId, ApiError> {
     let text = "this request is for other nodes only: use 'shoal volume move'";
-    peer.map(|Extension(FromPeer(node, _))| node).ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, text))
+    peer.map(|Extension(FromPeer(node, _))| node)
+        .ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, text))
 }
 
 /// The response to an offer. The destination of the move has to present the ticket.
@@ -68,7 +69,12 @@ pub(crate) async fn offer(
     Path(name): Path<String>,
     Query(query): Query<OfferQuery>,
 ) -> Result<Json<OfferResponse>, ApiError> {
-    let ticket = api.backend.volume_moves().await?.offer(&name, query.to).await?;
+    let ticket = api
+        .backend
+        .volume_moves()
+        .await?
+        .offer(&name, query.to)
+        .await?;
     Ok(Json(OfferResponse { ticket }))
 }
 
@@ -89,10 +95,21 @@ pub(crate) async fn receive_volume(
     Path(name): Path<String>,
     Query(query): Query<TakeQuery>,
 ) -> Result<Response, ApiError> {
-    let with: BTreeSet<String> = query.with.split(',').filter(|other| !other.is_empty()).map(str::to_owned).collect();
-    with.iter().chain([&query.ticket]).try_for_each(|ticket| check_ticket(ticket))?;
+    let with: BTreeSet<String> = query
+        .with
+        .split(',')
+        .filter(|other| !other.is_empty())
+        .map(str::to_owned)
+        .collect();
+    with.iter()
+        .chain([&query.ticket])
+        .try_for_each(|ticket| check_ticket(ticket))?;
     Ok(progress_response(
-        api.backend.volume_moves().await?.receive_volume(&name, query.from, (query.ticket, with)).await?,
+        api.backend
+            .volume_moves()
+            .await?
+            .receive_volume(&name, query.from, (query.ticket, with))
+            .await?,
     ))
 }
 
@@ -101,13 +118,20 @@ pub(crate) fn check_ticket(text: &str) -> Result<(), ApiError> {
     if text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Ok(());
     }
-    Err(ApiError::invalid("invalid ticket: expected 32 hexadecimal digits"))
+    Err(ApiError::invalid(
+        "invalid ticket: expected 32 hexadecimal digits",
+    ))
 }
 
 /// `POST /shoal/moves/{ticket}/finish`: completes the move of a volume that this node has copied. Sent by managers.
 /// Responds with the progress, as [`receive_volume`] does.
-pub(crate) async fn finish(State(api): State<Api>, Path(ticket): Path<String>) -> Result<Response, ApiError> {
-    Ok(progress_response(api.backend.volume_moves().await?.finish(&ticket)?))
+pub(crate) async fn finish(
+    State(api): State<Api>,
+    Path(ticket): Path<String>,
+) -> Result<Response, ApiError> {
+    Ok(progress_response(
+        api.backend.volume_moves().await?.finish(&ticket)?,
+    ))
 }
 
 /// Encodes a step of the progress as a line of a response.
@@ -120,11 +144,19 @@ pub(crate) fn progress_response(progress: watch::Receiver<MoveProgress>) -> Resp
     let next = |state: Option<(watch::Receiver<MoveProgress>, bool)>| async move {
         let (mut progress, is_first) = state?;
         // After the timeout the same line is sent again, as a sign that this node is alive.
-        if !is_first && matches!(tokio::time::timeout(HEARTBEAT_INTERVAL, progress.changed()).await, Ok(Err(_))) {
+        if !is_first
+            && matches!(
+                tokio::time::timeout(HEARTBEAT_INTERVAL, progress.changed()).await,
+                Ok(Err(_))
+            )
+        {
             return None; // the job that moves the volume has ended
         }
         let now = progress.borrow_and_update().clone();
-        Some((progress_line(&now), (!now.is_finished()).then_some((progress, false))))
+        Some((
+            progress_line(&now),
+            (!now.is_finished()).then_some((progress, false)),
+        ))
     };
     Body::from_stream(stream::unfold(Some((progress, true)), next).boxed()).into_response()
 }
@@ -144,8 +176,12 @@ pub(crate) async fn files(
     Query(query): Query<FilesQuery>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<Response, ApiError> {
-    let (copy, files) =
-        api.backend.volume_moves().await?.files(&ticket, require_peer(peer)?, query.have, query.last != 0).await?;
+    let (copy, files) = api
+        .backend
+        .volume_moves()
+        .await?
+        .files(&ticket, require_peer(peer)?, query.have, query.last != 0)
+        .await?;
     Ok(([(COPY_HEADER, copy.to_string())], Body::from_stream(files)).into_response())
 }
 
@@ -156,7 +192,11 @@ pub(crate) async fn hand_over(
     Path(ticket): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<StatusCode, ApiError> {
-    api.backend.volume_moves().await?.hand_over(&ticket, require_peer(peer)?).await?;
+    api.backend
+        .volume_moves()
+        .await?
+        .hand_over(&ticket, require_peer(peer)?)
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -167,7 +207,10 @@ pub(crate) async fn confirm(
     Path(ticket): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<StatusCode, ApiError> {
-    api.backend.volume_moves().await?.handle_confirm(&ticket, require_peer(peer)?)?;
+    api.backend
+        .volume_moves()
+        .await?
+        .handle_confirm(&ticket, require_peer(peer)?)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -177,6 +220,9 @@ pub(crate) async fn decline(
     Path(ticket): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<StatusCode, ApiError> {
-    api.backend.volume_moves().await?.handle_decline(&ticket, require_peer(peer)?)?;
+    api.backend
+        .volume_moves()
+        .await?
+        .handle_decline(&ticket, require_peer(peer)?)?;
     Ok(StatusCode::NO_CONTENT)
 }

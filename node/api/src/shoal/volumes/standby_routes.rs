@@ -40,7 +40,10 @@ pub(super) async fn promote(
     api.require_manager().await?;
     let (promotion, changes) = api.backend.plan_promotion(name, request.force).await?;
     if !request.to_id.is_empty() && request.to_id != promotion.to_id {
-        let text = format!("nothing was promoted: the newest copy is on node {} now; try again", promotion.to);
+        let text = format!(
+            "nothing was promoted: the newest copy is on node {} now; try again",
+            promotion.to
+        );
         return Err(ApiError::new(StatusCode::CONFLICT, text));
     }
     if !request.dry_run {
@@ -55,7 +58,13 @@ pub(super) async fn round(
     peer: Option<Extension<FromPeer>>,
     request: Body,
 ) -> Result<Body, ApiError> {
-    Ok(Body::from_stream(api.backend.volume_moves().await?.send_round(require_peer(peer)?, stream(request)).await?))
+    Ok(Body::from_stream(
+        api.backend
+            .volume_moves()
+            .await?
+            .send_round(require_peer(peer)?, stream(request))
+            .await?,
+    ))
 }
 
 /// `POST /shoal/moves/{ticket}/base`: tells the source of a move which blocks the destination has already.
@@ -65,7 +74,11 @@ pub(super) async fn set_base(
     peer: Option<Extension<FromPeer>>,
     snapshot: Body,
 ) -> Result<StatusCode, ApiError> {
-    api.backend.volume_moves().await?.set_move_base(&ticket, require_peer(peer)?, stream(snapshot)).await?;
+    api.backend
+        .volume_moves()
+        .await?
+        .set_move_base(&ticket, require_peer(peer)?, stream(snapshot))
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -75,7 +88,13 @@ pub(super) async fn identity(
     Path(ticket): Path<String>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<Json<Option<Identity>>, ApiError> {
-    Ok(Json(api.backend.volume_moves().await?.offered_identity(&ticket, require_peer(peer)?).await?))
+    Ok(Json(
+        api.backend
+            .volume_moves()
+            .await?
+            .offered_identity(&ticket, require_peer(peer)?)
+            .await?,
+    ))
 }
 
 fn stream(body: Body) -> TarStream {

@@ -26,11 +26,16 @@ impl Source<'_> {
     ///
     /// The name of a service or slot means its running tasks or, if none runs, the newest task of each slot.
     pub(super) fn named_tasks(&self, wanted: &str) -> Vec<TaskView> {
-        let matches = self.all_tasks().filter_map(|found| Some((self.match_kind(wanted, &found)?, found)));
+        let matches = self
+            .all_tasks()
+            .filter_map(|found| Some((self.match_kind(wanted, &found)?, found)));
         let matches: Vec<(MatchKind, TaskRef<'_>)> = matches.collect();
         let best = matches.iter().map(|(kind, _)| *kind).min();
-        let mut found: Vec<TaskRef<'_>> =
-            matches.into_iter().filter(|(kind, _)| Some(*kind) == best).map(|(_, found)| found).collect();
+        let mut found: Vec<TaskRef<'_>> = matches
+            .into_iter()
+            .filter(|(kind, _)| Some(*kind) == best)
+            .map(|(_, found)| found)
+            .collect();
         if best == Some(MatchKind::Name) {
             let up = self.live_nodes();
             let runs = |found: &TaskRef<'_>| self.state_of(found.2, &up) == TaskState::Running;
@@ -41,14 +46,20 @@ impl Source<'_> {
             found.retain(|(service, slot, _)| seen.insert((*service, *slot))); // the newest comes first
         }
         let mut down = Default::default();
-        found.into_iter().map(|found| self.task_view(found, &mut down)).collect()
+        found
+            .into_iter()
+            .map(|found| self.task_view(found, &mut down))
+            .collect()
     }
 
     fn match_kind(&self, wanted: &str, (service, slot, task): &TaskRef<'_>) -> Option<MatchKind> {
         if wanted.parse() == Ok(task.id) {
             return Some(MatchKind::Id);
         }
-        let rest = self.store.service_spec(*service).and_then(|spec| wanted.strip_prefix(spec.name.as_str()));
+        let rest = self
+            .store
+            .service_spec(*service)
+            .and_then(|spec| wanted.strip_prefix(spec.name.as_str()));
         if rest.is_some_and(|rest| rest.is_empty() || self.is_slot(rest, *slot, task.id)) {
             return Some(MatchKind::Name);
         }
@@ -58,19 +69,30 @@ impl Source<'_> {
         {
             return Some(MatchKind::ContainerId);
         }
-        (!wanted.is_empty() && task.id.to_string().starts_with(wanted)).then_some(MatchKind::IdPrefix)
+        (!wanted.is_empty() && task.id.to_string().starts_with(wanted))
+            .then_some(MatchKind::IdPrefix)
     }
 
     /// Checks the rest of a name after that of the service: `.SLOT` or `.SLOT.ID`.
     fn is_slot(&self, rest: &str, slot: SlotName, task: TaskId) -> bool {
-        let Some(rest) = rest.strip_prefix('.') else { return false };
+        let Some(rest) = rest.strip_prefix('.') else {
+            return false;
+        };
         let hostname = match slot {
             SlotName::Node(node) => self.store.hostname(node).map(str::to_owned),
             SlotName::Replica(_) => None,
         };
-        [Some(slot.to_string()), hostname].into_iter().flatten().any(|slot| {
-            let id = rest.strip_prefix(slot.as_str());
-            id.is_some_and(|id| id.is_empty() || id.strip_prefix('.').is_some_and(|id| id.parse() == Ok(task)))
-        })
+        [Some(slot.to_string()), hostname]
+            .into_iter()
+            .flatten()
+            .any(|slot| {
+                let id = rest.strip_prefix(slot.as_str());
+                id.is_some_and(|id| {
+                    id.is_empty()
+                        || id
+                            .strip_prefix('.')
+                            .is_some_and(|id| id.parse() == Ok(task))
+                })
+            })
     }
 }

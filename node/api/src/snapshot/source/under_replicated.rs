@@ -27,9 +27,19 @@ impl Source<'_> {
         let up = self.live_nodes();
         let copies = self.copies();
         let shortfall = |(id, object, spec): (ServiceId, &ServiceObject, &ServiceSpec)| {
-            let reason = self.service_reason(id, object, spec, &up, now).or_else(|| self.unused_copy(spec, &copies))?;
-            let TaskCounts { running, desired, .. } = self.counts(id, object, spec, &up);
-            Some(UnderReplicatedService { id, name: spec.name.clone(), running, desired, reason })
+            let reason = self
+                .service_reason(id, object, spec, &up, now)
+                .or_else(|| self.unused_copy(spec, &copies))?;
+            let TaskCounts {
+                running, desired, ..
+            } = self.counts(id, object, spec, &up);
+            Some(UnderReplicatedService {
+                id,
+                name: spec.name.clone(),
+                running,
+                desired,
+                reason,
+            })
         };
         self.store.services().filter_map(shortfall).collect()
     }
@@ -38,10 +48,18 @@ impl Source<'_> {
     pub(super) fn service_health(&self) -> Vec<ServiceHealth> {
         let up = self.live_nodes();
         let health = |(id, object, spec): (ServiceId, &ServiceObject, &ServiceSpec)| {
-            let TaskCounts { running, desired, completed } = self.counts(id, object, spec, &up);
+            let TaskCounts {
+                running,
+                desired,
+                completed,
+            } = self.counts(id, object, spec, &up);
             let done = if spec.stays_complete() { completed } else { 0 };
             let missing_tasks = desired.saturating_sub(running + done);
-            ServiceHealth { name: spec.name.clone(), missing_tasks, runs: object.runs.clone() }
+            ServiceHealth {
+                name: spec.name.clone(),
+                missing_tasks,
+                runs: object.runs.clone(),
+            }
         };
         self.store.services().map(health).collect()
     }
@@ -54,18 +72,28 @@ impl Source<'_> {
         up: &BTreeSet<NodeId>,
         now: WallTime,
     ) -> Option<String> {
-        let slots =
-            || self.store.slots(id).filter(|(_, slot)| slot.tasks.iter().any(|task| task.desired != TaskState::Remove));
-        let shortfall = slots().find_map(|(name, slot)| Some((name, self.slot_reason(slot, spec, up, now)?)));
+        let slots = || {
+            self.store.slots(id).filter(|(_, slot)| {
+                slot.tasks
+                    .iter()
+                    .any(|task| task.desired != TaskState::Remove)
+            })
+        };
+        let shortfall =
+            slots().find_map(|(name, slot)| Some((name, self.slot_reason(slot, spec, up, now)?)));
         let reason = match shortfall {
-            Some((SlotName::Replica(number), reason)) => format!("{}.{number}: {reason}", spec.name),
+            Some((SlotName::Replica(number), reason)) => {
+                format!("{}.{number}: {reason}", spec.name)
+            }
             Some((SlotName::Node(node), reason)) => format!("on {}: {reason}", self.hostname(node)),
             None if age(object.updated, now) < CREATION_GRACE => return None,
             None => match spec.mode.kind() {
                 ModeKind::Replicated { replicas } if (slots().count() as u64) < replicas => {
                     self.missing_slots_reason(id, spec, up)
                 }
-                ModeKind::Global if slots().next().is_none() => "no node is eligible for its tasks".to_owned(),
+                ModeKind::Global if slots().next().is_none() => {
+                    "no node is eligible for its tasks".to_owned()
+                }
                 _ => return None,
             },
         };
@@ -73,8 +101,16 @@ impl Source<'_> {
     }
 
     /// Returns the reason why a service has fewer slots in use than replicas.
-    fn missing_slots_reason(&self, id: ServiceId, spec: &ServiceSpec, up: &BTreeSet<NodeId>) -> String {
-        let removed = self.store.slots(id).flat_map(|(name, slot)| slot.tasks.iter().map(move |task| (name, task)));
+    fn missing_slots_reason(
+        &self,
+        id: ServiceId,
+        spec: &ServiceSpec,
+        up: &BTreeSet<NodeId>,
+    ) -> String {
+        let removed = self
+            .store
+            .slots(id)
+            .flat_map(|(name, slot)| slot.tasks.iter().map(move |task| (name, task)));
         let removed = removed.filter(|(_, task)| task.desired == TaskState::Remove);
         match removed.filter_map(|(name, task)| Some((name, task.node?))).find(|(_, node)| !up.contains(node)) {
             Some((name, node)) => {
@@ -90,30 +126,54 @@ impl Source<'_> {
     }
 
     /// Returns the reason why no task of a slot runs; `None` if one does, has completed, or is still starting.
-    fn slot_reason(&self, slot: &Slot, spec: &ServiceSpec, up: &BTreeSet<NodeId>, now: WallTime) -> Option<String> {
+    fn slot_reason(
+        &self,
+        slot: &Slot,
+        spec: &ServiceSpec,
+        up: &BTreeSet<NodeId>,
+        now: WallTime,
+    ) -> Option<String> {
         let state = |task: &SlotTask| self.state_of(task, up);
-        let is_healthy = |task: &SlotTask| matches!(state(task), TaskState::Running | TaskState::Complete);
+        let is_healthy =
+            |task: &SlotTask| matches!(state(task), TaskState::Running | TaskState::Complete);
         let newest = slot.tasks.first()?;
         let is_desired = newest.desired <= TaskState::Running;
         if slot.current().chain([newest]).any(is_healthy) || !is_desired && spec.mode.is_job() {
             return None;
         }
         let report = |task: &SlotTask| task.node.and_then(|node| self.store.report(node, task.id));
-        let has_failed = |task: &&SlotTask| matches!(state(task), TaskState::Failed | TaskState::Rejected);
+        let has_failed =
+            |task: &&SlotTask| matches!(state(task), TaskState::Failed | TaskState::Rejected);
         let reason_of = |task: &SlotTask| {
             let error = report(task).map_or("", |report| &*report.error);
-            [&*task.note, error].into_iter().find(|text| !text.is_empty()).map(str::to_owned)
+            [&*task.note, error]
+                .into_iter()
+                .find(|text| !text.is_empty())
+                .map(str::to_owned)
         };
         // A task that restarts after a failure is likely to fail for the same reason.
-        let before = slot.tasks.get(1).filter(|task| is_desired && has_failed(task));
-        let reason = Some(newest).filter(|task| is_desired || has_failed(task)).and_then(reason_of);
-        let on = newest.node.map_or_else(String::new, |node| format!(" on {}", self.hostname(node)));
-        let elapsed = age(report(newest).map_or(newest.created, |report| report.since), now);
-        reason.or_else(|| before.and_then(reason_of)).or_else(|| match state(newest) {
-            TaskState::Orphaned => Some(format!("it ran{on}, which is down")),
-            TaskState::Failed | TaskState::Rejected => Some(format!("it has failed{on}")),
-            state => (elapsed >= START_GRACE).then(|| format!("{}{on} for {} s", state.name(), elapsed.as_secs())),
-        })
+        let before = slot
+            .tasks
+            .get(1)
+            .filter(|task| is_desired && has_failed(task));
+        let reason = Some(newest)
+            .filter(|task| is_desired || has_failed(task))
+            .and_then(reason_of);
+        let on = newest
+            .node
+            .map_or_else(String::new, |node| format!(" on {}", self.hostname(node)));
+        let elapsed = age(
+            report(newest).map_or(newest.created, |report| report.since),
+            now,
+        );
+        reason
+            .or_else(|| before.and_then(reason_of))
+            .or_else(|| match state(newest) {
+                TaskState::Orphaned => Some(format!("it ran{on}, which is down")),
+                TaskState::Failed | TaskState::Rejected => Some(format!("it has failed{on}")),
+                state => (elapsed >= START_GRACE)
+                    .then(|| format!("{}{on} for {} s", state.name(), elapsed.as_secs())),
+            })
     }
 }
 
@@ -143,20 +203,50 @@ mod tests {
     /// Slots list the newest task first.
     type TaskRow = (bool, &'static str, Option<(TaskState, u64, &'static str)>);
 
-    fn under_replicated(mode: &str, updated: u64, slots: &[&[TaskRow]], is_down: bool) -> Vec<(u64, u64, String)> {
+    fn under_replicated(
+        mode: &str,
+        updated: u64,
+        slots: &[&[TaskRow]],
+        is_down: bool,
+    ) -> Vec<(u64, u64, String)> {
         let mut store = Store::new();
         let mut put = |key: Key, author, value| {
-            store.put(key, Stamp { lineage: 0, epoch: 1, seq: 1 }, author, Some(&value)).unwrap();
+            store
+                .put(
+                    key,
+                    Stamp {
+                        lineage: 0,
+                        epoch: 1,
+                        seq: 1,
+                    },
+                    author,
+                    Some(&value),
+                )
+                .unwrap();
         };
         let spec = r#"{"Role":"manager","Availability":"active"}"#.to_owned();
-        put(Key::Node(NODE), NODE, Value::Node(NodeObject { index: 1, created: NOW, updated: NOW, spec }));
-        let status = NodeStatus { hostname: "n1".to_owned(), ..NodeStatus::default() };
+        put(
+            Key::Node(NODE),
+            NODE,
+            Value::Node(NodeObject {
+                index: 1,
+                created: NOW,
+                updated: NOW,
+                spec,
+            }),
+        );
+        let status = NodeStatus {
+            hostname: "n1".to_owned(),
+            ..NodeStatus::default()
+        };
         put(Key::NodeStatus(NODE), NODE, Value::NodeStatus(status));
         let service = ServiceObject {
             index: 1,
             created: secs_ago(updated),
             updated: secs_ago(updated),
-            spec: format!(r#"{{"Name":"web","TaskTemplate":{{"ContainerSpec":{{"Image":"x"}}}},"Mode":{{{mode}}}}}"#),
+            spec: format!(
+                r#"{{"Name":"web","TaskTemplate":{{"ContainerSpec":{{"Image":"x"}}}},"Mode":{{{mode}}}}}"#
+            ),
             previous_spec: None,
             rolled_back: false,
             ports: Vec::new(),
@@ -175,13 +265,19 @@ mod tests {
                 tasks.push(SlotTask {
                     id,
                     node: reported.map(|_| NODE),
-                    desired: if *is_desired { TaskState::Running } else { TaskState::Shutdown },
+                    desired: if *is_desired {
+                        TaskState::Running
+                    } else {
+                        TaskState::Shutdown
+                    },
                     created: NOW,
                     index: 1,
                     note: (*note).to_owned(),
                     ..SlotTask::default()
                 });
-                let Some((state, secs, error)) = *reported else { continue };
+                let Some((state, secs, error)) = *reported else {
+                    continue;
+                };
                 let report = TaskReport {
                     service: SERVICE,
                     slot: name,
@@ -200,11 +296,25 @@ mod tests {
             }
             put(Key::Slot(SERVICE, name), NODE, Value::Slot(Slot { tasks }));
         }
-        let state = |_| if is_down { NodeState::Down } else { NodeState::Ready };
-        let source =
-            Source { store: &store, me: NODE, role: Role::Manager, leader: None, rotating: false, state: &state };
+        let state = |_| {
+            if is_down {
+                NodeState::Down
+            } else {
+                NodeState::Ready
+            }
+        };
+        let source = Source {
+            store: &store,
+            me: NODE,
+            role: Role::Manager,
+            leader: None,
+            rotating: false,
+            state: &state,
+        };
         let found = source.under_replicated(NOW).into_iter();
-        found.map(|service| (service.running, service.desired, service.reason)).collect()
+        found
+            .map(|service| (service.running, service.desired, service.reason))
+            .collect()
     }
 
     #[test]
@@ -215,8 +325,18 @@ mod tests {
         let runs: &[TaskRow] = &[(true, "", Some((Running, 60, "")))];
         for (name, mode, slots, want) in [
             ("all run", two, &[runs, runs][..], None),
-            ("none is wanted", r#""Replicated":{"Replicas":0}"#, &[], None),
-            ("no node", two, &[runs, &[(true, "no suitable node", None)]], Some((1, 2, "web.2: no suitable node"))),
+            (
+                "none is wanted",
+                r#""Replicated":{"Replicas":0}"#,
+                &[],
+                None,
+            ),
+            (
+                "no node",
+                two,
+                &[runs, &[(true, "no suitable node", None)]],
+                Some((1, 2, "web.2: no suitable node")),
+            ),
             (
                 "an image is missing",
                 one,
@@ -226,44 +346,90 @@ mod tests {
             (
                 "it is tried again",
                 one,
-                &[&[(true, "", Some((Preparing, 1, ""))), (false, "exit 1", Some((Failed, 5, "exit 1")))]],
+                &[&[
+                    (true, "", Some((Preparing, 1, ""))),
+                    (false, "exit 1", Some((Failed, 5, "exit 1"))),
+                ]],
                 Some((0, 1, "web.1: exit 1")),
             ),
             (
                 "an update replaces it",
                 one,
-                &[&[(true, "", Some((Preparing, 9, ""))), (false, "", Some((Shutdown, 9, "")))]],
+                &[&[
+                    (true, "", Some((Preparing, 9, ""))),
+                    (false, "", Some((Shutdown, 9, ""))),
+                ]],
                 None,
             ),
             (
                 "that takes long",
                 one,
-                &[&[(true, "", Some((Preparing, 90, ""))), (false, "", Some((Shutdown, 90, "")))]],
+                &[&[
+                    (true, "", Some((Preparing, 90, ""))),
+                    (false, "", Some((Shutdown, 90, ""))),
+                ]],
                 Some((0, 1, "web.1: preparing on n1 for 90 s")),
             ),
-            ("it is about to end", one, &[&[(false, "its node is drained", Some((Running, 60, "")))]], None),
-            ("it has done its work", one, &[&[(false, "", Some((Complete, 60, "")))]], None),
+            (
+                "it is about to end",
+                one,
+                &[&[(false, "its node is drained", Some((Running, 60, "")))]],
+                None,
+            ),
+            (
+                "it has done its work",
+                one,
+                &[&[(false, "", Some((Complete, 60, "")))]],
+                None,
+            ),
             (
                 "it is not tried again",
                 one,
                 &[&[(false, "exit 1", Some((Failed, 60, "exit 1")))]],
                 Some((0, 1, "web.1: exit 1")),
             ),
-            ("a job's turn has not come", r#""ReplicatedJob":{}"#, &[&[(false, "", Some((Shutdown, 60, "")))]], None),
-            ("a node has not got one", two, &[runs], Some((1, 2, "the managers have not created all of its tasks"))),
-            ("no node is wanted", r#""Global":{}"#, &[], Some((0, 0, "no node is eligible for its tasks"))),
+            (
+                "a job's turn has not come",
+                r#""ReplicatedJob":{}"#,
+                &[&[(false, "", Some((Shutdown, 60, "")))]],
+                None,
+            ),
+            (
+                "a node has not got one",
+                two,
+                &[runs],
+                Some((1, 2, "the managers have not created all of its tasks")),
+            ),
+            (
+                "no node is wanted",
+                r#""Global":{}"#,
+                &[],
+                Some((0, 0, "no node is eligible for its tasks")),
+            ),
         ] {
             let found = under_replicated(mode, 60, slots, false).pop();
-            let found = found.as_ref().map(|(running, desired, reason)| (*running, *desired, reason.as_str()));
+            let found = found
+                .as_ref()
+                .map(|(running, desired, reason)| (*running, *desired, reason.as_str()));
             match (found, want) {
                 (Some(found), Some(want)) => {
-                    assert!((found.0, found.1) == (want.0, want.1) && found.2.starts_with(want.2), "{name}: {found:?}");
+                    assert!(
+                        (found.0, found.1) == (want.0, want.1) && found.2.starts_with(want.2),
+                        "{name}: {found:?}"
+                    );
                 }
                 (found, want) => assert_eq!(found, want, "{name}"),
             }
         }
-        assert_eq!(under_replicated(two, 1, &[runs], false), [], "it was scaled just now");
+        assert_eq!(
+            under_replicated(two, 1, &[runs], false),
+            [],
+            "it was scaled just now"
+        );
         let lost = under_replicated(one, 60, &[runs], true);
-        assert_eq!(lost, [(0, 1, "web.1: it ran on n1, which is down".to_owned())]);
+        assert_eq!(
+            lost,
+            [(0, 1, "web.1: it ran on n1, which is down".to_owned())]
+        );
     }
 }

@@ -3,7 +3,9 @@
 
 use shoal_protocol::object::{Kind, ObjectHead};
 use shoal_protocol::record::{Key, SlotName};
-use shoal_protocol::spec::{Availability, Global, Mode, NodeSpec, Replicated, ServiceSpec, validate};
+use shoal_protocol::spec::{
+    Availability, Global, Mode, NodeSpec, Replicated, ServiceSpec, validate,
+};
 use shoal_protocol::value::{NodeObject, ServiceObject, Slot};
 use shoal_protocol::{NodeId, ObjectId, ServiceId, WallTime};
 
@@ -11,18 +13,35 @@ use super::Source;
 
 impl Source<'_> {
     /// Returns a service as far as it follows from its tasks, and the reason why its record cannot be read.
-    pub(super) fn unreadable_service(&self, id: ServiceId) -> Option<(ServiceObject, ServiceSpec, String)> {
+    pub(super) fn unreadable_service(
+        &self,
+        id: ServiceId,
+    ) -> Option<(ServiceObject, ServiceSpec, String)> {
         let reason = self.store.unreadable(&Key::Service(id))?.to_string();
-        let live: Vec<(SlotName, &Slot)> =
-            self.store.slots(id).filter(|(_, slot)| slot.current().next().is_some()).collect();
-        let is_global = live.iter().any(|(name, _)| matches!(name, SlotName::Node(_)));
+        let live: Vec<(SlotName, &Slot)> = self
+            .store
+            .slots(id)
+            .filter(|(_, slot)| slot.current().next().is_some())
+            .collect();
+        let is_global = live
+            .iter()
+            .any(|(name, _)| matches!(name, SlotName::Node(_)));
         let mode = if is_global {
-            Mode { global: Some(Global {}), ..Mode::default() }
+            Mode {
+                global: Some(Global {}),
+                ..Mode::default()
+            }
         } else {
-            Mode { replicated: Some(Replicated { replicas: Some(live.len() as u64) }), ..Mode::default() }
+            Mode {
+                replicated: Some(Replicated {
+                    replicas: Some(live.len() as u64),
+                }),
+                ..Mode::default()
+            }
         };
         let task = live.iter().find_map(|(_, slot)| slot.current().next());
-        let template = task.and_then(|task| validate::read_template(self.store.template(id, task)?).ok());
+        let template =
+            task.and_then(|task| validate::read_template(self.store.template(id, task)?).ok());
         let spec = ServiceSpec {
             name: id.to_string(),
             mode,
@@ -49,8 +68,16 @@ impl Source<'_> {
     /// Returns a node as far as it follows from its own status.
     pub(super) fn unreadable_node(&self, id: NodeId) -> Option<(NodeObject, NodeSpec)> {
         self.store.unreadable(&Key::Node(id))?;
-        let role = self.store.node_status(id).map(|status| status.granted.role).unwrap_or_default();
-        let spec = NodeSpec { role, availability: Availability::Pause, ..NodeSpec::default() };
+        let role = self
+            .store
+            .node_status(id)
+            .map(|status| status.granted.role)
+            .unwrap_or_default();
+        let spec = NodeSpec {
+            role,
+            availability: Availability::Pause,
+            ..NodeSpec::default()
+        };
         let object = NodeObject {
             index: 0,
             created: WallTime(0),
@@ -65,6 +92,13 @@ impl Source<'_> {
         self.store.unreadable(&Key::Object(kind, id))?;
         let name = id.to_string();
         let spec = serde_json::json!({"Name": id}).to_string();
-        Some(ObjectHead { index: 0, created: WallTime(0), updated: WallTime(0), key_generation: 0, name, spec })
+        Some(ObjectHead {
+            index: 0,
+            created: WallTime(0),
+            updated: WallTime(0),
+            key_generation: 0,
+            name,
+            spec,
+        })
     }
 }

@@ -21,14 +21,17 @@ pub(super) struct SettingsUpdate {
 }
 
 /// Applies the settings that a client sent to those of a cluster.
-pub(super) fn apply(sent: &ClusterSpec, cluster: &ClusterObject) -> Result<SettingsUpdate, ApiError> {
+pub(super) fn apply(
+    sent: &ClusterSpec,
+    cluster: &ClusterObject,
+) -> Result<SettingsUpdate, ApiError> {
     sent.check()?;
     let mut settings = cluster.settings.clone();
     let mut shown = cluster.shown();
     if let Some(history) = sent.orchestration.task_history_retention_limit {
         // A negative number means that all tasks are kept.
-        settings.task_history =
-            u64::try_from(history).map_or(TASK_HISTORY_MAX, |history| history.min(TASK_HISTORY_MAX));
+        settings.task_history = u64::try_from(history)
+            .map_or(TASK_HISTORY_MAX, |history| history.min(TASK_HISTORY_MAX));
     }
     if sent.ca_config.node_cert_expiry != 0 {
         settings.certificate_ns = sent.ca_config.node_cert_expiry;
@@ -45,7 +48,11 @@ pub(super) fn apply(sent: &ClusterSpec, cluster: &ClusterObject) -> Result<Setti
         .orchestration
         .task_history_retention_limit
         .take_if(|limit| u64::try_from(*limit) == Ok(settings.task_history));
-    Ok(SettingsUpdate { settings, shown, rotates_root })
+    Ok(SettingsUpdate {
+        settings,
+        shown,
+        rotates_root,
+    })
 }
 
 /// Returns the stored form of the settings that are only displayed.
@@ -71,11 +78,20 @@ mod tests {
     use crate::render::swarm::swarm_spec;
 
     fn cluster() -> ClusterObject {
-        ClusterObject::first(ClusterId(1), NodeId(1), String::new(), Vec::new(), WallTime(0))
+        ClusterObject::first(
+            ClusterId(1),
+            NodeId(1),
+            String::new(),
+            Vec::new(),
+            WallTime(0),
+        )
     }
 
     fn apply_json(spec: &Value, cluster: &ClusterObject) -> Result<SettingsUpdate, ApiError> {
-        apply(&shoal_protocol::json::read_value(spec.clone()).unwrap(), cluster)
+        apply(
+            &shoal_protocol::json::read_value(spec.clone()).unwrap(),
+            cluster,
+        )
     }
 
     #[test]
@@ -86,8 +102,18 @@ mod tests {
             certificate_ns: 7_200_000_000_000,
             ..Default::default()
         };
-        let shown = r#"{"Labels":{"a":"b"},"Raft":{"SnapshotInterval":7},"CAConfig":{"ForceRotate":3}}"#.to_owned();
-        for cluster in [cluster(), ClusterObject { settings, lock: 1, shown, ..cluster() }] {
+        let shown =
+            r#"{"Labels":{"a":"b"},"Raft":{"SnapshotInterval":7},"CAConfig":{"ForceRotate":3}}"#
+                .to_owned();
+        for cluster in [
+            cluster(),
+            ClusterObject {
+                settings,
+                lock: 1,
+                shown,
+                ..cluster()
+            },
+        ] {
             for spec in [
                 json!(swarm_spec(&cluster)),
                 json!({}),
@@ -95,9 +121,16 @@ mod tests {
                 json!({"CAConfig": {"NodeCertExpiry": 0, "ExternalCAs": null, "SigningCACert": "", "ForceRotate": 0}}),
             ] {
                 let got = apply_json(&spec, &cluster).unwrap();
-                assert_eq!((&got.settings, got.rotates_root), (&cluster.settings, false), "{spec}");
+                assert_eq!(
+                    (&got.settings, got.rotates_root),
+                    (&cluster.settings, false),
+                    "{spec}"
+                );
                 let before = swarm_spec(&cluster);
-                let after = swarm_spec(&ClusterObject { shown: to_json(&got.shown), ..cluster.clone() });
+                let after = swarm_spec(&ClusterObject {
+                    shown: to_json(&got.shown),
+                    ..cluster.clone()
+                });
                 assert_eq!(after, before, "{spec}");
             }
         }
@@ -106,42 +139,97 @@ mod tests {
     #[test]
     fn changed_settings_take_effect_or_are_shown() {
         for (spec, history, lock) in [
-            (json!({"Orchestration": {"TaskHistoryRetentionLimit": 3}}), 3, false),
-            (json!({"Orchestration": {"TaskHistoryRetentionLimit": 0}}), 0, false),
-            (json!({"Orchestration": {"TaskHistoryRetentionLimit": 23}}), 20, false),
-            (json!({"Orchestration": {"TaskHistoryRetentionLimit": -1}}), 20, false),
-            (json!({"EncryptionConfig": {"AutoLockManagers": true}}), 5, true),
+            (
+                json!({"Orchestration": {"TaskHistoryRetentionLimit": 3}}),
+                3,
+                false,
+            ),
+            (
+                json!({"Orchestration": {"TaskHistoryRetentionLimit": 0}}),
+                0,
+                false,
+            ),
+            (
+                json!({"Orchestration": {"TaskHistoryRetentionLimit": 23}}),
+                20,
+                false,
+            ),
+            (
+                json!({"Orchestration": {"TaskHistoryRetentionLimit": -1}}),
+                20,
+                false,
+            ),
+            (
+                json!({"EncryptionConfig": {"AutoLockManagers": true}}),
+                5,
+                true,
+            ),
         ] {
             let got = apply_json(&spec, &cluster()).unwrap();
-            assert_eq!((got.settings.task_history, got.settings.auto_lock), (history, lock), "{spec}");
-            let shown =
-                json!(swarm_spec(&ClusterObject { settings: got.settings, shown: to_json(&got.shown), ..cluster() }));
+            assert_eq!(
+                (got.settings.task_history, got.settings.auto_lock),
+                (history, lock),
+                "{spec}"
+            );
+            let shown = json!(swarm_spec(&ClusterObject {
+                settings: got.settings,
+                shown: to_json(&got.shown),
+                ..cluster()
+            }));
             let sent = &spec["Orchestration"]["TaskHistoryRetentionLimit"];
-            assert!(sent.is_null() || *sent == shown["Orchestration"]["TaskHistoryRetentionLimit"], "{shown}");
+            assert!(
+                sent.is_null() || *sent == shown["Orchestration"]["TaskHistoryRetentionLimit"],
+                "{shown}"
+            );
         }
-        let labelled = ClusterObject { shown: r#"{"Labels":{"a":"b"}}"#.to_owned(), ..cluster() };
-        for (spec, labels) in [(json!({"Labels": {}}), json!({})), (json!({"Labels": {"c": ""}}), json!({"c": ""}))] {
+        let labelled = ClusterObject {
+            shown: r#"{"Labels":{"a":"b"}}"#.to_owned(),
+            ..cluster()
+        };
+        for (spec, labels) in [
+            (json!({"Labels": {}}), json!({})),
+            (json!({"Labels": {"c": ""}}), json!({"c": ""})),
+        ] {
             let shown = to_json(&apply_json(&spec, &labelled).unwrap().shown);
             let shown = json!(swarm_spec(&ClusterObject { shown, ..cluster() }));
             assert_eq!(shown["Labels"], labels);
         }
         for (spec, word) in [
-            (json!({"CAConfig": {"NodeCertExpiry": 1}}), "minimum certificate expiry time is: 1h0m0s"),
-            (json!({"Name": "other"}), "modification of cluster name is not allowed"),
-            (json!({"CAConfig": {"SigningCACert": "-----BEGIN"}}), "--ca-cert"),
+            (
+                json!({"CAConfig": {"NodeCertExpiry": 1}}),
+                "minimum certificate expiry time is: 1h0m0s",
+            ),
+            (
+                json!({"Name": "other"}),
+                "modification of cluster name is not allowed",
+            ),
+            (
+                json!({"CAConfig": {"SigningCACert": "-----BEGIN"}}),
+                "--ca-cert",
+            ),
         ] {
             let error = apply_json(&spec, &cluster()).unwrap_err();
-            assert!(error.status == 400 && error.message.contains(word), "{spec}: {error}");
+            assert!(
+                error.status == 400 && error.message.contains(word),
+                "{spec}: {error}"
+            );
         }
     }
 
     #[test]
     fn a_changed_force_rotate_rotates_the_root() {
         let shown = r#"{"CAConfig":{"ForceRotate":2}}"#;
-        for (shown, number, want) in
-            [("", 0, false), ("", 1, true), (shown, 2, false), (shown, 0, false), (shown, 3, true)]
-        {
-            let cluster = ClusterObject { shown: shown.to_owned(), ..cluster() };
+        for (shown, number, want) in [
+            ("", 0, false),
+            ("", 1, true),
+            (shown, 2, false),
+            (shown, 0, false),
+            (shown, 3, true),
+        ] {
+            let cluster = ClusterObject {
+                shown: shown.to_owned(),
+                ..cluster()
+            };
             let got = apply_json(&json!({"CAConfig": {"ForceRotate": number}}), &cluster).unwrap();
             assert_eq!(got.rotates_root, want, "{shown} {number}");
         }

@@ -17,7 +17,9 @@ pub(super) fn keep_omitted(
     headers: &HeaderMap,
     body: &str,
 ) -> Option<String> {
-    let version = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()?.strip_prefix("shoal/"));
+    let version = headers
+        .get(USER_AGENT)
+        .and_then(|agent| agent.to_str().ok()?.strip_prefix("shoal/"));
     if version.and_then(Level::from_version) >= Some(Level::EXTENDED_SETTINGS) {
         return None;
     }
@@ -32,12 +34,19 @@ pub(super) fn keep_omitted(
         container.devices.clone_from(&current.devices);
         kept.push("keeps its devices");
     }
-    (!kept.is_empty()).then(|| format!("the service {}; 'shoal service update' can change that", kept.join(" and ")))
+    (!kept.is_empty()).then(|| {
+        format!(
+            "the service {}; 'shoal service update' can change that",
+            kept.join(" and ")
+        )
+    })
 }
 
 fn container_field(body: &str, name: &str) -> Option<Value> {
     let field = |mut parent: Value, name| json::take(parent.as_object_mut()?, name);
-    ["TaskTemplate", "ContainerSpec", name].into_iter().try_fold(serde_json::from_str(body).ok()?, field)
+    ["TaskTemplate", "ContainerSpec", name]
+        .into_iter()
+        .try_fold(serde_json::from_str(body).ok()?, field)
 }
 
 #[cfg(test)]
@@ -47,7 +56,10 @@ mod tests {
     #[test]
     fn only_a_client_that_knows_an_extension_removes_it() {
         let body = |fields: &str| format!(r#"{{"TaskTemplate":{{"ContainerSpec":{{{fields}}}}}}}"#);
-        let current = ServiceSpec::read(&body(r#""Privileged":true,"Devices":[{"PathOnHost":"/dev/dri"}]"#)).unwrap();
+        let current = ServiceSpec::read(&body(
+            r#""Privileged":true,"Devices":[{"PathOnHost":"/dev/dri"}]"#,
+        ))
+        .unwrap();
         for (agent, fields, want) in [
             ("Docker-Client/28.2.2 (linux)", "", (true, 1)),
             ("shoal/0.2.0", "", (true, 1)),
@@ -59,7 +71,11 @@ mod tests {
             let headers = HeaderMap::from_iter([(USER_AGENT, agent.parse().unwrap())]);
             let warning = keep_omitted(&mut spec, &current, &headers, &body(fields));
             let container = spec.task_template.container_spec;
-            assert_eq!((container.privileged, container.devices.len()), want, "{agent} {fields}");
+            assert_eq!(
+                (container.privileged, container.devices.len()),
+                want,
+                "{agent} {fields}"
+            );
             assert_eq!(warning.is_some(), want != (false, 0), "{agent} {fields}");
         }
     }

@@ -42,17 +42,26 @@ pub(crate) async fn tagged(
     State(api): State<Api>,
     Query(query): Query<TaggedQuery>,
 ) -> Result<Json<[TaggedImage; 1]>, ApiError> {
-    let service = query.service.parse().map_err(|_| ApiError::invalid("service is not the ID of a service"))?;
+    let service = query
+        .service
+        .parse()
+        .map_err(|_| ApiError::invalid("service is not the ID of a service"))?;
     Ok(Json([api.local_tagged_image(&query.tag, service).await?]))
 }
 
 /// `GET /shoal/services/{name}/image`: tells whether a deployment would find a new image.
-pub(crate) async fn changed(State(api): State<Api>, Path(name): Path<String>) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn changed(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<Json<Value>, ApiError> {
     let (_, service) = api.service(&name, false).await?;
     let mut spec = service.spec.clone();
     spec.task_template.container_spec.resolved_images.clear();
-    api.resolve_image(service.id, &mut spec, Some(&service.spec), Some(true), None).await?;
-    Ok(Json(json!({"Changed": !spec.has_same_tasks(&service.spec)})))
+    api.resolve_image(service.id, &mut spec, Some(&service.spec), Some(true), None)
+        .await?;
+    Ok(Json(
+        json!({"Changed": !spec.has_same_tasks(&service.spec)}),
+    ))
 }
 
 impl Api {
@@ -66,16 +75,20 @@ impl Api {
         requested: Option<bool>,
         auth: Option<&RegistryAuth>,
     ) -> Result<Option<String>, ApiError> {
-        let is_supported = self.backend.snapshot(SnapshotQuery::default()).await?.level >= Level::RESOLVED_IMAGES;
+        let is_supported =
+            self.backend.snapshot(SnapshotQuery::default()).await?.level >= Level::RESOLVED_IMAGES;
         if is_supported && decision::is_restored(spec) {
             return Ok(None);
         }
-        let Some(lookup) = decision::prepare(spec, previous, requested).filter(|_| is_supported) else {
+        let Some(lookup) = decision::prepare(spec, previous, requested).filter(|_| is_supported)
+        else {
             return Ok(None);
         };
         let resolution = match lookup.on_node_images(&self.node_images(&lookup.tag, id).await?) {
             Step::Done(resolution) => resolution,
-            Step::QueryRegistry => lookup.on_registry_digest(self.query_registry(&lookup.tag, auth).await),
+            Step::QueryRegistry => {
+                lookup.on_registry_digest(self.query_registry(&lookup.tag, auth).await)
+            }
         };
         spec.task_template.container_spec.resolved_images = resolution.images;
         Ok(resolution.warning)
@@ -90,58 +103,130 @@ impl Api {
         let path = format!("/shoal/tagged?tag={tag}&service={service}");
         let query = async |(node, is_me): (NodeView, bool)| {
             let response = async {
-                if is_me { self.local_tagged_image(tag, service).await } else { query_node(self, &node, &path).await }
+                if is_me {
+                    self.local_tagged_image(tag, service).await
+                } else {
+                    query_node(self, &node, &path).await
+                }
             };
             let tagged = timeout(NODE_TIMEOUT, response).await.ok()?.ok()?;
             let status = node.status?;
-            let engine = if status.has_engine() { status.engine } else { String::new() };
-            Some(NodeImage { hostname: status.hostname, platform: (status.architecture, engine), tagged })
+            let engine = if status.has_engine() {
+                status.engine
+            } else {
+                String::new()
+            };
+            Some(NodeImage {
+                hostname: status.hostname,
+                platform: (status.architecture, engine),
+                tagged,
+            })
         };
-        Ok(join_all(nodes.into_iter().take(CONCURRENT_NODES_MAX).map(query)).await.into_iter().flatten().collect())
+        Ok(
+            join_all(nodes.into_iter().take(CONCURRENT_NODES_MAX).map(query))
+                .await
+                .into_iter()
+                .flatten()
+                .collect(),
+        )
     }
 
-    async fn local_tagged_image(&self, tag: &str, service: ServiceId) -> Result<TaggedImage, ApiError> {
+    async fn local_tagged_image(
+        &self,
+        tag: &str,
+        service: ServiceId,
+    ) -> Result<TaggedImage, ApiError> {
         let images = self.backend.images().await?;
-        let Some(image) = images.into_iter().find(|image| image.tags.iter().any(|other| other == tag)) else {
-            return Ok(TaggedImage { is_running: true, ..TaggedImage::default() });
+        let Some(image) = images
+            .into_iter()
+            .find(|image| image.tags.iter().any(|other| other == tag))
+        else {
+            return Ok(TaggedImage {
+                is_running: true,
+                ..TaggedImage::default()
+            });
         };
-        let is_running = self.running_image_ids(service).await?.iter().all(|id| *id == image.id);
-        Ok(TaggedImage { is_loaded: image.digests.is_empty(), created: image.created.0, id: image.id, is_running })
+        let is_running = self
+            .running_image_ids(service)
+            .await?
+            .iter()
+            .all(|id| *id == image.id);
+        Ok(TaggedImage {
+            is_loaded: image.digests.is_empty(),
+            created: image.created.0,
+            id: image.id,
+            is_running,
+        })
     }
 
     /// Returns the IDs of the images that the running containers of a service have on this node.
     async fn running_image_ids(&self, service: ServiceId) -> Result<Vec<String>, ApiError> {
         if let Some(engine) = self.backend.engine() {
             let filter = format!("%7B%22label%22%3A%5B%22{LABEL_SERVICE}%3D{service}%22%5D%7D");
-            let list = engine.get_json(&format!("/containers/json?filters={filter}")).await?;
-            let ids = list.as_array().into_iter().flatten().filter_map(|container| container["ImageID"].as_str());
+            let list = engine
+                .get_json(&format!("/containers/json?filters={filter}"))
+                .await?;
+            let ids = list
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(|container| container["ImageID"].as_str());
             return Ok(ids.map(str::to_owned).collect());
         }
         let mut containers = self.backend.inventory().await?.containers(false).await?;
         containers.retain(|container| {
-            container.plan.service == service && matches!(container.state, ContainerState::Running { .. })
+            container.plan.service == service
+                && matches!(container.state, ContainerState::Running { .. })
         });
-        Ok(containers.into_iter().map(|container| container.image_id).collect())
+        Ok(containers
+            .into_iter()
+            .map(|container| container.image_id)
+            .collect())
     }
 
     /// Waits briefly for the digest of a tag. A slow query runs on, so that its failure opens the registry client's
     /// circuit breaker. Otherwise every write in a cluster without internet would wait for the timeout.
-    async fn query_registry(&self, tag: &str, auth: Option<&RegistryAuth>) -> Result<String, ApiError> {
+    async fn query_registry(
+        &self,
+        tag: &str,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<String, ApiError> {
         let api = self.clone();
         let tag = tag.to_owned();
         let auth = auth.cloned();
         let query = async move { api.registry_digest(&tag, auth.as_ref()).await };
-        match timeout(REGISTRY_TIMEOUT, tokio::spawn(timeout(ABANDONED_QUERY_TIMEOUT, query))).await {
+        match timeout(
+            REGISTRY_TIMEOUT,
+            tokio::spawn(timeout(ABANDONED_QUERY_TIMEOUT, query)),
+        )
+        .await
+        {
             Ok(Ok(Ok(digest))) => digest,
             _ => Err(ApiError::unavailable("timed out waiting for a response")),
         }
     }
 
-    async fn registry_digest(&self, tag: &str, auth: Option<&RegistryAuth>) -> Result<String, ApiError> {
+    async fn registry_digest(
+        &self,
+        tag: &str,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<String, ApiError> {
         let Some(engine) = self.backend.engine() else {
-            return Ok(self.backend.inventory().await?.resolve(tag, auth).await?.descriptor.digest);
+            return Ok(self
+                .backend
+                .inventory()
+                .await?
+                .resolve(tag, auth)
+                .await?
+                .descriptor
+                .digest);
         };
-        let response = engine.forward_for_json(distribution_request(tag, auth)?).await?;
-        Ok(response["Descriptor"]["digest"].as_str().unwrap_or_default().to_owned())
+        let response = engine
+            .forward_for_json(distribution_request(tag, auth)?)
+            .await?;
+        Ok(response["Descriptor"]["digest"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned())
     }
 }

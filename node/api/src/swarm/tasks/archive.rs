@@ -14,13 +14,28 @@ pub(super) async fn copy(
     Path(task): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    proxy::dispatch(&api, &task, request, |name, task, request| handle_locally(api.clone(), name, task, request)).await
+    proxy::dispatch(&api, &task, request, |name, task, request| {
+        handle_locally(api.clone(), name, task, request)
+    })
+    .await
 }
 
-async fn handle_locally(api: Api, name: String, task: TaskView, request: Request) -> Result<Response, ApiError> {
+async fn handle_locally(
+    api: Api,
+    name: String,
+    task: TaskView,
+    request: Request,
+) -> Result<Response, ApiError> {
     let container = proxy::container_id(&task).ok_or_else(|| proxy::not_running(&name, &task))?;
     match api.backend.engine() {
-        Some(engine) => engine.forward(proxy::with_path(request, &format!("/containers/{container}/archive"))?).await,
+        Some(engine) => {
+            engine
+                .forward(proxy::with_path(
+                    request,
+                    &format!("/containers/{container}/archive"),
+                )?)
+                .await
+        }
         None => archive(State(api), Path(container), request).await,
     }
 }

@@ -20,25 +20,44 @@ pub(super) async fn attach_or_resize(
     Path(task): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    proxy::dispatch(&api, &task, request, |name, task, request| handle_locally(api.clone(), name, task, request)).await
+    proxy::dispatch(&api, &task, request, |name, task, request| {
+        handle_locally(api.clone(), name, task, request)
+    })
+    .await
 }
 
-async fn handle_locally(api: Api, name: String, task: TaskView, mut request: Request) -> Result<Response, ApiError> {
-    let template = task.task.template.json().and_then(|json| read_template(json).ok());
+async fn handle_locally(
+    api: Api,
+    name: String,
+    task: TaskView,
+    mut request: Request,
+) -> Result<Response, ApiError> {
+    let template = task
+        .task
+        .template
+        .json()
+        .and_then(|json| read_template(json).ok());
     let is_awaited = template.is_some_and(|template| template.container_spec.awaits_client())
         && parse_query::<AttachQuery>(&request)?.options().from_start;
     if !is_awaited {
-        request.extensions_mut().insert(WriteTimeout(OBSERVER_WRITE_TIMEOUT));
+        request
+            .extensions_mut()
+            .insert(WriteTimeout(OBSERVER_WRITE_TIMEOUT));
     }
     // With Docker Engine, a container that awaits its client starts only after the attach. Exited containers are
     // excluded, as the engine would wait for their next start.
-    let is_due = is_awaited && task.state() == TaskState::Starting && api.backend.engine().is_some();
-    let container = proxy::container_id(&task).filter(|_| is_due || task.state() == TaskState::Running);
+    let is_due =
+        is_awaited && task.state() == TaskState::Starting && api.backend.engine().is_some();
+    let container =
+        proxy::container_id(&task).filter(|_| is_due || task.state() == TaskState::Running);
     let container = container.ok_or_else(|| proxy::not_running(&name, &task))?;
     let is_resize = request.uri().path().ends_with("/resize");
     match api.backend.engine() {
         Some(engine) => {
-            let path = format!("/containers/{container}/{}", if is_resize { "resize" } else { "attach" });
+            let path = format!(
+                "/containers/{container}/{}",
+                if is_resize { "resize" } else { "attach" }
+            );
             engine.forward(proxy::with_path(request, &path)?).await
         }
         None if is_resize => resize(State(api), Path(container), request).await,

@@ -62,7 +62,12 @@ pub(super) async fn inspect(
     dispatch(api, &task, Call::Inspect(exec), request).await
 }
 
-async fn dispatch(api: Api, task_name: &str, call: Call, request: Request) -> Result<Response, ApiError> {
+async fn dispatch(
+    api: Api,
+    task_name: &str,
+    call: Call,
+    request: Request,
+) -> Result<Response, ApiError> {
     proxy::dispatch(&api, task_name, request, |name, task, request| {
         handle_locally(api.clone(), name, task, call, request)
     })
@@ -77,7 +82,10 @@ async fn handle_locally(
     call: Call,
     mut request: Request,
 ) -> Result<Response, ApiError> {
-    let container = task.report.as_ref().map(|report| report.container_id.clone());
+    let container = task
+        .report
+        .as_ref()
+        .map(|report| report.container_id.clone());
     let container = match container {
         Some(container) if task.state() == TaskState::Running => container,
         _ if matches!(call, Call::Create) => return Err(proxy::not_running(&name, &task)),
@@ -85,22 +93,34 @@ async fn handle_locally(
         _ => String::new(),
     };
     if let Some(engine) = api.backend.engine() {
-        return engine.forward(proxy::with_path(request, &call.engine_path(&container)?)?).await;
+        return engine
+            .forward(proxy::with_path(request, &call.engine_path(&container)?)?)
+            .await;
     }
-    let client = request.extensions_mut().remove::<OnUpgrade>().map(Extension);
+    let client = request
+        .extensions_mut()
+        .remove::<OnUpgrade>()
+        .map(Extension);
     let uri = request.uri().clone();
     let headers = request.headers().clone();
     let body = String::from_request(request, &api).await;
     let body = body.map_err(|error| ApiError::new(error.status(), error.body_text()))?;
     let api = State(api);
     match call {
-        Call::Create => exec::create_in(&api, &container, &body, false).await.map(IntoResponse::into_response),
+        Call::Create => exec::create_in(&api, &container, &body, false)
+            .await
+            .map(IntoResponse::into_response),
         Call::Start(exec) => exec::start(api, Path(exec), client, headers, body).await,
         Call::Resize(exec) => {
-            let query = Query::try_from_uri(&uri).map_err(|error| ApiError::invalid(error.body_text()))?;
-            exec::resize(api, Path(exec), query).await.map(IntoResponse::into_response)
+            let query =
+                Query::try_from_uri(&uri).map_err(|error| ApiError::invalid(error.body_text()))?;
+            exec::resize(api, Path(exec), query)
+                .await
+                .map(IntoResponse::into_response)
         }
-        Call::Inspect(exec) => exec::inspect(api, Path(exec)).await.map(IntoResponse::into_response),
+        Call::Inspect(exec) => exec::inspect(api, Path(exec))
+            .await
+            .map(IntoResponse::into_response),
     }
 }
 
@@ -109,7 +129,9 @@ impl Call {
     fn engine_path(&self, container: &str) -> Result<String, ApiError> {
         let path = |before: &str, id: &str, what: &str| {
             let is_id = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
-            is_id.then(|| format!("{before}/{id}/{what}")).ok_or_else(|| exec::instances::not_found(id))
+            is_id
+                .then(|| format!("{before}/{id}/{what}"))
+                .ok_or_else(|| exec::instances::not_found(id))
         };
         match self {
             Self::Create => path("/containers", container, "exec"),
@@ -130,7 +152,10 @@ mod tests {
     fn ids_cannot_escape_the_exec_paths() {
         let exec = |id: &str| Call::Start(id.to_owned()).engine_path("");
         assert_eq!(exec("ab12").unwrap(), "/exec/ab12/start");
-        assert_eq!(Call::Create.engine_path("c0").unwrap(), "/containers/c0/exec");
+        assert_eq!(
+            Call::Create.engine_path("c0").unwrap(),
+            "/containers/c0/exec"
+        );
         for id in ["", "..", "a/b", "a?b", "../swarm/init#", "a%2fb"] {
             assert_eq!(exec(id).unwrap_err().status, StatusCode::NOT_FOUND, "{id}");
             assert!(Call::Create.engine_path(id).is_err(), "{id}");

@@ -27,7 +27,9 @@ where
 {
     let (snapshot, task) = api.task(name_or_id).await?;
     let name = snapshot.task_name(&task);
-    let Some(node) = task.task.node else { return Err(not_running(&name, &task)) };
+    let Some(node) = task.task.node else {
+        return Err(not_running(&name, &task));
+    };
     if node == snapshot.me {
         return local(name, task, request).await;
     }
@@ -46,31 +48,48 @@ where
 
 /// Returns the ID of a task's container, if it has one that is safe in a URL path.
 pub(super) fn container_id(task: &TaskView) -> Option<String> {
-    let container = task.report.as_ref().map(|report| report.container_id.clone());
+    let container = task
+        .report
+        .as_ref()
+        .map(|report| report.container_id.clone());
     container.filter(|id| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric()))
 }
 
 pub(super) fn not_running(name: &str, task: &TaskView) -> ApiError {
-    ApiError::new(StatusCode::CONFLICT, format!("task {name} is not running: it is {}", task.state().name()))
+    ApiError::new(
+        StatusCode::CONFLICT,
+        format!("task {name} is not running: it is {}", task.state().name()),
+    )
 }
 
 /// Replaces the path of a request, and keeps its query.
 pub(super) fn with_path(mut request: Request, path: &str) -> Result<Request, ApiError> {
-    let query = request.uri().query().map_or_else(String::new, |query| format!("?{query}"));
-    *request.uri_mut() = format!("{path}{query}").parse().map_err(|_| ApiError::invalid("the path is malformed"))?;
+    let query = request
+        .uri()
+        .query()
+        .map_or_else(String::new, |query| format!("?{query}"));
+    *request.uri_mut() = format!("{path}{query}")
+        .parse()
+        .map_err(|_| ApiError::invalid("the path is malformed"))?;
     Ok(request)
 }
 
 /// Forwards a request to the task's node and splices the two connections if they are upgraded.
 async fn forward(api: &Api, node: NodeId, mut request: Request) -> Result<Response, ApiError> {
     let client = PendingUpgrade::from_request(&mut request);
-    let mut response = api.backend.forward(node, upstream_request(request)?).await?;
+    let mut response = api
+        .backend
+        .forward(node, upstream_request(request)?)
+        .await?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         remove_hop_by_hop(response.headers_mut());
         return Ok(response);
     }
     let client = client.ok_or_else(|| {
-        ApiError::new(StatusCode::BAD_GATEWAY, "the node switched protocols without an upgrade request")
+        ApiError::new(
+            StatusCode::BAD_GATEWAY,
+            "the node switched protocols without an upgrade request",
+        )
     })?;
     client.splice(&mut response, ());
     Ok(response.map(|_| Body::empty()))

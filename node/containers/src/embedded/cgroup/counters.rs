@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 
 use shoal_protocol::docker_api::{
-    BlockIo, BlockIoStats, ContainerStats, CpuStats, CpuUsage, InterfaceStats, MemoryStats, PidsStats, Throttling,
+    BlockIo, BlockIoStats, ContainerStats, CpuStats, CpuUsage, InterfaceStats, MemoryStats,
+    PidsStats, Throttling,
 };
 
 /// A function that returns the content of a file of a cgroup; `None` if there is none.
@@ -24,7 +25,10 @@ pub(crate) fn stats(file: ReadFile<'_>) -> Option<ContainerStats> {
     let number = |name: &str| file(name)?.trim().parse::<u64>().ok();
     let mut stats = parse_v1(file).or_else(|| parse_v2(file))?;
     // The word `max` means no limit.
-    stats.pids_stats = PidsStats { current: number("pids.current"), limit: number("pids.max") };
+    stats.pids_stats = PidsStats {
+        current: number("pids.current"),
+        limit: number("pids.max"),
+    };
     Some(stats)
 }
 
@@ -46,18 +50,37 @@ fn parse_v1(file: ReadFile<'_>) -> Option<ContainerStats> {
         limit: number("memory.limit_in_bytes").filter(|limit| *limit < UNLIMITED_MIN),
         stats: file("memory.stat").map(|text| parse_flat_keyed(&text)),
     };
-    let disks = ["blkio.throttle.io_service_bytes_recursive", "blkio.throttle.io_service_bytes"];
+    let disks = [
+        "blkio.throttle.io_service_bytes_recursive",
+        "blkio.throttle.io_service_bytes",
+    ];
     // Example: 8:0 Read 4096
     let disk = |line: &str| {
-        let [disk, op, bytes] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
+        let [disk, op, bytes] = line.split(' ').collect::<Vec<_>>()[..] else {
+            return None;
+        };
         let (major, minor) = device(disk)?;
-        Some(BlockIo { major, minor, op: op.to_owned(), value: bytes.parse().ok()? })
+        Some(BlockIo {
+            major,
+            minor,
+            op: op.to_owned(),
+            value: bytes.parse().ok()?,
+        })
     };
-    let disks = disks.iter().find_map(|name| file(name)).map(|text| text.lines().filter_map(disk).collect());
+    let disks = disks
+        .iter()
+        .find_map(|name| file(name))
+        .map(|text| text.lines().filter_map(disk).collect());
     Some(ContainerStats {
-        cpu_stats: CpuStats { cpu_usage, throttling_data, ..CpuStats::default() },
+        cpu_stats: CpuStats {
+            cpu_usage,
+            throttling_data,
+            ..CpuStats::default()
+        },
         memory_stats,
-        blkio_stats: BlockIoStats { io_service_bytes_recursive: disks },
+        blkio_stats: BlockIoStats {
+            io_service_bytes_recursive: disks,
+        },
         ..ContainerStats::default()
     })
 }
@@ -82,9 +105,15 @@ fn parse_v2(file: ReadFile<'_>) -> Option<ContainerStats> {
     let disks = file("io.stat").map(|text| text.lines().flat_map(parse_io_stat).collect());
     let throttling_data = throttling(&text, "throttled_usec", 1000);
     Some(ContainerStats {
-        cpu_stats: CpuStats { cpu_usage, throttling_data, ..CpuStats::default() },
+        cpu_stats: CpuStats {
+            cpu_usage,
+            throttling_data,
+            ..CpuStats::default()
+        },
         memory_stats,
-        blkio_stats: BlockIoStats { io_service_bytes_recursive: disks },
+        blkio_stats: BlockIoStats {
+            io_service_bytes_recursive: disks,
+        },
         ..ContainerStats::default()
     })
 }
@@ -92,7 +121,9 @@ fn parse_v2(file: ReadFile<'_>) -> Option<ContainerStats> {
 /// Parses a line such as `8:0 rbytes=4096 wbytes=0 rios=1 …`.
 fn parse_io_stat(line: &str) -> Vec<BlockIo> {
     let mut parts = line.split(' ');
-    let Some((major, minor)) = parts.next().and_then(device) else { return Vec::new() };
+    let Some((major, minor)) = parts.next().and_then(device) else {
+        return Vec::new();
+    };
     let disk = |part: &str| {
         let (name, bytes) = part.split_once('=')?;
         let op = match name {
@@ -100,7 +131,12 @@ fn parse_io_stat(line: &str) -> Vec<BlockIo> {
             "wbytes" => "write",
             _ => return None,
         };
-        Some(BlockIo { major, minor, op: op.to_owned(), value: bytes.parse().ok()? })
+        Some(BlockIo {
+            major,
+            minor,
+            op: op.to_owned(),
+            value: bytes.parse().ok()?,
+        })
     };
     parts.filter_map(disk).collect()
 }
@@ -121,7 +157,10 @@ fn throttling(text: &str, time: &str, unit_ns: u64) -> Throttling {
 pub(crate) fn host_cpu_time(text: &str) -> (u64, usize) {
     let mut processors = text.lines().filter_map(|line| line.strip_prefix("cpu"));
     let all = processors.next().map_or_else(Vec::new, numbers);
-    let ticks = all.iter().take(8).fold(0u64, |sum, ticks| sum.saturating_add(*ticks));
+    let ticks = all
+        .iter()
+        .take(8)
+        .fold(0u64, |sum, ticks| sum.saturating_add(*ticks));
     (ticks_to_ns(ticks), processors.count())
 }
 
@@ -129,13 +168,34 @@ pub(crate) fn host_cpu_time(text: &str) -> (u64, usize) {
 pub(crate) fn interfaces(text: &str) -> BTreeMap<String, InterfaceStats> {
     let interface = |line: &str| {
         let (name, counters) = line.split_once(':')?;
-        let [rx_bytes, rx_packets, rx_errors, rx_dropped, _, _, _, _, tx_bytes, tx_packets, tx_errors, tx_dropped, ..] =
-            numbers(counters)[..]
+        let [
+            rx_bytes,
+            rx_packets,
+            rx_errors,
+            rx_dropped,
+            _,
+            _,
+            _,
+            _,
+            tx_bytes,
+            tx_packets,
+            tx_errors,
+            tx_dropped,
+            ..,
+        ] = numbers(counters)[..]
         else {
             return None;
         };
-        let stats =
-            InterfaceStats { rx_bytes, rx_packets, rx_errors, rx_dropped, tx_bytes, tx_packets, tx_errors, tx_dropped };
+        let stats = InterfaceStats {
+            rx_bytes,
+            rx_packets,
+            rx_errors,
+            rx_dropped,
+            tx_bytes,
+            tx_packets,
+            tx_errors,
+            tx_dropped,
+        };
         Some((name.trim().to_owned(), stats)).filter(|(name, _)| name != "lo")
     };
     text.lines().filter_map(interface).collect()
@@ -143,12 +203,17 @@ pub(crate) fn interfaces(text: &str) -> BTreeMap<String, InterfaceStats> {
 
 /// Parses lines of a name and a number.
 fn parse_flat_keyed(text: &str) -> BTreeMap<String, u64> {
-    let line = |line: &str| line.split_once(' ').and_then(|(name, value)| Some((name.to_owned(), value.parse().ok()?)));
+    let line = |line: &str| {
+        line.split_once(' ')
+            .and_then(|(name, value)| Some((name.to_owned(), value.parse().ok()?)))
+    };
     text.lines().filter_map(line).collect()
 }
 
 fn numbers(text: &str) -> Vec<u64> {
-    text.split_whitespace().filter_map(|number| number.parse().ok()).collect()
+    text.split_whitespace()
+        .filter_map(|number| number.parse().ok())
+        .collect()
 }
 
 fn device(text: &str) -> Option<(u64, u64)> {
@@ -165,7 +230,12 @@ mod tests {
     use super::*;
 
     fn read<'a>(files: &'a [(&'a str, &'a str)]) -> impl Fn(&str) -> Option<String> + 'a {
-        |wanted| files.iter().find(|(name, _)| *name == wanted).map(|(_, text)| (*text).to_owned())
+        |wanted| {
+            files
+                .iter()
+                .find(|(name, _)| *name == wanted)
+                .map(|(_, text)| (*text).to_owned())
+        }
     }
 
     /// As Linux 5.10 writes them.
@@ -173,12 +243,18 @@ mod tests {
         ("cpuacct.usage", "2500000000\n"),
         ("cpuacct.stat", "user 200\nsystem 50\n"),
         ("cpuacct.usage_percpu", "1000000000 1500000000 \n"),
-        ("cpu.stat", "nr_periods 9\nnr_throttled 2\nthrottled_time 700\n"),
+        (
+            "cpu.stat",
+            "nr_periods 9\nnr_throttled 2\nthrottled_time 700\n",
+        ),
         ("memory.usage_in_bytes", "9000\n"),
         ("memory.max_usage_in_bytes", "12000\n"),
         ("memory.limit_in_bytes", "9223372036854771712\n"),
         ("memory.failcnt", "3\n"),
-        ("memory.stat", "cache 4000\ninactive_file 1\ntotal_inactive_file 2000\n"),
+        (
+            "memory.stat",
+            "cache 4000\ninactive_file 1\ntotal_inactive_file 2000\n",
+        ),
         ("pids.current", "4\n"),
         (
             "blkio.throttle.io_service_bytes_recursive",
@@ -196,13 +272,38 @@ mod tests {
             usage_in_usermode: 2_000_000_000,
         };
         assert_eq!(stats.cpu_stats.cpu_usage, cpu_usage);
-        let throttling = Throttling { periods: 9, throttled_periods: 2, throttled_time: 700 };
+        let throttling = Throttling {
+            periods: 9,
+            throttled_periods: 2,
+            throttled_time: 700,
+        };
         assert_eq!(stats.cpu_stats.throttling_data, throttling);
         let memory = &stats.memory_stats;
-        let numbers = (memory.usage, memory.max_usage, memory.failcnt, memory.limit, memory.used());
-        assert_eq!(numbers, (Some(9000), Some(12_000), Some(3), None, Some(7000)));
-        assert_eq!(stats.pids_stats, PidsStats { current: Some(4), limit: None });
-        assert_eq!((stats.blkio_stats.bytes("read"), stats.blkio_stats.bytes("write")), (Some(4100), Some(1)));
+        let numbers = (
+            memory.usage,
+            memory.max_usage,
+            memory.failcnt,
+            memory.limit,
+            memory.used(),
+        );
+        assert_eq!(
+            numbers,
+            (Some(9000), Some(12_000), Some(3), None, Some(7000))
+        );
+        assert_eq!(
+            stats.pids_stats,
+            PidsStats {
+                current: Some(4),
+                limit: None
+            }
+        );
+        assert_eq!(
+            (
+                stats.blkio_stats.bytes("read"),
+                stats.blkio_stats.bytes("write")
+            ),
+            (Some(4100), Some(1))
+        );
     }
 
     /// As Linux 6.1 writes them.
@@ -232,20 +333,43 @@ mod tests {
             usage_in_usermode: 2_000_000_000,
         };
         assert_eq!(stats.cpu_stats.cpu_usage, cpu_usage);
-        let throttling = Throttling { periods: 9, throttled_periods: 2, throttled_time: 7000 };
+        let throttling = Throttling {
+            periods: 9,
+            throttled_periods: 2,
+            throttled_time: 7000,
+        };
         assert_eq!(stats.cpu_stats.throttling_data, throttling);
         let memory = &stats.memory_stats;
-        assert_eq!((memory.usage, memory.max_usage, memory.limit), (Some(9000), None, Some(32 << 20)));
+        assert_eq!(
+            (memory.usage, memory.max_usage, memory.limit),
+            (Some(9000), None, Some(32 << 20))
+        );
         assert_eq!(memory.used(), Some(7000));
-        assert_eq!(stats.pids_stats, PidsStats { current: Some(4), limit: Some(50) });
-        assert_eq!((stats.blkio_stats.bytes("read"), stats.blkio_stats.bytes("write")), (Some(4100), Some(1)));
+        assert_eq!(
+            stats.pids_stats,
+            PidsStats {
+                current: Some(4),
+                limit: Some(50)
+            }
+        );
+        assert_eq!(
+            (
+                stats.blkio_stats.bytes("read"),
+                stats.blkio_stats.bytes("write")
+            ),
+            (Some(4100), Some(1))
+        );
     }
 
     #[test]
     fn missing_counters_are_unknown() {
         let found = stats(&read(&[("cpu.stat", "usage_usec 1\n")])).unwrap();
         assert_eq!(
-            (found.memory_stats.used(), found.pids_stats.current, found.blkio_stats.bytes("read")),
+            (
+                found.memory_stats.used(),
+                found.pids_stats.current,
+                found.blkio_stats.bytes("read")
+            ),
             (None, None, None)
         );
         assert_eq!(stats(&read(&[])), None);
@@ -261,6 +385,14 @@ mod tests {
         let found = interfaces(dev);
         assert_eq!(found.keys().collect::<Vec<_>>(), ["eth0"]);
         let eth0 = found["eth0"];
-        assert_eq!((eth0.rx_bytes, eth0.rx_dropped, eth0.tx_bytes, eth0.tx_errors), (1000, 2, 2000, 3));
+        assert_eq!(
+            (
+                eth0.rx_bytes,
+                eth0.rx_dropped,
+                eth0.tx_bytes,
+                eth0.tx_errors
+            ),
+            (1000, 2, 2000, 3)
+        );
     }
 }

@@ -57,7 +57,12 @@ pub fn attach(group: &Path, rules: &[LinuxDeviceCgroup]) -> io::Result<()> {
     };
     // SAFETY: both addresses outlive the call, and its result is a new descriptor that nothing else owns.
     let program = unsafe { OwnedFd::from_raw_fd(bpf(BPF_PROG_LOAD, &load)?) };
-    let attach = [group.as_raw_fd() as u32, program.as_raw_fd() as u32, BPF_CGROUP_DEVICE, BPF_F_ALLOW_MULTI];
+    let attach = [
+        group.as_raw_fd() as u32,
+        program.as_raw_fd() as u32,
+        BPF_CGROUP_DEVICE,
+        BPF_F_ALLOW_MULTI,
+    ];
     // SAFETY: these attributes have no addresses.
     unsafe { bpf(BPF_PROG_ATTACH, &attach) }.map(drop)
 }
@@ -69,29 +74,66 @@ pub fn attach(group: &Path, rules: &[LinuxDeviceCgroup]) -> io::Result<()> {
 /// `attributes` must be a prefix of the command's `bpf_attr`, and the addresses in it must be valid.
 unsafe fn bpf<T>(command: u32, attributes: &T) -> io::Result<i32> {
     // SAFETY: the kernel reads no more than the given size; the caller answers for the content.
-    let result = unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_ref(attributes), size_of::<T>()) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as i32) }
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            command,
+            std::ptr::from_ref(attributes),
+            size_of::<T>(),
+        )
+    };
+    if result < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(result as i32)
+    }
 }
 
 /// Returns a program with one block for each rule. A block returns 1, unless a mismatch jumps to the next one.
 fn compile(rules: &[LinuxDeviceCgroup]) -> Vec<Instruction> {
-    let exit_with = |result| [Instruction::new(MOVE, 0, result), Instruction::new(EXIT, 0, 0)];
+    let exit_with = |result| {
+        [
+            Instruction::new(MOVE, 0, result),
+            Instruction::new(EXIT, 0, 0),
+        ]
+    };
     let mut program = Vec::new();
     for rule in rules.iter().filter(|rule| rule.allow()) {
-        let kind = rule.typ().map(|kind| if kind == LinuxDeviceType::B { TYPE_BLOCK } else { TYPE_CHARACTER });
+        let kind = rule.typ().map(|kind| {
+            if kind == LinuxDeviceType::B {
+                TYPE_BLOCK
+            } else {
+                TYPE_CHARACTER
+            }
+        });
         let access = rule.access().as_deref().unwrap_or_default();
-        let denied = ACCESS_BITS.iter().filter(|(letter, _)| !access.contains(*letter)).map(|(_, bit)| bit).sum();
+        let denied = ACCESS_BITS
+            .iter()
+            .filter(|(letter, _)| !access.contains(*letter))
+            .map(|(_, bit)| bit)
+            .sum();
         let checks = [
             (LOAD_TYPE, JUMP_IF_NOT_EQUAL, kind),
-            (LOAD_MAJOR, JUMP_IF_NOT_EQUAL, rule.major().map(|major| major as i32)),
-            (LOAD_MINOR, JUMP_IF_NOT_EQUAL, rule.minor().map(|minor| minor as i32)),
+            (
+                LOAD_MAJOR,
+                JUMP_IF_NOT_EQUAL,
+                rule.major().map(|major| major as i32),
+            ),
+            (
+                LOAD_MINOR,
+                JUMP_IF_NOT_EQUAL,
+                rule.minor().map(|minor| minor as i32),
+            ),
             (LOAD_ACCESS, JUMP_IF_ANY_BIT, Some(denied)),
         ];
         // Built from its end, so that each jump skips what is there already.
         let mut block = exit_with(1).to_vec();
         for (load, jump, value) in checks.into_iter().rev() {
             let Some(value) = value else { continue };
-            block.splice(..0, [load, Instruction::new(jump, block.len() as i16, value)]);
+            block.splice(
+                ..0,
+                [load, Instruction::new(jump, block.len() as i16, value)],
+            );
         }
         program.extend(block);
     }
@@ -111,11 +153,21 @@ struct Instruction {
 
 impl Instruction {
     const fn new(opcode: u8, offset: i16, immediate: i32) -> Self {
-        Self { opcode, registers: RESULT, offset, immediate }
+        Self {
+            opcode,
+            registers: RESULT,
+            offset,
+            immediate,
+        }
     }
 
     const fn load(opcode: u8, offset: i16) -> Self {
-        Self { opcode, registers: CONTEXT << 4 | RESULT, offset, immediate: 0 }
+        Self {
+            opcode,
+            registers: CONTEXT << 4 | RESULT,
+            offset,
+            immediate: 0,
+        }
     }
 }
 
@@ -131,9 +183,15 @@ mod tests {
     #[ignore = "needs root"]
     fn the_kernel_allows_only_what_a_rule_allows() {
         let roots = super::super::hierarchies().unwrap();
-        let root = roots.iter().find(|root| root.join("cgroup.controllers").exists()).expect("cgroup v2 is mounted");
+        let root = roots
+            .iter()
+            .find(|root| root.join("cgroup.controllers").exists())
+            .expect("cgroup v2 is mounted");
         let group = root.join(format!("shoal-device-filter-{}", std::process::id()));
-        let mut rules = vec![json!({"allow": true, "type": "b", "major": 1, "minor": 7, "access": "rwm"}); 1000];
+        let mut rules = vec![
+            json!({"allow": true, "type": "b", "major": 1, "minor": 7, "access": "rwm"});
+            1000
+        ];
         rules.extend([
             json!({"allow": false, "access": "rwm"}),
             json!({"allow": true, "type": "c", "major": 1, "minor": 3, "access": "rwm"}),
@@ -145,8 +203,12 @@ mod tests {
         let script = "echo 0 >$0/cgroup.procs; for name in null zero full; do \
                       true </dev/$name && echo read $name; true >/dev/$name && echo write $name; done";
         std::fs::create_dir(&group).unwrap();
-        let output = attach(&group, &rules).and_then(|()| Command::new("sh").args(["-c", script]).arg(&group).output());
+        let output = attach(&group, &rules)
+            .and_then(|()| Command::new("sh").args(["-c", script]).arg(&group).output());
         std::fs::remove_dir(&group).unwrap();
-        assert_eq!(String::from_utf8_lossy(&output.unwrap().stdout), "read null\nwrite null\nread zero\n");
+        assert_eq!(
+            String::from_utf8_lossy(&output.unwrap().stdout),
+            "read null\nwrite null\nread zero\n"
+        );
     }
 }

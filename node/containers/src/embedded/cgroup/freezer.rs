@@ -17,19 +17,37 @@ const SEARCH_DEPTH_MAX: usize = 8;
 /// Returns the freezer's control file, and the values that freeze and thaw the group.
 fn control_file(group: &str) -> (PathBuf, &'static str, &'static str) {
     if is_unified() {
-        (Path::new("/sys/fs/cgroup").join(group).join("cgroup.freeze"), "1", "0")
+        (
+            Path::new("/sys/fs/cgroup")
+                .join(group)
+                .join("cgroup.freeze"),
+            "1",
+            "0",
+        )
     } else {
-        (Path::new("/sys/fs/cgroup/freezer").join(group).join("freezer.state"), "FROZEN", "THAWED")
+        (
+            Path::new("/sys/fs/cgroup/freezer")
+                .join(group)
+                .join("freezer.state"),
+            "FROZEN",
+            "THAWED",
+        )
     }
 }
 
 /// Finds the outermost group whose name contains a container's identifier, as with each of Docker's cgroup drivers.
 pub fn find_by_name(container: &str) -> Option<String> {
     let root = control_file("").0.parent()?.to_owned();
-    let below = |level: &Vec<PathBuf>| Some(level.iter().flat_map(|group| children(group)).collect());
-    let mut groups = std::iter::successors(Some(vec![root.clone()]), below).take(SEARCH_DEPTH_MAX).flatten();
-    let found =
-        groups.find(|group| group.file_name().is_some_and(|name| name.to_string_lossy().contains(container)))?;
+    let below =
+        |level: &Vec<PathBuf>| Some(level.iter().flat_map(|group| children(group)).collect());
+    let mut groups = std::iter::successors(Some(vec![root.clone()]), below)
+        .take(SEARCH_DEPTH_MAX)
+        .flatten();
+    let found = groups.find(|group| {
+        group
+            .file_name()
+            .is_some_and(|name| name.to_string_lossy().contains(container))
+    })?;
     Some(found.strip_prefix(root).ok()?.to_str()?.to_owned())
 }
 
@@ -47,12 +65,18 @@ pub fn freeze(group: &str) -> io::Result<()> {
 /// Like [`freeze`], with the time at which it gives up.
 pub fn freeze_until(group: &str, deadline: Instant) -> io::Result<()> {
     let (path, on, _) = control_file(group);
-    let (report, done) =
-        if is_unified() { (path.with_file_name("cgroup.events"), "frozen 1") } else { (path.clone(), on) };
+    let (report, done) = if is_unified() {
+        (path.with_file_name("cgroup.events"), "frozen 1")
+    } else {
+        (path.clone(), on)
+    };
     while Instant::now() < deadline {
         // Version 1 misses processes that fork meanwhile, until it is asked again.
         write(&path, on)?;
-        if fs::read_to_string(&report)?.lines().any(|line| line == done) {
+        if fs::read_to_string(&report)?
+            .lines()
+            .any(|line| line == done)
+        {
             return Ok(());
         }
         std::thread::sleep(Duration::from_millis(2));

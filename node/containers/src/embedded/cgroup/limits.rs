@@ -26,47 +26,77 @@ impl CgroupLimits {
     pub fn new(limits: &Limits, processes: u64) -> Self {
         let bound = |value: u128| (value > 0).then(|| i64::try_from(value).unwrap_or(i64::MAX));
         // The kernel refuses quotas under a millisecond.
-        let quota = (u128::from(limits.nano_cpus) * u128::from(CPU_PERIOD_MICROS) / 1_000_000_000).max(1000);
+        let quota = (u128::from(limits.nano_cpus) * u128::from(CPU_PERIOD_MICROS) / 1_000_000_000)
+            .max(1000);
         Self {
             memory: bound(limits.memory_bytes.into()),
             quota: bound(quota).filter(|_| limits.nano_cpus > 0),
-            processes: bound(if limits.pids > 0 { limits.pids } else { processes }.into()),
+            processes: bound(
+                if limits.pids > 0 {
+                    limits.pids
+                } else {
+                    processes
+                }
+                .into(),
+            ),
         }
     }
 
     /// Changes the limits of a group from `before` to these. After an error, some of them may be applied.
     pub fn set(&self, before: &Self, group: &str) -> io::Result<()> {
         for (controller, file, value) in self.writes_from(before, is_unified()) {
-            let path = Path::new("/sys/fs/cgroup").join(controller).join(group).join(file);
+            let path = Path::new("/sys/fs/cgroup")
+                .join(controller)
+                .join(group)
+                .join(file);
             // The kernel may not limit swap.
             if path.exists() || !matches!(file, SWAP | MEMORY_AND_SWAP) {
-                write(&path, &value).map_err(|error| io::Error::new(error.kind(), format!("{file}: {error}")))?;
+                write(&path, &value)
+                    .map_err(|error| io::Error::new(error.kind(), format!("{file}: {error}")))?;
             }
         }
         Ok(())
     }
 
     /// Returns what to write, in this order: each file with its hierarchy and its value.
-    fn writes_from(&self, before: &Self, is_unified: bool) -> Vec<(&'static str, &'static str, String)> {
-        let text = |bound: Option<i64>, none: &str| bound.map_or_else(|| none.to_owned(), |bound| bound.to_string());
+    fn writes_from(
+        &self,
+        before: &Self,
+        is_unified: bool,
+    ) -> Vec<(&'static str, &'static str, String)> {
+        let text = |bound: Option<i64>, none: &str| {
+            bound.map_or_else(|| none.to_owned(), |bound| bound.to_string())
+        };
         let mut writes = Vec::new();
         if self.memory != before.memory && is_unified {
             writes.extend(["memory.max", SWAP].map(|file| ("", file, text(self.memory, "max"))));
         } else if self.memory != before.memory {
             writes.push(("memory", "memory.limit_in_bytes", text(self.memory, "-1")));
-            writes.push(("memory", MEMORY_AND_SWAP, text(self.memory.map(|bytes| bytes.saturating_mul(2)), "-1")));
+            writes.push((
+                "memory",
+                MEMORY_AND_SWAP,
+                text(self.memory.map(|bytes| bytes.saturating_mul(2)), "-1"),
+            ));
             // The memory limit must never exceed the limit on memory plus swap.
             if self.memory.unwrap_or(i64::MAX) > before.memory.unwrap_or(i64::MAX) {
                 writes.reverse();
             }
         }
         if self.quota != before.quota && is_unified {
-            writes.push(("", "cpu.max", format!("{} {CPU_PERIOD_MICROS}", text(self.quota, "max"))));
+            writes.push((
+                "",
+                "cpu.max",
+                format!("{} {CPU_PERIOD_MICROS}", text(self.quota, "max")),
+            ));
         } else if self.quota != before.quota {
             writes.push(("cpu", "cpu.cfs_quota_us", text(self.quota, "-1")));
         }
         if self.processes != before.processes {
-            writes.push((if is_unified { "" } else { "pids" }, "pids.max", text(self.processes, "max")));
+            writes.push((
+                if is_unified { "" } else { "pids" },
+                "pids.max",
+                text(self.processes, "max"),
+            ));
         }
         writes
     }
@@ -81,8 +111,16 @@ mod tests {
 
     #[test]
     fn only_what_differs_is_written_and_memory_never_exceeds_memory_and_swap() {
-        let cgroup_limits =
-            |memory_bytes, nano_cpus, pids| CgroupLimits::new(&Limits { nano_cpus, memory_bytes, pids }, 0);
+        let cgroup_limits = |memory_bytes, nano_cpus, pids| {
+            CgroupLimits::new(
+                &Limits {
+                    nano_cpus,
+                    memory_bytes,
+                    pids,
+                },
+                0,
+            )
+        };
         for (before, after, is_unified, want) in [
             (cgroup_limits(5, 0, 3), cgroup_limits(5, 0, 3), true, ""),
             (
@@ -97,7 +135,12 @@ mod tests {
                 false,
                 "memory.memsw.limit_in_bytes=40 memory.limit_in_bytes=20",
             ),
-            (cgroup_limits(0, 0, 3), cgroup_limits(0, 1, 0), false, "cpu.cfs_quota_us=1000 pids.max=max"),
+            (
+                cgroup_limits(0, 0, 3),
+                cgroup_limits(0, 1, 0),
+                false,
+                "cpu.cfs_quota_us=1000 pids.max=max",
+            ),
             (
                 cgroup_limits(5, 0, 0),
                 cgroup_limits(20, 500_000_000, 0),
@@ -105,8 +148,10 @@ mod tests {
                 "memory.max=20 memory.swap.max=20 cpu.max=50000 100000",
             ),
         ] {
-            let writes =
-                after.writes_from(&before, is_unified).into_iter().map(|(_, file, value)| format!("{file}={value}"));
+            let writes = after
+                .writes_from(&before, is_unified)
+                .into_iter()
+                .map(|(_, file, value)| format!("{file}={value}"));
             assert_eq!(writes.collect::<Vec<_>>().join(" "), want);
         }
     }

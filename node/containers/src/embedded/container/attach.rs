@@ -26,7 +26,10 @@ pub(crate) async fn connect(directory: &BundleDir, options: AttachOptions) -> io
 }
 
 /// Sends an attach request. A supervisor that has not started its container yet replies before it reads any output.
-pub(crate) async fn send_request(directory: &BundleDir, options: AttachOptions) -> io::Result<UnixStream> {
+pub(crate) async fn send_request(
+    directory: &BundleDir,
+    options: AttachOptions,
+) -> io::Result<UnixStream> {
     let directory = File::open(&directory.0)?;
     let mut socket = UnixStream::connect(socket_path(&directory)).await?;
     socket.write_all(&serde_json::to_vec(&options)?).await?;
@@ -36,12 +39,26 @@ pub(crate) async fn send_request(directory: &BundleDir, options: AttachOptions) 
 /// Reads the supervisor's reply to an attach request.
 pub(crate) async fn read_reply(socket: UnixStream) -> io::Result<Attached> {
     let mut text = [0; MESSAGE_BYTES_MAX];
-    let reply = socket.async_io(Interest::READABLE, || fd_passing::receive(&socket, &mut text));
+    let reply = socket.async_io(Interest::READABLE, || {
+        fd_passing::receive(&socket, &mut text)
+    });
     let (count, files) = timeout(REPLY_TIMEOUT, reply).await??;
-    let AttachReply { stdin, stdout, stderr, terminal, since } = serde_json::from_slice(&text[..count])?;
+    let AttachReply {
+        stdin,
+        stdout,
+        stderr,
+        terminal,
+        since,
+    } = serde_json::from_slice(&text[..count])?;
     let mut files = files.into_iter();
-    let [stdin, stdout, stderr, terminal] =
-        [stdin, stdout, stderr, terminal].map(|is_granted| if is_granted { files.next() } else { None });
+    let [stdin, stdout, stderr, terminal] = [stdin, stdout, stderr, terminal]
+        .map(|is_granted| if is_granted { files.next() } else { None });
     let end = |file: Option<_>| file.map(StdioStream::new).transpose();
-    Ok(Attached { stdin: end(stdin)?, stdout: end(stdout)?, stderr: end(stderr)?, terminal, since })
+    Ok(Attached {
+        stdin: end(stdin)?,
+        stdout: end(stdout)?,
+        stderr: end(stderr)?,
+        terminal,
+        since,
+    })
 }

@@ -47,24 +47,37 @@ impl UserPath {
             Some(name) => name.to_string_lossy(),
             None => "/".into(),
         };
-        Self { is_directory: text.ends_with('/') || name == ".", name: name.into_owned(), path }
+        Self {
+            is_directory: text.ends_with('/') || name == ".",
+            name: name.into_owned(),
+            path,
+        }
     }
 
     fn flags(&self) -> OFlags {
-        if self.is_directory { DIRECTORY } else { NO_FOLLOW }
+        if self.is_directory {
+            DIRECTORY
+        } else {
+            NO_FOLLOW
+        }
     }
 }
 
 /// Describes a path; `None` if there is nothing.
 pub(crate) fn status(root: &Root, path: &str) -> Result<Option<PathStatus>, DriverError> {
     let user_path = UserPath::new(path);
-    let status = match root.resolve(&user_path.path, user_path.flags()).and_then(fstat) {
+    let status = match root
+        .resolve(&user_path.path, user_path.flags())
+        .and_then(fstat)
+    {
         Ok(status) => status,
         Err(Errno::NOENT) => return Ok(None),
         Err(error) => return Err(path_error(path, error)),
     };
     let target = match FileType::from_raw_mode(status.st_mode) {
-        FileType::Symlink => resolve_symlinks(root, &user_path.path).map_err(|error| path_error(path, error))?,
+        FileType::Symlink => {
+            resolve_symlinks(root, &user_path.path).map_err(|error| path_error(path, error))?
+        }
         _ => PathBuf::new(),
     };
     let seconds = u64::try_from(status.st_mtime).unwrap_or(0);
@@ -72,7 +85,11 @@ pub(crate) fn status(root: &Root, path: &str) -> Result<Option<PathStatus>, Driv
         name: user_path.name,
         bytes: status.st_size.cast_unsigned(),
         mode: status.st_mode,
-        modified: WallTime(seconds.saturating_mul(1_000_000_000).saturating_add(status.st_mtime_nsec)),
+        modified: WallTime(
+            seconds
+                .saturating_mul(1_000_000_000)
+                .saturating_add(status.st_mtime_nsec),
+        ),
         link_target: target.to_string_lossy().into_owned(),
     }))
 }
@@ -81,9 +98,21 @@ pub(crate) fn status(root: &Root, path: &str) -> Result<Option<PathStatus>, Driv
 pub(crate) fn write(root: &Root, path: &str, out: impl Write) -> io::Result<()> {
     let user_path = UserPath::new(path);
     let found = root.resolve(&user_path.path, user_path.flags())?;
-    match user_path.path.parent().filter(|_| !fstat(&found).is_ok_and(|status| is_directory(status.st_mode))) {
-        Some(parent) => pack_entry(root.resolve(parent, DIRECTORY)?, user_path.name.as_bytes(), out),
-        None => pack_directory(found, format!("{}/", user_path.name.trim_end_matches('/')).into_bytes(), out),
+    match user_path
+        .path
+        .parent()
+        .filter(|_| !fstat(&found).is_ok_and(|status| is_directory(status.st_mode)))
+    {
+        Some(parent) => pack_entry(
+            root.resolve(parent, DIRECTORY)?,
+            user_path.name.as_bytes(),
+            out,
+        ),
+        None => pack_directory(
+            found,
+            format!("{}/", user_path.name.trim_end_matches('/')).into_bytes(),
+            out,
+        ),
     }
 }
 
@@ -97,20 +126,31 @@ pub(crate) fn read(
 ) -> Result<(), DriverError> {
     let below = clean_path(path);
     let directory = match root.resolve(&below, DIRECTORY) {
-        Err(Errno::NOTDIR) => return Err(DriverError::Invalid("extraction point is not a directory".to_owned())),
+        Err(Errno::NOTDIR) => {
+            return Err(DriverError::Invalid(
+                "extraction point is not a directory".to_owned(),
+            ));
+        }
         opened => opened.map_err(|error| path_error(path, error))?,
     };
     if fstatvfs(&directory).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY)) {
-        return Err(DriverError::Invalid(format!("{path} is marked read-only in the container")));
+        return Err(DriverError::Invalid(format!(
+            "{path} is marked read-only in the container"
+        )));
     }
-    let user = (options.copy_uid_gid && !bundle.user.is_empty()).then(|| root.user(&bundle.user, &[]));
-    let user = user.transpose().map_err(|error| DriverError::Invalid(error.to_string()))?;
+    let user =
+        (options.copy_uid_gid && !bundle.user.is_empty()).then(|| root.user(&bundle.user, &[]));
+    let user = user
+        .transpose()
+        .map_err(|error| DriverError::Invalid(error.to_string()))?;
     let destination = Destination {
         directory: below.into_os_string().into_vec(),
         owner: user.map(|user| (Uid::from_raw(user.uid), Gid::from_raw(user.gid))),
         no_overwrite_dir_non_dir: options.no_overwrite_dir_non_dir,
     };
-    let root = root.resolve("/", DIRECTORY).map_err(failed("failed to open the root file system"))?;
+    let root = root
+        .resolve("/", DIRECTORY)
+        .map_err(failed("failed to open the root file system"))?;
     let unpacked = decompress(archive).map_err(ImageError::archive);
     let unpacked = unpacked.and_then(|(_, archive)| unpack_copy(archive, root, destination));
     unpacked.map_err(|error| DriverError::from_image(error, "").or_full(Path::new(path)))
@@ -127,13 +167,21 @@ fn resolve_symlinks(root: &Root, path: &Path) -> rustix::io::Result<PathBuf> {
             Some("..") => drop(real.pop()),
             _ => real.push(name), // the name `/` replaces all before it
         }
-        if let Ok(target) = root.resolve(&real, NO_FOLLOW).and_then(|link| readlinkat(link, "", Vec::new())) {
+        if let Ok(target) = root
+            .resolve(&real, NO_FOLLOW)
+            .and_then(|link| readlinkat(link, "", Vec::new()))
+        {
             links += 1;
             if links > LINKS_MAX {
                 return Err(Errno::LOOP);
             }
             real.pop();
-            pending.extend(PathBuf::from(OsString::from_vec(target.into_bytes())).iter().rev().map(OsString::from));
+            pending.extend(
+                PathBuf::from(OsString::from_vec(target.into_bytes()))
+                    .iter()
+                    .rev()
+                    .map(OsString::from),
+            );
         }
     }
     Ok(real)
@@ -145,9 +193,12 @@ fn is_directory(mode: u32) -> bool {
 
 fn path_error(path: &str, error: Errno) -> DriverError {
     match error {
-        Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::NAMETOOLONG | Errno::INVAL | Errno::XDEV => {
-            DriverError::Invalid(format!("{path}: {error}"))
-        }
+        Errno::NOENT
+        | Errno::NOTDIR
+        | Errno::LOOP
+        | Errno::NAMETOOLONG
+        | Errno::INVAL
+        | Errno::XDEV => DriverError::Invalid(format!("{path}: {error}")),
         error => failed(&format!("failed to open {path}"))(error),
     }
 }

@@ -33,12 +33,19 @@ struct Fingerprint {
 
 /// Lists the changes of a container, each directory before its content.
 pub(crate) fn list(directory: &BundleDir, bundle: &Bundle) -> io::Result<Vec<Change>> {
-    let changes = compare(&image_files(directory, bundle)?, &current_files(directory, bundle)?)?;
+    let changes = compare(
+        &image_files(directory, bundle)?,
+        &current_files(directory, bundle)?,
+    )?;
     ensure_not_removed(directory).map(|()| changes)
 }
 
 /// Writes the changes of a container as a layer.
-pub(crate) fn write_layer(directory: &BundleDir, bundle: &Bundle, out: impl Write) -> io::Result<()> {
+pub(crate) fn write_layer(
+    directory: &BundleDir,
+    bundle: &Bundle,
+    out: impl Write,
+) -> io::Result<()> {
     let current = current_files(directory, bundle)?;
     let changes = compare(&image_files(directory, bundle)?, &current)?;
     pack_layer(current, &changes, out).and_then(|()| ensure_not_removed(directory))
@@ -46,12 +53,17 @@ pub(crate) fn write_layer(directory: &BundleDir, bundle: &Bundle, out: impl Writ
 
 /// Writes all files of a container as an archive.
 pub(crate) fn write_all(directory: &BundleDir, bundle: &Bundle, out: impl Write) -> io::Result<()> {
-    pack_directory(current_files(directory, bundle)?, Vec::new(), out).and_then(|()| ensure_not_removed(directory))
+    pack_directory(current_files(directory, bundle)?, Vec::new(), out)
+        .and_then(|()| ensure_not_removed(directory))
 }
 
 /// Fails if the container was removed meanwhile, which would look as if it had deleted its files.
 fn ensure_not_removed(directory: &BundleDir) -> io::Result<()> {
-    if directory.0.exists() { Ok(()) } else { Err(io::Error::other("the container was removed meanwhile")) }
+    if directory.0.exists() {
+        Ok(())
+    } else {
+        Err(io::Error::other("the container was removed meanwhile"))
+    }
 }
 
 fn compare(image: &OwnedFd, current: &OwnedFd) -> io::Result<Vec<Change>> {
@@ -63,20 +75,26 @@ fn compare(image: &OwnedFd, current: &OwnedFd) -> io::Result<Vec<Change>> {
         let after = entries(current, &directory)?;
         let deleted = before.keys().filter(|name| !after.contains_key(*name));
         for name in after.keys().chain(deleted) {
-            let path = if directory.is_empty() { name.clone() } else { [&directory[..], name].join(&b'/') };
+            let path = if directory.is_empty() {
+                name.clone()
+            } else {
+                [&directory[..], name].join(&b'/')
+            };
             if is_init_layer_path(&path) {
                 continue;
             }
-            if after
-                .get(name)
-                .is_some_and(|fingerprint| FileType::from_raw_mode(fingerprint.mode) == FileType::Directory)
-            {
+            if after.get(name).is_some_and(|fingerprint| {
+                FileType::from_raw_mode(fingerprint.mode) == FileType::Directory
+            }) {
                 pending.push(path.clone());
             }
-            let Some(kind) = change(&path, before.get(name), after.get(name)) else { continue };
+            let Some(kind) = change(&path, before.get(name), after.get(name)) else {
+                continue;
+            };
             bytes += path.len();
             if changes.len() >= ENTRIES_MAX || bytes > PATHS_BYTES_MAX {
-                let limits = format!("{ENTRIES_MAX} changes, or {PATHS_BYTES_MAX} bytes of their names");
+                let limits =
+                    format!("{ENTRIES_MAX} changes, or {PATHS_BYTES_MAX} bytes of their names");
                 return Err(io::Error::other(format!("it has more than {limits}")));
             }
             // A layer needs the directories above a change, also those that look the same.
@@ -89,17 +107,25 @@ fn compare(image: &OwnedFd, current: &OwnedFd) -> io::Result<Vec<Change>> {
             changes.insert(path, kind);
         }
     }
-    Ok(changes.into_iter().map(|(path, kind)| Change { path, kind }).collect())
+    Ok(changes
+        .into_iter()
+        .map(|(path, kind)| Change { path, kind })
+        .collect())
 }
 
-fn change(path: &[u8], before: Option<&Fingerprint>, after: Option<&Fingerprint>) -> Option<ChangeKind> {
+fn change(
+    path: &[u8],
+    before: Option<&Fingerprint>,
+    after: Option<&Fingerprint>,
+) -> Option<ChangeKind> {
     match (before, after) {
         (None, _) => Some(ChangeKind::Added),
         (_, None) => Some(ChangeKind::Deleted),
         (Some(before), Some(after)) => {
             // The init layer writes to `/etc`, so its times differ in every container.
             let is_same_version = before.version == after.version || path == b"etc";
-            let is_same = is_same_version && (before.mode, before.owner) == (after.mode, after.owner);
+            let is_same =
+                is_same_version && (before.mode, before.owner) == (after.mode, after.owner);
             (!is_same).then_some(ChangeKind::Modified)
         }
     }
@@ -114,7 +140,9 @@ fn entries(root: &OwnedFd, path: &[u8]) -> io::Result<BTreeMap<Vec<u8>, Fingerpr
     };
     for entry in Dir::read_from(&directory)? {
         if entries.len() >= ENTRIES_MAX {
-            return Err(io::Error::other(format!("a directory has more than {ENTRIES_MAX} entries")));
+            return Err(io::Error::other(format!(
+                "a directory has more than {ENTRIES_MAX} entries"
+            )));
         }
         let name = entry?.file_name().to_bytes().to_vec();
         match statat(&directory, &*name, AtFlags::SYMLINK_NOFOLLOW).map_err(io::Error::from) {
@@ -127,7 +155,11 @@ fn entries(root: &OwnedFd, path: &[u8]) -> io::Result<BTreeMap<Vec<u8>, Fingerpr
 }
 
 fn fingerprint(status: &Stat) -> Fingerprint {
-    let time = |seconds: i64, nanos: u64| seconds.wrapping_mul(1_000_000_000).wrapping_add_unsigned(nanos);
+    let time = |seconds: i64, nanos: u64| {
+        seconds
+            .wrapping_mul(1_000_000_000)
+            .wrapping_add_unsigned(nanos)
+    };
     let changed = time(status.st_ctime, status.st_ctime_nsec);
     let modified = time(status.st_mtime, status.st_mtime_nsec);
     Fingerprint {

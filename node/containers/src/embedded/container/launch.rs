@@ -32,7 +32,8 @@ impl EmbeddedDriver {
         bundle: &Bundle,
         clients: Vec<PendingAttach>,
     ) -> Result<(), DriverError> {
-        etc_files::write(&directory.0, bundle).map_err(failed("failed to write the container's /etc/hosts"))?;
+        etc_files::write(&directory.0, bundle)
+            .map_err(failed("failed to write the container's /etc/hosts"))?;
         let what = "failed to start the supervisor of the container";
         let errors = File::create(directory.path("supervisor.log")).map_err(failed(what))?;
         let mut child = Command::new(self.sealed_exe().await?.path())
@@ -46,7 +47,12 @@ impl EmbeddedDriver {
             .stderr(errors)
             .spawn()
             .map_err(failed(what))?;
-        let result = match timeout(START_TIMEOUT, self.handshake(&mut child, directory, bundle, clients)).await {
+        let result = match timeout(
+            START_TIMEOUT,
+            self.handshake(&mut child, directory, bundle, clients),
+        )
+        .await
+        {
             Ok(result) => result,
             Err(elapsed) => Err(failed("the container took too long to start")(elapsed)),
         };
@@ -66,7 +72,9 @@ impl EmbeddedDriver {
         mut clients: Vec<PendingAttach>,
     ) -> Result<(), DriverError> {
         let what = "failed to talk to the supervisor of the container";
-        let (Some(pid), Some(mut input), Some(output)) = (child.id(), child.stdin.take(), child.stdout.take()) else {
+        let (Some(pid), Some(mut input), Some(output)) =
+            (child.id(), child.stdin.take(), child.stdout.take())
+        else {
             return Err(failed(what)(io::Error::from(io::ErrorKind::BrokenPipe)));
         };
         let mut lines = BufReader::new(output).lines();
@@ -74,44 +82,76 @@ impl EmbeddedDriver {
             match serde_json::from_str(&line).map_err(failed(what))? {
                 Progress::Waiting => {
                     if bundle.is_on_bridge()
-                        && let Err(error) = self.network.connect(bundle.plan.task, bundle.address, pid).await
+                        && let Err(error) = self
+                            .network
+                            .connect(bundle.plan.task, bundle.address, pid)
+                            .await
                     {
                         drop(input); // ends the supervisor, unless its end is the reason for the error
                         let error = failed("failed to connect the container to the network")(error);
                         return Err(invalid_setting(&mut lines).await.unwrap_or(error));
                     }
-                    if let Err(error) = self.network.connect_networks(&self.config.overlay, bundle, pid).await {
+                    if let Err(error) = self
+                        .network
+                        .connect_networks(&self.config.overlay, bundle, pid)
+                        .await
+                    {
                         drop(input);
-                        let text = format!("failed to connect the container to its networks: {error}");
-                        return Err(invalid_setting(&mut lines).await.unwrap_or(DriverError::Refused(text)));
+                        let text =
+                            format!("failed to connect the container to its networks: {error}");
+                        return Err(invalid_setting(&mut lines)
+                            .await
+                            .unwrap_or(DriverError::Refused(text)));
                     }
                     if let Err(error) = dns::serve(directory, bundle, pid).await {
                         tracing::warn!(task = %bundle.plan.task, %error, "failed to start the DNS server of a container");
                     }
                 }
                 Progress::Listening => {
-                    for (options, client) in clients.drain(..).filter(|(_, client)| !client.is_closed()) {
+                    for (options, client) in
+                        clients.drain(..).filter(|(_, client)| !client.is_closed())
+                    {
                         // A client that gets no socket sees the end of its connection.
-                        let _ = send_request(directory, options).await.map(|socket| client.send(socket));
+                        let _ = send_request(directory, options)
+                            .await
+                            .map(|socket| client.send(socket));
                     }
-                    input.write_all(format!("{CONNECTED}\n").as_bytes()).await.map_err(failed(what))?;
+                    input
+                        .write_all(format!("{CONNECTED}\n").as_bytes())
+                        .await
+                        .map_err(failed(what))?;
                 }
                 Progress::Started => return Ok(()),
-                Progress::Failed { invalid: true, cause, error } => return Err(DriverError::invalid(cause, error)),
-                Progress::Failed { invalid: false, error, .. } => {
+                Progress::Failed {
+                    invalid: true,
+                    cause,
+                    error,
+                } => return Err(DriverError::invalid(cause, error)),
+                Progress::Failed {
+                    invalid: false,
+                    error,
+                    ..
+                } => {
                     return Err(failed("failed to start container")(error));
                 }
             }
         }
         let stderr = fs::read_to_string(directory.path("supervisor.log")).unwrap_or_default();
-        Err(failed("the supervisor of the container ended")(stderr.trim().to_owned()))
+        Err(failed("the supervisor of the container ended")(
+            stderr.trim().to_owned(),
+        ))
     }
 }
 
 /// Returns the error of a supervisor that gave up, if the task's own settings are at fault.
 async fn invalid_setting(lines: &mut Lines<BufReader<ChildStdout>>) -> Option<DriverError> {
     while let Ok(Some(line)) = lines.next_line().await {
-        if let Ok(Progress::Failed { invalid: true, cause, error }) = serde_json::from_str(&line) {
+        if let Ok(Progress::Failed {
+            invalid: true,
+            cause,
+            error,
+        }) = serde_json::from_str(&line)
+        {
             return Some(DriverError::invalid(cause, error));
         }
     }

@@ -12,7 +12,9 @@ use tokio::task::JoinError;
 use shoal_images::fs::{discard, is_corrupt};
 
 use crate::driver::DriverError;
-use crate::embedded::bundle::{self, Bundle, BundleDir, DAMAGED, ExitRecord, KILLED_CODE, ProcessState};
+use crate::embedded::bundle::{
+    self, Bundle, BundleDir, DAMAGED, ExitRecord, KILLED_CODE, ProcessState,
+};
 use crate::embedded::clock::wall_now;
 use crate::embedded::error::failed;
 use crate::embedded::network::Network;
@@ -57,7 +59,9 @@ fn read_records(directory: &BundleDir) -> io::Result<RunState> {
     if let Some(exit) = directory.exit()? {
         return Ok(RunState::Exited(exit));
     }
-    let Some(state) = directory.state()? else { return Ok(RunState::Created) };
+    let Some(state) = directory.state()? else {
+        return Ok(RunState::Created);
+    };
     if state.supervisor.is_alive()? {
         return Ok(RunState::Running(state));
     }
@@ -66,7 +70,10 @@ fn read_records(directory: &BundleDir) -> io::Result<RunState> {
         return Ok(RunState::Exited(exit));
     }
     // The kernel has killed the container, too, unless its program opted out of that.
-    kill_unsupervised(directory, "the supervisor of the container was killed, or its machine lost power")
+    kill_unsupervised(
+        directory,
+        "the supervisor of the container was killed, or its machine lost power",
+    )
 }
 
 fn kill_unsupervised(directory: &BundleDir, reason: &str) -> io::Result<RunState> {
@@ -84,9 +91,17 @@ fn kill_unsupervised(directory: &BundleDir, reason: &str) -> io::Result<RunState
 /// Sends a running container its stop signal, and kills it after its stop timeout.
 pub async fn stop(bundle: &Bundle, state: &ProcessState) -> Result<(), DriverError> {
     let what = "failed to stop container";
-    state.container.signal(process::signal(bundle.stop_signal)).map_err(failed(what))?;
+    state
+        .container
+        .signal(process::signal(bundle.stop_signal))
+        .map_err(failed(what))?;
     cgroup::thaw(&bundle.cgroup).map_err(failed(what))?;
-    if state.supervisor.exits_within(bundle.plan.stop_grace).await.map_err(failed(what))? {
+    if state
+        .supervisor
+        .exits_within(bundle.plan.stop_grace)
+        .await
+        .map_err(failed(what))?
+    {
         return Ok(());
     }
     kill(bundle, state).await
@@ -96,7 +111,12 @@ pub async fn stop(bundle: &Bundle, state: &ProcessState) -> Result<(), DriverErr
 pub async fn kill(bundle: &Bundle, state: &ProcessState) -> Result<(), DriverError> {
     let what = "failed to kill container";
     cgroup::kill(&bundle.cgroup).map_err(failed(what))?;
-    if state.supervisor.exits_within(KILL_TIMEOUT).await.map_err(failed(what))? {
+    if state
+        .supervisor
+        .exits_within(KILL_TIMEOUT)
+        .await
+        .map_err(failed(what))?
+    {
         return Ok(());
     }
     Err(failed(what)(io::Error::from(io::ErrorKind::TimedOut)))
@@ -115,25 +135,41 @@ pub async fn remove_container(
         if let Ok(RunState::Running(state)) = read_state(directory) {
             kill(&bundle, &state).await?;
         }
-        network.disconnect(bundle.plan.task).await.map_err(failed("failed to remove the container's interface"))?;
+        network
+            .disconnect(bundle.plan.task)
+            .await
+            .map_err(failed("failed to remove the container's interface"))?;
         let group = bundle.cgroup;
         let removed = tokio::task::spawn_blocking(move || cgroup::remove(&group));
-        removed.await.map_err(failed(what))?.map_err(failed("failed to remove the container's control group"))?;
+        removed
+            .await
+            .map_err(failed(what))?
+            .map_err(failed("failed to remove the container's control group"))?;
     }
     remove_files(directory, pending_deletes).await
 }
 
 /// Removes the directory of a container that has nothing else left. Returns false if another call was faster.
-pub async fn remove_files(directory: &BundleDir, pending_deletes: &PendingDeletes) -> Result<bool, DriverError> {
+pub async fn remove_files(
+    directory: &BundleDir,
+    pending_deletes: &PendingDeletes,
+) -> Result<bool, DriverError> {
     let what = "failed to remove container";
     let path = &directory.0;
-    let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+    let name = path
+        .file_name()
+        .map(|name| name.to_string_lossy().into_owned())
+        .unwrap_or_default();
     // The directory is renamed first, so that a partly deleted container is never listed.
     let trash = path.with_file_name(format!("removed-{}", name.trim_start_matches("removed-")));
     match fs::rename(path, &trash) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(failed(what)(error)),
-        Ok(()) => pending_deletes.remove(trash).await.map(|()| true).map_err(failed(what)),
+        Ok(()) => pending_deletes
+            .remove(trash)
+            .await
+            .map(|()| true)
+            .map_err(failed(what)),
     }
 }
 
@@ -158,6 +194,11 @@ impl PendingDeletes {
 
 /// Returns the process IDs of the running supervisors.
 pub fn supervisors(containers: &Path) -> io::Result<Vec<u32>> {
-    let states = bundle::list(containers)?.into_iter().filter_map(|(directory, _)| directory.state().ok()?);
-    Ok(states.filter(|state| state.supervisor.is_alive().unwrap_or(false)).map(|state| state.supervisor.pid).collect())
+    let states = bundle::list(containers)?
+        .into_iter()
+        .filter_map(|(directory, _)| directory.state().ok()?);
+    Ok(states
+        .filter(|state| state.supervisor.is_alive().unwrap_or(false))
+        .map(|state| state.supervisor.pid)
+        .collect())
 }

@@ -37,7 +37,11 @@ pub async fn stream(
         has_ended: F,
     }
     let reader = tokio::task::spawn_blocking(move || Reader::open(&directory, query)).await??;
-    let state = State { reader: Some(reader), lines: Vec::new().into_iter(), has_ended };
+    let state = State {
+        reader: Some(reader),
+        lines: Vec::new().into_iter(),
+        has_ended,
+    };
     let lines = stream::unfold(state, move |mut state| async move {
         loop {
             if let Some(line) = state.lines.next() {
@@ -46,7 +50,9 @@ pub async fn stream(
             let mut reader = state.reader.take()?;
             // This is checked before reading, so that no line written before the exit is missed.
             let is_last = !query.follow || (state.has_ended)();
-            let read = tokio::task::spawn_blocking(move || reader.batch().map(|lines| (lines, reader))).await;
+            let read =
+                tokio::task::spawn_blocking(move || reader.batch().map(|lines| (lines, reader)))
+                    .await;
             match read.map_err(io::Error::from).flatten() {
                 Ok((lines, _)) if lines.is_empty() && is_last => return None,
                 Ok((lines, reader)) => {
@@ -167,7 +173,8 @@ impl Lines {
             let read = match self.files.front_mut() {
                 Some(file) => {
                     let capacity = STAMPED_BYTES_MAX - self.line.len();
-                    file.take(capacity as u64).read_until(b'\n', &mut self.line)?
+                    file.take(capacity as u64)
+                        .read_until(b'\n', &mut self.line)?
                 }
                 None => 0,
             };
@@ -179,9 +186,16 @@ impl Lines {
                     return Ok(Some(line));
                 }
                 if let Some(number) = file_number(&text)
-                    && self.number.replace(number).is_some_and(|last| number > last + 1)
+                    && self
+                        .number
+                        .replace(number)
+                        .is_some_and(|last| number > last + 1)
                 {
-                    return Ok(Some(LogLine { stream: LogStream::Stderr, time: self.time, bytes: LOG_GAP.into() }));
+                    return Ok(Some(LogLine {
+                        stream: LogStream::Stderr,
+                        time: self.time,
+                        bytes: LOG_GAP.into(),
+                    }));
                 }
             } else if read == 0 && !is_newest {
                 self.files.pop_front();
@@ -212,15 +226,23 @@ impl Lines {
                 Err(error) => return Err(error),
             }
         }
-        let Some((newest, _)) = newer.back() else { return Ok(false) };
+        let Some((newest, _)) = newer.back() else {
+            return Ok(false);
+        };
         self.newest = Some(*newest);
-        self.files.extend(newer.into_iter().map(|(_, file)| BufReader::new(file)));
+        self.files
+            .extend(newer.into_iter().map(|(_, file)| BufReader::new(file)));
         Ok(true)
     }
 }
 
 fn file_number(line: &[u8]) -> Option<u64> {
-    std::str::from_utf8(line).ok()?.strip_prefix(FILE_NUMBER_PREFIX)?.trim_end().parse().ok()
+    std::str::from_utf8(line)
+        .ok()?
+        .strip_prefix(FILE_NUMBER_PREFIX)?
+        .trim_end()
+        .parse()
+        .ok()
 }
 
 fn parse(stream: LogStream, line: &[u8]) -> Option<LogLine> {
@@ -239,7 +261,11 @@ fn parse(stream: LogStream, line: &[u8]) -> Option<LogLine> {
         b"P" => {}
         _ => return None,
     }
-    Some(LogLine { stream, time, bytes: Bytes::from(bytes) })
+    Some(LogLine {
+        stream,
+        time,
+        bytes: Bytes::from(bytes),
+    })
 }
 
 #[cfg(test)]
@@ -256,18 +282,32 @@ mod tests {
     }
 
     fn text(line: &LogLine) -> (u64, String) {
-        (line.time.0, String::from_utf8_lossy(&line.bytes).into_owned())
+        (
+            line.time.0,
+            String::from_utf8_lossy(&line.bytes).into_owned(),
+        )
     }
 
     #[tokio::test]
     async fn streams_and_files_come_in_the_order_of_time() {
         let directory = tempfile::tempdir().unwrap();
-        let write = |name: &str, text: &str| std::fs::write(directory.path().join(name), text).unwrap();
+        let write =
+            |name: &str, text: &str| std::fs::write(directory.path().join(name), text).unwrap();
         assert_eq!(read(directory.path(), LogQuery::default()).await, []);
         write("stdout.log.1", "0.000000001 F one\n0.000000003 F three\n");
-        write("stdout.log", "garbage\n0.000000005 P fi\n0.000000005 F ve\n0.000000009 F torn");
+        write(
+            "stdout.log",
+            "garbage\n0.000000005 P fi\n0.000000005 F ve\n0.000000009 F torn",
+        );
         write("stderr.log", "0.000000002 F two\n0.000000004 F four  \n");
-        let all = [(1, "one\n"), (2, "two\n"), (3, "three\n"), (4, "four  \n"), (5, "fi"), (5, "ve\n")];
+        let all = [
+            (1, "one\n"),
+            (2, "two\n"),
+            (3, "three\n"),
+            (4, "four  \n"),
+            (5, "fi"),
+            (5, "ve\n"),
+        ];
         let all = all.map(|(time, text)| (time, text.to_owned()));
         for (tail, since, want) in [
             (None, None, &all[..]),
@@ -276,17 +316,28 @@ mod tests {
             (None, Some(3), &all[2..]),
             (Some(1), Some(9), &[]),
         ] {
-            let query = LogQuery { tail, since: since.map(WallTime), follow: false };
+            let query = LogQuery {
+                tail,
+                since: since.map(WallTime),
+                follow: false,
+            };
             assert_eq!(read(directory.path(), query).await, want, "{query:?}");
         }
     }
 
     #[tokio::test]
     async fn a_reader_that_has_missed_a_file_says_so() {
-        for (number, want) in [(1, &["one\n", "two\n"][..]), (2, &["one\n", LOG_GAP, "two\n"])] {
+        for (number, want) in [
+            (1, &["one\n", "two\n"][..]),
+            (2, &["one\n", LOG_GAP, "two\n"]),
+        ] {
             let directory = tempfile::tempdir().unwrap();
             std::fs::write(directory.path().join("stdout.log.1"), "0.000000001 F one\n").unwrap();
-            std::fs::write(directory.path().join("stdout.log"), format!("# {number}\n0.000000002 F two\n")).unwrap();
+            std::fs::write(
+                directory.path().join("stdout.log"),
+                format!("# {number}\n0.000000002 F two\n"),
+            )
+            .unwrap();
             let lines = read(directory.path(), LogQuery::default()).await;
             assert_eq!(lines.iter().map(|(_, text)| text).collect::<Vec<_>>(), want);
         }
@@ -298,13 +349,22 @@ mod tests {
         let path = |name: &str| directory.path().join(name);
         std::fs::write(path("stdout.log"), "0.000000001 F one\n0.000000002 F two\n").unwrap();
         let ended = Arc::new(AtomicBool::new(false));
-        let query = LogQuery { tail: Some(1), since: None, follow: true };
+        let query = LogQuery {
+            tail: Some(1),
+            since: None,
+            follow: true,
+        };
         let has_ended = ended.clone();
         let ends = move || has_ended.load(Ordering::SeqCst);
-        let mut lines = stream(directory.path().to_owned(), query, ends).await.unwrap();
+        let mut lines = stream(directory.path().to_owned(), query, ends)
+            .await
+            .unwrap();
         let mut next = async || lines.next().await.map(|line| text(&line.unwrap()).1);
         assert_eq!(next().await.as_deref(), Some("two\n"));
-        let mut file = File::options().append(true).open(path("stdout.log")).unwrap();
+        let mut file = File::options()
+            .append(true)
+            .open(path("stdout.log"))
+            .unwrap();
         file.write_all(b"0.000000003 F thr").unwrap();
         let (line, ()) = tokio::join!(next(), async {
             tokio::time::sleep(POLL_INTERVAL).await; // so that a part of the line is read alone

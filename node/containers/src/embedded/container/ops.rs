@@ -10,7 +10,9 @@ use shoal_protocol::TaskId;
 use super::lifecycle::{self, RunState, read_state};
 use super::{attach, copy, diff};
 use crate::driver::container_manager::StandaloneRecord;
-use crate::driver::container_ops::{AttachOptions, Attached, Change, ContainerOps, CopyOptions, PathStatus};
+use crate::driver::container_ops::{
+    AttachOptions, Attached, Change, ContainerOps, CopyOptions, PathStatus,
+};
 use crate::driver::volumes::Volumes;
 use crate::driver::{DriverError, Exit};
 use crate::embedded::bundle::{Bundle, BundleDir, KILLED_CODE, ProcessState};
@@ -37,7 +39,8 @@ impl ContainerOps for Storage {
         let (directory, bundle) = self.bundle(task)?;
         let path = path.to_owned();
         Ok(stream_from_writer(move |out| {
-            with_root(&directory, &bundle, |root| copy::write(root, &path, out)).map_err(io::Error::other)?
+            with_root(&directory, &bundle, |root| copy::write(root, &path, out))
+                .map_err(io::Error::other)?
         }))
     }
 
@@ -55,17 +58,25 @@ impl ContainerOps for Storage {
         if container.1.standalone.is_none() {
             require_running(&container)?;
         }
-        in_root(container, move |root, bundle| copy::read(root, bundle, &path, archive, options)).await
+        in_root(container, move |root, bundle| {
+            copy::read(root, bundle, &path, archive, options)
+        })
+        .await
     }
 
     async fn changes(&self, task: TaskId) -> Result<Vec<Change>, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
-        blocking("failed to compare the container's files", move || diff::list(&directory, &bundle)).await
+        blocking("failed to compare the container's files", move || {
+            diff::list(&directory, &bundle)
+        })
+        .await
     }
 
     async fn export(&self, task: TaskId) -> Result<TarStream, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
-        Ok(stream_from_writer(move |out| diff::write_all(&directory, &bundle, out)))
+        Ok(stream_from_writer(move |out| {
+            diff::write_all(&directory, &bundle, out)
+        }))
     }
 
     async fn attach(&self, task: TaskId, options: AttachOptions) -> Result<Attached, DriverError> {
@@ -76,11 +87,20 @@ impl ContainerOps for Storage {
             Ok(attached) => Ok(attached),
             Err(error) => {
                 // The supervisor stops answering a moment before it records the container's exit.
-                state.supervisor.exits_within(SUPERVISOR_EXIT_TIMEOUT).await.map_err(failed(what))?;
+                state
+                    .supervisor
+                    .exits_within(SUPERVISOR_EXIT_TIMEOUT)
+                    .await
+                    .map_err(failed(what))?;
                 require_running(&container)?;
-                let too_old = "an earlier version of shoal has started this container: restart its service";
+                let too_old =
+                    "an earlier version of shoal has started this container: restart its service";
                 let is_old = error.kind() == io::ErrorKind::NotFound;
-                Err(if is_old { DriverError::Refused(too_old.to_owned()) } else { failed(what)(error) })
+                Err(if is_old {
+                    DriverError::Refused(too_old.to_owned())
+                } else {
+                    failed(what)(error)
+                })
             }
         }
     }
@@ -93,23 +113,50 @@ impl ContainerOps for Storage {
             return lifecycle::kill(&container.1, &state).await;
         }
         let what = "failed to signal container";
-        state.container.signal(process::signal(signal)).map_err(failed(what))?;
-        if signal == container.1.stop_signal { cgroup::thaw(&container.1.cgroup).map_err(failed(what)) } else { Ok(()) }
+        state
+            .container
+            .signal(process::signal(signal))
+            .map_err(failed(what))?;
+        if signal == container.1.stop_signal {
+            cgroup::thaw(&container.1.cgroup).map_err(failed(what))
+        } else {
+            Ok(())
+        }
     }
 
     async fn pause(&self, task: TaskId, is_paused: bool) -> Result<(), DriverError> {
         let container = self.bundle(task)?;
         require_running(&container)?;
-        let Bundle { cgroup: group, container_id: id, .. } = container.1;
+        let Bundle {
+            cgroup: group,
+            container_id: id,
+            ..
+        } = container.1;
         match (cgroup::is_frozen(&group), is_paused) {
-            (true, true) => Err(DriverError::Refused(format!("container {id} is already paused"))),
-            (false, false) => Err(DriverError::Refused(format!("container {id} is not paused"))),
-            (false, true) => blocking("failed to pause the container", move || cgroup::freeze(&group)).await,
-            (true, false) => cgroup::thaw(&group).map_err(failed("failed to unpause the container")),
+            (true, true) => Err(DriverError::Refused(format!(
+                "container {id} is already paused"
+            ))),
+            (false, false) => Err(DriverError::Refused(format!(
+                "container {id} is not paused"
+            ))),
+            (false, true) => {
+                blocking("failed to pause the container", move || {
+                    cgroup::freeze(&group)
+                })
+                .await
+            }
+            (true, false) => {
+                cgroup::thaw(&group).map_err(failed("failed to unpause the container"))
+            }
         }
     }
 
-    async fn stop(&self, task: TaskId, signal: Option<&str>, timeout: Option<Duration>) -> Result<(), DriverError> {
+    async fn stop(
+        &self,
+        task: TaskId,
+        signal: Option<&str>,
+        timeout: Option<Duration>,
+    ) -> Result<(), DriverError> {
         let (directory, mut bundle) = self.bundle(task)?;
         bundle.stop_signal = signal.map_or(Ok(bundle.stop_signal), signal_number)?;
         bundle.plan.stop_grace = timeout.unwrap_or(bundle.plan.stop_grace);
@@ -134,21 +181,32 @@ impl ContainerOps for Storage {
             ));
         }
         lifecycle::remove_files(&container.0, &lifecycle::PendingDeletes::default()).await?;
-        self.remove_anonymous_volumes(&container.1.standalone.unwrap_or_default(), volumes).await;
+        self.remove_anonymous_volumes(&container.1.standalone.unwrap_or_default(), volumes)
+            .await;
         Ok(())
     }
 
     async fn wait(&self, task: TaskId, is_removed: bool) -> Result<Exit, DriverError> {
         let (directory, _) = self.bundle(task)?;
-        let mut exit = Exit { code: KILLED_CODE, error: String::new() };
+        let mut exit = Exit {
+            code: KILLED_CODE,
+            error: String::new(),
+        };
         while directory.0.exists() {
             match read_state(&directory) {
                 Ok(RunState::Running(state)) => {
-                    state.supervisor.exited().await.map_err(failed("failed to wait for container"))?;
+                    state
+                        .supervisor
+                        .exited()
+                        .await
+                        .map_err(failed("failed to wait for container"))?;
                     continue;
                 }
                 Ok(RunState::Exited(record)) => {
-                    exit = Exit { code: record.code, error: record.error };
+                    exit = Exit {
+                        code: record.code,
+                        error: record.error,
+                    };
                     if !is_removed {
                         break;
                     }
@@ -165,8 +223,16 @@ impl ContainerOps for Storage {
 
 impl Storage {
     /// Removes the anonymous volumes of a removed container, on request or if it was created with `--rm`.
-    pub(crate) async fn remove_anonymous_volumes(&self, record: &StandaloneRecord, is_requested: bool) {
-        for volume in record.anonymous.iter().filter(|_| is_requested || record.settings.removes_itself) {
+    pub(crate) async fn remove_anonymous_volumes(
+        &self,
+        record: &StandaloneRecord,
+        is_requested: bool,
+    ) {
+        for volume in record
+            .anonymous
+            .iter()
+            .filter(|_| is_requested || record.settings.removes_itself)
+        {
             // A volume that another container uses stays.
             if let Err(error) = self.remove_volume(volume).await {
                 tracing::warn!(volume, %error, "failed to remove the volume of a container");
@@ -184,15 +250,19 @@ async fn in_root<T: Send + 'static>(
         Some(_) => with_writable_root(&directory, &bundle, |root| work(root, &bundle)),
         None => with_root(&directory, &bundle, |root| work(root, &bundle)),
     };
-    tokio::task::spawn_blocking(work).await.map_err(failed(what))?.map_err(failed(what))?
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(failed(what))?
+        .map_err(failed(what))?
 }
 
 fn require_running((directory, bundle): &(BundleDir, Bundle)) -> Result<ProcessState, DriverError> {
     match read_state(directory).map_err(failed("failed to read the container's state"))? {
         RunState::Running(state) => Ok(state),
-        RunState::Created | RunState::Exited(_) => {
-            Err(DriverError::Refused(format!("container {} is not running", bundle.container_id)))
-        }
+        RunState::Created | RunState::Exited(_) => Err(DriverError::Refused(format!(
+            "container {} is not running",
+            bundle.container_id
+        ))),
     }
 }
 

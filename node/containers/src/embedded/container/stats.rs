@@ -24,17 +24,21 @@ impl EmbeddedDriver {
             return Err(not_running(&bundle.container_id));
         };
         let uncounted = || io::Error::other("the kernel does not count its processor time");
-        let stats = counters::stats(&|name| cgroup::read(&bundle.cgroup, name)).ok_or_else(uncounted);
+        let stats =
+            counters::stats(&|name| cgroup::read(&bundle.cgroup, name)).ok_or_else(uncounted);
         let mut stats = stats.map_err(failed(what))?;
-        let (total_ns, processors) = counters::host_cpu_time(&fs::read_to_string("/proc/stat").map_err(failed(what))?);
+        let (total_ns, processors) =
+            counters::host_cpu_time(&fs::read_to_string("/proc/stat").map_err(failed(what))?);
         stats.cpu_stats.system_cpu_usage = Some(total_ns);
         stats.cpu_stats.online_cpus = Some(processors);
         let machine_memory = Capacity::of_host().map_err(failed(what))?.memory_bytes;
         let memory = &mut stats.memory_stats;
-        memory.limit = memory.usage.map(|_| memory.limit.unwrap_or(machine_memory).min(machine_memory));
+        memory.limit = memory
+            .usage
+            .map(|_| memory.limit.unwrap_or(machine_memory).min(machine_memory));
         if bundle.plan.network != NodeNetwork::Host {
-            let counters =
-                fs::read_to_string(format!("/proc/{}/net/dev", state.container.pid)).map_err(failed(what))?;
+            let counters = fs::read_to_string(format!("/proc/{}/net/dev", state.container.pid))
+                .map_err(failed(what))?;
             stats.networks = Some(counters::interfaces(&counters));
         }
         Ok(ContainerStats {
@@ -46,10 +50,17 @@ impl EmbeddedDriver {
     }
 
     /// Lists the container's processes by `ps`.
-    pub(crate) async fn list_processes(&self, task: TaskId, ps_args: &str) -> Result<Processes, DriverError> {
+    pub(crate) async fn list_processes(
+        &self,
+        task: TaskId,
+        ps_args: &str,
+    ) -> Result<Processes, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
         let what = "failed to find the processes of the container";
-        if !matches!(read_state(&directory).map_err(failed(what))?, RunState::Running(_)) {
+        if !matches!(
+            read_state(&directory).map_err(failed(what))?,
+            RunState::Running(_)
+        ) {
             return Err(not_running(&bundle.container_id));
         }
         let pids = cgroup::processes(&bundle.cgroup).map_err(failed(what))?;

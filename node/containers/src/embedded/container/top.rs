@@ -16,34 +16,57 @@ const PS_TIMEOUT: Duration = Duration::from_secs(10);
 const PS_ARGS: &str = "-ef";
 /// Lists these processes by `ps`. `args` are its arguments, separated by spaces; empty means `-ef`.
 pub(crate) async fn list(pids: &BTreeSet<u32>, args: &str) -> Result<Processes, DriverError> {
-    let args: Vec<&str> = if args.trim().is_empty() { PS_ARGS } else { args }.split_ascii_whitespace().collect();
+    let args: Vec<&str> = if args.trim().is_empty() {
+        PS_ARGS
+    } else {
+        args
+    }
+    .split_ascii_whitespace()
+    .collect();
     check(&args)?;
-    let pid_filter = pids.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
+    let pid_filter = pids
+        .iter()
+        .map(u32::to_string)
+        .collect::<Vec<_>>()
+        .join(",");
     let pid_filter = format!("-q{pid_filter}");
     let mut stderr = String::new();
     // Some arguments cannot be combined with a choice of processes. Then `ps` lists all, and the others are dropped
     // below.
     for args in [[&args[..], &[pid_filter.as_str()]].concat(), args.clone()] {
         let run = Command::new("ps").args(&args).kill_on_drop(true).output();
-        let run = timeout(PS_TIMEOUT, run).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        let run = timeout(PS_TIMEOUT, run)
+            .await
+            .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let output = run.map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => DriverError::Refused("there is no ps on this node: install procps".to_owned()),
+            io::ErrorKind::NotFound => {
+                DriverError::Refused("there is no ps on this node: install procps".to_owned())
+            }
             _ => failed("failed to run ps")(error),
         })?;
         if output.status.success() {
-            return parse(&String::from_utf8_lossy(&output.stdout), pids).map_err(DriverError::Invalid);
+            return parse(&String::from_utf8_lossy(&output.stdout), pids)
+                .map_err(DriverError::Invalid);
         }
-        stderr = String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned();
+        stderr = String::from_utf8_lossy(&output.stderr)
+            .lines()
+            .next()
+            .unwrap_or_default()
+            .to_owned();
     }
     Err(DriverError::Invalid(format!("ps: {stderr}")))
 }
 
 /// Refuses to name another column PID, because that column tells the processes apart.
 fn check(args: &[&str]) -> Result<(), DriverError> {
-    let renames =
-        |arg: &&&str| arg.split_once('=').is_some_and(|(column, title)| title.starts_with("PID") && column != "pid");
+    let renames = |arg: &&&str| {
+        arg.split_once('=')
+            .is_some_and(|(column, title)| title.starts_with("PID") && column != "pid")
+    };
     match args.iter().find(renames) {
-        Some(arg) => Err(DriverError::Invalid(format!("specifying \"{arg}\" is not allowed"))),
+        Some(arg) => Err(DriverError::Invalid(format!(
+            "specifying \"{arg}\" is not allowed"
+        ))),
         None => Ok(()),
     }
 }
@@ -52,20 +75,33 @@ fn check(args: &[&str]) -> Result<(), DriverError> {
 /// place of the ID.
 fn parse(text: &str, pids: &BTreeSet<u32>) -> Result<Processes, String> {
     let mut lines = text.lines().filter(|line| !line.is_empty());
-    let titles: Vec<String> = lines.next().unwrap_or_default().split_ascii_whitespace().map(str::to_owned).collect();
-    let pid_column = titles.iter().position(|title| title == "PID").ok_or("Couldn't find PID field in ps output")?;
+    let titles: Vec<String> = lines
+        .next()
+        .unwrap_or_default()
+        .split_ascii_whitespace()
+        .map(str::to_owned)
+        .collect();
+    let pid_column = titles
+        .iter()
+        .position(|title| title == "PID")
+        .ok_or("Couldn't find PID field in ps output")?;
     let mut rows = Vec::new();
     let mut is_ours = false;
     for line in lines {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-        let Some(pid) = fields.get(pid_column) else { continue };
+        let Some(pid) = fields.get(pid_column) else {
+            continue;
+        };
         if *pid != "-" {
             is_ours = pid.parse().is_ok_and(|pid| pids.contains(&pid));
         }
         if is_ours {
             // The last column may contain spaces.
             let last = fields.len().min(titles.len()).saturating_sub(1);
-            let mut row: Vec<String> = fields[..last].iter().map(|field| (*field).to_owned()).collect();
+            let mut row: Vec<String> = fields[..last]
+                .iter()
+                .map(|field| (*field).to_owned())
+                .collect();
             row.push(fields[last..].join(" "));
             rows.push(row);
         }
@@ -82,14 +118,21 @@ mod tests {
         let text = "UID   PID  PPID CMD\nroot    1     0 /sbin/init a b\n7      20     1 sleep 1000\n7       -     1 thread\nroot 200 1 x\nroot - 1 thread\n";
         let listed = parse(text, &BTreeSet::from([20, 21])).unwrap();
         assert_eq!(listed.titles, ["UID", "PID", "PPID", "CMD"]);
-        assert_eq!(listed.rows, [["7", "20", "1", "sleep 1000"], ["7", "-", "1", "thread"]]);
+        assert_eq!(
+            listed.rows,
+            [["7", "20", "1", "sleep 1000"], ["7", "-", "1", "thread"]]
+        );
         assert!(parse("COMMAND\nsleep\n", &BTreeSet::new()).is_err());
         assert!(parse("", &BTreeSet::new()).is_err());
     }
 
     #[test]
     fn no_other_column_may_be_titled_pid() {
-        for (args, want) in [(&["-o", "pid=PID"][..], true), (&["-o", "ppid=PID"], false), (&["-eo", "comm"], true)] {
+        for (args, want) in [
+            (&["-o", "pid=PID"][..], true),
+            (&["-o", "ppid=PID"], false),
+            (&["-eo", "comm"], true),
+        ] {
             assert_eq!(check(args).is_ok(), want, "{args:?}");
         }
     }

@@ -32,10 +32,16 @@ pub async fn exceeded(directory: &BundleDir, limit_bytes: u64) {
         tokio::time::sleep(INTERVAL_MIN.max(took * INTERVAL_FACTOR)).await;
         let files = directory.path("upper");
         let started = Instant::now();
-        match blocking("failed to measure the files of a container", move || tree_bytes(&files)).await {
+        match blocking("failed to measure the files of a container", move || {
+            tree_bytes(&files)
+        })
+        .await
+        {
             Ok(bytes) if bytes > limit_bytes => return,
             Ok(_) => {}
-            Err(error) => tracing::debug!(?error, "failed to measure a writable layer; retrying later"),
+            Err(error) => {
+                tracing::debug!(?error, "failed to measure a writable layer; retrying later")
+            }
         }
         took = started.elapsed();
     }
@@ -52,7 +58,9 @@ pub async fn enforce(
     kill(bundle, state).await?;
     let directory = directory.clone();
     let limit = bytes_size(limit_bytes);
-    let reason = format!("wrote more than {limit} outside of its volumes: mount one, or raise container-write-limit");
+    let reason = format!(
+        "wrote more than {limit} outside of its volumes: mount one, or raise container-write-limit"
+    );
     let record = move || {
         let files = directory.path("upper");
         let removed = remove_tree(&files).and_then(|()| fs::create_dir(&files));

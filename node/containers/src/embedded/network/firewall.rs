@@ -28,11 +28,18 @@ fn strict_tables(chains: &str) -> Vec<String> {
     let mut table = "";
     let mut found = Vec::new();
     for line in chains.lines().map(str::trim) {
-        if let Some((name, _)) = line.strip_prefix("table ").and_then(|rest| rest.split_once(" {")) {
+        if let Some((name, _)) = line
+            .strip_prefix("table ")
+            .and_then(|rest| rest.split_once(" {"))
+        {
             table = name;
         }
-        let is_strict = line.contains(" hook forward ") && (line.ends_with("policy drop;") || table == FIREWALLD);
-        if is_strict && table != "ip filter" && (table.starts_with("ip ") || table.starts_with("inet ")) {
+        let is_strict = line.contains(" hook forward ")
+            && (line.ends_with("policy drop;") || table == FIREWALLD);
+        if is_strict
+            && table != "ip filter"
+            && (table.starts_with("ip ") || table.starts_with("inet "))
+        {
             found.push(table.to_owned());
         }
     }
@@ -44,16 +51,24 @@ fn strict_tables(chains: &str) -> Vec<String> {
 fn advice(table: &str, rules: &str) -> Option<String> {
     let allows_egress = |rule: &str| {
         let rule = rule.split(" # handle ").next().unwrap_or(rule).trim();
-        rule.starts_with("oifname ") && rule.ends_with(" accept") && !rule.starts_with("oifname \"lo\"")
+        rule.starts_with("oifname ")
+            && rule.ends_with(" accept")
+            && !rule.starts_with("oifname \"lo\"")
     };
     if rules.contains("\"shl-") || rules.lines().any(allows_egress) {
         return None;
     }
     let remedy = match table {
-        FIREWALLD => "run 'firewall-cmd --permanent --zone=trusted --add-interface=shl-+ && firewall-cmd --reload'",
-        _ => "add the rules 'iifname \"shl-*\" accept' and 'oifname \"shl-*\" accept' to its chain for forwarding",
+        FIREWALLD => {
+            "run 'firewall-cmd --permanent --zone=trusted --add-interface=shl-+ && firewall-cmd --reload'"
+        }
+        _ => {
+            "add the rules 'iifname \"shl-*\" accept' and 'oifname \"shl-*\" accept' to its chain for forwarding"
+        }
     };
-    Some(format!("the firewall's table {table} may keep containers of this node from other machines: {remedy}"))
+    Some(format!(
+        "the firewall's table {table} may keep containers of this node from other machines: {remedy}"
+    ))
 }
 
 #[cfg(test)]
@@ -81,14 +96,27 @@ mod tests {
     #[test]
     fn a_strict_table_is_reported_unless_it_allows_egress() {
         for (table, rules, want) in [
-            ("inet filter", "ct state established accept # handle 2", Some("add the rules")),
+            (
+                "inet filter",
+                "ct state established accept # handle 2",
+                Some("add the rules"),
+            ),
             ("inet filter", "iifname \"shl-*\" accept # handle 2", None),
-            (FIREWALLD, "oifname \"lo\" accept # handle 7\nreject with icmpx admin-prohibited", Some("firewall-cmd")),
+            (
+                FIREWALLD,
+                "oifname \"lo\" accept # handle 7\nreject with icmpx admin-prohibited",
+                Some("firewall-cmd"),
+            ),
             (FIREWALLD, "\t\toifname \"eth0\" accept # handle 7", None),
         ] {
             let advice = advice(table, rules);
             assert_eq!(advice.is_some(), want.is_some(), "{rules}");
-            assert!(advice.zip(want).is_none_or(|(advice, want)| advice.contains(want)), "{rules}");
+            assert!(
+                advice
+                    .zip(want)
+                    .is_none_or(|(advice, want)| advice.contains(want)),
+                "{rules}"
+            );
         }
     }
 }

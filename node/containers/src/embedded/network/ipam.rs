@@ -16,17 +16,31 @@ pub const NODE_PREFIX: u8 = 24;
 /// wider than the pool, such as that of a private network behind a tunnel, is avoided only if there is a choice.
 pub fn choose(pool: Subnet, before: Option<Subnet>, seed: u32, taken: &[Subnet]) -> Option<Subnet> {
     let count = 1u32 << u32::from(NODE_PREFIX.saturating_sub(pool.prefix()));
-    let block = |index: u32| Subnet::new(Ipv4Addr::from_bits(pool.host(0).to_bits() | (index << 8)), NODE_PREFIX);
+    let block = |index: u32| {
+        Subnet::new(
+            Ipv4Addr::from_bits(pool.host(0).to_bits() | (index << 8)),
+            NODE_PREFIX,
+        )
+    };
     let candidates: Vec<Subnet> = before
         .filter(|before| before.is_within(pool) && before.prefix() == NODE_PREFIX)
         .into_iter()
         .chain((0..count).map(|step| block(seed.wrapping_add(step) % count)))
         .collect();
     let free = |candidate: &Subnet, respected: &dyn Fn(Subnet) -> bool| {
-        !taken.iter().any(|other| respected(*other) && other.overlaps(*candidate))
+        !taken
+            .iter()
+            .any(|other| respected(*other) && other.overlaps(*candidate))
     };
-    let any = candidates.iter().find(|candidate| free(candidate, &|_| true));
-    any.or_else(|| candidates.iter().find(|candidate| free(candidate, &|other| other.is_within(pool)))).copied()
+    let any = candidates
+        .iter()
+        .find(|candidate| free(candidate, &|_| true));
+    any.or_else(|| {
+        candidates
+            .iter()
+            .find(|candidate| free(candidate, &|other| other.is_within(pool)))
+    })
+    .copied()
 }
 
 /// The addresses of a node's block that containers use.
@@ -43,7 +57,11 @@ impl AddressPool {
 
     /// Creates the block with the addresses that containers use already.
     pub fn new(subnet: Subnet, used: BTreeSet<Ipv4Addr>) -> Self {
-        Self { subnet, used, last: Self::GATEWAY }
+        Self {
+            subnet,
+            used,
+            last: Self::GATEWAY,
+        }
     }
 
     /// Allocates round-robin, so that a released address is reused as late as possible; `None` if all are in use.
@@ -77,8 +95,22 @@ mod tests {
     fn a_free_block_is_chosen() {
         let pool = subnet("10.212.0.0/16");
         for (name, pool, before, seed, taken, want) in [
-            ("a node keeps its block", pool, Some("10.212.9.0/24"), 4, vec![], Some("10.212.9.0/24")),
-            ("a new node starts at its seed", pool, None, 4, vec![], Some("10.212.4.0/24")),
+            (
+                "a node keeps its block",
+                pool,
+                Some("10.212.9.0/24"),
+                4,
+                vec![],
+                Some("10.212.9.0/24"),
+            ),
+            (
+                "a new node starts at its seed",
+                pool,
+                None,
+                4,
+                vec![],
+                Some("10.212.4.0/24"),
+            ),
             (
                 "taken ones are passed over",
                 pool,
@@ -87,8 +119,22 @@ mod tests {
                 vec!["10.212.255.0/24", "10.212.0.0/23"],
                 Some("10.212.2.0/24"),
             ),
-            ("a lost block is replaced", pool, Some("10.212.9.0/24"), 1, vec!["10.212.9.7/32"], Some("10.212.1.0/24")),
-            ("of another pool, too", pool, Some("10.9.9.0/24"), 1, vec![], Some("10.212.1.0/24")),
+            (
+                "a lost block is replaced",
+                pool,
+                Some("10.212.9.0/24"),
+                1,
+                vec!["10.212.9.7/32"],
+                Some("10.212.1.0/24"),
+            ),
+            (
+                "of another pool, too",
+                pool,
+                Some("10.9.9.0/24"),
+                1,
+                vec![],
+                Some("10.212.1.0/24"),
+            ),
             (
                 "a wider route does not forbid all",
                 pool,
@@ -98,10 +144,21 @@ mod tests {
                 Some("10.212.2.0/24"),
             ),
             ("all are taken", pool, None, 1, vec!["10.212.0.0/16"], None),
-            ("a pool of one", subnet("10.212.7.0/24"), None, 1000, vec![], Some("10.212.7.0/24")),
+            (
+                "a pool of one",
+                subnet("10.212.7.0/24"),
+                None,
+                1000,
+                vec![],
+                Some("10.212.7.0/24"),
+            ),
         ] {
             let taken: Vec<Subnet> = taken.into_iter().map(subnet).collect();
-            assert_eq!(choose(pool, before.map(subnet), seed, &taken), want.map(subnet), "{name}");
+            assert_eq!(
+                choose(pool, before.map(subnet), seed, &taken),
+                want.map(subnet),
+                "{name}"
+            );
         }
     }
 
@@ -112,7 +169,11 @@ mod tests {
         assert_eq!(addresses.allocate(), Some(block.host(2)));
         assert_eq!(addresses.allocate(), Some(block.host(4)));
         addresses.release(block.host(2));
-        assert_eq!(addresses.allocate(), Some(block.host(5)), "a freed one comes last");
+        assert_eq!(
+            addresses.allocate(),
+            Some(block.host(5)),
+            "a freed one comes last"
+        );
         let rest = std::iter::from_fn(|| addresses.allocate()).count();
         assert_eq!(rest, 253 - 4 + 1);
         addresses.release(block.host(254));

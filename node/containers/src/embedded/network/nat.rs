@@ -82,15 +82,33 @@ impl Network {
             return Ok(firewall::find_problem().await);
         };
         let isolate = async {
-            let rule = self.handle.rule().add().v4().input_interface("lo".to_owned()).table_id(HOST_ONLY_TABLE);
-            ignore_errno(EEXIST, rule.priority(HOST_ONLY_TABLE).action(RuleAction::ToTable).execute().await)?;
+            let rule = self
+                .handle
+                .rule()
+                .add()
+                .v4()
+                .input_interface("lo".to_owned())
+                .table_id(HOST_ONLY_TABLE);
+            ignore_errno(
+                EEXIST,
+                rule.priority(HOST_ONLY_TABLE)
+                    .action(RuleAction::ToTable)
+                    .execute()
+                    .await,
+            )?;
             self.move_route(MAIN_TABLE, HOST_ONLY_TABLE).await
         };
         let both = |other| {
-            format!("failed to isolate containers from other hosts with nftables ({error}) or routes ({other})")
+            format!(
+                "failed to isolate containers from other hosts with nftables ({error}) or routes ({other})"
+            )
         };
-        isolate.await.map_err(|other| io::Error::other(both(other)))?;
-        Ok(Some(format!("containers of this node reach no other networks: {error}")))
+        isolate
+            .await
+            .map_err(|other| io::Error::other(both(other)))?;
+        Ok(Some(format!(
+            "containers of this node reach no other networks: {error}"
+        )))
     }
 
     /// Restores the rules whenever another program removes them, for example by reloading the firewall. Stops when the
@@ -109,13 +127,22 @@ impl Network {
                     () = rules.changed(), if is_healthy => true,
                     () = routing.changed(), if is_healthy => !is_forwarding().unwrap_or(true),
                 };
-                let Some(network) = network.upgrade() else { return };
+                let Some(network) = network.upgrade() else {
+                    return;
+                };
                 if needs_check {
                     is_healthy = network.restore_rules().await;
-                    due = Instant::now() + if is_healthy { CHECK_INTERVAL } else { RETRY_AFTER };
+                    due = Instant::now()
+                        + if is_healthy {
+                            CHECK_INTERVAL
+                        } else {
+                            RETRY_AFTER
+                        };
                 }
                 // Adding the routing rule again is cheaper than checking for it.
-                if network.is_transparent.load(Ordering::Relaxed) && network.add_return_route().await.is_err() {
+                if network.is_transparent.load(Ordering::Relaxed)
+                    && network.add_return_route().await.is_err()
+                {
                     due = due.min(Instant::now() + RETRY_AFTER);
                 }
             }
@@ -129,11 +156,19 @@ impl Network {
             return true; // there have never been any
         }
         let failure = self.restore(&mut forwarding).await.err();
-        let failure =
-            failure.map(|error| format!("containers of this node may be cut off, or open to other machines: {error}"));
+        let failure = failure.map(|error| {
+            format!("containers of this node may be cut off, or open to other machines: {error}")
+        });
         let is_healthy = failure.is_none();
-        let failure = if is_healthy { firewall::find_problem().await } else { failure };
-        if let Some(failure) = failure.as_ref().filter(|failure| self.egress_problem().as_ref() != Some(*failure)) {
+        let failure = if is_healthy {
+            firewall::find_problem().await
+        } else {
+            failure
+        };
+        if let Some(failure) = failure
+            .as_ref()
+            .filter(|failure| self.egress_problem().as_ref() != Some(*failure))
+        {
             tracing::warn!("{failure}");
         }
         self.set_egress_problem(failure);
@@ -143,14 +178,26 @@ impl Network {
     async fn restore(&self, forwarding: &mut Option<Forwarding>) -> io::Result<()> {
         let host = self.inspect_host(*forwarding).await?;
         let faults = [
-            (!host.has_own_rules, "the packet rules of containers were removed"),
-            (!host.shared_rules.is_empty(), "the chain FORWARD refuses packets of containers"),
+            (
+                !host.has_own_rules,
+                "the packet rules of containers were removed",
+            ),
+            (
+                !host.shared_rules.is_empty(),
+                "the chain FORWARD refuses packets of containers",
+            ),
             (!host.is_forwarding, "forwarding was turned off"),
         ];
-        let faults: Vec<&str> = faults.iter().filter(|(is_there, _)| *is_there).map(|(_, fault)| *fault).collect();
+        let faults: Vec<&str> = faults
+            .iter()
+            .filter(|(is_there, _)| *is_there)
+            .map(|(_, fault)| *fault)
+            .collect();
         if !faults.is_empty() {
             let faults = faults.join(", ");
-            tracing::warn!("another program has cut off containers: {faults}; connecting them again");
+            tracing::warn!(
+                "another program has cut off containers: {faults}; connecting them again"
+            );
             *forwarding = Some(self.forward(host).await?);
         }
         Ok(())
@@ -159,15 +206,35 @@ impl Network {
     /// Routes packets with [`REPLY_MARK`] to this host, whatever their destination. Idempotent, because other programs
     /// may remove the route.
     async fn add_return_route(&self) -> io::Result<()> {
-        let rule = self.handle.rule().add().v4().fw_mark(REPLY_MARK).table_id(REPLY_MARK).priority(REPLY_MARK);
+        let rule = self
+            .handle
+            .rule()
+            .add()
+            .v4()
+            .fw_mark(REPLY_MARK)
+            .table_id(REPLY_MARK)
+            .priority(REPLY_MARK);
         ignore_errno(EEXIST, rule.action(RuleAction::ToTable).execute().await)?;
-        ignore_errno(EEXIST, self.handle.route().add(return_route()).execute().await)
+        ignore_errno(
+            EEXIST,
+            self.handle.route().add(return_route()).execute().await,
+        )
     }
 
     /// Removes what [`Network::add_return_route`] has set up.
     pub(super) async fn remove_return_route(&self) {
-        let rules = self.handle.rule().get(IpVersion::V4).execute().try_collect::<Vec<_>>().await.unwrap_or_default();
-        for rule in rules.into_iter().filter(|rule| rule.attributes.contains(&RuleAttribute::FwMark(REPLY_MARK))) {
+        let rules = self
+            .handle
+            .rule()
+            .get(IpVersion::V4)
+            .execute()
+            .try_collect::<Vec<_>>()
+            .await
+            .unwrap_or_default();
+        for rule in rules
+            .into_iter()
+            .filter(|rule| rule.attributes.contains(&RuleAttribute::FwMark(REPLY_MARK)))
+        {
             let _ = self.handle.rule().del(rule).execute().await; // harmless if it stays
         }
         let _ = self.handle.route().del(return_route()).execute().await;
@@ -183,7 +250,14 @@ impl Network {
     /// Reads the state of the host. `before` is the last known forwarding mode.
     async fn inspect_host(&self, before: Option<Forwarding>) -> io::Result<HostState> {
         let is_forwarding = is_forwarding()?;
-        let own = listing(nft(&format!("list table {} {}\n", family(), table_name(self.node))).await)?;
+        let own = listing(
+            nft(&format!(
+                "list table {} {}\n",
+                family(),
+                table_name(self.node)
+            ))
+            .await,
+        )?;
         let chain = Chain::read(&listing(nft("list chain ip filter FORWARD\n").await)?);
         let forwarding = match before {
             _ if !is_forwarding => Forwarding::ContainersOnly,
@@ -193,9 +267,19 @@ impl Network {
         };
         let bridges = self.other_bridges().await?;
         let shared_rules = shared_rules(&chain, is_forwarding, forwarding, &bridges);
-        let docker_bridges: Vec<String> = bridges.into_iter().filter(|name| is_docker_bridge(name)).collect();
-        let has_own_rules = own.contains("masquerade") && docker_bridges.iter().all(|name| own.contains(name));
-        Ok(HostState { is_forwarding, forwarding, has_own_rules, docker_bridges, shared_rules })
+        let docker_bridges: Vec<String> = bridges
+            .into_iter()
+            .filter(|name| is_docker_bridge(name))
+            .collect();
+        let has_own_rules =
+            own.contains("masquerade") && docker_bridges.iter().all(|name| own.contains(name));
+        Ok(HostState {
+            is_forwarding,
+            forwarding,
+            has_own_rules,
+            docker_bridges,
+            shared_rules,
+        })
     }
 
     /// Sets the nftables rules, and only then turns on forwarding.
@@ -203,14 +287,24 @@ impl Network {
         let rules = |extra_chain: &str| {
             let table = table_name(self.node);
             let bridge = bridge_name(self.node);
-            own_rules(&table, &bridge, self.subnet, extra_chain, &host.docker_bridges) + &host.shared_rules
+            own_rules(
+                &table,
+                &bridge,
+                self.subnet,
+                extra_chain,
+                &host.docker_bridges,
+            ) + &host.shared_rules
         };
         let transparent = async {
             nft(&rules(&reply_chain(&bridge_name(self.node)))).await?;
             self.add_return_route().await
         };
         // The routing rule slows down every packet of the machine, so it is set only where it is of use.
-        let transparent = if self.has_host_ports { Some(transparent.await) } else { None };
+        let transparent = if self.has_host_ports {
+            Some(transparent.await)
+        } else {
+            None
+        };
         if let Some(Err(error)) = &transparent {
             tracing::warn!(%error, "failed to set up transparent proxying; tasks will not see client addresses on ports in host mode");
         }
@@ -220,8 +314,12 @@ impl Network {
         }
         self.is_transparent.store(is_transparent, Ordering::Relaxed);
         if !host.is_forwarding {
-            fs::write(FORWARDING, "1")
-                .map_err(|error| io::Error::new(error.kind(), format!("failed to turn on {FORWARDING}: {error}")))?;
+            fs::write(FORWARDING, "1").map_err(|error| {
+                io::Error::new(
+                    error.kind(),
+                    format!("failed to turn on {FORWARDING}: {error}"),
+                )
+            })?;
         }
         Ok(host.forwarding)
     }
@@ -232,8 +330,14 @@ impl Network {
             _ => false,
         };
         let links = self.links().await?;
-        let bridges = links.iter().filter(|link| link.attributes.iter().any(is_bridge)).filter_map(name_of_link);
-        Ok(bridges.filter(|name| !name.starts_with("shl-")).map(str::to_owned).collect())
+        let bridges = links
+            .iter()
+            .filter(|link| link.attributes.iter().any(is_bridge))
+            .filter_map(name_of_link);
+        Ok(bridges
+            .filter(|name| !name.starts_with("shl-"))
+            .map(str::to_owned)
+            .collect())
     }
 
     /// Moves the route to the containers from one routing table to another.
@@ -256,14 +360,22 @@ impl Network {
 /// Returns the route that delivers packets for any address locally.
 fn return_route() -> RouteMessage {
     const LOOPBACK: u32 = 1;
-    let route = RouteMessageBuilder::<Ipv4Addr>::new().table_id(REPLY_MARK).output_interface(LOOPBACK);
+    let route = RouteMessageBuilder::<Ipv4Addr>::new()
+        .table_id(REPLY_MARK)
+        .output_interface(LOOPBACK);
     route.kind(RouteType::Local).scope(RouteScope::Host).build()
 }
 
 /// Returns what `nft` has listed. It fails for rules that do not exist, which gives an empty text; its other failures
 /// show up when rules are set. A timeout says nothing about the rules, and stays an error.
 fn listing(listed: io::Result<String>) -> io::Result<String> {
-    listed.or_else(|error| if error.kind() == io::ErrorKind::TimedOut { Err(error) } else { Ok(String::new()) })
+    listed.or_else(|error| {
+        if error.kind() == io::ErrorKind::TimedOut {
+            Err(error)
+        } else {
+            Ok(String::new())
+        }
+    })
 }
 
 /// Returns whether the machine forwards packets between networks.
@@ -278,8 +390,15 @@ fn family() -> &'static str {
 
 /// Returns the commands that remove a table, even if it does not exist. Earlier versions created it for IPv4 alone.
 fn delete_table(table: &str) -> String {
-    let families: &[&str] = if family() == "ip" { &["ip"] } else { &["ip", "inet"] };
-    families.iter().map(|family| format!("table {family} {table}\ndelete table {family} {table}\n")).collect()
+    let families: &[&str] = if family() == "ip" {
+        &["ip"]
+    } else {
+        &["ip", "inet"]
+    };
+    families
+        .iter()
+        .map(|family| format!("table {family} {table}\ndelete table {family} {table}\n"))
+        .collect()
 }
 
 /// Returns the chain that marks the replies of containers to the transparent sockets of the ingress.
@@ -292,12 +411,20 @@ fn reply_chain(bridge: &str) -> String {
 
 /// Returns true for the bridges of Docker Engine: the default ones, and those named after a network's short ID.
 fn is_docker_bridge(bridge: &str) -> bool {
-    let is_part = |part: &str| part.len() == 12 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
-    ["docker0", "docker_gwbridge"].contains(&bridge) || bridge.strip_prefix("br-").is_some_and(is_part)
+    let is_part =
+        |part: &str| part.len() == 12 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
+    ["docker0", "docker_gwbridge"].contains(&bridge)
+        || bridge.strip_prefix("br-").is_some_and(is_part)
 }
 
 /// Returns the commands that replace the node's own table.
-fn own_rules(table: &str, bridge: &str, subnet: Subnet, extra_chain: &str, docker_bridges: &[String]) -> String {
+fn own_rules(
+    table: &str,
+    bridge: &str,
+    subnet: Subnet,
+    extra_chain: &str,
+    docker_bridges: &[String],
+) -> String {
     let before = delete_table(table);
     let family = family();
     // Docker Engine forwards its published ports by DNAT.
@@ -335,13 +462,18 @@ impl Chain {
         for line in listed.lines().map(str::trim) {
             chain.drops |= line.ends_with("policy drop;");
             chain.has_ours |= line.contains("\"shl-*\"") && chain.reject_all.is_none();
-            let Some((rule, handle)) = line.split_once(" # handle ") else { continue };
+            let Some((rule, handle)) = line.split_once(" # handle ") else {
+                continue;
+            };
             let words: Vec<&str> = rule.split(' ').collect();
             let verdict = match &words[..] {
                 ["counter", "packets", _, "bytes", _, verdict @ ..] => verdict,
                 verdict => verdict,
             };
-            if matches!(verdict, ["drop" | "reject", ..] | ["xt", "target", "\"REJECT\"", ..]) {
+            if matches!(
+                verdict,
+                ["drop" | "reject", ..] | ["xt", "target", "\"REJECT\"", ..]
+            ) {
                 chain.reject_all = chain.reject_all.or(handle.parse().ok());
             }
         }
@@ -350,7 +482,12 @@ impl Chain {
 }
 
 /// Returns the commands that add to the chain `FORWARD` what is missing there.
-fn shared_rules(chain: &Chain, is_forwarding: bool, forwarding: Forwarding, bridges: &[String]) -> String {
+fn shared_rules(
+    chain: &Chain,
+    is_forwarding: bool,
+    forwarding: Forwarding,
+    bridges: &[String],
+) -> String {
     let mut rules = String::new();
     // If the rules are there, a changed policy is what the operator wants.
     let is_closed = !is_forwarding || (forwarding == Forwarding::ContainersOnly && !chain.has_ours);
@@ -359,7 +496,9 @@ fn shared_rules(chain: &Chain, is_forwarding: bool, forwarding: Forwarding, brid
         // The host does not forward packets within a bridge, but these rules apply to them if the kernel has
         // `br_netfilter`.
         for bridge in bridges {
-            rules += &format!("add rule ip filter FORWARD iifname \"{bridge}\" oifname \"{bridge}\" accept\n");
+            rules += &format!(
+                "add rule ip filter FORWARD iifname \"{bridge}\" oifname \"{bridge}\" accept\n"
+            );
         }
     }
     if (is_closed || chain.drops || chain.reject_all.is_some()) && !chain.has_ours {
@@ -369,7 +508,8 @@ fn shared_rules(chain: &Chain, is_forwarding: bool, forwarding: Forwarding, brid
             || "add rule ip filter FORWARD".to_owned(),
             |handle| format!("insert rule ip filter FORWARD position {handle}"),
         );
-        rules += &format!("{command} iifname \"shl-*\" accept\n{command} oifname \"shl-*\" accept\n");
+        rules +=
+            &format!("{command} iifname \"shl-*\" accept\n{command} oifname \"shl-*\" accept\n");
     }
     rules
 }
@@ -395,14 +535,24 @@ mod tests {
 
     #[test]
     fn an_nft_timeout_is_not_an_empty_rule_set() {
-        assert_eq!(listing(Err(io::Error::other("nft: No such file or directory"))).unwrap(), "");
-        assert_eq!(listing(Err(io::ErrorKind::TimedOut.into())).unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(
+            listing(Err(io::Error::other("nft: No such file or directory"))).unwrap(),
+            ""
+        );
+        assert_eq!(
+            listing(Err(io::ErrorKind::TimedOut.into()))
+                .unwrap_err()
+                .kind(),
+            io::ErrorKind::TimedOut
+        );
     }
 
     #[test]
     fn others_keep_their_forwarding_and_their_rules() {
         let chain = |policy: &str, rules: &[&str]| {
-            let numbered = (2..).zip(rules).map(|(handle, rule)| format!("\t\t{rule} # handle {handle}\n"));
+            let numbered = (2..)
+                .zip(rules)
+                .map(|(handle, rule)| format!("\t\t{rule} # handle {handle}\n"));
             let rules: String = numbered.collect();
             format!(
                 "table ip filter {{\n\tchain FORWARD {{ # handle 1\n\t\ttype filter hook forward priority filter; policy {policy};\n{rules}\t}}\n}}\n"
@@ -416,13 +566,62 @@ mod tests {
         let before_3 = Some("insert rule ip filter FORWARD position 3");
         use Forwarding::{ContainersOnly, Unrestricted};
         for (name, chain, is_forwarding, forwarding, drops, accepts) in [
-            ("nobody forwards", String::new(), false, ContainersOnly, true, last),
-            ("a firewall without forwarding", chain("accept", &[]), false, ContainersOnly, true, last),
-            ("a router without a firewall", String::new(), true, Unrestricted, false, None),
-            ("a router with a firewall", chain("accept", &[docker]), true, Unrestricted, false, None),
-            ("Docker Engine", chain("drop", &[docker]), true, Unrestricted, false, last),
-            ("another node was first", chain("drop", &ours), true, Unrestricted, false, None),
-            ("another node is just about to forward", chain("drop", &ours), false, ContainersOnly, true, None),
+            (
+                "nobody forwards",
+                String::new(),
+                false,
+                ContainersOnly,
+                true,
+                last,
+            ),
+            (
+                "a firewall without forwarding",
+                chain("accept", &[]),
+                false,
+                ContainersOnly,
+                true,
+                last,
+            ),
+            (
+                "a router without a firewall",
+                String::new(),
+                true,
+                Unrestricted,
+                false,
+                None,
+            ),
+            (
+                "a router with a firewall",
+                chain("accept", &[docker]),
+                true,
+                Unrestricted,
+                false,
+                None,
+            ),
+            (
+                "Docker Engine",
+                chain("drop", &[docker]),
+                true,
+                Unrestricted,
+                false,
+                last,
+            ),
+            (
+                "another node was first",
+                chain("drop", &ours),
+                true,
+                Unrestricted,
+                false,
+                None,
+            ),
+            (
+                "another node is just about to forward",
+                chain("drop", &ours),
+                false,
+                ContainersOnly,
+                true,
+                None,
+            ),
             (
                 "a firewall that ends with a refusal",
                 chain("accept", &[docker, reject]),
@@ -431,8 +630,22 @@ mod tests {
                 false,
                 before_3,
             ),
-            ("the same without a reason", chain("accept", &[docker, drop]), true, Unrestricted, false, before_3),
-            ("our rules before it", chain("accept", &[ours[0], ours[1], drop]), true, Unrestricted, false, None),
+            (
+                "the same without a reason",
+                chain("accept", &[docker, drop]),
+                true,
+                Unrestricted,
+                false,
+                before_3,
+            ),
+            (
+                "our rules before it",
+                chain("accept", &[ours[0], ours[1], drop]),
+                true,
+                Unrestricted,
+                false,
+                None,
+            ),
             (
                 "our rules after it",
                 chain("drop", &[docker, drop, ours[0], ours[1]]),
@@ -441,15 +654,54 @@ mod tests {
                 false,
                 before_3,
             ),
-            ("a refusal of some", chain("accept", &["ip saddr 10.0.0.1 drop"]), true, Unrestricted, false, None),
-            ("a firewall was loaded later", chain("accept", &[docker]), true, ContainersOnly, true, last),
-            ("all rules were flushed", String::new(), true, ContainersOnly, true, last),
-            ("the operator changed the policy", chain("accept", &ours), true, ContainersOnly, false, None),
+            (
+                "a refusal of some",
+                chain("accept", &["ip saddr 10.0.0.1 drop"]),
+                true,
+                Unrestricted,
+                false,
+                None,
+            ),
+            (
+                "a firewall was loaded later",
+                chain("accept", &[docker]),
+                true,
+                ContainersOnly,
+                true,
+                last,
+            ),
+            (
+                "all rules were flushed",
+                String::new(),
+                true,
+                ContainersOnly,
+                true,
+                last,
+            ),
+            (
+                "the operator changed the policy",
+                chain("accept", &ours),
+                true,
+                ContainersOnly,
+                false,
+                None,
+            ),
         ] {
-            let rules = shared_rules(&Chain::read(&chain), is_forwarding, forwarding, &["br0".to_owned()]);
+            let rules = shared_rules(
+                &Chain::read(&chain),
+                is_forwarding,
+                forwarding,
+                &["br0".to_owned()],
+            );
             assert_eq!(rules.contains("policy drop"), drops, "{name}: {rules}");
-            assert_eq!(rules.contains("iifname \"br0\" oifname \"br0\" accept"), drops, "{name}: {rules}");
-            let accepted = rules.lines().find_map(|rule| rule.strip_suffix(" oifname \"shl-*\" accept"));
+            assert_eq!(
+                rules.contains("iifname \"br0\" oifname \"br0\" accept"),
+                drops,
+                "{name}: {rules}"
+            );
+            let accepted = rules
+                .lines()
+                .find_map(|rule| rule.strip_suffix(" oifname \"shl-*\" accept"));
             assert_eq!(accepted, accepts, "{name}: {rules}");
         }
     }

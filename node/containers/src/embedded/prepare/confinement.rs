@@ -49,22 +49,39 @@ impl Confinement {
             }
         };
         let limits = LIMITS.map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
-        Self { profile, processes: if processes > 0 { processes } else { default_pids_limit(limits) } }
+        Self {
+            profile,
+            processes: if processes > 0 {
+                processes
+            } else {
+                default_pids_limit(limits)
+            },
+        }
     }
 
     /// Returns the container with these restrictions.
     pub fn apply(&self, bundle: Bundle) -> Bundle {
         let spec = &bundle.plan.spec;
         let is_unconfined = capabilities::granted(spec, false).contains(&"CAP_SYS_ADMIN")
-            || spec.privileges.is_some_and(|privileges| privileges.is_app_armor_disabled());
+            || spec
+                .privileges
+                .is_some_and(|privileges| privileges.is_app_armor_disabled());
         let profile = self.profile.clone().filter(|_| !is_unconfined);
-        Bundle { profile, processes: self.processes, ..bundle }
+        Bundle {
+            profile,
+            processes: self.processes,
+            ..bundle
+        }
     }
 }
 
 /// Returns half of the smallest limit, so that one container cannot keep others from starting a process.
 fn default_pids_limit(limits: [Option<u64>; 2]) -> u64 {
-    limits.into_iter().flatten().min().map_or(0, |limit| (limit / 2).max(1))
+    limits
+        .into_iter()
+        .flatten()
+        .min()
+        .map_or(0, |limit| (limit / 2).max(1))
 }
 
 /// Replaces the profile in the kernel by this version's. Returns false if the kernel has no AppArmor.
@@ -75,12 +92,20 @@ async fn load_profile(data_dir: &Path) -> io::Result<bool> {
     let file = data_dir.join(format!("{NAME}.apparmor"));
     fs::write(&file, PROFILE)?;
     let mut command = Command::new("apparmor_parser");
-    command.args(["--replace", "--skip-cache"]).arg(&file).kill_on_drop(true);
-    let output = timeout(LOAD_TIMEOUT, command.output()).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    command
+        .args(["--replace", "--skip-cache"])
+        .arg(&file)
+        .kill_on_drop(true);
+    let output = timeout(LOAD_TIMEOUT, command.output())
+        .await
+        .map_err(|_| io::ErrorKind::TimedOut)??;
     if output.status.success() {
         return Ok(true);
     }
-    Err(io::Error::other(format!("apparmor_parser: {}", String::from_utf8_lossy(&output.stderr).trim())))
+    Err(io::Error::other(format!(
+        "apparmor_parser: {}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    )))
 }
 
 #[cfg(test)]

@@ -47,7 +47,9 @@ pub fn resolve(
     let defaults = image.config.config.clone().unwrap_or_default();
     let first_set = |requested: &str, default: Option<String>, last: &str| {
         let given = (!requested.is_empty()).then(|| requested.to_owned());
-        given.or(default.filter(|text| !text.is_empty())).unwrap_or_else(|| last.to_owned())
+        given
+            .or(default.filter(|text| !text.is_empty()))
+            .unwrap_or_else(|| last.to_owned())
     };
     let args = arguments(plan, defaults.entrypoint, defaults.cmd);
     if args.is_empty() {
@@ -55,26 +57,43 @@ pub fn resolve(
     }
     let hostname = first_set(&plan.spec.hostname, None, &default_hostname(plan, config));
     if hostname.len() > HOSTNAME_BYTES_MAX {
-        return Err(DriverError::Invalid(format!("host name '{hostname}' exceeds {HOSTNAME_BYTES_MAX} bytes")));
+        return Err(DriverError::Invalid(format!(
+            "host name '{hostname}' exceeds {HOSTNAME_BYTES_MAX} bytes"
+        )));
     }
     let dir = directory(&first_set(&plan.spec.dir, defaults.working_dir, "/"))?;
     let term = plan.spec.tty.then(|| "TERM=xterm".to_owned());
-    let from_image: Vec<String> = term.into_iter().chain(defaults.env.unwrap_or_default()).collect();
+    let from_image: Vec<String> = term
+        .into_iter()
+        .chain(defaults.env.unwrap_or_default())
+        .collect();
     let env = environment(&hostname, &from_image, &plan.spec.env);
     let image_check: Option<Healthcheck> = match defaults.healthcheck {
-        Some(check) => serde_json::from_value(check)
-            .map_err(|error| DriverError::Invalid(format!("cannot read the health check of the image: {error}")))?,
+        Some(check) => serde_json::from_value(check).map_err(|error| {
+            DriverError::Invalid(format!(
+                "cannot read the health check of the image: {error}"
+            ))
+        })?,
         None => None,
     };
     let health = Policy::resolve(plan.spec.healthcheck.as_ref(), image_check.as_ref());
     let check = health.iter().flat_map(|policy| &policy.command);
-    if args.iter().chain(check).chain(&env).chain([&dir, &hostname]).any(|text| text.contains('\0')) {
+    if args
+        .iter()
+        .chain(check)
+        .chain(&env)
+        .chain([&dir, &hostname])
+        .any(|text| text.contains('\0'))
+    {
         return Err(DriverError::Invalid(
             "a NUL byte in command, health check, environment, directory or host name".to_owned(),
         ));
     }
     let mut plan = plan.clone();
-    plan.spec.mounts.extend(image_volumes(defaults.volumes.unwrap_or_default().into_keys(), &plan.spec.mounts));
+    plan.spec.mounts.extend(image_volumes(
+        defaults.volumes.unwrap_or_default().into_keys(),
+        &plan.spec.mounts,
+    ));
     Ok(Bundle {
         cluster: config.cluster,
         container_id: new_id(config, &plan),
@@ -83,7 +102,10 @@ pub fn resolve(
         volumes: volumes::resolve(
             &plan.spec.mounts,
             &config.data_dir,
-            &config.data_dir.join("containers").join(plan.task.to_string()),
+            &config
+                .data_dir
+                .join("containers")
+                .join(plan.task.to_string()),
         ),
         args,
         env,
@@ -111,14 +133,16 @@ pub fn resolve(
 fn stop_signal(requested: &str, from_image: Option<&str>) -> Result<i32, DriverError> {
     match requested {
         "" => Ok(from_image.and_then(parse_signal).unwrap_or(libc::SIGTERM)),
-        _ => parse_signal(requested).ok_or_else(|| DriverError::Invalid(format!("invalid signal: {requested}"))),
+        _ => parse_signal(requested)
+            .ok_or_else(|| DriverError::Invalid(format!("invalid signal: {requested}"))),
     }
 }
 
 /// Checks a working directory and returns it in its shortest form.
 fn directory(dir: &str) -> Result<String, DriverError> {
     if !dir.starts_with('/') {
-        let text = format!("the working directory '{dir}' is invalid, it needs to be an absolute path");
+        let text =
+            format!("the working directory '{dir}' is invalid, it needs to be an absolute path");
         return Err(DriverError::Invalid(text));
     }
     Ok(clean_path(dir).to_string_lossy().into_owned())
@@ -129,9 +153,15 @@ fn directory(dir: &str) -> Result<String, DriverError> {
 /// Directories below a mount of the service get none. Docker hides that part of the service's volume behind an
 /// anonymous one, so its data is lost with each update. `/dev`, `/proc` and `/sys` get none either.
 fn image_volumes(declared: impl Iterator<Item = String>, mounts: &[Mount]) -> Vec<Mount> {
-    let targets = mounts.iter().map(|mount| mount.target.as_str()).chain(["/dev", "/proc", "/sys"]);
+    let targets = mounts
+        .iter()
+        .map(|mount| mount.target.as_str())
+        .chain(["/dev", "/proc", "/sys"]);
     let is_covered = |path: &Path| targets.clone().any(|target| path.starts_with(target));
-    let mut paths: Vec<PathBuf> = declared.map(|path| clean_path(&path)).filter(|path| !is_covered(path)).collect();
+    let mut paths: Vec<PathBuf> = declared
+        .map(|path| clean_path(&path))
+        .filter(|path| !is_covered(path))
+        .collect();
     paths.sort_unstable();
     paths.dedup();
     let volume = |path: PathBuf| Mount {
@@ -157,24 +187,41 @@ pub(crate) fn clean_path(path: &str) -> PathBuf {
 
 /// Creates a container identifier of 64 hexadecimal digits.
 fn new_id(config: &EmbeddedConfig, plan: &ContainerPlan) -> String {
-    let seed = format!("{} {} {} {}", config.cluster, config.node, plan.task, wall_now().0);
+    let seed = format!(
+        "{} {} {} {}",
+        config.cluster,
+        config.node,
+        plan.task,
+        wall_now().0
+    );
     hex::encode(Sha256::digest(seed))
 }
 
 /// Returns the ports that the image declares. A malformed value is ignored, because the ports are only shown.
 fn exposed(ports: Option<&serde_json::Value>) -> Vec<String> {
-    ports.and_then(|ports| ports.as_object()).map(|ports| ports.keys().cloned().collect()).unwrap_or_default()
+    ports
+        .and_then(|ports| ports.as_object())
+        .map(|ports| ports.keys().cloned().collect())
+        .unwrap_or_default()
 }
 
 /// Returns the program and its arguments. A command replaces the image's entrypoint and with it the image's arguments.
 /// Source: Docker.
-fn arguments(plan: &ContainerPlan, entrypoint: Option<Vec<String>>, cmd: Option<Vec<String>>) -> Vec<String> {
+fn arguments(
+    plan: &ContainerPlan,
+    entrypoint: Option<Vec<String>>,
+    cmd: Option<Vec<String>>,
+) -> Vec<String> {
     let (program, default_args) = match &plan.spec.command[..] {
         [] => (entrypoint.unwrap_or_default(), cmd.unwrap_or_default()),
         [word] if word.is_empty() => (Vec::new(), cmd.unwrap_or_default()),
         command => (command.to_vec(), Vec::new()),
     };
-    let args = if plan.spec.args.is_empty() { default_args } else { plan.spec.args.clone() };
+    let args = if plan.spec.args.is_empty() {
+        default_args
+    } else {
+        plan.spec.args.clone()
+    };
     // An image clears the entrypoint of its base in the same way.
     let program = if program == [""] { Vec::new() } else { program };
     program.into_iter().chain(args).collect()
@@ -182,7 +229,11 @@ fn arguments(plan: &ContainerPlan, entrypoint: Option<Vec<String>>, cmd: Option<
 
 /// Returns the default host name. In the host's network that is the host's own name.
 fn default_hostname(plan: &ContainerPlan, config: &EmbeddedConfig) -> String {
-    if plan.network == NodeNetwork::Host { config.hostname.clone() } else { plan.task.short() }
+    if plan.network == NodeNetwork::Host {
+        config.hostname.clone()
+    } else {
+        plan.task.short()
+    }
 }
 
 /// Returns the environment. The service's variables replace the image's, and both replace the first two. Of equal names
@@ -191,11 +242,19 @@ fn environment(hostname: &str, image: &[String], requested: &[String]) -> Vec<St
     fn name(variable: &str) -> &str {
         variable.split('=').next().unwrap_or_default()
     }
-    let mut env = vec![Some(format!("PATH={PATH_DEFAULT}")), Some(format!("HOSTNAME={hostname}"))];
+    let mut env = vec![
+        Some(format!("PATH={PATH_DEFAULT}")),
+        Some(format!("HOSTNAME={hostname}")),
+    ];
     let mut indexes = BTreeMap::from([("PATH", 0), ("HOSTNAME", 1)]);
     let replaced: BTreeSet<&str> = requested.iter().map(|variable| name(variable)).collect();
-    let from_image = image.iter().filter(|variable| !replaced.contains(name(variable)));
-    for variable in from_image.chain(requested).filter(|variable| !name(variable).is_empty()) {
+    let from_image = image
+        .iter()
+        .filter(|variable| !replaced.contains(name(variable)));
+    for variable in from_image
+        .chain(requested)
+        .filter(|variable| !name(variable).is_empty())
+    {
         let name = name(variable);
         if variable.contains('=') {
             match indexes.get(name) {
@@ -206,7 +265,10 @@ fn environment(hostname: &str, image: &[String], requested: &[String]) -> Vec<St
                 }
             }
         } else if ["PATH", "HOSTNAME"].contains(&name) {
-            indexes.remove(name).into_iter().for_each(|index| env[index] = None);
+            indexes
+                .remove(name)
+                .into_iter()
+                .for_each(|index| env[index] = None);
         }
     }
     let mut env: Vec<String> = env.into_iter().flatten().collect();
@@ -234,9 +296,16 @@ mod tests {
 
     #[test]
     fn variables_replace_each_other_by_name() {
-        let env = environment("web", &texts(&["PATH=/bin", "A=1", "B=2"]), &texts(&["B=3=4", "A", "C", "D="]));
+        let env = environment(
+            "web",
+            &texts(&["PATH=/bin", "A=1", "B=2"]),
+            &texts(&["B=3=4", "A", "C", "D="]),
+        );
         assert_eq!(env, texts(&["PATH=/bin", "HOSTNAME=web", "B=3=4", "D="]));
-        assert_eq!(environment("web", &[], &[])[0], format!("PATH={PATH_DEFAULT}"));
+        assert_eq!(
+            environment("web", &[], &[])[0],
+            format!("PATH={PATH_DEFAULT}")
+        );
         let env = environment("web", &texts(&["HOSTNAME", "A=1", "A=2", "A", "=x"]), &[]);
         assert_eq!(env, texts(&[&format!("PATH={PATH_DEFAULT}"), "A=2"]));
     }
@@ -250,14 +319,28 @@ mod tests {
             ("INT", Some("SIGQUIT"), Some(2)),
             ("SIGBYE", Some("SIGQUIT"), None),
         ] {
-            assert_eq!(stop_signal(requested, from_image).ok(), want, "{requested:?} {from_image:?}");
+            assert_eq!(
+                stop_signal(requested, from_image).ok(),
+                want,
+                "{requested:?} {from_image:?}"
+            );
         }
     }
 
     #[test]
     fn volumes_of_the_image_hide_no_mount_of_the_service() {
-        let mounts = [Mount { target: "/var/lib/db".to_owned(), ..Mount::default() }];
-        let declared = ["/var/lib/db/data", "/var/lib/db", "/var/lib/dbs", "srv//a/../b/", "/srv/b", "/sys/fs/cgroup"];
+        let mounts = [Mount {
+            target: "/var/lib/db".to_owned(),
+            ..Mount::default()
+        }];
+        let declared = [
+            "/var/lib/db/data",
+            "/var/lib/db",
+            "/var/lib/dbs",
+            "srv//a/../b/",
+            "/srv/b",
+            "/sys/fs/cgroup",
+        ];
         let volumes = image_volumes(declared.map(str::to_owned).into_iter(), &mounts);
         let targets: Vec<&str> = volumes.iter().map(|mount| mount.target.as_str()).collect();
         assert_eq!(targets, ["/srv/b", "/var/lib/dbs"]);

@@ -13,8 +13,12 @@ use crate::embedded::supervisor::security::devices::Devices;
 
 /// Paths of Docker's init process, and of a program of the same kind. Source: Debian, `docker.io` and `tini`; Docker's
 /// packages.
-const INIT_PATHS: [&str; 4] =
-    ["/usr/bin/docker-init", "/usr/libexec/docker/docker-init", "/usr/local/bin/docker-init", "/usr/bin/tini-static"];
+const INIT_PATHS: [&str; 4] = [
+    "/usr/bin/docker-init",
+    "/usr/libexec/docker/docker-init",
+    "/usr/local/bin/docker-init",
+    "/usr/bin/tini-static",
+];
 
 /// Kernel parameters that each IPC namespace has for itself. Source: runc, `validate.sysctl`.
 const IPC_SYSCTLS: [&str; 8] = [
@@ -42,16 +46,24 @@ pub struct LogLimits {
 
 impl Default for LogLimits {
     fn default() -> Self {
-        Self { file_bytes: 10 * 1024 * 1024, files: 3 }
+        Self {
+            file_bytes: 10 * 1024 * 1024,
+            files: 3,
+        }
     }
 }
 
 /// Refuses settings that this driver or this node does not support.
 pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
     let settings = &plan.spec;
-    let network_sysctl = settings.sysctls.keys().find(|name| name.starts_with("net."));
+    let network_sysctl = settings
+        .sysctls
+        .keys()
+        .find(|name| name.starts_with("net."));
     if let Some(name) = network_sysctl.filter(|_| plan.network == NodeNetwork::Host) {
-        return Err(DriverError::Invalid(format!("sysctl \"{name}\" is not allowed in the network of the host")));
+        return Err(DriverError::Invalid(format!(
+            "sysctl \"{name}\" is not allowed in the network of the host"
+        )));
     }
     if let Some(setting) = settings.engine_only_setting() {
         return Err(DriverError::Refused(format!(
@@ -59,9 +71,13 @@ pub fn check(plan: &ContainerPlan) -> Result<(), DriverError> {
         )));
     }
     if let Some(name) = settings.sysctls.keys().find(|name| !is_namespaced(name)) {
-        return Err(DriverError::Invalid(format!("sysctl \"{name}\" is not in a separate kernel namespace")));
+        return Err(DriverError::Invalid(format!(
+            "sysctl \"{name}\" is not in a separate kernel namespace"
+        )));
     }
-    Devices::find(settings).map(drop).map_err(|error| DriverError::Refused(error.to_string()))
+    Devices::find(settings)
+        .map(drop)
+        .map_err(|error| DriverError::Refused(error.to_string()))
 }
 
 fn is_namespaced(name: &str) -> bool {
@@ -76,7 +92,10 @@ pub fn init(plan: &ContainerPlan) -> Result<Option<PathBuf>, DriverError> {
     if plan.spec.init != Some(true) {
         return Ok(None);
     }
-    let found = INIT_PATHS.iter().map(Path::new).find(|path| is_static(path));
+    let found = INIT_PATHS
+        .iter()
+        .map(Path::new)
+        .find(|path| is_static(path));
     match found.and_then(|path| path.canonicalize().ok()) {
         Some(path) => Ok(Some(path)),
         None => Err(DriverError::Refused(
@@ -88,28 +107,52 @@ pub fn init(plan: &ContainerPlan) -> Result<Option<PathBuf>, DriverError> {
 /// Returns true for a statically linked program. A container may have no dynamic loader. Source: elf(5).
 fn is_static(path: &Path) -> bool {
     const INTERPRETER: u32 = 3;
-    let Ok(program) = fs::read(path) else { return false };
+    let Ok(program) = fs::read(path) else {
+        return false;
+    };
     let bytes = |at: usize, count: usize| program.get(at..at + count);
     let u16_at = |at| bytes(at, 2).map_or(0, |b| usize::from(u16::from_le_bytes([b[0], b[1]])));
     let u32_at = |at| bytes(at, 4).map_or(0, |b| u32::from_le_bytes([b[0], b[1], b[2], b[3]]));
     let table = u32_at(32) as usize;
     let size = u16_at(54);
     let count = u16_at(56);
-    let has_interpreter = (0..count).any(|index| u32_at(table.saturating_add(index * size)) == INTERPRETER);
+    let has_interpreter =
+        (0..count).any(|index| u32_at(table.saturating_add(index * size)) == INTERPRETER);
     program.starts_with(b"\x7fELF\x02\x01") && !has_interpreter
 }
 
 /// Returns the limits for a container's stored output. Source: Docker, logging drivers `json-file` and `none`.
 pub fn log_limits(driver: Option<&LogDriver>) -> Result<LogLimits, DriverError> {
     let default = LogLimits::default();
-    let Some(driver) = driver else { return Ok(default) };
+    let Some(driver) = driver else {
+        return Ok(default);
+    };
     let limits = match driver.name.as_str() {
         "" => default,
-        "json-file" => LogLimits { files: if driver.options.is_empty() { default.files } else { 1 }, ..default },
+        "json-file" => LogLimits {
+            files: if driver.options.is_empty() {
+                default.files
+            } else {
+                1
+            },
+            ..default
+        },
         // Source: Docker Engine, whose driver of this name differs from json-file only in its format and its limits.
-        "local" => LogLimits { file_bytes: 20_000_000, files: 5 },
-        "none" if driver.options.is_empty() => return Ok(LogLimits { files: 0, ..default }),
-        "none" => return Err(DriverError::Invalid("the log driver 'none' has no options".to_owned())),
+        "local" => LogLimits {
+            file_bytes: 20_000_000,
+            files: 5,
+        },
+        "none" if driver.options.is_empty() => {
+            return Ok(LogLimits {
+                files: 0,
+                ..default
+            });
+        }
+        "none" => {
+            return Err(DriverError::Invalid(
+                "the log driver 'none' has no options".to_owned(),
+            ));
+        }
         other => {
             return Err(DriverError::Refused(format!(
                 "the log driver '{other}' is not supported by the embedded driver: it has json-file, local and none"
@@ -119,13 +162,23 @@ pub fn log_limits(driver: Option<&LogDriver>) -> Result<LogLimits, DriverError> 
     with_options(limits, &driver.options)
 }
 
-fn with_options(mut limits: LogLimits, options: &BTreeMap<String, String>) -> Result<LogLimits, DriverError> {
+fn with_options(
+    mut limits: LogLimits,
+    options: &BTreeMap<String, String>,
+) -> Result<LogLimits, DriverError> {
     for (name, value) in options {
         let invalid = || DriverError::Invalid(format!("invalid log option {name}={value}"));
         match name.as_str() {
-            "max-size" => limits.file_bytes = bytes(value).filter(|bytes| *bytes > 0).ok_or_else(invalid)?,
+            "max-size" => {
+                limits.file_bytes = bytes(value)
+                    .filter(|bytes| *bytes > 0)
+                    .ok_or_else(invalid)?
+            }
             "max-file" => {
-                let files = value.parse().ok().filter(|files| (1..=LOG_FILES_MAX).contains(files));
+                let files = value
+                    .parse()
+                    .ok()
+                    .filter(|files| (1..=LOG_FILES_MAX).contains(files));
                 limits.files = files.ok_or_else(invalid)?;
             }
             // These add details to each line for clients that ask for them. This driver does not offer such details.
@@ -146,7 +199,9 @@ fn with_options(mut limits: LogLimits, options: &BTreeMap<String, String>) -> Re
 /// `FromHumanSize`.
 fn bytes(text: &str) -> Option<u64> {
     let lower = text.to_ascii_lowercase();
-    let digits = lower.find(|letter: char| !letter.is_ascii_digit() && letter != '.').unwrap_or(lower.len());
+    let digits = lower
+        .find(|letter: char| !letter.is_ascii_digit() && letter != '.')
+        .unwrap_or(lower.len());
     let (number, unit) = lower.split_at(digits);
     let power = match unit.trim().trim_end_matches('b') {
         "" => 0,
@@ -166,26 +221,48 @@ mod tests {
     #[test]
     fn log_options_are_read_or_refused_by_name() {
         let of = |name: &str, options: &[(&str, &str)]| {
-            let options = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-            let limits = log_limits(Some(&LogDriver { name: name.to_owned(), options }));
-            limits.map(|limits| (limits.file_bytes, limits.files)).map_err(|error| error.to_string())
+            let options = options
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+                .collect();
+            let limits = log_limits(Some(&LogDriver {
+                name: name.to_owned(),
+                options,
+            }));
+            limits
+                .map(|limits| (limits.file_bytes, limits.files))
+                .map_err(|error| error.to_string())
         };
         let size = LogLimits::default().file_bytes;
         assert_eq!(log_limits(None).unwrap(), LogLimits::default());
         assert_eq!(of("json-file", &[]), Ok((size, 3)));
         assert_eq!(of("json-file", &[("max-size", "1m")]), Ok((1_000_000, 1)));
-        assert_eq!(of("", &[("max-size", "20kb"), ("max-file", "5")]), Ok((20_000, 5)));
+        assert_eq!(
+            of("", &[("max-size", "20kb"), ("max-file", "5")]),
+            Ok((20_000, 5))
+        );
         assert_eq!(of("json-file", &[("tag", "{{.Name}}")]), Ok((size, 1)));
         assert_eq!(of("local", &[("max-size", "0.5g")]), Ok((500_000_000, 5)));
         assert_eq!(of("none", &[]), Ok((size, 0)));
         for (name, options, want) in [
             ("syslog", &[][..], "the log driver 'syslog'"),
             ("json-file", &[("path", "a")], "the log option 'path'"),
-            ("json-file", &[("max-size", "big")], "invalid log option max-size=big"),
-            ("json-file", &[("max-file", "0")], "invalid log option max-file=0"),
+            (
+                "json-file",
+                &[("max-size", "big")],
+                "invalid log option max-size=big",
+            ),
+            (
+                "json-file",
+                &[("max-file", "0")],
+                "invalid log option max-file=0",
+            ),
             ("none", &[("max-file", "1")], "has no options"),
         ] {
-            assert!(of(name, options).unwrap_err().contains(want), "{name} {options:?}");
+            assert!(
+                of(name, options).unwrap_err().contains(want),
+                "{name} {options:?}"
+            );
         }
     }
 

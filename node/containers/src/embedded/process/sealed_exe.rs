@@ -12,7 +12,9 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{MemfdFlags, Mode, SealFlags, fchmod, fcntl_add_seals, fcntl_get_seals, memfd_create};
+use rustix::fs::{
+    MemfdFlags, Mode, SealFlags, fchmod, fcntl_add_seals, fcntl_get_seals, memfd_create,
+};
 use rustix::io::Errno;
 
 /// Name of the processes that run from the copy.
@@ -23,7 +25,10 @@ pub const COMMAND: &std::ffi::CStr = c"shoald";
 /// Permissions of the copy: only root can read and execute it.
 const MODE: Mode = Mode::RUSR.union(Mode::XUSR);
 /// With these seals, no process can write to the file or remove the seals.
-const SEALS: SealFlags = SealFlags::WRITE.union(SealFlags::SHRINK).union(SealFlags::GROW).union(SealFlags::SEAL);
+const SEALS: SealFlags = SealFlags::WRITE
+    .union(SealFlags::SHRINK)
+    .union(SealFlags::GROW)
+    .union(SealFlags::SEAL);
 
 /// Number of bytes that are compared at a time.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -55,7 +60,9 @@ impl SealedExe {
         let file = File::open(format!("/proc/{process}/exe"))?;
         match fcntl_get_seals(&file) {
             Ok(seals) if seals.contains(SEALS) => Ok(Self(file)),
-            Ok(_) | Err(Errno::INVAL) => Err(io::Error::other("the program is not run from a sealed copy")),
+            Ok(_) | Err(Errno::INVAL) => Err(io::Error::other(
+                "the program is not run from a sealed copy",
+            )),
             Err(error) => Err(error.into()),
         }
     }
@@ -97,7 +104,9 @@ fn has_same_content(one: &File, other: &File) -> io::Result<bool> {
     let mut right = vec![0; CHUNK_BYTES];
     let mut at = 0;
     while at < bytes {
-        let count = usize::try_from(bytes - at).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
+        let count = usize::try_from(bytes - at)
+            .unwrap_or(CHUNK_BYTES)
+            .min(CHUNK_BYTES);
         one.read_exact_at(&mut left[..count], at)?;
         other.read_exact_at(&mut right[..count], at)?;
         if left[..count] != right[..count] {
@@ -120,7 +129,10 @@ mod tests {
     #[ignore = "needs root"]
     fn a_copy_is_executed_and_never_changed() {
         let program = SealedExe::copy_of(Path::new("/bin/sh"), []).unwrap();
-        let output = Command::new(program.path()).args(["-c", "echo works"]).output().unwrap();
+        let output = Command::new(program.path())
+            .args(["-c", "echo works"])
+            .output()
+            .unwrap();
         assert_eq!(output.stdout, b"works\n");
         let before = fs::read(program.path()).unwrap();
         let mut writer = File::options().write(true).open(program.path()).unwrap();
@@ -134,7 +146,13 @@ mod tests {
         let other = Path::new("/bin/sh");
         let first = SealedExe::copy_of(sleep, []).unwrap();
         let inode = |program: &SealedExe| rustix::fs::fstat(&program.0).unwrap().st_ino;
-        let start = |program: &Path| Command::new(program).arg("1000").stdin(Stdio::null()).spawn().unwrap();
+        let start = |program: &Path| {
+            Command::new(program)
+                .arg("1000")
+                .stdin(Stdio::null())
+                .spawn()
+                .unwrap()
+        };
         let mut sealed = start(&first.path());
         let mut plain = start(sleep);
         let running = [plain.id(), sealed.id()];

@@ -17,7 +17,10 @@ const SUPERVISOR_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl EmbeddedDriver {
     /// Locks a container, and brings its state machine up to date.
-    pub(super) async fn lock_and_observe<'a>(&self, container: &'a Container) -> Result<Locked<'a>, DriverError> {
+    pub(super) async fn lock_and_observe<'a>(
+        &self,
+        container: &'a Container,
+    ) -> Result<Locked<'a>, DriverError> {
         let mut locked = container.lock().await?;
         self.observe(&mut locked).await?;
         Ok(locked)
@@ -57,8 +60,16 @@ impl EmbeddedDriver {
                 });
                 stored.await?;
             }
-            Action::StoreStopped(value) => container.update_bundle(|_, record| record.is_stopped = value).await?,
-            Action::StoreRestart => container.update_bundle(|_, record| record.restarts += 1).await?,
+            Action::StoreStopped(value) => {
+                container
+                    .update_bundle(|_, record| record.is_stopped = value)
+                    .await?
+            }
+            Action::StoreRestart => {
+                container
+                    .update_bundle(|_, record| record.restarts += 1)
+                    .await?
+            }
             Action::Launch => {
                 if let Err(error) = self.launch(locked).await {
                     self.handle(locked, Event::StartFailed).await?;
@@ -70,8 +81,15 @@ impl EmbeddedDriver {
                     tracing::warn!(container = container.bundle().plan.name, %error, "failed to restart a container");
                 }
             }
-            Action::EmitKill => self.standalone.emit_event(container, "kill", &[("signal", libc::SIGKILL.to_string())]),
-            Action::EmitDie(code) => self.standalone.emit_event(container, "die", &[("exitCode", code.to_string())]),
+            Action::EmitKill => self.standalone.emit_event(
+                container,
+                "kill",
+                &[("signal", libc::SIGKILL.to_string())],
+            ),
+            Action::EmitDie(code) => {
+                self.standalone
+                    .emit_event(container, "die", &[("exitCode", code.to_string())])
+            }
             Action::Kill => {
                 if let Some(processes) = &locked.processes {
                     lifecycle::kill(&container.bundle(), processes).await?;

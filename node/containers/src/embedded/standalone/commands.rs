@@ -13,7 +13,8 @@ use tokio::sync::oneshot;
 use super::state_machine::{Event, is_stop};
 use super::{CLOSING, Container};
 use crate::driver::container_manager::{
-    ContainerManager, DaemonHooks, LocalNetwork, NetworkChange, NewContainer, StopOptions, Update, WaitCondition,
+    ContainerManager, DaemonHooks, LocalNetwork, NetworkChange, NewContainer, StopOptions, Update,
+    WaitCondition,
 };
 use crate::driver::container_ops::{AttachOptions, Attached, ContainerOps};
 use crate::driver::{DriverError, Exit};
@@ -48,10 +49,19 @@ impl ContainerManager for EmbeddedDriver {
     async fn stop(&self, task: TaskId, options: &StopOptions) -> Result<bool, DriverError> {
         let container = self.standalone.get(task)?;
         let mut bundle = Bundle::clone(&container.bundle());
-        bundle.stop_signal = options.signal.as_deref().map_or(Ok(bundle.stop_signal), signal_number)?;
+        bundle.stop_signal = options
+            .signal
+            .as_deref()
+            .map_or(Ok(bundle.stop_signal), signal_number)?;
         bundle.plan.stop_grace = options.timeout.unwrap_or(bundle.plan.stop_grace);
-        let Some(state) = self.begin_stop(&container).await? else { return Ok(false) };
-        self.standalone.emit_event(&container, "kill", &[("signal", bundle.stop_signal.to_string())]);
+        let Some(state) = self.begin_stop(&container).await? else {
+            return Ok(false);
+        };
+        self.standalone.emit_event(
+            &container,
+            "kill",
+            &[("signal", bundle.stop_signal.to_string())],
+        );
         // The container's lock is not held, so that `kill` works during the stop timeout.
         lifecycle::stop(&bundle, &state).await?;
         self.await_cleanup(&container).await?;
@@ -79,23 +89,30 @@ impl ContainerManager for EmbeddedDriver {
             self.begin_stop(&container).await?;
         }
         if container.is_running() {
-            self.standalone.emit_event(&container, "kill", &[("signal", number.to_string())]);
+            self.standalone
+                .emit_event(&container, "kill", &[("signal", number.to_string())]);
         }
         self.storage.signal(task, signal).await?;
-        if number == libc::SIGKILL { self.await_cleanup(&container).await } else { Ok(()) }
+        if number == libc::SIGKILL {
+            self.await_cleanup(&container).await
+        } else {
+            Ok(())
+        }
     }
 
     async fn remove(&self, task: TaskId, force: bool, volumes: bool) -> Result<(), DriverError> {
         let container = self.standalone.get(task)?;
         let mut locked = self.lock_and_observe(&container).await?;
-        self.handle(&mut locked, Event::Remove { force, volumes }).await
+        self.handle(&mut locked, Event::Remove { force, volumes })
+            .await
     }
 
     async fn pause(&self, task: TaskId, is_paused: bool) -> Result<(), DriverError> {
         let container = self.standalone.get(task)?;
         let _locked = container.lock().await?;
         self.storage.pause(task, is_paused).await?;
-        self.standalone.emit_event(&container, if is_paused { "pause" } else { "unpause" }, &[]);
+        self.standalone
+            .emit_event(&container, if is_paused { "pause" } else { "unpause" }, &[]);
         Ok(())
     }
 
@@ -112,7 +129,10 @@ impl ContainerManager for EmbeddedDriver {
         let set = async |to: CgroupLimits, from: CgroupLimits| {
             let group = before.cgroup.clone();
             let runs = locked.processes.is_some();
-            blocking("failed to change the limits", move || if runs { to.set(&from, &group) } else { Ok(()) }).await
+            blocking("failed to change the limits", move || {
+                if runs { to.set(&from, &group) } else { Ok(()) }
+            })
+            .await
         };
         let changed = async {
             set(new, old).await?;
@@ -133,15 +153,28 @@ impl ContainerManager for EmbeddedDriver {
     }
 
     async fn rename(&self, task: TaskId, name: &str) -> Result<(), DriverError> {
-        self.rename_container(&*self.standalone.get(task)?, name).await
+        self.rename_container(&*self.standalone.get(task)?, name)
+            .await
     }
 
-    fn wait(&self, task: TaskId, condition: WaitCondition) -> Result<BoxFuture<'static, Exit>, DriverError> {
+    fn wait(
+        &self,
+        task: TaskId,
+        condition: WaitCondition,
+    ) -> Result<BoxFuture<'static, Exit>, DriverError> {
         let mut machine = self.standalone.get(task)?.machine.subscribe();
         let before = machine.borrow().clone();
         let wait = async move {
-            let met = machine.wait_for(|machine| machine.meets(condition, &before)).await;
-            met.map_or_else(|_| Exit { code: -1, error: CLOSING.to_owned() }, |machine| machine.last_exit.clone())
+            let met = machine
+                .wait_for(|machine| machine.meets(condition, &before))
+                .await;
+            met.map_or_else(
+                |_| Exit {
+                    code: -1,
+                    error: CLOSING.to_owned(),
+                },
+                |machine| machine.last_exit.clone(),
+            )
         };
         Ok(wait.boxed())
     }
@@ -159,7 +192,9 @@ impl ContainerManager for EmbeddedDriver {
             let attached = self.storage.attach(task, options).await?;
             return Ok(std::future::ready(Some(attached)).boxed());
         }
-        locked.pending_attaches.retain(|(_, client)| !client.is_closed());
+        locked
+            .pending_attaches
+            .retain(|(_, client)| !client.is_closed());
         if locked.pending_attaches.len() >= PENDING_ATTACHES_MAX {
             return Err(DriverError::Refused(format!(
                 "failed to attach: {PENDING_ATTACHES_MAX} clients are already waiting for the container to start"
@@ -170,15 +205,24 @@ impl ContainerManager for EmbeddedDriver {
         Ok(async move { attach::read_reply(socket.await.ok()?).await.ok() }.boxed())
     }
 
-    async fn update_networks(&self, task: TaskId, change: NetworkChange) -> Result<(), DriverError> {
-        self.change_networks(&*self.standalone.get(task)?, change).await
+    async fn update_networks(
+        &self,
+        task: TaskId,
+        change: NetworkChange,
+    ) -> Result<(), DriverError> {
+        self.change_networks(&*self.standalone.get(task)?, change)
+            .await
     }
 
     fn networks(&self) -> Vec<LocalNetwork> {
         self.standalone.networks.all()
     }
 
-    async fn create_network(&self, request: NetworkRequest, taken: Vec<Subnet>) -> Result<ObjectId, DriverError> {
+    async fn create_network(
+        &self,
+        request: NetworkRequest,
+        taken: Vec<Subnet>,
+    ) -> Result<ObjectId, DriverError> {
         self.add_network(request, taken).await
     }
 
@@ -198,7 +242,9 @@ impl EmbeddedDriver {
     /// Waits until a container that has exited has released its ports.
     async fn await_cleanup(&self, container: &Container) -> Result<(), DriverError> {
         // A container that was removed meanwhile has released them.
-        let Ok(mut locked) = container.lock().await else { return Ok(()) };
+        let Ok(mut locked) = container.lock().await else {
+            return Ok(());
+        };
         self.observe(&mut locked).await
     }
 }

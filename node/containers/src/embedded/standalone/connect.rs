@@ -30,18 +30,25 @@ impl EmbeddedDriver {
         change: NetworkChange,
     ) -> Result<(), DriverError> {
         let locked = self.lock_and_observe(container).await?;
-        let pid = locked.processes.as_ref().map(|processes| processes.container.pid);
+        let pid = locked
+            .processes
+            .as_ref()
+            .map(|processes| processes.container.pid);
         let bundle = container.bundle();
         if bundle.plan.network != NodeNetwork::Bridge {
             let mode = bundle.plan.network.name();
-            return Err(DriverError::Invalid(format!("a container in the network {mode} cannot be in another one")));
+            return Err(DriverError::Invalid(format!(
+                "a container in the network {mode} cannot be in another one"
+            )));
         }
         match change {
             NetworkChange::Connect(joined) => self.join(container, *joined, pid).await,
             NetworkChange::Disconnect(network) => self.leave(container, network, pid).await,
             NetworkChange::Bridge(_) if pid.is_some() => {
-                let text =
-                    format!("stop the container {} before it joins or leaves the network bridge", bundle.plan.name);
+                let text = format!(
+                    "stop the container {} before it joins or leaves the network bridge",
+                    bundle.plan.name
+                );
                 Err(DriverError::Refused(text))
             }
             NetworkChange::Bridge(has_bridge) => {
@@ -63,11 +70,16 @@ impl EmbeddedDriver {
         let before = container.bundle();
         let network = attachment.network;
         if endpoints(&before).any(|(existing, _)| existing.network == network) {
-            let text = format!("endpoint with name {} already exists in network {}", before.plan.name, attachment.name);
+            let text = format!(
+                "endpoint with name {} already exists in network {}",
+                before.plan.name, attachment.name
+            );
             return Err(DriverError::Refused(text));
         }
         if before.plan.attachments.len() >= NETWORKS_MAX {
-            return Err(DriverError::Invalid(format!("a container can be in {NETWORKS_MAX} networks at most")));
+            return Err(DriverError::Invalid(format!(
+                "a container can be in {NETWORKS_MAX} networks at most"
+            )));
         }
         let guard = self.standalone.allocation_lock.lock().await;
         if pid.is_some() {
@@ -77,7 +89,9 @@ impl EmbeddedDriver {
         let event = network_event(&before, (&attachment, &endpoint), "connect");
         let add = |bundle: &mut Bundle, record: &mut StandaloneRecord| {
             // An attachment to a local network of the same name is stale: that network was removed.
-            retain(bundle, record, |existing, membership| !membership.is_local || existing.name != attachment.name);
+            retain(bundle, record, |existing, membership| {
+                !membership.is_local || existing.name != attachment.name
+            });
             bundle.plan.attachments.push(attachment);
             record.endpoints.push(endpoint);
             update_routing(bundle, record);
@@ -94,21 +108,43 @@ impl EmbeddedDriver {
         Ok(())
     }
 
-    async fn leave(&self, container: &Container, network: ObjectId, pid: Option<u32>) -> Result<(), DriverError> {
+    async fn leave(
+        &self,
+        container: &Container,
+        network: ObjectId,
+        pid: Option<u32>,
+    ) -> Result<(), DriverError> {
         let before = container.bundle();
-        let Some(detached) = endpoints(&before).find(|(attachment, _)| attachment.network == network) else {
-            let text = format!("container {} is not connected to the network {network}", before.container_id);
+        let Some(detached) =
+            endpoints(&before).find(|(attachment, _)| attachment.network == network)
+        else {
+            let text = format!(
+                "container {} is not connected to the network {network}",
+                before.container_id
+            );
             return Err(DriverError::Refused(text));
         };
         container
-            .update_bundle(|bundle, record| retain(bundle, record, |attachment, _| attachment.network != network))
+            .update_bundle(|bundle, record| {
+                retain(bundle, record, |attachment, _| {
+                    attachment.network != network
+                })
+            })
             .await?;
-        let rewired = self.apply_networks(container, pid, Some(detached.0.clone())).await;
+        let rewired = self
+            .apply_networks(container, pid, Some(detached.0.clone()))
+            .await;
         self.standalone.publish();
-        self.standalone.emit(network_event(&before, detached, "disconnect"));
+        self.standalone
+            .emit(network_event(&before, detached, "disconnect"));
         // A container without networks loses the router's DNS server, so the daemon starts another one.
         if let RunState::Running(state) = container.run_state()?
-            && let Err(error) = dns::serve(&container.directory, &container.bundle(), state.supervisor.pid).await
+            && let Err(error) = dns::serve(
+                &container.directory,
+                &container.bundle(),
+                state.supervisor.pid,
+            )
+            .await
         {
             tracing::warn!(container = before.plan.name, %error, "failed to start the DNS server of a container");
         }
@@ -126,7 +162,11 @@ impl EmbeddedDriver {
         let bundle = container.bundle();
         let attachments = bundle.interfaces();
         let egress = self.network.egress_of(&bundle);
-        let rewired = self.config.overlay.rewire(bundle.plan.task, pid, attachments, detached, egress).await;
+        let rewired = self
+            .config
+            .overlay
+            .rewire(bundle.plan.task, pid, attachments, detached, egress)
+            .await;
         rewired
             .and_then(|()| etc_files::write(&container.directory.0, &bundle))
             .map_err(failed("failed to change the container's networks"))
@@ -138,10 +178,25 @@ fn network_event(
     (attachment, endpoint): (&Attachment, &Endpoint),
     action: &'static str,
 ) -> LocalEvent {
-    let driver = if endpoint.is_local { "bridge" } else { "overlay" };
-    let attributes = [("container", &*bundle.container_id), ("name", &attachment.name), ("type", driver)];
-    let attributes = attributes.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-    LocalEvent { kind: "network", action, id: attachment.network.to_string(), attributes }
+    let driver = if endpoint.is_local {
+        "bridge"
+    } else {
+        "overlay"
+    };
+    let attributes = [
+        ("container", &*bundle.container_id),
+        ("name", &attachment.name),
+        ("type", driver),
+    ];
+    let attributes = attributes
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .into();
+    LocalEvent {
+        kind: "network",
+        action,
+        id: attachment.network.to_string(),
+        attributes,
+    }
 }
 
 #[async_trait]
@@ -149,13 +204,18 @@ impl StandaloneContainers for EmbeddedDriver {
     async fn standalone(&self) -> Result<BTreeMap<TaskId, Standalone>, DriverError> {
         let found = self.standalone.all().into_iter().filter_map(|container| {
             let bundle = container.bundle();
-            Some((bundle.plan.task, cluster_view(&bundle, container.is_running())?))
+            Some((
+                bundle.plan.task,
+                cluster_view(&bundle, container.is_running())?,
+            ))
         });
         Ok(found.collect())
     }
 
     fn changes(&self) -> BoxStream<'static, ()> {
-        let next = async |mut changed: tokio::sync::watch::Receiver<()>| Some((changed.changed().await.ok()?, changed));
+        let next = async |mut changed: tokio::sync::watch::Receiver<()>| {
+            Some((changed.changed().await.ok()?, changed))
+        };
         stream::unfold(self.standalone.changed.subscribe(), next).boxed()
     }
 

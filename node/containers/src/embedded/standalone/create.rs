@@ -29,14 +29,16 @@ impl EmbeddedDriver {
     pub(super) async fn create_container(&self, new: NewContainer) -> Result<(), DriverError> {
         let hooks = self.standalone.hooks()?;
         if !self.config.overlay.has_router_egress() {
-            let text = "standalone containers need a finished upgrade: run 'shoal upgrade finish' first";
+            let text =
+                "standalone containers need a finished upgrade: run 'shoal upgrade finish' first";
             return Err(DriverError::Refused(text.to_owned()));
         }
         let _admission = self.standalone.admit(&new.spec.mounts).await?;
         let _guard = self.standalone.allocation_lock.lock().await;
         if self.standalone.containers.lock().len() >= CONTAINERS_MAX {
-            let text =
-                format!("this node is at its limit of {CONTAINERS_MAX} containers; run 'docker container prune'");
+            let text = format!(
+                "this node is at its limit of {CONTAINERS_MAX} containers; run 'docker container prune'"
+            );
             return Err(DriverError::Refused(text));
         }
         self.check_name(&new.name)?;
@@ -44,28 +46,58 @@ impl EmbeddedDriver {
         let (mut plan, mut record) = self.build_plan(new)?;
         replace_docker_socket(hooks.socket.as_deref(), &mut plan.spec.mounts);
         let guard = self.storage.usage_lock.lock().await;
-        let mut bundle = Bundle { container_id: id, ..self.resolve(&plan)? };
+        let mut bundle = Bundle {
+            container_id: id,
+            ..self.resolve(&plan)?
+        };
         let directory = BundleDir(self.storage.containers.join(plan.task.to_string()));
         record.anonymous = name_anonymous_volumes(&mut bundle.plan.spec.mounts);
-        bundle.volumes = volumes::resolve(&bundle.plan.spec.mounts, &self.config.data_dir, &directory.0);
+        bundle.volumes = volumes::resolve(
+            &bundle.plan.spec.mounts,
+            &self.config.data_dir,
+            &directory.0,
+        );
         update_routing(&mut bundle, &record);
         bundle.standalone = Some(record);
         let containers = self.storage.containers.clone();
         let stored = bundle.clone();
-        let store = move || create_volumes(&stored).and_then(|()| bundle::store(&containers, &stored));
-        blocking("failed to create container", store).await.map_err(|error| error.or_full(&self.config.data_dir))?;
+        let store =
+            move || create_volumes(&stored).and_then(|()| bundle::store(&containers, &stored));
+        blocking("failed to create container", store)
+            .await
+            .map_err(|error| error.or_full(&self.config.data_dir))?;
         drop(guard);
         let container = Container::new(directory, bundle, &RunState::Created);
-        self.standalone.containers.lock().insert(plan.task, container.clone());
+        self.standalone
+            .containers
+            .lock()
+            .insert(plan.task, container.clone());
         self.standalone.publish();
         self.standalone.emit_event(&container, "create", &[]);
         Ok(())
     }
 
-    fn build_plan(&self, new: NewContainer) -> Result<(ContainerPlan, StandaloneRecord), DriverError> {
-        let NewContainer { id, name, mut spec, network, stop_grace, log_driver, limits, settings, endpoints } = new;
-        let task = id.get(..32).and_then(|digits| u128::from_str_radix(digits, 16).ok()).map(TaskId);
-        let task = task.ok_or_else(|| DriverError::Invalid(format!("invalid container ID: {id}")))?;
+    fn build_plan(
+        &self,
+        new: NewContainer,
+    ) -> Result<(ContainerPlan, StandaloneRecord), DriverError> {
+        let NewContainer {
+            id,
+            name,
+            mut spec,
+            network,
+            stop_grace,
+            log_driver,
+            limits,
+            settings,
+            endpoints,
+        } = new;
+        let task = id
+            .get(..32)
+            .and_then(|digits| u128::from_str_radix(digits, 16).ok())
+            .map(TaskId);
+        let task =
+            task.ok_or_else(|| DriverError::Invalid(format!("invalid container ID: {id}")))?;
         if spec.hostname.is_empty() && network != NodeNetwork::Host {
             spec.hostname = id.chars().take(SHORT_ID_LENGTH).collect();
         }
@@ -88,13 +120,25 @@ impl EmbeddedDriver {
             attachments,
             is_isolated: false,
         };
-        Ok((plan, StandaloneRecord { settings, endpoints, created: wall_now(), ..StandaloneRecord::default() }))
+        Ok((
+            plan,
+            StandaloneRecord {
+                settings,
+                endpoints,
+                created: wall_now(),
+                ..StandaloneRecord::default()
+            },
+        ))
     }
 
     /// Fails if a container has this name. The message is Docker's, because Compose matches it.
     fn check_name(&self, name: &str) -> Result<(), DriverError> {
-        let Some(other) =
-            self.standalone.all().iter().map(|container| container.bundle()).find(|other| other.plan.name == name)
+        let Some(other) = self
+            .standalone
+            .all()
+            .iter()
+            .map(|container| container.bundle())
+            .find(|other| other.plan.name == name)
         else {
             return Ok(());
         };
@@ -105,23 +149,39 @@ impl EmbeddedDriver {
         )))
     }
 
-    pub(super) async fn rename_container(&self, container: &Container, name: &str) -> Result<(), DriverError> {
+    pub(super) async fn rename_container(
+        &self,
+        container: &Container,
+        name: &str,
+    ) -> Result<(), DriverError> {
         let _locked = container.lock().await?;
         let _guard = self.standalone.allocation_lock.lock().await;
         self.check_name(name)?;
         let before = format!("/{}", container.bundle().plan.name);
-        container.update_bundle(|bundle, _| name.clone_into(&mut bundle.plan.name)).await?;
+        container
+            .update_bundle(|bundle, _| name.clone_into(&mut bundle.plan.name))
+            .await?;
         self.standalone.publish();
-        self.standalone.emit_event(container, "rename", &[("oldName", before)]);
+        self.standalone
+            .emit_event(container, "rename", &[("oldName", before)]);
         Ok(())
     }
 
     /// Removes a container that does not run. The caller holds its lock.
-    pub(super) async fn destroy(&self, container: &Container, with_volumes: bool) -> Result<(), DriverError> {
+    pub(super) async fn destroy(
+        &self,
+        container: &Container,
+        with_volumes: bool,
+    ) -> Result<(), DriverError> {
         remove_container(&container.directory, &self.network, &self.pending_deletes).await?;
-        self.standalone.containers.lock().remove(&container.bundle().plan.task);
+        self.standalone
+            .containers
+            .lock()
+            .remove(&container.bundle().plan.task);
         self.standalone.publish();
-        self.storage.remove_anonymous_volumes(&container.record(), with_volumes).await;
+        self.storage
+            .remove_anonymous_volumes(&container.record(), with_volumes)
+            .await;
         self.standalone.emit_event(container, "destroy", &[]);
         container.report(Event::Destroyed);
         container.wake_watcher.notify_one();
@@ -134,19 +194,35 @@ impl EmbeddedDriver {
 fn name_anonymous_volumes(mounts: &mut [Mount]) -> Vec<String> {
     let name = |mount: &mut Mount| {
         mount.source = hex::encode(rand::random::<[u8; 32]>());
-        mount.volume_options.get_or_insert_default().labels.insert(LABEL_ANONYMOUS.to_owned(), String::new());
+        mount
+            .volume_options
+            .get_or_insert_default()
+            .labels
+            .insert(LABEL_ANONYMOUS.to_owned(), String::new());
         mount.source.clone()
     };
-    mounts.iter_mut().filter(|mount| mount.kind == MountKind::Volume && mount.source.is_empty()).map(name).collect()
+    mounts
+        .iter_mut()
+        .filter(|mount| mount.kind == MountKind::Volume && mount.source.is_empty())
+        .map(name)
+        .collect()
 }
 
 fn create_volumes(bundle: &Bundle) -> std::io::Result<()> {
     for mount in &bundle.plan.spec.mounts {
         // Existing volumes are skipped: a container holds their lock while it fills or mounts them.
-        let is_missing = |volume: &&VolumeDir| matches!(volume.0.join(volumes::RECORD).try_exists(), Ok(false));
-        let Some(volume) = bundle.volumes.get(&mount.target).filter(is_missing) else { continue };
+        let is_missing =
+            |volume: &&VolumeDir| matches!(volume.0.join(volumes::RECORD).try_exists(), Ok(false));
+        let Some(volume) = bundle.volumes.get(&mount.target).filter(is_missing) else {
+            continue;
+        };
         let options = mount.volume_options.clone().unwrap_or_default();
-        volume.provide(&options.labels, &options.driver_config.map_or_else(BTreeMap::new, |driver| driver.options))?;
+        volume.provide(
+            &options.labels,
+            &options
+                .driver_config
+                .map_or_else(BTreeMap::new, |driver| driver.options),
+        )?;
     }
     Ok(())
 }

@@ -17,7 +17,12 @@ pub(super) const SHORT_ID_LENGTH: usize = 12;
 
 /// Returns a container's network attachments, each with its endpoint settings.
 pub(super) fn endpoints(bundle: &Bundle) -> impl Iterator<Item = (&Attachment, &Endpoint)> {
-    bundle.plan.attachments.iter().zip(bundle.standalone.iter().flat_map(|record| &record.endpoints))
+    bundle.plan.attachments.iter().zip(
+        bundle
+            .standalone
+            .iter()
+            .flat_map(|record| &record.endpoints),
+    )
 }
 
 /// Removes the attachments for which `keep` returns false.
@@ -26,24 +31,38 @@ pub(super) fn retain(
     record: &mut StandaloneRecord,
     keep: impl Fn(&Attachment, &Endpoint) -> bool,
 ) {
-    let both = bundle.plan.attachments.drain(..).zip(record.endpoints.drain(..));
-    (bundle.plan.attachments, record.endpoints) =
-        both.filter(|(attachment, endpoint)| keep(attachment, endpoint)).unzip();
+    let both = bundle
+        .plan
+        .attachments
+        .drain(..)
+        .zip(record.endpoints.drain(..));
+    (bundle.plan.attachments, record.endpoints) = both
+        .filter(|(attachment, endpoint)| keep(attachment, endpoint))
+        .unzip();
     update_routing(bundle, record);
 }
 
 /// Derives from a container's networks whether it is behind the router, and whether it is isolated.
 pub(super) fn update_routing(bundle: &mut Bundle, record: &StandaloneRecord) {
-    bundle.is_behind_router = bundle.plan.network == NodeNetwork::Bridge && !record.settings.has_bridge;
-    bundle.plan.is_isolated =
-        bundle.is_behind_router && bundle.plan.attachments.iter().all(|attachment| attachment.is_internal);
+    bundle.is_behind_router =
+        bundle.plan.network == NodeNetwork::Bridge && !record.settings.has_bridge;
+    bundle.plan.is_isolated = bundle.is_behind_router
+        && bundle
+            .plan
+            .attachments
+            .iter()
+            .all(|attachment| attachment.is_internal);
 }
 
 /// Returns the lowest interface number that the container does not use.
 pub(super) fn free_interface(bundle: &Bundle) -> usize {
-    let used: BTreeSet<usize> = endpoints(bundle).map(|(_, endpoint)| endpoint.interface).collect();
+    let used: BTreeSet<usize> = endpoints(bundle)
+        .map(|(_, endpoint)| endpoint.interface)
+        .collect();
     let first = usize::from(!bundle.is_behind_router);
-    (first..=first + used.len()).find(|number| !used.contains(number)).unwrap_or(first)
+    (first..=first + used.len())
+        .find(|number| !used.contains(number))
+        .unwrap_or(first)
 }
 
 /// Assigns an address in a local network: the static one if the user set it, else the container's previous one, else
@@ -56,14 +75,24 @@ pub(super) fn assign_address(
     others: &[(Arc<Bundle>, bool)],
 ) -> Result<Attachment, DriverError> {
     let by_id = networks.iter().find(|network| network.id == before.network);
-    let network = by_id.or_else(|| networks.iter().find(|network| network.request.name == before.name));
+    let network = by_id.or_else(|| {
+        networks
+            .iter()
+            .find(|network| network.request.name == before.name)
+    });
     let name = &before.name;
-    let gone = || DriverError::Invalid(format!("network {name} not found: create it, or disconnect the container"));
+    let gone = || {
+        DriverError::Invalid(format!(
+            "network {name} not found: create it, or disconnect the container"
+        ))
+    };
     let network = network.ok_or_else(gone)?;
     let mut used = BTreeSet::from([network.block.gateway]);
     let mut reserved = BTreeSet::new();
     for (other, is_running) in others {
-        for (attachment, endpoint) in endpoints(other).filter(|(attachment, _)| attachment.network == network.id) {
+        for (attachment, endpoint) in
+            endpoints(other).filter(|(attachment, _)| attachment.network == network.id)
+        {
             used.extend(is_running.then_some(attachment.address));
             reserved.extend(endpoint.chosen);
         }
@@ -76,13 +105,23 @@ pub(super) fn assign_address(
     };
     let range = network.block.range.unwrap_or(subnet);
     let all = (range.host(0).to_bits()..=range.host(u32::MAX).to_bits()).map(Ipv4Addr::from_bits);
-    let mut candidates = std::iter::once(before.address).chain(all).filter(|address| !reserved.contains(address));
+    let mut candidates = std::iter::once(before.address)
+        .chain(all)
+        .filter(|address| !reserved.contains(address));
     let address = match endpoint.chosen {
-        Some(chosen) => Some(chosen).filter(is_free).ok_or_else(|| format!("address {chosen} is not free")),
-        None => candidates.find(is_free).ok_or_else(|| "no address is free".to_owned()),
+        Some(chosen) => Some(chosen)
+            .filter(is_free)
+            .ok_or_else(|| format!("address {chosen} is not free")),
+        None => candidates
+            .find(is_free)
+            .ok_or_else(|| "no address is free".to_owned()),
     };
-    let address = address.map_err(|why| DriverError::Refused(format!("{why} in network {name} ({subnet})")))?;
-    Ok(Attachment { address, ..network.attachment() })
+    let address = address
+        .map_err(|why| DriverError::Refused(format!("{why} in network {name} ({subnet})")))?;
+    Ok(Attachment {
+        address,
+        ..network.attachment()
+    })
 }
 
 /// Returns the DNS names of a container in a network, beginning with the container's name.
@@ -100,34 +139,62 @@ fn dns_names(bundle: &Bundle, endpoint: &Endpoint) -> Vec<String> {
 /// Returns a container's upstream DNS servers; `None` means those of the host.
 fn dns_servers(bundle: &Bundle) -> Option<Vec<String>> {
     let servers = &bundle.plan.spec.dns.nameservers;
-    if bundle.plan.is_isolated { Some(Vec::new()) } else { Some(servers.clone()).filter(|servers| !servers.is_empty()) }
+    if bundle.plan.is_isolated {
+        Some(Vec::new())
+    } else {
+        Some(servers.clone()).filter(|servers| !servers.is_empty())
+    }
 }
 
 /// Returns the plan for the local networks of the containers that run.
 pub(super) fn local_plan(running: &[Arc<Bundle>]) -> Plan {
     let mut plan = Plan::default();
-    let local = || running.iter().flat_map(|bundle| endpoints(bundle).map(move |endpoint| (bundle, endpoint)));
+    let local = || {
+        running
+            .iter()
+            .flat_map(|bundle| endpoints(bundle).map(move |endpoint| (bundle, endpoint)))
+    };
     let local = || local().filter(|(_, (_, endpoint))| endpoint.is_local);
     for (bundle, (attachment, endpoint)) in local() {
-        let network = plan.networks.entry(attachment.network).or_insert_with(|| PlannedNetwork {
-            is_internal: attachment.is_internal,
-            ipv6: attachment.ipv6,
-            mtu: attachment.mtu,
-            ..PlannedNetwork::new(attachment.name.clone(), attachment.subnet, attachment.gateway)
-        });
-        network.local_containers.insert(attachment.address, bundle.plan.task);
-        network.tasks.insert(attachment.address, bundle.plan.name.clone());
+        let network = plan
+            .networks
+            .entry(attachment.network)
+            .or_insert_with(|| PlannedNetwork {
+                is_internal: attachment.is_internal,
+                ipv6: attachment.ipv6,
+                mtu: attachment.mtu,
+                ..PlannedNetwork::new(
+                    attachment.name.clone(),
+                    attachment.subnet,
+                    attachment.gateway,
+                )
+            });
+        network
+            .local_containers
+            .insert(attachment.address, bundle.plan.task);
+        network
+            .tasks
+            .insert(attachment.address, bundle.plan.name.clone());
         for name in dns_names(bundle, endpoint) {
-            network.names.entry(name.to_ascii_lowercase()).or_default().insert(attachment.address);
+            network
+                .names
+                .entry(name.to_ascii_lowercase())
+                .or_default()
+                .insert(attachment.address);
         }
-        plan.servers.extend(dns_servers(bundle).map(|servers| (bundle.plan.task, servers)));
+        plan.servers
+            .extend(dns_servers(bundle).map(|servers| (bundle.plan.task, servers)));
     }
     // A link's alias resolves in the whole network, unless a container has that name.
     for (_, (attachment, endpoint)) in local() {
-        let Some(network) = plan.networks.get_mut(&attachment.network) else { continue };
+        let Some(network) = plan.networks.get_mut(&attachment.network) else {
+            continue;
+        };
         for (alias, target) in &endpoint.links {
             let addresses = network.names.get(&target.to_ascii_lowercase()).cloned();
-            network.hosts.extend(addresses.map(|addresses| (alias.to_ascii_lowercase(), addresses)));
+            network
+                .hosts
+                .extend(addresses.map(|addresses| (alias.to_ascii_lowercase(), addresses)));
         }
     }
     plan
@@ -136,11 +203,27 @@ pub(super) fn local_plan(running: &[Arc<Bundle>]) -> Plan {
 /// Returns a container's addresses and names in overlay networks; `None` if it is in none.
 pub(super) fn cluster_view(bundle: &Bundle, is_running: bool) -> Option<Standalone> {
     let convert = |(attachment, endpoint): (&Attachment, &Endpoint)| {
-        let names = if is_running { dns_names(bundle, endpoint) } else { Vec::new() };
-        (attachment.network, StandaloneEndpoint { address: attachment.address, names })
+        let names = if is_running {
+            dns_names(bundle, endpoint)
+        } else {
+            Vec::new()
+        };
+        (
+            attachment.network,
+            StandaloneEndpoint {
+                address: attachment.address,
+                names,
+            },
+        )
     };
-    let places: BTreeMap<_, _> = endpoints(bundle).filter(|(_, endpoint)| !endpoint.is_local).map(convert).collect();
-    (!places.is_empty()).then(|| Standalone { endpoints: places, servers: dns_servers(bundle) })
+    let places: BTreeMap<_, _> = endpoints(bundle)
+        .filter(|(_, endpoint)| !endpoint.is_local)
+        .map(convert)
+        .collect();
+    (!places.is_empty()).then(|| Standalone {
+        endpoints: places,
+        servers: dns_servers(bundle),
+    })
 }
 
 #[cfg(test)]
@@ -152,8 +235,16 @@ mod tests {
     use super::*;
 
     fn network(id: u128, subnet: &str) -> LocalNetwork {
-        let request = NetworkRequest { name: "shop".to_owned(), ..NetworkRequest::default() };
-        LocalNetwork { id: ObjectId(id), request, block: Block::new(subnet.parse().unwrap()), created: WallTime(0) }
+        let request = NetworkRequest {
+            name: "shop".to_owned(),
+            ..NetworkRequest::default()
+        };
+        LocalNetwork {
+            id: ObjectId(id),
+            request,
+            block: Block::new(subnet.parse().unwrap()),
+            created: WallTime(0),
+        }
     }
 
     fn at(host: u8) -> Ipv4Addr {
@@ -164,14 +255,29 @@ mod tests {
         let mut bundle = Bundle::for_test(Default::default());
         bundle.plan.task = TaskId(task);
         bundle.plan.name = format!("C{task}");
-        bundle.plan.attachments = vec![Attachment { address: at(host), ..network(1, "172.18.0.0/29").attachment() }];
-        let endpoints = vec![Endpoint { is_local: true, ..endpoint }];
-        Arc::new(Bundle { standalone: Some(StandaloneRecord { endpoints, ..StandaloneRecord::default() }), ..bundle })
+        bundle.plan.attachments = vec![Attachment {
+            address: at(host),
+            ..network(1, "172.18.0.0/29").attachment()
+        }];
+        let endpoints = vec![Endpoint {
+            is_local: true,
+            ..endpoint
+        }];
+        Arc::new(Bundle {
+            standalone: Some(StandaloneRecord {
+                endpoints,
+                ..StandaloneRecord::default()
+            }),
+            ..bundle
+        })
     }
 
     #[test]
     fn addresses_go_to_running_containers_and_stay_free_for_those_that_chose_them() {
-        let chose = |host| Endpoint { chosen: Some(at(host)), ..Endpoint::default() };
+        let chose = |host| Endpoint {
+            chosen: Some(at(host)),
+            ..Endpoint::default()
+        };
         let others = [
             (member(1, 2, Endpoint::default()), true),
             (member(2, 3, chose(3)), false),
@@ -179,33 +285,81 @@ mod tests {
         ];
         let networks = [network(1, "172.18.0.0/29")];
         let assign = |last, endpoint: &Endpoint, networks: &[LocalNetwork]| {
-            let before = Attachment { address: at(last), ..network(1, "172.18.0.0/29").attachment() };
+            let before = Attachment {
+                address: at(last),
+                ..network(1, "172.18.0.0/29").attachment()
+            };
             assign_address((&before, endpoint), networks, &others)
                 .map(|attachment| attachment.address)
                 .map_err(|error| error.to_string())
         };
         assert_eq!(assign(0, &Endpoint::default(), &networks), Ok(at(4)));
-        assert_eq!(assign(6, &Endpoint::default(), &networks), Ok(at(6)), "its last address");
-        assert_eq!(assign(2, &Endpoint::default(), &networks), Ok(at(4)), "another one has its last address");
-        assert_eq!(assign(0, &chose(3), &networks), Ok(at(3)), "its predecessor does not run");
+        assert_eq!(
+            assign(6, &Endpoint::default(), &networks),
+            Ok(at(6)),
+            "its last address"
+        );
+        assert_eq!(
+            assign(2, &Endpoint::default(), &networks),
+            Ok(at(4)),
+            "another one has its last address"
+        );
+        assert_eq!(
+            assign(0, &chose(3), &networks),
+            Ok(at(3)),
+            "its predecessor does not run"
+        );
         for host in [0, 1, 2, 7, 8] {
-            assert!(assign(0, &chose(host), &networks).unwrap_err().contains("is not free in network shop"), "{host}");
+            assert!(
+                assign(0, &chose(host), &networks)
+                    .unwrap_err()
+                    .contains("is not free in network shop"),
+                "{host}"
+            );
         }
-        assert!(assign(0, &Endpoint::default(), &[network(1, "172.18.0.0/30")]).unwrap_err().contains("no address"));
-        assert_eq!(assign(6, &Endpoint::default(), &[network(2, "10.9.0.0/24")]), Ok([10, 9, 0, 2].into()));
-        assert!(assign(6, &Endpoint::default(), &[]).unwrap_err().starts_with("network shop not found"));
+        assert!(
+            assign(0, &Endpoint::default(), &[network(1, "172.18.0.0/30")])
+                .unwrap_err()
+                .contains("no address")
+        );
+        assert_eq!(
+            assign(6, &Endpoint::default(), &[network(2, "10.9.0.0/24")]),
+            Ok([10, 9, 0, 2].into())
+        );
+        assert!(
+            assign(6, &Endpoint::default(), &[])
+                .unwrap_err()
+                .starts_with("network shop not found")
+        );
     }
 
     #[test]
     fn containers_find_each_other_by_name_alias_and_link() {
-        let alias = || Endpoint { aliases: vec!["db".to_owned()], ..Endpoint::default() };
-        let links = [("old", "c1"), ("db", "c3"), ("none", "c9")].map(|(a, b)| (a.to_owned(), b.to_owned())).into();
+        let alias = || Endpoint {
+            aliases: vec!["db".to_owned()],
+            ..Endpoint::default()
+        };
+        let links = [("old", "c1"), ("db", "c3"), ("none", "c9")]
+            .map(|(a, b)| (a.to_owned(), b.to_owned()))
+            .into();
         let plan = local_plan(&[
             member(1, 2, alias()),
             member(2, 3, alias()),
-            member(3, 4, Endpoint { links, ..Endpoint::default() }),
+            member(
+                3,
+                4,
+                Endpoint {
+                    links,
+                    ..Endpoint::default()
+                },
+            ),
         ]);
-        for (name, want) in [("c2", &[3][..]), ("DB", &[2, 3]), ("db.shop", &[2, 3]), ("old", &[2])] {
+        for (name, want) in [
+            ("c2", &[3][..]),
+            ("DB", &[2, 3]),
+            ("db.shop", &[2, 3]),
+            ("old", &[2]),
+        ] {
             assert_eq!(
                 plan.resolve(TaskId(3), name),
                 Lookup::Addresses(want.iter().copied().map(at).collect()),
@@ -213,6 +367,10 @@ mod tests {
             );
         }
         assert_eq!(plan.resolve(TaskId(3), "none"), Lookup::Unknown);
-        assert_eq!(plan.resolve(TaskId(4), "db"), Lookup::Unknown, "it is not in the network");
+        assert_eq!(
+            plan.resolve(TaskId(4), "db"),
+            Lookup::Unknown,
+            "it is not in the network"
+        );
     }
 }

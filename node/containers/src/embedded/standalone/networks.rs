@@ -33,8 +33,13 @@ pub(super) struct LocalNetworks {
 impl LocalNetworks {
     pub(super) fn open(data_dir: &Path) -> Result<Self, DriverError> {
         let file = data_dir.join("local-networks.json");
-        let networks = read_json(&file).map_err(failed("failed to read this node's networks"))?.unwrap_or_default();
-        Ok(Self { file, networks: Mutex::new(networks) })
+        let networks = read_json(&file)
+            .map_err(failed("failed to read this node's networks"))?
+            .unwrap_or_default();
+        Ok(Self {
+            file,
+            networks: Mutex::new(networks),
+        })
     }
 
     pub(super) fn all(&self) -> Vec<LocalNetwork> {
@@ -44,9 +49,13 @@ impl LocalNetworks {
     async fn replace(&self, networks: Vec<LocalNetwork>) -> Result<(), DriverError> {
         let file = self.file.clone();
         let stored = networks.clone();
-        let written =
-            blocking("failed to store this node's networks", move || write_json_durably(&file, &stored)).await;
-        written.map(|()| *self.networks.lock() = networks).map_err(|error| error.or_full(&self.file))
+        let written = blocking("failed to store this node's networks", move || {
+            write_json_durably(&file, &stored)
+        })
+        .await;
+        written
+            .map(|()| *self.networks.lock() = networks)
+            .map_err(|error| error.or_full(&self.file))
     }
 }
 
@@ -56,21 +65,44 @@ impl EmbeddedDriver {
         request: NetworkRequest,
         mut taken: Vec<Subnet>,
     ) -> Result<ObjectId, DriverError> {
-        let spec = NetworkSpec::local(&request).map_err(|error| DriverError::Invalid(error.to_string()))?;
+        let spec = NetworkSpec::local(&request)
+            .map_err(|error| DriverError::Invalid(error.to_string()))?;
         let _guard = self.standalone.allocation_lock.lock().await;
         let mut networks = self.standalone.networks.all();
-        if networks.iter().any(|network| network.request.name == spec.name) {
-            return Err(DriverError::Refused(format!("network with name {} already exists", spec.name)));
+        if networks
+            .iter()
+            .any(|network| network.request.name == spec.name)
+        {
+            return Err(DriverError::Refused(format!(
+                "network with name {} already exists",
+                spec.name
+            )));
         }
         if networks.len() >= NETWORKS_MAX {
-            let text = format!("this node is at its limit of {NETWORKS_MAX} networks; run 'docker network prune'");
+            let text = format!(
+                "this node is at its limit of {NETWORKS_MAX} networks; run 'docker network prune'"
+            );
             return Err(DriverError::Refused(text));
         }
-        taken.extend(networks.iter().map(|network| network.block.subnet).chain([self.network.subnet()]));
-        let host_routes =
-            self.network.used_subnets(None).await.map_err(failed("failed to list this machine's routes"))?;
-        let block = choose(spec.blocks.into_iter().next(), &taken, &host_routes).map_err(DriverError::Invalid)?;
-        let network = LocalNetwork { id: ObjectId(rand::random()), request, block, created: wall_now() };
+        taken.extend(
+            networks
+                .iter()
+                .map(|network| network.block.subnet)
+                .chain([self.network.subnet()]),
+        );
+        let host_routes = self
+            .network
+            .used_subnets(None)
+            .await
+            .map_err(failed("failed to list this machine's routes"))?;
+        let block = choose(spec.blocks.into_iter().next(), &taken, &host_routes)
+            .map_err(DriverError::Invalid)?;
+        let network = LocalNetwork {
+            id: ObjectId(rand::random()),
+            request,
+            block,
+            created: wall_now(),
+        };
         networks.push(network.clone());
         self.standalone.networks.replace(networks).await?;
         self.standalone.emit(network_event(&network, "create"));
@@ -80,7 +112,9 @@ impl EmbeddedDriver {
     pub(super) async fn delete_network(&self, id: ObjectId) -> Result<(), DriverError> {
         let _guard = self.standalone.allocation_lock.lock().await;
         let mut networks = self.standalone.networks.all();
-        let Some(network) = networks.extract_if(.., |network| network.id == id).next() else { return Ok(()) };
+        let Some(network) = networks.extract_if(.., |network| network.id == id).next() else {
+            return Ok(());
+        };
         let mut users = self.standalone.running();
         users.retain(|bundle| endpoints(bundle).any(|(attachment, _)| attachment.network == id));
         if let Some(user) = users.first() {
@@ -97,26 +131,40 @@ impl EmbeddedDriver {
 }
 
 /// Chooses the subnet of a new network. One that the user requests may overlap routes of the host.
-fn choose(wanted: Option<Block>, taken: &[Subnet], host_routes: &[Subnet]) -> Result<Block, String> {
+fn choose(
+    wanted: Option<Block>,
+    taken: &[Subnet],
+    host_routes: &[Subnet],
+) -> Result<Block, String> {
     let overlapping = |subnet: Subnet| taken.iter().find(|other| other.overlaps(subnet));
     let Some(block) = wanted else {
         let pool = Subnet::new(POOL.0, POOL.1);
         let both = [taken, host_routes].concat();
-        let found = ipam::choose(pool, None, FIRST_BLOCK, &both).filter(|found| overlapping(*found).is_none());
-        return found.map(Block::new).ok_or_else(|| format!("no subnet of {pool} is free: name one with --subnet"));
+        let found = ipam::choose(pool, None, FIRST_BLOCK, &both)
+            .filter(|found| overlapping(*found).is_none());
+        return found
+            .map(Block::new)
+            .ok_or_else(|| format!("no subnet of {pool} is free: name one with --subnet"));
     };
     match overlapping(block.subnet) {
-        Some(other) => {
-            Err(format!("invalid pool request: Pool overlaps with other one on this address space: {other}"))
-        }
+        Some(other) => Err(format!(
+            "invalid pool request: Pool overlaps with other one on this address space: {other}"
+        )),
         None => Ok(block),
     }
 }
 
 fn network_event(network: &LocalNetwork, action: &'static str) -> LocalEvent {
     let attributes = [("name", &*network.request.name), ("type", "bridge")];
-    let attributes = attributes.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-    LocalEvent { kind: "network", action, id: network.id.to_string(), attributes }
+    let attributes = attributes
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .into();
+    LocalEvent {
+        kind: "network",
+        action,
+        id: network.id.to_string(),
+        attributes,
+    }
 }
 
 #[cfg(test)]
@@ -125,17 +173,34 @@ mod tests {
 
     #[test]
     fn a_network_gets_addresses_that_no_other_has() {
-        let subnets = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect::<Vec<Subnet>>();
+        let subnets = |texts: &[&str]| {
+            texts
+                .iter()
+                .map(|text| text.parse().unwrap())
+                .collect::<Vec<Subnet>>()
+        };
         for (wanted, taken, host_routes, want) in [
             (None, &[][..], &[][..], Some("172.18.0.0/24")),
-            (None, &["172.18.0.0/24"], &["172.18.1.0/24"], Some("172.18.2.0/24")),
+            (
+                None,
+                &["172.18.0.0/24"],
+                &["172.18.1.0/24"],
+                Some("172.18.2.0/24"),
+            ),
             (None, &[], &["128.0.0.0/1"], Some("172.18.0.0/24")),
             (None, &["172.0.0.0/8"], &[], None),
-            (Some("192.168.1.0/24"), &[], &["192.168.1.0/24"], Some("192.168.1.0/24")),
+            (
+                Some("192.168.1.0/24"),
+                &[],
+                &["192.168.1.0/24"],
+                Some("192.168.1.0/24"),
+            ),
             (Some("10.0.0.0/16"), &["10.0.1.0/24"], &[], None),
         ] {
             let wanted = wanted.map(|text| Block::new(text.parse().unwrap()));
-            let got = choose(wanted, &subnets(taken), &subnets(host_routes)).ok().map(|block| block.subnet.to_string());
+            let got = choose(wanted, &subnets(taken), &subnets(host_routes))
+                .ok()
+                .map(|block| block.subnet.to_string());
             assert_eq!(got.as_deref(), want, "{taken:?} {host_routes:?}");
         }
     }

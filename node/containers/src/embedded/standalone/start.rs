@@ -31,19 +31,28 @@ impl EmbeddedDriver {
         let clients = std::mem::take(&mut *locked.pending_attaches);
         let hooks = self.standalone.hooks()?;
         let launch = async {
-            let _admission = self.standalone.admit(&container.bundle().plan.spec.mounts).await?;
+            let _admission = self
+                .standalone
+                .admit(&container.bundle().plan.spec.mounts)
+                .await?;
             self.allocate_addresses(container).await?;
             self.open_ports(container, hooks.ports.as_ref()).await?;
             let bundle = container.bundle();
             create_bind_sources(&bundle.plan)?;
-            container.directory.clear_run_files().map_err(failed("failed to start container"))?;
+            container
+                .directory
+                .clear_run_files()
+                .map_err(failed("failed to start container"))?;
             self.supervise(&container.directory, &bundle, clients).await
         };
         let launched = launch.await;
         match &launched {
             Ok(()) => self.standalone.emit_event(container, "start", &[]),
             Err(error) => {
-                let exit = Exit { code: error.start_exit_code(), error: error.to_string() };
+                let exit = Exit {
+                    code: error.start_exit_code(),
+                    error: error.to_string(),
+                };
                 locked.processes = container.run_state().ok().and_then(RunState::into_running);
                 self.handle(locked, Event::LaunchFailed(exit)).await?;
             }
@@ -56,12 +65,15 @@ impl EmbeddedDriver {
     async fn allocate_addresses(&self, container: &Container) -> Result<(), DriverError> {
         let _guard = self.standalone.allocation_lock.lock().await;
         if self.standalone.running().len() >= RUNNING_MAX {
-            let text = format!("this node is at its limit of {RUNNING_MAX} running standalone containers; stop one");
+            let text = format!(
+                "this node is at its limit of {RUNNING_MAX} running standalone containers; stop one"
+            );
             return Err(DriverError::Refused(text));
         }
         let before = container.bundle();
-        let attachments =
-            endpoints(&before).map(|endpoint| self.assign_address(container, endpoint)).collect::<Result<_, _>>()?;
+        let attachments = endpoints(&before)
+            .map(|endpoint| self.assign_address(container, endpoint))
+            .collect::<Result<_, _>>()?;
         let address = self.allocate_address()?;
         let subnet = self.network.subnet();
         let change = |bundle: &mut Bundle, record: &mut StandaloneRecord| {
@@ -71,11 +83,18 @@ impl EmbeddedDriver {
             bundle.gateway = subnet.host(AddressPool::GATEWAY);
             endpoints::update_routing(bundle, record);
             let numbers = usize::from(!bundle.is_behind_router)..;
-            record.endpoints.iter_mut().zip(numbers).for_each(|(endpoint, number)| endpoint.interface = number);
+            record
+                .endpoints
+                .iter_mut()
+                .zip(numbers)
+                .for_each(|(endpoint, number)| endpoint.interface = number);
             record.numbers.clear();
             *bundle = self.confinement.apply(bundle.clone());
         };
-        container.update_bundle(change).await.inspect_err(|_| self.release_address(address))?;
+        container
+            .update_bundle(change)
+            .await
+            .inspect_err(|_| self.release_address(address))?;
         container.report(Event::AddressesAllocated);
         self.standalone.publish();
         Ok(())
@@ -90,13 +109,23 @@ impl EmbeddedDriver {
         if !endpoint.1.is_local {
             return Ok(endpoint.0.clone());
         }
-        let others = self.standalone.all().into_iter().filter(|other| !std::ptr::eq(Arc::as_ptr(other), container));
-        let others: Vec<_> = others.map(|other| (other.bundle(), other.is_running())).collect();
+        let others = self
+            .standalone
+            .all()
+            .into_iter()
+            .filter(|other| !std::ptr::eq(Arc::as_ptr(other), container));
+        let others: Vec<_> = others
+            .map(|other| (other.bundle(), other.is_running()))
+            .collect();
         endpoints::assign_address(endpoint, &self.standalone.networks.all(), &others)
     }
 
     /// Opens all published ports of a container, or none. As with Docker, an isolated container publishes nothing.
-    async fn open_ports(&self, container: &Container, ports: &dyn HostPorts) -> Result<(), DriverError> {
+    async fn open_ports(
+        &self,
+        container: &Container,
+        ports: &dyn HostPorts,
+    ) -> Result<(), DriverError> {
         let bundle = container.bundle();
         if bundle.plan.network != NodeNetwork::Bridge || bundle.plan.is_isolated {
             return Ok(());
@@ -106,9 +135,15 @@ impl EmbeddedDriver {
             for binding in &container.record().settings.ports {
                 opened.push(open_port(ports, binding, bundle.address).await?);
             }
-            container.update_bundle(|_, record| record.numbers = opened.iter().map(|port| port.number).collect()).await
+            container
+                .update_bundle(|_, record| {
+                    record.numbers = opened.iter().map(|port| port.number).collect()
+                })
+                .await
         };
-        let Err(error) = open.await else { return Ok(()) };
+        let Err(error) = open.await else {
+            return Ok(());
+        };
         for port in opened {
             ports.remove(port).await;
         }
@@ -124,10 +159,17 @@ impl EmbeddedDriver {
                 hooks.ports.remove(port).await;
             }
         }
-        match self.network.disconnect(task).await.and(self.config.overlay.release(task).await) {
+        match self
+            .network
+            .disconnect(task)
+            .await
+            .and(self.config.overlay.release(task).await)
+        {
             Ok(()) => self.release_address(bundle.address),
             // Its address stays in use until the daemon restarts.
-            Err(error) => tracing::warn!(%task, %error, "failed to disconnect a container from its networks"),
+            Err(error) => {
+                tracing::warn!(%task, %error, "failed to disconnect a container from its networks")
+            }
         }
     }
 }
@@ -137,9 +179,16 @@ async fn open_port(
     binding: &PortRequest,
     container: Ipv4Addr,
 ) -> Result<PublishedPort, DriverError> {
-    let PortRequest { transport, target, address, numbers } = binding.clone();
+    let PortRequest {
+        transport,
+        target,
+        address,
+        numbers,
+    } = binding.clone();
     let candidates: Vec<u16> = match *numbers.start() {
-        0 => (0..PORT_ATTEMPTS).filter_map(|_| free_port(transport).ok()).collect(),
+        0 => (0..PORT_ATTEMPTS)
+            .filter_map(|_| free_port(transport).ok())
+            .collect(),
         _ => numbers.collect(),
     };
     let mut last = 0;
@@ -149,7 +198,9 @@ async fn open_port(
         last = number;
         reason = "port is already allocated".to_owned();
         if ports.add(port, address, (container, target).into()) {
-            let Err(error) = ports.opened(port).await else { return Ok(port) };
+            let Err(error) = ports.opened(port).await else {
+                return Ok(port);
+            };
             ports.remove(port).await;
             reason = error.to_lowercase();
         }

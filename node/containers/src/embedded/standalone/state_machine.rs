@@ -137,9 +137,13 @@ pub(super) fn step(machine: &mut Machine, record: &StandaloneRecord, event: Even
         Event::DaemonStarted { has_run: true } if starts_with_daemon(record) => {
             return vec![Action::StoreStopped(false)];
         }
-        Event::Start if machine.state != State::Running => return vec![Action::StoreStarted, Action::Launch],
+        Event::Start if machine.state != State::Running => {
+            return vec![Action::StoreStarted, Action::Launch];
+        }
         // Nothing is stored unless the policy needs it, so that a full disk does not prevent the stop.
-        Event::Stop if record.restarts_after(KILLED_CODE) => return vec![Action::StoreStopped(true)],
+        Event::Stop if record.restarts_after(KILLED_CODE) => {
+            return vec![Action::StoreStopped(true)];
+        }
         Event::DaemonStarted { .. } | Event::Start | Event::Stop => {}
         Event::Remove { force, volumes } => return remove(&machine.state, record, force, volumes),
         Event::RestartBegan => machine.pending_restarts += 1,
@@ -191,10 +195,21 @@ impl Machine {
     pub(super) fn new(state: State) -> Self {
         let last_exit = match &state {
             State::Exited(exit) => exit.clone(),
-            State::Created | State::Running | State::Removed => Exit { code: 0, error: String::new() },
+            State::Created | State::Running | State::Removed => Exit {
+                code: 0,
+                error: String::new(),
+            },
         };
         let holds_addresses = state == State::Running;
-        Self { state, holds_addresses, last_exit, wait: Wait::Command, exits: 0, pending_restarts: 0, attempts: 0 }
+        Self {
+            state,
+            holds_addresses,
+            last_exit,
+            wait: Wait::Command,
+            exits: 0,
+            pending_restarts: 0,
+            attempts: 0,
+        }
     }
 
     /// Returns true if the wait of a client is over. `before` is the machine at the time of the client's request.
@@ -211,7 +226,8 @@ impl Machine {
     /// Returns true if the container counts as stopped after an update. A new restart policy applies from the next
     /// exit on, so it must not revive a container that the old one has left alone.
     pub(super) fn is_stopped_after_update(&self, record: &StandaloneRecord) -> bool {
-        record.is_stopped || matches!(&self.state, State::Exited(exit) if !record.restarts_after(exit.code))
+        record.is_stopped
+            || matches!(&self.state, State::Exited(exit) if !record.restarts_after(exit.code))
     }
 }
 
@@ -231,9 +247,16 @@ fn observe(machine: &mut Machine, state: State) -> Vec<Action> {
 
 fn remove(state: &State, record: &StandaloneRecord, force: bool, volumes: bool) -> Vec<Action> {
     match state {
-        State::Running if force => vec![Action::EmitKill, Action::Kill, Action::Observe, Action::Destroy { volumes }],
+        State::Running if force => vec![
+            Action::EmitKill,
+            Action::Kill,
+            Action::Observe,
+            Action::Destroy { volumes },
+        ],
         State::Running => vec![Action::RefuseRemoval("running")],
-        State::Exited(exit) if !force && record.restarts_after(exit.code) => vec![Action::RefuseRemoval("restarting")],
+        State::Exited(exit) if !force && record.restarts_after(exit.code) => {
+            vec![Action::RefuseRemoval("restarting")]
+        }
         State::Created | State::Exited(_) => vec![Action::Destroy { volumes }],
         State::Removed => Vec::new(),
     }
@@ -243,11 +266,17 @@ fn reconcile(machine: &mut Machine, record: &StandaloneRecord) -> Vec<Action> {
     let backoff = Wait::Backoff(exponential(BACKOFF_MIN, BACKOFF_MAX, machine.attempts));
     let (wait, actions) = match &machine.state {
         State::Running => (Wait::Exit, Vec::new()),
-        State::Created | State::Exited(_) if machine.pending_restarts > 0 => (Wait::Command, Vec::new()),
+        State::Created | State::Exited(_) if machine.pending_restarts > 0 => {
+            (Wait::Command, Vec::new())
+        }
         State::Exited(exit) if record.restarts_after(exit.code) => (backoff, Vec::new()),
         // The daemon or the host went down while the container was starting.
-        State::Created if record.was_started && record.restarts_after(KILLED_CODE) => (backoff, Vec::new()),
-        State::Exited(_) if record.settings.removes_itself => (Wait::Command, vec![Action::Destroy { volumes: true }]),
+        State::Created if record.was_started && record.restarts_after(KILLED_CODE) => {
+            (backoff, Vec::new())
+        }
+        State::Exited(_) if record.settings.removes_itself => {
+            (Wait::Command, vec![Action::Destroy { volumes: true }])
+        }
         State::Created | State::Exited(_) | State::Removed => (Wait::Command, Vec::new()),
     };
     machine.wait = wait;

@@ -36,8 +36,16 @@ impl Drop for HooksGuard {
 impl EmbeddedDriver {
     pub(super) fn watch_all(self: Arc<Self>, hooks: DaemonHooks) -> impl Future<Output = ()> {
         for bundle in self.standalone.running() {
-            for (binding, port) in bundle.standalone.iter().flat_map(|record| record.published()) {
-                hooks.ports.restore(port, binding.address, (bundle.address, binding.target).into());
+            for (binding, port) in bundle
+                .standalone
+                .iter()
+                .flat_map(|record| record.published())
+            {
+                hooks.ports.restore(
+                    port,
+                    binding.address,
+                    (bundle.address, binding.target).into(),
+                );
             }
         }
         *self.standalone.hooks.lock() = Some(Arc::new(hooks));
@@ -45,16 +53,28 @@ impl EmbeddedDriver {
         let guard = HooksGuard(self);
         async move {
             let HooksGuard(driver) = &guard;
-            driver.standalone.closed.run_until_cancelled(driver.watch_each(found)).await;
+            driver
+                .standalone
+                .closed
+                .run_until_cancelled(driver.watch_each(found))
+                .await;
         }
     }
 
     async fn watch_each(&self, found: Vec<Arc<Container>>) {
         // The other containers are not locked, so that a slow command does not delay all watchers.
-        for container in found.iter().filter(|container| starts_with_daemon(&container.record())) {
-            let Ok(mut locked) = container.lock().await else { continue };
+        for container in found
+            .iter()
+            .filter(|container| starts_with_daemon(&container.record()))
+        {
+            let Ok(mut locked) = container.lock().await else {
+                continue;
+            };
             let has_run = matches!(container.directory.state(), Ok(Some(_)));
-            if let Err(error) = self.handle(&mut locked, Event::DaemonStarted { has_run }).await {
+            if let Err(error) = self
+                .handle(&mut locked, Event::DaemonStarted { has_run })
+                .await
+            {
                 tracing::warn!(%error, "failed to apply the restart policy 'always'; the container stays stopped");
             }
         }
@@ -105,12 +125,18 @@ impl EmbeddedDriver {
         let mut result = Ok(());
         match wait {
             Wait::Exit => {
-                let processes = processes.expect("only a container that was observed running is waited for");
+                let processes =
+                    processes.expect("only a container that was observed running is waited for");
                 result = self.follow(container, &processes).await;
             }
             Wait::Backoff(delay) => {
-                if timeout(delay, container.wake_watcher.notified()).await.is_err() {
-                    return self.handle(&mut container.lock().await?, Event::BackoffElapsed).await;
+                if timeout(delay, container.wake_watcher.notified())
+                    .await
+                    .is_err()
+                {
+                    return self
+                        .handle(&mut container.lock().await?, Event::BackoffElapsed)
+                        .await;
                 }
             }
             Wait::Command => container.wake_watcher.notified().await,
@@ -130,20 +156,32 @@ impl EmbeddedDriver {
         }
         // The lock prevents a new start while the files are removed.
         let _locked = container.lock().await?;
-        let RunState::Running(state) = container.run_state()? else { return Ok(()) };
+        let RunState::Running(state) = container.run_state()? else {
+            return Ok(());
+        };
         write_limit::enforce(&container.directory, &container.bundle(), &state, limit).await
     }
 
     /// Publishes each change of a running container's health. Never returns.
     async fn emit_health_events(&self, container: &Container) {
         let task = container.bundle().plan.task;
-        let mut known = container.directory.health().ok().map(|record| record.status);
+        let mut known = container
+            .directory
+            .health()
+            .ok()
+            .map(|record| record.status);
         while let Ok(Some(report)) = self.health(task, known).await {
             known = Some(report.status);
             match report.status {
                 HealthStatus::Starting => {}
-                HealthStatus::Healthy => self.standalone.emit_event(container, "health_status: healthy", &[]),
-                HealthStatus::Unhealthy => self.standalone.emit_event(container, "health_status: unhealthy", &[]),
+                HealthStatus::Healthy => {
+                    self.standalone
+                        .emit_event(container, "health_status: healthy", &[])
+                }
+                HealthStatus::Unhealthy => {
+                    self.standalone
+                        .emit_event(container, "health_status: unhealthy", &[])
+                }
             }
         }
         pending().await

@@ -30,9 +30,15 @@ const REQUESTED_MAX: usize = 1024;
 
 #[async_trait]
 impl Images for Storage {
-    async fn remove_unused(&self, wanted: BTreeSet<String>, rules: GcPolicy) -> Result<(), DriverError> {
+    async fn remove_unused(
+        &self,
+        wanted: BTreeSet<String>,
+        rules: GcPolicy,
+    ) -> Result<(), DriverError> {
         let is_full = *self.needs_space.borrow();
-        let removed = self.remove_each_idle(wanted, if is_full { rules.when_full() } else { rules }).await;
+        let removed = self
+            .remove_each_idle(wanted, if is_full { rules.when_full() } else { rules })
+            .await;
         if is_full {
             self.needs_space.send_replace(false);
         }
@@ -42,7 +48,9 @@ impl Images for Storage {
     async fn await_low_disk_space(&self, rules: GcPolicy) {
         let mut needs_space = self.needs_space.subscribe();
         while !*needs_space.borrow_and_update() {
-            if needs_space.changed().await.is_err() || rules.is_low_on_space(self.images.disk_space()) {
+            if needs_space.changed().await.is_err()
+                || rules.is_low_on_space(self.images.disk_space())
+            {
                 return;
             }
         }
@@ -51,10 +59,17 @@ impl Images for Storage {
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<Pull, DriverError> {
         let explain = self.pull_errors(image);
         let (state, end) = self.puller.start(image, auth).map_err(&explain)?;
-        Ok(Pull { state, result: end.map(move |ended| ended.map_err(explain)).boxed() })
+        Ok(Pull {
+            state,
+            result: end.map(move |ended| ended.map_err(explain)).boxed(),
+        })
     }
 
-    async fn tags(&self, name: &Reference, auth: Option<&RegistryAuth>) -> Result<Vec<Reference>, RegistryError> {
+    async fn tags(
+        &self,
+        name: &Reference,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<Vec<Reference>, RegistryError> {
         self.puller.registries().tags(name, auth).await
     }
 
@@ -63,20 +78,33 @@ impl Images for Storage {
         image: &str,
         auth: Option<RegistryAuth>,
     ) -> Result<BoxStream<'static, Result<PushStep, DriverError>>, DriverError> {
-        let steps = push(self.images.clone(), self.puller.registries().clone(), image, auth);
+        let steps = push(
+            self.images.clone(),
+            self.puller.registries().clone(),
+            image,
+            auth,
+        );
         let node = self.hostname.clone();
         let convert = move |error| match error {
             PushError::Untagged => DriverError::Invalid(error.to_string()),
             PushError::Registry(error) => DriverError::Refused(error.to_string()),
             PushError::Store(error) => DriverError::from_image(error, &node),
         };
-        Ok(steps.map_err(|error| self.image_error(error))?.map_err(convert).boxed())
+        Ok(steps
+            .map_err(|error| self.image_error(error))?
+            .map_err(convert)
+            .boxed())
     }
 
     async fn save(&self, images: Vec<String>) -> Result<TarStream, DriverError> {
-        let exported = self.images.export(&images).map_err(|error| self.image_error(error))?;
+        let exported = self
+            .images
+            .export(&images)
+            .map_err(|error| self.image_error(error))?;
         let store = self.images.clone();
-        Ok(stream_from_writer(move |out| store.write_archive(&exported, out)))
+        Ok(stream_from_writer(move |out| {
+            store.write_archive(&exported, out)
+        }))
     }
 
     async fn layer(&self, diff_id: &str, to: shoal_protocol::NodeId) -> Option<TarStream> {
@@ -86,12 +114,18 @@ impl Images for Storage {
     async fn commit(&self, task: TaskId, image: NewImage) -> Result<String, DriverError> {
         let (directory, bundle) = self.bundle(task)?;
         let below = bundle.layers.clone();
-        self.commit_image(image, below, move |out| diff::write_layer(&directory, &bundle, out)).await
+        self.commit_image(image, below, move |out| {
+            diff::write_layer(&directory, &bundle, out)
+        })
+        .await
     }
 
     async fn import(&self, files: TarStream, image: NewImage) -> Result<String, DriverError> {
         let files = blocking_reader(files);
-        self.commit_image(image, Vec::new(), |out| io::copy(&mut decompress(files)?.1, out).map(drop)).await
+        self.commit_image(image, Vec::new(), |out| {
+            io::copy(&mut decompress(files)?.1, out).map(drop)
+        })
+        .await
     }
 
     async fn tag(&self, image: &str, name: &str) -> Result<(), DriverError> {
@@ -99,8 +133,11 @@ impl Images for Storage {
         let images = Arc::clone(&self.images);
         let image = image.to_owned();
         let name = name.to_owned();
-        let tagged = tokio::task::spawn_blocking(move || images.tag(&image, &name, &store_guard)).await;
-        tagged.map_err(failed("failed to tag the image"))?.map_err(|error| self.image_error(error))
+        let tagged =
+            tokio::task::spawn_blocking(move || images.tag(&image, &name, &store_guard)).await;
+        tagged
+            .map_err(failed("failed to tag the image"))?
+            .map_err(|error| self.image_error(error))
     }
 
     async fn log_in(&self, auth: &RegistryAuth) -> Result<(), RegistryError> {
@@ -109,7 +146,11 @@ impl Images for Storage {
 }
 
 impl Storage {
-    async fn remove_each_idle(&self, wanted: BTreeSet<String>, rules: GcPolicy) -> Result<(), DriverError> {
+    async fn remove_each_idle(
+        &self,
+        wanted: BTreeSet<String>,
+        rules: GcPolicy,
+    ) -> Result<(), DriverError> {
         let what = "failed to remove unused images";
         let requested = std::mem::take(&mut *self.requested.lock());
         let wanted = Arc::new(wanted.into_iter().chain(requested).collect::<BTreeSet<_>>());
@@ -119,11 +160,18 @@ impl Storage {
             let usage = self.usage().map_err(failed("failed to list containers"))?;
             let images = Arc::clone(&self.images);
             let wanted = Arc::clone(&wanted);
-            let remove = move || images.remove_unused(&wanted, &usage, &rules, wall_now(), &store_guard);
-            let removed = tokio::task::spawn_blocking(remove).await.map_err(failed(what))?;
+            let remove =
+                move || images.remove_unused(&wanted, &usage, &rules, wall_now(), &store_guard);
+            let removed = tokio::task::spawn_blocking(remove)
+                .await
+                .map_err(failed(what))?;
             drop(usage_guard);
-            let Some(removed) = removed.map_err(|error| self.image_error(error))? else { return Ok(()) };
-            tokio::task::spawn_blocking(|| removed.layers.delete()).await.map_err(failed(what))?;
+            let Some(removed) = removed.map_err(|error| self.image_error(error))? else {
+                return Ok(());
+            };
+            tokio::task::spawn_blocking(|| removed.layers.delete())
+                .await
+                .map_err(failed(what))?;
             let image = removed.name;
             match removed.reason {
                 Reason::Unused(time) => {
@@ -134,7 +182,11 @@ impl Storage {
                     );
                 }
                 Reason::LowSpace(free_percent) => {
-                    tracing::info!(image, free_percent, "removed an unused image to free disk space");
+                    tracing::info!(
+                        image,
+                        free_percent,
+                        "removed an unused image to free disk space"
+                    );
                 }
             }
         }

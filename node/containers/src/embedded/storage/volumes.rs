@@ -22,7 +22,10 @@ use crate::embedded::volumes::{DIRECTORY, VolumeDir, VolumeRecord};
 impl Volumes for Storage {
     async fn volumes(&self, sizes: bool) -> Result<Vec<VolumeInfo>, DriverError> {
         let directory = self.data_dir.join(DIRECTORY);
-        blocking("failed to list volumes", move || list_volumes(&directory, sizes)).await
+        blocking("failed to list volumes", move || {
+            list_volumes(&directory, sizes)
+        })
+        .await
     }
 
     async fn remove_volume(&self, name: &str) -> Result<VolumeRemoval, DriverError> {
@@ -37,22 +40,43 @@ impl Volumes for Storage {
             blocking(what, move || move_to_trash(&volumes, &containers, &name)).await?
         };
         match taken {
-            Ok(trash) => blocking(what, move || Ok(discard(&trash))).await.map(|_| VolumeRemoval::Removed),
+            Ok(trash) => blocking(what, move || Ok(discard(&trash)))
+                .await
+                .map(|_| VolumeRemoval::Removed),
             Err(reason) => Ok(reason),
         }
     }
 
-    async fn create_volume(&self, name: &str, settings: &VolumeSettings) -> Result<VolumeInfo, DriverError> {
-        Device::parse(&settings.options).map_err(|error| DriverError::Invalid(format!("create {name}: {error}")))?;
+    async fn create_volume(
+        &self,
+        name: &str,
+        settings: &VolumeSettings,
+    ) -> Result<VolumeInfo, DriverError> {
+        Device::parse(&settings.options)
+            .map_err(|error| DriverError::Invalid(format!("create {name}: {error}")))?;
         validate_volume_name(name).map_err(|error| DriverError::Invalid(error.to_string()))?;
         let volume = VolumeDir(self.data_dir.join(DIRECTORY).join(name));
         let name = name.to_owned();
         let settings = settings.clone();
         let _guard = self.usage_lock.lock().await;
         let create = move || {
-            let (VolumeRecord { labels, created, options }, _) = volume.provide(&settings.labels, &settings.options)?;
+            let (
+                VolumeRecord {
+                    labels,
+                    created,
+                    options,
+                },
+                _,
+            ) = volume.provide(&settings.labels, &settings.options)?;
             let settings = VolumeSettings { labels, options };
-            Ok(VolumeInfo { name, settings, created, path: volume.data(), bytes: None, written: None })
+            Ok(VolumeInfo {
+                name,
+                settings,
+                created,
+                path: volume.data(),
+                bytes: None,
+                written: None,
+            })
         };
         blocking("failed to create the volume", create).await
     }
@@ -63,8 +87,12 @@ impl Volumes for Storage {
         let list = move || {
             let mut users = Vec::new();
             for (directory, bundle) in bundle::list(&containers)? {
-                let named = bundle.volumes.values().filter(|volume| volume.0.parent() == Some(&volumes));
-                let named = named.filter_map(|volume| Some(volume.0.file_name()?.to_str()?.to_owned()));
+                let named = bundle
+                    .volumes
+                    .values()
+                    .filter(|volume| volume.0.parent() == Some(&volumes));
+                let named =
+                    named.filter_map(|volume| Some(volume.0.file_name()?.to_str()?.to_owned()));
                 let has_ended = match read_state(&directory) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => continue, // removed since it was listed
                     state => match (state?, &bundle.standalone) {
@@ -91,10 +119,17 @@ impl Volumes for Storage {
         let containers = self.containers.clone();
         let volumes = volumes.clone();
         let list = move || {
-            let writers = bundle::list(&containers)?.into_iter().filter(|(directory, bundle)| {
-                bundle.plan.spec.mounts.iter().any(|mount| !mount.read_only && volumes.contains(&mount.source))
-                    && matches!(read_state(directory), Ok(RunState::Running(_)))
-            });
+            let writers = bundle::list(&containers)?
+                .into_iter()
+                .filter(|(directory, bundle)| {
+                    bundle
+                        .plan
+                        .spec
+                        .mounts
+                        .iter()
+                        .any(|mount| !mount.read_only && volumes.contains(&mount.source))
+                        && matches!(read_state(directory), Ok(RunState::Running(_)))
+                });
             Ok(writers.map(|(_, bundle)| bundle.cgroup).collect())
         };
         blocking("failed to list containers", list).await
@@ -103,14 +138,23 @@ impl Volumes for Storage {
 
 /// Moves a volume out of the directory of all volumes, atomically. Returns its new path, or the reason why it stays. If
 /// the files are not deleted there, the next start of the daemon removes them as a leftover.
-fn move_to_trash(volumes: &Path, containers: &Path, name: &str) -> io::Result<Result<PathBuf, VolumeRemoval>> {
+fn move_to_trash(
+    volumes: &Path,
+    containers: &Path,
+    name: &str,
+) -> io::Result<Result<PathBuf, VolumeRemoval>> {
     // A client's text becomes a part of a path only if it is the name of an existing volume.
-    let found = list_volumes(volumes, false)?.into_iter().find(|volume| volume.name == name);
+    let found = list_volumes(volumes, false)?
+        .into_iter()
+        .find(|volume| volume.name == name);
     let Some(volume) = found.map(|volume| VolumeDir(volumes.join(volume.name))) else {
         return Ok(Err(VolumeRemoval::Missing));
     };
     let uses_volume = |bundle: &Bundle| bundle.volumes.values().any(|used| *used == volume);
-    let users = bundle::list_all(containers)?.into_iter().map(|(_, bundle)| bundle).filter(uses_volume);
+    let users = bundle::list_all(containers)?
+        .into_iter()
+        .map(|(_, bundle)| bundle)
+        .filter(uses_volume);
     let users: Vec<String> = users.map(|bundle| bundle.container_id).collect();
     if !users.is_empty() {
         return Ok(Err(VolumeRemoval::InUse(users)));
@@ -125,15 +169,31 @@ fn list_volumes(directory: &Path, sizes: bool) -> io::Result<Vec<VolumeInfo>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        let Ok(name) = entry.file_name().into_string() else { continue };
+        let Ok(name) = entry.file_name().into_string() else {
+            continue;
+        };
         let volume = VolumeDir(entry.path());
         let record = volume.record().or_else(|error| match is_corrupt(&error) {
             true => Ok(Some(VolumeRecord::default())), // so that it can be removed
             false => Err(error),
         });
-        let Some(VolumeRecord { labels, created, options }) = record? else { continue };
+        let Some(VolumeRecord {
+            labels,
+            created,
+            options,
+        }) = record?
+        else {
+            continue;
+        };
         let settings = VolumeSettings { labels, options };
-        let volume = VolumeInfo { name, settings, created, path: volume.data(), bytes: None, written: None };
+        let volume = VolumeInfo {
+            name,
+            settings,
+            created,
+            path: volume.data(),
+            bytes: None,
+            written: None,
+        };
         found.push(if sizes { volume.measured()? } else { volume });
     }
     found.sort_by(|one, other| one.name.cmp(&other.name));
@@ -161,7 +221,10 @@ mod tests {
         fs::write(full.data().join("table"), "orders").unwrap();
         assert_eq!(list_volumes(temporary.path(), false).unwrap().len(), 2);
         assert!(full.provide(&none, &none).is_ok());
-        assert!(empty.provide(&none, &none).is_err(), "it may have been on other storage");
+        assert!(
+            empty.provide(&none, &none).is_err(),
+            "it may have been on other storage"
+        );
     }
 
     #[test]
@@ -171,10 +234,18 @@ mod tests {
         let containers = directory.path().join("containers");
         fs::create_dir(&containers).unwrap();
         fs::create_dir_all(volumes.join("a/_data/b")).unwrap();
-        let record = VolumeRecord { labels: BTreeMap::new(), created: WallTime(7), options: BTreeMap::new() };
+        let record = VolumeRecord {
+            labels: BTreeMap::new(),
+            created: WallTime(7),
+            options: BTreeMap::new(),
+        };
         shoal_images::fs::write_json(&volumes.join("a").join(RECORD), &record).unwrap();
         for name in ["../volumes/a", "..", "b"] {
-            assert_eq!(move_to_trash(&volumes, &containers, name).unwrap(), Err(VolumeRemoval::Missing), "{name}");
+            assert_eq!(
+                move_to_trash(&volumes, &containers, name).unwrap(),
+                Err(VolumeRemoval::Missing),
+                "{name}"
+            );
         }
         let taken = move_to_trash(&volumes, &containers, "a").unwrap().unwrap();
         assert!(taken.join("_data/b").is_dir() && taken.parent() == Some(&containers));
@@ -193,11 +264,18 @@ mod tests {
             options: BTreeMap::new(),
         };
         for name in ["b", "a"] {
-            shoal_images::fs::write_json(&directory.path().join(name).join(RECORD), &record).unwrap();
+            shoal_images::fs::write_json(&directory.path().join(name).join(RECORD), &record)
+                .unwrap();
         }
         let found = list_volumes(directory.path(), true).unwrap();
-        let names: Vec<_> = found.iter().map(|volume| (volume.name.as_str(), volume.created, volume.bytes)).collect();
-        assert_eq!(names, [("a", WallTime(7), Some(0)), ("b", WallTime(7), Some(0))]);
+        let names: Vec<_> = found
+            .iter()
+            .map(|volume| (volume.name.as_str(), volume.created, volume.bytes))
+            .collect();
+        assert_eq!(
+            names,
+            [("a", WallTime(7), Some(0)), ("b", WallTime(7), Some(0))]
+        );
         assert_eq!(found[0].settings.labels["k"], "v");
     }
 }

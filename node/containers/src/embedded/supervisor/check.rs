@@ -31,11 +31,15 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         eprintln!("usage: shoald {SUBCOMMAND} DIRECTORY");
         return ExitCode::from(2);
     };
-    let (succeeded, output) =
-        run(&BundleDir(PathBuf::from(directory))).unwrap_or_else(|error| (false, error.into_bytes()));
+    let (succeeded, output) = run(&BundleDir(PathBuf::from(directory)))
+        .unwrap_or_else(|error| (false, error.into_bytes()));
     // The supervisor may have exited with the container.
     let _ = io::stdout().write_all(&output);
-    if succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if succeeded {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 /// Runs the check. Returns true if it succeeded, and its output. Fails with the reason if the check could not be run.
@@ -43,7 +47,10 @@ fn run(directory: &BundleDir) -> Result<(bool, Vec<u8>), String> {
     let text = |error: io::Error| error.to_string();
     SealedExe::current().map_err(text)?; // a container could change a program that is not a sealed copy
     let bundle = directory.bundle().map_err(text)?;
-    let policy = bundle.health.as_ref().ok_or("the container has no health check")?;
+    let policy = bundle
+        .health
+        .as_ref()
+        .ok_or("the container has no health check")?;
     let deadline = Instant::now() + policy.timeout;
     let (pid, output) = spawn(directory, &bundle, policy)?;
     watch(pid, output, deadline, policy.timeout).map_err(text)
@@ -54,19 +61,38 @@ fn spawn(directory: &BundleDir, bundle: &Bundle, policy: &Policy) -> Result<(Pid
     let text = |error: io::Error| error.to_string();
     let mut process = runtime_spec::process(directory).map_err(|error| error.to_string())?;
     process.set_args(Some(policy.command.clone()));
-    let init = directory.state().map_err(text)?.ok_or("the container was never started")?.container;
-    let container = init.open().map_err(text)?.ok_or("the container has ended")?;
-    let null = Root::of_process(init.pid).and_then(|root| root.null()).map_err(text)?;
+    let init = directory
+        .state()
+        .map_err(text)?
+        .ok_or("the container was never started")?
+        .container;
+    let container = init
+        .open()
+        .map_err(text)?
+        .ok_or("the container has ended")?;
+    let null = Root::of_process(init.pid)
+        .and_then(|root| root.null())
+        .map_err(text)?;
     let (output, writer) = pipe_for(process.user().uid()).map_err(text)?;
     let streams = [null.into(), writer.try_clone().map_err(text)?, writer];
     let env = process.env().clone().unwrap_or_default();
-    let spec = ExecSpec { program: policy.command[0].clone(), env, process, streams };
+    let spec = ExecSpec {
+        program: policy.command[0].clone(),
+        env,
+        process,
+        streams,
+    };
     let pid = enter(bundle, &container, spec).map_err(|error| error.to_string())?;
     Ok((pid, output.into()))
 }
 
 /// Waits for the end of the check. At the deadline, kills it with everything that it started.
-fn watch(pid: Pid, mut output: File, deadline: Instant, limit: Duration) -> io::Result<(bool, Vec<u8>)> {
+fn watch(
+    pid: Pid,
+    mut output: File,
+    deadline: Instant,
+    limit: Duration,
+) -> io::Result<(bool, Vec<u8>)> {
     let ended = pidfd_open(pid, PidfdFlags::empty())?;
     rustix::io::ioctl_fionbio(&output, true)?;
     let mut captured = Vec::new();
@@ -77,7 +103,10 @@ fn watch(pid: Pid, mut output: File, deadline: Instant, limit: Duration) -> io::
             // The check is the leader of a session. It may have exited by itself just now.
             let _ = kill_process_group(pid, Signal::KILL);
             reap(pid)?;
-            return Ok((false, format!("Health check exceeded timeout ({limit:?})").into_bytes()));
+            return Ok((
+                false,
+                format!("Health check exceeded timeout ({limit:?})").into_bytes(),
+            ));
         }
         let mut waiting = vec![PollFd::from_borrowed_fd(ended.as_fd(), PollFlags::IN)];
         if is_open {

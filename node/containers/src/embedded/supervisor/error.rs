@@ -68,16 +68,24 @@ mod tests {
             (libc::EPERM, (128, 126)),
             (libc::ENOEXEC, (128, 126)),
         ] {
-            let error = SuperviseError::invalid("exec /no such file", &io::Error::from_raw_os_error(errno));
+            let error =
+                SuperviseError::invalid("exec /no such file", &io::Error::from_raw_os_error(errno));
             assert!(error.is_invalid());
             let error = DriverError::invalid(error.exec_failure(), error.to_string());
-            assert_eq!((error.start_exit_code(), error.exec_exit_code()), want, "{error}");
+            assert_eq!(
+                (error.start_exit_code(), error.exec_exit_code()),
+                want,
+                "{error}"
+            );
         }
     }
 
     #[test]
     fn a_failure_without_a_cause_has_the_format_of_earlier_versions() {
         let line = r#"{"failed":{"invalid":true,"error":"why"}}"#;
-        assert_eq!(serde_json::to_string(&serde_json::from_str::<Progress>(line).unwrap()).unwrap(), line);
+        assert_eq!(
+            serde_json::to_string(&serde_json::from_str::<Progress>(line).unwrap()).unwrap(),
+            line
+        );
     }
 }

@@ -42,13 +42,27 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let spawned = spawn(&BundleDir(PathBuf::from(directory)));
     // If the daemon has died meanwhile, the program runs all the same.
     let _ = match &spawned {
-        Ok((pid, streams)) => reply(&ExecReply::Started { pid: pid.as_raw_nonzero().get().unsigned_abs() }, streams),
+        Ok((pid, streams)) => reply(
+            &ExecReply::Started {
+                pid: pid.as_raw_nonzero().get().unsigned_abs(),
+            },
+            streams,
+        ),
         Err(error) => {
             let text = ellipsize(&error.to_string(), ERROR_BYTES_MAX);
-            reply(&ExecReply::Failed { invalid: error.is_invalid(), cause: error.exec_failure(), error: text }, &[])
+            reply(
+                &ExecReply::Failed {
+                    invalid: error.is_invalid(),
+                    cause: error.exec_failure(),
+                    error: text,
+                },
+                &[],
+            )
         }
     };
-    let Ok((pid, streams)) = spawned else { return ExitCode::FAILURE };
+    let Ok((pid, streams)) = spawned else {
+        return ExitCode::FAILURE;
+    };
     drop(streams); // or the program's input would not end when the daemon closes it
     let code = reap(pid).ok().and_then(|code| u8::try_from(code).ok());
     ExitCode::from(code.unwrap_or(u8::MAX))
@@ -63,14 +77,23 @@ fn spawn(directory: &BundleDir) -> Result<(Pid, Vec<OwnedFd>), SuperviseError> {
     isolate_process()?;
     let io = |what: &'static str| move |error: io::Error| SuperviseError::io(what, error);
     let mut request = Vec::new();
-    io::stdin().read_to_end(&mut request).map_err(io("failed to read the request"))?;
-    let request: Program =
-        serde_json::from_slice(&request).map_err(|error| io("failed to read the request")(error.into()))?;
-    let bundle = directory.bundle().map_err(io("failed to read the container"))?;
-    let state = directory.state().map_err(io("failed to read the container"))?;
+    io::stdin()
+        .read_to_end(&mut request)
+        .map_err(io("failed to read the request"))?;
+    let request: Program = serde_json::from_slice(&request)
+        .map_err(|error| io("failed to read the request")(error.into()))?;
+    let bundle = directory
+        .bundle()
+        .map_err(io("failed to read the container"))?;
+    let state = directory
+        .state()
+        .map_err(io("failed to read the container"))?;
     let ended = || SuperviseError::Failed("the container has ended".to_owned());
     let init = state.ok_or_else(ended)?.container;
-    let container = init.open().map_err(io("failed to read the container's state"))?.ok_or_else(ended)?;
+    let container = init
+        .open()
+        .map_err(io("failed to read the container's state"))?
+        .ok_or_else(ended)?;
     let root = Root::of_process(init.pid).map_err(io("failed to open the container's root"))?;
     let (spec, streams) = prepare(directory, &bundle, &root, &request)?;
     drop(root);
@@ -90,25 +113,63 @@ fn prepare(
     request: &Program,
 ) -> Result<(ExecSpec, Vec<OwnedFd>), SuperviseError> {
     let io = |what: &'static str| move |error: io::Error| SuperviseError::io(what, error);
-    let user = if request.user.is_empty() { &bundle.user } else { &request.user };
+    let user = if request.user.is_empty() {
+        &bundle.user
+    } else {
+        &request.user
+    };
     let user = root.user(user, &bundle.plan.spec.groups)?;
-    let dir = if request.dir.is_empty() { &bundle.dir } else { &request.dir };
+    let dir = if request.dir.is_empty() {
+        &bundle.dir
+    } else {
+        &request.dir
+    };
     if !dir.starts_with('/') {
         return Err(exec_failed(None, "Cwd must be an absolute path"));
     }
-    if root.directory(dir).map_err(io("failed to open the working directory"))?.is_none() {
-        let reason = format!("chdir to cwd (\"{dir}\") set in config.json failed: no such file or directory");
+    if root
+        .directory(dir)
+        .map_err(io("failed to open the working directory"))?
+        .is_none()
+    {
+        let reason = format!(
+            "chdir to cwd (\"{dir}\") set in config.json failed: no such file or directory"
+        );
         return Err(exec_failed(Some(ExecFailure::NotFound), reason));
     }
-    let env = environment(&bundle.env, &request.env, request.terminal.is_some(), &user.home);
-    let search = env.iter().find_map(|variable| variable.strip_prefix("PATH=")).unwrap_or_default();
-    let name = request.args.first().ok_or_else(|| exec_failed(None, "no command specified"))?;
-    let program = root.program(name, dir, search).map_err(|error| exec_failed(error.exec_failure(), error))?;
-    let process = runtime_spec::exec_process(runtime_spec::process(directory)?, &user, &request.args, dir)
-        .map_err(|error| SuperviseError::Failed(format!("failed to build the program's settings: {error}")))?;
+    let env = environment(
+        &bundle.env,
+        &request.env,
+        request.terminal.is_some(),
+        &user.home,
+    );
+    let search = env
+        .iter()
+        .find_map(|variable| variable.strip_prefix("PATH="))
+        .unwrap_or_default();
+    let name = request
+        .args
+        .first()
+        .ok_or_else(|| exec_failed(None, "no command specified"))?;
+    let program = root
+        .program(name, dir, search)
+        .map_err(|error| exec_failed(error.exec_failure(), error))?;
+    let process =
+        runtime_spec::exec_process(runtime_spec::process(directory)?, &user, &request.args, dir)
+            .map_err(|error| {
+                SuperviseError::Failed(format!("failed to build the program's settings: {error}"))
+            })?;
     let Streams { inside, outside } =
         Streams::open(root, request, &user).map_err(io("failed to open the program's streams"))?;
-    Ok((ExecSpec { program, env, process, streams: inside }, outside))
+    Ok((
+        ExecSpec {
+            program,
+            env,
+            process,
+            streams: inside,
+        },
+        outside,
+    ))
 }
 
 /// Returns an error with Docker's text, which clients match. Source: moby and runc, as captured.
@@ -136,7 +197,10 @@ impl Streams {
             fchown(&terminal, Some(Uid::from_raw(user.uid)), None)?; // programs also open it by name
             size.apply_to(&controller)?;
             let inside = [terminal.try_clone()?, terminal.try_clone()?, terminal];
-            return Ok(Self { inside, outside: vec![controller] });
+            return Ok(Self {
+                inside,
+                outside: vec![controller],
+            });
         }
         let mut outside = Vec::new();
         let mut open = |is_wanted: bool, is_read: bool| -> io::Result<OwnedFd> {
@@ -144,18 +208,31 @@ impl Streams {
                 return Ok(root.null()?.into());
             }
             let (reader, writer) = pipe_for(user.uid)?;
-            let (inside, ours) = if is_read { (reader, writer) } else { (writer, reader) };
+            let (inside, ours) = if is_read {
+                (reader, writer)
+            } else {
+                (writer, reader)
+            };
             outside.push(ours);
             Ok(inside)
         };
-        let inside = [open(request.stdin, true)?, open(request.stdout, false)?, open(request.stderr, false)?];
+        let inside = [
+            open(request.stdin, true)?,
+            open(request.stdout, false)?,
+            open(request.stderr, false)?,
+        ];
         Ok(Self { inside, outside })
     }
 }
 
 /// Returns the program's variables: the container's, `TERM` if it has a terminal, and those of the request, which take
 /// precedence. A name without a value removes a variable. Source: moby, `ReplaceOrAppendEnvValues`.
-fn environment(inherited: &[String], request: &[String], has_terminal: bool, home: &str) -> Vec<String> {
+fn environment(
+    inherited: &[String],
+    request: &[String],
+    has_terminal: bool,
+    home: &str,
+) -> Vec<String> {
     let mut variables = BTreeMap::from([("HOME", home)]);
     if has_terminal {
         variables.insert("TERM", "xterm");
@@ -166,7 +243,10 @@ fn environment(inherited: &[String], request: &[String], has_terminal: bool, hom
             None => variables.remove(variable.as_str()),
         };
     }
-    variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect()
+    variables
+        .into_iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect()
 }
 
 #[cfg(test)]
@@ -175,14 +255,35 @@ mod tests {
 
     #[test]
     fn variables_of_the_request_override_those_of_the_container() {
-        let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
+        let texts = |texts: &[&str]| {
+            texts
+                .iter()
+                .map(|text| (*text).to_owned())
+                .collect::<Vec<_>>()
+        };
         let inherited = texts(&["PATH=/bin", "A=1", "B=2"]);
         for (request, has_terminal, want) in [
-            (&[][..], false, &["A=1", "B=2", "HOME=/root", "PATH=/bin"][..]),
-            (&["A=x=y", "B", "C="], true, &["A=x=y", "C=", "HOME=/root", "PATH=/bin", "TERM=xterm"]),
-            (&["TERM=vt100", "HOME=/"], true, &["A=1", "B=2", "HOME=/", "PATH=/bin", "TERM=vt100"]),
+            (
+                &[][..],
+                false,
+                &["A=1", "B=2", "HOME=/root", "PATH=/bin"][..],
+            ),
+            (
+                &["A=x=y", "B", "C="],
+                true,
+                &["A=x=y", "C=", "HOME=/root", "PATH=/bin", "TERM=xterm"],
+            ),
+            (
+                &["TERM=vt100", "HOME=/"],
+                true,
+                &["A=1", "B=2", "HOME=/", "PATH=/bin", "TERM=vt100"],
+            ),
         ] {
-            assert_eq!(environment(&inherited, &texts(request), has_terminal, "/root"), want, "{request:?}");
+            assert_eq!(
+                environment(&inherited, &texts(request), has_terminal, "/root"),
+                want,
+                "{request:?}"
+            );
         }
     }
 }

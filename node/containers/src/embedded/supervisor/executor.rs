@@ -9,7 +9,9 @@ use std::process::Command;
 use std::sync::Arc;
 
 use libcontainer::oci_spec::runtime::{LinuxCapabilities, Spec};
-use libcontainer::workload::{Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError};
+use libcontainer::workload::{
+    Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError,
+};
 
 use super::nsenter::{reset_signals, restrict};
 use super::security::seccomp::Filters;
@@ -46,13 +48,24 @@ pub fn await_exec(mut error_pipe: impl Read) -> io::Result<()> {
 
 impl Executor for FilteringExecutor {
     fn exec(&self, _spec: &Spec) -> Result<(), ExecutorError> {
-        let pairs = self.env.iter().filter_map(|variable| variable.split_once('='));
+        let pairs = self
+            .env
+            .iter()
+            .filter_map(|variable| variable.split_once('='));
         let mut command = Command::new(&self.program);
-        command.args(&self.args[1..]).arg0(&self.args[0]).env_clear().envs(pairs);
+        command
+            .args(&self.args[1..])
+            .arg0(&self.args[0])
+            .env_clear()
+            .envs(pairs);
         reset_signals();
         let error = command.exec();
-        let _ = (&*self.error_pipe).write_all(&error.raw_os_error().unwrap_or(libc::EINVAL).to_ne_bytes());
-        Err(ExecutorError::Other(format!("exec {}: {error}", self.program)))
+        let _ = (&*self.error_pipe)
+            .write_all(&error.raw_os_error().unwrap_or(libc::EINVAL).to_ne_bytes());
+        Err(ExecutorError::Other(format!(
+            "exec {}: {error}",
+            self.program
+        )))
     }
 
     /// Opens the terminal and drops privileges. This is called after the change of user and before the container counts
@@ -60,9 +73,15 @@ impl Executor for FilteringExecutor {
     fn validate(&self, _spec: &Spec) -> Result<(), ExecutorValidationError> {
         // libcontainer calls this link `/dev/kcore`, and runc `/dev/core`. Some kernels have no such file.
         let _ = fs::rename("/dev/kcore", "/dev/core");
-        let failed = |what, error| ExecutorValidationError::ArgValidationError(format!("failed to {what}: {error}"));
-        self.terminal.as_deref().map_or(Ok(()), set_up_terminal).map_err(|error| failed("open a terminal", error))?;
-        restrict(&self.capabilities, &self.filters).map_err(|error| failed("drop privileges", error))
+        let failed = |what, error| {
+            ExecutorValidationError::ArgValidationError(format!("failed to {what}: {error}"))
+        };
+        self.terminal
+            .as_deref()
+            .map_or(Ok(()), set_up_terminal)
+            .map_err(|error| failed("open a terminal", error))?;
+        restrict(&self.capabilities, &self.filters)
+            .map_err(|error| failed("drop privileges", error))
     }
 
     /// Does nothing, because `exec` passes the whole environment.

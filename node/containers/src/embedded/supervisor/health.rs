@@ -57,7 +57,16 @@ impl Monitor {
         let policy = policy.clone();
         let origin = Instant::now();
         let record = HealthRecord::starting();
-        Self { directory, cgroup, not_before: Time(0), policy, checks, origin, running: None, record }
+        Self {
+            directory,
+            cgroup,
+            not_before: Time(0),
+            policy,
+            checks,
+            origin,
+            running: None,
+            record,
+        }
     }
 
     /// Returns a descriptor that becomes readable when [`Monitor::tick`] has something to do; `None` if no check runs.
@@ -67,7 +76,10 @@ impl Monitor {
 
     /// Returns the time after which [`Monitor::tick`] has something to do in any case.
     pub fn timeout(&self) -> Duration {
-        let due = self.running.as_ref().map_or(self.due(), |running| self.deadline(running));
+        let due = self
+            .running
+            .as_ref()
+            .map_or(self.due(), |running| self.deadline(running));
         due.since(self.now())
     }
 
@@ -81,9 +93,19 @@ impl Monitor {
                 }
                 let _ = running.child.kill();
             }
-            let code = running.child.wait().ok().and_then(|status| status.code()).unwrap_or(-1);
+            let code = running
+                .child
+                .wait()
+                .ok()
+                .and_then(|status| status.code())
+                .unwrap_or(-1);
             let output = String::from_utf8_lossy(&running.text).into_owned();
-            let check = CheckRecord { began: running.began_wall, ended: wall_now(), code, output };
+            let check = CheckRecord {
+                began: running.began_wall,
+                ended: wall_now(),
+                code,
+                output,
+            };
             // A check in a paused container says nothing about its program.
             if !cgroup::is_frozen(&self.cgroup) {
                 self.take_result(running.began, check);
@@ -98,7 +120,15 @@ impl Monitor {
                 Ok(running) => self.running = Some(running),
                 Err(error) => {
                     let output = format!("failed to run the health check: {error}");
-                    self.take_result(began, CheckRecord { began: wall_now(), ended: wall_now(), code: -1, output });
+                    self.take_result(
+                        began,
+                        CheckRecord {
+                            began: wall_now(),
+                            ended: wall_now(),
+                            code: -1,
+                            output,
+                        },
+                    );
                 }
             }
         }
@@ -117,7 +147,8 @@ impl Monitor {
     }
 
     fn take_result(&mut self, began: Time, check: CheckRecord) {
-        self.checks.record_result(&self.policy, began, check.code == 0, self.now());
+        self.checks
+            .record_result(&self.policy, began, check.code == 0, self.now());
         let status = self.checks.status();
         if self.record.status != status {
             self.record.status = status;
@@ -147,9 +178,13 @@ impl RunningCheck {
             .stderr(Stdio::null())
             .spawn()?;
         match child.stdout.take() {
-            Some(output) if rustix::io::ioctl_fionbio(&output, true).is_ok() => {
-                Ok(Self { child, output, text: Vec::new(), began, began_wall: wall_now() })
-            }
+            Some(output) if rustix::io::ioctl_fionbio(&output, true).is_ok() => Ok(Self {
+                child,
+                output,
+                text: Vec::new(),
+                began,
+                began_wall: wall_now(),
+            }),
             Some(_) | None => {
                 kill_and_reap(&mut child);
                 Err(io::ErrorKind::BrokenPipe.into())

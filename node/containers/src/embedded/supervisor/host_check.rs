@@ -27,10 +27,17 @@ pub fn find_problem(data_dir: &Path) -> Option<String> {
         Ok(Ok(())) => None,
         Ok(Err(Problem::Layer(error))) => Some(layer_message(data_dir, &error)),
         Ok(Err(Problem::Mount(error))) if error.raw_os_error() == Some(libc::ENOSYS) => {
-            let release = rustix::system::uname().release().to_string_lossy().into_owned();
-            Some(format!("this machine runs Linux {release}: containers need Linux 5.12 or newer"))
+            let release = rustix::system::uname()
+                .release()
+                .to_string_lossy()
+                .into_owned();
+            Some(format!(
+                "this machine runs Linux {release}: containers need Linux 5.12 or newer"
+            ))
         }
-        Ok(Err(Problem::Mount(error))) => Some(format!("failed to mount a directory for a container: {error}")),
+        Ok(Err(Problem::Mount(error))) => Some(format!(
+            "failed to mount a directory for a container: {error}"
+        )),
         Err(_) => Some("failed to try a container's mounts: the thread panicked".to_owned()),
     };
     if let Err(error) = remove_tree(path) {
@@ -57,9 +64,12 @@ fn mount_all(directory: &Path) -> Result<(), Problem> {
 
 fn layer_message(data_dir: &Path, error: &io::Error) -> String {
     if error.raw_os_error() == Some(libc::ENODEV) {
-        return "this kernel has no overlayfs, which containers need: load the module overlay".to_owned();
+        return "this kernel has no overlayfs, which containers need: load the module overlay"
+            .to_owned();
     }
-    let path = data_dir.canonicalize().unwrap_or_else(|_| data_dir.to_owned());
+    let path = data_dir
+        .canonicalize()
+        .unwrap_or_else(|_| data_dir.to_owned());
     let mounts = fs::read_to_string("/proc/thread-self/mountinfo").unwrap_or_default();
     format!(
         "the data directory {} is on the file system {}, which cannot hold the writable layers of containers ({error}): set data-dir to a \
@@ -77,7 +87,9 @@ fn file_system<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
     });
     // Of several mounts on one directory the last one is seen.
     let above = mounts.filter(|(point, _)| path.starts_with(point.replace("\\040", " ")));
-    above.max_by_key(|(point, _)| point.len()).map(|(_, kind)| kind)
+    above
+        .max_by_key(|(point, _)| point.len())
+        .map(|(_, kind)| kind)
 }
 
 #[cfg(test)]

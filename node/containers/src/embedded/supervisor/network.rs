@@ -4,7 +4,8 @@ use std::fs;
 
 use rtnetlink::{Handle, LinkUnspec};
 use shoal_network::interfaces::{
-    bring_up_attachment, bring_up_interface, configure_ipv6, disable_ipv6, set_default_route, with_netlink,
+    bring_up_attachment, bring_up_interface, configure_ipv6, disable_ipv6, set_default_route,
+    with_netlink,
 };
 use shoal_protocol::spec::NodeNetwork;
 
@@ -24,7 +25,11 @@ pub fn configure(bundle: &Bundle) -> Result<(), SuperviseError> {
         return Ok(()); // the network is the node's, which a task must not change
     }
     // This comes before the task's own kernel parameters, which may enable IPv6.
-    let interface = if network == NodeNetwork::None { "lo" } else { INTERFACE };
+    let interface = if network == NodeNetwork::None {
+        "lo"
+    } else {
+        INTERFACE
+    };
     let failed = |error| SuperviseError::io("failed to set up the network", error);
     disable_ipv6(interface).map_err(failed)?;
     for (interface, attachment) in bundle.interfaces() {
@@ -34,10 +39,17 @@ pub fn configure(bundle: &Bundle) -> Result<(), SuperviseError> {
     // no other change.
     let _ = fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
     let _ = fs::write("/proc/sys/net/ipv4/ping_group_range", "0 2147483647");
-    for (name, value) in bundle.plan.spec.sysctls.iter().filter(|(name, _)| is_network(name)) {
+    for (name, value) in bundle
+        .plan
+        .spec
+        .sysctls
+        .iter()
+        .filter(|(name, _)| is_network(name))
+    {
         // The names contain no path separators: that was checked with the spec.
         let path = format!("/proc/sys/{}", name.replace('.', "/"));
-        fs::write(path, value).map_err(|error| SuperviseError::invalid(&format!("sysctl {name}={value}"), &error))?;
+        fs::write(path, value)
+            .map_err(|error| SuperviseError::invalid(&format!("sysctl {name}={value}"), &error))?;
     }
     with_netlink(async |handle| bring_up(&handle, bundle).await).map_err(failed)
 }
@@ -50,7 +62,11 @@ pub fn is_network(sysctl: &str) -> bool {
 
 async fn bring_up(handle: &Handle, bundle: &Bundle) -> Result<(), rtnetlink::Error> {
     const LOOPBACK: u32 = 1;
-    handle.link().set(LinkUnspec::new_with_index(LOOPBACK).up().build()).execute().await?;
+    handle
+        .link()
+        .set(LinkUnspec::new_with_index(LOOPBACK).up().build())
+        .execute()
+        .await?;
     if bundle.plan.network == NodeNetwork::None {
         return Ok(());
     }

@@ -15,12 +15,13 @@ use libcontainer::capabilities::{drop_privileges, reset_effective};
 use libcontainer::oci_spec::runtime::{LinuxCapabilities, Process};
 use libcontainer::syscall::syscall::create_syscall;
 use rustix::process::{
-    DumpableBehavior, Pid, Signal, ioctl_tiocsctty, set_dumpable_behavior, set_parent_process_death_signal, setsid,
+    DumpableBehavior, Pid, Signal, ioctl_tiocsctty, set_dumpable_behavior,
+    set_parent_process_death_signal, setsid,
 };
 use rustix::termios::isatty;
 use rustix::thread::{
-    Gid, ThreadNameSpaceType, Uid, move_into_thread_name_spaces, set_keep_capabilities, set_no_new_privs,
-    set_thread_groups, set_thread_res_gid, set_thread_res_uid,
+    Gid, ThreadNameSpaceType, Uid, move_into_thread_name_spaces, set_keep_capabilities,
+    set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid,
 };
 
 use super::error::SuperviseError;
@@ -44,28 +45,42 @@ pub struct ExecSpec {
 /// Executes a program in a container and returns its process ID. The program is a child of this process, which itself
 /// is in the container's namespaces afterwards. `container` is the container's first process.
 pub fn enter(bundle: &Bundle, container: &OwnedFd, spec: ExecSpec) -> Result<Pid, SuperviseError> {
-    let ExecSpec { program, env, process, streams: [stdin, stdout, stderr] } = spec;
-    let filters = filters(bundle)
-        .map_err(|error| SuperviseError::Failed(format!("failed to compile the seccomp filter: {error}")))?;
+    let ExecSpec {
+        program,
+        env,
+        process,
+        streams: [stdin, stdout, stderr],
+    } = spec;
+    let filters = filters(bundle).map_err(|error| {
+        SuperviseError::Failed(format!("failed to compile the seccomp filter: {error}"))
+    })?;
     let args = process.args().clone().unwrap_or_default();
     let mut command = Command::new(&program);
-    command.arg0(args.first().unwrap_or(&program)).args(args.iter().skip(1)).current_dir(process.cwd());
-    command.env_clear().envs(env.iter().filter_map(|variable| variable.split_once('=')));
+    command
+        .arg0(args.first().unwrap_or(&program))
+        .args(args.iter().skip(1))
+        .current_dir(process.cwd());
+    command
+        .env_clear()
+        .envs(env.iter().filter_map(|variable| variable.split_once('=')));
     command.stdin(stdin).stdout(stdout).stderr(stderr);
 
     if let Some(score) = process.oom_score_adj() {
         fs::write(OOM_SCORE, score.to_string())
             .map_err(|error| SuperviseError::io("failed to set the OOM score", error))?;
     }
-    let groups = cgroup::open_procs_files(&bundle.cgroup)
-        .map_err(|error| SuperviseError::io("failed to open the container's control group", error))?;
+    let groups = cgroup::open_procs_files(&bundle.cgroup).map_err(|error| {
+        SuperviseError::io("failed to open the container's control group", error)
+    })?;
     // Processes in the container must not see which files this process and its child have open.
-    set_dumpable_behavior(DumpableBehavior::NotDumpable)
-        .map_err(|error| SuperviseError::io("failed to protect this process from the container", error))?;
+    set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(|error| {
+        SuperviseError::io("failed to protect this process from the container", error)
+    })?;
     if let Some(profile) = process.apparmor_profile() {
         // The profile applies at the next exec. It is set now, because the container's `/proc` cannot be trusted.
-        apparmor::apply_profile(profile)
-            .map_err(|error| SuperviseError::Failed(format!("failed to apply the AppArmor profile: {error}")))?;
+        apparmor::apply_profile(profile).map_err(|error| {
+            SuperviseError::Failed(format!("failed to apply the AppArmor profile: {error}"))
+        })?;
     }
     // All namespaces are entered at once, before the container can see a process. The pidfd guards against PID reuse.
     let namespaces = ThreadNameSpaceType::MOUNT
@@ -78,7 +93,9 @@ pub fn enter(bundle: &Bundle, container: &OwnedFd, spec: ExecSpec) -> Result<Pid
         .map_err(|error| SuperviseError::io("failed to enter the container's namespaces", error))?;
     // SAFETY: this process has one thread, so its child may call any function.
     unsafe { command.pre_exec(move || confine(&groups, &process, &filters)) };
-    let child = command.spawn().map_err(|error| SuperviseError::Invalid(format!("exec: \"{program}\": {error}")))?;
+    let child = command
+        .spawn()
+        .map_err(|error| SuperviseError::Invalid(format!("exec: \"{program}\": {error}")))?;
     let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
     pid.ok_or_else(|| SuperviseError::Failed("the program has no process".to_owned()))
 }
@@ -103,14 +120,22 @@ fn confine(groups: &[File], process: &Process, filters: &Filters) -> io::Result<
     }
     let uid = Uid::from_raw(process.user().uid());
     let gid = Gid::from_raw(process.user().gid());
-    let supplementary: Vec<Gid> =
-        process.user().additional_gids().iter().flatten().map(|gid| Gid::from_raw(*gid)).collect();
+    let supplementary: Vec<Gid> = process
+        .user()
+        .additional_gids()
+        .iter()
+        .flatten()
+        .map(|gid| Gid::from_raw(*gid))
+        .collect();
     set_thread_groups(&supplementary)?;
     set_keep_capabilities(true)?; // across the change of user
     set_thread_res_gid(gid, gid, gid)?;
     set_thread_res_uid(uid, uid, uid)?;
     reset_effective(&*system).map_err(io::Error::other)?;
-    let capabilities = process.capabilities().as_ref().ok_or(io::ErrorKind::InvalidData)?;
+    let capabilities = process
+        .capabilities()
+        .as_ref()
+        .ok_or(io::ErrorKind::InvalidData)?;
     restrict(capabilities, filters)
 }
 

@@ -21,7 +21,9 @@ fn check_bundle(directory: &BundleDir, bundle: &Bundle) -> Result<(), SuperviseE
     rootfs::mount_layers(&scratch.0, &bundle.layers, false).map_err(failed)?;
     let root = Root::open(&scratch.0).map_err(failed)?;
     let is_complete = mounts::mount_existing(&scratch, bundle, &root)?;
-    let found = root.user(&bundle.user, &bundle.plan.spec.groups).and_then(|_| find_program(&root, bundle));
+    let found = root
+        .user(&bundle.user, &bundle.plan.spec.groups)
+        .and_then(|_| find_program(&root, bundle));
     match found {
         Err(error) if error.is_invalid() && !is_complete => Ok(()),
         found => found.map(drop),

@@ -11,7 +11,9 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::thread;
 
-use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, fstat, makedev, mkdirat, openat, openat2, readlinkat};
+use rustix::fs::{
+    CWD, FileType, Mode, OFlags, ResolveFlags, fstat, makedev, mkdirat, openat, openat2, readlinkat,
+};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
@@ -36,7 +38,10 @@ const DATABASE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// Hides mounts that are made from now on from the host. Unmounts by the host still take effect here.
 pub fn detach_mounts() -> io::Result<()> {
-    Ok(mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?)
+    Ok(mount_change(
+        "/",
+        MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC,
+    )?)
 }
 
 /// Calls `work` on a thread with a mount namespace of its own, which ends with it.
@@ -52,35 +57,64 @@ pub fn in_mount_namespace<T: Send>(
     };
     let done = thread::scope(|scope| scope.spawn(unshared).join());
     done.unwrap_or_else(|_| {
-        Err(SuperviseError::Failed("failed to access the container's files: the thread panicked".to_owned()))
+        Err(SuperviseError::Failed(
+            "failed to access the container's files: the thread panicked".to_owned(),
+        ))
     })
 }
 
 /// Mounts the layers of a container, lowest first, and its writable directory on `<directory>/rootfs`. Makes the files
 /// and directories there that every container has.
-pub fn mount_layers(directory: &Path, layers: &[impl AsRef<Path>], allows_devices: bool) -> io::Result<()> {
+pub fn mount_layers(
+    directory: &Path,
+    layers: &[impl AsRef<Path>],
+    allows_devices: bool,
+) -> io::Result<()> {
     for name in ["rootfs", "upper", "work", "lower"] {
         fs::create_dir_all(directory.join(name))?;
     }
     // Use descriptors, not paths: the kernel accepts one page of options, and a path may contain a separator.
     let open = |path: &Path| -> io::Result<OwnedFd> {
-        openat(CWD, path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
-            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+        openat(
+            CWD,
+            path,
+            OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
+            Mode::empty(),
+        )
+        .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
     };
     let name = |handle: &OwnedFd| format!("/proc/self/fd/{}", handle.as_raw_fd());
-    let mut lower: Vec<OwnedFd> = highest_first(layers).into_iter().map(open).collect::<Result<_, _>>()?;
+    let mut lower: Vec<OwnedFd> = highest_first(layers)
+        .into_iter()
+        .map(open)
+        .collect::<Result<_, _>>()?;
     if lower.is_empty() {
         lower.push(open(&directory.join("lower"))?);
     }
     let upper = open(&directory.join("upper"))?;
     let work = open(&directory.join("work"))?;
     let lower_names: Vec<String> = lower.iter().map(name).collect();
-    let options = format!("lowerdir={},upperdir={},workdir={}", lower_names.join(":"), name(&upper), name(&work));
+    let options = format!(
+        "lowerdir={},upperdir={},workdir={}",
+        lower_names.join(":"),
+        name(&upper),
+        name(&work)
+    );
     let options = CString::new(options)?;
     // Programs in a chroot need their own `/dev/null`, so devices are allowed if the cgroup limits them. Otherwise only
     // those in the container's `/dev` work, which is a separate mount.
-    let flags = if allows_devices { MountFlags::empty() } else { MountFlags::NODEV };
-    mount("overlay", directory.join("rootfs"), "overlay", flags, options.as_c_str())?;
+    let flags = if allows_devices {
+        MountFlags::empty()
+    } else {
+        MountFlags::NODEV
+    };
+    mount(
+        "overlay",
+        directory.join("rootfs"),
+        "overlay",
+        flags,
+        options.as_c_str(),
+    )?;
     Ok(init_layer::create(Root::open(directory)?.0)?)
 }
 
@@ -89,7 +123,12 @@ pub fn mount_layers(directory: &Path, layers: &[impl AsRef<Path>], allows_device
 /// the lower ones.
 fn highest_first(layers: &[impl AsRef<Path>]) -> Vec<&Path> {
     let mut seen = BTreeSet::new();
-    layers.iter().rev().map(AsRef::as_ref).filter(|layer| seen.insert(*layer)).collect()
+    layers
+        .iter()
+        .rev()
+        .map(AsRef::as_ref)
+        .filter(|layer| seen.insert(*layer))
+        .collect()
 }
 
 /// The target of a mount.
@@ -107,13 +146,23 @@ impl Root {
     /// Opens the root of a container whose layers are mounted.
     pub fn open(directory: &Path) -> io::Result<Self> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        Ok(Self(openat(CWD, directory.join("rootfs"), flags, Mode::empty())?))
+        Ok(Self(openat(
+            CWD,
+            directory.join("rootfs"),
+            flags,
+            Mode::empty(),
+        )?))
     }
 
     /// Opens the root of a running container, with everything that is mounted there.
     pub fn of_process(pid: u32) -> io::Result<Self> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        Ok(Self(openat(CWD, format!("/proc/{pid}/root"), flags, Mode::empty())?))
+        Ok(Self(openat(
+            CWD,
+            format!("/proc/{pid}/root"),
+            flags,
+            Mode::empty(),
+        )?))
     }
 
     /// Opens the container's `/dev/null`. With the host's, a container could change its permissions.
@@ -126,16 +175,33 @@ impl Root {
     pub fn device(&self, path: &str, number: u64) -> io::Result<File> {
         let handle = self.resolve(path, OFlags::PATH)?;
         let status = fstat(&handle)?;
-        if FileType::from_raw_mode(status.st_mode) != FileType::CharacterDevice || status.st_rdev != number {
-            return Err(io::Error::other(format!("{path} in the container is not the device of that name")));
+        if FileType::from_raw_mode(status.st_mode) != FileType::CharacterDevice
+            || status.st_rdev != number
+        {
+            return Err(io::Error::other(format!(
+                "{path} in the container is not the device of that name"
+            )));
         }
-        File::options().read(true).write(true).open(format!("/proc/self/fd/{}", handle.as_raw_fd()))
+        File::options()
+            .read(true)
+            .write(true)
+            .open(format!("/proc/self/fd/{}", handle.as_raw_fd()))
     }
 
     /// Opens a path as the container would.
-    pub fn resolve(&self, path: impl rustix::path::Arg, flags: OFlags) -> rustix::io::Result<OwnedFd> {
+    pub fn resolve(
+        &self,
+        path: impl rustix::path::Arg,
+        flags: OFlags,
+    ) -> rustix::io::Result<OwnedFd> {
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-        openat2(&self.0, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve)
+        openat2(
+            &self.0,
+            path,
+            flags | OFlags::CLOEXEC,
+            Mode::empty(),
+            resolve,
+        )
     }
 
     /// Creates a directory with its parents, as Docker does for working directories that an image lacks.
@@ -146,7 +212,11 @@ impl Root {
 
     /// Opens a path, and creates what is missing of it: directories, and a file at the end unless `is_directory`. A
     /// dangling link is followed, too, and its target created. Returns whether the last part was created.
-    fn open_or_create(&self, path: &str, is_directory: bool) -> rustix::io::Result<(OwnedFd, bool)> {
+    fn open_or_create(
+        &self,
+        path: &str,
+        is_directory: bool,
+    ) -> rustix::io::Result<(OwnedFd, bool)> {
         let parts = |path: &[u8]| -> Vec<Vec<u8>> {
             path.split(|byte| *byte == b'/')
                 .rev()
@@ -164,13 +234,21 @@ impl Root {
                 continue;
             }
             let parent = &ancestors[ancestors.len() - 1];
-            let kind = if is_directory || !pending.is_empty() { OFlags::DIRECTORY } else { OFlags::empty() };
+            let kind = if is_directory || !pending.is_empty() {
+                OFlags::DIRECTORY
+            } else {
+                OFlags::empty()
+            };
             is_new = match readlinkat(parent, name.as_slice(), Vec::new()) {
                 Ok(_) if links == LINKS_MAX => return Err(Errno::LOOP),
                 Ok(target) => {
                     links += 1;
                     pending.extend(parts(target.as_bytes()));
-                    ancestors.truncate(if target.as_bytes().starts_with(b"/") { 1 } else { ancestors.len() });
+                    ancestors.truncate(if target.as_bytes().starts_with(b"/") {
+                        1
+                    } else {
+                        ancestors.len()
+                    });
                     continue;
                 }
                 Err(Errno::NOENT) if kind.is_empty() => {
@@ -204,7 +282,11 @@ impl Root {
     /// Opens the target of a mount. If there is none, creates it as a directory or file, with its parents.
     pub fn mount_point(&self, path: &str, is_directory: bool) -> io::Result<MountPoint> {
         let (handle, is_new) = self.open_or_create(path, is_directory)?;
-        let mode = if is_new { None } else { Some(fstat(&handle)?.st_mode & 0o7777) };
+        let mode = if is_new {
+            None
+        } else {
+            Some(fstat(&handle)?.st_mode & 0o7777)
+        };
         Ok(MountPoint { handle, mode })
     }
 
@@ -213,7 +295,9 @@ impl Root {
     fn read(&self, path: &str) -> String {
         let mut text = Vec::new();
         let is_file = |handle: &OwnedFd| {
-            fstat(handle).is_ok_and(|status| FileType::from_raw_mode(status.st_mode) == FileType::RegularFile)
+            fstat(handle).is_ok_and(|status| {
+                FileType::from_raw_mode(status.st_mode) == FileType::RegularFile
+            })
         };
         if let Some(handle) = self.resolve(path, OFlags::PATH).ok().filter(is_file)
             && let Ok(file) = File::open(format!("/proc/self/fd/{}", handle.as_raw_fd()))
@@ -225,19 +309,36 @@ impl Root {
 
     /// Finds a user in the container's databases; see [`users::find`].
     pub fn user(&self, wanted: &str, groups: &[String]) -> Result<User, SuperviseError> {
-        users::find(wanted, groups, &self.read("etc/passwd"), &self.read("etc/group"))
+        users::find(
+            wanted,
+            groups,
+            &self.read("etc/passwd"),
+            &self.read("etc/group"),
+        )
     }
 
     /// Returns the path by which a program in the container is executed, as a shell with this working directory and
     /// `PATH` finds it. Scripts see this path, so one that is relative to the working directory stays so.
-    pub fn program(&self, name: &str, directory: &str, search: &str) -> Result<String, SuperviseError> {
+    pub fn program(
+        &self,
+        name: &str,
+        directory: &str,
+        search: &str,
+    ) -> Result<String, SuperviseError> {
         let mut found = None;
         for candidate in path_lookup::candidates(name, directory, search) {
-            let Ok(file) = self.resolve(&candidate, OFlags::PATH) else { continue };
-            let status = fstat(&file).map_err(|error| SuperviseError::io("failed to stat the program", error))?;
+            let Ok(file) = self.resolve(&candidate, OFlags::PATH) else {
+                continue;
+            };
+            let status = fstat(&file)
+                .map_err(|error| SuperviseError::io("failed to stat the program", error))?;
             let regular = FileType::from_raw_mode(status.st_mode) == FileType::RegularFile;
             if regular && status.st_mode & 0o111 != 0 {
-                return Ok(if name.contains('/') { name.to_owned() } else { candidate });
+                return Ok(if name.contains('/') {
+                    name.to_owned()
+                } else {
+                    candidate
+                });
             }
             found = Some(candidate);
         }
@@ -246,7 +347,10 @@ impl Root {
                 ExecFailure::NotExecutable,
                 format!("exec: \"{path}\": permission denied"),
             ),
-            None => SuperviseError::CannotExecute(ExecFailure::NotFound, path_lookup::not_found_message(name)),
+            None => SuperviseError::CannotExecute(
+                ExecFailure::NotFound,
+                path_lookup::not_found_message(name),
+            ),
         })
     }
 }
@@ -260,7 +364,8 @@ mod tests {
     #[ignore = "needs root"]
     fn a_layer_that_comes_twice_counts_where_it_is_highest() {
         // SAFETY: this separates the mounts of this thread alone, which has no open directories.
-        unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }.expect("mounts need root");
+        unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }
+            .expect("mounts need root");
         detach_mounts().unwrap();
         let directory = tempfile::tempdir().unwrap();
         let layer = |name: &str, content: &str| {
@@ -273,7 +378,11 @@ mod tests {
         let two = layer("two", "2");
         mount_layers(directory.path(), &[&one, &two, &one, &one], false).unwrap();
         let content = fs::read_to_string(directory.path().join("rootfs/file"));
-        rustix::mount::unmount(directory.path().join("rootfs"), rustix::mount::UnmountFlags::DETACH).unwrap();
+        rustix::mount::unmount(
+            directory.path().join("rootfs"),
+            rustix::mount::UnmountFlags::DETACH,
+        )
+        .unwrap();
         assert_eq!(content.unwrap(), "1");
     }
 
@@ -286,16 +395,41 @@ mod tests {
         symlink("../../../..", rootfs.join("up")).unwrap();
         for (name, mode) in [("run", 0o755), ("data", 0o644)] {
             fs::write(rootfs.join("bin").join(name), "").unwrap();
-            fs::set_permissions(rootfs.join("bin").join(name), fs::Permissions::from_mode(mode)).unwrap();
+            fs::set_permissions(
+                rootfs.join("bin").join(name),
+                fs::Permissions::from_mode(mode),
+            )
+            .unwrap();
         }
         let root = Root::open(directory.path()).unwrap();
-        assert_eq!(root.read("etc/passwd"), "", "the host's file must not be seen");
+        assert_eq!(
+            root.read("etc/passwd"),
+            "",
+            "the host's file must not be seen"
+        );
         assert_eq!(root.program("run", "/", "/sbin:/bin").unwrap(), "/bin/run");
         assert_eq!(root.program("./run", "/bin", "").unwrap(), "./run");
-        assert!(root.program("data", "/", "/bin").unwrap_err().to_string().contains("permission denied"));
-        assert!(root.program("sh", "/", "/up/bin:/up/usr/bin").unwrap_err().to_string().contains("not found in $PATH"));
-        let causes = ["data", "sh"].map(|name| root.program(name, "/", "/bin").unwrap_err().exec_failure());
-        assert_eq!(causes, [Some(ExecFailure::NotExecutable), Some(ExecFailure::NotFound)]);
+        assert!(
+            root.program("data", "/", "/bin")
+                .unwrap_err()
+                .to_string()
+                .contains("permission denied")
+        );
+        assert!(
+            root.program("sh", "/", "/up/bin:/up/usr/bin")
+                .unwrap_err()
+                .to_string()
+                .contains("not found in $PATH")
+        );
+        let causes =
+            ["data", "sh"].map(|name| root.program(name, "/", "/bin").unwrap_err().exec_failure());
+        assert_eq!(
+            causes,
+            [
+                Some(ExecFailure::NotExecutable),
+                Some(ExecFailure::NotFound)
+            ]
+        );
         root.create_dir_all("/up/work/deep").unwrap();
         assert!(rootfs.join("work/deep").is_dir());
     }

@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 
 use libcontainer::oci_spec::OciSpecError;
 use libcontainer::oci_spec::runtime::{
-    Capabilities, Linux, LinuxBuilder, LinuxCapabilities, LinuxCapabilitiesBuilder, LinuxCpuBuilder,
-    LinuxDeviceCgroupBuilder, LinuxMemoryBuilder, LinuxNamespaceBuilder, LinuxNamespaceType, LinuxPidsBuilder,
-    LinuxResources, LinuxResourcesBuilder, Mount, MountBuilder, PosixRlimit, PosixRlimitBuilder, PosixRlimitType,
-    Process, ProcessBuilder, RootBuilder, Spec, SpecBuilder, UserBuilder,
+    Capabilities, Linux, LinuxBuilder, LinuxCapabilities, LinuxCapabilitiesBuilder,
+    LinuxCpuBuilder, LinuxDeviceCgroupBuilder, LinuxMemoryBuilder, LinuxNamespaceBuilder,
+    LinuxNamespaceType, LinuxPidsBuilder, LinuxResources, LinuxResourcesBuilder, Mount,
+    MountBuilder, PosixRlimit, PosixRlimitBuilder, PosixRlimitType, Process, ProcessBuilder,
+    RootBuilder, Spec, SpecBuilder, UserBuilder,
 };
 use libcontainer::rootfs::utils::is_bind;
 use shoal_images::fs::read_json;
@@ -52,7 +53,13 @@ const CPU_DIRECTORY: &str = "/sys/devices/system/cpu";
 /// With cgroup v1, the hierarchy of the host's systemd units. The runtime creates no cgroup for a container there.
 const SYSTEMD_CGROUPS: &str = "/sys/fs/cgroup/systemd";
 
-const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
+const READONLY_PATHS: [&str; 5] = [
+    "/proc/bus",
+    "/proc/fs",
+    "/proc/irq",
+    "/proc/sys",
+    "/proc/sysrq-trigger",
+];
 
 /// Path of the init process in the container. Source: moby, `inContainerInitPath`.
 pub const INIT: &str = "/sbin/docker-init";
@@ -79,7 +86,10 @@ pub fn build(
 ) -> Result<Spec> {
     let settings = &bundle.plan.spec;
     let bounding = capabilities::granted(settings, devices::are_controlled(settings));
-    let bounding = bounding.iter().filter_map(|name| name.strip_prefix("CAP_")?.parse().ok()).collect();
+    let bounding = bounding
+        .iter()
+        .filter_map(|name| name.strip_prefix("CAP_")?.parse().ok())
+        .collect();
     let mut process = ProcessBuilder::default();
     if let Some(profile) = &bundle.profile {
         process = process.apparmor_profile(profile);
@@ -90,15 +100,31 @@ pub fn build(
         .args(bundle.args.clone())
         .env(bundle.env.clone())
         .cwd(&bundle.dir)
-        .no_new_privileges(settings.privileges.as_ref().is_some_and(|privileges| privileges.no_new_privileges))
+        .no_new_privileges(
+            settings
+                .privileges
+                .as_ref()
+                .is_some_and(|privileges| privileges.no_new_privileges),
+        )
         .oom_score_adj(settings.oom_score_adj) // without it, containers would be as protected as the daemon is
-        .rlimits(settings.ulimits.iter().map(rlimit).collect::<Result<Vec<_>>>()?)
+        .rlimits(
+            settings
+                .ulimits
+                .iter()
+                .map(rlimit)
+                .collect::<Result<Vec<_>>>()?,
+        )
         .capabilities(capability_sets(bounding, user)?)
         .build()?;
     SpecBuilder::default()
         .version("1.1.0")
         .hostname(&bundle.hostname)
-        .root(RootBuilder::default().path(directory.join("rootfs")).readonly(settings.read_only).build()?)
+        .root(
+            RootBuilder::default()
+                .path(directory.join("rootfs"))
+                .readonly(settings.read_only)
+                .build()?,
+        )
         .process(process)
         .mounts(mounts(directory, bundle, mounted)?)
         .linux(linux(bundle, mounted, devices, is_cgroup_v2)?)
@@ -117,15 +143,25 @@ pub fn without_capabilities(mut spec: Spec) -> Option<(Spec, LinuxCapabilities)>
 
 /// Returns the container's own process from its specification.
 pub fn process(directory: &BundleDir) -> std::result::Result<Process, SuperviseError> {
-    let spec: Option<Spec> = read_json(&directory.path(FILE))
-        .map_err(|error| SuperviseError::io("failed to read the container's specification", error))?;
+    let spec: Option<Spec> = read_json(&directory.path(FILE)).map_err(|error| {
+        SuperviseError::io("failed to read the container's specification", error)
+    })?;
     spec.and_then(|spec| spec.process().clone())
         .ok_or_else(|| SuperviseError::Failed("the container has no specification".to_owned()))
 }
 
 /// Returns the process for an exec: the container's own, with another user, command and directory.
-pub fn exec_process(mut process: Process, user: &User, args: &[String], dir: &str) -> Result<Process> {
-    let bounding = process.capabilities().as_ref().and_then(|own| own.bounding().clone()).unwrap_or_default();
+pub fn exec_process(
+    mut process: Process,
+    user: &User,
+    args: &[String],
+    dir: &str,
+) -> Result<Process> {
+    let bounding = process
+        .capabilities()
+        .as_ref()
+        .and_then(|own| own.bounding().clone())
+        .unwrap_or_default();
     process.set_capabilities(Some(capability_sets(bounding, user)?));
     process.set_user(user_of(user)?);
     process.set_args(Some(args.to_vec()));
@@ -135,7 +171,11 @@ pub fn exec_process(mut process: Process, user: &User, args: &[String], dir: &st
 
 /// Returns the capabilities of a process. As with Docker, users other than root have the bounding set alone.
 fn capability_sets(bounding: Capabilities, user: &User) -> Result<LinuxCapabilities> {
-    let effective = if user.uid == 0 { bounding.clone() } else { Capabilities::new() };
+    let effective = if user.uid == 0 {
+        bounding.clone()
+    } else {
+        Capabilities::new()
+    };
     LinuxCapabilitiesBuilder::default()
         .bounding(bounding)
         .effective(effective.clone())
@@ -146,29 +186,65 @@ fn capability_sets(bounding: Capabilities, user: &User) -> Result<LinuxCapabilit
 }
 
 fn user_of(user: &User) -> Result<libcontainer::oci_spec::runtime::User> {
-    UserBuilder::default().uid(user.uid).gid(user.gid).additional_gids(user.groups.clone()).build()
+    UserBuilder::default()
+        .uid(user.uid)
+        .gid(user.gid)
+        .additional_gids(user.groups.clone())
+        .build()
 }
 
-fn linux(bundle: &Bundle, mounted: &Mounted, devices: &Devices, is_cgroup_v2: bool) -> Result<Linux> {
-    let mut namespaces =
-        vec![LinuxNamespaceType::Pid, LinuxNamespaceType::Ipc, LinuxNamespaceType::Uts, LinuxNamespaceType::Mount];
+fn linux(
+    bundle: &Bundle,
+    mounted: &Mounted,
+    devices: &Devices,
+    is_cgroup_v2: bool,
+) -> Result<Linux> {
+    let mut namespaces = vec![
+        LinuxNamespaceType::Pid,
+        LinuxNamespaceType::Ipc,
+        LinuxNamespaceType::Uts,
+        LinuxNamespaceType::Mount,
+    ];
     if is_cgroup_v2 {
         // Docker's default on the unified hierarchy.
         namespaces.push(LinuxNamespaceType::Cgroup);
     }
-    let namespaces = namespaces.into_iter().map(|kind| LinuxNamespaceBuilder::default().typ(kind).build());
-    let sysctls = bundle.plan.spec.sysctls.iter().filter(|(name, _)| !network::is_network(name));
-    let (masked, readonly) =
-        if bundle.plan.spec.privileged { Default::default() } else { (masked_paths(), readonly_paths()) };
+    let namespaces = namespaces
+        .into_iter()
+        .map(|kind| LinuxNamespaceBuilder::default().typ(kind).build());
+    let sysctls = bundle
+        .plan
+        .spec
+        .sysctls
+        .iter()
+        .filter(|(name, _)| !network::is_network(name));
+    let (masked, readonly) = if bundle.plan.spec.privileged {
+        Default::default()
+    } else {
+        (masked_paths(), readonly_paths())
+    };
     // A node below a bind mount would be created on the host.
-    let is_mounted =
-        |path: &Path| mounted.deferred.iter().any(|mount| is_bind(mount) && path.starts_with(mount.destination()));
-    let nodes: Vec<_> = devices.nodes.values().filter(|node| !is_mounted(node.path())).cloned().collect();
+    let is_mounted = |path: &Path| {
+        mounted
+            .deferred
+            .iter()
+            .any(|mount| is_bind(mount) && path.starts_with(mount.destination()))
+    };
+    let nodes: Vec<_> = devices
+        .nodes
+        .values()
+        .filter(|node| !is_mounted(node.path()))
+        .cloned()
+        .collect();
     LinuxBuilder::default()
         .cgroups_path(format!("/{}", bundle.cgroup))
         .namespaces(namespaces.collect::<Result<Vec<_>>>()?)
         .resources(resources(bundle, devices)?)
-        .sysctl(sysctls.map(|(name, value)| (name.clone(), value.clone())).collect::<HashMap<_, _>>())
+        .sysctl(
+            sysctls
+                .map(|(name, value)| (name.clone(), value.clone()))
+                .collect::<HashMap<_, _>>(),
+        )
         .devices(nodes)
         .masked_paths(masked)
         .readonly_paths(readonly)
@@ -178,11 +254,20 @@ fn linux(bundle: &Bundle, mounted: &Mounted, devices: &Devices, is_cgroup_v2: bo
 /// Returns the paths that a container cannot read.
 fn masked_paths() -> Vec<String> {
     let processors = fs::read_dir(CPU_DIRECTORY).into_iter().flatten().flatten();
-    let thermal = processors.map(|processor| processor.path().join("thermal_throttle")).filter(|path| path.exists());
-    let mut thermal: Vec<String> = thermal.filter_map(|path| path.into_os_string().into_string().ok()).collect();
+    let thermal = processors
+        .map(|processor| processor.path().join("thermal_throttle"))
+        .filter(|path| path.exists());
+    let mut thermal: Vec<String> = thermal
+        .filter_map(|path| path.into_os_string().into_string().ok())
+        .collect();
     thermal.sort_unstable();
     let services = (!cgroup::is_unified()).then(|| SYSTEMD_CGROUPS.to_owned());
-    MASKED_PATHS.map(str::to_owned).into_iter().chain(thermal).chain(services).collect()
+    MASKED_PATHS
+        .map(str::to_owned)
+        .into_iter()
+        .chain(thermal)
+        .chain(services)
+        .collect()
 }
 
 /// Returns the paths that are read-only in a container. The hierarchies of cgroup v1 are among them, because the
@@ -191,58 +276,138 @@ fn readonly_paths() -> Vec<String> {
     let hierarchies = fs::read_dir(CGROUP_ROOT).into_iter().flatten().flatten();
     let hierarchies = hierarchies.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
     let names = hierarchies.map(|entry| entry.path().to_string_lossy().into_owned());
-    let names = names.filter(|_| !cgroup::is_unified()).chain([CGROUP_ROOT.to_owned()]);
-    READONLY_PATHS.map(str::to_owned).into_iter().chain(names).collect()
+    let names = names
+        .filter(|_| !cgroup::is_unified())
+        .chain([CGROUP_ROOT.to_owned()]);
+    READONLY_PATHS
+        .map(str::to_owned)
+        .into_iter()
+        .chain(names)
+        .collect()
 }
 
 /// Returns the mounts that the runtime adds to the root file system, except those whose targets the service uses
 /// itself.
 fn mounts(directory: &Path, bundle: &Bundle, mounted: &Mounted) -> Result<Vec<Mount>> {
-    let sysfs_access = if bundle.plan.spec.privileged { "rw" } else { "ro" };
+    let sysfs_access = if bundle.plan.spec.privileged {
+        "rw"
+    } else {
+        "ro"
+    };
     let mut mounts = vec![
         mount("/proc", "proc", "proc", &["nosuid", "noexec", "nodev"])?,
-        mount("/dev", "tmpfs", "tmpfs", &["nosuid", "strictatime", "mode=755", "size=65536k"])?,
+        mount(
+            "/dev",
+            "tmpfs",
+            "tmpfs",
+            &["nosuid", "strictatime", "mode=755", "size=65536k"],
+        )?,
         mount(
             "/dev/pts",
             "devpts",
             "devpts",
-            &["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"],
+            &[
+                "nosuid",
+                "noexec",
+                "newinstance",
+                "ptmxmode=0666",
+                "mode=0620",
+                "gid=5",
+            ],
         )?,
-        mount("/sys", "sysfs", "sysfs", &["nosuid", "noexec", "nodev", sysfs_access])?,
-        mount(CGROUP_ROOT, "cgroup", "cgroup", &[sysfs_access, "nosuid", "noexec", "nodev"])?,
-        mount("/dev/mqueue", "mqueue", "mqueue", &["nosuid", "noexec", "nodev"])?,
-        mount("/dev/shm", "tmpfs", "shm", &["nosuid", "noexec", "nodev", "mode=1777", "size=67108864"])?,
+        mount(
+            "/sys",
+            "sysfs",
+            "sysfs",
+            &["nosuid", "noexec", "nodev", sysfs_access],
+        )?,
+        mount(
+            CGROUP_ROOT,
+            "cgroup",
+            "cgroup",
+            &[sysfs_access, "nosuid", "noexec", "nodev"],
+        )?,
+        mount(
+            "/dev/mqueue",
+            "mqueue",
+            "mqueue",
+            &["nosuid", "noexec", "nodev"],
+        )?,
+        mount(
+            "/dev/shm",
+            "tmpfs",
+            "shm",
+            &["nosuid", "noexec", "nodev", "mode=1777", "size=67108864"],
+        )?,
     ];
-    let access = if bundle.plan.spec.read_only { "ro" } else { "rw" };
+    let access = if bundle.plan.spec.read_only {
+        "ro"
+    } else {
+        "rw"
+    };
     for name in NETWORK_FILES {
-        mounts.push(mount(&format!("/etc/{name}"), "bind", directory.join(name), &["rbind", "rprivate", access])?);
+        mounts.push(mount(
+            &format!("/etc/{name}"),
+            "bind",
+            directory.join(name),
+            &["rbind", "rprivate", access],
+        )?);
     }
     if let Some(init) = &bundle.init {
-        mounts.push(mount(INIT, "bind", init, &["bind", "ro", "nosuid", "nodev"])?);
+        mounts.push(mount(
+            INIT,
+            "bind",
+            init,
+            &["bind", "ro", "nosuid", "nodev"],
+        )?);
     }
-    mounts.retain(|mount| !mounted.targets.iter().any(|target| mount.destination() == Path::new(target)));
+    mounts.retain(|mount| {
+        !mounted
+            .targets
+            .iter()
+            .any(|target| mount.destination() == Path::new(target))
+    });
     mounts.extend(mounted.deferred.iter().cloned());
     Ok(mounts)
 }
 
 /// Returns a mount in the format of the specification.
-pub fn mount(destination: &str, kind: &str, source: impl Into<PathBuf>, options: &[&str]) -> Result<Mount> {
+pub fn mount(
+    destination: &str,
+    kind: &str,
+    source: impl Into<PathBuf>,
+    options: &[&str],
+) -> Result<Mount> {
     let options: Vec<String> = options.iter().map(|option| (*option).to_owned()).collect();
-    MountBuilder::default().destination(destination).typ(kind).source(source).options(options).build()
+    MountBuilder::default()
+        .destination(destination)
+        .typ(kind)
+        .source(source)
+        .options(options)
+        .build()
 }
 
 /// Converts a limit. -1 means no limit.
 fn rlimit(limit: &Ulimit) -> Result<PosixRlimit> {
     let value = |limit: i64| u64::try_from(limit).unwrap_or(u64::MAX);
     let kind = format!("RLIMIT_{}", limit.name.to_ascii_uppercase()).parse::<PosixRlimitType>();
-    let kind = kind.map_err(|_| OciSpecError::Other(format!("invalid ulimit type: {}", limit.name)))?;
-    PosixRlimitBuilder::default().typ(kind).soft(value(limit.soft)).hard(value(limit.hard)).build()
+    let kind =
+        kind.map_err(|_| OciSpecError::Other(format!("invalid ulimit type: {}", limit.name)))?;
+    PosixRlimitBuilder::default()
+        .typ(kind)
+        .soft(value(limit.soft))
+        .hard(value(limit.hard))
+        .build()
 }
 
 fn resources(bundle: &Bundle, devices: &Devices) -> Result<LinuxResources> {
     let limits = bundle.cgroup_limits();
-    let default = LinuxDeviceCgroupBuilder::default().allow(bundle.plan.spec.privileged).access("rwm").build()?;
-    let mut resources = LinuxResourcesBuilder::default().devices([&[default], &devices.rules[..]].concat());
+    let default = LinuxDeviceCgroupBuilder::default()
+        .allow(bundle.plan.spec.privileged)
+        .access("rwm")
+        .build()?;
+    let mut resources =
+        LinuxResourcesBuilder::default().devices([&[default], &devices.rules[..]].concat());
     if let Some(limit) = limits.memory {
         let mut memory = LinuxMemoryBuilder::default().limit(limit);
         if cgroup::limits_swap() {
@@ -252,7 +417,12 @@ fn resources(bundle: &Bundle, devices: &Devices) -> Result<LinuxResources> {
         resources = resources.memory(memory.build()?);
     }
     if let Some(quota) = limits.quota {
-        resources = resources.cpu(LinuxCpuBuilder::default().quota(quota).period(cgroup::CPU_PERIOD_MICROS).build()?);
+        resources = resources.cpu(
+            LinuxCpuBuilder::default()
+                .quota(quota)
+                .period(cgroup::CPU_PERIOD_MICROS)
+                .build()?,
+        );
     }
     if let Some(limit) = limits.processes {
         resources = resources.pids(LinuxPidsBuilder::default().limit(limit).build()?);
@@ -276,7 +446,12 @@ mod tests {
     }
 
     fn user(uid: u32) -> User {
-        User { uid, gid: 7, groups: vec![8], home: "/".to_owned() }
+        User {
+            uid,
+            gid: 7,
+            groups: vec![8],
+            home: "/".to_owned(),
+        }
     }
 
     #[test]
@@ -284,7 +459,11 @@ mod tests {
         let settings = ContainerSpec {
             capability_drop: vec!["ALL".to_owned()],
             capability_add: vec!["CAP_KILL".to_owned()],
-            ulimits: vec![Ulimit { name: "nofile".to_owned(), soft: 100, hard: -1 }],
+            ulimits: vec![Ulimit {
+                name: "nofile".to_owned(),
+                soft: 100,
+                hard: -1,
+            }],
             sysctls: [("kernel.msgmax", "9"), ("net.core.somaxconn", "9")]
                 .map(|(k, v)| (k.to_owned(), v.to_owned()))
                 .into(),
@@ -292,13 +471,34 @@ mod tests {
             read_only: true,
             ..ContainerSpec::default()
         };
-        let bundle = bundle(settings, Limits { nano_cpus: 500_000_000, memory_bytes: 0, pids: 9 });
+        let bundle = bundle(
+            settings,
+            Limits {
+                nano_cpus: 500_000_000,
+                memory_bytes: 0,
+                pids: 9,
+            },
+        );
         let deferred = mount("/dev/shm", "tmpfs", "tmpfs", &["mode=1777"]).unwrap();
-        let mounted = Mounted { targets: vec!["/dev/shm".to_owned()], deferred: vec![deferred] };
-        let spec = build(&bundle, Path::new("/c"), &user(0), &mounted, &Devices::default(), true).unwrap();
+        let mounted = Mounted {
+            targets: vec!["/dev/shm".to_owned()],
+            deferred: vec![deferred],
+        };
+        let spec = build(
+            &bundle,
+            Path::new("/c"),
+            &user(0),
+            &mounted,
+            &Devices::default(),
+            true,
+        )
+        .unwrap();
         let mut got = serde_json::to_value(&spec).unwrap();
         let mounts = got["mounts"].take();
-        let paths = [got["linux"]["maskedPaths"].take(), got["linux"]["readonlyPaths"].take()];
+        let paths = [
+            got["linux"]["maskedPaths"].take(),
+            got["linux"]["readonlyPaths"].take(),
+        ];
         let want = json!({
             "ociVersion": "1.1.0",
             "hostname": "web",
@@ -333,24 +533,48 @@ mod tests {
             },
         });
         assert_eq!(got, want);
-        assert!(paths.iter().all(|paths| paths.as_array().is_some_and(|paths| paths.len() > 5)), "{paths:?}");
+        assert!(
+            paths
+                .iter()
+                .all(|paths| paths.as_array().is_some_and(|paths| paths.len() > 5)),
+            "{paths:?}"
+        );
         let mounts = mounts.as_array().unwrap();
         let bind = json!({"destination": "/etc/hosts", "type": "bind", "source": "/c/hosts", "options": ["rbind", "rprivate", "ro"]});
         assert!(mounts.contains(&bind), "{mounts:?}");
-        let shared: Vec<&Value> = mounts.iter().filter(|mount| mount["destination"] == "/dev/shm").collect();
+        let shared: Vec<&Value> = mounts
+            .iter()
+            .filter(|mount| mount["destination"] == "/dev/shm")
+            .collect();
         assert_eq!(
             shared,
-            [&json!({"destination": "/dev/shm", "type": "tmpfs", "source": "tmpfs", "options": ["mode=1777"]})]
+            [
+                &json!({"destination": "/dev/shm", "type": "tmpfs", "source": "tmpfs", "options": ["mode=1777"]})
+            ]
         );
     }
 
     #[test]
     fn the_runtime_knows_every_capability_and_limit() {
         for name in CAPABILITIES {
-            assert!(name.strip_prefix("CAP_").unwrap().parse::<Capability>().is_ok(), "{name}");
+            assert!(
+                name.strip_prefix("CAP_")
+                    .unwrap()
+                    .parse::<Capability>()
+                    .is_ok(),
+                "{name}"
+            );
         }
         for name in ULIMITS {
-            assert!(rlimit(&Ulimit { name: name.to_owned(), soft: 1, hard: 1 }).is_ok(), "{name}");
+            assert!(
+                rlimit(&Ulimit {
+                    name: name.to_owned(),
+                    soft: 1,
+                    hard: 1
+                })
+                .is_ok(),
+                "{name}"
+            );
         }
     }
 
@@ -371,8 +595,17 @@ mod tests {
             .unwrap()
         };
         for (uid, effective) in [(0, &capability_sets[..]), (1000, &[])] {
-            let exec = exec_process(process(5, &[], &["sleep"], "/"), &user(uid), &["id".to_owned()], "/tmp");
-            assert_eq!(exec.unwrap(), process(uid, effective, &["id"], "/tmp"), "{uid}");
+            let exec = exec_process(
+                process(5, &[], &["sleep"], "/"),
+                &user(uid),
+                &["id".to_owned()],
+                "/tmp",
+            );
+            assert_eq!(
+                exec.unwrap(),
+                process(uid, effective, &["id"], "/tmp"),
+                "{uid}"
+            );
         }
     }
 }

@@ -54,7 +54,8 @@ impl Termination {
 
     /// Returns the time until [`Termination::enforce`] is due; `None` before SIGTERM.
     pub fn timeout(&self) -> Option<Duration> {
-        self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()))
+        self.deadline
+            .map(|deadline| deadline.saturating_duration_since(Instant::now()))
     }
 
     /// Consumes one SIGTERM, and sends the container its stop signal. `container` is the pidfd of its first process.

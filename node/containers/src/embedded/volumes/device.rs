@@ -52,7 +52,10 @@ impl Device {
         if options.contains_key("size") {
             return Err("quota size requested but no quota support".to_owned());
         }
-        if let Some(unknown) = options.keys().find(|key| !["type", "device", "o"].contains(&key.as_str())) {
+        if let Some(unknown) = options
+            .keys()
+            .find(|key| !["type", "device", "o"].contains(&key.as_str()))
+        {
             return Err(format!("invalid option: {unknown:?}"));
         }
         let given = |key: &str| options.get(key).filter(|value| !value.is_empty()).cloned();
@@ -61,33 +64,65 @@ impl Device {
         let source = given("device").ok_or_else(|| missing("device"))?;
         let mut flags = MountFlags::empty();
         let mut data = Vec::new();
-        for word in options.get("o").into_iter().flat_map(|text| text.split(',')).filter(|word| !word.is_empty()) {
+        for word in options
+            .get("o")
+            .into_iter()
+            .flat_map(|text| text.split(','))
+            .filter(|word| !word.is_empty())
+        {
             match FLAGS.iter().find(|(name, ..)| *name == word) {
                 Some((_, true, flag)) => flags.remove(*flag),
                 Some((_, false, flag)) => flags.insert(*flag),
                 None => data.push(word),
             }
         }
-        Ok(Some(Self { source, kind, flags, data: data.join(",") }))
+        Ok(Some(Self {
+            source,
+            kind,
+            flags,
+            data: data.join(","),
+        }))
     }
 
     /// Mounts the storage on a directory.
     pub fn mount(self, directory: &Path) -> io::Result<()> {
         let resolved = self.with_address(|host| {
-            let found = (host, 0).to_socket_addrs()?.next().map(|address| address.ip());
+            let found = (host, 0)
+                .to_socket_addrs()?
+                .next()
+                .map(|address| address.ip());
             found.ok_or_else(|| io::Error::other(format!("{host} has no address")))
         })?;
         let data = CString::new(resolved.data.as_str())?;
-        mount(resolved.source.as_str(), directory, resolved.kind.as_str(), resolved.flags, data.as_c_str())
-            .and_then(|()| match resolved.flags.contains(MountFlags::BIND | MountFlags::RDONLY) {
+        mount(
+            resolved.source.as_str(),
+            directory,
+            resolved.kind.as_str(),
+            resolved.flags,
+            data.as_c_str(),
+        )
+        .and_then(|()| {
+            match resolved
+                .flags
+                .contains(MountFlags::BIND | MountFlags::RDONLY)
+            {
                 true => mount_remount(directory, resolved.flags, c""),
                 false => Ok(()),
-            })
-            .map_err(|error| io::Error::new(io::Error::from(error).kind(), format!("{resolved}: {error}")))
+            }
+        })
+        .map_err(|error| {
+            io::Error::new(
+                io::Error::from(error).kind(),
+                format!("{resolved}: {error}"),
+            )
+        })
     }
 
     /// Replaces the name of a server by its address, because the kernel cannot look up names.
-    fn with_address(mut self, resolve_host: impl Fn(&str) -> io::Result<IpAddr>) -> io::Result<Self> {
+    fn with_address(
+        mut self,
+        resolve_host: impl Fn(&str) -> io::Result<IpAddr>,
+    ) -> io::Result<Self> {
         if !["nfs", "nfs4", "cifs"].contains(&self.kind.as_str()) {
             return Ok(self);
         }
@@ -95,11 +130,20 @@ impl Device {
         let host = words.iter().find_map(|word| word.strip_prefix("addr="));
         if let Some(host) = host.filter(|host| host.parse::<IpAddr>().is_err()) {
             let address = format!("addr={}", resolve_host(host)?);
-            let replaced = words.iter().map(|word| if word.starts_with("addr=") { &address } else { word });
+            let replaced = words.iter().map(|word| {
+                if word.starts_with("addr=") {
+                    &address
+                } else {
+                    word
+                }
+            });
             self.data = replaced.cloned().collect::<Vec<_>>().join(",");
         } else if self.kind == "cifs"
             && host.is_none()
-            && let Some((host, share)) = self.source.strip_prefix("//").and_then(|rest| rest.split_once('/'))
+            && let Some((host, share)) = self
+                .source
+                .strip_prefix("//")
+                .and_then(|rest| rest.split_once('/'))
             && host.parse::<IpAddr>().is_err()
         {
             self.source = format!("//{}/{share}", resolve_host(host)?);
@@ -111,9 +155,22 @@ impl Device {
 impl std::fmt::Display for Device {
     /// Describes the mount, without passwords.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let hide = |word: &str| if word.starts_with("password=") { "password=********" } else { word }.to_owned();
+        let hide = |word: &str| {
+            if word.starts_with("password=") {
+                "password=********"
+            } else {
+                word
+            }
+            .to_owned()
+        };
         let data: Vec<String> = self.data.split(',').map(hide).collect();
-        write!(f, "mount {} of type {}, data: {}", self.source, self.kind, data.join(","))
+        write!(
+            f,
+            "mount {} of type {}, data: {}",
+            self.source,
+            self.kind,
+            data.join(",")
+        )
     }
 }
 
@@ -123,7 +180,11 @@ mod tests {
 
     fn parse(options: &str) -> Result<Option<Device>, String> {
         let pairs = options.split(' ').filter_map(|pair| pair.split_once('='));
-        Device::parse(&pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect())
+        Device::parse(
+            &pairs
+                .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                .collect(),
+        )
     }
 
     #[test]
@@ -137,25 +198,64 @@ mod tests {
                 "type=nfs device=:/export o=addr=nas,rw,nolock,vers=4",
                 (":/export", "nfs", "", "addr=10.0.0.9,nolock,vers=4"),
             ),
-            ("type=nfs device=:/export o=addr=10.1.2.3,ro", (":/export", "nfs", "RDONLY", "addr=10.1.2.3")),
+            (
+                "type=nfs device=:/export o=addr=10.1.2.3,ro",
+                (":/export", "nfs", "RDONLY", "addr=10.1.2.3"),
+            ),
             (
                 "type=cifs device=//nas/share o=username=u,password=p",
                 ("//10.0.0.9/share", "cifs", "", "username=u,password=p"),
             ),
-            ("type=cifs device=//nas/share o=addr=nas", ("//nas/share", "cifs", "", "addr=10.0.0.9")),
-            ("type=none device=/srv/data o=bind", ("/srv/data", "none", "BIND", "")),
-            ("type=none device=/srv/data o=rbind,ro", ("/srv/data", "none", "BIND | RDONLY | REC", "")),
-            ("type=tmpfs device=tmpfs o=size=100m,uid=1000,noexec", ("tmpfs", "tmpfs", "NOEXEC", "size=100m,uid=1000")),
+            (
+                "type=cifs device=//nas/share o=addr=nas",
+                ("//nas/share", "cifs", "", "addr=10.0.0.9"),
+            ),
+            (
+                "type=none device=/srv/data o=bind",
+                ("/srv/data", "none", "BIND", ""),
+            ),
+            (
+                "type=none device=/srv/data o=rbind,ro",
+                ("/srv/data", "none", "BIND | RDONLY | REC", ""),
+            ),
+            (
+                "type=tmpfs device=tmpfs o=size=100m,uid=1000,noexec",
+                ("tmpfs", "tmpfs", "NOEXEC", "size=100m,uid=1000"),
+            ),
             ("type=ext4 device=/dev/sdb1", ("/dev/sdb1", "ext4", "", "")),
         ] {
-            let Device { source, kind, flags, data } =
-                parse(options).unwrap().unwrap().with_address(resolve_host).unwrap();
-            let names = flags.iter_names().map(|(name, _)| name).collect::<Vec<_>>().join(" | ");
+            let Device {
+                source,
+                kind,
+                flags,
+                data,
+            } = parse(options)
+                .unwrap()
+                .unwrap()
+                .with_address(resolve_host)
+                .unwrap();
+            let names = flags
+                .iter_names()
+                .map(|(name, _)| name)
+                .collect::<Vec<_>>()
+                .join(" | ");
             assert_eq!((&*source, &*kind, &*names, &*data), want, "{options}");
         }
-        assert!(parse("type=nfs device=:/x o=addr=nowhere").unwrap().unwrap().with_address(resolve_host).is_err());
-        let shown = parse("type=cifs device=//a/b o=password=secret,vers=3").unwrap().unwrap().to_string();
-        assert_eq!(shown, "mount //a/b of type cifs, data: password=********,vers=3");
+        assert!(
+            parse("type=nfs device=:/x o=addr=nowhere")
+                .unwrap()
+                .unwrap()
+                .with_address(resolve_host)
+                .is_err()
+        );
+        let shown = parse("type=cifs device=//a/b o=password=secret,vers=3")
+            .unwrap()
+            .unwrap()
+            .to_string();
+        assert_eq!(
+            shown,
+            "mount //a/b of type cifs, data: password=********,vers=3"
+        );
     }
 
     #[test]

@@ -87,28 +87,37 @@ pub(super) struct Commit {
 }
 
 /// Runs `write` on a blocking thread, and returns its frames at no more than `rate` bytes a second.
-pub(super) fn stream(rate: u64, write: impl FnOnce(&FrameWriter) -> io::Result<()> + Send + 'static) -> TarStream {
+pub(super) fn stream(
+    rate: u64,
+    write: impl FnOnce(&FrameWriter) -> io::Result<()> + Send + 'static,
+) -> TarStream {
     let (sender, receiver) = mpsc::channel(FRAMES_MAX);
     let out = FrameWriter(sender, tokio::runtime::Handle::current());
     tokio::task::spawn_blocking(move || {
         if let Err(error) = write(&out) {
-            let _ = out.message(&Message::Failed { reason: error.to_string() }); // the receiver may be gone
+            let _ = out.message(&Message::Failed {
+                reason: error.to_string(),
+            }); // the receiver may be gone
         }
     });
     let next = move |(mut receiver, due): (mpsc::Receiver<Bytes>, Instant)| async move {
         if due > Instant::now() + BURST {
             sleep_until(due - BURST).await;
         }
-        let frame =
-            timeout(KEEPALIVE_INTERVAL, receiver.recv()).await.unwrap_or_else(|_| Some(frame(KEEPALIVE, &[])))?;
-        let due = due.max(Instant::now()) + Duration::from_secs_f64(frame.len() as f64 / rate as f64);
+        let frame = timeout(KEEPALIVE_INTERVAL, receiver.recv())
+            .await
+            .unwrap_or_else(|_| Some(frame(KEEPALIVE, &[])))?;
+        let due =
+            due.max(Instant::now()) + Duration::from_secs_f64(frame.len() as f64 / rate as f64);
         Some((Ok(frame), (receiver, due)))
     };
     stream::unfold((receiver, Instant::now()), next).boxed()
 }
 
 fn frame(kind: u8, payload: &[u8]) -> Bytes {
-    [&[kind][..], &(payload.len() as u32).to_le_bytes(), payload].concat().into()
+    [&[kind][..], &(payload.len() as u32).to_le_bytes(), payload]
+        .concat()
+        .into()
 }
 
 /// The sending end. As a [`Write`], it takes the compressed bytes of a segment.
@@ -126,16 +135,22 @@ impl FrameWriter {
         write: impl FnOnce(&mut dyn Write) -> io::Result<T>,
     ) -> io::Result<T> {
         self.message(&Message::Begin { volume })?;
-        let mut encoder = zstd::Encoder::new(BufWriter::with_capacity(PAYLOAD_BYTES_MAX, self), COMPRESSION_LEVEL)?;
+        let mut encoder = zstd::Encoder::new(
+            BufWriter::with_capacity(PAYLOAD_BYTES_MAX, self),
+            COMPRESSION_LEVEL,
+        )?;
         encoder.include_checksum(true)?;
         let mut counted = Counted(encoder, 0);
         let result = write(&mut counted)?;
         counted.0.finish()?.flush()?;
-        self.message(&Message::End { bytes: counted.1 }).map(|()| result)
+        self.message(&Message::End { bytes: counted.1 })
+            .map(|()| result)
     }
 
     fn send(&self, frame: Bytes) -> io::Result<()> {
-        self.1.block_on(self.0.send_timeout(frame, SEND_TIMEOUT)).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        self.1
+            .block_on(self.0.send_timeout(frame, SEND_TIMEOUT))
+            .map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
@@ -184,14 +199,30 @@ impl<R: Read> FrameReader<R> {
         &mut self,
         read: impl FnOnce(&mut dyn Read) -> io::Result<T>,
     ) -> io::Result<(T, SegmentSize)> {
-        let mut segment = Segment { frames: self, payload: io::Cursor::default(), compressed: 0, plain: None };
+        let mut segment = Segment {
+            frames: self,
+            payload: io::Cursor::default(),
+            compressed: 0,
+            plain: None,
+        };
         let result = read(&mut segment)?;
-        io::copy(&mut segment.by_ref().take(PAYLOAD_BYTES_MAX as u64), &mut io::sink())?;
-        Ok((result, SegmentSize { compressed: segment.compressed, plain: segment.plain.ok_or_else(malformed)? }))
+        io::copy(
+            &mut segment.by_ref().take(PAYLOAD_BYTES_MAX as u64),
+            &mut io::sink(),
+        )?;
+        Ok((
+            result,
+            SegmentSize {
+                compressed: segment.compressed,
+                plain: segment.plain.ok_or_else(malformed)?,
+            },
+        ))
     }
 
     fn frame(&mut self) -> io::Result<Frame> {
-        let broken = |error: io::Error| io::Error::other(format!("lost the connection to the other node: {error}"));
+        let broken = |error: io::Error| {
+            io::Error::other(format!("lost the connection to the other node: {error}"))
+        };
         loop {
             let mut head = [0; 5];
             self.0.read_exact(&mut head).map_err(broken)?;
@@ -247,5 +278,8 @@ impl<R: Read> Read for Segment<'_, R> {
 }
 
 pub(super) fn malformed() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "the other node sent a malformed round; compare the versions of shoald")
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        "the other node sent a malformed round; compare the versions of shoald",
+    )
 }

@@ -31,7 +31,10 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         return ExitCode::from(2);
     };
     let groups: Vec<String> = arguments.collect();
-    let held = hold(&groups, Instant::now() + Duration::from_millis(limit.into()));
+    let held = hold(
+        &groups,
+        Instant::now() + Duration::from_millis(limit.into()),
+    );
     match thaw(groups.iter().map(String::as_str)).and(held) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.kind() == io::ErrorKind::TimedOut => ExitCode::from(EXPIRED),
@@ -48,22 +51,32 @@ fn hold(groups: &[String], deadline: Instant) -> io::Result<()> {
         signal_hook::flag::register(signal, Arc::default())?;
     }
     let (sender, released) = std::sync::mpsc::channel();
-    std::thread::Builder::new().spawn(move || sender.send(io::stdin().read_to_end(&mut Vec::new())))?;
-    groups.iter().try_for_each(|group| cgroup::freeze_until(group, deadline))?;
+    std::thread::Builder::new()
+        .spawn(move || sender.send(io::stdin().read_to_end(&mut Vec::new())))?;
+    groups
+        .iter()
+        .try_for_each(|group| cgroup::freeze_until(group, deadline))?;
     io::stdout().write_all(b"\n")?;
     let released = released.recv_timeout(deadline.saturating_duration_since(Instant::now()));
-    released.map(drop).map_err(|_| io::ErrorKind::TimedOut.into())
+    released
+        .map(drop)
+        .map_err(|_| io::ErrorKind::TimedOut.into())
 }
 
 /// Thaws all groups, also after a failure. Returns the first error.
 fn thaw<'a>(groups: impl Iterator<Item = &'a str>) -> io::Result<()> {
-    groups.map(cgroup::thaw).reduce(Result::and).unwrap_or(Ok(()))
+    groups
+        .map(cgroup::thaw)
+        .reduce(Result::and)
+        .unwrap_or(Ok(()))
 }
 
 /// Thaws the containers that the list in `directory` names.
 pub(in crate::moves) fn thaw_listed(directory: &Path) {
     let path = directory.join(FILE);
-    let Ok(groups) = fs::read_to_string(&path) else { return };
+    let Ok(groups) = fs::read_to_string(&path) else {
+        return;
+    };
     if let Err(error) = thaw(groups.lines()).and_then(|()| fs::remove_file(path)) {
         tracing::error!(%error, "failed to thaw containers after a standby copy; use 'docker unpause'");
     }
@@ -78,17 +91,39 @@ pub(super) struct Frozen {
 
 impl Frozen {
     /// Freezes cgroups for at most `limit`. Those that a user has paused are left alone.
-    pub(super) fn begin(mut groups: Vec<String>, limit: Duration, directory: &Path) -> io::Result<Self> {
-        let mut frozen = Self { helper: None, directory: directory.to_owned() };
+    pub(super) fn begin(
+        mut groups: Vec<String>,
+        limit: Duration,
+        directory: &Path,
+    ) -> io::Result<Self> {
+        let mut frozen = Self {
+            helper: None,
+            directory: directory.to_owned(),
+        };
         groups.retain(|group| !cgroup::is_frozen(group));
         if groups.is_empty() {
             return Ok(frozen);
         }
         fs::write(directory.join(FILE), groups.join("\n"))?;
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("shoald").arg(SUBCOMMAND).arg(limit.as_millis().to_string()).args(groups).env_clear();
-        let helper = command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        match frozen.helper.insert(helper).stdout.as_mut().map(|output| output.read_exact(&mut [0])) {
+        command
+            .arg0("shoald")
+            .arg(SUBCOMMAND)
+            .arg(limit.as_millis().to_string())
+            .args(groups)
+            .env_clear();
+        let helper = command
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        match frozen
+            .helper
+            .insert(helper)
+            .stdout
+            .as_mut()
+            .map(|output| output.read_exact(&mut [0]))
+        {
             Some(Ok(())) => Ok(frozen),
             Some(Err(_)) | None => frozen.end().and(Err(io::ErrorKind::BrokenPipe.into())),
         }
@@ -103,10 +138,12 @@ impl Frozen {
     pub(super) fn end(mut self) -> io::Result<()> {
         // `wait` closes the helper's input first.
         match self.helper.as_mut().map(Child::wait).transpose()? {
-            Some(status) if status.code() == Some(EXPIRED.into()) => Err(io::ErrorKind::TimedOut.into()),
-            Some(status) if !status.success() => {
-                Err(io::Error::other(format!("failed to freeze the writers ({status}); see the log of their node")))
+            Some(status) if status.code() == Some(EXPIRED.into()) => {
+                Err(io::ErrorKind::TimedOut.into())
             }
+            Some(status) if !status.success() => Err(io::Error::other(format!(
+                "failed to freeze the writers ({status}); see the log of their node"
+            ))),
             Some(_) | None => Ok(()),
         }
     }

@@ -33,7 +33,9 @@ const QUEUED_MAX: usize = 10_000;
 pub(super) fn begin(data: &Path) -> io::Result<()> {
     let home = home(data)?;
     if numbered(&home.join(JOURNAL))?.len() >= QUEUED_MAX {
-        return Err(io::Error::other(format!("a task has mounted the copy for {QUEUED_MAX} rounds; stop it")));
+        return Err(io::Error::other(format!(
+            "a task has mounted the copy for {QUEUED_MAX} rounds; stop it"
+        )));
     }
     abort(data)?;
     fs::create_dir_all(home.join(JOURNAL))?;
@@ -70,7 +72,13 @@ pub(super) fn commit(data: &Path, marker: Marker) -> io::Result<()> {
 /// Completes a commit that was interrupted. `committed` are the rounds that the markers of this node's copies name.
 pub(super) fn recover(data: &Path, committed: &BTreeSet<u64>) -> io::Result<()> {
     match read_json::<Marker>(&home(data)?.join(INCOMING).join(PREPARED)) {
-        Ok(Some(marker)) if marker.copy.is_some_and(|copy| committed.contains(&copy.round)) => commit(data, marker),
+        Ok(Some(marker))
+            if marker
+                .copy
+                .is_some_and(|copy| committed.contains(&copy.round)) =>
+        {
+            commit(data, marker)
+        }
         Err(error) if !is_corrupt(&error) => Err(error),
         Ok(_) | Err(_) => Ok(()),
     }
@@ -82,7 +90,10 @@ pub(super) fn is_applied(data: &Path) -> io::Result<bool> {
 }
 
 /// Applies the committed rounds with [`unpack`] or [`unpack_into_reserve`]. No container may use the copy.
-pub(super) fn apply(data: &Path, unpack: fn(&mut dyn Read, &Path) -> io::Result<()>) -> io::Result<()> {
+pub(super) fn apply(
+    data: &Path,
+    unpack: fn(&mut dyn Read, &Path) -> io::Result<()>,
+) -> io::Result<()> {
     for (_, round) in numbered(&home(data)?.join(JOURNAL))? {
         for (_, segment) in numbered(&round)? {
             unpack(&mut File::open(&segment)?, data)?;
@@ -110,7 +121,8 @@ pub(super) fn unpack(segment: &mut dyn Read, data: &Path) -> io::Result<()> {
 
 /// Like [`unpack`], but may use the space that is left to tasks: for a copy that becomes a task's volume.
 pub(super) fn unpack_into_reserve(segment: &mut dyn Read, data: &Path) -> io::Result<()> {
-    unpack_volume(zstd::Decoder::new(segment)?, data, false).map_err(|error| io::Error::other(describe(&error)))
+    unpack_volume(zstd::Decoder::new(segment)?, data, false)
+        .map_err(|error| io::Error::other(describe(&error)))
 }
 
 /// Waits until the file system of a volume has all its writes on the disk.
@@ -124,9 +136,17 @@ fn numbered(directory: &Path) -> io::Result<BTreeSet<(u64, PathBuf)>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         entries => entries?.collect::<io::Result<_>>()?,
     };
-    Ok(entries.iter().filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path()))).collect())
+    Ok(entries
+        .iter()
+        .filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
+        .collect())
 }
 
 fn next_number(directory: &Path) -> io::Result<PathBuf> {
-    Ok(directory.join(numbered(directory)?.last().map_or(0, |(number, _)| number + 1).to_string()))
+    Ok(directory.join(
+        numbered(directory)?
+            .last()
+            .map_or(0, |(number, _)| number + 1)
+            .to_string(),
+    ))
 }

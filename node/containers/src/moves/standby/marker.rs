@@ -31,21 +31,32 @@ pub(in crate::moves) struct Marker {
 
 impl Marker {
     pub(super) fn of_volume(identity: Identity) -> Self {
-        Self { identity: Some(identity), ..Self::default() }
+        Self {
+            identity: Some(identity),
+            ..Self::default()
+        }
     }
 }
 
 /// Returns the directory that belongs to the volume with the files `data`. Plugins' volumes have none.
 pub(super) fn home(data: &Path) -> io::Result<&Path> {
     let home = data.parent().filter(|_| data.ends_with("_data"));
-    home.ok_or_else(|| io::Error::other(format!("{} is not a volume of the local driver", data.display())))
+    home.ok_or_else(|| {
+        io::Error::other(format!(
+            "{} is not a volume of the local driver",
+            data.display()
+        ))
+    })
 }
 
 /// Reads a marker. A corrupt one vouches for nothing, like a missing one.
 pub(super) fn read(data: &Path) -> io::Result<Marker> {
     match home(data).map_or(Ok(None), |home| read_json(&home.join(FILE))) {
         Err(error) if is_corrupt(&error) => Ok(Marker::default()),
-        Ok(Some(Marker { leaving: Some(inode), .. })) if fs::metadata(data)?.ino() != inode => Ok(Marker::default()),
+        Ok(Some(Marker {
+            leaving: Some(inode),
+            ..
+        })) if fs::metadata(data)?.ino() != inode => Ok(Marker::default()),
         marker => marker.map(Option::unwrap_or_default),
     }
 }

@@ -24,13 +24,21 @@ impl Moves {
         mounts: &mut [Mount],
     ) -> Result<Admission, AccessError> {
         let copies: BTreeSet<String> = mounts.iter_mut().filter_map(redirect).collect();
-        let all: BTreeSet<String> = copies.iter().map(|name| copy_name(name)).chain(volumes.iter().cloned()).collect();
+        let all: BTreeSet<String> = copies
+            .iter()
+            .map(|name| copy_name(name))
+            .chain(volumes.iter().cloned())
+            .collect();
         let deadline = Instant::now() + ADMIT_TIMEOUT;
         let mut changes = self.changed.subscribe();
         // The wait comes before the admission, which would hold up the promotion or the journal that it waits for.
         loop {
             let moving = self.lock().check_moves(&volumes, self.me);
-            let checked = if moving.is_ok() { self.check_mounts(service, &volumes, &copies).await } else { moving };
+            let checked = if moving.is_ok() {
+                self.check_mounts(service, &volumes, &copies).await
+            } else {
+                moving
+            };
             match checked {
                 Ok(()) => break,
                 Err(AccessError::NotYet(_)) if Instant::now() < deadline => {
@@ -40,7 +48,9 @@ impl Moves {
             }
         }
         let admission = self.admit(all).await?;
-        self.check_mounts(service, &volumes, &copies).await.map(|()| admission)
+        self.check_mounts(service, &volumes, &copies)
+            .await
+            .map(|()| admission)
     }
 
     async fn check_mounts(
@@ -51,27 +61,48 @@ impl Moves {
     ) -> Result<(), AccessError> {
         let not_yet = |error: MoveError| AccessError::NotYet(error.to_string());
         // A node has its first plan before its first task.
-        let Some(plan) = self.standby_plan().filter(|plan| plan.bound.contains_key(&service) || !copies.is_empty())
+        let Some(plan) = self
+            .standby_plan()
+            .filter(|plan| plan.bound.contains_key(&service) || !copies.is_empty())
         else {
             return Ok(());
         };
         let inventory = self.inventory().await.map_err(not_yet)?;
-        if let Some(reason) = volumes.union(copies).find_map(|name| inventory.unreadable.get(name)) {
+        if let Some(reason) = volumes
+            .union(copies)
+            .find_map(|name| inventory.unreadable.get(name))
+        {
             return Err(AccessError::NotYet(reason.clone()));
         }
         let identity = |name: &String| inventory.volumes.get(name).copied().flatten();
-        if let Some(name) = volumes.iter().find(|name| !plan.admits(service, name, identity(name))) {
-            return Err(AccessError::NotYet(format!("this node does not have the current data of volume {name}")));
+        if let Some(name) = volumes
+            .iter()
+            .find(|name| !plan.admits(service, name, identity(name)))
+        {
+            return Err(AccessError::NotYet(format!(
+                "this node does not have the current data of volume {name}"
+            )));
         }
         let steps = plan.steps(&inventory);
         for name in copies {
-            let is_leaving = |step: &Step| !matches!(step, Step::Replicate(_)) && step.volumes().contains(&name);
-            let is_whole = matches!(inventory.copies.get(name), Some(Some(_))) && !steps.iter().any(is_leaving);
-            let Some(data) = self.path_of(&copy_name(name)).await.map_err(not_yet)?.filter(|_| is_whole) else {
-                return Err(AccessError::Refused(format!("this node has no standby copy of volume {name}")));
+            let is_leaving =
+                |step: &Step| !matches!(step, Step::Replicate(_)) && step.volumes().contains(&name);
+            let is_whole = matches!(inventory.copies.get(name), Some(Some(_)))
+                && !steps.iter().any(is_leaving);
+            let Some(data) = self
+                .path_of(&copy_name(name))
+                .await
+                .map_err(not_yet)?
+                .filter(|_| is_whole)
+            else {
+                return Err(AccessError::Refused(format!(
+                    "this node has no standby copy of volume {name}"
+                )));
             };
             if !journal::is_applied(&data).map_err(|error| not_yet(error.into()))? {
-                let reason = format!("the copy of volume {name} is being updated, or waits for another reader to end");
+                let reason = format!(
+                    "the copy of volume {name} is being updated, or waits for another reader to end"
+                );
                 return Err(AccessError::NotYet(reason));
             }
         }
@@ -84,6 +115,10 @@ fn redirect(mount: &mut Mount) -> Option<String> {
     let name = mount.copy_of()?.to_owned();
     let subpath = mount.volume_options.take().unwrap_or_default().subpath;
     mount.source = copy_name(&name);
-    mount.volume_options = Some(VolumeOptions { no_copy: true, subpath, ..VolumeOptions::default() });
+    mount.volume_options = Some(VolumeOptions {
+        no_copy: true,
+        subpath,
+        ..VolumeOptions::default()
+    });
     Some(name)
 }

@@ -22,9 +22,18 @@ impl Moves {
     /// Gives a volume an identity, unless it has one.
     pub(super) async fn identify(&self, name: &str) -> Result<(), MoveError> {
         let data = self.find(name).await?.path;
-        let marker = Marker::of_volume(Identity { id: rand::random(), generation: 1 });
-        blocking(move || if marker::read(&data)?.identity.is_none() { marker::write(&data, marker) } else { Ok(()) })
-            .await
+        let marker = Marker::of_volume(Identity {
+            id: rand::random(),
+            generation: 1,
+        });
+        blocking(move || {
+            if marker::read(&data)?.identity.is_none() {
+                marker::write(&data, marker)
+            } else {
+                Ok(())
+            }
+        })
+        .await
     }
 
     /// Turns the copy of a volume into the volume.
@@ -45,18 +54,30 @@ impl Moves {
         let copy = self.path_of(&copy_name(name)).await?;
         let copy = copy.filter(|copy| marker::read(copy).is_ok_and(|marker| marker.copy.is_some()));
         let copy = copy.ok_or_else(|| MoveError::Failed("the copy was removed".to_owned()))?;
-        self.volumes.create_volume(name, &VolumeSettings::default()).await?;
+        self.volumes
+            .create_volume(name, &VolumeSettings::default())
+            .await?;
         let data = self.find(name).await?.path;
         self.move_files_aside(name, name, &data).await?;
         blocking(move || {
             let promoting = Some((fs::metadata(&copy)?.ino(), identity));
-            marker::write(&data, Marker { promoting, ..Marker::default() })?;
+            marker::write(
+                &data,
+                Marker {
+                    promoting,
+                    ..Marker::default()
+                },
+            )?;
             exchange(&copy, &data)?;
             complete(&data, Some(&copy))
         })
         .await?;
         self.lock().failed.remove(name); // the primary may have died during a move to this node
-        tracing::info!(volume = name, generation = identity.generation, "the standby copy of a volume was promoted");
+        tracing::info!(
+            volume = name,
+            generation = identity.generation,
+            "the standby copy of a volume was promoted"
+        );
         Ok(())
     }
 
@@ -68,7 +89,13 @@ impl Moves {
         // Ended containers may still refer to the empty volume. This record hides it, and never removes a file.
         let ticket = format!("{:032x}", rand::random::<u128>());
         self.lock().emptied.insert(ticket.clone(), false);
-        Ok(self.store_record(&ticket, Record { is_emptied: true, ..Record::new(name, NO_PEER, Stage::Obsolete) })?)
+        Ok(self.store_record(
+            &ticket,
+            Record {
+                is_emptied: true,
+                ..Record::new(name, NO_PEER, Stage::Obsolete)
+            },
+        )?)
     }
 
     /// Turns a copy into a volume of another name.
@@ -76,23 +103,42 @@ impl Moves {
         self.apply_journals([name].into_iter()).await?;
         let _markers = self.standby.markers.lock().await;
         let copy = copy_name(name);
-        let Some(data) = self.path_of(&copy).await? else { return Ok(()) };
+        let Some(data) = self.path_of(&copy).await? else {
+            return Ok(());
+        };
         self.move_files_aside(&copy, name, &data).await
     }
 
     /// Leaves `volume` without files and marker. Its files, if it has any, become the volume `NAME.aside-N`.
-    async fn move_files_aside(&self, volume: &str, name: &str, data: &Path) -> Result<(), MoveError> {
+    async fn move_files_aside(
+        &self,
+        volume: &str,
+        name: &str,
+        data: &Path,
+    ) -> Result<(), MoveError> {
         self.check_unused(volume).await?;
         if fs::read_dir(data)?.next().is_some() {
             let leaving = Some(fs::metadata(data)?.ino());
-            block_in_place(|| marker::write(data, Marker { leaving, ..marker::read(data)? }))?;
+            block_in_place(|| {
+                marker::write(
+                    data,
+                    Marker {
+                        leaving,
+                        ..marker::read(data)?
+                    },
+                )
+            })?;
             let taken = self.volumes.volumes(false).await?;
-            let stem = &name[..name.floor_char_boundary(VOLUME_NAME_CHARS_MAX - ".aside-1000000".len())];
+            let stem =
+                &name[..name.floor_char_boundary(VOLUME_NAME_CHARS_MAX - ".aside-1000000".len())];
             let mut names = (1..=taken.len() + 1).map(|number| format!("{stem}.aside-{number}"));
             let aside = names.find(|aside| taken.iter().all(|volume| volume.name != *aside));
             let aside = aside.expect("there are more names than volumes");
             let labels = [(LABEL_SET_ASIDE.to_owned(), name.to_owned())].into();
-            let settings = VolumeSettings { labels, ..VolumeSettings::default() };
+            let settings = VolumeSettings {
+                labels,
+                ..VolumeSettings::default()
+            };
             let target = self.volumes.create_volume(&aside, &settings).await?.path;
             if let Err(error) = block_in_place(|| exchange(data, &target)) {
                 // Otherwise each retry would leave an empty volume.
@@ -101,16 +147,25 @@ impl Moves {
                 }
                 return Err(error.into());
             }
-            tracing::warn!(volume = name, aside, "a superseded volume was set aside; remove it once it is not needed");
+            tracing::warn!(
+                volume = name,
+                aside,
+                "a superseded volume was set aside; remove it once it is not needed"
+            );
         }
         Ok(block_in_place(|| marker::remove(data))?)
     }
 
     /// Makes the copy of a volume invalid, so that its files are removed or copied again.
-    pub(in crate::moves) async fn invalidate_copy(&self, name: &str) -> Result<VolumeRemoval, MoveError> {
+    pub(in crate::moves) async fn invalidate_copy(
+        &self,
+        name: &str,
+    ) -> Result<VolumeRemoval, MoveError> {
         let _markers = self.standby.markers.lock().await;
         let copy = copy_name(name);
-        let Some(data) = self.path_of(&copy).await? else { return Ok(VolumeRemoval::Missing) };
+        let Some(data) = self.path_of(&copy).await? else {
+            return Ok(VolumeRemoval::Missing);
+        };
         self.check_unused(&copy).await?;
         // Without its directory, a round that is under way cannot be committed.
         blocking(move || marker::remove(&data).and_then(|()| journal::abort(&data))).await?;
@@ -121,7 +176,9 @@ impl Moves {
     pub(super) async fn remove_copy(&self, name: &str) -> Result<(), MoveError> {
         self.invalidate_copy(name).await?;
         let copy = copy_name(name);
-        let Some(data) = self.path_of(&copy).await? else { return Ok(()) };
+        let Some(data) = self.path_of(&copy).await? else {
+            return Ok(());
+        };
         blocking(move || {
             journal::clear(&data)?;
             fs::read_dir(&data)?.try_for_each(|child| remove_tree(&child?.path()))
@@ -144,5 +201,7 @@ pub(super) fn complete(data: &Path, copy: Option<&Path>) -> io::Result<()> {
 
 pub(super) fn exchange(one: &Path, other: &Path) -> io::Result<()> {
     renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?;
-    [one, other].into_iter().try_for_each(|data| File::open(home(data)?)?.sync_all())
+    [one, other]
+        .into_iter()
+        .try_for_each(|data| File::open(home(data)?)?.sync_all())
 }

@@ -51,7 +51,10 @@ impl Moves {
             let due = match failures {
                 // However long a round takes, the writers get time to themselves.
                 0 => (began + interval).max(Instant::now() + interval / 4),
-                _ => Instant::now() + backoff::exponential(RETRY_MIN.min(interval), interval, failures - 1),
+                _ => {
+                    Instant::now()
+                        + backoff::exponential(RETRY_MIN.min(interval), interval, failures - 1)
+                }
             };
             // The first request may reach the primary before the record that makes this node its standby.
             if !std::mem::take(&mut is_first) || result.is_ok() {
@@ -66,13 +69,17 @@ impl Moves {
                         due
                     }
                 };
-                stop.run_until_cancelled(tokio::time::sleep_until(wake.into())).await;
+                stop.run_until_cancelled(tokio::time::sleep_until(wake.into()))
+                    .await;
             }
         }
     }
 
     /// Applies the committed rounds to the copies of volumes. Fails with [`MoveError::InUse`] while one has a reader.
-    pub(super) async fn apply_journals(&self, names: impl Iterator<Item = &String>) -> Result<(), MoveError> {
+    pub(super) async fn apply_journals(
+        &self,
+        names: impl Iterator<Item = &String>,
+    ) -> Result<(), MoveError> {
         let mut pending = Vec::new();
         for name in names {
             let copy = copy_name(name);
@@ -85,7 +92,12 @@ impl Moves {
             }
         }
         if !pending.is_empty() {
-            blocking(move || pending.iter().try_for_each(|data| journal::apply(data, journal::unpack))).await?;
+            blocking(move || {
+                pending
+                    .iter()
+                    .try_for_each(|data| journal::apply(data, journal::unpack))
+            })
+            .await?;
             self.refresh();
         }
         Ok(())
@@ -105,39 +117,64 @@ impl Moves {
             requested = UNIX_EPOCH.elapsed().unwrap_or_default();
             response = self.request_round(job, &targets, snapshots, stop).await;
         }
-        let frames = FrameReader(blocking_reader(response?.take_until(stop.clone().cancelled_owned()).boxed()));
+        let frames = FrameReader(blocking_reader(
+            response?.take_until(stop.clone().cancelled_owned()).boxed(),
+        ));
         let moves = self.clone();
         blocking(move || {
             let markers = prepare(frames, &targets, requested).inspect_err(|_| {
                 // This only frees the space early: the next round begins with the same.
-                targets.iter().for_each(|target| drop(journal::abort(&target.data)));
+                targets
+                    .iter()
+                    .for_each(|target| drop(journal::abort(&target.data)));
             })?;
             let _markers = moves.standby.markers.blocking_lock();
-            targets.iter().zip(markers).try_for_each(|(target, marker)| journal::commit(&target.data, marker))
+            targets
+                .iter()
+                .zip(markers)
+                .try_for_each(|(target, marker)| journal::commit(&target.data, marker))
         })
         .await
     }
 
     async fn open_targets(&self, job: &Replication) -> Result<Vec<Target>, MoveError> {
         let mut inventory = self.inventory().await?; // completes a commit that failed halfway
-        if let Some(reason) = job.volumes.keys().find_map(|name| inventory.unreadable.remove(name)) {
+        if let Some(reason) = job
+            .volumes
+            .keys()
+            .find_map(|name| inventory.unreadable.remove(name))
+        {
             return Err(MoveError::Failed(reason));
         }
         let mut targets = Vec::new();
         for (name, &identity) in &job.volumes {
             let labels = [(LABEL_COPY.to_owned(), name.clone())].into();
-            let settings = VolumeSettings { labels, ..VolumeSettings::default() };
-            let data = self.volumes.create_volume(&copy_name(name), &settings).await?.path;
+            let settings = VolumeSettings {
+                labels,
+                ..VolumeSettings::default()
+            };
+            let data = self
+                .volumes
+                .create_volume(&copy_name(name), &settings)
+                .await?
+                .path;
             let Marker { copy, sequence, .. } = marker::read(&data)?;
-            if copy
-                .is_some_and(|copy| copy.identity.id != identity.id || copy.identity.generation > identity.generation)
-            {
+            if copy.is_some_and(|copy| {
+                copy.identity.id != identity.id || copy.identity.generation > identity.generation
+            }) {
                 return Err(MoveError::Failed(format!(
                     "the copy is of a later generation than volume {name}; 'shoal volume rm {name}@standby' gives it up"
                 )));
             }
-            let sequence = copy.filter(|copy| copy.identity == identity).map_or(0, |_| sequence);
-            let wanted = Wanted { name: name.clone(), identity, round: copy.map(|copy| copy.round), sequence };
+            let sequence = copy
+                .filter(|copy| copy.identity == identity)
+                .map_or(0, |_| sequence);
+            let wanted = Wanted {
+                name: name.clone(),
+                identity,
+                round: copy.map(|copy| copy.round),
+                sequence,
+            };
             let begin = move || {
                 if copy.is_none() {
                     journal::clear(&data)?;
@@ -165,7 +202,11 @@ impl Moves {
             }
             // This only reads, so a promotion need not wait for it.
             let snapshot = blocking(move || pack_changes(&data, &Snapshot::default(), io::sink()));
-            snapshots.push(stop.run_until_cancelled(snapshot).await.ok_or_else(stopped)??);
+            snapshots.push(
+                stop.run_until_cancelled(snapshot)
+                    .await
+                    .ok_or_else(stopped)??,
+            );
         }
         Ok(snapshots)
     }
@@ -179,7 +220,10 @@ impl Moves {
     ) -> Result<TarStream, MoveError> {
         let volumes = targets.iter().map(|target| target.wanted.clone()).collect();
         let request = frames::stream(job.policy.max_rate, move |out| {
-            out.message(&Message::Request { volumes, has_snapshots: !snapshots.is_empty() })?;
+            out.message(&Message::Request {
+                volumes,
+                has_snapshots: !snapshots.is_empty(),
+            })?;
             snapshots
                 .iter()
                 .enumerate()
@@ -188,7 +232,9 @@ impl Moves {
         if job.primary == self.me {
             return self.send_round(self.me, request).await;
         }
-        stop.run_until_cancelled(self.sources.round(job.primary, request)).await.ok_or_else(stopped)?
+        stop.run_until_cancelled(self.sources.round(job.primary, request))
+            .await
+            .ok_or_else(stopped)?
     }
 }
 
@@ -198,14 +244,21 @@ fn stopped() -> MoveError {
 
 /// Receives a round and makes it durable. Returns the markers that commit it. `requested` is the time since 1970 at
 /// which it was asked for.
-fn prepare(mut frames: FrameReader<impl Read>, targets: &[Target], requested: Duration) -> io::Result<Vec<Marker>> {
+fn prepare(
+    mut frames: FrameReader<impl Read>,
+    targets: &[Target],
+    requested: Duration,
+) -> io::Result<Vec<Marker>> {
     let mut sent = vec![0; targets.len()];
     // Upper bound on what the journals add to the copies when they are applied.
     let mut growth: u64 = 0;
     for _ in 0..SEGMENTS_MAX * targets.len() {
         match frames.message()? {
             Message::Size { bytes } => {
-                let present = targets.iter().map(|target| tree_bytes(&target.data)).sum::<io::Result<u64>>()?;
+                let present = targets
+                    .iter()
+                    .map(|target| tree_bytes(&target.data))
+                    .sum::<io::Result<u64>>()?;
                 space::check(&targets[0].data, bytes.saturating_sub(present))?;
             }
             Message::Begin { volume } => {
@@ -220,13 +273,30 @@ fn prepare(mut frames: FrameReader<impl Read>, targets: &[Target], requested: Du
                 growth = growth.saturating_add(wanted.round.map_or(0, |_| size.plain));
                 space::check(data, growth)?;
             }
-            Message::Commit(Commit { sequence, round, taken_after, pause }) => {
-                let taken = requested.saturating_add(taken_after).min(UNIX_EPOCH.elapsed().unwrap_or_default());
+            Message::Commit(Commit {
+                sequence,
+                round,
+                taken_after,
+                pause,
+            }) => {
+                let taken = requested
+                    .saturating_add(taken_after)
+                    .min(UNIX_EPOCH.elapsed().unwrap_or_default());
                 let taken = WallTime(u64::try_from(taken.as_nanos()).unwrap_or_default());
                 let pause_ms = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
                 let prepare = |(target, sent_bytes): (&Target, u64)| {
-                    let copy = StandbyCopy { identity: target.wanted.identity, round, taken, pause_ms, sent_bytes };
-                    let marker = Marker { copy: Some(copy), sequence, ..Marker::default() };
+                    let copy = StandbyCopy {
+                        identity: target.wanted.identity,
+                        round,
+                        taken,
+                        pause_ms,
+                        sent_bytes,
+                    };
+                    let marker = Marker {
+                        copy: Some(copy),
+                        sequence,
+                        ..Marker::default()
+                    };
                     journal::prepare(&target.data, marker).map(|()| marker)
                 };
                 return targets.iter().zip(sent).map(prepare).collect();

@@ -8,7 +8,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use shoal_images::archive::{Snapshot, TarStream, blocking_reader, pack_changes, stream_from_writer};
+use shoal_images::archive::{
+    Snapshot, TarStream, blocking_reader, pack_changes, stream_from_writer,
+};
 use shoal_protocol::NodeId;
 use shoal_protocol::volume::{Identity, LABEL_SET_ASIDE};
 
@@ -20,17 +22,29 @@ use crate::moves::{MoveError, Moves};
 
 impl Moves {
     /// Fills an empty copy from the volume that this node set aside last, if there is one.
-    pub(super) async fn seed_from_set_aside(&self, name: &String, data: &Path) -> Result<(), MoveError> {
+    pub(super) async fn seed_from_set_aside(
+        &self,
+        name: &String,
+        data: &Path,
+    ) -> Result<(), MoveError> {
         let volumes = self.volumes.volumes(false).await?.into_iter();
-        let aside = volumes.filter(|volume| volume.settings.labels.get(LABEL_SET_ASIDE) == Some(name));
+        let aside =
+            volumes.filter(|volume| volume.settings.labels.get(LABEL_SET_ASIDE) == Some(name));
         match aside.max_by_key(|volume| volume.created) {
-            Some(aside) if fs::read_dir(data)?.next().is_none() => copy_files(aside.path, data).await,
+            Some(aside) if fs::read_dir(data)?.next().is_none() => {
+                copy_files(aside.path, data).await
+            }
             Some(_) | None => Ok(()),
         }
     }
 
     /// Takes the snapshot of what the destination of a move has before the first copy.
-    pub async fn set_move_base(&self, ticket: &str, requester: NodeId, snapshot: TarStream) -> Result<(), MoveError> {
+    pub async fn set_move_base(
+        &self,
+        ticket: &str,
+        requester: NodeId,
+        snapshot: TarStream,
+    ) -> Result<(), MoveError> {
         self.offered(ticket, requester)?;
         let snapshot = blocking_reader(snapshot);
         let snapshot = blocking(move || Snapshot::decode(snapshot)).await?;
@@ -38,7 +52,11 @@ impl Moves {
     }
 
     /// Returns the identity of an offered volume, if it has one.
-    pub async fn offered_identity(&self, ticket: &str, requester: NodeId) -> Result<Option<Identity>, MoveError> {
+    pub async fn offered_identity(
+        &self,
+        ticket: &str,
+        requester: NodeId,
+    ) -> Result<Option<Identity>, MoveError> {
         Ok(marker::read(&self.find(&self.offered(ticket, requester)?).await?.path)?.identity)
     }
 }
@@ -46,18 +64,30 @@ impl Moves {
 impl Copier {
     /// Begins a move with this node's standby copy of the volume, if it has one. That copy stays as it is.
     pub(in crate::moves) async fn seed(&self, name: &str) -> Result<(), MoveError> {
-        let Some(copy) = self.moves.path_of(&copy_name(name)).await? else { return Ok(()) };
+        let Some(copy) = self.moves.path_of(&copy_name(name)).await? else {
+            return Ok(());
+        };
         copy_files(copy, &self.path).await?;
         let data = self.path.clone();
-        let snapshot = blocking(move || pack_changes(&data, &Snapshot::default(), io::sink())).await?;
-        self.moves.sources.set_base(self.from, &self.ticket, stream_from_writer(move |out| snapshot.encode(out))).await
+        let snapshot =
+            blocking(move || pack_changes(&data, &Snapshot::default(), io::sink())).await?;
+        self.moves
+            .sources
+            .set_base(
+                self.from,
+                &self.ticket,
+                stream_from_writer(move |out| snapshot.encode(out)),
+            )
+            .await
     }
 
     /// Gives the moved volume the next generation of the original. It counts once the volume is no longer hidden.
     pub(in crate::moves) async fn copy_identity(&self) -> Result<(), MoveError> {
         let data = self.path.clone();
         match self.moves.sources.identity(self.from, &self.ticket).await {
-            Ok(Some(identity)) => blocking(move || marker::write(&data, Marker::of_volume(identity.next()))).await,
+            Ok(Some(identity)) => {
+                blocking(move || marker::write(&data, Marker::of_volume(identity.next()))).await
+            }
             // An earlier version does not know the request. If the offer has ended, the handover fails.
             Ok(None) | Err(MoveError::Unknown) => blocking(move || marker::remove(&data)).await,
             Err(error) => Err(error),
@@ -68,6 +98,7 @@ impl Copier {
 async fn copy_files(from: PathBuf, to: &Path) -> Result<(), MoveError> {
     let target = to.to_owned();
     let from = blocking(move || space::check(&target, tree_bytes(&from)?).map(|()| from)).await?;
-    let files = stream_from_writer(move |out| pack_changes(&from, &Snapshot::default(), out).map(drop));
+    let files =
+        stream_from_writer(move |out| pack_changes(&from, &Snapshot::default(), out).map(drop));
     unpack(files, to.to_owned(), false).await
 }

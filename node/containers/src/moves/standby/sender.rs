@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use shoal_images::archive::{
-    FrozenChanges, Snapshot, TarStream, blocking_reader, find_changed, has_reflinks, pack_changes, scratch_file,
+    FrozenChanges, Snapshot, TarStream, blocking_reader, find_changed, has_reflinks, pack_changes,
+    scratch_file,
 };
 use shoal_protocol::NodeId;
 use shoal_protocol::spec::standby::{MAX_PAUSE, StandbyPolicy};
@@ -60,37 +61,81 @@ struct Round {
 impl Moves {
     /// Answers the request of a standby for a round. Fails with [`MoveError::Unknown`] if this node does not know what
     /// the standby has, which then asks again with snapshots.
-    pub async fn send_round(self: &Arc<Self>, standby: NodeId, request: TarStream) -> Result<TarStream, MoveError> {
+    pub async fn send_round(
+        self: &Arc<Self>,
+        standby: NodeId,
+        request: TarStream,
+    ) -> Result<TarStream, MoveError> {
         let requested = Instant::now();
         let mut frames = FrameReader(blocking_reader(request));
         let (message, frames) = blocking(move || Ok((frames.message()?, frames))).await?;
-        let Message::Request { volumes, has_snapshots } = message else { return Err(malformed().into()) };
+        let Message::Request {
+            volumes,
+            has_snapshots,
+        } = message
+        else {
+            return Err(malformed().into());
+        };
         let mut sources = Vec::new();
         let mut policy = None;
         for wanted in volumes {
             let (data, own) = self.check_source(standby, &wanted).await?;
-            let bases = self.standby.bases.lock().entry(wanted.name.clone()).or_default().clone().try_lock_owned();
-            let mut bases = bases.map_err(|_| MoveError::Failed("the round before has not ended yet".to_owned()))?;
+            let bases = self
+                .standby
+                .bases
+                .lock()
+                .entry(wanted.name.clone())
+                .or_default()
+                .clone()
+                .try_lock_owned();
+            let mut bases = bases
+                .map_err(|_| MoveError::Failed("the round before has not ended yet".to_owned()))?;
             bases.retain(|(round, _)| Some(*round) == wanted.round && !has_snapshots);
-            let sent = bases.first().map(|(_, base)| base.clone()).or_else(|| has_snapshots.then(Arc::default));
-            sources.push(Source { wanted, data, bases, sent: sent.ok_or(MoveError::Unknown)? });
+            let sent = bases
+                .first()
+                .map(|(_, base)| base.clone())
+                .or_else(|| has_snapshots.then(Arc::default));
+            sources.push(Source {
+                wanted,
+                data,
+                bases,
+                sent: sent.ok_or(MoveError::Unknown)?,
+            });
             policy = Some(own);
         }
         let policy = policy.ok_or_else(malformed)?;
         if has_snapshots {
             sources = blocking(move || read_snapshots(frames, sources)).await?;
         }
-        let round = Round { moves: self.clone(), runtime: Handle::current(), standby, policy, sources, requested };
-        Ok(frames::stream(policy.max_rate, move |out| round.run(has_snapshots, out)))
+        let round = Round {
+            moves: self.clone(),
+            runtime: Handle::current(),
+            standby,
+            policy,
+            sources,
+            requested,
+        };
+        Ok(frames::stream(policy.max_rate, move |out| {
+            round.run(has_snapshots, out)
+        }))
     }
 
     /// Returns the directory and the policy of a volume. Fails unless it is the data, and `standby` keeps its copy.
-    async fn check_source(&self, standby: NodeId, wanted: &Wanted) -> Result<(PathBuf, StandbyPolicy), MoveError> {
+    async fn check_source(
+        &self,
+        standby: NodeId,
+        wanted: &Wanted,
+    ) -> Result<(PathBuf, StandbyPolicy), MoveError> {
         let name = &wanted.name;
         let refuse = |reason: &str| MoveError::Failed(format!("volume {name} {reason}"));
-        let plan = self.standby_plan().filter(|plan| plan.is_primary(name, Some(wanted.identity)));
-        let policy = plan.filter(|plan| plan.records[name].standby == Some(standby)).and_then(|plan| plan.policy(name));
-        let policy = policy.ok_or_else(|| refuse("has another primary or standby, as far as its node knows"))?;
+        let plan = self
+            .standby_plan()
+            .filter(|plan| plan.is_primary(name, Some(wanted.identity)));
+        let policy = plan
+            .filter(|plan| plan.records[name].standby == Some(standby))
+            .and_then(|plan| plan.policy(name));
+        let policy = policy
+            .ok_or_else(|| refuse("has another primary or standby, as far as its node knows"))?;
         let data = self.find(name).await?.path;
         let marker = marker::read(&data)?;
         if marker.identity != Some(wanted.identity) {
@@ -106,11 +151,25 @@ impl Moves {
     }
 }
 
-fn read_snapshots(mut frames: FrameReader<impl Read>, mut sources: Vec<Source>) -> io::Result<Vec<Source>> {
+fn read_snapshots(
+    mut frames: FrameReader<impl Read>,
+    mut sources: Vec<Source>,
+) -> io::Result<Vec<Source>> {
     for source in &mut sources {
-        let Message::Begin { .. } = frames.message()? else { return Err(malformed()) };
-        source.sent = Arc::new(frames.segment(|segment| Snapshot::decode(zstd::Decoder::new(segment)?))?.0);
-        source.bases.extend(source.wanted.round.map(|round| (round, source.sent.clone())));
+        let Message::Begin { .. } = frames.message()? else {
+            return Err(malformed());
+        };
+        source.sent = Arc::new(
+            frames
+                .segment(|segment| Snapshot::decode(zstd::Decoder::new(segment)?))?
+                .0,
+        );
+        source.bases.extend(
+            source
+                .wanted
+                .round
+                .map(|round| (round, source.sent.clone())),
+        );
     }
     Ok(sources)
 }
@@ -118,11 +177,18 @@ fn read_snapshots(mut frames: FrameReader<impl Read>, mut sources: Vec<Source>) 
 impl Round {
     fn run(mut self, announces_size: bool, out: &FrameWriter) -> io::Result<()> {
         if announces_size {
-            let bytes = self.sources.iter().map(|source| tree_bytes(&source.data)).sum::<io::Result<u64>>()?;
+            let bytes = self
+                .sources
+                .iter()
+                .map(|source| tree_bytes(&source.data))
+                .sum::<io::Result<u64>>()?;
             out.message(&Message::Size { bytes })?;
         }
         self.send_live_changes(out)?;
-        let spools = self.sources.iter().map(|source| scratch_file(home(&source.data)?));
+        let spools = self
+            .sources
+            .iter()
+            .map(|source| scratch_file(home(&source.data)?));
         let spools = spools.collect::<io::Result<Vec<File>>>()?;
         let (snapshots, frozen_at, pause) = self.capture(&spools).map_err(|error| match error.kind() {
             io::ErrorKind::TimedOut => io::Error::other(format!(
@@ -142,7 +208,12 @@ impl Round {
         for (mut source, snapshot) in self.sources.into_iter().zip(snapshots) {
             source.bases.push((round, Arc::new(snapshot)));
         }
-        out.message(&Message::Commit(Commit { sequence, round, taken_after: frozen_at - self.requested, pause }))
+        out.message(&Message::Commit(Commit {
+            sequence,
+            round,
+            taken_after: frozen_at - self.requested,
+            pause,
+        }))
     }
 
     fn send_live_changes(&mut self, out: &FrameWriter) -> io::Result<()> {
@@ -150,7 +221,9 @@ impl Round {
         for _ in 0..LIVE_PASSES_MAX {
             let began = Instant::now();
             for (index, source) in self.sources.iter_mut().enumerate() {
-                source.sent = Arc::new(out.segment(index, |out| pack_changes(&source.data, &source.sent, out))?);
+                source.sent = Arc::new(
+                    out.segment(index, |out| pack_changes(&source.data, &source.sent, out))?,
+                );
             }
             let took = began.elapsed();
             if took < CONVERGED_TIME || took > before / 4 * 3 {
@@ -163,18 +236,41 @@ impl Round {
 
     /// Writes the last changes to `spools`. Returns the new snapshots, and the start and the length of the pause.
     fn capture(&self, spools: &[File]) -> io::Result<(Vec<Snapshot>, Instant, Duration)> {
-        let scratch = self.sources.iter().map(|source| prepare_clones(&source.data)).collect::<io::Result<Vec<_>>>()?;
-        let names: BTreeSet<String> = self.sources.iter().map(|source| source.wanted.name.clone()).collect();
-        let writers = self.runtime.block_on(self.moves.volumes.writer_cgroups(&names)).map_err(io::Error::other)?;
+        let scratch = self
+            .sources
+            .iter()
+            .map(|source| prepare_clones(&source.data))
+            .collect::<io::Result<Vec<_>>>()?;
+        let names: BTreeSet<String> = self
+            .sources
+            .iter()
+            .map(|source| source.wanted.name.clone())
+            .collect();
+        let writers = self
+            .runtime
+            .block_on(self.moves.volumes.writer_cgroups(&names))
+            .map_err(io::Error::other)?;
         let turn = self.moves.standby.freeze.blocking_lock();
         let began = Instant::now();
         let frozen = Frozen::begin(writers, self.policy.max_pause, &self.moves.directory)?;
         let turn = frozen.has_writers().then_some(turn);
-        let deadline = Instant::now() + if turn.is_some() { self.policy.max_pause } else { UNFROZEN_TIMEOUT };
+        let deadline = Instant::now()
+            + if turn.is_some() {
+                self.policy.max_pause
+            } else {
+                UNFROZEN_TIMEOUT
+            };
         let captured = self.capture_frozen(spools, &scratch, deadline);
         frozen.end()?;
         let pause = turn.map_or(Duration::ZERO, |_| began.elapsed());
-        Ok((captured?.into_iter().map(FrozenChanges::finish).collect::<io::Result<_>>()?, began, pause))
+        Ok((
+            captured?
+                .into_iter()
+                .map(FrozenChanges::finish)
+                .collect::<io::Result<_>>()?,
+            began,
+            pause,
+        ))
     }
 
     fn capture_frozen<'a>(
@@ -188,7 +284,13 @@ impl Round {
         let mut captured = Vec::new();
         for ((source, spool), scratch) in self.sources.iter().zip(spools).zip(scratch) {
             let out = BufWriter::with_capacity(1 << 20, Guarded::new(spool, &source.data));
-            captured.push(FrozenChanges::capture(&source.data, &source.sent, deadline, *scratch, out)?);
+            captured.push(FrozenChanges::capture(
+                &source.data,
+                &source.sent,
+                deadline,
+                *scratch,
+                out,
+            )?);
         }
         for source in &self.sources {
             if let Some(path) = find_changed(&source.data, since, deadline)? {
@@ -207,11 +309,19 @@ impl Round {
         let _markers = self.moves.standby.markers.blocking_lock();
         let mut sequence = 0;
         for source in &self.sources {
-            self.runtime.block_on(self.moves.check_source(self.standby, &source.wanted)).map_err(io::Error::other)?;
+            self.runtime
+                .block_on(self.moves.check_source(self.standby, &source.wanted))
+                .map_err(io::Error::other)?;
             sequence = sequence.max(marker::read(&source.data)?.sequence + 1);
         }
         for source in &self.sources {
-            marker::write(&source.data, Marker { sequence, ..Marker::of_volume(source.wanted.identity) })?;
+            marker::write(
+                &source.data,
+                Marker {
+                    sequence,
+                    ..Marker::of_volume(source.wanted.identity)
+                },
+            )?;
         }
         Ok(sequence)
     }

@@ -19,7 +19,8 @@ const CHECK_BYTES: usize = 1 << 20;
 pub(super) fn check(path: &Path, bytes: u64) -> io::Result<()> {
     let space = rustix::fs::statvfs(path)?;
     let free = space.f_bavail.saturating_mul(space.f_frsize);
-    let reserve = (space.f_blocks.saturating_mul(space.f_frsize) / 20).clamp(RESERVE_MIN, RESERVE_MAX);
+    let reserve =
+        (space.f_blocks.saturating_mul(space.f_frsize) / 20).clamp(RESERVE_MIN, RESERVE_MAX);
     let lack = if free < reserve.saturating_add(bytes) {
         let [free, bytes, reserve] = [free, bytes, reserve].map(human_size);
         format!("{free} are free, {bytes} are needed, and {reserve} are left to tasks")
@@ -29,7 +30,10 @@ pub(super) fn check(path: &Path, bytes: u64) -> io::Result<()> {
         return Ok(());
     };
     let volumes = path.ancestors().nth(2).unwrap_or(path).display();
-    Err(io::Error::new(io::ErrorKind::StorageFull, format!("no room in {volumes}: {lack}; make room there")))
+    Err(io::Error::new(
+        io::ErrorKind::StorageFull,
+        format!("no room in {volumes}: {lack}; make room there"),
+    ))
 }
 
 /// A stream whose bytes end up on the disk of a volume. It fails once they would take from the reserve.
@@ -41,7 +45,11 @@ pub(super) struct Guarded<'a, T> {
 
 impl<'a, T> Guarded<'a, T> {
     pub(super) fn new(stream: T, volume: &'a Path) -> Self {
-        Self { stream, volume, unchecked: 0 }
+        Self {
+            stream,
+            volume,
+            unchecked: 0,
+        }
     }
 
     fn count(&mut self, bytes: usize) -> io::Result<usize> {

@@ -24,9 +24,15 @@ use crate::moves::{SourceClient, TarStream};
 const PRIMARY: NodeId = NodeId(1);
 const STANDBY: NodeId = NodeId(2);
 const NAMES: [&str; 2] = ["db", "log"];
-const IDENTITY: Identity = Identity { id: 7, generation: 1 };
-const POLICY: StandbyPolicy =
-    StandbyPolicy { interval: Duration::from_secs(1), max_pause: Duration::from_secs(1), max_rate: 1 << 30 };
+const IDENTITY: Identity = Identity {
+    id: 7,
+    generation: 1,
+};
+const POLICY: StandbyPolicy = StandbyPolicy {
+    interval: Duration::from_secs(1),
+    max_pause: Duration::from_secs(1),
+    max_rate: 1 << 30,
+};
 
 /// The way to the primary, which breaks after a number of frames. It knows no moves.
 struct Link(Option<Arc<Moves>>, usize);
@@ -34,11 +40,24 @@ struct Link(Option<Arc<Moves>>, usize);
 #[async_trait]
 impl SourceClient for Link {
     async fn round(&self, _: NodeId, request: TarStream) -> Result<TarStream, MoveError> {
-        let frames: Vec<_> = self.0.as_ref().unwrap().send_round(STANDBY, request).await?.try_collect().await?;
+        let frames: Vec<_> = self
+            .0
+            .as_ref()
+            .unwrap()
+            .send_round(STANDBY, request)
+            .await?
+            .try_collect()
+            .await?;
         Ok(futures::stream::iter(frames).take(self.1).map(Ok).boxed())
     }
 
-    async fn files(&self, _: NodeId, _: &str, _: u64, _: bool) -> Result<(u64, TarStream), MoveError> {
+    async fn files(
+        &self,
+        _: NodeId,
+        _: &str,
+        _: u64,
+        _: bool,
+    ) -> Result<(u64, TarStream), MoveError> {
         Err(MoveError::Unknown)
     }
 
@@ -73,11 +92,19 @@ impl Disks {
     /// Returns disks with a copy of volumes whose file says `1`.
     async fn with_copy() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let storage = |name: &str| LazyStorage::new(&directory.path().join(name), name, Vec::new(), None);
-        let disks = Self { storages: ["1", "2"].map(storage), directory };
+        let storage =
+            |name: &str| LazyStorage::new(&directory.path().join(name), name, Vec::new(), None);
+        let disks = Self {
+            storages: ["1", "2"].map(storage),
+            directory,
+        };
         let primary = disks.start(PRIMARY, Link(None, 0)).await;
         for name in NAMES {
-            let data = primary.create_volume(name, &VolumeSettings::default()).await.unwrap().path;
+            let data = primary
+                .create_volume(name, &VolumeSettings::default())
+                .await
+                .unwrap()
+                .path;
             marker::write(&data, Marker::of_volume(IDENTITY)).unwrap();
         }
         disks.write("1");
@@ -86,38 +113,83 @@ impl Disks {
     }
 
     async fn start(&self, me: NodeId, link: Link) -> Arc<Moves> {
-        let storage = self.storages[usize::from(me == STANDBY)].get().await.unwrap();
-        let moves = Moves::open(me, &self.directory.path().join(me.0.to_string()), storage, Arc::new(link)).unwrap();
+        let storage = self.storages[usize::from(me == STANDBY)]
+            .get()
+            .await
+            .unwrap();
+        let moves = Moves::open(
+            me,
+            &self.directory.path().join(me.0.to_string()),
+            storage,
+            Arc::new(link),
+        )
+        .unwrap();
         let record = |name: String| {
-            (name.clone(), VolumeRecord { standby: Some(STANDBY), ..VolumeRecord::new(&name, IDENTITY, PRIMARY) })
+            (
+                name.clone(),
+                VolumeRecord {
+                    standby: Some(STANDBY),
+                    ..VolumeRecord::new(&name, IDENTITY, PRIMARY)
+                },
+            )
         };
         let names = NAMES.map(str::to_owned);
         let records = names.clone().map(record).into();
         let groups = vec![(names.into(), POLICY)];
-        moves.set_standby_plan(&Plan { me, records, groups, bound: [].into(), released: [].into() });
+        moves.set_standby_plan(&Plan {
+            me,
+            records,
+            groups,
+            bound: [].into(),
+            released: [].into(),
+        });
         moves
     }
 
     fn data(&self, node: NodeId, name: &str) -> PathBuf {
-        self.directory.path().join(format!("{}/volumes/{name}/_data", node.0))
+        self.directory
+            .path()
+            .join(format!("{}/volumes/{name}/_data", node.0))
     }
 
     fn write(&self, text: &str) {
-        NAMES.iter().for_each(|name| fs::write(self.data(PRIMARY, name).join("file"), text).unwrap());
+        NAMES
+            .iter()
+            .for_each(|name| fs::write(self.data(PRIMARY, name).join("file"), text).unwrap());
     }
 
     async fn round(&self, frames: usize) -> Result<(), MoveError> {
-        let standby = self.start(STANDBY, Link(Some(self.start(PRIMARY, Link(None, 0)).await), frames)).await;
+        let standby = self
+            .start(
+                STANDBY,
+                Link(Some(self.start(PRIMARY, Link(None, 0)).await), frames),
+            )
+            .await;
         let volumes = NAMES.map(|name| (name.to_owned(), IDENTITY)).into();
-        let job = Replication { primary: PRIMARY, volumes, policy: POLICY };
+        let job = Replication {
+            primary: PRIMARY,
+            volumes,
+            policy: POLICY,
+        };
         standby.receive_round(&job, &CancellationToken::new()).await
     }
 
     /// Restarts the standby, and returns what its copies say.
     async fn copies(&self) -> [String; 2] {
         let standby = self.start(STANDBY, Link(None, 0)).await;
-        assert!(standby.inventory().await.unwrap().copies.values().all(Option::is_some));
-        standby.apply_journals(NAMES.map(str::to_owned).iter()).await.unwrap();
+        assert!(
+            standby
+                .inventory()
+                .await
+                .unwrap()
+                .copies
+                .values()
+                .all(Option::is_some)
+        );
+        standby
+            .apply_journals(NAMES.map(str::to_owned).iter())
+            .await
+            .unwrap();
         NAMES.map(|name| read(&self.data(STANDBY, &copy_name(name))))
     }
 }
@@ -149,9 +221,15 @@ async fn an_interrupted_commit_takes_all_copies_or_none() {
         disks.write("2");
         disks.round(usize::MAX).await.unwrap();
         for data in &copies {
-            fs::rename(data.with_file_name("journal").join("0"), data.with_file_name("incoming")).unwrap();
+            fs::rename(
+                data.with_file_name("journal").join("0"),
+                data.with_file_name("incoming"),
+            )
+            .unwrap();
         }
-        copies[committed..].iter().for_each(|data| marker::write(data, before).unwrap());
+        copies[committed..]
+            .iter()
+            .for_each(|data| marker::write(data, before).unwrap());
         assert_eq!(disks.copies().await, [want, want]);
     }
 }
@@ -182,7 +260,10 @@ async fn another_or_an_older_volume_does_not_overwrite_the_copy() {
     disks.write("wrong");
     for (marker, want) in [
         (Marker::default(), "was replaced"),
-        (Marker::of_volume(Identity { id: 8, ..IDENTITY }), "was replaced"),
+        (
+            Marker::of_volume(Identity { id: 8, ..IDENTITY }),
+            "was replaced",
+        ),
         (Marker::of_volume(IDENTITY), "is older than its copy"),
     ] {
         marker::write(&disks.data(PRIMARY, "db"), marker).unwrap();
@@ -195,15 +276,34 @@ async fn another_or_an_older_volume_does_not_overwrite_the_copy() {
 #[tokio::test]
 async fn an_unreadable_marker_holds_up_only_its_own_volume() {
     let disks = Disks::with_copy().await;
-    let marker = disks.data(STANDBY, &copy_name("log")).with_file_name("shoal-identity.json");
+    let marker = disks
+        .data(STANDBY, &copy_name("log"))
+        .with_file_name("shoal-identity.json");
     fs::remove_file(&marker).unwrap();
     fs::create_dir(&marker).unwrap();
     let error = disks.round(usize::MAX).await.unwrap_err();
-    assert!(error.to_string().contains("failed to read the state of volume log"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("failed to read the state of volume log"),
+        "{error}"
+    );
     let standby = disks.start(STANDBY, Link(None, 0)).await;
-    assert_eq!(standby.standby_plan().unwrap().steps(&standby.inventory().await.unwrap()), []);
-    standby.promote(&"db".to_owned(), IDENTITY.next()).await.unwrap();
-    assert_eq!(standby.inventory().await.unwrap().volumes["db"], Some(IDENTITY.next()));
+    assert_eq!(
+        standby
+            .standby_plan()
+            .unwrap()
+            .steps(&standby.inventory().await.unwrap()),
+        []
+    );
+    standby
+        .promote(&"db".to_owned(), IDENTITY.next())
+        .await
+        .unwrap();
+    assert_eq!(
+        standby.inventory().await.unwrap().volumes["db"],
+        Some(IDENTITY.next())
+    );
     assert_eq!(read(&disks.data(STANDBY, &copy_name("log"))), "1");
 }
 
@@ -211,11 +311,22 @@ async fn an_unreadable_marker_holds_up_only_its_own_volume() {
 async fn only_the_standby_gets_a_round() {
     let disks = Disks::with_copy().await;
     let primary = disks.start(PRIMARY, Link(None, 0)).await;
-    let volumes = vec![frames::Wanted { name: "db".to_owned(), identity: IDENTITY, round: None, sequence: 0 }];
-    let request = frames::Message::Request { volumes, has_snapshots: true };
+    let volumes = vec![frames::Wanted {
+        name: "db".to_owned(),
+        identity: IDENTITY,
+        round: None,
+        sequence: 0,
+    }];
+    let request = frames::Message::Request {
+        volumes,
+        has_snapshots: true,
+    };
     let request = frames::stream(POLICY.max_rate, move |out| out.message(&request));
     let endless = futures::stream::iter([Ok(vec![0xff; 9].into())]).boxed();
-    for (request, want) in [(request, "another primary or standby"), (endless, "malformed")] {
+    for (request, want) in [
+        (request, "another primary or standby"),
+        (endless, "malformed"),
+    ] {
         let error = primary.send_round(NodeId(3), request).await.err().unwrap();
         assert!(error.to_string().contains(want), "{error}");
     }
@@ -226,22 +337,41 @@ async fn an_interrupted_promotion_leaves_either_the_copy_or_the_volume() {
     for steps in 0..4 {
         let disks = Disks::with_copy().await;
         let standby = disks.start(STANDBY, Link(None, 0)).await;
-        let data = standby.create_volume("db", &VolumeSettings::default()).await.unwrap().path;
+        let data = standby
+            .create_volume("db", &VolumeSettings::default())
+            .await
+            .unwrap()
+            .path;
         let copy = disks.data(STANDBY, &copy_name("db"));
         let promoting = Some((fs::metadata(&copy).unwrap().ino(), IDENTITY.next()));
         let all: [&dyn Fn() -> io::Result<()>; 3] = [
-            &|| marker::write(&data, Marker { promoting, ..Marker::default() }),
+            &|| {
+                marker::write(
+                    &data,
+                    Marker {
+                        promoting,
+                        ..Marker::default()
+                    },
+                )
+            },
             &|| promotion::exchange(&copy, &data),
             &|| marker::remove(&copy),
         ];
         all[..steps].iter().for_each(|step| step().unwrap());
         if standby.inventory().await.unwrap().copies["db"].is_some() {
             fs::write(data.join("file"), "other").unwrap();
-            standby.promote(&"db".to_owned(), IDENTITY.next()).await.unwrap();
+            standby
+                .promote(&"db".to_owned(), IDENTITY.next())
+                .await
+                .unwrap();
             assert_eq!(read(&disks.data(STANDBY, "db.aside-1")), "other");
         }
         let inventory = standby.inventory().await.unwrap();
-        assert_eq!((inventory.volumes["db"], inventory.copies["db"]), (Some(IDENTITY.next()), None), "{steps} steps");
+        assert_eq!(
+            (inventory.volumes["db"], inventory.copies["db"]),
+            (Some(IDENTITY.next()), None),
+            "{steps} steps"
+        );
         assert_eq!(read(&data), "1");
     }
 }

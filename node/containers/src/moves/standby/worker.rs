@@ -36,10 +36,15 @@ struct Job {
 impl Moves {
     /// Starts to carry out the plans for standby copies. Returns a receiver of the node's reports, which begins with
     /// those from before a restart, and stays so if `moves` is `None`.
-    pub fn watch_standby(moves: Option<&Arc<Self>>, reported: VolumeReports) -> watch::Receiver<VolumeReports> {
+    pub fn watch_standby(
+        moves: Option<&Arc<Self>>,
+        reported: VolumeReports,
+    ) -> watch::Receiver<VolumeReports> {
         let (sender, receiver) = watch::channel(reported);
         if let Some(moves) = moves.cloned() {
-            tokio::spawn(async move { moves.shutdown.run_until_cancelled(moves.work(sender)).await });
+            tokio::spawn(
+                async move { moves.shutdown.run_until_cancelled(moves.work(sender)).await },
+            );
         }
         receiver
     }
@@ -51,7 +56,9 @@ impl Moves {
         loop {
             let mut wake = Instant::now() + REFRESH_INTERVAL;
             // Before the inventory, which then shows all that these jobs did.
-            let ended: Vec<Job> = jobs.extract_if(.., |job: &mut Job| job.task.is_finished()).collect();
+            let ended: Vec<Job> = jobs
+                .extract_if(.., |job: &mut Job| job.task.is_finished())
+                .collect();
             match (self.standby_plan(), self.inventory().await) {
                 (Some(plan), Ok(inventory)) => {
                     has_warned = false;
@@ -59,37 +66,59 @@ impl Moves {
                     let current = self.reports(&reports.borrow(), &inventory, &steps, |name| {
                         plan.records.contains_key(name) || plan.policy(name).is_some()
                     });
-                    reports.send_if_modified(|last| std::mem::replace(last, current.clone()) != current);
-                    wake = self.start_jobs(steps, &mut jobs, ended).map_or(wake, |due| due.min(wake));
+                    reports.send_if_modified(|last| {
+                        std::mem::replace(last, current.clone()) != current
+                    });
+                    wake = self
+                        .start_jobs(steps, &mut jobs, ended)
+                        .map_or(wake, |due| due.min(wake));
                 }
                 (None, Ok(_)) => {}
                 (Some(plan), Err(error)) if !has_warned && !plan.records.is_empty() => {
                     has_warned = true;
                     tracing::warn!(%error, "failed to read the volumes of this node; promotions wait for that");
                 }
-                (_, Err(error)) => tracing::debug!(%error, "failed to list the standby copies of this node"),
+                (_, Err(error)) => {
+                    tracing::debug!(%error, "failed to list the standby copies of this node")
+                }
             }
             let _ = tokio::time::timeout_at(wake.into(), changes.changed()).await;
         }
     }
 
     /// Stops the jobs that are no longer due, and starts those that are. Returns when to look again.
-    fn start_jobs(self: &Arc<Self>, steps: Vec<Step>, jobs: &mut Vec<Job>, mut ended: Vec<Job>) -> Option<Instant> {
+    fn start_jobs(
+        self: &Arc<Self>,
+        steps: Vec<Step>,
+        jobs: &mut Vec<Job>,
+        mut ended: Vec<Job>,
+    ) -> Option<Instant> {
         let now = Instant::now();
-        jobs.iter().filter(|job| !steps.contains(&job.step)).for_each(|job| job.stop.cancel());
+        jobs.iter()
+            .filter(|job| !steps.contains(&job.step))
+            .for_each(|job| job.stop.cancel());
         let mut wakes = Vec::new();
         for step in steps {
             let names = step.volumes();
-            if let Some(busy) = jobs.iter().find(|job| job.step.volumes().iter().any(|name| names.contains(name))) {
+            if let Some(busy) = jobs
+                .iter()
+                .find(|job| job.step.volumes().iter().any(|name| names.contains(name)))
+            {
                 wakes.extend(busy.stop.is_cancelled().then_some(now + STOP_POLL_INTERVAL));
                 continue;
             }
-            match ended.iter().position(|job| job.step == step).map(|index| ended.swap_remove(index)) {
+            match ended
+                .iter()
+                .position(|job| job.step == step)
+                .map(|index| ended.swap_remove(index))
+            {
                 Some(job) if now < job.retry_at => {
                     wakes.push(job.retry_at);
                     jobs.push(job);
                 }
-                before => jobs.push(self.spawn_job(step, before.map_or(0, |job| job.retries.saturating_add(1)))),
+                before => jobs.push(
+                    self.spawn_job(step, before.map_or(0, |job| job.retries.saturating_add(1))),
+                ),
             }
         }
         wakes.into_iter().min()
@@ -99,7 +128,13 @@ impl Moves {
         let stop = self.shutdown.child_token();
         let task = tokio::spawn(self.clone().run_step(step.clone(), stop.clone()));
         let retry_at = Instant::now() + backoff::exponential(RETRY_MIN, REFRESH_INTERVAL, retries);
-        Job { step, stop, task, retries, retry_at }
+        Job {
+            step,
+            stop,
+            task,
+            retries,
+            retry_at,
+        }
     }
 
     async fn run_step(self: Arc<Self>, step: Step, stop: CancellationToken) {
@@ -119,8 +154,14 @@ impl Moves {
     }
 
     /// Notes the result of a step or a round for the next report.
-    pub(super) fn record_outcome<'a>(&self, names: impl Iterator<Item = &'a String>, result: Result<(), MoveError>) {
-        let error = result.err().map(|error| ellipsize(&error.to_string(), ERROR_BYTES_MAX));
+    pub(super) fn record_outcome<'a>(
+        &self,
+        names: impl Iterator<Item = &'a String>,
+        result: Result<(), MoveError>,
+    ) {
+        let error = result
+            .err()
+            .map(|error| ellipsize(&error.to_string(), ERROR_BYTES_MAX));
         let mut errors = self.standby.errors.lock();
         for volume in names {
             let Some(error) = &error else {
@@ -128,7 +169,11 @@ impl Moves {
                 continue;
             };
             if errors.insert(volume.clone(), error.clone()).as_ref() != Some(error) {
-                tracing::warn!(volume, error, "failed to update or promote a standby copy; will be retried");
+                tracing::warn!(
+                    volume,
+                    error,
+                    "failed to update or promote a standby copy; will be retried"
+                );
             }
         }
         self.refresh();
@@ -142,7 +187,11 @@ impl Moves {
         is_wanted: impl Fn(&String) -> bool,
     ) -> VolumeReports {
         let mut reports = VolumeReports::new();
-        for (name, identity) in inventory.volumes.iter().filter(|(_, identity)| identity.is_some()) {
+        for (name, identity) in inventory
+            .volumes
+            .iter()
+            .filter(|(_, identity)| identity.is_some())
+        {
             reports.entry(name.clone()).or_default().identity = *identity;
         }
         for (name, copy) in inventory.copies.iter().filter(|(_, copy)| copy.is_some()) {
@@ -151,15 +200,29 @@ impl Moves {
         let mut errors = self.standby.errors.lock();
         errors.retain(|name, _| steps.iter().any(|step| step.volumes().contains(&name)));
         for (name, error) in &*errors {
-            reports.entry(name.clone()).or_default().error.clone_from(error);
+            reports
+                .entry(name.clone())
+                .or_default()
+                .error
+                .clone_from(error);
         }
         // The managers would take a volume that is no longer reported for lost.
         for (name, reason) in &inventory.unreadable {
             let error = ellipsize(reason, ERROR_BYTES_MAX);
-            reports.insert(name.clone(), VolumeReport { error, ..last.get(name).cloned().unwrap_or_default() });
+            reports.insert(
+                name.clone(),
+                VolumeReport {
+                    error,
+                    ..last.get(name).cloned().unwrap_or_default()
+                },
+            );
         }
         // Records of volumes that had a standby come on top of those that have one.
-        reports.into_iter().filter(|(name, _)| is_wanted(name)).take(STANDBY_VOLUMES_MAX * 3 / 2).collect()
+        reports
+            .into_iter()
+            .filter(|(name, _)| is_wanted(name))
+            .take(STANDBY_VOLUMES_MAX * 3 / 2)
+            .collect()
     }
 
     /// Completes the commits and promotions that were interrupted, and returns what the disk has then.
@@ -177,25 +240,43 @@ impl Moves {
 
 /// Reads the state of each volume and copy. One that is damaged does not hold up the others.
 fn recover_and_read(all: &[VolumeInfo]) -> Inventory {
-    let copies: BTreeMap<&String, &Path> =
-        all.iter().filter_map(|volume| Some((original_of(volume)?, &*volume.path))).collect();
-    let volumes = all.iter().filter(|volume| original_of(volume).is_none() && volume.settings.options.is_empty());
-    let volumes: BTreeMap<&String, &Path> = volumes.map(|volume| (&volume.name, &*volume.path)).collect();
-    let committed = copies.values().filter_map(|data| Some(marker::read(data).ok()?.copy?.round)).collect();
+    let copies: BTreeMap<&String, &Path> = all
+        .iter()
+        .filter_map(|volume| Some((original_of(volume)?, &*volume.path)))
+        .collect();
+    let volumes = all
+        .iter()
+        .filter(|volume| original_of(volume).is_none() && volume.settings.options.is_empty());
+    let volumes: BTreeMap<&String, &Path> = volumes
+        .map(|volume| (&volume.name, &*volume.path))
+        .collect();
+    let committed = copies
+        .values()
+        .filter_map(|data| Some(marker::read(data).ok()?.copy?.round))
+        .collect();
     let read = |volume: Option<&Path>, copy: Option<&Path>| {
         copy.map_or(Ok(()), |copy| journal::recover(copy, &committed))?;
         volume.map_or(Ok(()), |volume| promotion::complete(volume, copy))?;
-        io::Result::Ok((volume.map(marker::read).transpose()?, copy.map(marker::read).transpose()?))
+        io::Result::Ok((
+            volume.map(marker::read).transpose()?,
+            copy.map(marker::read).transpose()?,
+        ))
     };
     let mut inventory = Inventory::default();
     for &name in BTreeSet::from_iter(volumes.keys().chain(copies.keys())) {
         match read(volumes.get(name).copied(), copies.get(name).copied()) {
             Ok((volume, copy)) => {
-                inventory.volumes.extend(volume.map(|marker| (name.clone(), marker.identity)));
-                inventory.copies.extend(copy.map(|marker| (name.clone(), marker.copy)));
+                inventory
+                    .volumes
+                    .extend(volume.map(|marker| (name.clone(), marker.identity)));
+                inventory
+                    .copies
+                    .extend(copy.map(|marker| (name.clone(), marker.copy)));
             }
             Err(error) => {
-                let reason = format!("failed to read the state of volume {name}: {error}; check the node's disk");
+                let reason = format!(
+                    "failed to read the state of volume {name}: {error}; check the node's disk"
+                );
                 inventory.unreadable.insert(name.clone(), reason);
             }
         }

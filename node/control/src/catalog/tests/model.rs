@@ -167,8 +167,18 @@ impl State {
 
     /// Returns the last write of each voter and holder, with its lineage.
     fn ends(&self) -> Vec<(usize, Position)> {
-        let voters = self.voters.iter().zip(&self.follows).map(|((_, history), set)| (*set, history.applied()));
-        voters.chain(self.holders.iter().map(|holder| (holder.set, holder.applied))).collect()
+        let voters = self
+            .voters
+            .iter()
+            .zip(&self.follows)
+            .map(|((_, history), set)| (*set, history.applied()));
+        voters
+            .chain(
+                self.holders
+                    .iter()
+                    .map(|holder| (holder.set, holder.applied)),
+            )
+            .collect()
     }
 
     fn is_one_history(&self) -> bool {
@@ -182,7 +192,10 @@ impl State {
     /// Returns whether each lineage that a live majority started has all writes that this majority had acknowledged.
     fn keeps_acknowledged_writes(&self) -> bool {
         self.successions.values().all(|(former, base)| {
-            let mut acknowledged = self.decided.iter().filter(|(_, at)| at.stamp.lineage == *former as u64);
+            let mut acknowledged = self
+                .decided
+                .iter()
+                .filter(|(_, at)| at.stamp.lineage == *former as u64);
             acknowledged.all(|(_, at)| self.has(*base, *at))
         })
     }
@@ -193,22 +206,41 @@ impl State {
 
     fn is_refused_and_done(&self) -> bool {
         let ends = self.ends();
-        let is_done =
-            |place: &Position| ends.iter().any(|(_, end)| self.has(*end, *place)) && !self.adopted.contains(place);
+        let is_done = |place: &Position| {
+            ends.iter().any(|(_, end)| self.has(*end, *place)) && !self.adopted.contains(place)
+        };
         !self.refused.is_disjoint(&self.done)
-            || self.places.iter().any(|(place, request)| self.refused.contains(request) && is_done(place))
+            || self
+                .places
+                .iter()
+                .any(|(place, request)| self.refused.contains(request) && is_done(place))
     }
 
     fn propose(&mut self, epoch: usize, purpose: Purpose, found: Option<Proposal>) {
         let holder = &mut self.holders[epoch];
         holder.seq += 1;
-        let ballot = Ballot { epoch: epoch as u64 + 1, seq: holder.seq };
+        let ballot = Ballot {
+            epoch: epoch as u64 + 1,
+            seq: holder.seq,
+        };
         let after = holder.applied;
-        let stamp = Stamp { lineage: holder.set as u64, epoch: ballot.epoch, seq: ballot.seq };
-        let at = Position { stamp, index: after.index + 1 };
+        let stamp = Stamp {
+            lineage: holder.set as u64,
+            epoch: ballot.epoch,
+            seq: ballot.seq,
+        };
+        let at = Position {
+            stamp,
+            index: after.index + 1,
+        };
         let proposal = match found {
             Some(found) => Proposal { ballot, ..found },
-            None => Proposal { ballot, after, at, records: Vec::new() },
+            None => Proposal {
+                ballot,
+                after,
+                at,
+                records: Vec::new(),
+            },
         };
         self.before.insert(proposal.at, proposal.after);
         if let Purpose::Request(request) = purpose {
@@ -219,7 +251,9 @@ impl State {
     }
 
     fn decide(&mut self, epoch: usize) {
-        let Some((purpose, proposal, _)) = self.holders[epoch].in_flight.take() else { return };
+        let Some((purpose, proposal, _)) = self.holders[epoch].in_flight.take() else {
+            return;
+        };
         self.decided.insert((proposal.after, proposal.at));
         let holder = &mut self.holders[epoch];
         holder.applied = proposal.at;
@@ -242,9 +276,14 @@ impl Catalog {
             state.asked += 1;
             state.propose(epoch, Purpose::Request(state.asked - 1), None);
         } else {
-            match holder.takeover.next(state.sets[holder.set].len() / 2 + 1, holder.applied) {
+            match holder
+                .takeover
+                .next(state.sets[holder.set].len() / 2 + 1, holder.applied)
+            {
                 TakeoverStep::NeedReports | TakeoverStep::CatchUp(_) => return None,
-                TakeoverStep::Finish(Some(found)) => state.propose(epoch, Purpose::Finish, Some(found)),
+                TakeoverStep::Finish(Some(found)) => {
+                    state.propose(epoch, Purpose::Finish, Some(found))
+                }
                 TakeoverStep::Finish(None) if self.broken == BrokenRule::NoWriteOfItsOwn => {
                     state.holders[epoch].is_open = true;
                 }
@@ -271,9 +310,16 @@ impl Catalog {
 
     fn deny(state: &mut State, epoch: usize, request: u8) -> Option<()> {
         let holder = &state.holders[epoch];
-        let place = state.places.iter().find(|(_, other)| **other == request).map(|(place, _)| *place)?;
+        let place = state
+            .places
+            .iter()
+            .find(|(_, other)| **other == request)
+            .map(|(place, _)| *place)?;
         let is_known = state.has(holder.applied, place)
-            || holder.in_flight.as_ref().is_some_and(|(_, proposal, _)| proposal.at == place);
+            || holder
+                .in_flight
+                .as_ref()
+                .is_some_and(|(_, proposal, _)| proposal.at == place);
         // Requests that were answered in a lost lineage are not sent again.
         let is_lost = place.stamp.lineage != holder.set as u64;
         if !holder.is_open || is_known || is_lost || place.stamp.epoch > epoch as u64 {
@@ -286,7 +332,10 @@ impl Catalog {
     fn store(&self, state: &mut State, proposal: usize, voter: usize) -> Option<()> {
         let proposal = state.proposals[proposal].clone();
         let set = state.holders[proposal.ballot.epoch as usize - 1].set;
-        if state.follows[voter] != set || !state.sets[set].contains(&voter) || state.sealed.contains(&(voter, set)) {
+        if state.follows[voter] != set
+            || !state.sets[set].contains(&voter)
+            || state.sealed.contains(&(voter, set))
+        {
             return None;
         }
         let majority = state.sets[set].len() / 2 + 1;
@@ -297,7 +346,10 @@ impl Catalog {
         let mut is_stored = history.append(proposal.clone()).1.is_ok();
         if !is_stored && self.broken == BrokenRule::NoPredecessor {
             let pending = Some(proposal.clone());
-            *history = History::new(HistoryReport { applied: history.applied(), pending });
+            *history = History::new(HistoryReport {
+                applied: history.applied(),
+                pending,
+            });
             is_stored = true;
         }
         if self.broken == BrokenRule::AppliedAtOnce {
@@ -305,7 +357,10 @@ impl Catalog {
         }
         let epoch = proposal.ballot.epoch as usize - 1;
         let holder = &mut state.holders[epoch];
-        let in_flight = holder.in_flight.as_mut().filter(|(_, other, _)| other.ballot == proposal.ballot);
+        let in_flight = holder
+            .in_flight
+            .as_mut()
+            .filter(|(_, other, _)| other.ballot == proposal.ballot);
         if let Some((.., stored)) = in_flight.filter(|_| is_stored) {
             stored.insert(voter);
             if stored.len() >= majority {
@@ -320,11 +375,24 @@ impl Catalog {
         let HistoryReport { applied, pending } = history.report().clone();
         let last = pending.map_or(applied, |pending| pending.at);
         state.adopted.insert(last);
-        let lineage = if self.broken == BrokenRule::NoLineage { state.follows[voter] } else { state.sets.len() };
-        let base =
-            Position { stamp: Stamp { lineage: lineage as u64, epoch: 99, seq: voter as u64 }, index: last.index + 1 };
+        let lineage = if self.broken == BrokenRule::NoLineage {
+            state.follows[voter]
+        } else {
+            state.sets.len()
+        };
+        let base = Position {
+            stamp: Stamp {
+                lineage: lineage as u64,
+                epoch: 99,
+                seq: voter as u64,
+            },
+            index: last.index + 1,
+        };
         state.before.insert(base, last);
-        *history = History::new(HistoryReport { applied: base, pending: None });
+        *history = History::new(HistoryReport {
+            applied: base,
+            pending: None,
+        });
         if lineage == state.sets.len() {
             state.sets.push(vec![voter]);
         } else {
@@ -338,26 +406,40 @@ impl Catalog {
         let set = state.follows[voter];
         let majority = BTreeSet::from([voter, with]);
         let votes = |voter: &usize| {
-            state.follows[*voter] == set && state.sets[set].contains(voter) && !state.sealed.contains(&(*voter, set))
+            state.follows[*voter] == set
+                && state.sets[set].contains(voter)
+                && !state.sealed.contains(&(*voter, set))
         };
         if majority.len() < state.sets[set].len() / 2 + 1 || !majority.iter().all(votes) {
             return None;
         }
-        let applied = majority.iter().map(|voter| state.voters[*voter].1.applied()).max()?;
+        let applied = majority
+            .iter()
+            .map(|voter| state.voters[*voter].1.applied())
+            .max()?;
         let mut takeover = Takeover::default();
         for other in &majority {
-            takeover.add_report(NodeId(*other as u128), state.voters[*other].1.report().clone());
+            takeover.add_report(
+                NodeId(*other as u128),
+                state.voters[*other].1.report().clone(),
+            );
         }
         let history = &mut state.voters[voter].1;
         history.caught_up(applied);
-        let TakeoverStep::Finish(candidate) = takeover.next(majority.len(), applied) else { return None };
+        let TakeoverStep::Finish(candidate) = takeover.next(majority.len(), applied) else {
+            return None;
+        };
         history.inherit(candidate);
         if self.broken != BrokenRule::NotAlone {
-            state.sealed.extend(majority.into_iter().map(|voter| (voter, set)));
+            state
+                .sealed
+                .extend(majority.into_iter().map(|voter| (voter, set)));
         }
         let lineage = state.sets.len();
         self.recover(state, voter);
-        state.successions.insert(lineage, (set, state.voters[voter].1.applied()));
+        state
+            .successions
+            .insert(lineage, (set, state.voters[voter].1.applied()));
         Some(())
     }
 
@@ -410,18 +492,32 @@ impl Model for Catalog {
             let pairs = (0..VOTERS).flat_map(|voter| (0..VOTERS).map(move |with| (voter, with)));
             steps.extend(pairs.map(|(voter, with)| Step::Succeed { voter, with }));
         }
-        for (epoch, holder) in state.holders.iter().enumerate().filter(|(_, holder)| !holder.is_dead) {
+        for (epoch, holder) in state
+            .holders
+            .iter()
+            .enumerate()
+            .filter(|(_, holder)| !holder.is_dead)
+        {
             for voter in 0..VOTERS {
                 steps.extend([Step::Grant { epoch, voter }, Step::Compare { epoch, voter }]);
             }
-            steps.push(if holder.in_flight.is_none() { Step::Propose { epoch } } else { Step::Replace { epoch } });
+            steps.push(if holder.in_flight.is_none() {
+                Step::Propose { epoch }
+            } else {
+                Step::Replace { epoch }
+            });
             steps.extend((0..state.asked).map(|request| Step::Deny { epoch, request }));
             steps.push(Step::Crash { epoch });
         }
         for voter in 0..VOTERS {
-            steps.extend((0..state.proposals.len()).map(|proposal| Step::Store { proposal, voter }));
+            steps
+                .extend((0..state.proposals.len()).map(|proposal| Step::Store { proposal, voter }));
             steps.extend((0..state.decided.len()).map(|decided| Step::Tell { decided, voter }));
-            steps.extend((0..VOTERS).filter(|from| *from != voter).map(|from| Step::Repair { from, to: voter }));
+            steps.extend(
+                (0..VOTERS)
+                    .filter(|from| *from != voter)
+                    .map(|from| Step::Repair { from, to: voter }),
+            );
             steps.push(Step::Restart { voter });
         }
     }
@@ -429,21 +525,31 @@ impl Model for Catalog {
     fn next_state(&self, last: &State, step: Step) -> Option<State> {
         let mut state = last.clone();
         match step {
-            Step::NextEpoch { set } => state.holders.push(Holder { set, ..Holder::default() }),
+            Step::NextEpoch { set } => state.holders.push(Holder {
+                set,
+                ..Holder::default()
+            }),
             Step::Recover { voter } => self.recover(&mut state, voter),
-            Step::Succeed { voter, with } => self.start_majority_lineage(&mut state, voter, with)?,
+            Step::Succeed { voter, with } => {
+                self.start_majority_lineage(&mut state, voter, with)?
+            }
             Step::Grant { epoch, voter } => {
                 let set = state.holders[epoch].set;
                 let (granted, history) = &mut state.voters[voter];
                 let number = epoch as u64 + 1;
-                let votes = state.sets[set].contains(&voter) && !state.sealed.contains(&(voter, set));
+                let votes =
+                    state.sets[set].contains(&voter) && !state.sealed.contains(&(voter, set));
                 if *granted >= number || state.follows[voter] != set || !votes {
                     return None;
                 }
                 *granted = number;
                 let mut report = history.report().clone();
-                report.pending.take_if(|_| self.broken == BrokenRule::NothingFinished);
-                state.holders[epoch].takeover.add_report(NodeId(voter as u128), report);
+                report
+                    .pending
+                    .take_if(|_| self.broken == BrokenRule::NothingFinished);
+                state.holders[epoch]
+                    .takeover
+                    .add_report(NodeId(voter as u128), report);
             }
             Step::Compare { epoch, voter } => {
                 let applied = state.voters[voter].1.applied();
@@ -468,12 +574,19 @@ impl Model for Catalog {
             Step::Restart { voter } => {
                 let history = &mut state.voters[voter].1;
                 let mut report: HistoryReport = history.report().clone();
-                report.pending.take_if(|_| self.broken == BrokenRule::ForgetfulVoter);
+                report
+                    .pending
+                    .take_if(|_| self.broken == BrokenRule::ForgetfulVoter);
                 *history = History::new(report);
             }
             Step::Crash { epoch } => {
                 let Holder { applied, set, .. } = state.holders[epoch];
-                state.holders[epoch] = Holder { applied, set, is_dead: true, ..Holder::default() };
+                state.holders[epoch] = Holder {
+                    applied,
+                    set,
+                    is_dead: true,
+                    ..Holder::default()
+                };
             }
         }
         (state != *last).then_some(state)
@@ -482,13 +595,19 @@ impl Model for Catalog {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always("one history", |_, state: &State| state.is_one_history()),
-            Property::always("what is refused never happens", |_, state: &State| !state.is_refused_and_done()),
-            Property::always("a majority that goes on keeps its writes", |_, state: &State| {
-                state.keeps_acknowledged_writes()
+            Property::always("what is refused never happens", |_, state: &State| {
+                !state.is_refused_and_done()
             }),
-            Property::sometimes("a later holder carries out a request", |_, state: &State| {
-                state.holders.len() > 1 && state.holders[1].is_open && !state.done.is_empty()
-            }),
+            Property::always(
+                "a majority that goes on keeps its writes",
+                |_, state: &State| state.keeps_acknowledged_writes(),
+            ),
+            Property::sometimes(
+                "a later holder carries out a request",
+                |_, state: &State| {
+                    state.holders.len() > 1 && state.holders[1].is_open && !state.done.is_empty()
+                },
+            ),
         ]
     }
 }
@@ -508,20 +627,44 @@ const BROKEN: [BrokenRule; 10] = [
 
 #[test]
 fn no_interleaving_gives_two_histories_or_carries_out_what_was_refused() {
-    let model = Catalog { broken: BrokenRule::Nothing, epochs: 2, requests: 1, recoveries: 0, outlives: false };
-    let checker = model.checker().target_state_count(STATES_MAX).spawn_bfs().join();
+    let model = Catalog {
+        broken: BrokenRule::Nothing,
+        epochs: 2,
+        requests: 1,
+        recoveries: 0,
+        outlives: false,
+    };
+    let checker = model
+        .checker()
+        .target_state_count(STATES_MAX)
+        .spawn_bfs()
+        .join();
     println!("{} states", checker.unique_state_count());
     checker.assert_no_discovery("one history");
     checker.assert_no_discovery("what is refused never happens");
-    assert!(checker.discovery("a later holder carries out a request").is_some());
+    assert!(
+        checker
+            .discovery("a later holder carries out a request")
+            .is_some()
+    );
 }
 
 /// Any voter may be recovered at any moment, up to two of them, while the others continue. A live majority may also
 /// start a new lineage.
 #[test]
 fn recoveries_never_mix_two_histories() {
-    let model = Catalog { broken: BrokenRule::Nothing, epochs: 2, requests: 1, recoveries: 2, outlives: true };
-    let checker = model.checker().target_state_count(STATES_MAX).spawn_bfs().join();
+    let model = Catalog {
+        broken: BrokenRule::Nothing,
+        epochs: 2,
+        requests: 1,
+        recoveries: 2,
+        outlives: true,
+    };
+    let checker = model
+        .checker()
+        .target_state_count(STATES_MAX)
+        .spawn_bfs()
+        .join();
     println!("{} states", checker.unique_state_count());
     checker.assert_no_discovery("one history");
     checker.assert_no_discovery("what is refused never happens");
@@ -539,7 +682,10 @@ const STATES_MAX: usize = 400_000;
 #[ignore = "searches for minutes"]
 fn each_rule_is_needed() {
     for broken in BROKEN {
-        assert!((0..WALKS_MAX).any(|seed| finds_violation(broken, seed)), "nothing notices {broken:?}");
+        assert!(
+            (0..WALKS_MAX).any(|seed| finds_violation(broken, seed)),
+            "nothing notices {broken:?}"
+        );
     }
 }
 
@@ -550,16 +696,29 @@ const WALKS_MAX: u64 = 200_000;
 fn finds_violation(broken: BrokenRule, seed: u64) -> bool {
     // Some missing rules show only with three holders, others sooner if there are fewer other faults.
     let is_about_lineages = matches!(broken, BrokenRule::NoLineage | BrokenRule::NotAlone);
-    let recoveries = if seed.is_multiple_of(3) || is_about_lineages { 2 } else { 0 };
+    let recoveries = if seed.is_multiple_of(3) || is_about_lineages {
+        2
+    } else {
+        0
+    };
     let outlives = broken == BrokenRule::NotAlone || seed.is_multiple_of(2);
-    let model = Catalog { broken, epochs: 2 + seed % 2, requests: 1 + (seed % 2) as u8, recoveries, outlives };
+    let model = Catalog {
+        broken,
+        epochs: 2 + seed % 2,
+        requests: 1 + (seed % 2) as u8,
+        recoveries,
+        outlives,
+    };
     let mut random = StdRng::seed_from_u64(seed);
     let mut state = model.init_states().remove(0);
     let mut steps = Vec::new();
     for _ in 0..120 {
         steps.clear();
         model.actions(&state, &mut steps);
-        let Some(next) = model.next_state(&state, steps[random.random_range(0..steps.len())]) else { continue };
+        let Some(next) = model.next_state(&state, steps[random.random_range(0..steps.len())])
+        else {
+            continue;
+        };
         state = next;
         if !state.is_safe() {
             return true;

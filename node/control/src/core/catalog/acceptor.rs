@@ -23,18 +23,34 @@ pub(crate) fn append(
 ) -> Option<Appended> {
     let Append { voters, proposal } = append;
     let ballot = proposal.ballot;
-    let may_store = role == Role::Manager && leases.may_append(voters, LeaseId::CATALOG, ballot.epoch);
-    let stored = if may_store { replica.append(proposal, outbox) } else { Err(AppendError::Fenced) };
+    let may_store =
+        role == Role::Manager && leases.may_append(voters, LeaseId::CATALOG, ballot.epoch);
+    let stored = if may_store {
+        replica.append(proposal, outbox)
+    } else {
+        Err(AppendError::Fenced)
+    };
     match stored {
         Ok(space) => {
-            outbox.persist_now(AfterPersist::Append { to: from, voters, ballot }, space);
+            outbox.persist_now(
+                AfterPersist::Append {
+                    to: from,
+                    voters,
+                    ballot,
+                },
+                space,
+            );
             None
         }
         Err(error) => {
             if error == AppendError::Behind {
                 sessions.request(from);
             }
-            Some(Appended { voters, ballot, result: Err(error) })
+            Some(Appended {
+                voters,
+                ballot,
+                result: Err(error),
+            })
         }
     }
 }

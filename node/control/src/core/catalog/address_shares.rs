@@ -33,10 +33,16 @@ pub(crate) fn changes(store: &Store) -> Changes {
         }
     }
     let mut changes = Changes::default();
-    for network in store.objects(Kind::Network).map(|(network, ..)| network).chain(store.ingress()) {
+    for network in store
+        .objects(Kind::Network)
+        .map(|(network, ..)| network)
+        .chain(store.ingress())
+    {
         let key = Key::Shares(network);
         let block = store.network(network).and_then(NetworkState::block_in_use);
-        let (Some(block), None) = (block, store.unreadable(&key)) else { continue };
+        let (Some(block), None) = (block, store.unreadable(&key)) else {
+            continue;
+        };
         let current = store.shares(network).cloned().unwrap_or_default();
         let nodes = store.listed().map(|node| {
             let (need, is_capped) = need(store, node, network, &current);
@@ -46,8 +52,16 @@ pub(crate) fn changes(store: &Store) -> Changes {
         let nodes: BTreeMap<NodeId, Need> = nodes.collect();
         let mut users = services.remove(&network).unwrap_or_default();
         // A service that this version cannot read keeps its address.
-        users.extend(store.unreadable_services().filter(|service| current.services.contains_key(service)));
-        let cooling_down = users.iter().copied().chain(cooling_down(store, &current, &users)).collect();
+        users.extend(
+            store
+                .unreadable_services()
+                .filter(|service| current.services.contains_key(service)),
+        );
+        let cooling_down = users
+            .iter()
+            .copied()
+            .chain(cooling_down(store, &current, &users))
+            .collect();
         let mut next = allocate(&block, &current, &nodes, &cooling_down);
         if is_nearly_full(&block, &next) {
             next = allocate(&block, &current, &nodes, &users);
@@ -57,8 +71,9 @@ pub(crate) fn changes(store: &Store) -> Changes {
         }
     }
     let is_gone = |network: ObjectId| store.is_removed(&Key::Object(Kind::Network, network));
-    let gone =
-        store.keys().filter(|key| matches!(key, Key::Shares(network) if is_gone(*network)) && !store.is_removed(key));
+    let gone = store.keys().filter(|key| {
+        matches!(key, Key::Shares(network) if is_gone(*network)) && !store.is_removed(key)
+    });
     changes.records.extend(gone.map(|key| (*key, None)));
     changes
 }
@@ -66,8 +81,12 @@ pub(crate) fn changes(store: &Store) -> Changes {
 /// Returns the services that most recently left a network or were removed. Their virtual addresses cool down before
 /// reuse, because clients and proxies cache them, some indefinitely.
 fn cooling_down(store: &Store, current: &Shares, users: &BTreeSet<ServiceId>) -> Vec<ServiceId> {
-    let mut gone: Vec<ServiceId> =
-        current.services.keys().filter(|service| !users.contains(service)).copied().collect();
+    let mut gone: Vec<ServiceId> = current
+        .services
+        .keys()
+        .filter(|service| !users.contains(service))
+        .copied()
+        .collect();
     if gone.len() > QUARANTINED_MAX {
         let stamp = |service: &ServiceId| store.stamp(&Key::Service(*service));
         gone.retain(|service| stamp(service).is_some()); // no record tells any more when the others were removed
@@ -80,18 +99,41 @@ fn cooling_down(store: &Store, current: &Shares, users: &BTreeSet<ServiceId>) ->
 /// Returns the number of addresses that a node needs. Its own demand counts only up to the number of its tasks, plus
 /// the limits for addresses in cooldown and for standalone containers. Also returns whether that cap leaves it short.
 fn need(store: &Store, node: NodeId, network: ObjectId, current: &Shares) -> (Need, bool) {
-    let Some(demand) = store.demand(node).and_then(|demand| demand.networks.get(&network)) else {
+    let Some(demand) = store
+        .demand(node)
+        .and_then(|demand| demand.networks.get(&network))
+    else {
         return (Need::default(), false);
     };
-    let returned =
-        if Some(demand.seen) == store.stamp(&Key::Shares(network)) { demand.returned.clone() } else { Vec::new() };
+    let returned = if Some(demand.seen) == store.stamp(&Key::Shares(network)) {
+        demand.returned.clone()
+    } else {
+        Vec::new()
+    };
     let wanted = u64::from(demand.addresses);
     let tasks = store.slots_on(node).count() as u64;
     let cooling_down = if tasks == 0 { 0 } else { QUARANTINED_MAX };
     let limit = || tasks + (cooling_down + address_limit(store, network)) as u64;
-    let addresses = if wanted <= tasks { wanted } else { wanted.min(limit()) };
-    let has_all = || current.of_node(node).iter().map(|share| share.count()).sum::<u64>() >= wanted;
-    (Need { addresses, returned }, addresses < wanted && !has_all())
+    let addresses = if wanted <= tasks {
+        wanted
+    } else {
+        wanted.min(limit())
+    };
+    let has_all = || {
+        current
+            .of_node(node)
+            .iter()
+            .map(|share| share.count())
+            .sum::<u64>()
+            >= wanted
+    };
+    (
+        Need {
+            addresses,
+            returned,
+        },
+        addresses < wanted && !has_all(),
+    )
 }
 
 #[cfg(test)]
@@ -112,7 +154,13 @@ mod tests {
     const OTHER: NodeId = NodeId(2);
 
     fn create(control: &mut Control, disk: &mut Disk, time: u64, write: Write) {
-        control.handle_event(Event::Request { request: time, write }, at(time));
+        control.handle_event(
+            Event::Request {
+                request: time,
+                write,
+            },
+            at(time),
+        );
         let answers = run(control, disk, time, 300);
         assert!(matches!(answers[..], [(_, Ok(_))]), "{answers:?}");
     }
@@ -126,30 +174,64 @@ mod tests {
         let kind = Kind::Network;
         let spec = spec.to_owned();
         let data = Vec::new();
-        let write = Write::CreateObject { kind, id: NETWORK, spec, data, key_generation: 0 };
+        let write = Write::CreateObject {
+            kind,
+            id: NETWORK,
+            spec,
+            data,
+            key_generation: 0,
+        };
         create(&mut control, &mut disk, 1_000, write);
         (control, disk)
     }
 
     /// Creates a service in the network that publishes a port. Its identifier is the time in seconds.
     fn create_service(control: &mut Control, disk: &mut Disk, time: u64) {
-        let attachment = NetworkAttachment { target: NETWORK.to_string(), ..NetworkAttachment::default() };
-        let mut spec = ServiceSpec { name: "web".to_owned(), networks: vec![attachment], ..ServiceSpec::default() };
+        let attachment = NetworkAttachment {
+            target: NETWORK.to_string(),
+            ..NetworkAttachment::default()
+        };
+        let mut spec = ServiceSpec {
+            name: "web".to_owned(),
+            networks: vec![attachment],
+            ..ServiceSpec::default()
+        };
         spec.task_template.container_spec.image = "a".to_owned();
-        spec.endpoint_spec.ports = vec![PortConfig { target_port: 80, published_port: 8080, ..PortConfig::default() }];
+        spec.endpoint_spec.ports = vec![PortConfig {
+            target_port: 80,
+            published_port: 8080,
+            ..PortConfig::default()
+        }];
         let spec = serde_json::to_string(&spec).unwrap();
         let id = ServiceId(u128::from(time / 1_000));
-        create(control, disk, time, Write::CreateService { id, spec, credentials: None });
+        create(
+            control,
+            disk,
+            time,
+            Write::CreateService {
+                id,
+                spec,
+                credentials: None,
+            },
+        );
     }
 
     #[test]
     fn a_network_of_several_blocks_uses_the_first() {
         let blocks = r#"[{"Subnet":"10.50.0.0/24"},{"Subnet":"10.60.0.0/24"}]"#;
-        let (mut control, mut disk) =
-            with_network(&format!(r#"{{"Name":"ov","Driver":"overlay","IPAM":{{"Config":{blocks}}}}}"#));
+        let (mut control, mut disk) = with_network(&format!(
+            r#"{{"Name":"ov","Driver":"overlay","IPAM":{{"Config":{blocks}}}}}"#
+        ));
         create_service(&mut control, &mut disk, 2_000);
         let shares = control.store().shares(NETWORK).unwrap();
-        assert_eq!(shares.services.values().map(ToString::to_string).collect::<Vec<_>>(), ["10.50.0.254"]);
+        assert_eq!(
+            shares
+                .services
+                .values()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>(),
+            ["10.50.0.254"]
+        );
         assert_eq!(shares.of_node(ME)[0].subnet().to_string(), "10.50.0.2/32");
     }
 
@@ -157,20 +239,52 @@ mod tests {
     fn a_node_gets_an_address_once_its_task_is_known() {
         let (mut control, mut disk) = with_network(r#"{"Name":"ov","Driver":"overlay"}"#);
         let mut arrive = |time, key, author, value| {
-            let stamp = Stamp { lineage: 0, epoch: 1, seq: 99 };
-            control.replica.store_mut().put(key, stamp, author, Some(&value)).unwrap();
+            let stamp = Stamp {
+                lineage: 0,
+                epoch: 1,
+                seq: 99,
+            };
+            control
+                .replica
+                .store_mut()
+                .put(key, stamp, author, Some(&value))
+                .unwrap();
             run(&mut control, &mut disk, time, 300);
-            control.store().shares(NETWORK).map_or(0, |shares| shares.of_node(OTHER).len())
+            control
+                .store()
+                .shares(NETWORK)
+                .map_or(0, |shares| shares.of_node(OTHER).len())
         };
         let spec = r#"{"Role":"worker","Availability":"active"}"#.to_owned();
-        let node = NodeObject { index: 1, created: WallTime(0), updated: WallTime(0), spec };
+        let node = NodeObject {
+            index: 1,
+            created: WallTime(0),
+            updated: WallTime(0),
+            spec,
+        };
         arrive(2_000, Key::Node(OTHER), ME, Value::Node(node));
-        let demand = NetworkDemand { addresses: 1, ..NetworkDemand::default() };
-        let demand = Value::Demand(Demand { networks: BTreeMap::from([(NETWORK, demand)]) });
-        assert_eq!(arrive(3_000, Key::Demand(OTHER), OTHER, demand), 0, "it says so, but has no task");
-        let task = SlotTask { id: TaskId(1), node: Some(OTHER), ..SlotTask::default() };
+        let demand = NetworkDemand {
+            addresses: 1,
+            ..NetworkDemand::default()
+        };
+        let demand = Value::Demand(Demand {
+            networks: BTreeMap::from([(NETWORK, demand)]),
+        });
+        assert_eq!(
+            arrive(3_000, Key::Demand(OTHER), OTHER, demand),
+            0,
+            "it says so, but has no task"
+        );
+        let task = SlotTask {
+            id: TaskId(1),
+            node: Some(OTHER),
+            ..SlotTask::default()
+        };
         let slot = Key::Slot(ServiceId(7), SlotName::Replica(1));
-        assert_eq!(arrive(4_000, slot, ME, Value::Slot(Slot { tasks: vec![task] })), 1);
+        assert_eq!(
+            arrive(4_000, slot, ME, Value::Slot(Slot { tasks: vec![task] })),
+            1
+        );
     }
 
     #[test]
@@ -180,24 +294,78 @@ mod tests {
 
         create_service(&mut control, &mut disk, 2_000);
         let shares = control.store().shares(NETWORK).cloned().unwrap();
-        assert_eq!(shares.services.values().map(ToString::to_string).collect::<Vec<_>>(), ["10.0.1.254"]);
+        assert_eq!(
+            shares
+                .services
+                .values()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>(),
+            ["10.0.1.254"]
+        );
         let ingress = control.store().ingress().unwrap();
         let of_service = virtual_addresses(control.store(), ServiceId(2));
-        let of_service: BTreeMap<_, _> =
-            of_service.into_iter().map(|(id, address)| (id, address.to_string())).collect();
-        assert_eq!(of_service, BTreeMap::from([(NETWORK, "10.0.1.254".into()), (ingress, "10.0.0.254".into())]));
-        assert_eq!(control.store().shares(ingress).unwrap().nodes.len(), 0, "no container is in ingress");
+        let of_service: BTreeMap<_, _> = of_service
+            .into_iter()
+            .map(|(id, address)| (id, address.to_string()))
+            .collect();
+        assert_eq!(
+            of_service,
+            BTreeMap::from([
+                (NETWORK, "10.0.1.254".into()),
+                (ingress, "10.0.0.254".into())
+            ])
+        );
+        assert_eq!(
+            control.store().shares(ingress).unwrap().nodes.len(),
+            0,
+            "no container is in ingress"
+        );
         let given = shares.of_node(ME);
-        assert_eq!(given.iter().map(|share| share.count()).sum::<u64>(), 1, "the node has said that it needs one");
-        let demand = NetworkDemand { addresses: 1, ..NetworkDemand::default() };
-        assert_eq!(control.store().demand(ME), Some(&Demand { networks: BTreeMap::from([(NETWORK, demand)]) }));
+        assert_eq!(
+            given.iter().map(|share| share.count()).sum::<u64>(),
+            1,
+            "the node has said that it needs one"
+        );
+        let demand = NetworkDemand {
+            addresses: 1,
+            ..NetworkDemand::default()
+        };
+        assert_eq!(
+            control.store().demand(ME),
+            Some(&Demand {
+                networks: BTreeMap::from([(NETWORK, demand)])
+            })
+        );
 
-        create(&mut control, &mut disk, 3_000, Write::RemoveService { id: ServiceId(2) });
+        create(
+            &mut control,
+            &mut disk,
+            3_000,
+            Write::RemoveService { id: ServiceId(2) },
+        );
         let before = control.store().shares(NETWORK).cloned();
-        assert_eq!(changes(control.store()).records.len(), 0, "its address rests");
+        assert_eq!(
+            changes(control.store()).records.len(),
+            0,
+            "its address rests"
+        );
         assert_eq!(before.unwrap().services.len(), 1);
-        create(&mut control, &mut disk, 4_000, Write::RemoveObject { kind: Kind::Network, id: NETWORK });
-        assert_eq!((control.store().shares(NETWORK), changes(control.store()).records.len()), (None, 0));
+        create(
+            &mut control,
+            &mut disk,
+            4_000,
+            Write::RemoveObject {
+                kind: Kind::Network,
+                id: NETWORK,
+            },
+        );
+        assert_eq!(
+            (
+                control.store().shares(NETWORK),
+                changes(control.store()).records.len()
+            ),
+            (None, 0)
+        );
     }
 
     #[test]
@@ -206,11 +374,26 @@ mod tests {
         let mut given = Vec::new();
         for time in (2..).take(QUARANTINED_MAX + 2) {
             create_service(&mut control, &mut disk, time * 1_000);
-            given.push(control.store().shares(NETWORK).unwrap().services[&ServiceId(time.into())].octets()[3]);
-            create(&mut control, &mut disk, time * 1_000 + 500, Write::RemoveService { id: ServiceId(time.into()) });
+            given.push(
+                control.store().shares(NETWORK).unwrap().services[&ServiceId(time.into())].octets()
+                    [3],
+            );
+            create(
+                &mut control,
+                &mut disk,
+                time * 1_000 + 500,
+                Write::RemoveService {
+                    id: ServiceId(time.into()),
+                },
+            );
         }
         let (again, first) = given.split_last().unwrap();
-        assert_eq!(first, (254 - QUARANTINED_MAX as u8..=254).rev().collect::<Vec<_>>());
+        assert_eq!(
+            first,
+            (254 - QUARANTINED_MAX as u8..=254)
+                .rev()
+                .collect::<Vec<_>>()
+        );
         assert_eq!(*again, 254, "that of the first one that was removed");
     }
 }

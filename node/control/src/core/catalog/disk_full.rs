@@ -16,7 +16,8 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
     match write {
         Write::CreateService { .. } | Write::CreateObject { .. } | Write::AdmitNode { .. } => true,
         Write::UpdateService { id, spec, .. } => {
-            let shrinks = |new: &ServiceSpec| store.service_spec(*id).is_some_and(|old| shrinks(old, new));
+            let shrinks =
+                |new: &ServiceSpec| store.service_spec(*id).is_some_and(|old| shrinks(old, new));
             !ServiceSpec::parse(spec).is_ok_and(|new| shrinks(&new))
         }
         Write::UpdateNode { .. }
@@ -40,7 +41,12 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
 
 /// Returns whether a record of a proposal may need more space.
 pub(crate) fn record_needs_space(record: &Record, store: &Store) -> bool {
-    let is_new = || record.body.is_some() && store.record(&record.key).is_none_or(|record| record.body.is_none());
+    let is_new = || {
+        record.body.is_some()
+            && store
+                .record(&record.key)
+                .is_none_or(|record| record.body.is_none())
+    };
     match (record.key, Value::from_record(record)) {
         // No user has changed the service: the run of a job may be what makes room.
         (Key::Service(id), Ok(Some(Value::Service(new))))
@@ -60,7 +66,9 @@ pub(crate) fn record_needs_space(record: &Record, store: &Store) -> bool {
 /// Returns whether a service will have fewer tasks than before.
 fn shrinks(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     match (old.mode.kind(), new.mode.kind()) {
-        (ModeKind::Replicated { replicas: old }, ModeKind::Replicated { replicas: new }) => new < old,
+        (ModeKind::Replicated { replicas: old }, ModeKind::Replicated { replicas: new }) => {
+            new < old
+        }
         _ => false,
     }
 }

@@ -19,7 +19,13 @@ pub(crate) struct Origin {
 impl Origin {
     /// Returns whether two copies of one request have these origins.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
-        let number = |origin: &Self| (origin.node, origin.request.incarnation, origin.request.number);
+        let number = |origin: &Self| {
+            (
+                origin.node,
+                origin.request.incarnation,
+                origin.request.number,
+            )
+        };
         number(self) == number(other)
     }
 }

@@ -75,12 +75,30 @@ pub(crate) struct Decided {
 
 impl Decided {
     /// Broadcasts the write and applies it to the local replica. Returns the answer to its request, if it has one.
-    pub(crate) fn commit(self, replica: &mut Replica, nodes: &Nodes, outbox: &mut Outbox) -> Option<(Origin, Answer)> {
-        let Proposal { after, at, records, .. } = self.proposal;
+    pub(crate) fn commit(
+        self,
+        replica: &mut Replica,
+        nodes: &Nodes,
+        outbox: &mut Outbox,
+    ) -> Option<(Origin, Answer)> {
+        let Proposal {
+            after, at, records, ..
+        } = self.proposal;
         let keys: Vec<_> = records.iter().map(|record| record.key).collect();
-        debug!(index = at.index, epoch = at.stamp.epoch, ?keys, "write decided");
-        outbox
-            .broadcast(nodes.connected().keys().copied(), PeerMessage::Decided { after, at, records: records.clone() });
+        debug!(
+            index = at.index,
+            epoch = at.stamp.epoch,
+            ?keys,
+            "write decided"
+        );
+        outbox.broadcast(
+            nodes.connected().keys().copied(),
+            PeerMessage::Decided {
+                after,
+                at,
+                records: records.clone(),
+            },
+        );
         replica.apply(after, at, records, outbox);
         self.answer
     }
@@ -140,8 +158,14 @@ impl Proposer {
         self.read = None;
         self.denied = DeniedRequests::default();
         self.collectable.clear();
-        let begun = self.in_flight.take().and_then(|in_flight| in_flight.purpose.origin());
-        (begun, self.queue.drain(..).map(|(origin, _)| origin).collect())
+        let begun = self
+            .in_flight
+            .take()
+            .and_then(|in_flight| in_flight.purpose.origin());
+        (
+            begun,
+            self.queue.drain(..).map(|(origin, _)| origin).collect(),
+        )
     }
 
     /// Returns a new quorum read, for a new term or for a new voter's catch-up.
@@ -160,7 +184,9 @@ impl Proposer {
 
     /// Adds a voter's report if it belongs to the quorum read of this term.
     pub(crate) fn handle_report(&mut self, from: NodeId, number: u64, report: &HistoryReport) {
-        self.read.iter_mut().for_each(|read| read.handle_report(from, number, report));
+        self.read
+            .iter_mut()
+            .for_each(|read| read.handle_report(from, number, report));
     }
 
     /// Sets the voters. After a change, the proposal in flight is sent to the new ones.
@@ -188,9 +214,18 @@ impl Proposer {
 
     /// Adds a write to the queue. Returns false if the queue is full.
     pub(crate) fn enqueue(&mut self, origin: Origin, write: Write) -> bool {
-        let in_flight = self.in_flight.as_ref().and_then(|in_flight| in_flight.purpose.origin());
+        let in_flight = self
+            .in_flight
+            .as_ref()
+            .and_then(|in_flight| in_flight.purpose.origin());
         // The request was sent again while its first copy is still here; one copy is enough.
-        if self.queue.iter().map(|(other, _)| *other).chain(in_flight).any(|other| other.is_same(&origin)) {
+        if self
+            .queue
+            .iter()
+            .map(|(other, _)| *other)
+            .chain(in_flight)
+            .any(|other| other.is_same(&origin))
+        {
             return true;
         }
         let waiting: usize = self.queue.iter().map(|(_, write)| write.bytes()).sum();
@@ -223,7 +258,10 @@ impl Proposer {
         }
         if leadership.ready_epoch(LeaseId::CATALOG).is_none() {
             let granters = leadership.leases().granters(LeaseId::CATALOG);
-            return (self.take_over(&granters, replica, sessions, outbox, now.time), answers);
+            return (
+                self.take_over(&granters, replica, sessions, outbox, now.time),
+                answers,
+            );
         }
         let delayed = |write: &_| leadership.delays(write, replica.store(), nodes);
         let is_down = |node| nodes.health(node).is_gone();
@@ -248,20 +286,40 @@ impl Proposer {
         now: Time,
     ) -> bool {
         let majority = self.voters.majority();
-        let Some(read) = &mut self.read else { return false };
+        let Some(read) = &mut self.read else {
+            return false;
+        };
         match read.advance((granters, majority), replica, sessions, outbox, now) {
             TakeoverStep::NeedReports | TakeoverStep::CatchUp(_) => return false,
             TakeoverStep::Finish(Some(found)) => {
                 let ballot = self.next_ballot();
-                debug!(epoch = ballot.epoch, index = found.at.index, "finishing the write of an earlier holder");
+                debug!(
+                    epoch = ballot.epoch,
+                    index = found.at.index,
+                    "finishing the write of an earlier holder"
+                );
                 self.propose(Purpose::Inherited, Proposal { ballot, ..found });
             }
             TakeoverStep::Finish(None) => {
                 let empty = self.next_proposal(replica);
-                let claim = Value::Claim(Claim { lease: LeaseId::CATALOG, holder: self.me });
-                let record = build_record(Key::Claim(LeaseId::CATALOG), empty.at.stamp, self.me, Some(&claim));
+                let claim = Value::Claim(Claim {
+                    lease: LeaseId::CATALOG,
+                    holder: self.me,
+                });
+                let record = build_record(
+                    Key::Claim(LeaseId::CATALOG),
+                    empty.at.stamp,
+                    self.me,
+                    Some(&claim),
+                );
                 let Ok(record) = record else { return false };
-                self.propose(Purpose::Claim, Proposal { records: vec![record], ..empty });
+                self.propose(
+                    Purpose::Claim,
+                    Proposal {
+                        records: vec![record],
+                        ..empty
+                    },
+                );
             }
         }
         true
@@ -295,14 +353,28 @@ impl Proposer {
                 return Some(Dequeued::Answered(origin, Ok(planned.written)));
             }
             Ok((planned, records)) if planned.is_first_step => {
-                self.propose(Purpose::FirstStep(origin, write), Proposal { records, ..empty });
+                self.propose(
+                    Purpose::FirstStep(origin, write),
+                    Proposal { records, ..empty },
+                );
             }
             Ok((PlannedWrite { written, .. }, mut records)) => {
-                let log = RequestLog::next(replica.store().request_log(origin.node), origin.request, &written);
-                let log =
-                    build_record(Key::Requests(origin.node), empty.at.stamp, self.me, Some(&Value::Requests(log)));
+                let log = RequestLog::next(
+                    replica.store().request_log(origin.node),
+                    origin.request,
+                    &written,
+                );
+                let log = build_record(
+                    Key::Requests(origin.node),
+                    empty.at.stamp,
+                    self.me,
+                    Some(&Value::Requests(log)),
+                );
                 records.extend(log.ok());
-                self.propose(Purpose::Request(origin, written), Proposal { records, ..empty });
+                self.propose(
+                    Purpose::Request(origin, written),
+                    Proposal { records, ..empty },
+                );
             }
         }
         Some(Dequeued::Proposed)
@@ -314,10 +386,14 @@ impl Proposer {
         if let Some(written) = log.and_then(|log| log.answer(&origin.request)) {
             return Some(Dequeued::Answered(origin, Ok(written.clone())));
         }
-        if log.is_some_and(|log| log.is_abandoned(&origin.request)) || self.denied.is_no_longer_awaited(&origin) {
+        if log.is_some_and(|log| log.is_abandoned(&origin.request))
+            || self.denied.is_no_longer_awaited(&origin)
+        {
             return Some(Dequeued::Dropped);
         }
-        self.denied.get(&origin).map(|error| Dequeued::Answered(origin, Err(error.clone())))
+        self.denied
+            .get(&origin)
+            .map(|error| Dequeued::Answered(origin, Err(error.clone())))
     }
 
     /// Returns what a write changes at this position, with the records for it.
@@ -329,10 +405,24 @@ impl Proposer {
         is_down: impl Fn(NodeId) -> bool,
         wall: WallTime,
     ) -> Result<(PlannedWrite, Vec<Record>), WriteError> {
-        let planned = write_rules::plan_write(write, store, is_down, WriteVersion { index: at.index, wall })?;
-        let records = planned.changes.iter().map(|(key, value)| build_record(*key, at.stamp, self.me, value.as_ref()));
+        let planned = write_rules::plan_write(
+            write,
+            store,
+            is_down,
+            WriteVersion {
+                index: at.index,
+                wall,
+            },
+        )?;
+        let records = planned
+            .changes
+            .iter()
+            .map(|(key, value)| build_record(*key, at.stamp, self.me, value.as_ref()));
         let records = records.collect::<Result<Vec<Record>, PutError>>();
-        Ok((planned, records.map_err(|error| WriteError::Invalid(error.to_string()))?))
+        Ok((
+            planned,
+            records.map_err(|error| WriteError::Invalid(error.to_string()))?,
+        ))
     }
 
     /// Proposes a change that the holder makes by itself: other address shares, or else tombstones that need not be
@@ -343,30 +433,39 @@ impl Proposer {
         }
         let mut changes = Vec::new();
         if std::mem::take(&mut self.are_shares_stale) {
-            let Changes { records, are_tasks_awaited } = address_shares::changes(replica.store());
+            let Changes {
+                records,
+                are_tasks_awaited,
+            } = address_shares::changes(replica.store());
             changes = records;
             self.are_tasks_awaited = are_tasks_awaited;
         }
         if !changes.is_empty() {
             let empty = self.next_proposal(replica);
-            let records =
-                changes.iter().map(|(key, shares)| build_record(*key, empty.at.stamp, self.me, shares.as_ref()));
+            let records = changes
+                .iter()
+                .map(|(key, shares)| build_record(*key, empty.at.stamp, self.me, shares.as_ref()));
             match records.collect::<Result<Vec<Record>, PutError>>() {
                 Ok(records) => {
                     self.propose(Purpose::Maintenance, Proposal { records, ..empty });
                     return true;
                 }
-                Err(error) => tracing::error!(%error, "failed to encode the address shares of the networks"),
+                Err(error) => {
+                    tracing::error!(%error, "failed to encode the address shares of the networks")
+                }
             }
         }
         // The key of a certificate may have been written again since its removal.
-        self.collectable.retain(|key| replica.store().is_removed(key));
+        self.collectable
+            .retain(|key| replica.store().is_removed(key));
         if self.collectable.is_empty() {
             return false;
         }
         let empty = self.next_proposal(replica);
         let keys = std::iter::from_fn(|| self.collectable.pop_first()).take(COLLECTED_MAX);
-        let records = keys.map(|key| Store::collected(key, empty.at.stamp, self.me)).collect();
+        let records = keys
+            .map(|key| Store::collected(key, empty.at.stamp, self.me))
+            .collect();
         self.propose(Purpose::Maintenance, Proposal { records, ..empty });
         true
     }
@@ -381,9 +480,25 @@ impl Proposer {
         let ballot = self.next_ballot();
         let after = replica.applied();
         // Before the first decided write, the state has only the objects with which the cluster was created.
-        let last = if after == Position::default() { replica.store().last_index() } else { after.index };
-        let stamp = Stamp { lineage: replica.store().lineage_id(), epoch: ballot.epoch, seq: ballot.seq };
-        Proposal { ballot, after, at: Position { stamp, index: last + 1 }, records: Vec::new() }
+        let last = if after == Position::default() {
+            replica.store().last_index()
+        } else {
+            after.index
+        };
+        let stamp = Stamp {
+            lineage: replica.store().lineage_id(),
+            epoch: ballot.epoch,
+            seq: ballot.seq,
+        };
+        Proposal {
+            ballot,
+            after,
+            at: Position {
+                stamp,
+                index: last + 1,
+            },
+            records: Vec::new(),
+        }
     }
 
     /// Puts a proposal in flight. [`Proposer::due`] returns the voters to ask.
@@ -395,14 +510,20 @@ impl Proposer {
     pub(crate) fn due(&mut self, now: Time) -> Option<(Vec<NodeId>, Append)> {
         let in_flight = self.in_flight.as_mut()?;
         let voters = in_flight.due(&self.voters, now);
-        let append = || Append { voters: self.voters.version, proposal: in_flight.proposal.clone() };
+        let append = || Append {
+            voters: self.voters.version,
+            proposal: in_flight.proposal.clone(),
+        };
         (!voters.is_empty()).then(|| (voters, append()))
     }
 
     /// Handles a voter's answer.
     pub(crate) fn handle_appended(&mut self, from: NodeId, answer: Appended) {
         let is_voter = self.voters.version == answer.voters && self.voters.contains(from);
-        let in_flight = self.in_flight.as_mut().filter(|in_flight| in_flight.proposal.ballot == answer.ballot);
+        let in_flight = self
+            .in_flight
+            .as_mut()
+            .filter(|in_flight| in_flight.proposal.ballot == answer.ballot);
         if let Some(in_flight) = in_flight.filter(|_| is_voter) {
             in_flight.handle_appended(from, answer);
         }
@@ -410,9 +531,16 @@ impl Proposer {
 
     /// Removes and returns the proposal in flight if it is decided.
     pub(crate) fn take_decided(&mut self) -> Option<Decided> {
-        let is_decided = |in_flight: &mut InFlight| in_flight.outcome(&self.voters) == Outcome::Decided;
-        let InFlight { purpose, proposal, .. } = self.in_flight.take_if(is_decided)?;
-        let mut decided = Decided { proposal, answer: None, is_claim: false };
+        let is_decided =
+            |in_flight: &mut InFlight| in_flight.outcome(&self.voters) == Outcome::Decided;
+        let InFlight {
+            purpose, proposal, ..
+        } = self.in_flight.take_if(is_decided)?;
+        let mut decided = Decided {
+            proposal,
+            answer: None,
+            is_claim: false,
+        };
         match purpose {
             Purpose::Request(origin, written) => decided.answer = Some((origin, Ok(written))),
             Purpose::FirstStep(origin, write) => self.queue.push_front((origin, write)),
@@ -434,9 +562,15 @@ impl Proposer {
     /// Replaces a request that too few voters have space for by an empty proposal. Answers to the first proposal do not
     /// count any more. Returns whether there was such a request.
     pub(crate) fn abort_if_disks_full(&mut self, replica: &Replica) -> bool {
-        let Some(in_flight) = &self.in_flight else { return false };
-        let Outcome::DisksFull(error) = in_flight.outcome(&self.voters) else { return false };
-        let Some(origin) = in_flight.purpose.origin() else { return false };
+        let Some(in_flight) = &self.in_flight else {
+            return false;
+        };
+        let Outcome::DisksFull(error) = in_flight.outcome(&self.voters) else {
+            return false;
+        };
+        let Some(origin) = in_flight.purpose.origin() else {
+            return false;
+        };
         let after = in_flight.proposal.after;
         let empty = self.next_proposal(replica);
         self.propose(Purpose::Refusal(origin, error), Proposal { after, ..empty });
@@ -445,7 +579,12 @@ impl Proposer {
 }
 
 /// Builds a record for a proposal.
-fn build_record(key: Key, stamp: Stamp, me: NodeId, value: Option<&Value>) -> Result<Record, PutError> {
+fn build_record(
+    key: Key,
+    stamp: Stamp,
+    me: NodeId,
+    value: Option<&Value>,
+) -> Result<Record, PutError> {
     let record = Store::seal(key, stamp, me, value)?;
     // A write that no node could read must not be acknowledged.
     Store::check_readable(&record)?;

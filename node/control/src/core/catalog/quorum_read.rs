@@ -30,7 +30,12 @@ pub(crate) struct QuorumRead {
 impl QuorumRead {
     /// Begins a read. Each read of a node has another number.
     pub(crate) fn new(me: NodeId, number: u64) -> Self {
-        Self { me, number, reports: Takeover::default(), sent_at: None }
+        Self {
+            me,
+            number,
+            reports: Takeover::default(),
+            sent_at: None,
+        }
     }
 
     /// Adds a report if it belongs to the read with this number.
@@ -55,7 +60,11 @@ impl QuorumRead {
         }
         let next = self.reports.next(need, replica.applied());
         match next {
-            TakeoverStep::NeedReports if self.sent_at.is_none_or(|asked| now.since(asked) >= RETRY_INTERVAL) => {
+            TakeoverStep::NeedReports
+                if self
+                    .sent_at
+                    .is_none_or(|asked| now.since(asked) >= RETRY_INTERVAL) =>
+            {
                 self.sent_at = Some(now);
                 for &node in from.iter().filter(|node| !self.reports.has_report(**node)) {
                     outbox.send(node, PeerMessage::ReportRequest { round: self.number });

@@ -83,7 +83,14 @@ impl Attempt {
 impl Requests {
     /// Starts without requests. Request numbers are unique within one start of the daemon.
     pub(crate) fn new(me: NodeId, incarnation: u64) -> Self {
-        Self { me, incarnation, last: 0, waiting: BTreeMap::new(), quorum_lost: None, returned_by_others: 0 }
+        Self {
+            me,
+            incarnation,
+            last: 0,
+            waiting: BTreeMap::new(),
+            quorum_lost: None,
+            returned_by_others: 0,
+        }
     }
 
     /// Sets a higher incarnation after a disk rollback, because the current request numbers were used before.
@@ -97,7 +104,11 @@ impl Requests {
 
     /// Adds a write of a user.
     fn add(&mut self, request: RequestId, write: Write, now: Time) -> Result<(), WriteError> {
-        let bytes: usize = self.waiting.values().map(|waiting| waiting.write.bytes()).sum();
+        let bytes: usize = self
+            .waiting
+            .values()
+            .map(|waiting| waiting.write.bytes())
+            .sum();
         if self.waiting.len() >= WAITING_MAX || bytes + write.bytes() > WAITING_BYTES_MAX {
             return Err(WriteError::Busy);
         }
@@ -116,14 +127,23 @@ impl Requests {
 
     /// Returns whether a write of some kind waits for its answer.
     pub(crate) fn has_waiting(&self, is_of_kind: impl Fn(&Write) -> bool) -> bool {
-        self.waiting.values().any(|waiting| is_of_kind(&waiting.write))
+        self.waiting
+            .values()
+            .any(|waiting| is_of_kind(&waiting.write))
     }
 
     fn insert(&mut self, request: Option<RequestId>, write: Write, now: Time) {
         self.last += 1;
         let sent = None;
         let returned = None;
-        let waiting = PendingWrite { request, write, since: now, sent, returned, is_in_doubt: false };
+        let waiting = PendingWrite {
+            request,
+            write,
+            since: now,
+            sent,
+            returned,
+            is_in_doubt: false,
+        };
         self.waiting.insert(self.last, waiting);
     }
 
@@ -135,40 +155,87 @@ impl Requests {
         if direct.is_some_and(is_alive) {
             return direct;
         }
-        let is_eligible = |node: &NodeId| *node != holder && roles.is_manager(*node) && is_alive(*node);
-        let others: Vec<NodeId> = nodes.connected().keys().copied().filter(is_eligible).collect();
-        others.get(self.returned_by_others % others.len().max(1)).copied().or(direct)
+        let is_eligible =
+            |node: &NodeId| *node != holder && roles.is_manager(*node) && is_alive(*node);
+        let others: Vec<NodeId> = nodes
+            .connected()
+            .keys()
+            .copied()
+            .filter(is_eligible)
+            .collect();
+        others
+            .get(self.returned_by_others % others.len().max(1))
+            .copied()
+            .or(direct)
     }
 
     /// Returns the writes to send to `holder` now, and notes that they were sent. `via` is the node to send them to,
     /// usually the holder itself.
-    fn take_due(&mut self, holder: (NodeId, u64), via: NodeId, now: Time) -> Vec<(RequestNumber, Write)> {
+    fn take_due(
+        &mut self,
+        holder: (NodeId, u64),
+        via: NodeId,
+        now: Time,
+    ) -> Vec<(RequestNumber, Write)> {
         let incarnation = self.incarnation;
         let mut due = Vec::new();
         let waits_from = self.waiting.keys().next().copied().unwrap_or(self.last);
         for (&number, waiting) in &mut self.waiting {
-            let is_in_flight =
-                |sent: Attempt| (sent.holder, sent.via) == (holder, via) && now.since(sent.at) < RESEND_AFTER;
-            let is_backing_off = |sent: Attempt| sent.holder == holder && now.since(sent.at) < RETURNED_BACKOFF;
-            if waiting.sent.is_some_and(is_in_flight) || waiting.returned.is_some_and(is_backing_off) {
+            let is_in_flight = |sent: Attempt| {
+                (sent.holder, sent.via) == (holder, via) && now.since(sent.at) < RESEND_AFTER
+            };
+            let is_backing_off =
+                |sent: Attempt| sent.holder == holder && now.since(sent.at) < RETURNED_BACKOFF;
+            if waiting.sent.is_some_and(is_in_flight)
+                || waiting.returned.is_some_and(is_backing_off)
+            {
                 continue;
             }
             // If a write was sent twice, one copy may have been begun although the other one is returned.
             waiting.is_in_doubt |= waiting.sent.is_some();
-            waiting.sent = Some(Attempt { holder, via, at: now });
-            due.push((RequestNumber { incarnation, number, waits_from }, waiting.write.clone()));
+            waiting.sent = Some(Attempt {
+                holder,
+                via,
+                at: now,
+            });
+            due.push((
+                RequestNumber {
+                    incarnation,
+                    number,
+                    waits_from,
+                },
+                waiting.write.clone(),
+            ));
         }
         due
     }
 
     /// Answers a request that this node got as the holder of the catalog lease. Without a result, the request was not
     /// begun, and its manager will send it again.
-    pub(crate) fn answer(&mut self, origin: Origin, result: Option<Result<Written, WriteError>>, outbox: &mut Outbox) {
-        let Origin { node, via, request, epoch } = origin;
+    pub(crate) fn answer(
+        &mut self,
+        origin: Origin,
+        result: Option<Result<Written, WriteError>>,
+        outbox: &mut Outbox,
+    ) {
+        let Origin {
+            node,
+            via,
+            request,
+            epoch,
+        } = origin;
         if node == self.me {
             self.handle_answer(node, epoch, request, result, outbox);
         } else {
-            outbox.send(via, PeerMessage::WriteReply { node, request, epoch, result });
+            outbox.send(
+                via,
+                PeerMessage::WriteReply {
+                    node,
+                    request,
+                    epoch,
+                    result,
+                },
+            );
         }
     }
 
@@ -198,14 +265,20 @@ impl Requests {
     /// A denial under an earlier epoch does not count. The write was sent again since then, and may have been carried
     /// out.
     fn answered(&mut self, from: NodeId, epoch: u64, request: RequestNumber) -> Option<RequestId> {
-        self.find(request)?.sent.filter(|sent| sent.is_to(from, epoch))?;
+        self.find(request)?
+            .sent
+            .filter(|sent| sent.is_to(from, epoch))?;
         self.waiting.remove(&request.number)?.request
     }
 
     /// Notes that the node to which a write was sent has not begun it. The write will be sent again.
     fn returned(&mut self, from: NodeId, epoch: u64, request: RequestNumber) {
-        let Some(waiting) = self.find(request) else { return };
-        let Some(sent) = waiting.sent.take_if(|sent| sent.is_to(from, epoch)) else { return };
+        let Some(waiting) = self.find(request) else {
+            return;
+        };
+        let Some(sent) = waiting.sent.take_if(|sent| sent.is_to(from, epoch)) else {
+            return;
+        };
         waiting.returned = Some(sent);
         self.returned_by_others += usize::from(sent.holder.0 != from);
     }
@@ -220,17 +293,24 @@ impl Requests {
 
     /// Returns the waiting write with this number, unless an earlier start of the daemon gave the number.
     fn find(&mut self, request: RequestNumber) -> Option<&mut PendingWrite> {
-        self.waiting.get_mut(&request.number).filter(|_| request.incarnation == self.incarnation)
+        self.waiting
+            .get_mut(&request.number)
+            .filter(|_| request.incarnation == self.incarnation)
     }
 
     /// Notes whether this node reaches a majority of the voters.
     pub(crate) fn set_quorum(&mut self, has_quorum: bool, now: Time) {
-        self.quorum_lost = if has_quorum { None } else { self.quorum_lost.or(Some(now)) };
+        self.quorum_lost = if has_quorum {
+            None
+        } else {
+            self.quorum_lost.or(Some(now))
+        };
     }
 
     /// Returns whether the quorum has been lost for so long that writes are refused instead of waiting.
     pub(crate) fn are_refused(&self, now: Time) -> bool {
-        self.quorum_lost.is_some_and(|since| now.since(since) >= NO_QUORUM_AFTER)
+        self.quorum_lost
+            .is_some_and(|since| now.since(since) >= NO_QUORUM_AFTER)
     }
 
     /// Fails the writes that timed out. `holder` is the last known holder of the catalog lease.
@@ -245,10 +325,14 @@ impl Requests {
         if self.waiting.is_empty() {
             return;
         }
-        let unreachable = holder.filter(|holder| *holder != self.me && nodes.health(*holder) != Health::Alive);
+        let unreachable =
+            holder.filter(|holder| *holder != self.me && nodes.health(*holder) != Health::Alive);
         let unreachable = unreachable.map(|holder| store.hostname_or_id(holder));
         for (request, error) in self.expired(unreachable.as_deref(), now) {
-            outbox.push(Action::Reply { request, result: Err(error) });
+            outbox.push(Action::Reply {
+                request,
+                result: Err(error),
+            });
         }
     }
 
@@ -260,15 +344,23 @@ impl Requests {
             let was_begun = waiting.is_in_doubt || waiting.sent.is_some();
             now.since(waiting.since) >= REQUEST_TIMEOUT || is_quorum_lost && !was_begun
         };
-        let expired: Vec<u64> =
-            self.waiting.iter().filter(|(_, waiting)| is_expired(waiting)).map(|(&number, _)| number).collect();
-        let expired = expired.into_iter().filter_map(|number| self.waiting.remove(&number));
+        let expired: Vec<u64> = self
+            .waiting
+            .iter()
+            .filter(|(_, waiting)| is_expired(waiting))
+            .map(|(&number, _)| number)
+            .collect();
+        let expired = expired
+            .into_iter()
+            .filter_map(|number| self.waiting.remove(&number));
         let answer = |waiting: PendingWrite| {
             let cause = match unreachable {
                 _ if self.quorum_lost.is_some() => {
                     "a majority of the voters cannot be reached; running tasks go on".to_owned()
                 }
-                Some(holder) => format!("failed to reach {holder}, which orders writes, through any manager"),
+                Some(holder) => {
+                    format!("failed to reach {holder}, which orders writes, through any manager")
+                }
                 None => "no manager that may order writes has answered".to_owned(),
             };
             // A write is reported as refused only if that is certain. If a holder has begun it, a majority may have
@@ -278,7 +370,10 @@ impl Requests {
             } else {
                 "writes are refused until that changes, and this one will not happen"
             };
-            Some((waiting.request?, WriteError::NoQuorum(format!("{cause}; {outcome}"))))
+            Some((
+                waiting.request?,
+                WriteError::NoQuorum(format!("{cause}; {outcome}")),
+            ))
         };
         expired.filter_map(answer).collect()
     }
@@ -295,11 +390,17 @@ mod tests {
 
     const A: (NodeId, u64) = (NodeId(1), 1);
     const B: (NodeId, u64) = (NodeId(2), 2);
-    const FIRST: RequestNumber = RequestNumber { incarnation: 1, number: 1, waits_from: 1 };
+    const FIRST: RequestNumber = RequestNumber {
+        incarnation: 1,
+        number: 1,
+        waits_from: 1,
+    };
 
     fn with_request() -> Requests {
         let mut requests = Requests::new(NodeId(9), 1);
-        requests.add(7, Write::RemoveService { id: ServiceId(1) }, Time(0)).unwrap();
+        requests
+            .add(7, Write::RemoveService { id: ServiceId(1) }, Time(0))
+            .unwrap();
         requests
     }
 
@@ -307,16 +408,45 @@ mod tests {
     fn a_write_follows_the_holder() {
         let mut requests = with_request();
         assert_eq!(requests.take_due(A, A.0, Time(0)).len(), 1);
-        assert!(requests.take_due(A, A.0, Time(100)).is_empty(), "it is under way");
-        assert_eq!(requests.take_due(B, B.0, Time(200)).len(), 1, "the holder changed");
-        assert_eq!(requests.take_due(B, B.0, Time(2_300)).len(), 1, "no answer came");
+        assert!(
+            requests.take_due(A, A.0, Time(100)).is_empty(),
+            "it is under way"
+        );
+        assert_eq!(
+            requests.take_due(B, B.0, Time(200)).len(),
+            1,
+            "the holder changed"
+        );
+        assert_eq!(
+            requests.take_due(B, B.0, Time(2_300)).len(),
+            1,
+            "no answer came"
+        );
         requests.returned(A.0, A.1, FIRST);
-        assert!(requests.take_due(B, B.0, Time(2_400)).is_empty(), "somebody else returned it");
+        assert!(
+            requests.take_due(B, B.0, Time(2_400)).is_empty(),
+            "somebody else returned it"
+        );
         requests.returned(B.0, B.1, FIRST);
-        assert_eq!(requests.take_due(B, B.0, Time(2_400)).len(), 1, "it was returned");
-        assert_eq!(requests.answered(A.0, A.1, FIRST), None, "that node was asked no more");
-        let earlier = RequestNumber { incarnation: 0, ..FIRST };
-        assert_eq!(requests.answered(B.0, B.1, earlier), None, "the daemon was started again since");
+        assert_eq!(
+            requests.take_due(B, B.0, Time(2_400)).len(),
+            1,
+            "it was returned"
+        );
+        assert_eq!(
+            requests.answered(A.0, A.1, FIRST),
+            None,
+            "that node was asked no more"
+        );
+        let earlier = RequestNumber {
+            incarnation: 0,
+            ..FIRST
+        };
+        assert_eq!(
+            requests.answered(B.0, B.1, earlier),
+            None,
+            "the daemon was started again since"
+        );
         assert_eq!(
             requests.answered(B.0, B.1 - 1, FIRST),
             None,
@@ -334,7 +464,9 @@ mod tests {
         let mut nodes = Nodes::new(NodeId(9), manager, BTreeMap::new(), Time(0));
         nodes.handle_view_event(view::Event::Members((1..=4).map(NodeId).collect()), Time(0));
         let next_hop = |requests: &Requests, nodes: &Nodes| {
-            requests.next_hop(A.0, nodes, Roles::new(&store, nodes, &voters)).map(|node| node.0)
+            requests
+                .next_hop(A.0, nodes, Roles::new(&store, nodes, &voters))
+                .map(|node| node.0)
         };
         let mut requests = with_request();
         assert_eq!(next_hop(&requests, &nodes), None, "nobody is connected");
@@ -344,7 +476,11 @@ mod tests {
         assert_eq!(next_hop(&requests, &nodes), Some(3));
         requests.take_due(A, NodeId(3), Time(0));
         requests.returned(NodeId(3), A.1, FIRST);
-        assert_eq!(next_hop(&requests, &nodes), Some(4), "the first one returned it");
+        assert_eq!(
+            next_hop(&requests, &nodes),
+            Some(4),
+            "the first one returned it"
+        );
         nodes.connect(A.0, manager, Time(0));
         assert_eq!(next_hop(&requests, &nodes), Some(1));
     }
@@ -358,7 +494,8 @@ mod tests {
             ("the quorum is gone for good", Some(6_000), 6_000, true),
         ] {
             let mut requests = with_request();
-            lost.into_iter().for_each(|ms| requests.set_quorum(false, Time(now - ms)));
+            lost.into_iter()
+                .for_each(|ms| requests.set_quorum(false, Time(now - ms)));
             let expired = requests.expired(None, Time(now));
             assert_eq!(!expired.is_empty(), refused, "{name}");
         }
@@ -372,10 +509,16 @@ mod tests {
             prepare(&mut requests);
             let expired = requests.expired(None, Time(10_000));
             let text = expired[0].1.to_string();
-            (text.contains("writes are refused"), text.contains("may still take effect"))
+            (
+                text.contains("writes are refused"),
+                text.contains("may still take effect"),
+            )
         };
         assert_eq!(outcome(&|_| {}), (true, false));
-        assert_eq!(outcome(&|requests| drop(requests.take_due(A, A.0, Time(0)))), (false, true));
+        assert_eq!(
+            outcome(&|requests| drop(requests.take_due(A, A.0, Time(0)))),
+            (false, true)
+        );
         let returned = |requests: &mut Requests| {
             requests.take_due(A, A.0, Time(0));
             requests.returned(A.0, A.1, FIRST);
@@ -386,7 +529,11 @@ mod tests {
             requests.take_due(B, B.0, Time(1));
             requests.returned(B.0, B.1, FIRST);
         };
-        assert_eq!(outcome(&replaced), (false, true), "the first one may have begun");
+        assert_eq!(
+            outcome(&replaced),
+            (false, true),
+            "the first one may have begun"
+        );
         let own = |requests: &mut Requests| {
             requests.take_due(A, A.0, Time(0));
             requests.mark_in_doubt(FIRST);

@@ -36,20 +36,34 @@ impl TimedWrites {
         requests: &mut Requests,
         now: Time,
     ) {
-        let is_step = |write: &Write| matches!(write, Write::AdvanceSchedule { .. } | Write::Rebalance { .. });
+        let is_step = |write: &Write| {
+            matches!(
+                write,
+                Write::AdvanceSchedule { .. } | Write::Rebalance { .. }
+            )
+        };
         if now < self.next_pass || requests.has_waiting(is_step) {
             return;
         }
         self.next_pass = now + PASS_INTERVAL;
-        let jobs = store.services().filter_map(|(id, object, _)| Some((object.runs.as_ref()?.handled_until, id)));
+        let jobs = store
+            .services()
+            .filter_map(|(id, object, _)| Some((object.runs.as_ref()?.handled_until, id)));
         // The job that has waited longest goes first, so that frequent ones cannot starve it.
         let mut jobs: Vec<_> = jobs.collect();
         jobs.sort_unstable();
-        let due = jobs.into_iter().filter(|(_, id)| schedule::advance(*id, store, &is_down, agreed, 0).is_some());
-        due.take(WRITES_MAX).for_each(|(_, id)| requests.add_internal(Write::AdvanceSchedule { id, now: agreed }, now));
+        let due = jobs
+            .into_iter()
+            .filter(|(_, id)| schedule::advance(*id, store, &is_down, agreed, 0).is_some());
+        due.take(WRITES_MAX).for_each(|(_, id)| {
+            requests.add_internal(Write::AdvanceSchedule { id, now: agreed }, now)
+        });
         if store.level() >= Level::REBALANCING {
             let steps = self.rebalancer.poll(store, cluster, now);
-            steps.into_iter().take(WRITES_MAX).for_each(|write| requests.add_internal(write, now));
+            steps
+                .into_iter()
+                .take(WRITES_MAX)
+                .for_each(|write| requests.add_internal(write, now));
         }
     }
 }

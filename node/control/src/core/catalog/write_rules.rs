@@ -47,17 +47,32 @@ pub struct PlannedWrite {
 
 impl PlannedWrite {
     fn one(key: Key, value: Option<Value>, index: u64) -> Self {
-        let written = Written { index, warnings: Vec::new() };
-        Self { changes: vec![(key, value)], written, is_first_step: false }
+        let written = Written {
+            index,
+            warnings: Vec::new(),
+        };
+        Self {
+            changes: vec![(key, value)],
+            written,
+            is_first_step: false,
+        }
     }
 
     /// Lists a node as an owner of the managers' key before it becomes a manager. The key then has to be replaced when
     /// the node is no manager any more.
     fn with_key_owner(mut self, node: NodeId, store: &Store, at: WriteVersion) -> Self {
-        if let Some(cluster) = store.cluster().filter(|cluster| !cluster.keys.contains_key(&node)) {
-            let mut cluster = ClusterObject { index: at.index, updated: at.wall, ..cluster.clone() };
+        if let Some(cluster) = store
+            .cluster()
+            .filter(|cluster| !cluster.keys.contains_key(&node))
+        {
+            let mut cluster = ClusterObject {
+                index: at.index,
+                updated: at.wall,
+                ..cluster.clone()
+            };
             cluster.keys.insert(node, Vec::new());
-            self.changes.push((Key::Cluster, Some(Value::Cluster(cluster))));
+            self.changes
+                .push((Key::Cluster, Some(Value::Cluster(cluster))));
         }
         self
     }
@@ -69,7 +84,14 @@ impl PlannedWrite {
 
     /// Returns the decision for a write that changes nothing.
     fn unchanged(index: u64) -> Self {
-        Self { changes: Vec::new(), written: Written { index, warnings: Vec::new() }, is_first_step: false }
+        Self {
+            changes: Vec::new(),
+            written: Written {
+                index,
+                warnings: Vec::new(),
+            },
+            is_first_step: false,
+        }
     }
 }
 
@@ -92,39 +114,76 @@ pub fn plan_write(
     // The node that took the request made the same check, but may run another version.
     write.check()?;
     match write {
-        Write::CreateService { id, spec, credentials } => create_service(*id, spec, credentials.as_ref(), store, at),
-        Write::UpdateService { id, version, spec, rollback, credentials } => {
-            update_service(*id, *version, spec, credentials, *rollback, store, at)
-        }
-        Write::ResealCredentials { id, version, credentials, previous } => {
-            credentials::reseal(*id, *version, credentials, previous, store)
-        }
+        Write::CreateService {
+            id,
+            spec,
+            credentials,
+        } => create_service(*id, spec, credentials.as_ref(), store, at),
+        Write::UpdateService {
+            id,
+            version,
+            spec,
+            rollback,
+            credentials,
+        } => update_service(*id, *version, spec, credentials, *rollback, store, at),
+        Write::ResealCredentials {
+            id,
+            version,
+            credentials,
+            previous,
+        } => credentials::reseal(*id, *version, credentials, previous, store),
         Write::RemoveService { id } => match Key::Service(*id) {
             key if store.is_removed(&key) => Err(not_found("service", *id)),
             // A service can be removed even if its record cannot be read.
             key if store.stamp(&key).is_some() => Ok(PlannedWrite::one(key, None, 0)),
             _ => Err(not_found("service", *id)),
         },
-        Write::AdmitNode { id, role, availability } => admit_node(*id, *role, *availability, store, at),
-        Write::UpdateNode { id, version, spec } => update_node(*id, *version, spec, store, is_down, at),
+        Write::AdmitNode {
+            id,
+            role,
+            availability,
+        } => admit_node(*id, *role, *availability, store, at),
+        Write::UpdateNode { id, version, spec } => {
+            update_node(*id, *version, spec, store, is_down, at)
+        }
         Write::DrainForShutdown { id, is_back } => set_self_drain(*id, *is_back, store, at),
         Write::RemoveNode { id, force } => remove_node(*id, *force, store, is_down, at),
         Write::UpdateCluster { cluster } => update_cluster(cluster, store, at),
-        Write::CreateObject { kind, id, spec, data, key_generation } => {
-            objects::create(*kind, *id, spec, data, *key_generation, store, at)
-        }
-        Write::ResealSecret { id, key_generation, data } => objects::reseal(*id, *key_generation, data, store),
-        Write::UpdateObject { kind, id, version, spec } => objects::update(*kind, *id, *version, spec, store, at),
+        Write::CreateObject {
+            kind,
+            id,
+            spec,
+            data,
+            key_generation,
+        } => objects::create(*kind, *id, spec, data, *key_generation, store, at),
+        Write::ResealSecret {
+            id,
+            key_generation,
+            data,
+        } => objects::reseal(*id, *key_generation, data, store),
+        Write::UpdateObject {
+            kind,
+            id,
+            version,
+            spec,
+        } => objects::update(*kind, *id, *version, spec, store, at),
         Write::UpdateTls { changes } => tls::update(changes, store, at),
         Write::RemoveObject { kind, id } => objects::remove(*kind, *id, store),
         Write::UpdateVolumes { changes } => volumes::update(changes, store, at),
         Write::RaiseLevel { to } => level::raise(*to, store, at),
         Write::AdvanceSchedule { id, now } => Ok(schedules::advance(*id, *now, store, is_down, at)),
         Write::RunJob { id } => schedules::run_now(*id, store, at),
-        Write::Rebalance { id, version, before, after } => {
-            rebalance::compare_and_set(*id, *version, before.as_ref(), after, store)
-        }
-        Write::RecordAlerts { alerts } => Ok(PlannedWrite::one(Key::ALERTS, Some(Value::Alerts(alerts.clone())), 0)),
+        Write::Rebalance {
+            id,
+            version,
+            before,
+            after,
+        } => rebalance::compare_and_set(*id, *version, before.as_ref(), after, store),
+        Write::RecordAlerts { alerts } => Ok(PlannedWrite::one(
+            Key::ALERTS,
+            Some(Value::Alerts(alerts.clone())),
+            0,
+        )),
     }
 }
 
@@ -157,16 +216,23 @@ fn create_service(
     credentials::check(credentials)?;
     let spec = read_service_spec(json)?;
     if store.stamp(&Key::Service(id)).is_some() {
-        return Err(WriteError::Conflict(format!("service {id} already exists or was removed")));
+        return Err(WriteError::Conflict(format!(
+            "service {id} already exists or was removed"
+        )));
     }
-    if store.services().any(|(_, _, other)| other.name == spec.name) {
+    if store
+        .services()
+        .any(|(_, _, other)| other.name == spec.name)
+    {
         return Err(WriteError::Conflict(format!(
             "name conflicts with an existing object: service {} already exists",
             spec.name
         )));
     }
     if store.services().count() >= SERVICES_MAX {
-        return Err(WriteError::Precondition(format!("the cluster has {SERVICES_MAX} services, which is the limit")));
+        return Err(WriteError::Precondition(format!(
+            "the cluster has {SERVICES_MAX} services, which is the limit"
+        )));
     }
     objects::check_used(&spec, store)?;
     let warnings = conflicts::check_service(id, &spec, store)?;
@@ -198,15 +264,22 @@ fn update_service(
     store: &Store,
     at: WriteVersion,
 ) -> Result<PlannedWrite, WriteError> {
-    let current = store.service(id).ok_or_else(|| missing_object(&Key::Service(id), "service", id, store))?;
+    let current = store
+        .service(id)
+        .ok_or_else(|| missing_object(&Key::Service(id), "service", id, store))?;
     let json = match (rollback, &current.previous_spec) {
         (false, _) => json,
         (true, Some(previous)) => previous,
         (true, None) => {
             // These are Docker's words, from which people find out what to do.
             let text = format!("service {id} does not have a previous spec");
-            let why = "its last update was rolled back already; to try that again, use 'service update'";
-            return Err(WriteError::Precondition(if current.rolled_back { format!("{text}: {why}") } else { text }));
+            let why =
+                "its last update was rolled back already; to try that again, use 'service update'";
+            return Err(WriteError::Precondition(if current.rolled_back {
+                format!("{text}: {why}")
+            } else {
+                text
+            }));
         }
     };
     if current.index != version {
@@ -215,20 +288,32 @@ fn update_service(
     let spec = read_service_spec(json)?;
     if let Some(before) = store.service_spec(id) {
         if before.name != spec.name {
-            return Err(WriteError::Invalid("renaming services is not supported".to_owned()));
+            return Err(WriteError::Invalid(
+                "renaming services is not supported".to_owned(),
+            ));
         }
         if before.mode.kind().name() != spec.mode.kind().name() {
-            return Err(WriteError::Invalid("service mode change is not allowed".to_owned()));
+            return Err(WriteError::Invalid(
+                "service mode change is not allowed".to_owned(),
+            ));
         }
     }
-    let credentials = if rollback { &CredentialsChange::Previous } else { credentials };
+    let credentials = if rollback {
+        &CredentialsChange::Previous
+    } else {
+        credentials
+    };
     let credentials = credentials::changed(id, current, credentials)?;
     objects::check_used(&spec, store)?;
     let warnings = conflicts::check_service(id, &spec, store)?;
     volumes::check_service(id, &spec, store)?;
     let ports = allocate_ports(id, &spec, &current.ports, store)?;
-    let History { previous_spec, previous_credentials, rolled_back, update } =
-        updates::history(id, current, &spec, rollback, store);
+    let History {
+        previous_spec,
+        previous_credentials,
+        rolled_back,
+        update,
+    } = updates::history(id, current, &spec, rollback, store);
     let index = at.index;
     let service = ServiceObject {
         index,
@@ -260,7 +345,11 @@ fn allocate_ports(
     let others: BTreeMap<ServiceId, (&str, &[PortConfig])> = store
         .services()
         .map(|(other, object, spec)| (other, (spec.name.as_str(), object.ports.as_slice())))
-        .chain(unreadable.iter().map(|(other, name, ports)| (*other, (name.as_str(), ports.as_slice()))))
+        .chain(
+            unreadable
+                .iter()
+                .map(|(other, name, ports)| (*other, (name.as_str(), ports.as_slice()))),
+        )
         .filter(|(other, _)| *other != id)
         .collect();
     allocator::allocate(&spec.endpoint_spec.ports, before, &others)
@@ -275,21 +364,39 @@ fn admit_node(
     at: WriteVersion,
 ) -> Result<PlannedWrite, WriteError> {
     if store.is_banned(id) {
-        return Err(WriteError::Conflict(format!("node {id} was removed from this cluster and cannot come back")));
+        return Err(WriteError::Conflict(format!(
+            "node {id} was removed from this cluster and cannot come back"
+        )));
     }
     if let Some(existing) = store.node(id) {
         let same = store.node_spec(id).is_some_and(|spec| spec.role == role);
         return if same {
             Ok(PlannedWrite::unchanged(existing.index))
         } else {
-            Err(WriteError::Conflict(format!("node {id} is a member with another role")))
+            Err(WriteError::Conflict(format!(
+                "node {id} is a member with another role"
+            )))
         };
     }
-    let spec = NodeSpec { role, availability, ..NodeSpec::default() };
-    let spec = serde_json::to_string(&spec).map_err(|error| WriteError::Invalid(error.to_string()))?;
-    let node = NodeObject { index: at.index, created: at.wall, updated: at.wall, spec };
+    let spec = NodeSpec {
+        role,
+        availability,
+        ..NodeSpec::default()
+    };
+    let spec =
+        serde_json::to_string(&spec).map_err(|error| WriteError::Invalid(error.to_string()))?;
+    let node = NodeObject {
+        index: at.index,
+        created: at.wall,
+        updated: at.wall,
+        spec,
+    };
     let decision = PlannedWrite::one(Key::Node(id), Some(Value::Node(node)), at.index);
-    Ok(if role == Role::Manager { decision.with_key_owner(id, store, at) } else { decision })
+    Ok(if role == Role::Manager {
+        decision.with_key_owner(id, store, at)
+    } else {
+        decision
+    })
 }
 
 fn update_node(
@@ -301,32 +408,65 @@ fn update_node(
     at: WriteVersion,
 ) -> Result<PlannedWrite, WriteError> {
     let spec = NodeSpec::parse(json).map_err(|error| WriteError::Invalid(error.to_string()))?;
-    let current = store.node(id).ok_or_else(|| missing_object(&Key::Node(id), "node", id, store))?;
+    let current = store
+        .node(id)
+        .ok_or_else(|| missing_object(&Key::Node(id), "node", id, store))?;
     if current.index != version {
         return Err(WriteError::OutOfSequence);
     }
     conflicts::check_node(id, &spec, store)?;
-    let is_demoted =
-        store.node_spec(id).is_some_and(|before| (before.role, spec.role) == (Role::Manager, Role::Worker));
+    let is_demoted = store
+        .node_spec(id)
+        .is_some_and(|before| (before.role, spec.role) == (Role::Manager, Role::Worker));
     if is_demoted {
         check_managers_without(id, "demote", store, is_down)?;
     }
     let index = at.index;
-    let spec_json = serde_json::to_string(&spec).map_err(|error| WriteError::Invalid(error.to_string()))?;
-    let node = NodeObject { index, created: current.created, updated: at.wall, spec: spec_json };
+    let spec_json =
+        serde_json::to_string(&spec).map_err(|error| WriteError::Invalid(error.to_string()))?;
+    let node = NodeObject {
+        index,
+        created: current.created,
+        updated: at.wall,
+        spec: spec_json,
+    };
     let decision = PlannedWrite::one(Key::Node(id), Some(Value::Node(node)), index);
-    Ok(if spec.role == Role::Manager { decision.with_key_owner(id, store, at) } else { decision })
+    Ok(if spec.role == Role::Manager {
+        decision.with_key_owner(id, store, at)
+    } else {
+        decision
+    })
 }
 
 /// Drains a node at its own request, or undoes that.
-fn set_self_drain(id: NodeId, is_back: bool, store: &Store, at: WriteVersion) -> Result<PlannedWrite, WriteError> {
-    let current = store.node(id).ok_or_else(|| missing_object(&Key::Node(id), "node", id, store))?;
-    let ask = if is_back { DrainRequest::Resume } else { DrainRequest::Drain };
+fn set_self_drain(
+    id: NodeId,
+    is_back: bool,
+    store: &Store,
+    at: WriteVersion,
+) -> Result<PlannedWrite, WriteError> {
+    let current = store
+        .node(id)
+        .ok_or_else(|| missing_object(&Key::Node(id), "node", id, store))?;
+    let ask = if is_back {
+        DrainRequest::Resume
+    } else {
+        DrainRequest::Drain
+    };
     let Some(spec) = drain::updated_spec(ask, &current.spec, current.index, at.index) else {
         return Ok(PlannedWrite::unchanged(current.index));
     };
-    let node = NodeObject { index: at.index, created: current.created, updated: at.wall, spec };
-    Ok(PlannedWrite::one(Key::Node(id), Some(Value::Node(node)), at.index))
+    let node = NodeObject {
+        index: at.index,
+        created: current.created,
+        updated: at.wall,
+        spec,
+    };
+    Ok(PlannedWrite::one(
+        Key::Node(id),
+        Some(Value::Node(node)),
+        at.index,
+    ))
 }
 
 /// Removes a node. A manager is demoted first: its vote may be needed until other voters are in place, and a removed
@@ -341,7 +481,9 @@ fn remove_node(
     if !store.is_listed(id) {
         return Err(not_found("node", id));
     }
-    let is_worker = store.node_spec(id).is_some_and(|spec| spec.role == Role::Worker);
+    let is_worker = store
+        .node_spec(id)
+        .is_some_and(|spec| spec.role == Role::Worker);
     if !force && !is_down(id) && !is_worker {
         // These are Docker's words, from which clients know what to do.
         let text = format!(
@@ -351,7 +493,9 @@ fn remove_node(
         return Err(WriteError::Precondition(text));
     }
     if !force && !is_down(id) {
-        return Err(WriteError::Precondition(format!("node {id} is not down and can't be removed")));
+        return Err(WriteError::Precondition(format!(
+            "node {id} is not down and can't be removed"
+        )));
     }
     if is_worker {
         return Ok(PlannedWrite::one(Key::Node(id), None, 0));
@@ -361,10 +505,17 @@ fn remove_node(
         // No manager can read the node's record, so it cannot be demoted first.
         return Ok(PlannedWrite::one(Key::Node(id), None, 0));
     };
-    let spec = NodeSpec { role: Role::Worker, ..spec.clone() };
-    let spec = serde_json::to_string(&spec).map_err(|error| WriteError::Invalid(error.to_string()))?;
+    let spec = NodeSpec {
+        role: Role::Worker,
+        ..spec.clone()
+    };
+    let spec =
+        serde_json::to_string(&spec).map_err(|error| WriteError::Invalid(error.to_string()))?;
     let demotion = update_node(id, node.index, &spec, store, is_down, at)?;
-    Ok(PlannedWrite { is_first_step: true, ..demotion })
+    Ok(PlannedWrite {
+        is_first_step: true,
+        ..demotion
+    })
 }
 
 /// Refuses to demote or remove a manager unless another live manager has the keys and the remaining live managers can
@@ -375,11 +526,17 @@ fn check_managers_without(
     store: &Store,
     is_down: impl Fn(NodeId) -> bool,
 ) -> Result<(), WriteError> {
-    let others = || store.nodes().filter(|(other, _, spec)| *other != id && spec.role == Role::Manager);
+    let others = || {
+        store
+            .nodes()
+            .filter(|(other, _, spec)| *other != id && spec.role == Role::Manager)
+    };
     let text = if others().next().is_none() {
         format!("attempting to {what} the last manager of the swarm")
     } else if !others().any(|(other, ..)| !is_down(other)) {
-        format!("node {id} is the last manager that is not down: promote another node, or bring a manager back")
+        format!(
+            "node {id} is the last manager that is not down: promote another node, or bring a manager back"
+        )
     } else if !others().any(|(other, ..)| !is_down(other) && has_key(other, store)) {
         format!("node {id} is the only manager with the keys of the cluster: try again in a moment")
     } else if let Some((alive, voters)) = minority_without(id, store, is_down) {
@@ -395,25 +552,45 @@ fn check_managers_without(
 
 /// Returns the numbers of live voters and of all voters that there would be without a manager. Returns `None` if the
 /// live ones would be a majority.
-fn minority_without(id: NodeId, store: &Store, is_down: impl Fn(NodeId) -> bool) -> Option<(usize, usize)> {
-    let managers = store.nodes().filter(|(other, _, spec)| *other != id && spec.role == Role::Manager);
+fn minority_without(
+    id: NodeId,
+    store: &Store,
+    is_down: impl Fn(NodeId) -> bool,
+) -> Option<(usize, usize)> {
+    let managers = store
+        .nodes()
+        .filter(|(other, _, spec)| *other != id && spec.role == Role::Manager);
     let managers: BTreeSet<NodeId> = managers.map(|(other, ..)| other).collect();
-    let alive = managers.iter().copied().filter(|other| !is_down(*other)).collect();
+    let alive = managers
+        .iter()
+        .copied()
+        .filter(|other| !is_down(*other))
+        .collect();
     let voters = lease::desired_voters(store.voters()?, &alive, &managers, &BTreeSet::new());
     let present = voters.iter().filter(|voter| alive.contains(voter)).count();
     (present * 2 <= voters.len()).then_some((present, voters.len()))
 }
 
 fn has_key(node: NodeId, store: &Store) -> bool {
-    store.cluster().is_none_or(|cluster| cluster.is_key_known_to(node, store.node_status(node)))
+    store
+        .cluster()
+        .is_none_or(|cluster| cluster.is_key_known_to(node, store.node_status(node)))
 }
 
-fn update_cluster(cluster: &ClusterObject, store: &Store, at: WriteVersion) -> Result<PlannedWrite, WriteError> {
+fn update_cluster(
+    cluster: &ClusterObject,
+    store: &Store,
+    at: WriteVersion,
+) -> Result<PlannedWrite, WriteError> {
     let Some(current) = store.cluster() else {
-        return Err(WriteError::NotFound("the cluster has no settings yet".to_owned()));
+        return Err(WriteError::NotFound(
+            "the cluster has no settings yet".to_owned(),
+        ));
     };
     if current.id != cluster.id {
-        return Err(WriteError::Invalid("a cluster's identity cannot be changed".to_owned()));
+        return Err(WriteError::Invalid(
+            "a cluster's identity cannot be changed".to_owned(),
+        ));
     }
     if current.index != cluster.index {
         return Err(WriteError::OutOfSequence);
@@ -423,7 +600,9 @@ fn update_cluster(cluster: &ClusterObject, store: &Store, at: WriteVersion) -> R
     if is_same_root != (current.key_generation == cluster.key_generation)
         || !is_same_root && cluster.key_generation != current.key_generation + 1
     {
-        return Err(WriteError::Invalid("a new root needs the next key generation".to_owned()));
+        return Err(WriteError::Invalid(
+            "a new root needs the next key generation".to_owned(),
+        ));
     }
     let is_left_out = |(node, _, spec): (NodeId, &NodeObject, &NodeSpec)| {
         spec.role == Role::Manager && !cluster.keys.contains_key(&node)
@@ -435,22 +614,43 @@ fn update_cluster(cluster: &ClusterObject, store: &Store, at: WriteVersion) -> R
         ));
     }
     let has_key = |voter: &&NodeId| cluster.keys.get(voter).is_some_and(|key| !key.is_empty());
-    if !is_same_root && store.voters().is_some_and(|all| all.members.iter().filter(has_key).count() < all.majority()) {
+    if !is_same_root
+        && store
+            .voters()
+            .is_some_and(|all| all.members.iter().filter(has_key).count() < all.majority())
+    {
         // This write survives the loss of any minority of the voters, so the key has to survive it too.
         return Err(WriteError::Precondition(
             "fewer than a majority of the managers that vote would get the new keys; create them again".to_owned(),
         ));
     }
-    if !is_same_root && !store.nodes().any(|(node, _, spec)| spec.role == Role::Manager && has_key(&&node)) {
+    if !is_same_root
+        && !store
+            .nodes()
+            .any(|(node, _, spec)| spec.role == Role::Manager && has_key(&&node))
+    {
         // A demoted node votes until it is replaced, but hands the key to nobody: all secrets would be lost.
         return Err(WriteError::Precondition(
             "the managers that would get the new keys were demoted meanwhile; create the keys again".to_owned(),
         ));
     }
-    if !(current.lock..=current.lock + 1).contains(&cluster.lock) || cluster.settings.auto_lock && cluster.lock == 0 {
-        return Err(WriteError::Invalid("a new unlock key needs the next number".to_owned()));
+    if !(current.lock..=current.lock + 1).contains(&cluster.lock)
+        || cluster.settings.auto_lock && cluster.lock == 0
+    {
+        return Err(WriteError::Invalid(
+            "a new unlock key needs the next number".to_owned(),
+        ));
     }
     let index = at.index;
-    let cluster = ClusterObject { index, created: current.created, updated: at.wall, ..cluster.clone() };
-    Ok(PlannedWrite::one(Key::Cluster, Some(Value::Cluster(cluster)), index))
+    let cluster = ClusterObject {
+        index,
+        created: current.created,
+        updated: at.wall,
+        ..cluster.clone()
+    };
+    Ok(PlannedWrite::one(
+        Key::Cluster,
+        Some(Value::Cluster(cluster)),
+        index,
+    ))
 }

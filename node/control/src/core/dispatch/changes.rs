@@ -17,7 +17,12 @@ impl Control {
         for key in &changed {
             self.outbox.telemetry.changes.record(*key, self.me);
             self.mark_dependents_on(*key);
-            if let Key::Cluster | Key::LEVEL | Key::Node(_) | Key::Object(..) | Key::Other { tag: TLS_TAG, .. } = *key {
+            if let Key::Cluster
+            | Key::LEVEL
+            | Key::Node(_)
+            | Key::Object(..)
+            | Key::Other { tag: TLS_TAG, .. } = *key
+            {
                 self.traffic.mark_http_stale();
             }
             self.standby.mark(*key);
@@ -36,7 +41,10 @@ impl Control {
             self.topology.mark_members();
         }
         // The paths of packets depend on the members, the level and the key generation.
-        if changed.iter().any(|key| matches!(*key, Key::Node(_) | Key::LEVEL | Key::Cluster)) {
+        if changed
+            .iter()
+            .any(|key| matches!(*key, Key::Node(_) | Key::LEVEL | Key::Cluster))
+        {
             self.traffic.mark_stale();
         }
         !changed.is_empty()
@@ -50,7 +58,9 @@ impl Control {
                 self.tasks.mark_stale();
                 self.traffic.mark_stale();
             }
-            Key::Other { tag: VOLUME_TAG, .. } => self.planner.mark_all(),
+            Key::Other {
+                tag: VOLUME_TAG, ..
+            } => self.planner.mark_all(),
             // The nodes to admit depend on the cluster's level.
             Key::Other { .. } => self.topology.mark_links(),
             // Claims of this lineage may have been ignored until now.
@@ -112,7 +122,9 @@ impl Control {
                     self.leadership.mark_candidates();
                 }
                 // The links depend on the versions of the nodes, and on whether former voters are still needed.
-                if self.replica.store().level() < Level::STAR || self.leadership.voters().contains(node) {
+                if self.replica.store().level() < Level::STAR
+                    || self.leadership.voters().contains(node)
+                {
                     self.topology.mark_members();
                 }
             }
@@ -129,14 +141,23 @@ impl Control {
     /// higher incarnation.
     pub(in crate::core) fn detect_rollback(&mut self, now: Now) {
         let is_synced = self.catch_up.is_synced();
-        let detected =
-            self.rollback.detect(self.replica.store(), self.status.written(), self.leadership.voters(), is_synced);
-        let Some(DetectedRollback { trust, incarnation }) = detected else { return };
-        self.leadership.handle_lease_event(lease::Event::DiskTrust(trust), now.time);
+        let detected = self.rollback.detect(
+            self.replica.store(),
+            self.status.written(),
+            self.leadership.voters(),
+            is_synced,
+        );
+        let Some(DetectedRollback { trust, incarnation }) = detected else {
+            return;
+        };
+        self.leadership
+            .handle_lease_event(lease::Event::DiskTrust(trust), now.time);
         if let Some(warning) = self.rollback.warning() {
             self.outbox.notify(Notice::Warning(warning));
         }
-        let Some(incarnation) = incarnation else { return };
+        let Some(incarnation) = incarnation else {
+            return;
+        };
         self.status.set_incarnation(incarnation);
         self.requests.set_incarnation(incarnation);
         self.publish_status();

@@ -57,68 +57,140 @@ impl Control {
         if !self.nodes.is_connected(from) {
             return;
         }
-        self.nodes.handle_view_event(view::Event::FrameReceived { node: from }, now.time);
-        if needs_manager(&message) && !self.roles().is_manager(from) || self.strays.is_ignored(from, &message) {
+        self.nodes
+            .handle_view_event(view::Event::FrameReceived { node: from }, now.time);
+        if needs_manager(&message) && !self.roles().is_manager(from)
+            || self.strays.is_ignored(from, &message)
+        {
             return;
         }
         match message {
             PeerMessage::Ping { digest, clock } => {
                 self.clocks.heard(from, clock, now);
                 self.handle_digest(from, digest, now);
-                self.outbox.send(from, PeerMessage::Pong { digest: self.replica.store().digest() });
+                self.outbox.send(
+                    from,
+                    PeerMessage::Pong {
+                        digest: self.replica.store().digest(),
+                    },
+                );
             }
             PeerMessage::Pong { digest } => self.handle_pong(from, digest, now),
             // The runtime passes these to gossip and to the link-state table instead.
             PeerMessage::Gossip(_) | PeerMessage::LinkReport(_) => {}
             // The voters of a later lineage count once this node follows it.
-            PeerMessage::Lease(LeaseMessage::StaleVoters { current: set } | LeaseMessage::Decided(set))
-                if set.lineage() > self.replica.store().lineage_id() =>
-            {
+            PeerMessage::Lease(
+                LeaseMessage::StaleVoters { current: set } | LeaseMessage::Decided(set),
+            ) if set.lineage() > self.replica.store().lineage_id() => {
                 self.sessions.request(from);
             }
             PeerMessage::Lease(message) => {
-                self.leadership.handle_lease_event(lease::Event::Message { from, message }, now.time);
+                self.leadership
+                    .handle_lease_event(lease::Event::Message { from, message }, now.time);
             }
             PeerMessage::Delta(records) => self.handle_delta(from, &records, now),
             PeerMessage::Sync(message) => self.handle_sync(from, message, now),
             PeerMessage::Append(append) => self.handle_append(from, append),
             PeerMessage::Appended(answer) => self.proposer.handle_appended(from, answer),
-            PeerMessage::Decided { at, .. } if at.stamp.lineage != self.replica.store().lineage_id() => {}
-            PeerMessage::Decided { after, at, records } => self.replica.apply(after, at, records, &mut self.outbox),
+            PeerMessage::Decided { at, .. }
+                if at.stamp.lineage != self.replica.store().lineage_id() => {}
+            PeerMessage::Decided { after, at, records } => {
+                self.replica.apply(after, at, records, &mut self.outbox)
+            }
             PeerMessage::ReportRequest { round } => {
                 let report = self.replica.report().clone();
-                self.outbox.send(from, PeerMessage::Reported { round, report });
+                self.outbox
+                    .send(from, PeerMessage::Reported { round, report });
             }
             PeerMessage::Reported { round, report } => {
                 self.proposer.handle_report(from, round, &report);
                 self.catch_up.handle_report(from, round, &report);
             }
-            PeerMessage::Write { node, request, epoch, write } => {
-                self.handle_write(Origin { node, via: from, request, epoch }, write, now);
+            PeerMessage::Write {
+                node,
+                request,
+                epoch,
+                write,
+            } => {
+                self.handle_write(
+                    Origin {
+                        node,
+                        via: from,
+                        request,
+                        epoch,
+                    },
+                    write,
+                    now,
+                );
             }
-            PeerMessage::WriteReply { node, request, epoch, result } => {
-                self.handle_write_reply(Origin { node, via: from, request, epoch }, result);
+            PeerMessage::WriteReply {
+                node,
+                request,
+                epoch,
+                result,
+            } => {
+                self.handle_write_reply(
+                    Origin {
+                        node,
+                        via: from,
+                        request,
+                        epoch,
+                    },
+                    result,
+                );
             }
             PeerMessage::Probe { request, target } => {
-                self.nodes.probe_for(from, request, target, self.replica.store(), &mut self.outbox, now);
+                self.nodes.probe_for(
+                    from,
+                    request,
+                    target,
+                    self.replica.store(),
+                    &mut self.outbox,
+                    now,
+                );
             }
-            PeerMessage::Probed { request, target, alive } => {
-                let event = view::Event::IndirectProbeResult { by: from, node: target, request, alive };
+            PeerMessage::Probed {
+                request,
+                target,
+                alive,
+            } => {
+                let event = view::Event::IndirectProbeResult {
+                    by: from,
+                    node: target,
+                    request,
+                    alive,
+                };
                 self.nodes.handle_view_event(event, now.time);
             }
-            PeerMessage::Silent { node } => {
-                self.nodes.handle_view_event(view::Event::Silent { by: from, node }, now.time)
-            }
+            PeerMessage::Silent { node } => self
+                .nodes
+                .handle_view_event(view::Event::Silent { by: from, node }, now.time),
             PeerMessage::Follow { .. } if !self.roles().is_manager(self.me) => {}
             PeerMessage::Follow { seen } => self.relay.subscribe(from, seen, now.time),
             PeerMessage::Absent { number, nodes } => {
-                self.follower.handle_absent(from, number, nodes, &mut self.nodes, now.time)
+                self.follower
+                    .handle_absent(from, number, nodes, &mut self.nodes, now.time)
             }
-            PeerMessage::Inherited { lease, stamp, digest } => self.handle_claim(from, lease, stamp, digest),
-            PeerMessage::Tombstones { asked } => self.replica.confirm_tombstones(from, &asked, &mut self.outbox),
-            PeerMessage::TombstonesHeld { held } => self.garbage_collector.handle_confirmation(from, &held),
+            PeerMessage::Inherited {
+                lease,
+                stamp,
+                digest,
+            } => self.handle_claim(from, lease, stamp, digest),
+            PeerMessage::Tombstones { asked } => {
+                self.replica
+                    .confirm_tombstones(from, &asked, &mut self.outbox)
+            }
+            PeerMessage::TombstonesHeld { held } => {
+                self.garbage_collector.handle_confirmation(from, &held)
+            }
             PeerMessage::Departure { restarting } => {
-                self.nodes.handle_view_event(view::Event::Departure { node: from, restarting }, now.time);
+                self.nodes.handle_view_event(
+                    view::Event::Departure {
+                        node: from,
+                        restarting,
+                    },
+                    now.time,
+                );
             }
             // Only a record can remove this node. If there is one, anti-entropy brings it; otherwise the message was a
             // mistake.
@@ -127,7 +199,8 @@ impl Control {
     }
 
     fn handle_pong(&mut self, from: NodeId, digest: u128, now: Now) {
-        self.nodes.handle_view_event(view::Event::Pong { node: from }, now.time);
+        self.nodes
+            .handle_view_event(view::Event::Pong { node: from }, now.time);
         self.nodes.confirm_alive(from, &mut self.outbox);
         self.handle_digest(from, digest, now);
     }
@@ -152,18 +225,48 @@ impl Control {
             return;
         }
         let voters = self.leadership.voters();
-        anti_entropy::merge_delta(from, records, &mut self.replica, &self.nodes, voters, &mut self.outbox);
-        let has_status = records.iter().any(|record| record.key == Key::NodeStatus(from));
-        if let Some(status) = self.replica.store().node_status(from).filter(|_| has_status) {
+        anti_entropy::merge_delta(
+            from,
+            records,
+            &mut self.replica,
+            &self.nodes,
+            voters,
+            &mut self.outbox,
+        );
+        let has_status = records
+            .iter()
+            .any(|record| record.key == Key::NodeStatus(from));
+        if let Some(status) = self
+            .replica
+            .store()
+            .node_status(from)
+            .filter(|_| has_status)
+        {
             self.strays.handle_status(from, status);
         }
     }
 
     fn handle_sync(&mut self, from: NodeId, message: SyncMessage, now: Now) {
         match message {
-            SyncMessage::Digest(buckets) => self.outbox.send_sync(from, self.replica.answer_digest(&buckets)),
-            SyncMessage::Summary { buckets, records, more, applied } => {
-                self.handle_summary(from, PeerSummary { buckets, records, more, applied }, now);
+            SyncMessage::Digest(buckets) => self
+                .outbox
+                .send_sync(from, self.replica.answer_digest(&buckets)),
+            SyncMessage::Summary {
+                buckets,
+                records,
+                more,
+                applied,
+            } => {
+                self.handle_summary(
+                    from,
+                    PeerSummary {
+                        buckets,
+                        records,
+                        more,
+                        applied,
+                    },
+                    now,
+                );
             }
             SyncMessage::Exchange { records, wanted } => {
                 self.handle_records(from, records, now);
@@ -181,11 +284,23 @@ impl Control {
     /// Answers a summary. If that completes the session, notifies the parts that wait for the peer's state.
     fn handle_summary(&mut self, from: NodeId, summary: PeerSummary, now: Now) {
         let voters = self.leadership.voters();
-        let is_complete =
-            anti_entropy::handle_summary(from, summary, &mut self.replica, &self.nodes, voters, &mut self.outbox, now);
+        let is_complete = anti_entropy::handle_summary(
+            from,
+            summary,
+            &mut self.replica,
+            &self.nodes,
+            voters,
+            &mut self.outbox,
+            now,
+        );
         if let Some(session_id) = self.sessions.handle_summary(from, !is_complete) {
             let is_manager = self.roles().is_manager(from);
-            self.catch_up.handle_synced(from, session_id, is_manager, self.replica.store().voters());
+            self.catch_up.handle_synced(
+                from,
+                session_id,
+                is_manager,
+                self.replica.store().voters(),
+            );
             self.leadership.handle_synced(from, session_id);
         }
     }
@@ -212,15 +327,29 @@ impl Control {
         let roles = Roles::new(self.replica.store(), &self.nodes, self.leadership.voters());
         // The replica refuses a lineage from a worker anyway.
         roles.is_manager(from)
-            && self.strays.rejects_lineage(from, records, self.replica.store(), &self.clocks, roles.local_role(), now)
+            && self.strays.rejects_lineage(
+                from,
+                records,
+                self.replica.store(),
+                &self.clocks,
+                roles.local_role(),
+                now,
+            )
     }
 
     /// Passes a proposal to the acceptor. The holder that sent it may be this node.
     pub(super) fn handle_append(&mut self, from: NodeId, append: Append) {
         let role = self.roles().role_of(from);
         let leases = self.leadership.leases();
-        let refusal =
-            acceptor::append(from, role, append, leases, &mut self.replica, &mut self.sessions, &mut self.outbox);
+        let refusal = acceptor::append(
+            from,
+            role,
+            append,
+            leases,
+            &mut self.replica,
+            &mut self.sessions,
+            &mut self.outbox,
+        );
         if let Some(refusal) = refusal {
             self.answer_append(from, refusal);
         }
@@ -242,9 +371,16 @@ impl Control {
         }
         // A delayed copy must not be applied in a later epoch, because its sender may have abandoned it.
         if self.writable_epoch(LeaseId::CATALOG, now.time) == Some(origin.epoch) {
-            self.requests.accept(origin, write, &mut self.proposer, &mut self.outbox);
+            self.requests
+                .accept(origin, write, &mut self.proposer, &mut self.outbox);
         } else {
-            self.requests.forward(origin, write, self.leadership.leases(), &self.nodes, &mut self.outbox);
+            self.requests.forward(
+                origin,
+                write,
+                self.leadership.leases(),
+                &self.nodes,
+                &mut self.outbox,
+            );
         }
     }
 

@@ -85,13 +85,19 @@ impl Control {
 
     /// Returns the epoch of a lease if this node holds it and has caught up, so that it may write under the lease.
     pub fn writable_epoch(&self, lease: LeaseId, now: Time) -> Option<u64> {
-        self.leadership.writable_epoch(lease, self.replica.store(), now)
+        self.leadership
+            .writable_epoch(lease, self.replica.store(), now)
     }
 
     /// Returns the median of the voters' clocks, which a minority of wrong ones does not move.
     pub fn cluster_time(&self, now: Now) -> WallTime {
-        let mut times =
-            Vec::from_iter(self.leases().voters().members.iter().map(|it| self.clocks.time_of(*it, now.wall)));
+        let mut times = Vec::from_iter(
+            self.leases()
+                .voters()
+                .members
+                .iter()
+                .map(|it| self.clocks.time_of(*it, now.wall)),
+        );
         times.sort();
         times.get(times.len() / 2).copied().unwrap_or(now.wall)
     }
@@ -103,7 +109,11 @@ impl Control {
 
     /// Returns the last digest that a node sent, or this node's current digest for this node itself.
     pub fn digest_of(&self, node: NodeId) -> Option<u128> {
-        if node == self.me { Some(self.replica.store().digest()) } else { self.sessions.digest_of(node) }
+        if node == self.me {
+            Some(self.replica.store().digest())
+        } else {
+            self.sessions.digest_of(node)
+        }
     }
 
     /// Returns the longest time for which the replicated state of a connected node has differed from this node's state.
@@ -124,9 +134,21 @@ impl Control {
 
     /// Returns the state with which this node would continue alone. `answering` are the nodes that were dialled for
     /// this and answered: a daemon that has just started has not heard from anybody yet.
-    pub fn recover(&self, answering: &BTreeSet<NodeId>, now: Now, random: u64) -> Result<Recovered, WriteError> {
+    pub fn recover(
+        &self,
+        answering: &BTreeSet<NodeId>,
+        now: Now,
+        random: u64,
+    ) -> Result<Recovered, WriteError> {
         self.may_recover(answering, now)?;
-        recovery::begin_lineage(&self.replica, self.leases(), &self.clocks, BTreeSet::new(), now, random)
+        recovery::begin_lineage(
+            &self.replica,
+            self.leases(),
+            &self.clocks,
+            BTreeSet::new(),
+            now,
+            random,
+        )
     }
 
     /// Fails if this node is not a manager, or if a majority of the voters responds.
@@ -142,13 +164,25 @@ impl Control {
                 "failed to start a new lineage: this node no longer orders writes alone".to_owned(),
             ));
         }
-        recovery::begin_lineage(&self.replica, self.leases(), &self.clocks, strays.clone(), now, random)
+        recovery::begin_lineage(
+            &self.replica,
+            self.leases(),
+            &self.clocks,
+            strays.clone(),
+            now,
+            random,
+        )
     }
 
     /// Returns the facts that decide whether this node is drained before it stops, and whether that is complete. Its
     /// tasks and the other nodes are only counted if it is `leaving`, because this is called after every event.
     pub fn drain_status(&self, leaving: bool) -> DrainStatus {
-        drain_status::compute(self.store(), &self.nodes, leaving, self.requests.are_refused(self.next_tick))
+        drain_status::compute(
+            self.store(),
+            &self.nodes,
+            leaving,
+            self.requests.are_refused(self.next_tick),
+        )
     }
 
     /// Returns whether no other manager has the current managers' key. A manager that is down or has not reported its
@@ -164,7 +198,8 @@ impl Control {
 
     /// Returns the message for operators if a key rotation is overdue.
     pub fn overdue_rotation(&self, now: Time) -> Option<String> {
-        self.key_rotation.overdue_rotation(self.store(), self.leases(), now)
+        self.key_rotation
+            .overdue_rotation(self.store(), self.leases(), now)
     }
 
     /// Returns what happened since the last call.
@@ -177,22 +212,40 @@ impl Control {
 
     /// Returns a warning for each current problem of this node.
     pub fn warnings(&self) -> Vec<String> {
-        self.findings().problems.into_iter().map(|problem| problem.message).collect()
+        self.findings()
+            .problems
+            .into_iter()
+            .map(|problem| problem.message)
+            .collect()
     }
 
     /// Returns the current problems of this node.
     pub fn findings(&self) -> Findings {
         let store = self.store();
         let mut findings = Findings::default();
-        findings.local("vote", self.rollback.warning().or_else(|| diagnostics::lagging_voter(self.leases())));
+        findings.local(
+            "vote",
+            self.rollback
+                .warning()
+                .or_else(|| diagnostics::lagging_voter(self.leases())),
+        );
         findings.local("disk", self.outbox.disk_errors().warning());
         findings.local("values", self.replica.refused_values());
-        diagnostics::unreadable_records(store).for_each(|message| findings.problem("records", message));
+        diagnostics::unreadable_records(store)
+            .for_each(|message| findings.problem("records", message));
         for node in self.nodes.reached_by_others() {
-            findings.problem(format!("node/{node}"), diagnostics::unreachable_node(node, store));
+            findings.problem(
+                format!("node/{node}"),
+                diagnostics::unreachable_node(node, store),
+            );
         }
-        self.clocks.differences(self.me, store).into_iter().for_each(|message| findings.problem("clocks", message));
-        self.strays.warnings(store).for_each(|message| findings.problem("lineages", message));
+        self.clocks
+            .differences(self.me, store)
+            .into_iter()
+            .for_each(|message| findings.problem("clocks", message));
+        self.strays
+            .warnings(store)
+            .for_each(|message| findings.problem("lineages", message));
         findings.local("lost-changes", self.replica.lineage_switch().warning());
         findings
     }

@@ -13,13 +13,19 @@ use crate::{alerts, rebalance, schedule};
 impl Control {
     /// Returns the state of a service's rebalancing or, if none is active, the moves that one would make.
     pub fn rebalance_status(&self, service: ServiceId) -> RebalanceStatus {
-        rebalance::status(service, self.store(), || planner::cluster(self.store(), &self.nodes))
+        rebalance::status(service, self.store(), || {
+            planner::cluster(self.store(), &self.nodes)
+        })
     }
 
     /// Adds what `shoal status` has to say about schedules, the spread of replicas, and alerts.
     pub fn check_services(&self, now: Now, findings: &mut Findings) {
         schedule::check(self.store(), now.wall, findings);
-        rebalance::check(self.store(), || planner::cluster(self.store(), &self.nodes), findings);
+        rebalance::check(
+            self.store(),
+            || planner::cluster(self.store(), &self.nodes),
+            findings,
+        );
         alerts::check(self.store(), now.wall, findings);
     }
 
@@ -33,6 +39,13 @@ impl Control {
         let cluster = || planner::cluster(store, &self.nodes);
         let is_down = |node| self.nodes.health(node).is_gone();
         let agreed = self.clocks.agreed(self.me, self.leadership.voters(), now);
-        self.timed_writes.request(store, cluster, is_down, agreed, &mut self.requests, now.time);
+        self.timed_writes.request(
+            store,
+            cluster,
+            is_down,
+            agreed,
+            &mut self.requests,
+            now.time,
+        );
     }
 }

@@ -32,24 +32,46 @@ impl Control {
         let is_settled = (0..ROUNDS_MAX).any(|_| !self.run_round(now));
         if !is_settled {
             self.unsettled += 1;
-            tracing::debug!("decisions did not settle within one event; the next event continues them");
+            tracing::debug!(
+                "decisions did not settle within one event; the next event continues them"
+            );
         }
         let roles = Roles::new(self.replica.store(), &self.nodes, self.leadership.voters());
         let is_trusted = |node| roles.is_manager(node) && !self.strays.ignores(node);
-        self.follower.update(&self.nodes, is_trusted, &mut self.random, &mut self.sessions, &mut self.outbox, now.time);
+        self.follower.update(
+            &self.nodes,
+            is_trusted,
+            &mut self.random,
+            &mut self.sessions,
+            &mut self.outbox,
+            now.time,
+        );
         self.update_shells(now);
         self.outbox.flush(self.nodes.connected(), now.time);
-        self.relay.flush(self.replica.store(), &self.nodes, &mut self.outbox, now.time);
+        self.relay.flush(
+            self.replica.store(),
+            &self.nodes,
+            &mut self.outbox,
+            now.time,
+        );
     }
 
     /// Updates each stale part once. Returns whether that changed the inputs of other parts.
     fn run_round(&mut self, now: Now) -> bool {
         let mut has_changed = self.drain_view_actions(now) | self.verify_disk(now);
-        has_changed |= self.leadership.update_candidates(self.replica.store(), &self.nodes, now.time);
+        has_changed |=
+            self.leadership
+                .update_candidates(self.replica.store(), &self.nodes, now.time);
         has_changed |= self.drain_lease_actions(now);
         has_changed |= self.claim_ready_shards();
         let version = self.leadership.voters().version;
-        self.catch_up.become_voter(version, &mut self.replica, &mut self.sessions, &mut self.outbox, now.time);
+        self.catch_up.become_voter(
+            version,
+            &mut self.replica,
+            &mut self.sessions,
+            &mut self.outbox,
+            now.time,
+        );
         self.send_requests(now);
         has_changed |= self.run_proposer(now);
         if self.leadership.ready_voter_set() != self.status.votes() {
@@ -57,13 +79,23 @@ impl Control {
             has_changed = true;
         }
         has_changed |= self.mark_dependents(now);
-        has_changed |= self.leadership.update_voters(self.replica.store(), now.time);
-        if self.leadership.update_holders(self.replica.store(), now.time) {
+        has_changed |= self
+            .leadership
+            .update_voters(self.replica.store(), now.time);
+        if self
+            .leadership
+            .update_holders(self.replica.store(), now.time)
+        {
             // Tasks that an earlier holder assigned may be out of date.
             self.tasks.mark_stale();
             has_changed = true;
         }
-        if self.topology.update_members(self.replica.store(), &mut self.nodes, self.leadership.voters(), now.time) {
+        if self.topology.update_members(
+            self.replica.store(),
+            &mut self.nodes,
+            self.leadership.voters(),
+            now.time,
+        ) {
             self.relay.mark_health();
             if self.replica.store().is_banned(self.me) {
                 self.handle_removal();
@@ -93,11 +125,22 @@ impl Control {
         }
         let store = self.replica.store();
         self.throttle.delay_after_scan(store.len(), now.time);
-        let overlay = self.traffic.update_overlay(store, &self.nodes, &self.tasks, now);
+        let overlay = self
+            .traffic
+            .update_overlay(store, &self.nodes, &self.tasks, now);
         let routes = self.traffic.update_routes(store, &self.nodes);
         let http = self.traffic.update_http(store, &self.nodes);
-        overlay.into_iter().chain(routes).chain(http).for_each(|action| self.outbox.push(action));
-        self.topology.update_links(store, &self.nodes, self.leadership.voters(), &mut self.outbox);
+        overlay
+            .into_iter()
+            .chain(routes)
+            .chain(http)
+            .for_each(|action| self.outbox.push(action));
+        self.topology.update_links(
+            store,
+            &self.nodes,
+            self.leadership.voters(),
+            &mut self.outbox,
+        );
     }
 
     /// Executes the actions of the view. Returns whether the health of any node changed.
@@ -107,21 +150,43 @@ impl Control {
             match action {
                 view::Action::Ping { node } => {
                     let digest = self.replica.store().digest();
-                    self.outbox.send(node, PeerMessage::Ping { digest, clock: now.wall });
+                    self.outbox.send(
+                        node,
+                        PeerMessage::Ping {
+                            digest,
+                            clock: now.wall,
+                        },
+                    );
                 }
-                view::Action::Probe { node, request, timeout } => {
+                view::Action::Probe {
+                    node,
+                    request,
+                    timeout,
+                } => {
                     let address = self.nodes.address_of(node, self.replica.store());
-                    self.outbox.push(Action::Probe { node, address, request, timeout });
+                    self.outbox.push(Action::Probe {
+                        node,
+                        address,
+                        request,
+                        timeout,
+                    });
                 }
                 view::Action::MeasurePath { node } => {
                     let address = self.nodes.address_of(node, self.replica.store());
                     self.outbox.push(Action::MeasurePath { node, address });
                 }
                 view::Action::IndirectProbe { via, node, request } => {
-                    self.outbox.send(via, PeerMessage::Probe { request, target: node });
+                    self.outbox.send(
+                        via,
+                        PeerMessage::Probe {
+                            request,
+                            target: node,
+                        },
+                    );
                 }
                 view::Action::ReportSilent { node } => {
-                    self.outbox.broadcast(self.nodes.managers(), PeerMessage::Silent { node });
+                    self.outbox
+                        .broadcast(self.nodes.managers(), PeerMessage::Silent { node });
                 }
                 view::Action::Health { node, health } => {
                     has_changed = true;
@@ -134,7 +199,10 @@ impl Control {
 
     fn handle_health_change(&mut self, node: NodeId, health: Health, now: Now) {
         debug!(%node, ?health, "health changed");
-        self.outbox.telemetry.changes.record(Key::Node(node), self.me);
+        self.outbox
+            .telemetry
+            .changes
+            .record(Key::Node(node), self.me);
         self.outbox.notify(Notice::Health { node, health });
         self.leadership.mark_candidates();
         self.traffic.mark_stale();
@@ -151,16 +219,23 @@ impl Control {
         let topology = self.nodes.topology();
         if health == Health::Failed && topology.is_hub(node) && topology.is_hub(self.me) {
             // The spokes that follow that manager would hear of it only when their own links time out.
-            self.outbox.broadcast(self.nodes.connected().keys().copied(), PeerMessage::Silent { node });
+            self.outbox.broadcast(
+                self.nodes.connected().keys().copied(),
+                PeerMessage::Silent { node },
+            );
         }
-        self.requests.set_quorum(self.has_quorum(now.time), now.time);
+        self.requests
+            .set_quorum(self.has_quorum(now.time), now.time);
     }
 
     /// Lets this node vote and send writes once its disk is known to be current. Returns whether that just happened.
     fn verify_disk(&mut self, now: Now) -> bool {
-        let is_verified = self.rollback.verify(self.leadership.voters(), self.catch_up.is_synced());
+        let is_verified = self
+            .rollback
+            .verify(self.leadership.voters(), self.catch_up.is_synced());
         if is_verified {
-            self.leadership.handle_lease_event(lease::Event::DiskTrust(DiskTrust::Trusted), now.time);
+            self.leadership
+                .handle_lease_event(lease::Event::DiskTrust(DiskTrust::Trusted), now.time);
             // The new stamp distinguishes this start from a forgotten one with the same incarnation.
             self.publish_status();
         }
@@ -173,9 +248,14 @@ impl Control {
         while let Some(action) = self.leadership.poll_action(self.sessions.next_session_id()) {
             has_changed = true;
             match action {
-                lease::Action::Send { to, message } => self.outbox.send(to, PeerMessage::Lease(message)),
+                lease::Action::Send { to, message } => {
+                    self.outbox.send(to, PeerMessage::Lease(message))
+                }
                 lease::Action::Persist { token, durable } => {
-                    let batch = PersistBatch { leases: Some(durable), ..PersistBatch::default() };
+                    let batch = PersistBatch {
+                        leases: Some(durable),
+                        ..PersistBatch::default()
+                    };
                     self.outbox.persist(batch, AfterPersist::Leases(token));
                 }
                 lease::Action::Acquired { lease, epoch } => {
@@ -186,11 +266,20 @@ impl Control {
                     self.outbox.notify(Notice::LeaseAcquired { lease, epoch });
                     self.start_sync_sessions(now);
                 }
-                lease::Action::Lost { lease, epoch, expired } => {
+                lease::Action::Lost {
+                    lease,
+                    epoch,
+                    expired,
+                } => {
                     debug!(%lease, epoch, expired, "lease lost");
-                    self.outbox.notify(Notice::LeaseLost { lease, epoch, expired });
+                    self.outbox.notify(Notice::LeaseLost {
+                        lease,
+                        epoch,
+                        expired,
+                    });
                     if lease == LeaseId::CATALOG {
-                        self.requests.handle_lease_lost(&mut self.proposer, &mut self.outbox);
+                        self.requests
+                            .handle_lease_lost(&mut self.proposer, &mut self.outbox);
                     }
                 }
                 lease::Action::VotersChanged(voters) => {
@@ -198,12 +287,23 @@ impl Control {
                     self.proposer.restart_read();
                     self.topology.mark_members();
                     let members = voters.members.iter().copied().collect();
-                    self.nodes.handle_view_event(view::Event::Voters(members), now.time);
+                    self.nodes
+                        .handle_view_event(view::Event::Voters(members), now.time);
                     self.publish_voters(voters);
                 }
-                lease::Action::CatchUp { version, from, need } => {
+                lease::Action::CatchUp {
+                    version,
+                    from,
+                    need,
+                } => {
                     let read = self.proposer.new_read();
-                    self.catch_up.join(version, BTreeSet::from_iter(from), need, read, &mut self.sessions);
+                    self.catch_up.join(
+                        version,
+                        BTreeSet::from_iter(from),
+                        need,
+                        read,
+                        &mut self.sessions,
+                    );
                 }
             }
         }
@@ -214,10 +314,21 @@ impl Control {
     /// whose author is the first voter.
     pub(in crate::core) fn publish_voters(&mut self, voters: VoterSet) {
         let stamp = voters_stamp(&voters);
-        let is_new = self.replica.store().stamp(&Key::Voters).is_none_or(|stored| stored < stamp);
-        let Some(&first) = voters.members.first().filter(|_| is_new) else { return };
-        let record =
-            self.replica.put_deterministic(Key::Voters, stamp, first, &Value::Voters(voters), &mut self.outbox);
+        let is_new = self
+            .replica
+            .store()
+            .stamp(&Key::Voters)
+            .is_none_or(|stored| stored < stamp);
+        let Some(&first) = voters.members.first().filter(|_| is_new) else {
+            return;
+        };
+        let record = self.replica.put_deterministic(
+            Key::Voters,
+            stamp,
+            first,
+            &Value::Voters(voters),
+            &mut self.outbox,
+        );
         if let Some(record) = record.filter(|_| self.roles().is_manager(self.me)) {
             self.outbox.queue_broadcast(record);
         }
@@ -228,7 +339,13 @@ impl Control {
         let ready = self.leadership.become_ready();
         for &(lease, epoch) in &ready {
             self.catch_up.set_synced();
-            lease_handover::claim_shard(lease, epoch, &mut self.replica, &self.nodes, &mut self.outbox);
+            lease_handover::claim_shard(
+                lease,
+                epoch,
+                &mut self.replica,
+                &self.nodes,
+                &mut self.outbox,
+            );
             // A new holder plans all services, as it does not know which ones the last holder had finished.
             self.planner.mark_all();
         }
@@ -280,7 +397,9 @@ impl Control {
             self.leadership.set_catalog_ready();
             self.key_rotation.mark_stale();
         }
-        if let Some((origin, answer)) = decided.commit(&mut self.replica, &self.nodes, &mut self.outbox) {
+        if let Some((origin, answer)) =
+            decided.commit(&mut self.replica, &self.nodes, &mut self.outbox)
+        {
             self.requests.answer(origin, Some(answer), &mut self.outbox);
         }
         true
@@ -288,7 +407,9 @@ impl Control {
 
     /// Sends the proposal in flight to the voters that have not stored it.
     fn send_proposal(&mut self, now: Now) {
-        let Some((voters, append)) = self.proposer.due(now.time) else { return };
+        let Some((voters, append)) = self.proposer.due(now.time) else {
+            return;
+        };
         for voter in voters {
             if voter == self.me {
                 self.handle_append(self.me, append.clone());
@@ -300,7 +421,10 @@ impl Control {
 
     /// Runs the planner and requests its rollbacks. Returns whether it wrote any record.
     fn reconcile(&mut self, now: Now) -> bool {
-        let Reconciled { has_written, rollbacks } = self.planner.reconcile(
+        let Reconciled {
+            has_written,
+            rollbacks,
+        } = self.planner.reconcile(
             &mut self.leadership,
             &mut self.replica,
             &self.nodes,
@@ -308,7 +432,9 @@ impl Control {
             &mut self.outbox,
             now,
         );
-        rollbacks.into_iter().for_each(|write| self.requests.add_internal(write, now.time));
+        rollbacks
+            .into_iter()
+            .for_each(|write| self.requests.add_internal(write, now.time));
         has_written
     }
 
@@ -327,13 +453,18 @@ impl Control {
             has_changed = true;
             match action {
                 AgentAction::Call(task, call) => {
-                    let call = skip_drain_if_last(call, self.me, self.replica.store(), |node| self.nodes.health(node));
+                    let call = skip_drain_if_last(call, self.me, self.replica.store(), |node| {
+                        self.nodes.health(node)
+                    });
                     self.outbox.push(Action::Driver { task, call });
                 }
                 AgentAction::Adopt(task) => self.outbox.push(Action::Adopt { task }),
                 AgentAction::Report(task, report) => {
                     debug!(task = %task.short(), state = ?report.state, error = report.error, "task reported");
-                    self.write_local_record(Key::TaskStatus(self.me, task), Value::TaskReport(report));
+                    self.write_local_record(
+                        Key::TaskStatus(self.me, task),
+                        Value::TaskReport(report),
+                    );
                 }
                 AgentAction::Forget(_) => {}
             }
@@ -343,7 +474,12 @@ impl Control {
 
     /// Writes a record that only this node writes.
     pub(in crate::core) fn write_local_record(&mut self, key: Key, value: Value) {
-        self.replica.write(key, self.status.next_stamp(), Some(&value), &mut self.outbox);
+        self.replica.write(
+            key,
+            self.status.next_stamp(),
+            Some(&value),
+            &mut self.outbox,
+        );
     }
 }
 
@@ -358,7 +494,11 @@ mod tests {
     #[test]
     fn voters_that_reached_the_disk_without_their_record_get_it_at_the_next_start() {
         let mut boot = boot(NodeStatus::default());
-        let voters = VoterSet { version: 2, members: vec![NodeId(2)], previous: vec![ME] };
+        let voters = VoterSet {
+            version: 2,
+            members: vec![NodeId(2)],
+            previous: vec![ME],
+        };
         boot.leases.as_mut().unwrap().voters = voters.clone();
         assert_eq!(Control::new(boot, at(0)).store().voters(), Some(&voters));
     }

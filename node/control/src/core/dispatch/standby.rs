@@ -19,12 +19,18 @@ impl Control {
         if let Some(plan) = self.standby.update_plan(store, self.me) {
             self.outbox.push(Action::Standby(Box::new(plan)));
         }
-        if self.leadership.writable_epoch(LeaseId::CATALOG, store, now.time).is_none() {
+        if self
+            .leadership
+            .writable_epoch(LeaseId::CATALOG, store, now.time)
+            .is_none()
+        {
             return false;
         }
         let writes = self.standby.review(store, &self.nodes, now);
         let has_writes = !writes.is_empty();
-        writes.into_iter().for_each(|write| self.requests.add_internal(write, now.time));
+        writes
+            .into_iter()
+            .for_each(|write| self.requests.add_internal(write, now.time));
         has_writes
     }
 }

@@ -30,14 +30,27 @@ struct Term {
 
 impl Term {
     fn has_caught_up(&self, me: NodeId, majority: usize, granters: &[NodeId]) -> bool {
-        granters.iter().filter(|node| **node == me || self.merged.contains(node)).count() >= majority
+        granters
+            .iter()
+            .filter(|node| **node == me || self.merged.contains(node))
+            .count()
+            >= majority
     }
 }
 
 impl Terms {
     /// Begins the term of a lease that was just acquired. `session_id` is the ID of the next session.
     pub(super) fn begin(&mut self, lease: LeaseId, epoch: u64, session_id: u64) {
-        self.terms.insert(lease, Term { epoch, session_id, merged: BTreeSet::new(), is_ready: false, seq: 0 });
+        self.terms.insert(
+            lease,
+            Term {
+                epoch,
+                session_id,
+                merged: BTreeSet::new(),
+                is_ready: false,
+                seq: 0,
+            },
+        );
     }
 
     /// Ends the term of a lease that this node no longer holds.
@@ -47,7 +60,11 @@ impl Terms {
 
     /// Notes that this node has everything that `node` had when the session with this ID began.
     pub(super) fn merged(&mut self, node: NodeId, session_id: u64) {
-        for term in self.terms.values_mut().filter(|term| term.session_id <= session_id) {
+        for term in self
+            .terms
+            .values_mut()
+            .filter(|term| term.session_id <= session_id)
+        {
             term.merged.insert(node);
         }
     }
@@ -61,10 +78,16 @@ impl Terms {
         granters: impl Fn(LeaseId) -> Vec<NodeId>,
     ) -> BTreeSet<NodeId> {
         let unready = self.terms.iter().filter(|(lease, term)| {
-            !term.is_ready || **lease == LeaseId::CATALOG && !term.has_caught_up(me, majority, &granters(**lease))
+            !term.is_ready
+                || **lease == LeaseId::CATALOG
+                    && !term.has_caught_up(me, majority, &granters(**lease))
         });
         unready
-            .flat_map(|(&lease, term)| granters(lease).into_iter().filter(|node| !term.merged.contains(node)))
+            .flat_map(|(&lease, term)| {
+                granters(lease)
+                    .into_iter()
+                    .filter(|node| !term.merged.contains(node))
+            })
             .filter(|node| *node != me)
             .collect()
     }
@@ -78,7 +101,10 @@ impl Terms {
         granters: impl Fn(LeaseId) -> Vec<NodeId>,
     ) -> Vec<(LeaseId, u64)> {
         let mut ready = Vec::new();
-        let shards = self.terms.iter_mut().filter(|(lease, term)| **lease != LeaseId::CATALOG && !term.is_ready);
+        let shards = self
+            .terms
+            .iter_mut()
+            .filter(|(lease, term)| **lease != LeaseId::CATALOG && !term.is_ready);
         for (&lease, term) in shards {
             if term.has_caught_up(me, majority, &granters(lease)) {
                 term.is_ready = true;
@@ -92,7 +118,8 @@ impl Terms {
     /// term is ready only after [`Terms::catalog_ready`].
     pub(super) fn catalog(&self, me: NodeId, majority: usize, granters: &[NodeId]) -> Option<u64> {
         let term = self.terms.get(&LeaseId::CATALOG)?;
-        term.has_caught_up(me, majority, granters).then_some(term.epoch)
+        term.has_caught_up(me, majority, granters)
+            .then_some(term.epoch)
     }
 
     /// Marks the catalog lease as ready, because the first write of the term was decided.
@@ -109,12 +136,17 @@ impl Terms {
 
     /// Returns the epoch of a lease that this node holds and that is ready.
     pub(super) fn ready(&self, lease: LeaseId) -> Option<u64> {
-        self.terms.get(&lease).filter(|term| term.is_ready).map(|term| term.epoch)
+        self.terms
+            .get(&lease)
+            .filter(|term| term.is_ready)
+            .map(|term| term.epoch)
     }
 
     /// Returns the next sequence number for a record under a lease, from 1; 0 if this node does not hold the lease.
     pub(super) fn next_seq(&mut self, lease: LeaseId) -> u64 {
-        let Some(term) = self.terms.get_mut(&lease) else { return 0 };
+        let Some(term) = self.terms.get_mut(&lease) else {
+            return 0;
+        };
         term.seq += 1;
         term.seq
     }
@@ -133,11 +165,20 @@ mod tests {
         let mut terms = Terms::default();
         terms.begin(LEASE, 4, 10);
         assert!(terms.become_ready(ME, 2, granters).is_empty());
-        assert_eq!(terms.waiting_for(ME, 2, granters), BTreeSet::from([NodeId(2), NodeId(3)]));
+        assert_eq!(
+            terms.waiting_for(ME, 2, granters),
+            BTreeSet::from([NodeId(2), NodeId(3)])
+        );
         terms.merged(NodeId(2), 9);
-        assert!(terms.become_ready(ME, 2, granters).is_empty(), "that comparison began before the grant");
+        assert!(
+            terms.become_ready(ME, 2, granters).is_empty(),
+            "that comparison began before the grant"
+        );
         terms.merged(NodeId(9), 10);
-        assert!(terms.become_ready(ME, 2, granters).is_empty(), "that node granted nothing");
+        assert!(
+            terms.become_ready(ME, 2, granters).is_empty(),
+            "that node granted nothing"
+        );
         terms.merged(NodeId(3), 10);
         assert_eq!(terms.become_ready(ME, 2, granters), [(LEASE, 4)]);
         assert_eq!(terms.ready(LEASE), Some(4));
@@ -153,7 +194,11 @@ mod tests {
         terms.catalog_ready();
         assert!(terms.waiting_for(ME, 1, |_| vec![ME]).is_empty());
         assert_eq!(terms.catalog(ME, 2, &three(LeaseId::CATALOG)), None);
-        assert_eq!(terms.waiting_for(ME, 2, three).len(), 2, "or no write would ever be proposed");
+        assert_eq!(
+            terms.waiting_for(ME, 2, three).len(),
+            2,
+            "or no write would ever be proposed"
+        );
         terms.merged(NodeId(2), 5);
         assert!(terms.waiting_for(ME, 2, three).is_empty());
     }

@@ -32,14 +32,33 @@ fn a_lease_is_used_from_the_end_of_catching_up_until_it_is_given_back() {
     let shard = LeaseId(1);
     let (mut leadership, store, _) = elected();
     let now = Time(100);
-    assert!(leadership.leases().held(shard, now).is_some() && leadership.writable_epoch(shard, &store, now).is_none());
-    assert_eq!(leadership.become_ready().len(), LeaseId::all().count() - 1, "all shards");
+    assert!(
+        leadership.leases().held(shard, now).is_some()
+            && leadership.writable_epoch(shard, &store, now).is_none()
+    );
+    assert_eq!(
+        leadership.become_ready().len(),
+        LeaseId::all().count() - 1,
+        "all shards"
+    );
     assert_eq!(leadership.writable_epoch(shard, &store, now), Some(1));
-    assert_eq!(leadership.writable_epoch(shard, &store, now + lease::GRANT_DURATION), None, "it was not renewed");
+    assert_eq!(
+        leadership.writable_epoch(shard, &store, now + lease::GRANT_DURATION),
+        None,
+        "it was not renewed"
+    );
 
-    assert!(leadership.may_propose(&store, now) && leadership.writable_epoch(LeaseId::CATALOG, &store, now).is_none());
+    assert!(
+        leadership.may_propose(&store, now)
+            && leadership
+                .writable_epoch(LeaseId::CATALOG, &store, now)
+                .is_none()
+    );
     leadership.set_catalog_ready();
-    assert_eq!(leadership.writable_epoch(LeaseId::CATALOG, &store, now), Some(1));
+    assert_eq!(
+        leadership.writable_epoch(LeaseId::CATALOG, &store, now),
+        Some(1)
+    );
 
     leadership.leave(now);
     while leadership.poll_action(1).is_some() {}
@@ -49,13 +68,42 @@ fn a_lease_is_used_from_the_end_of_catching_up_until_it_is_given_back() {
 #[test]
 fn the_removal_of_a_demoted_manager_waits_while_it_votes() {
     let (mut leadership, mut store, nodes) = elected();
-    let removal = Write::RemoveNode { id: OTHER, force: false };
+    let removal = Write::RemoveNode {
+        id: OTHER,
+        force: false,
+    };
     let spec = r#"{"Role":"worker","Availability":"active"}"#.to_owned();
-    let node = Value::Node(NodeObject { index: 1, created: WallTime(0), updated: WallTime(0), spec });
-    store.put(Key::Node(OTHER), Stamp { lineage: 0, epoch: 1, seq: 1 }, ME, Some(&node)).unwrap();
+    let node = Value::Node(NodeObject {
+        index: 1,
+        created: WallTime(0),
+        updated: WallTime(0),
+        spec,
+    });
+    store
+        .put(
+            Key::Node(OTHER),
+            Stamp {
+                lineage: 0,
+                epoch: 1,
+                seq: 1,
+            },
+            ME,
+            Some(&node),
+        )
+        .unwrap();
     assert!(!leadership.delays(&removal, &store, &nodes));
     let voters = leadership.voters().successor([ME, OTHER]);
     leadership.handle_lease_event(lease::Event::VotersSeen(voters), Time(100));
     assert!(leadership.delays(&removal, &store, &nodes));
-    assert!(!leadership.delays(&Write::RemoveNode { id: ME, force: true }, &store, &nodes), "that is no worker");
+    assert!(
+        !leadership.delays(
+            &Write::RemoveNode {
+                id: ME,
+                force: true
+            },
+            &store,
+            &nodes
+        ),
+        "that is no worker"
+    );
 }

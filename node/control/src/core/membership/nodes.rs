@@ -47,7 +47,14 @@ struct IndirectProbe {
 impl IndirectProbe {
     fn answer(&mut self, alive: bool, outbox: &mut Outbox) {
         if let Some((asker, request)) = self.asker.take() {
-            outbox.send(asker, PeerMessage::Probed { request, target: self.target, alive });
+            outbox.send(
+                asker,
+                PeerMessage::Probed {
+                    request,
+                    target: self.target,
+                    alive,
+                },
+            );
         }
     }
 }
@@ -91,7 +98,11 @@ impl Nodes {
 
     /// Returns the role and key generation in a node's certificate; `None` unless it is connected or this node itself.
     pub(crate) fn certificate(&self, node: NodeId) -> Option<RoleGrant> {
-        if node == self.me { Some(self.local_certificate) } else { self.connected.get(&node).copied() }
+        if node == self.me {
+            Some(self.local_certificate)
+        } else {
+            self.connected.get(&node).copied()
+        }
     }
 
     /// Returns the connected nodes, with the role and key generation in their certificates.
@@ -140,8 +151,11 @@ impl Nodes {
 
     /// Passes the cluster's heartbeat period to the view.
     pub(crate) fn update_heartbeat(&mut self, store: &Store, now: Time) {
-        let period = store.cluster().and_then(|cluster| cluster.shown().dispatcher.chosen_period());
-        self.view.handle_event(view::Event::Heartbeat(period.unwrap_or_default()), now);
+        let period = store
+            .cluster()
+            .and_then(|cluster| cluster.shown().dispatcher.chosen_period());
+        self.view
+            .handle_event(view::Event::Heartbeat(period.unwrap_or_default()), now);
     }
 
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {
@@ -185,7 +199,8 @@ impl Nodes {
     pub(crate) fn disconnect(&mut self, node: NodeId, now: Time) {
         self.connected.remove(&node);
         self.managers.remove(&node);
-        self.view.handle_event(view::Event::Disconnected { node }, now);
+        self.view
+            .handle_event(view::Event::Disconnected { node }, now);
     }
 
     /// Passes an event to the view, which judges the health of the nodes.
@@ -224,7 +239,10 @@ impl Nodes {
                     self.alive_since.remove(&node);
                     self.failed_since.entry(node).or_insert(now.time);
                 }
-                Health::Unknown | Health::Suspect | Health::Restarting { .. } | Health::Incompatible => {}
+                Health::Unknown
+                | Health::Suspect
+                | Health::Restarting { .. }
+                | Health::Incompatible => {}
             }
         }
         Some(action)
@@ -264,13 +282,22 @@ impl Nodes {
         outbox: &mut Outbox,
         now: Now,
     ) {
-        if self.probes.len() >= PROBES_MAX || store.node(node).is_none() || !self.view.is_locally_healthy(now.time) {
+        if self.probes.len() >= PROBES_MAX
+            || store.node(node).is_none()
+            || !self.view.is_locally_healthy(now.time)
+        {
             return;
         }
         // These probe IDs have the highest bit set, so they never collide with those of the view.
         self.last_probe += 1;
         let own = self.last_probe | 1 << 63;
-        self.probes.insert(own, IndirectProbe { target: node, asker: Some((asker, request)) });
+        self.probes.insert(
+            own,
+            IndirectProbe {
+                target: node,
+                asker: Some((asker, request)),
+            },
+        );
         outbox.push(Action::Probe {
             node,
             address: self.address_of(node, store),
@@ -278,13 +305,22 @@ impl Nodes {
             timeout: PROBE_TIMEOUT,
         });
         if self.is_connected(node) {
-            outbox.send(node, PeerMessage::Ping { digest: store.digest(), clock: now.wall });
+            outbox.send(
+                node,
+                PeerMessage::Ping {
+                    digest: store.digest(),
+                    clock: now.wall,
+                },
+            );
         }
     }
 
     /// Answers the peers that have asked about a node, which was just heard.
     pub(in crate::core) fn confirm_alive(&mut self, node: NodeId, outbox: &mut Outbox) {
-        self.probes.values_mut().filter(|probe| probe.target == node).for_each(|probe| probe.answer(true, outbox));
+        self.probes
+            .values_mut()
+            .filter(|probe| probe.target == node)
+            .for_each(|probe| probe.answer(true, outbox));
     }
 
     /// Passes the result of a probe to the view, or to the peer that asked for it.
@@ -297,10 +333,18 @@ impl Nodes {
         now: Time,
     ) {
         match self.probes.remove(&request) {
-            Some(mut probe) => {
-                probe.answer(outcome == ProbeOutcome::Answered || self.view.vouches_for(node, now), outbox)
-            }
-            None => self.view.handle_event(view::Event::ProbeResult { node, request, outcome }, now),
+            Some(mut probe) => probe.answer(
+                outcome == ProbeOutcome::Answered || self.view.vouches_for(node, now),
+                outbox,
+            ),
+            None => self.view.handle_event(
+                view::Event::ProbeResult {
+                    node,
+                    request,
+                    outcome,
+                },
+                now,
+            ),
         }
     }
 
@@ -313,15 +357,34 @@ impl Nodes {
         }
         listed.remove(&self.me);
         let topology = self.topology();
-        let far: BTreeSet<NodeId> =
-            listed.iter().copied().filter(|node| !topology.are_linked(self.me, *node)).collect();
+        let far: BTreeSet<NodeId> = listed
+            .iter()
+            .copied()
+            .filter(|node| !topology.are_linked(self.me, *node))
+            .collect();
         let known = listed.into_iter().map(|node| {
             let reported = store.node_status(node).and_then(|status| status.address);
             // A far node is dialled only once, while a client waits, so an earlier address must not be in the way.
-            let reached = self.addresses.get(&node).filter(|_| reported.is_none() || !far.contains(&node));
-            (node, reached.into_iter().flatten().copied().chain(reported).collect())
+            let reached = self
+                .addresses
+                .get(&node)
+                .filter(|_| reported.is_none() || !far.contains(&node));
+            (
+                node,
+                reached
+                    .into_iter()
+                    .flatten()
+                    .copied()
+                    .chain(reported)
+                    .collect(),
+            )
         });
         let known = known.collect();
-        Action::Peers { known, far, is_star: topology.is_star(), banned: store.banned().collect() }
+        Action::Peers {
+            known,
+            far,
+            is_star: topology.is_star(),
+            banned: store.banned().collect(),
+        }
     }
 }

@@ -36,17 +36,27 @@ pub struct Roles<'a> {
 
 impl<'a> Roles<'a> {
     pub(crate) fn new(store: &'a Store, nodes: &'a Nodes, voters: &'a VoterSet) -> Self {
-        Self { store, nodes, voters }
+        Self {
+            store,
+            nodes,
+            voters,
+        }
     }
 
     /// Returns the role in which a node acts, according to the last certificate that it showed.
     pub fn role_of(self, node: NodeId) -> Role {
-        if self.is_manager(node) { Role::Manager } else { Role::Worker }
+        if self.is_manager(node) {
+            Role::Manager
+        } else {
+            Role::Worker
+        }
     }
 
     /// Returns whether a node acts as a manager, according to the last certificate that it showed.
     pub fn is_manager(self, node: NodeId) -> bool {
-        self.nodes.certificate(node).is_some_and(|granted| self.is_manager_by(node, granted))
+        self.nodes
+            .certificate(node)
+            .is_some_and(|granted| self.is_manager_by(node, granted))
     }
 
     /// Returns whether a node with this certificate acts as a manager.
@@ -58,7 +68,10 @@ impl<'a> Roles<'a> {
 
     /// Returns the connected nodes that act as managers.
     pub(crate) fn connected_managers(self) -> BTreeSet<NodeId> {
-        self.nodes.managers().filter(|peer| self.is_manager(*peer)).collect()
+        self.nodes
+            .managers()
+            .filter(|peer| self.is_manager(*peer))
+            .collect()
     }
 
     /// Returns the role of this node in decisions about stray lineages.
@@ -73,13 +86,18 @@ impl<'a> Roles<'a> {
 
     /// Returns whether users want a node to be a manager, as far as this node knows.
     pub(crate) fn is_wanted_as_manager(self, node: NodeId) -> bool {
-        self.nodes.certificate(node).is_some_and(|granted| self.desired_role(node, granted) == Role::Manager)
+        self.nodes
+            .certificate(node)
+            .is_some_and(|granted| self.desired_role(node, granted) == Role::Manager)
     }
 
     /// Returns the role that users gave a node. Its record tells the role, unless its certificate is newer than the
     /// record.
     fn desired_role(self, node: NodeId, granted: RoleGrant) -> Role {
-        let is_former = self.store.cluster().is_some_and(|cluster| granted.key_generation < cluster.key_generation);
+        let is_former = self
+            .store
+            .cluster()
+            .is_some_and(|cluster| granted.key_generation < cluster.key_generation);
         match (self.store.node(node), self.store.node_spec(node)) {
             (Some(record), Some(spec)) if is_former || record.index >= granted.index => spec.role,
             (None, _) | (_, None) if is_former => Role::Worker,
@@ -89,13 +107,17 @@ impl<'a> Roles<'a> {
 
     /// Returns whether a node is a voter, or was a voter of the previous set while the current one is not in place yet.
     pub(crate) fn is_voter(self, node: NodeId) -> bool {
-        self.voters.contains(node) || (self.voters.previous.contains(&node) && !self.are_voters_in_place())
+        self.voters.contains(node)
+            || (self.voters.previous.contains(&node) && !self.are_voters_in_place())
     }
 
     /// Returns whether a majority of the voters has reported that it caught up with the previous voters.
     fn are_voters_in_place(self) -> bool {
         let is_ready = |voter: &&NodeId| {
-            let reported = self.store.node_status(**voter).map_or(0, |status| status.votes);
+            let reported = self
+                .store
+                .node_status(**voter)
+                .map_or(0, |status| status.votes);
             reported >= self.voters.version
         };
         self.voters.members.iter().filter(is_ready).count() >= self.voters.majority()
@@ -104,7 +126,10 @@ impl<'a> Roles<'a> {
     /// Returns whether this node needs another certificate: for another role, or from a later root.
     pub fn is_outdated(self) -> bool {
         let granted = self.nodes.local_certificate();
-        let key_generation = self.store.cluster().map_or(0, |cluster| cluster.key_generation);
+        let key_generation = self
+            .store
+            .cluster()
+            .map_or(0, |cluster| cluster.key_generation);
         self.wanted() != granted.role || granted.key_generation < key_generation
     }
 
@@ -113,29 +138,56 @@ impl<'a> Roles<'a> {
         let me = self.nodes.me();
         let granted = self.nodes.local_certificate();
         let is_needed = granted.role == Role::Manager && self.is_voter(me);
-        if is_needed { Role::Manager } else { self.desired_role(me, granted) }
+        if is_needed {
+            Role::Manager
+        } else {
+            self.desired_role(me, granted)
+        }
     }
 
     /// Returns the number of the unlock key with which this node should encrypt its keys on disk, or `None` if it
     /// should not. Only managers encrypt them.
     pub fn wanted_lock(self) -> Option<u64> {
-        self.store.cluster().filter(|_| self.wanted() == Role::Manager)?.wanted_lock()
+        self.store
+            .cluster()
+            .filter(|_| self.wanted() == Role::Manager)?
+            .wanted_lock()
     }
 
     /// Returns the error for a request that only managers take, with the addresses of the live managers.
     pub fn not_manager(self) -> WriteError {
-        let managers = self.store.nodes().filter(|(_, _, spec)| spec.role == Role::Manager).map(|(node, ..)| node);
+        let managers = self
+            .store
+            .nodes()
+            .filter(|(_, _, spec)| spec.role == Role::Manager)
+            .map(|(node, ..)| node);
         let managers = managers.filter(|node| self.nodes.is_alive(*node));
         let addresses = managers.filter_map(|node| self.store.node_status(node)?.address);
-        WriteError::NotManager { managers: addresses.map(|address| address.to_string()).collect() }
+        WriteError::NotManager {
+            managers: addresses.map(|address| address.to_string()).collect(),
+        }
     }
 
     /// Returns the rules for admitting nodes.
     pub(crate) fn trust(self) -> Trust {
-        let role = |node, spec: &NodeSpec| if self.is_voter(node) { Role::Manager } else { spec.role };
-        let listed = self.store.nodes().map(|(node, _, spec)| (node, role(node, spec))).collect();
+        let role = |node, spec: &NodeSpec| {
+            if self.is_voter(node) {
+                Role::Manager
+            } else {
+                spec.role
+            }
+        };
+        let listed = self
+            .store
+            .nodes()
+            .map(|(node, _, spec)| (node, role(node, spec)))
+            .collect();
         match self.store.cluster() {
-            None => Trust { listed, level: self.store.level(), ..Trust::default() },
+            None => Trust {
+                listed,
+                level: self.store.level(),
+                ..Trust::default()
+            },
             Some(cluster) => Trust {
                 level: self.store.level(),
                 key_generation: cluster.key_generation,
@@ -151,7 +203,10 @@ impl<'a> Roles<'a> {
 /// demoted while this node was away then, and may be the only one that can vouch for the current root. Believing
 /// it gives it no more power than it has: in a certificate that cannot be verified, it could claim any role.
 pub(crate) fn vouches_for_root(store: &Store, nodes: &Nodes, node: NodeId) -> bool {
-    let is_unverified_worker = |granted: RoleGrant| granted.key_generation == 0 && granted.role == Role::Worker;
+    let is_unverified_worker =
+        |granted: RoleGrant| granted.key_generation == 0 && granted.role == Role::Worker;
     nodes.certificate(node).is_some_and(is_unverified_worker)
-        && store.node_spec(node).is_some_and(|spec| spec.role == Role::Manager)
+        && store
+            .node_spec(node)
+            .is_some_and(|spec| spec.role == Role::Manager)
 }

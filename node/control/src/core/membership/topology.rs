@@ -26,7 +26,12 @@ pub(crate) struct TopologyTracker {
 
 impl TopologyTracker {
     pub(crate) fn new(mesh_limit: usize) -> Self {
-        Self { mesh_limit, trust: Trust::default(), are_members_stale: true, are_links_stale: true }
+        Self {
+            mesh_limit,
+            trust: Trust::default(),
+            are_members_stale: true,
+            are_links_stale: true,
+        }
     }
 
     /// Schedules an update of the view's members, because their records have changed.
@@ -46,21 +51,37 @@ impl TopologyTracker {
 
     /// Tells the view which nodes are members and how they are linked, if that may have changed. Returns whether it may
     /// have.
-    pub(crate) fn update_members(&mut self, store: &Store, nodes: &mut Nodes, voters: &VoterSet, now: Time) -> bool {
+    pub(crate) fn update_members(
+        &mut self,
+        store: &Store,
+        nodes: &mut Nodes,
+        voters: &VoterSet,
+        now: Time,
+    ) -> bool {
         if !std::mem::take(&mut self.are_members_stale) {
             return false;
         }
         let roles = Roles::new(store, nodes, voters);
         let level = store.level();
         let is_manager = |node| {
-            let is_named = store.node_spec(node).is_some_and(|spec| spec.role == Role::Manager);
+            let is_named = store
+                .node_spec(node)
+                .is_some_and(|spec| spec.role == Role::Manager);
             is_named || roles.is_voter(node) || node == nodes.me() && roles.is_manager(node)
         };
-        let reads =
-            |node| store.node_status(node).and_then(|status| Level::from_version(&status.version)).unwrap_or(level);
+        let reads = |node| {
+            store
+                .node_status(node)
+                .and_then(|status| Level::from_version(&status.version))
+                .unwrap_or(level)
+        };
         let is_older = |node| level < Level::STAR && reads(node) < Level::STAR;
-        let topology =
-            Topology::new(store.listed().chain([nodes.me()]).collect(), self.mesh_limit, is_manager, is_older);
+        let topology = Topology::new(
+            store.listed().chain([nodes.me()]).collect(),
+            self.mesh_limit,
+            is_manager,
+            is_older,
+        );
         if topology != *nodes.topology() {
             self.are_links_stale = true;
             nodes.handle_view_event(view::Event::Members(topology), now);
@@ -69,7 +90,13 @@ impl TopologyTracker {
     }
 
     /// Tells the shells which nodes to connect to and which ones to admit, if that may have changed.
-    pub(crate) fn update_links(&mut self, store: &Store, nodes: &Nodes, voters: &VoterSet, outbox: &mut Outbox) {
+    pub(crate) fn update_links(
+        &mut self,
+        store: &Store,
+        nodes: &Nodes,
+        voters: &VoterSet,
+        outbox: &mut Outbox,
+    ) {
         if !std::mem::take(&mut self.are_links_stale) {
             return;
         }

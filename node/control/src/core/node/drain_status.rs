@@ -9,12 +9,22 @@ use crate::store::Store;
 use crate::view::Health;
 
 /// Returns the drain status of this node. Tasks and other nodes are only counted if it is `leaving`.
-pub(crate) fn compute(store: &Store, nodes: &Nodes, leaving: bool, is_quorum_lost: bool) -> DrainStatus {
+pub(crate) fn compute(
+    store: &Store,
+    nodes: &Nodes,
+    leaving: bool,
+    is_quorum_lost: bool,
+) -> DrainStatus {
     let spec = store.node_spec(nodes.me());
     let availability = spec.map(|spec| spec.availability);
     let is_marked = spec.is_some_and(|spec| spec.labels.contains_key(LABEL));
     if !leaving {
-        return DrainStatus { availability, is_marked, tasks: 0, others: false };
+        return DrainStatus {
+            availability,
+            is_marked,
+            tasks: 0,
+            others: false,
+        };
     }
     let tasks = store.slots_on(nodes.me()).filter(|(_, _, task)| {
         match store.report(nodes.me(), task.id) {
@@ -27,7 +37,14 @@ pub(crate) fn compute(store: &Store, nodes: &Nodes, leaving: bool, is_quorum_los
     // which does not count.
     let others = !is_quorum_lost
         && store.nodes().any(|(node, _, spec)| {
-            node != nodes.me() && spec.availability == Availability::Active && nodes.health(node) == Health::Alive
+            node != nodes.me()
+                && spec.availability == Availability::Active
+                && nodes.health(node) == Health::Alive
         });
-    DrainStatus { availability, is_marked, tasks: tasks.count(), others }
+    DrainStatus {
+        availability,
+        is_marked,
+        tasks: tasks.count(),
+        others,
+    }
 }

@@ -22,7 +22,13 @@ pub(crate) struct LocalStatus {
 impl LocalStatus {
     /// `incarnation` is the number of this start of the daemon.
     pub(crate) fn new(status: NodeStatus, incarnation: u64) -> Self {
-        Self { status, votes: 0, incarnation, seq: 0, written: Stamp::default() }
+        Self {
+            status,
+            votes: 0,
+            incarnation,
+            seq: 0,
+            written: Stamp::default(),
+        }
     }
 
     pub(crate) fn get(&self) -> &NodeStatus {
@@ -51,7 +57,11 @@ impl LocalStatus {
         level: Level,
     ) -> NodeStatus {
         self.votes = votes;
-        let mut status = NodeStatus { votes, granted, ..self.status.clone() };
+        let mut status = NodeStatus {
+            votes,
+            granted,
+            ..self.status.clone()
+        };
         if level < Level::NETWORKS {
             status.ranges.clear();
         }
@@ -65,11 +75,19 @@ impl LocalStatus {
     /// Returns the stamp for the next status. While the disk `is_unverified`, the status is written only once, with the
     /// lowest stamp of this incarnation.
     pub(crate) fn status_stamp(&mut self, is_unverified: bool) -> Option<Stamp> {
-        let lowest = Stamp { lineage: 0, epoch: self.incarnation, seq: 0 };
+        let lowest = Stamp {
+            lineage: 0,
+            epoch: self.incarnation,
+            seq: 0,
+        };
         if is_unverified && self.written == lowest {
             return None;
         }
-        self.written = if is_unverified { lowest } else { self.next_stamp() };
+        self.written = if is_unverified {
+            lowest
+        } else {
+            self.next_stamp()
+        };
         Some(self.written)
     }
 
@@ -91,6 +109,10 @@ impl LocalStatus {
     /// Returns the stamp for the next record that only this node writes.
     pub(crate) fn next_stamp(&mut self) -> Stamp {
         self.seq += 1;
-        Stamp { lineage: 0, epoch: self.incarnation, seq: self.seq }
+        Stamp {
+            lineage: 0,
+            epoch: self.incarnation,
+            seq: self.seq,
+        }
     }
 }

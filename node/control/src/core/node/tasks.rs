@@ -15,8 +15,8 @@ use crate::store::Store;
 use crate::store::key_kinds::lease_of;
 use crate::task::admission::Capacity;
 use crate::task::{
-    Agent, AgentAction, Assignment, DriverCall, DriverReport, FoundContainer, FoundState, NodeIdentity, PreStop,
-    ServiceAnnotations, plan,
+    Agent, AgentAction, Assignment, DriverCall, DriverReport, FoundContainer, FoundState,
+    NodeIdentity, PreStop, ServiceAnnotations, plan,
 };
 use crate::view::Health;
 
@@ -39,7 +39,9 @@ impl Tasks {
     /// Starts with the tasks that had ended before the daemon was started.
     pub(crate) fn new(boot: &Boot, store: &Store) -> Self {
         let mut agent = Agent::new(NodeIdentity::new(boot.me, boot.cluster, &boot.status));
-        let ended = store.reports_of(boot.me).filter(|(_, report)| report.state.is_terminal());
+        let ended = store
+            .reports_of(boot.me)
+            .filter(|(_, report)| report.state.is_terminal());
         agent.restore_reports(ended.map(|(task, report)| (task, report.clone())).collect());
         Self {
             me: boot.me,
@@ -61,16 +63,26 @@ impl Tasks {
     pub(crate) fn handle_found(&mut self, found: Vec<FoundContainer>, now: Now) {
         // Addresses of ended containers may belong to others by now, so ended containers are left out. Running
         // containers come last: their addresses count, not those of containers that never started.
-        let created = found.iter().filter(|found| matches!(found.state, FoundState::Created));
-        let running = found.iter().filter(|found| matches!(found.state, FoundState::Running(_)));
-        created.chain(running).for_each(|found| self.attachments.adopt(found.task, &found.networks));
+        let created = found
+            .iter()
+            .filter(|found| matches!(found.state, FoundState::Created));
+        let running = found
+            .iter()
+            .filter(|found| matches!(found.state, FoundState::Running(_)));
+        created
+            .chain(running)
+            .for_each(|found| self.attachments.adopt(found.task, &found.networks));
         self.agent.found(found, now);
         self.mark_stale();
     }
 
     /// Takes the standalone containers that the engine has. Returns the networks to prepare for those that run, because
     /// they may have been started before this daemon.
-    pub(crate) fn found_standalone(&mut self, found: BTreeMap<TaskId, Standalone>, store: &Store) -> Vec<Attachment> {
+    pub(crate) fn found_standalone(
+        &mut self,
+        found: BTreeMap<TaskId, Standalone>,
+        store: &Store,
+    ) -> Vec<Attachment> {
         self.mark_stale();
         self.attachments.found_standalone(found, store)
     }
@@ -109,7 +121,11 @@ impl Tasks {
     }
 
     /// Returns the plan for this node's part of the overlay networks.
-    pub(crate) fn plan_networks(&self, store: &Store, health: impl Fn(NodeId) -> Health) -> overlay::Plan {
+    pub(crate) fn plan_networks(
+        &self,
+        store: &Store,
+        health: impl Fn(NodeId) -> Health,
+    ) -> overlay::Plan {
         self.attachments.plan(store, &self.templates, health)
     }
 
@@ -127,7 +143,9 @@ impl Tasks {
             return Attached::default();
         }
         let mut wanted = self.wanted(store);
-        let attached = self.attachments.attach(&mut wanted, &self.agent, store, now.time);
+        let attached = self
+            .attachments
+            .attach(&mut wanted, &self.agent, store, now.time);
         self.agent.set_wanted(wanted, now);
         attached
     }
@@ -150,26 +168,44 @@ impl Tasks {
         let mut templates = BTreeMap::new();
         let mut wanted = BTreeMap::new();
         for (service, slot, task) in store.slots_on(self.me) {
-            let read = || store.template(service, task).map(|json| plan::read(json).map(Arc::new));
-            let template: Option<Result<Arc<TaskTemplate>, String>> = self.templates.remove(&task.id).or_else(read);
+            let read = || {
+                store
+                    .template(service, task)
+                    .map(|json| plan::read(json).map(Arc::new))
+            };
+            let template: Option<Result<Arc<TaskTemplate>, String>> =
+                self.templates.remove(&task.id).or_else(read);
             templates.extend(template.clone().map(|template| (task.id, template)));
             let key = Key::Slot(service, slot);
             let claim = lease_of(&key).and_then(|lease| store.claim(lease));
             let fenced = match (claim, store.stamp(&key)) {
-                (Some((claim, _)), Some(stamp)) => (stamp.lineage, stamp.epoch) < (claim.lineage, claim.epoch),
+                (Some((claim, _)), Some(stamp)) => {
+                    (stamp.lineage, stamp.epoch) < (claim.lineage, claim.epoch)
+                }
                 (None, _) | (_, None) => false,
             };
             // After a reboot, the disk may have old tasks that were replaced or are complete by now. So the node starts
             // no task before it has heard from the managers. Containers that still run keep running.
-            let fenced = (fenced || !self.is_synced) && !self.is_fencing_disabled || template.is_none();
-            let template = template.unwrap_or_else(|| Err("the task's template has not arrived yet".to_owned()));
+            let fenced =
+                (fenced || !self.is_synced) && !self.is_fencing_disabled || template.is_none();
+            let template = template
+                .unwrap_or_else(|| Err("the task's template has not arrived yet".to_owned()));
             let ports = task.ports.clone();
             let generic = task.generic.clone();
             let desired = task.desired;
             let annotations = annotations(store, service, task.index);
             let attachments = Ok(Vec::new());
-            let place =
-                Assignment { service, slot, desired, template, annotations, attachments, ports, generic, fenced };
+            let place = Assignment {
+                service,
+                slot,
+                desired,
+                template,
+                annotations,
+                attachments,
+                ports,
+                generic,
+                fenced,
+            };
             wanted.insert(task.id, place);
         }
         self.templates = templates;
@@ -179,13 +215,20 @@ impl Tasks {
 
 /// Returns the name and labels that a task takes from its service. The service's record must not be older than `index`,
 /// as the labels may have been different.
-fn annotations(store: &Store, service: ServiceId, index: u64) -> Result<ServiceAnnotations, String> {
+fn annotations(
+    store: &Store,
+    service: ServiceId,
+    index: u64,
+) -> Result<ServiceAnnotations, String> {
     match (store.service(service), store.service_spec(service)) {
-        (Some(object), Some(spec)) if object.covers(index) => {
-            Ok(ServiceAnnotations { name: spec.name.clone(), labels: spec.labels.clone() })
-        }
+        (Some(object), Some(spec)) if object.covers(index) => Ok(ServiceAnnotations {
+            name: spec.name.clone(),
+            labels: spec.labels.clone(),
+        }),
         _ => Err(match store.unreadable(&Key::Service(service)) {
-            Some(error) => format!("this node cannot read the record of the task's service: {error}"),
+            Some(error) => {
+                format!("this node cannot read the record of the task's service: {error}")
+            }
             None => "the record of the task's service has not arrived yet".to_owned(),
         }),
     }
@@ -202,22 +245,50 @@ pub(crate) fn skip_drain_if_last(
     store: &Store,
     health: impl Fn(NodeId) -> Health,
 ) -> DriverCall {
-    let DriverCall::Stop { task, grace, pre_stop } = call else { return call };
+    let DriverCall::Stop {
+        task,
+        grace,
+        pre_stop,
+    } = call
+    else {
+        return call;
+    };
     let service = store.report(me, task).map(|report| report.service);
-    let slots = service.into_iter().flat_map(|service| store.slots(service)).flat_map(|(_, slot)| &slot.tasks);
+    let slots = service
+        .into_iter()
+        .flat_map(|service| store.slots(service))
+        .flat_map(|(_, slot)| &slot.tasks);
     let mut others = slots.filter(|other| other.id != task && other.desired == TaskState::Running);
     let has_others = others.any(|other| {
         other.node.is_some_and(|node| {
             let is_lost = matches!(health(node), Health::Failed | Health::Left);
-            !is_lost && store.report(node, other.id).is_none_or(|report| report.state <= TaskState::Running)
+            !is_lost
+                && store
+                    .report(node, other.id)
+                    .is_none_or(|report| report.state <= TaskState::Running)
         })
     });
-    let mut pre_stop = if has_others { pre_stop } else { PreStop::default() };
+    let mut pre_stop = if has_others {
+        pre_stop
+    } else {
+        PreStop::default()
+    };
     // A front door closes its idle connections, so the others carry requests. New ones wait for the next task.
-    if service.and_then(|service| store.service_spec(service)).is_some_and(|spec| !routes_of(spec, store).is_empty()) {
-        pre_stop.drain = if has_others { grace } else { grace.min(plan::DRAIN_MAX) };
+    if service
+        .and_then(|service| store.service_spec(service))
+        .is_some_and(|spec| !routes_of(spec, store).is_empty())
+    {
+        pre_stop.drain = if has_others {
+            grace
+        } else {
+            grace.min(plan::DRAIN_MAX)
+        };
     }
-    DriverCall::Stop { task, grace, pre_stop }
+    DriverCall::Stop {
+        task,
+        grace,
+        pre_stop,
+    }
 }
 
 #[cfg(test)]

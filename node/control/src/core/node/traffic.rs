@@ -72,7 +72,13 @@ impl Traffic {
     }
 
     /// Updates the plan for this node's part of the overlay networks. Returns it if it changed.
-    pub(crate) fn update_overlay(&mut self, store: &Store, nodes: &Nodes, tasks: &Tasks, now: Now) -> Option<Action> {
+    pub(crate) fn update_overlay(
+        &mut self,
+        store: &Store,
+        nodes: &Nodes,
+        tasks: &Tasks,
+        now: Now,
+    ) -> Option<Action> {
         if !self.is_overlay_stale || self.waits_for_reports(store, nodes, tasks, now) {
             return None;
         }
@@ -91,10 +97,14 @@ impl Traffic {
     fn waits_for_reports(&self, store: &Store, nodes: &Nodes, tasks: &Tasks, now: Now) -> bool {
         // A node counts as alive shortly before its task reports arrive.
         let is_awaited = |node: NodeId| {
-            let mut tasks = store.slots_on(node).filter(|(_, _, task)| task.desired == TaskState::Running);
-            !nodes.health(node).is_gone() && tasks.any(|(_, _, task)| store.report(node, task.id).is_none())
+            let mut tasks = store
+                .slots_on(node)
+                .filter(|(_, _, task)| task.desired == TaskState::Running);
+            !nodes.health(node).is_gone()
+                && tasks.any(|(_, _, task)| store.report(node, task.id).is_none())
         };
-        !tasks.are_listed() || now.time.since(self.started) < REPORTS_TIMEOUT && store.listed().any(is_awaited)
+        !tasks.are_listed()
+            || now.time.since(self.started) < REPORTS_TIMEOUT && store.listed().any(is_awaited)
     }
 
     /// Updates the routes of published ports. Returns them if they changed.
@@ -118,7 +128,8 @@ impl Traffic {
             return None;
         }
         let table = http_table(store, self.me, |node| nodes.health(node));
-        (self.http.as_deref() != Some(&table)).then(|| Action::HttpRoutes(self.http.insert(Arc::new(table)).clone()))
+        (self.http.as_deref() != Some(&table))
+            .then(|| Action::HttpRoutes(self.http.insert(Arc::new(table)).clone()))
     }
 
     /// Returns the ports that tasks publish on this node only, if shoal forwards them instead of the engine.
@@ -128,9 +139,17 @@ impl Traffic {
         }
         let mut ports = BTreeMap::new();
         for (_, _, task) in store.slots_on(self.me) {
-            let report = store.report(self.me, task.id).filter(|report| report.state == TaskState::Running);
-            let Some(address) = report.and_then(|report| report.address) else { continue };
-            for port in task.ports.iter().filter(|port| port.publish_mode == PublishMode::Host) {
+            let report = store
+                .report(self.me, task.id)
+                .filter(|report| report.state == TaskState::Running);
+            let Some(address) = report.and_then(|report| report.address) else {
+                continue;
+            };
+            for port in task
+                .ports
+                .iter()
+                .filter(|port| port.publish_mode == PublishMode::Host)
+            {
                 if task.desired <= TaskState::Running && port.published_port != 0 {
                     ports.insert(port.published(), SocketAddr::new(address, port.target_port));
                 }
@@ -155,7 +174,9 @@ mod tests {
     const OTHER: NodeId = NodeId(2);
 
     fn waits(control: &Control, ms: u64) -> bool {
-        control.traffic.waits_for_reports(control.store(), &control.nodes, &control.tasks, at(ms))
+        control
+            .traffic
+            .waits_for_reports(control.store(), &control.nodes, &control.tasks, at(ms))
     }
 
     #[test]
@@ -165,23 +186,62 @@ mod tests {
         control.handle_event(Event::ContainersFound(Vec::new()), at(1));
         assert!(!waits(&control, 1), "there is nobody else");
         let spec = r#"{"Role":"worker","Availability":"active"}"#.to_owned();
-        let node = Value::Node(NodeObject { index: 1, created: WallTime(0), updated: WallTime(0), spec });
+        let node = Value::Node(NodeObject {
+            index: 1,
+            created: WallTime(0),
+            updated: WallTime(0),
+            spec,
+        });
         let id = TaskId(1);
         let desired = TaskState::Running;
-        let task = SlotTask { id, node: Some(OTHER), desired, index: 1, ..SlotTask::default() };
+        let task = SlotTask {
+            id,
+            node: Some(OTHER),
+            desired,
+            index: 1,
+            ..SlotTask::default()
+        };
         let slot = Value::Slot(Slot { tasks: vec![task] });
-        let stamp = Stamp { lineage: 0, epoch: 1, seq: 9 };
-        control.replica.store_mut().put(Key::Node(OTHER), stamp, ME, Some(&node)).unwrap();
+        let stamp = Stamp {
+            lineage: 0,
+            epoch: 1,
+            seq: 9,
+        };
+        control
+            .replica
+            .store_mut()
+            .put(Key::Node(OTHER), stamp, ME, Some(&node))
+            .unwrap();
         assert!(!waits(&control, 1), "the other node has no task");
-        control.replica.store_mut().put(Key::Slot(ServiceId(1), SlotName::Replica(1)), stamp, ME, Some(&slot)).unwrap();
+        control
+            .replica
+            .store_mut()
+            .put(
+                Key::Slot(ServiceId(1), SlotName::Replica(1)),
+                stamp,
+                ME,
+                Some(&slot),
+            )
+            .unwrap();
         assert!(waits(&control, 1));
         assert!(!waits(&control, 2_000), "it does not wait for ever");
         run_with_actions(&mut control, &mut Disk::default(), 2, 100);
-        control.nodes.handle_view_event(view::Event::FrameReceived { node: OTHER }, Time(102));
+        control
+            .nodes
+            .handle_view_event(view::Event::FrameReceived { node: OTHER }, Time(102));
         assert!(waits(&control, 102), "it has not said yet how its task is");
         let life = Lifecycle::assigned(ServiceId(1), SlotName::Replica(1), at(102));
         let report = Value::TaskReport(life.status);
-        control.replica.store_mut().put(Key::TaskStatus(OTHER, TaskId(1)), stamp, OTHER, Some(&report)).unwrap();
+        control
+            .replica
+            .store_mut()
+            .put(
+                Key::TaskStatus(OTHER, TaskId(1)),
+                stamp,
+                OTHER,
+                Some(&report),
+            )
+            .unwrap();
         assert!(!waits(&control, 102));
     }
 }

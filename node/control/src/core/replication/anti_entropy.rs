@@ -48,7 +48,13 @@ pub(crate) fn handle_digest(
         sessions.debounce_difference(from, (theirs, mine), now);
     }
     if theirs != mine && roles::vouches_for_root(store, nodes, from) {
-        outbox.send_sync(from, SyncMessage::Exchange { records: Vec::new(), wanted: vec![Key::Cluster] });
+        outbox.send_sync(
+            from,
+            SyncMessage::Exchange {
+                records: Vec::new(),
+                wanted: vec![Key::Cluster],
+            },
+        );
     }
 }
 
@@ -69,7 +75,9 @@ pub(crate) fn start_sessions(
         roles.connected_managers()
     };
     let random = random.random::<u32>() as usize;
-    for node in sessions.start_due(&eligible, nodes.is_spoke(), now, |count| random % count.max(1)) {
+    for node in sessions.start_due(&eligible, nodes.is_spoke(), now, |count| {
+        random % count.max(1)
+    }) {
         if nodes.is_connected(node) {
             outbox.send_sync(node, SyncMessage::Digest(store.buckets()));
         }
@@ -87,15 +95,27 @@ pub(crate) fn handle_summary(
     outbox: &mut Outbox,
     now: Now,
 ) -> bool {
-    let PeerSummary { buckets, mut records, more, applied } = summary;
+    let PeerSummary {
+        buckets,
+        mut records,
+        more,
+        applied,
+    } = summary;
     let role = Roles::new(replica.store(), nodes, voters).role_of(from);
     replica.drop_collected(role, applied, &buckets, &mut records, outbox);
     if role == Role::Manager && !Roles::new(replica.store(), nodes, voters).is_manager(nodes.me()) {
-        replica.drop_rejected(&buckets, &records, |node| nodes.health(node).is_gone(), now, outbox);
+        replica.drop_rejected(
+            &buckets,
+            &records,
+            |node| nodes.health(node).is_gone(),
+            now,
+            outbox,
+        );
     }
     let exchange = replica.answer_summary(&buckets, &records, (from, role));
     // A spoke gets the statuses of others a moment later than managers, so it always lacks some.
-    let is_needed = |key: &Key| !nodes.is_spoke() || key.status_of().is_none_or(|node| node == nodes.me());
+    let is_needed =
+        |key: &Key| !nodes.is_spoke() || key.status_of().is_none_or(|node| node == nodes.me());
     let needs_records = matches!(&exchange, Some(SyncMessage::Exchange { wanted, .. }) if wanted.iter().any(is_needed));
     let is_complete = !more && !needs_records;
     if is_complete && role == Role::Manager {
@@ -140,7 +160,8 @@ pub(crate) fn merge_records(
     // A node that is catching up accepts them, in case that holder is gone.
     let is_catching_up = !catch_up.is_complete() || leadership.is_catching_up();
     for record in records {
-        let is_shard_value = matches!(record.key, Key::Slot(..) | Key::Progress(_)) && record.body.is_some();
+        let is_shard_value =
+            matches!(record.key, Key::Slot(..) | Key::Progress(_)) && record.body.is_some();
         if is_shard_value && !is_catching_up && replica.is_fenced(record) {
             replace_fenced(record.key, leadership, replica, outbox);
             continue;
@@ -148,7 +169,11 @@ pub(crate) fn merge_records(
         // Records that were merged before may have changed the role of the sender.
         let store = replica.store();
         let vouches = record.key == Key::Cluster && roles::vouches_for_root(store, nodes, from);
-        let role = if vouches { Role::Manager } else { Roles::new(store, nodes, leadership.voters()).role_of(from) };
+        let role = if vouches {
+            Role::Manager
+        } else {
+            Roles::new(store, nodes, leadership.voters()).role_of(from)
+        };
         let is_new = replica.receive(record, from, role, outbox);
         outbox.telemetry.counts.repair_records_received += 1;
         outbox.telemetry.counts.repair_records_new += u64::from(is_new);
@@ -157,11 +182,20 @@ pub(crate) fn merge_records(
 
 /// Replaces a record of an earlier holder that other nodes still have, if this node holds the lease of the shard.
 /// Writes this node's value of the key again, or a tombstone if it has none.
-fn replace_fenced(key: Key, leadership: &mut Leadership, replica: &mut Replica, outbox: &mut Outbox) {
+fn replace_fenced(
+    key: Key,
+    leadership: &mut Leadership,
+    replica: &mut Replica,
+    outbox: &mut Outbox,
+) {
     let store = replica.store();
     let Some(lease) = lease_of(&key) else { return };
-    let is_holder = store.claim(lease).is_some_and(|(_, claim)| claim.holder == replica.me());
-    let Some(epoch) = leadership.ready_epoch(lease).filter(|_| is_holder) else { return };
+    let is_holder = store
+        .claim(lease)
+        .is_some_and(|(_, claim)| claim.holder == replica.me());
+    let Some(epoch) = leadership.ready_epoch(lease).filter(|_| is_holder) else {
+        return;
+    };
     if store.stamp(&key).is_some_and(|stamp| stamp.epoch >= epoch) {
         return; // this node's record is newer and replaces theirs anyway
     }

@@ -45,7 +45,12 @@ impl Joining {
 
 impl CatchUp {
     pub(crate) fn new(me: NodeId) -> Self {
-        Self { me, compared: BTreeSet::new(), is_synced: false, joining: BTreeMap::new() }
+        Self {
+            me,
+            compared: BTreeSet::new(),
+            is_synced: false,
+            joining: BTreeMap::new(),
+        }
     }
 
     /// Returns whether this node has all that a majority of the voters had when it started. Before that, it cannot know
@@ -72,7 +77,9 @@ impl CatchUp {
         sessions: &mut SyncSessions,
     ) {
         if !self.is_synced {
-            managers.difference(&self.compared).for_each(|manager| sessions.request(*manager));
+            managers
+                .difference(&self.compared)
+                .for_each(|manager| sessions.request(*manager));
         }
         self.check(voters);
     }
@@ -87,18 +94,31 @@ impl CatchUp {
             return;
         }
         self.is_synced = voters.is_none_or(|voters| {
-            let compared = voters.members.iter().filter(|voter| **voter == self.me || self.compared.contains(voter));
+            let compared = voters
+                .members
+                .iter()
+                .filter(|voter| **voter == self.me || self.compared.contains(voter));
             compared.count() >= voters.majority()
         });
     }
 
     /// Notes that this node has everything that another node had when the round of anti-entropy with this number began.
-    pub(crate) fn handle_synced(&mut self, node: NodeId, session_id: u64, is_manager: bool, voters: Option<&VoterSet>) {
+    pub(crate) fn handle_synced(
+        &mut self,
+        node: NodeId,
+        session_id: u64,
+        is_manager: bool,
+        voters: Option<&VoterSet>,
+    ) {
         if !self.is_synced && is_manager {
             self.compared.insert(node);
             self.check(voters);
         }
-        for joining in self.joining.values_mut().filter(|joining| joining.session_id <= session_id) {
+        for joining in self
+            .joining
+            .values_mut()
+            .filter(|joining| joining.session_id <= session_id)
+        {
             joining.done.insert(node);
         }
     }
@@ -114,21 +134,36 @@ impl CatchUp {
         sessions: &mut SyncSessions,
     ) {
         let session_id = sessions.next_session_id();
-        from.iter().filter(|node| **node != self.me).for_each(|node| sessions.request(*node));
+        from.iter()
+            .filter(|node| **node != self.me)
+            .for_each(|node| sessions.request(*node));
         match self.joining.get_mut(&version) {
             // Earlier sessions count only for the same `need` and while all nodes asked before are still in the
             // list. A single voter that is enough alone may have learned of more since.
-            Some(joining) if joining.need == need && joining.from.is_subset(&from) => joining.from = from,
+            Some(joining) if joining.need == need && joining.from.is_subset(&from) => {
+                joining.from = from
+            }
             Some(_) | None => {
                 let done = BTreeSet::from([self.me]);
-                self.joining.insert(version, Joining { session_id, from, need, done, read });
+                self.joining.insert(
+                    version,
+                    Joining {
+                        session_id,
+                        from,
+                        need,
+                        done,
+                        read,
+                    },
+                );
             }
         }
     }
 
     /// Adds a node's report if it belongs to one of the quorum reads.
     pub(crate) fn handle_report(&mut self, from: NodeId, number: u64, report: &HistoryReport) {
-        self.joining.values_mut().for_each(|joining| joining.read.handle_report(from, number, report));
+        self.joining
+            .values_mut()
+            .for_each(|joining| joining.read.handle_report(from, number, report));
     }
 
     /// Makes this node a voter of a new set once it has everything that the previous voters had, and that is on its

@@ -30,7 +30,11 @@ pub(crate) struct GarbageCollector {
 
 impl GarbageCollector {
     pub(crate) fn new(now: Time) -> Self {
-        Self { next: now + SWEEP_INTERVAL, tombstones: Tombstones::new(), unreferenced: BTreeSet::new() }
+        Self {
+            next: now + SWEEP_INTERVAL,
+            tombstones: Tombstones::new(),
+            unreferenced: BTreeSet::new(),
+        }
     }
 
     /// Records that a peer has these tombstones on disk.
@@ -59,11 +63,22 @@ impl GarbageCollector {
     }
 
     /// Removes the templates of this node's shards that were unreferenced in two consecutive sweeps.
-    fn remove_templates(&mut self, leadership: &mut Leadership, replica: &mut Replica, outbox: &mut Outbox, now: Time) {
-        let previous = std::mem::replace(&mut self.unreferenced, replica.store().unreferenced_templates());
+    fn remove_templates(
+        &mut self,
+        leadership: &mut Leadership,
+        replica: &mut Replica,
+        outbox: &mut Outbox,
+        now: Time,
+    ) {
+        let previous = std::mem::replace(
+            &mut self.unreferenced,
+            replica.store().unreferenced_templates(),
+        );
         for key in previous.intersection(&self.unreferenced) {
             let Some(lease) = lease_of(key) else { continue };
-            let Some(epoch) = leadership.writable_epoch(lease, replica.store(), now) else { continue };
+            let Some(epoch) = leadership.writable_epoch(lease, replica.store(), now) else {
+                continue;
+            };
             ShardWriter::new(lease, epoch, leadership, replica).write(*key, None, outbox);
         }
     }
@@ -81,11 +96,18 @@ impl GarbageCollector {
     ) {
         let store = replica.store();
         let uses = |key: &Key| leadership.writable_epoch(lease_of(key)?, store, now.time);
-        let mine: Vec<(Key, Stamp)> = store.tombstones().filter(|(key, _)| uses(key).is_some()).collect();
+        let mine: Vec<(Key, Stamp)> = store
+            .tombstones()
+            .filter(|(key, _)| uses(key).is_some())
+            .collect();
         let others: BTreeSet<NodeId> = store.listed().filter(|node| *node != nodes.me()).collect();
         for key in self.tombstones.ready(&others) {
-            let Some(lease) = lease_of(&key) else { continue };
-            let Some(epoch) = leadership.writable_epoch(lease, replica.store(), now.time) else { continue };
+            let Some(lease) = lease_of(&key) else {
+                continue;
+            };
+            let Some(epoch) = leadership.writable_epoch(lease, replica.store(), now.time) else {
+                continue;
+            };
             if !mine.iter().any(|(tombstone, _)| *tombstone == key) {
                 continue;
             }

@@ -85,7 +85,13 @@ impl Replica {
     }
 
     /// Writes a value of this node, and queues the record for other nodes and the disk.
-    pub(crate) fn write(&mut self, key: Key, stamp: Stamp, value: Option<&Value>, outbox: &mut Outbox) {
+    pub(crate) fn write(
+        &mut self,
+        key: Key,
+        stamp: Stamp,
+        value: Option<&Value>,
+        outbox: &mut Outbox,
+    ) {
         match self.store.put(key, stamp, self.me, value) {
             Ok(record) => {
                 self.refused.written(&key);
@@ -96,7 +102,11 @@ impl Replica {
             Err(PutError::Superseded { .. }) => {}
             // The old value stays. Usually the new one is too large for a record.
             Err(error @ (PutError::Value(_) | PutError::Codec(_) | PutError::Record(_))) => {
-                outbox.telemetry.notices.extend(self.refused.record_refusal(key, error.to_string(), &self.store));
+                outbox.telemetry.notices.extend(self.refused.record_refusal(
+                    key,
+                    error.to_string(),
+                    &self.store,
+                ));
             }
         }
     }
@@ -125,15 +135,25 @@ impl Replica {
         if self.is_fencing_disabled {
             return false;
         }
-        let Some(lease) = lease_of(&record.key) else { return false };
+        let Some(lease) = lease_of(&record.key) else {
+            return false;
+        };
         let lineage = record.stamp.lineage;
         let epoch = record.stamp.epoch;
-        self.store.claim(lease).is_some_and(|(stamp, _)| (lineage, epoch) < (stamp.lineage, stamp.epoch))
+        self.store
+            .claim(lease)
+            .is_some_and(|(stamp, _)| (lineage, epoch) < (stamp.lineage, stamp.epoch))
     }
 
     /// Merges a record of another node, which has this role, if that node may send it. Returns whether the state
     /// changed.
-    pub(crate) fn receive(&mut self, record: &Record, from: NodeId, role: Role, outbox: &mut Outbox) -> bool {
+    pub(crate) fn receive(
+        &mut self,
+        record: &Record,
+        from: NodeId,
+        role: Role,
+        outbox: &mut Outbox,
+    ) -> bool {
         let key = record.key;
         if authorize(record, from, role).is_err()
             || !self.accept_lineage(record, outbox)
@@ -142,7 +162,11 @@ impl Replica {
             return false;
         }
         let is_replaced = role == Role::Manager && self.rejected.take_abandoned(&key);
-        let merged = if is_replaced { self.store.replace(record) } else { self.store.merge(record) };
+        let merged = if is_replaced {
+            self.store.replace(record)
+        } else {
+            self.store.merge(record)
+        };
         match merged {
             Merged::New { .. } => {
                 if let Some(record) = self.store.record(&key).filter(|_| key.is_durable()) {
@@ -155,7 +179,13 @@ impl Replica {
     }
 
     /// Adds the records of a decided write of the catalog.
-    pub(crate) fn apply(&mut self, after: Position, at: Position, records: Vec<Record>, outbox: &mut Outbox) {
+    pub(crate) fn apply(
+        &mut self,
+        after: Position,
+        at: Position,
+        records: Vec<Record>,
+        outbox: &mut Outbox,
+    ) {
         for record in records {
             self.apply_record(record, outbox);
         }
@@ -171,14 +201,27 @@ impl Replica {
     }
 
     /// Stores a proposal as a voter. Returns the disk space that it needs.
-    pub(crate) fn append(&mut self, proposal: Proposal, outbox: &mut Outbox) -> Result<SpaceNeeded, AppendError> {
-        let is_growth = proposal.records.iter().any(|record| disk_full::record_needs_space(record, &self.store));
+    pub(crate) fn append(
+        &mut self,
+        proposal: Proposal,
+        outbox: &mut Outbox,
+    ) -> Result<SpaceNeeded, AppendError> {
+        let is_growth = proposal
+            .records
+            .iter()
+            .any(|record| disk_full::record_needs_space(record, &self.store));
         let (decided, result) = self.history.append(proposal);
         for record in decided {
             self.apply_record(record, outbox);
         }
         outbox.save_report(self.history.report());
-        result.map(|()| if is_growth { SpaceNeeded::ForGrowth } else { SpaceNeeded::Reserve })
+        result.map(|()| {
+            if is_growth {
+                SpaceNeeded::ForGrowth
+            } else {
+                SpaceNeeded::Reserve
+            }
+        })
     }
 
     /// Takes over what the previous voters may have decided, before this node votes under a new set.
@@ -197,14 +240,23 @@ impl Replica {
     /// Queues records for the disk again that it failed to store, as they will not arrive again.
     pub(crate) fn requeue_for_disk(&self, keys: BTreeSet<Key>, outbox: &mut Outbox) {
         outbox.save_report(self.history.report());
-        keys.iter().filter_map(|key| self.store.record(key)).for_each(|record| outbox.queue_for_disk(record));
+        keys.iter()
+            .filter_map(|key| self.store.record(key))
+            .for_each(|record| outbox.queue_for_disk(record));
     }
 
     /// Returns the answer to the digests of another node.
     pub(crate) fn answer_digest(&mut self, buckets: &[u64]) -> SyncMessage {
         let applied = self.history.applied();
-        let nothing = SyncMessage::Summary { buckets: Vec::new(), records: Vec::new(), more: false, applied };
-        self.store.answer_digest(buckets, applied).unwrap_or(nothing)
+        let nothing = SyncMessage::Summary {
+            buckets: Vec::new(),
+            records: Vec::new(),
+            more: false,
+            applied,
+        };
+        self.store
+            .answer_digest(buckets, applied)
+            .unwrap_or(nothing)
     }
 
     /// Returns the answer to the list of another node's records, or `None` if the two states agree.
@@ -214,7 +266,8 @@ impl Replica {
         records: &[Summary],
         from: (NodeId, Role),
     ) -> Option<SyncMessage> {
-        self.store.answer_summary(buckets, records, from, self.rejected.abandoned())
+        self.store
+            .answer_summary(buckets, records, from, self.rejected.abandoned())
     }
 
     /// Returns the records that another node wants, or `None` if there are none.
@@ -231,7 +284,9 @@ impl Replica {
         now: Now,
         outbox: &mut Outbox,
     ) {
-        let removed = self.rejected.compare(&self.store, buckets, records, is_gone, now.time);
+        let removed = self
+            .rejected
+            .compare(&self.store, buckets, records, is_gone, now.time);
         removed.iter().for_each(|key| self.store.forget(key));
         remove(removed, outbox);
     }
@@ -245,7 +300,15 @@ impl Replica {
     pub(crate) fn prune(&mut self, outbox: &mut Outbox) {
         let reports = self.store.prune_reports(self.me);
         let is_saved = |key: &Key| key.is_durable() || key.status_of() == Some(self.me);
-        remove(self.store.collect().into_iter().chain(reports).filter(is_saved).collect(), outbox);
+        remove(
+            self.store
+                .collect()
+                .into_iter()
+                .chain(reports)
+                .filter(is_saved)
+                .collect(),
+            outbox,
+        );
     }
 
     /// Marks a tombstone as collected that every node has on disk.
@@ -257,21 +320,43 @@ impl Replica {
     }
 
     /// Confirms the tombstones that a holder asks about, once they are on this node's disk.
-    pub(crate) fn confirm_tombstones(&self, to: NodeId, asked: &[(Key, Stamp)], outbox: &mut Outbox) {
+    pub(crate) fn confirm_tombstones(
+        &self,
+        to: NodeId,
+        asked: &[(Key, Stamp)],
+        outbox: &mut Outbox,
+    ) {
         let held = self.store.confirm(asked);
         if !held.is_empty() {
             // The records are written again even if they were written before, because the answer promises that they are
             // on disk.
-            let records = held.iter().filter_map(|(key, _)| self.store.record(key)).collect();
-            outbox.persist(PersistBatch { records, ..PersistBatch::default() }, AfterPersist::Tombstones { to, held });
+            let records = held
+                .iter()
+                .filter_map(|(key, _)| self.store.record(key))
+                .collect();
+            outbox.persist(
+                PersistBatch {
+                    records,
+                    ..PersistBatch::default()
+                },
+                AfterPersist::Tombstones { to, held },
+            );
         }
     }
 
     /// Sends a node that just connected all records that only this node can write.
     pub(crate) fn send_local_records(&self, node: NodeId, outbox: &mut Outbox) {
-        let own = self.store.reports_of(self.me).map(|(task, _)| Key::TaskStatus(self.me, task));
-        let keys = [Key::NodeStatus(self.me), Key::Demand(self.me)].into_iter().chain(own);
-        outbox.send_records(node, keys.filter_map(|key| self.store.record(&key)).collect());
+        let own = self
+            .store
+            .reports_of(self.me)
+            .map(|(task, _)| Key::TaskStatus(self.me, task));
+        let keys = [Key::NodeStatus(self.me), Key::Demand(self.me)]
+            .into_iter()
+            .chain(own);
+        outbox.send_records(
+            node,
+            keys.filter_map(|key| self.store.record(&key)).collect(),
+        );
     }
 
     /// Returns whether a service that still has slots was removed.
@@ -289,11 +374,13 @@ impl Replica {
         records: &mut Vec<Summary>,
         outbox: &mut Outbox,
     ) {
-        let collected = collected_records::collected_by_peer(&self.store, role, applied, buckets, records);
+        let collected =
+            collected_records::collected_by_peer(&self.store, role, applied, buckets, records);
         collected.iter().for_each(|key| self.store.forget(key));
         remove(collected, outbox);
-        records
-            .retain(|record| !collected_records::is_collected(&self.store, self.applied(), &record.key, record.stamp));
+        records.retain(|record| {
+            !collected_records::is_collected(&self.store, self.applied(), &record.key, record.stamp)
+        });
     }
 
     pub(crate) fn lineage_switch(&self) -> &LineageSwitch {
@@ -306,7 +393,11 @@ impl Replica {
             LineageCheck::Accept => true,
             LineageCheck::Reject => false,
             LineageCheck::Switch(lineage) => {
-                self.lineage.begin(&lineage, &self.store, self.history.report().pending.as_ref());
+                self.lineage.begin(
+                    &lineage,
+                    &self.store,
+                    self.history.report().pending.as_ref(),
+                );
                 self.history.restart();
                 outbox.save_report(self.history.report());
                 self.persist_lineage_switch(Vec::new(), outbox);
@@ -316,7 +407,12 @@ impl Replica {
     }
 
     /// Ends a switch of lineages, now that this node has all that a manager had up to `applied`.
-    pub(crate) fn finish_lineage_switch(&mut self, applied: Position, now: Now, outbox: &mut Outbox) {
+    pub(crate) fn finish_lineage_switch(
+        &mut self,
+        applied: Position,
+        now: Now,
+        outbox: &mut Outbox,
+    ) {
         if let Some(removed) = self.lineage.finish(&mut self.store, applied, now) {
             self.persist_lineage_switch(removed, outbox);
         }
@@ -331,13 +427,26 @@ impl Replica {
 
     fn persist_lineage_switch(&self, removed: Vec<Key>, outbox: &mut Outbox) {
         let lost_changes = self.lineage.lost_changes().cloned();
-        outbox.persist(PersistBatch { removed, lost_changes, ..PersistBatch::default() }, AfterPersist::Background);
+        outbox.persist(
+            PersistBatch {
+                removed,
+                lost_changes,
+                ..PersistBatch::default()
+            },
+            AfterPersist::Background,
+        );
     }
 }
 
 /// Removes records from the disk.
 fn remove(removed: Vec<Key>, outbox: &mut Outbox) {
     if !removed.is_empty() {
-        outbox.persist(PersistBatch { removed, ..PersistBatch::default() }, AfterPersist::Background);
+        outbox.persist(
+            PersistBatch {
+                removed,
+                ..PersistBatch::default()
+            },
+            AfterPersist::Background,
+        );
     }
 }

@@ -61,11 +61,21 @@ struct Session {
 
 impl SyncSessions {
     pub(crate) fn new(faults: Faults) -> Self {
-        Self { is_repair_disabled: faults.no_repair, ..Self::default() }
+        Self {
+            is_repair_disabled: faults.no_repair,
+            ..Self::default()
+        }
     }
 
     /// Notes the digest of another node, which comes with a ping, and counts it.
-    pub(crate) fn handle_digest(&mut self, node: NodeId, theirs: u128, mine: u128, now: Time, counts: &mut Counts) {
+    pub(crate) fn handle_digest(
+        &mut self,
+        node: NodeId,
+        theirs: u128,
+        mine: u128,
+        now: Time,
+        counts: &mut Counts,
+    ) {
         let peer = self.peers.entry(node).or_default();
         peer.digest = Some(theirs);
         if theirs == mine {
@@ -83,12 +93,21 @@ impl SyncSessions {
     pub(crate) fn debounce_difference(&mut self, node: NodeId, digests: (u128, u128), now: Time) {
         let peer = self.peers.entry(node).or_default();
         let skips_debounce = std::mem::take(&mut peer.skips_debounce);
-        let (_, stable_since) =
-            *peer.stable.insert(peer.stable.filter(|(last, _)| *last == digests).unwrap_or((digests, now)));
-        let Some(since) = peer.diverged_since.map(|since| since.max(peer.last_session_at)) else { return };
+        let (_, stable_since) = *peer.stable.insert(
+            peer.stable
+                .filter(|(last, _)| *last == digests)
+                .unwrap_or((digests, now)),
+        );
+        let Some(since) = peer
+            .diverged_since
+            .map(|since| since.max(peer.last_session_at))
+        else {
+            return;
+        };
         peer.differs_since = match skips_debounce || now.since(since) >= DEBOUNCE_MAX {
             true => Some(now - DIFFERENCE_DEBOUNCE),
-            false => (now.since(stable_since) >= DIFFERENCE_DEBOUNCE / 2).then_some(stable_since.max(since)),
+            false => (now.since(stable_since) >= DIFFERENCE_DEBOUNCE / 2)
+                .then_some(stable_since.max(since)),
         };
     }
 
@@ -99,7 +118,11 @@ impl SyncSessions {
 
     /// Returns the longest time for which the state of any node has differed from this node's.
     pub(crate) fn disagrees_for(&self, now: Time) -> Duration {
-        let since = self.peers.values().filter_map(|peer| peer.diverged_since).min();
+        let since = self
+            .peers
+            .values()
+            .filter_map(|peer| peer.diverged_since)
+            .min();
         since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
@@ -143,14 +166,20 @@ impl SyncSessions {
     ) -> Vec<NodeId> {
         let mut due: Vec<NodeId> = Vec::new();
         for (&node, peer) in &mut self.peers {
-            let idle = peer.session.is_none_or(|session| now.since(session.since) >= SESSION_TIMEOUT);
+            let idle = peer
+                .session
+                .is_none_or(|session| now.since(session.since) >= SESSION_TIMEOUT);
             if peer.is_requested && idle {
                 due.push(node);
             }
         }
         if is_sequential {
             let wanted = self.peers.values().filter(|peer| peer.is_requested).count();
-            due = if due.len() == wanted && wanted > 0 { vec![due[pick(wanted) % wanted]] } else { Vec::new() };
+            due = if due.len() == wanted && wanted > 0 {
+                vec![due[pick(wanted) % wanted]]
+            } else {
+                Vec::new()
+            };
         }
         if due.is_empty() && self.next_repair <= now && !self.is_repair_disabled {
             self.next_repair = now + REPAIR_INTERVAL;
@@ -158,8 +187,11 @@ impl SyncSessions {
                 .iter()
                 .filter(|node| {
                     self.peers.get(node).is_some_and(|peer| {
-                        peer.differs_since.is_some_and(|since| now.since(since) >= DIFFERENCE_DEBOUNCE)
-                            && peer.session.is_none_or(|session| now.since(session.since) >= SESSION_TIMEOUT)
+                        peer.differs_since
+                            .is_some_and(|since| now.since(since) >= DIFFERENCE_DEBOUNCE)
+                            && peer
+                                .session
+                                .is_none_or(|session| now.since(session.since) >= SESSION_TIMEOUT)
                     })
                 })
                 .copied()
@@ -170,7 +202,10 @@ impl SyncSessions {
         }
         for node in &due {
             self.last_session_id += 1;
-            let session = Session { session_id: self.last_session_id, since: now };
+            let session = Session {
+                session_id: self.last_session_id,
+                since: now,
+            };
             let peer = self.peers.entry(*node).or_default();
             peer.session = Some(session);
             peer.last_session_at = now;
@@ -213,11 +248,28 @@ mod tests {
         let mut sessions = SyncSessions::default();
         let eligible = BTreeSet::from([PEER]);
         sessions.handle_digest(PEER, 1, 2, Time(0), &mut Counts::default());
-        assert!(sessions.start_due(&eligible, false, Time(1_000), |_| 0).is_empty());
-        assert_eq!(sessions.start_due(&eligible, false, Time(2_000), |_| 0), [PEER]);
-        assert!(sessions.start_due(&eligible, false, Time(2_500), |_| 0).is_empty(), "one comparison at a time");
+        assert!(
+            sessions
+                .start_due(&eligible, false, Time(1_000), |_| 0)
+                .is_empty()
+        );
+        assert_eq!(
+            sessions.start_due(&eligible, false, Time(2_000), |_| 0),
+            [PEER]
+        );
+        assert!(
+            sessions
+                .start_due(&eligible, false, Time(2_500), |_| 0)
+                .is_empty(),
+            "one comparison at a time"
+        );
         sessions.handle_digest(PEER, 2, 2, Time(2_600), &mut Counts::default());
-        assert!(sessions.start_due(&eligible, false, Time(9_000), |_| 0).is_empty(), "they agree");
+        assert!(
+            sessions
+                .start_due(&eligible, false, Time(9_000), |_| 0)
+                .is_empty(),
+            "they agree"
+        );
     }
 
     #[test]
@@ -225,29 +277,56 @@ mod tests {
         let mut sessions = SyncSessions::default();
         sessions.request(PEER);
         let session_id = sessions.next_session_id();
-        assert_eq!(sessions.start_due(&BTreeSet::new(), false, Time(0), |_| 0), [PEER]);
+        assert_eq!(
+            sessions.start_due(&BTreeSet::new(), false, Time(0), |_| 0),
+            [PEER]
+        );
         assert_eq!(sessions.handle_summary(PEER, true), None);
         sessions.handle_digest(PEER, 1, 2, Time(5), &mut Counts::default());
         sessions.handle_records(PEER);
-        assert_eq!(sessions.disagrees_for(Time(1_005)), Duration::from_secs(1), "until the digests are equal");
-        assert_eq!(sessions.start_due(&BTreeSet::new(), false, Time(10), |_| 0), [PEER], "compared again at once");
+        assert_eq!(
+            sessions.disagrees_for(Time(1_005)),
+            Duration::from_secs(1),
+            "until the digests are equal"
+        );
+        assert_eq!(
+            sessions.start_due(&BTreeSet::new(), false, Time(10), |_| 0),
+            [PEER],
+            "compared again at once"
+        );
         assert!(sessions.handle_summary(PEER, false) >= Some(session_id));
-        assert!(sessions.start_due(&BTreeSet::new(), false, Time(20), |_| 0).is_empty());
+        assert!(
+            sessions
+                .start_due(&BTreeSet::new(), false, Time(20), |_| 0)
+                .is_empty()
+        );
     }
 
     #[test]
     fn a_lost_answer_is_asked_for_again() {
         let mut sessions = SyncSessions::default();
         sessions.request(PEER);
-        assert_eq!(sessions.start_due(&BTreeSet::new(), false, Time(0), |_| 0), [PEER]);
-        assert!(sessions.start_due(&BTreeSet::new(), false, Time(500), |_| 0).is_empty());
-        assert_eq!(sessions.start_due(&BTreeSet::new(), false, Time(1_000), |_| 0), [PEER]);
+        assert_eq!(
+            sessions.start_due(&BTreeSet::new(), false, Time(0), |_| 0),
+            [PEER]
+        );
+        assert!(
+            sessions
+                .start_due(&BTreeSet::new(), false, Time(500), |_| 0)
+                .is_empty()
+        );
+        assert_eq!(
+            sessions.start_due(&BTreeSet::new(), false, Time(1_000), |_| 0),
+            [PEER]
+        );
     }
 
     #[test]
     fn a_spoke_syncs_when_both_digests_are_stable_or_the_debounce_ends() {
         // The manager's digest changes with each ping until the given time.
-        for (changing_until, skips_debounce, want) in [(0, false, 2), (6, false, 8), (99, false, 30), (99, true, 0)] {
+        for (changing_until, skips_debounce, want) in
+            [(0, false, 2), (6, false, 8), (99, false, 30), (99, true, 0)]
+        {
             let mut sessions = SyncSessions::default();
             if skips_debounce {
                 sessions.skip_next_debounce(PEER);
@@ -257,9 +336,15 @@ mod tests {
                 let now = Time(10_000 + second * 1_000);
                 sessions.handle_digest(PEER, theirs, 1, now, &mut Counts::default());
                 sessions.debounce_difference(PEER, (theirs, 1), now);
-                !sessions.start_due(&[PEER].into(), true, now, |_| 0).is_empty()
+                !sessions
+                    .start_due(&[PEER].into(), true, now, |_| 0)
+                    .is_empty()
             });
-            assert_eq!(last_session_at, Some(want), "{changing_until} {skips_debounce}");
+            assert_eq!(
+                last_session_at,
+                Some(want),
+                "{changing_until} {skips_debounce}"
+            );
         }
     }
 
@@ -267,10 +352,22 @@ mod tests {
     fn a_spoke_catches_up_with_one_manager_at_a_time() {
         let mut sessions = SyncSessions::default();
         let other = NodeId(8);
-        [PEER, other].into_iter().for_each(|node| sessions.request(node));
-        assert_eq!(sessions.start_due(&BTreeSet::new(), true, Time(0), |_| 0), [PEER]);
-        assert!(sessions.start_due(&BTreeSet::new(), true, Time(100), |_| 0).is_empty());
+        [PEER, other]
+            .into_iter()
+            .for_each(|node| sessions.request(node));
+        assert_eq!(
+            sessions.start_due(&BTreeSet::new(), true, Time(0), |_| 0),
+            [PEER]
+        );
+        assert!(
+            sessions
+                .start_due(&BTreeSet::new(), true, Time(100), |_| 0)
+                .is_empty()
+        );
         sessions.handle_summary(PEER, false);
-        assert_eq!(sessions.start_due(&BTreeSet::new(), true, Time(200), |_| 0), [other]);
+        assert_eq!(
+            sessions.start_due(&BTreeSet::new(), true, Time(200), |_| 0),
+            [other]
+        );
     }
 }

@@ -78,7 +78,11 @@ impl Planner {
     /// Returns the time at which the next service is due.
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
         let is_marked = self.is_all_marked || !self.marked.is_empty();
-        let due = if is_marked { Some(Time(0)) } else { self.deadlines.values().min().copied() };
+        let due = if is_marked {
+            Some(Time(0))
+        } else {
+            self.deadlines.values().min().copied()
+        };
         due.map(|due| due.max(self.throttle.until()))
     }
 
@@ -110,14 +114,26 @@ impl Planner {
         self.waits_for_data = store.waits_for_data();
         let mut cluster = cluster(store, nodes);
         for (service, epoch) in services {
-            let plan = self.plan(service, replica.is_service_gone(service), replica.store(), &mut cluster, random, now);
+            let plan = self.plan(
+                service,
+                replica.is_service_gone(service),
+                replica.store(),
+                &mut cluster,
+                random,
+                now,
+            );
             outbox.telemetry.counts.services_planned += 1;
-            let mut writer = ShardWriter::new(LeaseId::of_service(service), epoch, leadership, replica);
+            let mut writer =
+                ShardWriter::new(LeaseId::of_service(service), epoch, leadership, replica);
             let writes = writer.write_plan(service, plan, outbox);
             if writes > 0 {
                 reconciled.has_written = true;
                 outbox.telemetry.counts.plan_writes += writes as u64;
-                outbox.notify(Notice::Planned { service, epoch, writes });
+                outbox.notify(Notice::Planned {
+                    service,
+                    epoch,
+                    writes,
+                });
             }
             let store = replica.store();
             if store.slots(service).next().is_none() && store.service(service).is_none() {
@@ -125,7 +141,8 @@ impl Planner {
             }
             if let Some(rollback) = rollback_request(store, service) {
                 reconciled.rollbacks.push(rollback);
-                self.deadlines.insert(service, now.time + ROLLBACK_RETRY_INTERVAL);
+                self.deadlines
+                    .insert(service, now.time + ROLLBACK_RETRY_INTERVAL);
             }
         }
         reconciled
@@ -139,16 +156,27 @@ impl Planner {
 
     /// Returns the services that are marked or due, with the epoch of the lease under which they are planned. Removes
     /// all marks. `held` are the leases that this node uses; other nodes plan the services of other shards.
-    fn take_due(&mut self, store: &Store, held: &BTreeMap<LeaseId, u64>, now: Time) -> Vec<(ServiceId, u64)> {
+    fn take_due(
+        &mut self,
+        store: &Store,
+        held: &BTreeMap<LeaseId, u64>,
+        now: Time,
+    ) -> Vec<(ServiceId, u64)> {
         let mut services = std::mem::take(&mut self.marked);
-        services.extend(self.deadlines.extract_if(.., |_, at| *at <= now).map(|(service, _)| service));
+        services.extend(
+            self.deadlines
+                .extract_if(.., |_, at| *at <= now)
+                .map(|(service, _)| service),
+        );
         if std::mem::take(&mut self.is_all_marked) && !held.is_empty() {
             services.extend(store.services().map(|(service, _, _)| service));
             // Removed services are planned until their last task is gone.
             services.extend(store.all_slots().map(|(service, _, _)| service));
         }
-        self.memory.retain(|service, _| held.contains_key(&LeaseId::of_service(*service)));
-        self.deadlines.retain(|service, _| held.contains_key(&LeaseId::of_service(*service)));
+        self.memory
+            .retain(|service, _| held.contains_key(&LeaseId::of_service(*service)));
+        self.deadlines
+            .retain(|service, _| held.contains_key(&LeaseId::of_service(*service)));
         let mine = |service: ServiceId| Some((service, *held.get(&LeaseId::of_service(service))?));
         services.into_iter().filter_map(mine).collect()
     }
@@ -165,7 +193,10 @@ impl Planner {
         now: Now,
     ) -> Plan {
         let progress = store.progress(service);
-        let desired = match store.service(service).map(|object| Desired::parse(object, progress)) {
+        let desired = match store
+            .service(service)
+            .map(|object| Desired::parse(object, progress))
+        {
             Some(Ok(desired)) => Some(desired),
             // The spec of this service cannot be read, so its tasks stay as they are. Other services are not affected.
             Some(Err(_)) => return Plan::default(),
@@ -174,21 +205,40 @@ impl Planner {
             None => return Plan::default(),
         };
         // Templates are compared by their content, so each task has its own here.
-        let with_templates =
-            |slot: &Slot| Slot { tasks: slot.tasks.iter().map(|task| store.with_template(service, task)).collect() };
-        let slots: BTreeMap<SlotName, Slot> =
-            store.slots(service).map(|(name, slot)| (name, with_templates(slot))).collect();
+        let with_templates = |slot: &Slot| Slot {
+            tasks: slot
+                .tasks
+                .iter()
+                .map(|task| store.with_template(service, task))
+                .collect(),
+        };
+        let slots: BTreeMap<SlotName, Slot> = store
+            .slots(service)
+            .map(|(name, slot)| (name, with_templates(slot)))
+            .collect();
         let report = |node, task| store.report(node, task);
         // Without the cluster's settings, the history keeps as many tasks as any setting allows.
-        let history = store.cluster().map_or(TASK_HISTORY_MAX, |cluster| cluster.settings.task_history);
+        let history = store
+            .cluster()
+            .map_or(TASK_HISTORY_MAX, |cluster| cluster.settings.task_history);
         let desired = desired.as_ref();
         let prepares = store.level() >= Level::PREPARED_SUCCESSORS;
         let slots = &slots;
         let report = &report;
         let waits_for_data = self.waits_for_data;
         let sharers = &VolumeSharers::find(service, store, cluster);
-        let input =
-            Input { service, desired, slots, report, progress, history, prepares, waits_for_data, sharers, now };
+        let input = Input {
+            service,
+            desired,
+            slots,
+            report,
+            progress,
+            history,
+            prepares,
+            waits_for_data,
+            sharers,
+            now,
+        };
         let memory = self.memory.entry(service).or_default();
         let plan = orchestrator::reconcile(input, cluster, memory, &mut || TaskId(random.random()));
         self.deadlines.extend(plan.wake.map(|wake| (service, wake)));
@@ -212,10 +262,21 @@ pub(in crate::core) fn cluster(store: &Store, nodes: &Nodes) -> Cluster {
         (id, node)
     });
     // Nothing is known about a node whose record cannot be read. It keeps its tasks and gets no new ones.
-    let unreadable = store.listed().filter(|id| store.node(*id).is_none()).map(|id| {
-        let failed = nodes.health(id).is_gone();
-        (id, Node { ready: false, failed, failed_since: failed_since(nodes, id), ..Node::default() })
-    });
+    let unreadable = store
+        .listed()
+        .filter(|id| store.node(*id).is_none())
+        .map(|id| {
+            let failed = nodes.health(id).is_gone();
+            (
+                id,
+                Node {
+                    ready: false,
+                    failed,
+                    failed_since: failed_since(nodes, id),
+                    ..Node::default()
+                },
+            )
+        });
     let mut cluster = Cluster::new(known.chain(unreadable).collect());
     let mut templates: BTreeMap<(ServiceId, &TemplateRef), Reservations> = BTreeMap::new();
     for (service, _, slot) in store.all_slots() {
@@ -226,10 +287,17 @@ pub(in crate::core) fn cluster(store: &Store, nodes: &Nodes) -> Cluster {
             |node, task| store.report(node, task),
             |task| {
                 let read = || {
-                    let template = store.template(service, task).and_then(|json| validate::read_template(json).ok());
-                    template.map(|template| Reservations::clone(&template.resources.reservations)).unwrap_or_default()
+                    let template = store
+                        .template(service, task)
+                        .and_then(|json| validate::read_template(json).ok());
+                    template
+                        .map(|template| Reservations::clone(&template.resources.reservations))
+                        .unwrap_or_default()
                 };
-                templates.entry((service, &task.template)).or_insert_with(read).clone()
+                templates
+                    .entry((service, &task.template))
+                    .or_insert_with(read)
+                    .clone()
             },
         );
     }
@@ -238,13 +306,19 @@ pub(in crate::core) fn cluster(store: &Store, nodes: &Nodes) -> Cluster {
 
 /// Returns the time since which a node has been failed. `None` if it has not failed, or has left.
 fn failed_since(nodes: &Nodes, node: NodeId) -> Option<Time> {
-    nodes.gone_since(node).filter(|_| nodes.health(node) == Health::Failed)
+    nodes
+        .gone_since(node)
+        .filter(|_| nodes.health(node) == Health::Failed)
 }
 
 /// Returns the write that rolls a service back if its update has failed.
 fn rollback_request(store: &Store, service: ServiceId) -> Option<Write> {
     let object = store.service(service)?;
-    let is_wanted = updater::wants_rollback(store.progress(service)?, object.update_index(), object.rolled_back);
+    let is_wanted = updater::wants_rollback(
+        store.progress(service)?,
+        object.update_index(),
+        object.rolled_back,
+    );
     is_wanted.then(|| Write::UpdateService {
         id: service,
         version: object.index,
@@ -272,7 +346,12 @@ mod tests {
     }
 
     fn desired(control: &Control) -> Vec<TaskState> {
-        control.store().slots(ID).flat_map(|(_, slot)| &slot.tasks).map(|task| task.desired).collect()
+        control
+            .store()
+            .slots(ID)
+            .flat_map(|(_, slot)| &slot.tasks)
+            .map(|task| task.desired)
+            .collect()
     }
 
     #[test]
@@ -281,8 +360,15 @@ mod tests {
         let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 4_000);
         let spec = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"x"}}}"#.to_owned();
-        let create = Write::CreateService { id: ID, spec: spec.clone(), credentials: None };
-        assert!(matches!(write(&mut control, &mut disk, create, 4_000)[..], [(_, Ok(_))]));
+        let create = Write::CreateService {
+            id: ID,
+            spec: spec.clone(),
+            credentials: None,
+        };
+        assert!(matches!(
+            write(&mut control, &mut disk, create, 4_000)[..],
+            [(_, Ok(_))]
+        ));
         assert_eq!(desired(&control), [TaskState::Running]);
 
         let mut record = control.store().record(&Key::Service(ID)).unwrap();
@@ -290,15 +376,39 @@ mod tests {
         record.stamp.seq += 1;
         control.replica.store_mut().merge(&record);
         run(&mut control, &mut disk, 5_000, 2_000);
-        assert_eq!(desired(&control), [TaskState::Running], "a newer version's service is nobody's to stop");
+        assert_eq!(
+            desired(&control),
+            [TaskState::Running],
+            "a newer version's service is nobody's to stop"
+        );
         assert!(control.warnings()[0].contains(&format!("cannot read the record of service {ID}")));
         let credentials = CredentialsChange::Keep;
-        let update = Write::UpdateService { id: ID, version: 1, spec, rollback: false, credentials };
+        let update = Write::UpdateService {
+            id: ID,
+            version: 1,
+            spec,
+            rollback: false,
+            credentials,
+        };
         let answers = write(&mut control, &mut disk, update, 7_000);
-        assert!(matches!(&answers[..], [(_, Err(WriteError::Precondition(_)))]), "{answers:?}");
+        assert!(
+            matches!(&answers[..], [(_, Err(WriteError::Precondition(_)))]),
+            "{answers:?}"
+        );
 
-        let answers = write(&mut control, &mut disk, Write::RemoveService { id: ID }, 8_000);
+        let answers = write(
+            &mut control,
+            &mut disk,
+            Write::RemoveService { id: ID },
+            8_000,
+        );
         assert!(matches!(answers[..], [(_, Ok(_))]), "{answers:?}");
-        assert!(desired(&control).iter().all(|desired| *desired == TaskState::Remove), "{:?}", desired(&control));
+        assert!(
+            desired(&control)
+                .iter()
+                .all(|desired| *desired == TaskState::Remove),
+            "{:?}",
+            desired(&control)
+        );
     }
 }

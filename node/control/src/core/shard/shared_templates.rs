@@ -16,7 +16,12 @@ use crate::store::Store;
 
 /// Replaces the templates in a slot with references. Also returns the JSON of the templates that have to be written
 /// before the slot.
-pub(super) fn share(store: &Store, service: ServiceId, mut slot: Slot, stamp: Stamp) -> (Slot, BTreeMap<Key, String>) {
+pub(super) fn share(
+    store: &Store,
+    service: ServiceId,
+    mut slot: Slot,
+    stamp: Stamp,
+) -> (Slot, BTreeMap<Key, String>) {
     let mut missing = BTreeMap::new();
     if store.level() < Level::TEMPLATES {
         return (slot, missing);
@@ -31,9 +36,16 @@ pub(super) fn share(store: &Store, service: ServiceId, mut slot: Slot, stamp: St
         let written = store.stamp(&key);
         let exists = known.is_some() && written >= Some(Stamp { seq: 0, ..stamp });
         if !exists && !missing.contains_key(&key) {
-            let json = task.template.json().or(known).map(str::to_owned).or_else(|| derive(store, service, hash));
+            let json = task
+                .template
+                .json()
+                .or(known)
+                .map(str::to_owned)
+                .or_else(|| derive(store, service, hash));
             // A template that is too large, or that a later holder has written, is left as it is in the slot.
-            let Some(json) = json.filter(|json| json.len() <= SPEC_BYTES_MAX && written < Some(stamp)) else {
+            let Some(json) =
+                json.filter(|json| json.len() <= SPEC_BYTES_MAX && written < Some(stamp))
+            else {
                 continue;
             };
             missing.insert(key, json);
@@ -46,8 +58,11 @@ pub(super) fn share(store: &Store, service: ServiceId, mut slot: Slot, stamp: St
 /// Returns the JSON of a template whose record was lost with an earlier holder, if the service still has it.
 fn derive(store: &Store, service: ServiceId, hash: u128) -> Option<String> {
     let object = store.service(service)?;
-    let specs = [Some(&object.spec), object.previous_spec.as_ref()].into_iter().flatten();
-    let mut templates = specs.filter_map(|spec| Some(ServiceSpec::read(spec).ok()?.template().to_json()));
+    let specs = [Some(&object.spec), object.previous_spec.as_ref()]
+        .into_iter()
+        .flatten();
+    let mut templates =
+        specs.filter_map(|spec| Some(ServiceSpec::read(spec).ok()?.template().to_json()));
     templates.find(|json| TemplateRef::hash_of(json) == hash)
 }
 

@@ -22,17 +22,29 @@ pub(crate) struct ShardWriter<'a> {
 
 impl<'a> ShardWriter<'a> {
     /// The caller has checked that this node holds `lease` in `epoch`.
-    pub(crate) fn new(lease: LeaseId, epoch: u64, leadership: &'a mut Leadership, replica: &'a mut Replica) -> Self {
-        Self { lease, epoch, leadership, replica }
+    pub(crate) fn new(
+        lease: LeaseId,
+        epoch: u64,
+        leadership: &'a mut Leadership,
+        replica: &'a mut Replica,
+    ) -> Self {
+        Self {
+            lease,
+            epoch,
+            leadership,
+            replica,
+        }
     }
 
     /// Writes a value, or a tombstone for `None`.
     pub(crate) fn write(&mut self, key: Key, value: Option<Value>, outbox: &mut Outbox) {
-        let stamp = self.leadership.next_stamp(self.lease, self.epoch, self.replica.store());
+        let stamp = self
+            .leadership
+            .next_stamp(self.lease, self.epoch, self.replica.store());
         let value = match (key, value) {
-            (Key::Slot(service, _), Some(Value::Slot(slot))) => {
-                Some(Value::Slot(self.write_templates(service, key, stamp, slot, outbox)))
-            }
+            (Key::Slot(service, _), Some(Value::Slot(slot))) => Some(Value::Slot(
+                self.write_templates(service, key, stamp, slot, outbox),
+            )),
             (_, value) => value,
         };
         self.replica.write(key, stamp, value.as_ref(), outbox);
@@ -40,11 +52,24 @@ impl<'a> ShardWriter<'a> {
 
     /// Writes the missing templates of a slot, if the store will accept the slot with `stamp`. Returns the slot with
     /// references to them.
-    fn write_templates(&mut self, service: ServiceId, key: Key, stamp: Stamp, slot: Slot, outbox: &mut Outbox) -> Slot {
+    fn write_templates(
+        &mut self,
+        service: ServiceId,
+        key: Key,
+        stamp: Stamp,
+        slot: Slot,
+        outbox: &mut Outbox,
+    ) -> Slot {
         let store = self.replica.store();
         let (slot, missing) = shared_templates::share(store, service, slot, stamp);
         let is_accepted = || {
-            let is_valid = Store::seal(key, stamp, self.replica.me(), Some(&Value::Slot(slot.clone()))).is_ok();
+            let is_valid = Store::seal(
+                key,
+                stamp,
+                self.replica.me(),
+                Some(&Value::Slot(slot.clone())),
+            )
+            .is_ok();
             is_valid && store.stamp(&key) < Some(stamp)
         };
         if !missing.is_empty() && is_accepted() {
@@ -56,11 +81,20 @@ impl<'a> ShardWriter<'a> {
     }
 
     /// Writes the changes of a plan. Returns the number of records written.
-    pub(super) fn write_plan(&mut self, service: ServiceId, plan: Plan, outbox: &mut Outbox) -> usize {
+    pub(super) fn write_plan(
+        &mut self,
+        service: ServiceId,
+        plan: Plan,
+        outbox: &mut Outbox,
+    ) -> usize {
         let mut writes = plan.slots.len() + usize::from(plan.progress.is_some());
         // The progress comes first: the holder of the catalog lease must not see an update's tasks and no update.
         if let Some(progress) = plan.progress {
-            self.write(Key::Progress(service), progress.map(Value::Progress), outbox);
+            self.write(
+                Key::Progress(service),
+                progress.map(Value::Progress),
+                outbox,
+            );
         }
         for (name, slot) in plan.slots {
             for task in slot.iter().flat_map(|slot| &slot.tasks) {
@@ -82,9 +116,17 @@ impl<'a> ShardWriter<'a> {
 /// Returns the slots and the update progress of a service that earlier holders wrote.
 fn inherited(store: &Store, service: ServiceId, epoch: u64) -> Vec<(Key, Value)> {
     let is_older = |key: &Key| store.stamp(key).is_some_and(|stamp| stamp.epoch < epoch);
-    let slots = store.slots(service).map(|(name, slot)| (Key::Slot(service, name), slot));
-    let slots = slots.filter(|(key, _)| is_older(key)).map(|(key, slot)| (key, Value::Slot(slot.clone())));
-    let progress = store.progress(service).map(|progress| (Key::Progress(service), progress));
+    let slots = store
+        .slots(service)
+        .map(|(name, slot)| (Key::Slot(service, name), slot));
+    let slots = slots
+        .filter(|(key, _)| is_older(key))
+        .map(|(key, slot)| (key, Value::Slot(slot.clone())));
+    let progress = store
+        .progress(service)
+        .map(|progress| (Key::Progress(service), progress));
     let progress = progress.filter(|(key, _)| is_older(key));
-    slots.chain(progress.map(|(key, progress)| (key, Value::Progress(progress.clone())))).collect()
+    slots
+        .chain(progress.map(|(key, progress)| (key, Value::Progress(progress.clone()))))
+        .collect()
 }

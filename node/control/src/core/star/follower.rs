@@ -48,9 +48,14 @@ impl Follower {
         let is_eligible = |node: &NodeId| is_trusted(*node) && nodes.health(*node) == Health::Alive;
         if !self.upstream.as_ref().is_some_and(is_eligible) {
             let eligible: Vec<NodeId> = nodes.managers().filter(is_eligible).collect();
-            *self = Self { upstream: eligible.into_iter().choose(random), ..Self::default() };
+            *self = Self {
+                upstream: eligible.into_iter().choose(random),
+                ..Self::default()
+            };
             // Statuses may have been lost during the change.
-            self.upstream.into_iter().for_each(|upstream| sessions.skip_next_debounce(upstream));
+            self.upstream
+                .into_iter()
+                .for_each(|upstream| sessions.skip_next_debounce(upstream));
         }
         if let Some(upstream) = self.upstream.filter(|_| self.renew_at <= now) {
             self.renew_at = now + FOLLOW_INTERVAL;

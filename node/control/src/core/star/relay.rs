@@ -50,7 +50,8 @@ impl Relay {
 
     /// Forgets the followers that have gone to another manager.
     pub(crate) fn expire(&mut self, now: Time) {
-        self.followers.retain(|_, asked| now.since(*asked) <= FOLLOWER_TIMEOUT);
+        self.followers
+            .retain(|_, asked| now.since(*asked) <= FOLLOWER_TIMEOUT);
     }
 
     /// Notes that the status of another node has changed.
@@ -67,7 +68,8 @@ impl Relay {
 
     /// Returns the time at which the next batch is due.
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
-        (self.is_absent_stale || !self.statuses.is_empty() || !self.behind.is_empty()).then_some(self.next_batch)
+        (self.is_absent_stale || !self.statuses.is_empty() || !self.behind.is_empty())
+            .then_some(self.next_batch)
     }
 
     /// Sends a batch if one is due.
@@ -85,9 +87,14 @@ impl Relay {
                 self.behind.extend(&followers);
             }
         }
-        let message = PeerMessage::Absent { number: self.number, nodes: self.absent.clone() };
+        let message = PeerMessage::Absent {
+            number: self.number,
+            nodes: self.absent.clone(),
+        };
         outbox.broadcast(std::mem::take(&mut self.behind), message);
-        let records = std::mem::take(&mut self.statuses).into_iter().filter_map(|key| store.record(&key));
+        let records = std::mem::take(&mut self.statuses)
+            .into_iter()
+            .filter_map(|key| store.record(&key));
         outbox.broadcast_records(&followers, records.collect());
     }
 }
@@ -108,8 +115,14 @@ mod tests {
         relay.expire(Time(ms));
         relay.flush(control.store(), control.nodes(), &mut outbox, Time(ms));
         let name = |action| match action {
-            Action::Broadcast { to, message: PeerMessage::Absent { number: 1, .. } } if to == [SPOKE] => "absent",
-            Action::Broadcast { to, message: PeerMessage::Delta(_) } if to == [SPOKE] => "statuses",
+            Action::Broadcast {
+                to,
+                message: PeerMessage::Absent { number: 1, .. },
+            } if to == [SPOKE] => "absent",
+            Action::Broadcast {
+                to,
+                message: PeerMessage::Delta(_),
+            } if to == [SPOKE] => "statuses",
             other => panic!("{other:?}"),
         };
         std::iter::from_fn(|| outbox.pop()).map(name).collect()
@@ -123,11 +136,17 @@ mod tests {
         assert_eq!(batch(&mut relay, &control, 0), ["absent"]);
         relay.mark_status(Key::NodeStatus(ME));
         relay.subscribe(SPOKE, 0, Time(10));
-        assert!(batch(&mut relay, &control, 10).is_empty(), "asking often brings no more batches");
+        assert!(
+            batch(&mut relay, &control, 10).is_empty(),
+            "asking often brings no more batches"
+        );
         assert_eq!(batch(&mut relay, &control, 200), ["absent", "statuses"]);
         relay.subscribe(SPOKE, 1, Time(1_000));
         relay.mark_health();
-        assert!(batch(&mut relay, &control, 1_000).is_empty(), "it has the list");
+        assert!(
+            batch(&mut relay, &control, 1_000).is_empty(),
+            "it has the list"
+        );
         relay.mark_status(Key::NodeStatus(ME));
         assert!(batch(&mut relay, &control, 11_000).is_empty() && relay.poll_timeout().is_none());
     }

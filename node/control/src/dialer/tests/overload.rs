@@ -25,7 +25,11 @@ trait Rules {
     /// Whether connections that the other end has closed are noticed before the handshake.
     const NOTICES_CLOSED: bool;
     fn new(me: NodeId, peers: BTreeMap<NodeId, Vec<SocketAddr>>) -> Self;
-    fn take_due(&mut self, now: Time, is_coming: impl Fn(NodeId) -> bool) -> Vec<(NodeId, SocketAddr)>;
+    fn take_due(
+        &mut self,
+        now: Time,
+        is_coming: impl Fn(NodeId) -> bool,
+    ) -> Vec<(NodeId, SocketAddr)>;
     fn ended(&mut self, node: NodeId, address: SocketAddr, outcome: Outcome, now: Time);
     fn linked(&mut self, node: NodeId);
     fn unlinked(&mut self, node: NodeId, now: Time);
@@ -39,7 +43,11 @@ impl Rules for Dialer {
         dialer.set_members(peers, |_| false, Time(0));
         dialer
     }
-    fn take_due(&mut self, now: Time, is_coming: impl Fn(NodeId) -> bool) -> Vec<(NodeId, SocketAddr)> {
+    fn take_due(
+        &mut self,
+        now: Time,
+        is_coming: impl Fn(NodeId) -> bool,
+    ) -> Vec<(NodeId, SocketAddr)> {
         self.take_due(now, is_coming)
     }
     fn ended(&mut self, node: NodeId, address: SocketAddr, outcome: Outcome, now: Time) {
@@ -62,10 +70,18 @@ impl Rules for NaiveDialer {
     const NOTICES_CLOSED: bool = false;
     fn new(me: NodeId, peers: BTreeMap<NodeId, Vec<SocketAddr>>) -> Self {
         let start = |node: NodeId| Time(((me.0 * 31 + node.0 * 17) % 430) as u64);
-        Self(peers.into_iter().map(|(node, addresses)| (node, (addresses[0], start(node), false))).collect())
+        Self(
+            peers
+                .into_iter()
+                .map(|(node, addresses)| (node, (addresses[0], start(node), false)))
+                .collect(),
+        )
     }
     fn take_due(&mut self, now: Time, _: impl Fn(NodeId) -> bool) -> Vec<(NodeId, SocketAddr)> {
-        let due = self.0.iter_mut().filter(|(_, (_, due, is_linked))| !is_linked && *due <= now);
+        let due = self
+            .0
+            .iter_mut()
+            .filter(|(_, (_, due, is_linked))| !is_linked && *due <= now);
         due.map(|(node, (address, due, _))| {
             *due = now + Duration::from_millis(430);
             (*node, *address)
@@ -119,8 +135,9 @@ struct Cluster<R> {
 
 impl<R: Rules> Cluster<R> {
     fn new() -> Self {
-        let everybody: BTreeMap<NodeId, Vec<SocketAddr>> =
-            (1..=NODES).map(|node| (NodeId(node), vec![address(node as u16)])).collect();
+        let everybody: BTreeMap<NodeId, Vec<SocketAddr>> = (1..=NODES)
+            .map(|node| (NodeId(node), vec![address(node as u16)]))
+            .collect();
         let machine = |me: NodeId| {
             let mut peers = everybody.clone();
             peers.remove(&me);
@@ -135,7 +152,11 @@ impl<R: Rules> Cluster<R> {
             }
         };
         let machines = everybody.keys().map(|&me| (me, machine(me))).collect();
-        Self { now: Time(0), machines, attempts: Vec::new() }
+        Self {
+            now: Time(0),
+            machines,
+            attempts: Vec::new(),
+        }
     }
 
     /// Runs for at most `time`, in which all nodes share a fraction of one CPU. If asked to wait for all links, returns
@@ -165,7 +186,9 @@ impl<R: Rules> Cluster<R> {
         let mut left = time.saturating_sub(machine.debt);
         machine.debt = machine.debt.saturating_sub(time);
         while !left.is_zero() {
-            let Some(work) = self.machines.get_mut(&node).unwrap().work.pop_front() else { return };
+            let Some(work) = self.machines.get_mut(&node).unwrap().work.pop_front() else {
+                return;
+            };
             let cost = self.perform(node, &work);
             self.machines.get_mut(&node).unwrap().debt += cost.saturating_sub(left);
             left = left.saturating_sub(cost);
@@ -178,17 +201,39 @@ impl<R: Rules> Cluster<R> {
                 self.beat(node);
                 IDLE
             }
-            Work::Accept(id) | Work::Answer(id) if self.attempts[id].is_over && R::NOTICES_CLOSED => DROP,
+            Work::Accept(id) | Work::Answer(id)
+                if self.attempts[id].is_over && R::NOTICES_CLOSED =>
+            {
+                DROP
+            }
             Work::Accept(id) => {
                 let from = self.attempts[id].from;
-                self.machines.get_mut(&node).unwrap().coming.insert(from, id);
-                self.machines.get_mut(&from).unwrap().work.push_back(Work::Answer(id));
+                self.machines
+                    .get_mut(&node)
+                    .unwrap()
+                    .coming
+                    .insert(from, id);
+                self.machines
+                    .get_mut(&from)
+                    .unwrap()
+                    .work
+                    .push_back(Work::Answer(id));
                 HANDSHAKE
             }
             Work::Answer(id) => {
-                let Attempt { to, address, is_over, .. } = self.attempts[id];
+                let Attempt {
+                    to,
+                    address,
+                    is_over,
+                    ..
+                } = self.attempts[id];
                 if !std::mem::replace(&mut self.attempts[id].is_over, true) && !is_over {
-                    self.machines.get_mut(&node).unwrap().rules.ended(to, address, Outcome::Admitted, self.now);
+                    self.machines.get_mut(&node).unwrap().rules.ended(
+                        to,
+                        address,
+                        Outcome::Admitted,
+                        self.now,
+                    );
                     self.link(node, to);
                 }
                 HANDSHAKE
@@ -206,16 +251,28 @@ impl<R: Rules> Cluster<R> {
         for id in given_up {
             let attempt = &mut self.attempts[id];
             attempt.is_over = true;
-            machine.rules.ended(attempt.to, attempt.address, Outcome::Failed, now);
+            machine
+                .rules
+                .ended(attempt.to, attempt.address, Outcome::Failed, now);
         }
         let attempts = &self.attempts;
         machine.coming.retain(|_, id| !attempts[*id].is_over);
         let coming: BTreeSet<NodeId> = machine.coming.keys().copied().collect();
         for (to, address) in machine.rules.take_due(now, |node| coming.contains(&node)) {
-            self.attempts.push(Attempt { from: node, to, address, begun: now, is_over: false });
+            self.attempts.push(Attempt {
+                from: node,
+                to,
+                address,
+                begun: now,
+                is_over: false,
+            });
             let id = self.attempts.len() - 1;
             self.machines.get_mut(&node).unwrap().open.insert(id);
-            self.machines.get_mut(&to).unwrap().work.push_back(Work::Accept(id));
+            self.machines
+                .get_mut(&to)
+                .unwrap()
+                .work
+                .push_back(Work::Accept(id));
         }
     }
 

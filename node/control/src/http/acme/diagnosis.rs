@@ -11,27 +11,47 @@ const DETAIL_CHARS_MAX: usize = 400;
 
 pub(super) fn of_self_check(host: &str, cause: &Unreachable, store: &Store) -> String {
     let Unreachable::Address(address, error) = cause else {
-        return format!("{host} does not resolve; add an A or AAAA record with the address of a node");
+        return format!(
+            "{host} does not resolve; add an A or AAAA record with the address of a node"
+        );
     };
     let record = if address.is_ipv4() { "A" } else { "AAAA" };
     let node = store.listed().find(|node| {
         let status = store.node_status(*node);
-        status.is_some_and(|it| [it.address.map(|address| address.ip()), it.publish_address].contains(&Some(*address)))
+        status.is_some_and(|it| {
+            [it.address.map(|address| address.ip()), it.publish_address].contains(&Some(*address))
+        })
     });
-    let finding = match node.map(|node| (store.hostname_or_id(node), front_doors(store).contains(&node))) {
-        None => format!("which is no node of this cluster; correct its {record} record, or forward port 80 to a node"),
+    let finding = match node.map(|node| {
+        (
+            store.hostname_or_id(node),
+            front_doors(store).contains(&node),
+        )
+    }) {
+        None => format!(
+            "which is no node of this cluster; correct its {record} record, or forward port 80 to a node"
+        ),
         Some((node, false)) => format!(
             "but node {node} is no front door; correct the {record} record, or label the node {FRONT_DOOR_LABEL}=true"
         ),
-        Some((node, true)) => format!("but port 80 of node {node} fails: {error}; open it in the firewall"),
+        Some((node, true)) => {
+            format!("but port 80 of node {node} fails: {error}; open it in the firewall")
+        }
     };
     format!("{host} resolves to {address}, {finding}")
 }
 
 pub(super) fn of_failure(failure: &Failure) -> String {
-    let detail: String = failure.detail.chars().filter(|it| !it.is_control()).take(DETAIL_CHARS_MAX).collect();
+    let detail: String = failure
+        .detail
+        .chars()
+        .filter(|it| !it.is_control())
+        .take(DETAIL_CHARS_MAX)
+        .collect();
     let Some(problem) = &failure.problem else {
-        return format!("failed to reach the CA: {detail}; check the managers' network and 'shoal route config'");
+        return format!(
+            "failed to reach the CA: {detail}; check the managers' network and 'shoal route config'"
+        );
     };
     let remedy = match problem.as_str() {
         "caa" => "allow this CA in the domain's CAA record",
@@ -42,7 +62,9 @@ pub(super) fn of_failure(failure: &Failure) -> String {
         }
         "incorrectResponse" | "unauthorized" => "check the name's A and AAAA records",
         "rejectedIdentifier" => "use tls=internal or tls=secret:NAME for this name",
-        "externalAccountRequired" => "set --acme-eab-id and --acme-eab-secret with 'shoal route config'",
+        "externalAccountRequired" => {
+            "set --acme-eab-id and --acme-eab-secret with 'shoal route config'"
+        }
         "invalidContact" | "unsupportedContact" => "correct --acme-email with 'shoal route config'",
         "rateLimited" => "wait, or use another CA",
         _ => "check 'shoal route config'",

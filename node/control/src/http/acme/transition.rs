@@ -56,7 +56,10 @@ impl Transition<'_> {
             Ok(reply) => reply,
             Err(failure) => return self.fail(operation, &failure),
         };
-        if matches!(reply, Reply::Registered(_) | Reply::Ordered(_) | Reply::Issued(_) | Reply::Revoked) {
+        if matches!(
+            reply,
+            Reply::Registered(_) | Reply::Ordered(_) | Reply::Issued(_) | Reply::Revoked
+        ) {
             self.account.backoff = Backoff::default();
         }
         match reply {
@@ -66,17 +69,34 @@ impl Transition<'_> {
             Reply::Ordered(order) => self.site.order = Some(order),
             Reply::Pending if self.order_age() >= VALIDATION_TIMEOUT => self.site.order = None,
             Reply::Pending => {
-                return self.site.order.clone().map(Operation::Validate).map_or(Next::Continue, Next::Call);
+                return self
+                    .site
+                    .order
+                    .clone()
+                    .map(Operation::Validate)
+                    .map_or(Next::Continue, Next::Call);
             }
             Reply::Ready => return self.finalize(),
             Reply::Processing(_) if self.order_age() >= DAY => {
-                self.refuse_site("the CA did not finish the order in a day; wait, or use another CA".to_owned());
+                self.refuse_site(
+                    "the CA did not finish the order in a day; wait, or use another CA".to_owned(),
+                );
             }
-            Reply::Processing(retry_after) => return Next::Poll(retry_after.unwrap_or_default().min(DAY)),
+            Reply::Processing(retry_after) => {
+                return Next::Poll(retry_after.unwrap_or_default().min(DAY));
+            }
             Reply::Issued(certificate) => self.site.install(certificate),
-            Reply::RenewalWindow { start, end, retry_after } => {
+            Reply::RenewalWindow {
+                start,
+                end,
+                retry_after,
+            } => {
                 self.schedule_renewal(start, end);
-                return Next::AskAgain(retry_after.unwrap_or(RENEWAL_INFO_INTERVAL).clamp(MINUTE, DAY));
+                return Next::AskAgain(
+                    retry_after
+                        .unwrap_or(RENEWAL_INFO_INTERVAL)
+                        .clamp(MINUTE, DAY),
+                );
             }
             Reply::Revoked => self.site.revoke = None,
         }
@@ -98,7 +118,10 @@ impl Transition<'_> {
                 *text = diagnosis::of_self_check(&site.host, &cause, self.store);
             }
         }
-        let held_until = site.unreachable.as_ref().map_or(self.now, |(since, _)| *since + SELF_CHECK_PATIENCE);
+        let held_until = site
+            .unreachable
+            .as_ref()
+            .map_or(self.now, |(since, _)| *since + SELF_CHECK_PATIENCE);
         let (allowed_at, _) = Usage::new(self.store, &self.account.directory).next_order(site);
         if self.now < allowed_at.max(held_until).max(site.backoff.until) {
             return Next::Poll(Duration::ZERO);
@@ -106,11 +129,18 @@ impl Transition<'_> {
         // A CA lets only one order replace a certificate, so later attempts do not name it.
         let is_first = site.ordered.last() <= site.issued.last() && site.backoff.failures == 0;
         limits::record(&mut site.ordered, self.now);
-        Next::Call(Operation::NewOrder(site.certificate.as_ref().filter(|_| is_first).map(|it| it.chain.clone())))
+        Next::Call(Operation::NewOrder(
+            site.certificate
+                .as_ref()
+                .filter(|_| is_first)
+                .map(|it| it.chain.clone()),
+        ))
     }
 
     fn finalize(&mut self) -> Next {
-        let Some(order) = &mut self.site.order else { return Next::Continue };
+        let Some(order) = &mut self.site.order else {
+            return Next::Continue;
+        };
         // An order that is still ready was not finalized at the time that was stored for it.
         if std::mem::replace(&mut order.is_counted, true) {
             self.site.issued.pop();
@@ -121,14 +151,18 @@ impl Transition<'_> {
 
     /// Chooses a time in the CA's window. The certificate's ID stands in for chance, so all holders choose the same.
     fn schedule_renewal(&mut self, start: WallTime, end: WallTime) {
-        let Some(certificate) = self.site.certificate.as_ref().filter(|_| start < end) else { return };
+        let Some(certificate) = self.site.certificate.as_ref().filter(|_| start < end) else {
+            return;
+        };
         let chosen = WallTime(start.0 + certificate.id as u64 % (end.0 - start.0));
         self.site.renew_at = chosen.min(certificate.not_before + certificate.lifetime() / 8 * 7);
     }
 
     fn fail(&mut self, operation: &Operation, failure: &Failure) -> Next {
         let error = diagnosis::of_failure(failure);
-        let retry_after = failure.retry_after.map(|pause| pause.min(WEEK) + CLOCK_ERROR);
+        let retry_after = failure
+            .retry_after
+            .map(|pause| pause.min(WEEK) + CLOCK_ERROR);
         let asked = retry_after.unwrap_or_default();
         match (operation, failure.problem.as_deref()) {
             (Operation::ReadClock, _) => {
@@ -143,7 +177,9 @@ impl Transition<'_> {
                     self.site.order = None;
                 }
                 self.account.backoff.retry_after = self.now + asked;
-                return Next::Reconnect(back_off(&mut self.account.backoff, AFTER_OUTAGE, error, self.now).max(asked));
+                return Next::Reconnect(
+                    back_off(&mut self.account.backoff, AFTER_OUTAGE, error, self.now).max(asked),
+                );
             }
             (Operation::Register, Some(_)) => {
                 self.account.registered.pop();
@@ -166,10 +202,12 @@ impl Transition<'_> {
             (Operation::Revoke(_), Some("alreadyRevoked")) => self.site.revoke = None,
             (Operation::Revoke(_), Some(_)) => {
                 self.site.revoke = None;
-                self.site.backoff.error = format!("failed to revoke the former certificate: {error}");
+                self.site.backoff.error =
+                    format!("failed to revoke the former certificate: {error}");
             }
             // A former holder may have moved the order on meanwhile. The next poll tells.
-            (Operation::Validate(_), Some("malformed")) | (Operation::Finalize(_), Some("orderNotReady")) => {
+            (Operation::Validate(_), Some("malformed"))
+            | (Operation::Finalize(_), Some("orderNotReady")) => {
                 return Next::Poll(Duration::ZERO);
             }
             (Operation::Finalize(_), Some(_)) => {
@@ -177,7 +215,13 @@ impl Transition<'_> {
                 self.site.backoff.retry_after = self.now + asked;
                 self.refuse_site(error);
             }
-            (Operation::SelfCheck | Operation::NewOrder(_) | Operation::Poll(_) | Operation::Validate(_), Some(_)) => {
+            (
+                Operation::SelfCheck
+                | Operation::NewOrder(_)
+                | Operation::Poll(_)
+                | Operation::Validate(_),
+                Some(_),
+            ) => {
                 self.site.backoff.retry_after = self.now + asked;
                 self.refuse_site(error);
             }
@@ -191,12 +235,18 @@ impl Transition<'_> {
     }
 
     fn order_age(&self) -> Duration {
-        self.now.since(self.site.ordered.last().copied().unwrap_or_default())
+        self.now
+            .since(self.site.ordered.last().copied().unwrap_or_default())
     }
 }
 
 /// Counts a failure, and returns the pause after it.
-fn back_off(backoff: &mut Backoff, (min, max): (Duration, Duration), error: String, now: WallTime) -> Duration {
+fn back_off(
+    backoff: &mut Backoff,
+    (min, max): (Duration, Duration),
+    error: String,
+    now: WallTime,
+) -> Duration {
     let pause = backoff::exponential(min, max, backoff.failures);
     backoff.failures = backoff.failures.saturating_add(1);
     backoff.until = now + pause;

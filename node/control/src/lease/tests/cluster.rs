@@ -32,8 +32,26 @@ pub(super) struct Counts {
 
 impl Counts {
     fn numbers(&mut self) -> [&mut usize; 8] {
-        let Self { acquired, lost, crashes, stalls, cuts, dropped, voter_changes, failed_writes } = self;
-        [acquired, lost, crashes, stalls, cuts, dropped, voter_changes, failed_writes]
+        let Self {
+            acquired,
+            lost,
+            crashes,
+            stalls,
+            cuts,
+            dropped,
+            voter_changes,
+            failed_writes,
+        } = self;
+        [
+            acquired,
+            lost,
+            crashes,
+            stalls,
+            cuts,
+            dropped,
+            voter_changes,
+            failed_writes,
+        ]
     }
 
     pub fn add(&mut self, other: &Counts) {
@@ -99,7 +117,11 @@ impl Cluster {
             nodes.push(Node {
                 id,
                 leases: None,
-                disk: if number == 0 { Leases::bootstrap(id) } else { Durable::default() },
+                disk: if number == 0 {
+                    Leases::bootstrap(id)
+                } else {
+                    Durable::default()
+                },
                 writing: None,
                 catching_up: None,
                 origin: random.random_range(0..1_000_000),
@@ -136,14 +158,23 @@ impl Cluster {
         let real = self.real;
         let faults = self.faults;
         let node = &mut self.nodes[index];
-        let leases = Leases::with_faults(node.id, node.disk.clone(), restarted, faults, node.now(real));
+        let leases = Leases::with_faults(
+            node.id,
+            node.disk.clone(),
+            restarted,
+            faults,
+            node.now(real),
+        );
         node.leases = Some(leases);
         (node.writing, node.catching_up) = (None, None);
         node.backlog.clear();
     }
 
     pub fn index(&self, id: NodeId) -> usize {
-        self.nodes.iter().position(|node| node.id == id).expect("nodes are never removed from the simulation")
+        self.nodes
+            .iter()
+            .position(|node| node.id == id)
+            .expect("nodes are never removed from the simulation")
     }
 
     pub fn crash(&mut self, index: usize, for_ms: u64) {
@@ -179,9 +210,15 @@ impl Cluster {
         let real = self.real;
         let node = &mut self.nodes[index];
         let now = node.now(real);
-        let Some(leases) = node.leases.as_mut() else { return Ok(()) };
+        let Some(leases) = node.leases.as_mut() else {
+            return Ok(());
+        };
         leases.handle_event(event, now);
-        while let Some(action) = self.nodes[index].leases.as_mut().and_then(Leases::poll_action) {
+        while let Some(action) = self.nodes[index]
+            .leases
+            .as_mut()
+            .and_then(Leases::poll_action)
+        {
             self.perform(index, action)?;
         }
         Ok(())
@@ -212,8 +249,15 @@ impl Cluster {
                     return Err(format!("two sets were decided: {decided:?} and {set:?}"));
                 }
             }
-            Action::CatchUp { version, from, need } => {
-                let up = from.iter().filter(|id| self.nodes[self.index(**id)].leases.is_some()).count();
+            Action::CatchUp {
+                version,
+                from,
+                need,
+            } => {
+                let up = from
+                    .iter()
+                    .filter(|id| self.nodes[self.index(**id)].leases.is_some())
+                    .count();
                 if up >= need {
                     let done_at = real + self.random.random_range(5..200);
                     self.nodes[index].catching_up = Some((done_at, version));
@@ -231,21 +275,29 @@ impl Cluster {
             return;
         }
         let is_slow = self.loss_percent > 0 && self.random.random_range(0..20) == 0;
-        let delay = self.random.random_range(if is_slow { 100..4000 } else { 1..20 });
+        let delay = self
+            .random
+            .random_range(if is_slow { 100..4000 } else { 1..20 });
         // A message that is slow on its link may have a quick copy on the link's bypass.
         if is_slow && self.sent.is_multiple_of(2) {
             self.sent += 1;
-            self.flying.insert((self.real + 1, self.sent), (from, to, message.clone()));
+            self.flying
+                .insert((self.real + 1, self.sent), (from, to, message.clone()));
         }
         self.sent += 1;
-        self.flying.insert((self.real + delay, self.sent), (from, to, message));
+        self.flying
+            .insert((self.real + delay, self.sent), (from, to, message));
     }
 
     /// Lets every node do what is due, then checks all of them.
     pub fn step(&mut self) -> Result<(), Violation> {
         self.real += STEP_MS;
         let real = self.real;
-        while let Some(entry) = self.flying.first_entry().filter(|entry| entry.key().0 <= real) {
+        while let Some(entry) = self
+            .flying
+            .first_entry()
+            .filter(|entry| entry.key().0 <= real)
+        {
             let (from, to, message) = entry.remove();
             let index = self.index(to);
             self.nodes[index].backlog.push((from, message));
@@ -276,7 +328,10 @@ impl Cluster {
         for (from, message) in std::mem::take(&mut self.nodes[index].backlog) {
             self.handle(index, Event::Message { from, message })?;
         }
-        if let Some((_, token, durable)) = self.nodes[index].writing.take_if(|(done_at, ..)| *done_at <= real) {
+        if let Some((_, token, durable)) = self.nodes[index]
+            .writing
+            .take_if(|(done_at, ..)| *done_at <= real)
+        {
             if self.loss_percent > 0 && self.random.random_range(0..50) == 0 {
                 self.counts.failed_writes += 1;
                 self.handle(index, Event::PersistFailed(token))?;
@@ -285,7 +340,10 @@ impl Cluster {
                 self.handle(index, Event::Persisted(token))?;
             }
         }
-        if let Some((_, version)) = self.nodes[index].catching_up.take_if(|(done_at, _)| *done_at <= real) {
+        if let Some((_, version)) = self.nodes[index]
+            .catching_up
+            .take_if(|(done_at, _)| *done_at <= real)
+        {
             self.handle(index, Event::CaughtUp { version })?;
         }
         let node = &self.nodes[index];
@@ -299,20 +357,39 @@ impl Cluster {
     /// Tells a node what its other parts would tell it: the live nodes, the holders and the voters.
     fn feed(&mut self, index: usize) -> Result<(), Violation> {
         let id = self.nodes[index].id;
-        let is_seen = |node: &&Node| node.leases.is_some() && self.cut.contains(&node.id) == self.cut.contains(&id);
-        let mut alive: BTreeSet<NodeId> = self.nodes.iter().filter(is_seen).map(|node| node.id).collect();
+        let is_seen = |node: &&Node| {
+            node.leases.is_some() && self.cut.contains(&node.id) == self.cut.contains(&id)
+        };
+        let mut alive: BTreeSet<NodeId> = self
+            .nodes
+            .iter()
+            .filter(is_seen)
+            .map(|node| node.id)
+            .collect();
         alive.retain(|node| self.listed.contains(node));
-        let others: Vec<VoterSet> =
-            self.nodes.iter().filter(is_seen).filter_map(|node| Some(node.leases.as_ref()?.voters().clone())).collect();
+        let others: Vec<VoterSet> = self
+            .nodes
+            .iter()
+            .filter(is_seen)
+            .filter_map(|node| Some(node.leases.as_ref()?.voters().clone()))
+            .collect();
         let eligible: Vec<NodeId> = alive.iter().copied().collect();
-        self.handle(index, Event::Candidates { eligible, settled: self.settled.clone() })?;
+        self.handle(
+            index,
+            Event::Candidates {
+                eligible,
+                settled: self.settled.clone(),
+            },
+        )?;
         if self.random.random_range(0..10) == 0
             && let Some(newest) = others.into_iter().max_by_key(|set| set.version)
         {
             self.handle(index, Event::VotersSeen(newest))?;
         }
         let node = &self.nodes[index];
-        let Some(leases) = node.leases.as_ref() else { return Ok(()) };
+        let Some(leases) = node.leases.as_ref() else {
+            return Ok(());
+        };
         if leases.held(LeaseId::CATALOG, node.now(self.real)).is_some() {
             let desired = desired_voters(leases.voters(), &alive, &self.listed, &BTreeSet::new());
             self.handle(index, Event::ProposeVoters(desired))?;
@@ -321,7 +398,11 @@ impl Cluster {
     }
 
     /// Runs until `done` returns true, but at most for `for_ms`.
-    pub fn run_until(&mut self, for_ms: u64, mut done: impl FnMut(&Self) -> bool) -> Result<bool, Violation> {
+    pub fn run_until(
+        &mut self,
+        for_ms: u64,
+        mut done: impl FnMut(&Self) -> bool,
+    ) -> Result<bool, Violation> {
         let end = self.real + for_ms;
         while self.real < end {
             self.step()?;
@@ -337,14 +418,23 @@ impl Cluster {
     }
 
     pub fn holders(&self, lease: LeaseId) -> Vec<(NodeId, u64)> {
-        let held = |node: &Node| Some((node.id, node.leases.as_ref()?.held(lease, node.now(self.real))?));
+        let held = |node: &Node| {
+            Some((
+                node.id,
+                node.leases.as_ref()?.held(lease, node.now(self.real))?,
+            ))
+        };
         self.nodes.iter().filter_map(held).collect()
     }
 
     /// Returns whether every lease is held, and every node knows the newest voters, all of which are ready.
     pub fn is_converged(&self) -> bool {
-        let newest =
-            self.nodes.iter().filter_map(|node| node.leases.as_ref()).map(|leases| leases.voters().version).max();
+        let newest = self
+            .nodes
+            .iter()
+            .filter_map(|node| node.leases.as_ref())
+            .map(|leases| leases.voters().version)
+            .max();
         let is_settled = |node: &Node| {
             node.leases.as_ref().is_some_and(|leases| {
                 Some(leases.voters().version) == newest
@@ -352,27 +442,37 @@ impl Cluster {
                     && (leases.is_ready() || !leases.voters().contains(node.id))
             })
         };
-        self.nodes.iter().all(is_settled) && LeaseId::all().all(|lease| self.holders(lease).len() == 1)
+        self.nodes.iter().all(is_settled)
+            && LeaseId::all().all(|lease| self.holders(lease).len() == 1)
     }
 
     fn check_holders(&self) -> Result<(), Violation> {
         for lease in LeaseId::all() {
             let holders = self.holders(lease);
             if holders.len() > 1 {
-                return Err(format!("two holders of {lease} at {} ms: {holders:?}", self.real));
+                return Err(format!(
+                    "two holders of {lease} at {} ms: {holders:?}",
+                    self.real
+                ));
             }
         }
         Ok(())
     }
 
-    fn check_acquired(&mut self, index: usize, lease: LeaseId, epoch: u64) -> Result<(), Violation> {
+    fn check_acquired(
+        &mut self,
+        index: usize,
+        lease: LeaseId,
+        epoch: u64,
+    ) -> Result<(), Violation> {
         let node = &self.nodes[index];
         let incarnation = node.disk.incarnation;
         let last = self.highest.insert(lease, (epoch, node.id, incarnation));
         match last {
-            Some((before, ..)) if before >= epoch => {
-                Err(format!("epoch of {lease} went from {before} to {epoch} at {} ms", self.real))
-            }
+            Some((before, ..)) if before >= epoch => Err(format!(
+                "epoch of {lease} went from {before} to {epoch} at {} ms",
+                self.real
+            )),
             _ => Ok(()),
         }
     }
@@ -380,7 +480,11 @@ impl Cluster {
     /// Checks that no majority accepts a write under an ended epoch, whichever voter set its sender names.
     fn check_fence(&self) -> Result<(), Violation> {
         for (&lease, &(epoch, holder, _)) in &self.highest {
-            for set in self.decided.values().chain([&VoterSet::first(self.nodes[0].id)]) {
+            for set in self
+                .decided
+                .values()
+                .chain([&VoterSet::first(self.nodes[0].id)])
+            {
                 let accepts = |id: &&NodeId| {
                     let leases = self.nodes[self.index(**id)].leases.as_ref();
                     leases.is_some_and(|leases| leases.may_append(set.version, lease, epoch - 1))
@@ -420,7 +524,9 @@ pub(super) fn chaos(seed: u64, faults: Faults) -> Result<Counts, Violation> {
             6 => {
                 // A holder that cannot renew, while all nodes that know of its grant restart.
                 cluster.cut(victim);
-                (0..size).filter(|&index| index != victim).for_each(|index| cluster.crash(index, 10));
+                (0..size)
+                    .filter(|&index| index != victim)
+                    .for_each(|index| cluster.crash(index, 10));
             }
             7 => cluster.cut.clear(),
             _ => {
@@ -443,23 +549,33 @@ pub(super) fn chaos(seed: u64, faults: Faults) -> Result<Counts, Violation> {
 impl Cluster {
     /// Returns whether every shard lease is held by the node that should hold it.
     pub fn is_balanced(&self) -> bool {
-        LeaseId::all().filter(|&lease| lease != LeaseId::CATALOG).all(|lease| {
-            let wanted = preferred_holder(lease, self.nodes.iter().map(|node| node.id));
-            self.holders(lease).first().map(|(holder, _)| *holder) == wanted
-        })
+        LeaseId::all()
+            .filter(|&lease| lease != LeaseId::CATALOG)
+            .all(|lease| {
+                let wanted = preferred_holder(lease, self.nodes.iter().map(|node| node.id));
+                self.holders(lease).first().map(|(holder, _)| *holder) == wanted
+            })
     }
 
     /// Returns the node that holds the most leases.
     pub fn busiest(&self) -> usize {
-        let count = |node: &Node| LeaseId::all().filter(|&lease| self.holders(lease)[0].0 == node.id).count();
-        (0..self.nodes.len()).max_by_key(|&index| count(&self.nodes[index])).expect("a cluster has nodes")
+        let count = |node: &Node| {
+            LeaseId::all()
+                .filter(|&lease| self.holders(lease)[0].0 == node.id)
+                .count()
+        };
+        (0..self.nodes.len())
+            .max_by_key(|&index| count(&self.nodes[index]))
+            .expect("a cluster has nodes")
     }
 
     pub fn describe(&self) -> String {
         let mut text = String::new();
         for node in &self.nodes {
             let Some(leases) = &node.leases else { continue };
-            let held: Vec<_> = LeaseId::all().filter_map(|lease| leases.held(lease, node.now(self.real))).collect();
+            let held: Vec<_> = LeaseId::all()
+                .filter_map(|lease| leases.held(lease, node.now(self.real)))
+                .collect();
             text += &format!(
                 "\n{} voters {:?} ready {} held {held:?} quorum {} change {:?}",
                 node.id.short(),
@@ -472,10 +588,22 @@ impl Cluster {
         text
     }
 
-    pub fn expect_within(&mut self, limit: Duration, what: &str, done: impl FnMut(&Self) -> bool) -> Duration {
+    pub fn expect_within(
+        &mut self,
+        limit: Duration,
+        what: &str,
+        done: impl FnMut(&Self) -> bool,
+    ) -> Duration {
         let began = self.real;
-        let is_done = self.run_until(u64::try_from(limit.as_millis()).unwrap(), done).unwrap();
-        assert!(is_done, "{what} did not happen within {limit:?}, seed {}{}", self.seed, self.describe());
+        let is_done = self
+            .run_until(u64::try_from(limit.as_millis()).unwrap(), done)
+            .unwrap();
+        assert!(
+            is_done,
+            "{what} did not happen within {limit:?}, seed {}{}",
+            self.seed,
+            self.describe()
+        );
         Duration::from_millis(self.real - began)
     }
 }

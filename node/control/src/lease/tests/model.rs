@@ -104,16 +104,26 @@ enum Step {
 
 impl State {
     fn holder(&self, candidate: usize) -> Holder {
-        Holder { node: NodeId(candidate as u128 + 1), incarnation: self.candidates[candidate].incarnation }
+        Holder {
+            node: NodeId(candidate as u128 + 1),
+            incarnation: self.candidates[candidate].incarnation,
+        }
     }
 
     fn holds(&self, candidate: &Candidate) -> bool {
-        let granted = candidate.granted.iter().map(|(&voter, &at)| (NodeId(voter as u128), at)).collect();
+        let granted = candidate
+            .granted
+            .iter()
+            .map(|(&voter, &at)| (NodeId(voter as u128), at))
+            .collect();
         valid_until(&granted, self.slots.len() / 2 + 1).is_some_and(|until| self.now < until)
     }
 
     fn holders(&self) -> usize {
-        self.candidates.iter().filter(|candidate| self.holds(candidate)).count()
+        self.candidates
+            .iter()
+            .filter(|candidate| self.holds(candidate))
+            .count()
     }
 
     fn note_held(&mut self, candidate: usize) {
@@ -130,7 +140,9 @@ impl State {
     fn normalize_expired_grants(&mut self) {
         let now = self.now;
         for candidate in &mut self.candidates {
-            candidate.granted.retain(|_, &mut at| now < at + HOLD_DURATION);
+            candidate
+                .granted
+                .retain(|_, &mut at| now < at + HOLD_DURATION);
         }
     }
 
@@ -166,8 +178,13 @@ impl State {
 impl OneLease {
     fn deliveries(&self, state: &State) -> impl Iterator<Item = Delivery> + use<> {
         let delayed = (state.messages.len() < self.delayed_max).then_some(Delivery::Delayed);
-        let at_once = (self.delayed_max == 0).then_some([true, false]).into_iter().flatten();
-        delayed.into_iter().chain(at_once.map(|is_answered| Delivery::Arrives { is_answered }))
+        let at_once = (self.delayed_max == 0)
+            .then_some([true, false])
+            .into_iter()
+            .flatten();
+        delayed
+            .into_iter()
+            .chain(at_once.map(|is_answered| Delivery::Arrives { is_answered }))
     }
 }
 
@@ -192,16 +209,27 @@ impl Model for OneLease {
             steps.push(Step::Wait);
         }
         for candidate in 0..CANDIDATES {
-            let may_ask = state.candidates[candidate].epoch.is_some() || state.candidates[candidate].tried < EPOCH_MAX;
-            for (voter, delivery) in
-                (0..self.voters).flat_map(|voter| self.deliveries(state).map(move |delivery| (voter, delivery)))
-            {
+            let may_ask = state.candidates[candidate].epoch.is_some()
+                || state.candidates[candidate].tried < EPOCH_MAX;
+            for (voter, delivery) in (0..self.voters).flat_map(|voter| {
+                self.deliveries(state)
+                    .map(move |delivery| (voter, delivery))
+            }) {
                 if may_ask {
-                    steps.push(Step::Ask { candidate, voter, delivery });
+                    steps.push(Step::Ask {
+                        candidate,
+                        voter,
+                        delivery,
+                    });
                 }
-                if state.candidates[candidate].epoch.is_some() && delivery != (Delivery::Arrives { is_answered: false })
+                if state.candidates[candidate].epoch.is_some()
+                    && delivery != (Delivery::Arrives { is_answered: false })
                 {
-                    steps.push(Step::GiveUp { candidate, voter, delivery });
+                    steps.push(Step::GiveUp {
+                        candidate,
+                        voter,
+                        delivery,
+                    });
                 }
             }
             if state.restarts < self.restarts_max {
@@ -209,9 +237,15 @@ impl Model for OneLease {
             }
         }
         for message in &state.messages {
-            steps.push(Step::Deliver { message: message.clone(), is_answered: true });
+            steps.push(Step::Deliver {
+                message: message.clone(),
+                is_answered: true,
+            });
             if matches!(message.content, Content::Ask { .. }) {
-                steps.push(Step::Deliver { message: message.clone(), is_answered: false });
+                steps.push(Step::Deliver {
+                    message: message.clone(),
+                    is_answered: false,
+                });
             }
         }
         if state.restarts < self.restarts_max {
@@ -223,10 +257,19 @@ impl Model for OneLease {
         let mut state = last.clone();
         match step {
             Step::Wait => state.now = Time(state.now.0 + STEP_MS),
-            Step::Ask { candidate, voter, delivery } => {
+            Step::Ask {
+                candidate,
+                voter,
+                delivery,
+            } => {
                 // A candidate has to use an epoch above all that voters told it. The model lets every candidate know
                 // all of them.
-                let known = state.slots.iter().map(GrantState::epoch).max().unwrap_or_default();
+                let known = state
+                    .slots
+                    .iter()
+                    .map(GrantState::epoch)
+                    .max()
+                    .unwrap_or_default();
                 let chosen = &mut state.candidates[candidate];
                 let epoch = *chosen.epoch.get_or_insert(chosen.tried.max(known) + 1);
                 if epoch > EPOCH_MAX {
@@ -235,28 +278,61 @@ impl Model for OneLease {
                 chosen.tried = epoch;
                 let holder = state.holder(candidate);
                 let content = Content::Ask { at: state.now };
-                state.send(Message { candidate, holder, voter, epoch, content }, delivery);
+                state.send(
+                    Message {
+                        candidate,
+                        holder,
+                        voter,
+                        epoch,
+                        content,
+                    },
+                    delivery,
+                );
             }
-            Step::GiveUp { candidate, voter, delivery } => {
+            Step::GiveUp {
+                candidate,
+                voter,
+                delivery,
+            } => {
                 let holder = state.holder(candidate);
                 let chosen = &mut state.candidates[candidate];
                 let epoch = chosen.epoch.take()?;
-                let content = Content::Release { used: chosen.was_held };
+                let content = Content::Release {
+                    used: chosen.was_held,
+                };
                 (chosen.was_held, chosen.granted) = (false, BTreeMap::new());
-                state.send(Message { candidate, holder, voter, epoch, content }, delivery);
+                state.send(
+                    Message {
+                        candidate,
+                        holder,
+                        voter,
+                        epoch,
+                        content,
+                    },
+                    delivery,
+                );
             }
-            Step::Deliver { message, is_answered } => state.deliver(message, is_answered),
+            Step::Deliver {
+                message,
+                is_answered,
+            } => state.deliver(message, is_answered),
             Step::RestartVoter(voter) => {
                 state.restarts += 1;
                 let locked = self.broken != BrokenRule::NoRestartWait;
-                let granted = state.slots[voter].granted().filter(|_| self.broken != BrokenRule::ForgetfulVoter);
-                state.slots[voter] = granted
-                    .map_or_else(GrantState::default, |granted| GrantState::restarted(granted, locked, state.now));
+                let granted = state.slots[voter]
+                    .granted()
+                    .filter(|_| self.broken != BrokenRule::ForgetfulVoter);
+                state.slots[voter] = granted.map_or_else(GrantState::default, |granted| {
+                    GrantState::restarted(granted, locked, state.now)
+                });
             }
             Step::RestartCandidate(candidate) => {
                 state.restarts += 1;
                 let incarnation = state.candidates[candidate].incarnation + 1;
-                state.candidates[candidate] = Candidate { incarnation, ..Candidate::default() };
+                state.candidates[candidate] = Candidate {
+                    incarnation,
+                    ..Candidate::default()
+                };
             }
         }
         state.normalize_expired_grants();
@@ -265,7 +341,9 @@ impl Model for OneLease {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("one holder at most", |_, state: &State| state.holders() <= 1),
+            Property::always("one holder at most", |_, state: &State| {
+                state.holders() <= 1
+            }),
             Property::always("epochs only grow", |_, state: &State| !state.went_back),
             Property::sometimes("it changes hands", |_, state: &State| {
                 state.highest.is_some_and(|(epoch, _)| epoch >= 2) && state.holders() == 1
@@ -275,16 +353,31 @@ impl Model for OneLease {
 }
 
 /// Delayed messages that overtake each other, in a cluster without other faults.
-const DELAYS: OneLease =
-    OneLease { broken: BrokenRule::Nothing, voters: 3, delayed_max: 1, steps_max: 1, restarts_max: 0 };
+const DELAYS: OneLease = OneLease {
+    broken: BrokenRule::Nothing,
+    voters: 3,
+    delayed_max: 1,
+    steps_max: 1,
+    restarts_max: 0,
+};
 
 /// Restarts of a voter or a candidate at any moment.
-const RESTARTS: OneLease =
-    OneLease { broken: BrokenRule::Nothing, voters: 3, delayed_max: 0, steps_max: 1, restarts_max: 1 };
+const RESTARTS: OneLease = OneLease {
+    broken: BrokenRule::Nothing,
+    voters: 3,
+    delayed_max: 0,
+    steps_max: 1,
+    restarts_max: 1,
+};
 
 /// Delayed messages and restarts, with the fewest voters that have a majority of more than one.
-const BOTH: OneLease =
-    OneLease { broken: BrokenRule::Nothing, voters: 2, delayed_max: 1, steps_max: 2, restarts_max: 1 };
+const BOTH: OneLease = OneLease {
+    broken: BrokenRule::Nothing,
+    voters: 2,
+    delayed_max: 1,
+    steps_max: 2,
+    restarts_max: 1,
+};
 
 #[test]
 fn no_interleaving_gives_a_lease_to_two() {
@@ -307,6 +400,10 @@ fn with_voters_that_forget_two_hold_the_lease() {
 
 fn fails(broken: BrokenRule) -> bool {
     let model = OneLease { broken, ..RESTARTS };
-    let checker = model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
+    let checker = model
+        .checker()
+        .finish_when(HasDiscoveries::AnyFailures)
+        .spawn_bfs()
+        .join();
     checker.discovery("one holder at most").is_some()
 }

@@ -17,17 +17,22 @@ impl Reconciler<'_, '_> {
     /// Returns an error with the reason if the task has to wait.
     pub(super) fn colocated_node(&self, name: SlotName) -> Result<Option<NodeId>, String> {
         let nodes = self.nodes_sharing_volumes(name);
-        if let Some(node) = nodes.keys().find(|id| self.request.refusal(**id, self.cluster).is_none()) {
+        if let Some(node) = nodes
+            .keys()
+            .find(|id| self.request.refusal(**id, self.cluster).is_none())
+        {
             return Ok(Some(*node));
         }
         match (nodes.first_key_value(), &self.input.sharers.unplanned) {
             (Some((id, service)), _) => {
                 let hostname = &self.cluster.nodes[id].hostname;
-                Err(format!("waiting for room on node {hostname}, where it shares a volume with {service}"))
+                Err(format!(
+                    "waiting for room on node {hostname}, where it shares a volume with {service}"
+                ))
             }
-            (None, Some(service)) => {
-                Err(format!("waiting for {service}, with which it shares a volume, to get a node"))
-            }
+            (None, Some(service)) => Err(format!(
+                "waiting for {service}, with which it shares a volume, to get a node"
+            )),
             (None, None) => Ok(None),
         }
     }
@@ -39,13 +44,28 @@ impl Reconciler<'_, '_> {
         if !spec.shares_volumes() || spec.common_mounts().next().is_none() {
             return BTreeMap::new();
         }
-        let replicas = self.slots.iter().filter(|(other, _)| **other != name).flat_map(|(_, slot)| slot.current());
+        let replicas = self
+            .slots
+            .iter()
+            .filter(|(other, _)| **other != name)
+            .flat_map(|(_, slot)| slot.current());
         let replicas = replicas.filter_map(|task| Some((task.node?, spec.name.as_str())));
-        let others = self.input.sharers.nodes.iter().map(|(id, service)| (*id, service.as_str()));
+        let others = self
+            .input
+            .sharers
+            .nodes
+            .iter()
+            .map(|(id, service)| (*id, service.as_str()));
         let counts = |id: &NodeId| {
-            self.cluster.nodes.get(id).is_some_and(|node| !node.failed && self.request.matches_node(*id, node))
+            self.cluster
+                .nodes
+                .get(id)
+                .is_some_and(|node| !node.failed && self.request.matches_node(*id, node))
         };
-        replicas.chain(others).filter(|(id, _)| counts(id)).collect()
+        replicas
+            .chain(others)
+            .filter(|(id, _)| counts(id))
+            .collect()
     }
 
     /// Schedules another plan while a task may wait for another service.

@@ -16,7 +16,10 @@ pub(super) fn ensure_per_node(reconciler: &mut Reconciler<'_, '_>) {
         };
         match reconciler.cluster.nodes.get(&id) {
             None => replicas::discard(reconciler, name),
-            Some(node) if node.is_drained() || (node.ready && !reconciler.request.matches_node(id, node)) => {
+            Some(node)
+                if node.is_drained()
+                    || (node.ready && !reconciler.request.matches_node(id, node)) =>
+            {
                 shut_down_slot(reconciler, name)
             }
             Some(_) => {}
@@ -37,8 +40,11 @@ pub(super) fn ensure_per_node(reconciler: &mut Reconciler<'_, '_>) {
 }
 
 fn shut_down_slot(reconciler: &mut Reconciler<'_, '_>, name: SlotName) {
-    let Some(mut slot) = reconciler.slots.remove(&name) else { return };
-    slot.tasks.retain(|task| task.node.is_some() || !slot::should_run(task));
+    let Some(mut slot) = reconciler.slots.remove(&name) else {
+        return;
+    };
+    slot.tasks
+        .retain(|task| task.node.is_some() || !slot::should_run(task));
     for position in slot::current_positions(&slot, 0) {
         reconciler.shut_down(&mut slot, position, None, "");
     }

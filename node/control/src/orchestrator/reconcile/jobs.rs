@@ -19,18 +19,29 @@ impl Reconciler<'_, '_> {
     pub(super) fn run_replicated_job(&mut self, completions: u64, concurrent: u64) {
         self.observations.track_job_run(self.desired.index);
         let completions = u32::try_from(completions).unwrap_or(u32::MAX);
-        let is_job_slot = |name: &SlotName| matches!(name, SlotName::Replica(number) if *number < completions);
-        for name in names_in_use(&self.slots).into_iter().filter(|name| !is_job_slot(name)) {
+        let is_job_slot =
+            |name: &SlotName| matches!(name, SlotName::Replica(number) if *number < completions);
+        for name in names_in_use(&self.slots)
+            .into_iter()
+            .filter(|name| !is_job_slot(name))
+        {
             replicas::discard(self, name);
         }
         self.stop_obsolete_job_tasks();
         let concurrent = usize::try_from(concurrent).unwrap_or(usize::MAX);
-        let in_progress = self.slots.values().filter(|slot| self.is_in_progress(slot)).count();
+        let in_progress = self
+            .slots
+            .values()
+            .filter(|slot| self.is_in_progress(slot))
+            .count();
         let free = concurrent.saturating_sub(in_progress);
-        let mut next = (0..completions).map(SlotName::Replica).filter(|name| match self.slots.get(name) {
-            Some(slot) => !self.is_in_progress(slot) && !self.is_finished(slot),
-            None => true,
-        });
+        let mut next =
+            (0..completions)
+                .map(SlotName::Replica)
+                .filter(|name| match self.slots.get(name) {
+                    Some(slot) => !self.is_in_progress(slot) && !self.is_finished(slot),
+                    None => true,
+                });
         let chosen: Vec<SlotName> = next.by_ref().take(free.min(SLOTS_CREATED_MAX)).collect();
         if chosen.len() < free && next.next().is_some() {
             self.wake_at(self.input.now.time);
@@ -53,14 +64,16 @@ impl Reconciler<'_, '_> {
                         if should_run(task) || task.last_seen != Some(TaskState::Complete) {
                             reconciler.shut_down(slot, position, Some(TaskState::Complete), "");
                         }
-                    } else if should_run(task) && (done.is_some() || task.index != index || reconciler.desired.is_idle)
+                    } else if should_run(task)
+                        && (done.is_some() || task.index != index || reconciler.desired.is_idle)
                     {
                         let state = reconciler.state(task);
                         reconciler.shut_down(slot, position, state, "");
                     }
                 }
                 // Tasks that never had a node are not kept as history.
-                slot.tasks.retain(|task| should_run(task) || task.node.is_some());
+                slot.tasks
+                    .retain(|task| should_run(task) || task.node.is_some());
             });
         }
     }
@@ -68,14 +81,19 @@ impl Reconciler<'_, '_> {
     /// Returns whether a slot of a job needs no further task: its work is done, or it failed and should not be retried.
     pub(super) fn is_job_finished(&self, slot: &Slot) -> bool {
         let has_failed = slot.tasks.first().is_some_and(|task| {
-            let ended = matches!(task.last_seen, Some(TaskState::Failed | TaskState::Shutdown));
+            let ended = matches!(
+                task.last_seen,
+                Some(TaskState::Failed | TaskState::Shutdown)
+            );
             ended && task.desired == TaskState::Shutdown && self.desired.matches(task)
         });
         has_failed || slot.tasks.iter().any(|task| self.is_done(task))
     }
 
     fn is_done(&self, task: &SlotTask) -> bool {
-        let report = task.node.and_then(|node| (self.input.report)(node, task.id));
+        let report = task
+            .node
+            .and_then(|node| (self.input.report)(node, task.id));
         is_complete(task, report, self.desired.index)
     }
 

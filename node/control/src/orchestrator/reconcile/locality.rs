@@ -33,7 +33,10 @@ struct VolumeLocations {
 /// matches, or more than one.
 pub(super) fn find_node(name: Option<&str>, cluster: &Cluster) -> Option<NodeId> {
     let name = name?;
-    let mut found = cluster.nodes.iter().filter(|(id, node)| node.hostname == name || id.to_string() == name);
+    let mut found = cluster
+        .nodes
+        .iter()
+        .filter(|(id, node)| node.hostname == name || id.to_string() == name);
     match (found.next(), found.next()) {
         (Some((id, _)), None) => Some(*id),
         _ => None,
@@ -47,7 +50,9 @@ impl Reconciler<'_, '_> {
         if self.requested_node.is_none() {
             return false;
         }
-        let report = task.node.and_then(|node| (self.input.report)(node, task.id));
+        let report = task
+            .node
+            .and_then(|node| (self.input.report)(node, task.id));
         let first = match report {
             Some(report) => self.usable_requested_node(&self.locate_volumes(report.slot)),
             None => self.requested_node,
@@ -58,19 +63,30 @@ impl Reconciler<'_, '_> {
     /// Returns the node that the user asked for, unless the slot's volumes are elsewhere: they may have been moved
     /// since.
     fn usable_requested_node(&self, volumes: &VolumeLocations) -> Option<NodeId> {
-        self.requested_node.filter(|first| volumes.by_node.is_empty() || volumes.holders.contains(first))
+        self.requested_node
+            .filter(|first| volumes.by_node.is_empty() || volumes.holders.contains(first))
     }
 
     /// Returns the node on which a slot's next task has to start, or `None` if the scheduler is free to choose. Returns
     /// an error with the reason if the task has to wait for a node.
-    pub(super) fn preferred_node(&self, name: SlotName, slot: &Slot) -> Result<Option<NodeId>, String> {
+    pub(super) fn preferred_node(
+        &self,
+        name: SlotName,
+        slot: &Slot,
+    ) -> Result<Option<NodeId>, String> {
         if let Some(node) = self.pinned_node()? {
             return Ok(Some(node));
         }
         let accepts = |id: &NodeId| self.request.refusal(*id, self.cluster).is_none();
-        let was_placed = slot.tasks.iter().any(|task| task.node.is_some() && self.desired.matches(task));
+        let was_placed = slot
+            .tasks
+            .iter()
+            .any(|task| task.node.is_some() && self.desired.matches(task));
         let volumes = self.locate_volumes(name);
-        if let Some(first) = self.usable_requested_node(&volumes).filter(|first| !was_placed && accepts(first)) {
+        if let Some(first) = self
+            .usable_requested_node(&volumes)
+            .filter(|first| !was_placed && accepts(first))
+        {
             return Ok(Some(first));
         }
         let is_disposable = self.is_data_disposable();
@@ -78,28 +94,50 @@ impl Reconciler<'_, '_> {
             return Err(self.scattered_volumes_message(&volumes.by_node));
         }
         if let Some((to, is_all)) = volumes.moving {
-            let hostname = self.cluster.nodes.get(&to).map_or("", |node| &node.hostname);
+            let hostname = self
+                .cluster
+                .nodes
+                .get(&to)
+                .map_or("", |node| &node.hostname);
             return match (is_all, accepts(&to)) {
                 (true, true) => Ok(Some(to)),
-                (true, false) => Err(format!("waiting for room on node {hostname}, to which its data is being moved")),
-                (false, _) => Err(format!("waiting for a part of its data, which is being moved to node {hostname}")),
+                (true, false) => Err(format!(
+                    "waiting for room on node {hostname}, to which its data is being moved"
+                )),
+                (false, _) => Err(format!(
+                    "waiting for a part of its data, which is being moved to node {hostname}"
+                )),
             };
         }
         let holders = volumes.holders;
         let is_up = |id: &NodeId| self.cluster.nodes.get(id).is_some_and(|node| node.ready);
-        let may_run_there =
-            |id: &NodeId| self.cluster.nodes.get(id).is_some_and(|node| self.request.matches_node(*id, node));
-        let last = slot.tasks.iter().find(|task| self.keeps_data(task)).and_then(|task| task.node);
+        let may_run_there = |id: &NodeId| {
+            self.cluster
+                .nodes
+                .get(id)
+                .is_some_and(|node| self.request.matches_node(*id, node))
+        };
+        let last = slot
+            .tasks
+            .iter()
+            .find(|task| self.keeps_data(task))
+            .and_then(|task| task.node);
         // An update added a volume that only another node has, and that node has its own copies of the other volumes.
         let has_part = |id: &NodeId| volumes.by_node.contains_key(id) && !holders.contains(id);
-        if let Some(last) = last.filter(|id| has_part(id) && !is_disposable && self.writes_volumes()) {
+        if let Some(last) =
+            last.filter(|id| has_part(id) && !is_disposable && self.writes_volumes())
+        {
             self.wait_for(last)?;
             if is_up(&last) {
                 return Err(self.scattered_volumes_message(&volumes.by_node));
             }
         }
         let last = match last.filter(|id| holders.is_empty() || holders.contains(id)) {
-            None => self.choose_copy(name, slot, &holders.iter().copied().filter(may_run_there).collect())?,
+            None => self.choose_copy(
+                name,
+                slot,
+                &holders.iter().copied().filter(may_run_there).collect(),
+            )?,
             known => known,
         };
         if let Some(last) = last {
@@ -131,9 +169,13 @@ impl Reconciler<'_, '_> {
                         "remove the other volumes of its name and move it, or use one of those by 'shoal service move'"
                     }
                 };
-                Err(format!("its data is on node {hostname}, which does not take it now; {remedy}"))
+                Err(format!(
+                    "its data is on node {hostname}, which does not take it now; {remedy}"
+                ))
             }
-            Some(holder) if last.is_none() && !holders.iter().any(is_up) => self.wait_for(holder).map(|()| None),
+            Some(holder) if last.is_none() && !holders.iter().any(is_up) => {
+                self.wait_for(holder).map(|()| None)
+            }
             _ => Ok(None),
         }
     }
@@ -141,19 +183,35 @@ impl Reconciler<'_, '_> {
     /// Chooses among several nodes that have volumes of the same names: the node of the slot's last task, or the one
     /// where other tasks use the volumes. If there is none and the copies are not interchangeable, returns an error
     /// that asks the user to choose.
-    fn choose_copy(&self, name: SlotName, slot: &Slot, holders: &BTreeSet<NodeId>) -> Result<Option<NodeId>, String> {
+    fn choose_copy(
+        &self,
+        name: SlotName,
+        slot: &Slot,
+        holders: &BTreeSet<NodeId>,
+    ) -> Result<Option<NodeId>, String> {
         if holders.len() < 2 {
             return Ok(None);
         }
-        let used: Vec<NodeId> =
-            self.nodes_sharing_volumes(name).into_keys().filter(|id| holders.contains(id)).collect();
+        let used: Vec<NodeId> = self
+            .nodes_sharing_volumes(name)
+            .into_keys()
+            .filter(|id| holders.contains(id))
+            .collect();
         let used = used.first().copied().filter(|_| used.len() == 1);
         if !self.needs_choice() {
             return Ok(used);
         }
-        let last = slot.tasks.iter().find_map(|task| task.node).filter(|id| holders.contains(id));
-        let chosen = last.or(self.requested_node.filter(|id| holders.contains(id))).or(used);
-        chosen.map(Some).ok_or_else(|| self.ambiguous_volumes_message(holders))
+        let last = slot
+            .tasks
+            .iter()
+            .find_map(|task| task.node)
+            .filter(|id| holders.contains(id));
+        let chosen = last
+            .or(self.requested_node.filter(|id| holders.contains(id)))
+            .or(used);
+        chosen
+            .map(Some)
+            .ok_or_else(|| self.ambiguous_volumes_message(holders))
     }
 
     /// Returns true if only the user may choose between two volumes of one name.
@@ -167,19 +225,29 @@ impl Reconciler<'_, '_> {
     }
 
     fn ambiguous_volumes_message(&self, holders: &BTreeSet<NodeId>) -> String {
-        let names: Vec<&str> = holders.iter().map(|id| &*self.cluster.nodes[id].hostname).collect();
-        format!("several nodes have its volumes: {}; choose one with 'shoal service move'", names.join(", "))
+        let names: Vec<&str> = holders
+            .iter()
+            .map(|id| &*self.cluster.nodes[id].hostname)
+            .collect();
+        format!(
+            "several nodes have its volumes: {}; choose one with 'shoal service move'",
+            names.join(", ")
+        )
     }
 
     /// Returns false if tasks only read their named volumes, so that one copy is as good as another.
     fn writes_volumes(&self) -> bool {
         let mounts = &self.desired.spec.task_template.container_spec.mounts;
-        mounts.iter().any(|mount| mount.is_local_volume() && !mount.read_only)
+        mounts
+            .iter()
+            .any(|mount| mount.is_local_volume() && !mount.read_only)
     }
 
     /// Returns an error while a node that has the task's data is away and may return.
     fn wait_for(&self, id: NodeId) -> Result<(), String> {
-        let Some(node) = self.cluster.nodes.get(&id) else { return Ok(()) };
+        let Some(node) = self.cluster.nodes.get(&id) else {
+            return Ok(());
+        };
         if let Some(until) = self.node_wait_deadline(id, true) {
             return Err(format!(
                 "waiting for node {}, which has its data, until {}",
@@ -188,7 +256,10 @@ impl Reconciler<'_, '_> {
             ));
         }
         if !node.ready && !node.failed {
-            return Err(format!("waiting for node {}, which has its data and is restarting", node.hostname));
+            return Err(format!(
+                "waiting for node {}, which has its data and is restarting",
+                node.hostname
+            ));
         }
         Ok(())
     }
@@ -199,17 +270,30 @@ impl Reconciler<'_, '_> {
         if !mounts.iter().any(Mount::is_local_volume) {
             return VolumeLocations::default();
         }
-        let names =
-            |slot: SlotName, id: &NodeId| volume_names(mounts, &self.context(slot, *id, &self.cluster.nodes[id]));
-        let has = |id: &NodeId, volume: &String| self.cluster.nodes[id].volumes.contains_key(volume);
-        let wanted: BTreeMap<NodeId, BTreeSet<String>> =
-            self.cluster.nodes.keys().map(|id| (*id, names(name, id))).collect();
+        let names = |slot: SlotName, id: &NodeId| {
+            volume_names(mounts, &self.context(slot, *id, &self.cluster.nodes[id]))
+        };
+        let has =
+            |id: &NodeId, volume: &String| self.cluster.nodes[id].volumes.contains_key(volume);
+        let wanted: BTreeMap<NodeId, BTreeSet<String>> = self
+            .cluster
+            .nodes
+            .keys()
+            .map(|id| (*id, names(name, id)))
+            .collect();
         // Where replicas have the same names for their volumes, those on a node belong to the replica that runs there.
-        let neighbours =
-            if self.desired.spec.shares_volumes() { BTreeMap::new() } else { self.other_slots_by_node(name) };
+        let neighbours = if self.desired.spec.shares_volumes() {
+            BTreeMap::new()
+        } else {
+            self.other_slots_by_node(name)
+        };
         let mut by_node: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
         for (id, wanted) in &wanted {
-            let mut found: BTreeSet<String> = wanted.iter().filter(|volume| has(id, volume)).cloned().collect();
+            let mut found: BTreeSet<String> = wanted
+                .iter()
+                .filter(|volume| has(id, volume))
+                .cloned()
+                .collect();
             if !found.is_empty() {
                 for other in neighbours.get(id).into_iter().flatten() {
                     let theirs = names(*other, id);
@@ -221,16 +305,28 @@ impl Reconciler<'_, '_> {
             }
         }
         let existing: BTreeSet<&String> = by_node.values().flatten().collect();
-        let has_all = |id: &&NodeId| wanted[*id].iter().all(|volume| has(id, volume) || !existing.contains(volume));
+        let has_all = |id: &&NodeId| {
+            wanted[*id]
+                .iter()
+                .all(|volume| has(id, volume) || !existing.contains(volume))
+        };
         let holders: BTreeSet<NodeId> = by_node.keys().filter(has_all).copied().collect();
         let moving = holders.iter().find_map(|id| {
             let node = &self.cluster.nodes[id];
             // A lost node cannot move a volume, and one that is copied for a backup stays.
-            let goes_to = |volume: &String| node.volumes[volume].filter(|to| node.ready && to != id);
+            let goes_to =
+                |volume: &String| node.volumes[volume].filter(|to| node.ready && to != id);
             let to = by_node[id].iter().find_map(goes_to)?;
-            Some((to, by_node[id].iter().all(|volume| goes_to(volume) == Some(to))))
+            Some((
+                to,
+                by_node[id].iter().all(|volume| goes_to(volume) == Some(to)),
+            ))
         });
-        VolumeLocations { holders, moving, by_node }
+        VolumeLocations {
+            holders,
+            moving,
+            by_node,
+        }
     }
 
     /// Returns the other slots that have a task on each node.
@@ -252,7 +348,12 @@ impl Reconciler<'_, '_> {
         let describe = |(id, volumes): (&NodeId, &BTreeSet<String>)| {
             let names: Vec<&str> = volumes.iter().map(String::as_str).collect();
             let node = &self.cluster.nodes[id];
-            format!("{} on {}{}", names.join(", "), node.hostname, if node.ready { "" } else { ", which is down" })
+            format!(
+                "{} on {}{}",
+                names.join(", "),
+                node.hostname,
+                if node.ready { "" } else { ", which is down" }
+            )
         };
         let locations: Vec<String> = scattered.iter().map(describe).collect();
         format!(
@@ -287,7 +388,10 @@ impl Reconciler<'_, '_> {
                 && self.copy_target(mounts, slot, **id) == Some(**id)
         };
         match self.cluster.nodes.iter().find(is_copied) {
-            Some((_, node)) => Err(format!("waiting for the backup of its volume on node {}", node.hostname)),
+            Some((_, node)) => Err(format!(
+                "waiting for the backup of its volume on node {}",
+                node.hostname
+            )),
             None => Ok(()),
         }
     }

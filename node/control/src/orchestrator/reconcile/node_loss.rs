@@ -36,23 +36,33 @@ impl Reconciler<'_, '_> {
     /// tells whether a task has data there.
     pub(super) fn node_wait_deadline(&self, node: NodeId, keeps_data: bool) -> Option<Time> {
         let since = self.cluster.nodes.get(&node)?.failed_since?;
-        let until = self.on_node_loss.timeout(keeps_data).map_or(NEVER, |timeout| since + timeout);
+        let until = self
+            .on_node_loss
+            .timeout(keeps_data)
+            .map_or(NEVER, |timeout| since + timeout);
         (until > self.input.now.time).then_some(until)
     }
 
     pub(super) fn keeps_data(&self, task: &SlotTask) -> bool {
-        task.node.and_then(|node| (self.input.report)(node, task.id)).is_some_and(|report| report.keeps_data)
+        task.node
+            .and_then(|node| (self.input.report)(node, task.id))
+            .is_some_and(|report| report.keeps_data)
     }
 
     /// Returns whether an update has to skip a slot, because the slot's task may return with its node.
     pub(super) fn waits_for_node(&self, slot: &Slot) -> bool {
-        slot.tasks.iter().any(|task| !has_ended(task, &self.input) && self.task_wait_deadline(task).is_some())
+        slot.tasks
+            .iter()
+            .any(|task| !has_ended(task, &self.input) && self.task_wait_deadline(task).is_some())
     }
 
     /// Schedules another plan for the time at which the wait for a lost node ends.
     pub(super) fn schedule_wait_deadline(&mut self) {
         let tasks = self.input.slots.values().flat_map(|slot| slot.tasks.iter());
-        let next = tasks.filter_map(|task| self.task_wait_deadline(task)).min().filter(|until| *until < NEVER);
+        let next = tasks
+            .filter_map(|task| self.task_wait_deadline(task))
+            .min()
+            .filter(|until| *until < NEVER);
         if let Some(until) = next {
             self.wake_at(until);
         }
@@ -61,7 +71,12 @@ impl Reconciler<'_, '_> {
     /// Returns the note to show for a task whose lost node is waited for.
     pub(super) fn node_wait_note(&self, task: &SlotTask) -> Option<String> {
         let until = self.describe_deadline(self.task_wait_deadline(task)?);
-        let outage = self.input.sharers.pin.as_ref().and_then(|pin| pin.node.clone().err());
+        let outage = self
+            .input
+            .sharers
+            .pin
+            .as_ref()
+            .and_then(|pin| pin.node.clone().err());
         outage.or_else(|| Some(format!("waiting for its node until {until}")))
     }
 
@@ -71,7 +86,13 @@ impl Reconciler<'_, '_> {
         }
         // Rounded to the second, so that repeated plans produce the same text.
         let left = until.since(self.input.now.time) + Duration::from_millis(500);
-        let until = WallTime(self.input.now.wall.0.saturating_add(u64::try_from(left.as_nanos()).unwrap_or(u64::MAX)));
+        let until = WallTime(
+            self.input
+                .now
+                .wall
+                .0
+                .saturating_add(u64::try_from(left.as_nanos()).unwrap_or(u64::MAX)),
+        );
         format!("{} UTC", until.to_string()[..19].replace('T', " "))
     }
 }

@@ -22,16 +22,25 @@ impl Reconciler<'_, '_> {
             return Some("its node is drained");
         }
         if let Some(to) = self.volume_copy_target(task) {
-            return Some(if to == id { "its volume is being backed up" } else { "its volume is being moved" });
+            return Some(if to == id {
+                "its volume is being backed up"
+            } else {
+                "its volume is being moved"
+            });
         }
-        if self.desired.moving.is_some_and(|moving| moving.task == task.id) {
+        if self
+            .desired
+            .moving
+            .is_some_and(|moving| moving.task == task.id)
+        {
             return Some("its service is rebalanced");
         }
         let fits = if self.desired.matches(task) {
             self.request.matches_node(id, node)
         } else {
-            template_of(task)
-                .is_none_or(|template| Request::new(self.input.service, &template, &[]).matches_node(id, node))
+            template_of(task).is_none_or(|template| {
+                Request::new(self.input.service, &template, &[]).matches_node(id, node)
+            })
         };
         (node.ready && !fits).then_some("its node does not satisfy the constraints any more")
     }
@@ -39,9 +48,12 @@ impl Reconciler<'_, '_> {
     /// Returns the node to which a rebalancing moves the running task of a slot, or why that node refuses it.
     pub(super) fn rebalance_target(&self, slot: &Slot) -> Option<Result<NodeId, String>> {
         let moving = self.desired.moving?;
-        slot.current().find(|task| task.id == moving.task && self.keeps_running(task))?;
+        slot.current()
+            .find(|task| task.id == moving.task && self.keeps_running(task))?;
         let refusal = self.request.refusal(moving.to, self.cluster);
-        Some(refusal.map_or(Ok(moving.to), |filter| Err(Refusals::from(filter).to_string())))
+        Some(refusal.map_or(Ok(moving.to), |filter| {
+            Err(Refusals::from(filter).to_string())
+        }))
     }
 
     /// Ends the tasks after `position` that should run and for which `should_stop` returns true.
@@ -55,7 +67,11 @@ impl Reconciler<'_, '_> {
             let task = &mut slot.tasks[position];
             if should_stop(self, task) {
                 let state = self.state(task);
-                let reason = if self.is_abandoned(task) { Some("its node failed") } else { self.eviction_reason(task) };
+                let reason = if self.is_abandoned(task) {
+                    Some("its node failed")
+                } else {
+                    self.eviction_reason(task)
+                };
                 task.note.clear(); // it told why the task was still there
                 self.shut_down(slot, position, state, reason.unwrap_or_default());
             }
@@ -64,7 +80,13 @@ impl Reconciler<'_, '_> {
 
     /// Adds a new task at the head of a slot. Running tasks continue until it runs or, in stop-first order, until it is
     /// ready. If they cannot continue, they are shut down, and a later plan adds the new task once they have ended.
-    pub(super) fn replace(&mut self, name: SlotName, slot: &mut Slot, reason: &str, until: KeepUntil) {
+    pub(super) fn replace(
+        &mut self,
+        name: SlotName,
+        slot: &mut Slot,
+        reason: &str,
+        until: KeepUntil,
+    ) {
         let stops_first = self.stops_first(slot);
         if stops_first && !slot.current().any(|task| self.keeps_running(task)) {
             for position in current_positions(slot, 0) {
@@ -90,7 +112,11 @@ impl Reconciler<'_, '_> {
                 self.shut_down(slot, position, state, eviction.unwrap_or(reason));
             }
         }
-        let why = slot.tasks.first().filter(|task| task.node.is_none()).map(|task| task.note.clone());
+        let why = slot
+            .tasks
+            .first()
+            .filter(|task| task.node.is_none())
+            .map(|task| task.note.clone());
         if let Some(why) = why {
             self.note_blocked_eviction(slot, 0, &why);
         }

@@ -7,13 +7,16 @@ use shoal_protocol::value::Slot;
 use shoal_protocol::{NodeId, TaskState};
 
 use super::Reconciler;
-use crate::orchestrator::{SLOTS_CREATED_MAX, is_lost, names_in_use, occupies, reported_state, slot};
+use crate::orchestrator::{
+    SLOTS_CREATED_MAX, is_lost, names_in_use, occupies, reported_state, slot,
+};
 
 /// Adds or removes slots until there are `replicas` live ones. Slots that belong to another service mode are removed.
 pub(super) fn scale(reconciler: &mut Reconciler<'_, '_>, replicas: u64) {
     let wanted = usize::try_from(replicas).unwrap_or(usize::MAX);
-    let (numbered, others): (Vec<SlotName>, Vec<SlotName>) =
-        names_in_use(&reconciler.slots).into_iter().partition(|name| matches!(name, SlotName::Replica(_)));
+    let (numbered, others): (Vec<SlotName>, Vec<SlotName>) = names_in_use(&reconciler.slots)
+        .into_iter()
+        .partition(|name| matches!(name, SlotName::Replica(_)));
     for name in others {
         discard(reconciler, name);
     }
@@ -24,7 +27,9 @@ pub(super) fn scale(reconciler: &mut Reconciler<'_, '_>, replicas: u64) {
         return;
     }
     let missing = wanted - numbered.len();
-    let free = (1..=u32::MAX).map(SlotName::Replica).filter(|name| numbered.binary_search(name).is_err());
+    let free = (1..=u32::MAX)
+        .map(SlotName::Replica)
+        .filter(|name| numbered.binary_search(name).is_err());
     for name in free.take(missing.min(SLOTS_CREATED_MAX)) {
         reconciler.slots.entry(name).or_default();
         reconciler.fillable.insert(name);
@@ -36,8 +41,12 @@ pub(super) fn scale(reconciler: &mut Reconciler<'_, '_>, replicas: u64) {
 
 /// Tells all tasks of a slot to end, so that the slot can be removed.
 pub(super) fn discard(reconciler: &mut Reconciler<'_, '_>, name: SlotName) {
-    let Some(mut slot) = reconciler.slots.remove(&name) else { return };
-    slot.tasks.iter().for_each(|task| reconciler.release_resources(&slot, task));
+    let Some(mut slot) = reconciler.slots.remove(&name) else {
+        return;
+    };
+    slot.tasks
+        .iter()
+        .for_each(|task| reconciler.release_resources(&slot, task));
     slot::discard(&mut slot, |task| reconciler.runs_nowhere(task));
     reconciler.slots.insert(name, slot);
 }
@@ -51,13 +60,22 @@ pub(super) fn staying_and_leaving(
 ) -> (BTreeMap<NodeId, u64>, BTreeMap<NodeId, u64>) {
     let mut staying = BTreeMap::new();
     let mut leaving = BTreeMap::new();
-    let others = reconciler.slots.values().map(|slot| (slot, slot::head(slot)));
+    let others = reconciler
+        .slots
+        .values()
+        .map(|slot| (slot, slot::head(slot)));
     for (slot, head) in others.chain([(filled, None)]) {
         // A held-back task and its predecessor on the same node count as one.
-        let held = head.map(|position| &slot.tasks[position]).filter(|task| slot::is_held_back(task));
+        let held = head
+            .map(|position| &slot.tasks[position])
+            .filter(|task| slot::is_held_back(task));
         for (position, task) in slot.tasks.iter().enumerate() {
-            let report = task.node.map(|node| (node, (reconciler.input.report)(node, task.id)));
-            let Some((node, _)) = report.filter(|(_, report)| occupies(task, *report)) else { continue };
+            let report = task
+                .node
+                .map(|node| (node, (reconciler.input.report)(node, task.id)));
+            let Some((node, _)) = report.filter(|(_, report)| occupies(task, *report)) else {
+                continue;
+            };
             if held.is_some_and(|next| next.node == Some(node) && next.id != task.id) {
                 continue;
             }
@@ -65,7 +83,9 @@ pub(super) fn staying_and_leaving(
                 && !reconciler.is_abandoned(task)
                 && reconciler.eviction_reason(task).is_none()
                 && reconciler.desired.matches(task);
-            *(if stays { &mut staying } else { &mut leaving }).entry(node).or_default() += 1;
+            *(if stays { &mut staying } else { &mut leaving })
+                .entry(node)
+                .or_default() += 1;
         }
     }
     (staying, leaving)

@@ -18,20 +18,42 @@ const REJECTED_DELAY_MAX: Duration = Duration::from_secs(30);
 
 impl Reconciler<'_, '_> {
     /// Restarts the ended task at `position` once its delay is over, or keeps it as history if the policy forbids that.
-    pub(super) fn reconcile_ended(&mut self, name: SlotName, slot: &mut Slot, position: usize, state: TaskState) {
+    pub(super) fn reconcile_ended(
+        &mut self,
+        name: SlotName,
+        slot: &mut Slot,
+        position: usize,
+        state: TaskState,
+    ) {
         let now = self.input.now.time;
-        let ended = self.observations.ended.get(&slot.tasks[position].id).copied().unwrap_or(now);
+        let ended = self
+            .observations
+            .ended
+            .get(&slot.tasks[position].id)
+            .copied()
+            .unwrap_or(now);
         // The restart policy applies only to tasks that were started.
         let is_rejected = state == TaskState::Rejected || is_held_back(&slot.tasks[position]);
         let note = self.error_of(&slot.tasks[position]);
         self.note_blocked_eviction(slot, position, &note);
         let delay = if is_rejected {
-            let rounds = self.observations.rejections.get(&name).copied().unwrap_or(0);
+            let rounds = self
+                .observations
+                .rejections
+                .get(&name)
+                .copied()
+                .unwrap_or(0);
             backoff::exponential(REJECTED_DELAY, REJECTED_DELAY_MAX, rounds)
         } else {
-            Duration::from_nanos(self.restart_policy().delay.unwrap_or(RESTART_DELAY_NANOS_DEFAULT))
+            Duration::from_nanos(
+                self.restart_policy()
+                    .delay
+                    .unwrap_or(RESTART_DELAY_NANOS_DEFAULT),
+            )
         };
-        let has_older_task = slot.tasks[position + 1..].iter().any(|task| should_run(task) && !self.is_abandoned(task));
+        let has_older_task = slot.tasks[position + 1..]
+            .iter()
+            .any(|task| should_run(task) && !self.is_abandoned(task));
         if !is_rejected && !self.may_restart(name, slot, position, state) {
             if !has_older_task {
                 self.shut_down(slot, position, Some(state), &note);
@@ -52,11 +74,13 @@ impl Reconciler<'_, '_> {
         if is_rejected {
             *self.observations.rejections.entry(name).or_default() += 1;
         } else {
-            self.observations.note_restart(name, slot.tasks[position].index, now);
+            self.observations
+                .note_restart(name, slot.tasks[position].index, now);
         }
         self.shut_down(slot, position, Some(state), &note);
-        let may_stay =
-            |task: &SlotTask| should_run(task) && !self.is_abandoned(task) && self.eviction_reason(task).is_none();
+        let may_stay = |task: &SlotTask| {
+            should_run(task) && !self.is_abandoned(task) && self.eviction_reason(task).is_none()
+        };
         if !slot.tasks.iter().any(may_stay) {
             self.replace(name, slot, "", KeepUntil::Now);
         }
@@ -80,13 +104,20 @@ impl Reconciler<'_, '_> {
             // seen.
             0 => {
                 let ended = |task: &&SlotTask| {
-                    task.index == index && matches!(task.last_seen, Some(TaskState::Complete | TaskState::Failed))
+                    task.index == index
+                        && matches!(
+                            task.last_seen,
+                            Some(TaskState::Complete | TaskState::Failed)
+                        )
                 };
-                seen.len().max(slot.tasks[position + 1..].iter().filter(ended).count())
+                seen.len()
+                    .max(slot.tasks[position + 1..].iter().filter(ended).count())
             }
             window => {
                 let window = Duration::from_nanos(window);
-                seen.iter().filter(|time| self.input.now.time.since(**time) < window).count()
+                seen.iter()
+                    .filter(|time| self.input.now.time.since(**time) < window)
+                    .count()
             }
         };
         by_condition && attempts < max

@@ -30,11 +30,19 @@ struct Predecessor {
 impl Predecessor {
     fn new(task: &SlotTask) -> Option<Self> {
         let reservations = Reservations::clone(&template_of(task)?.resources.reservations);
-        Some(Self { node: task.node?, reservations, task: task.clone() })
+        Some(Self {
+            node: task.node?,
+            reservations,
+            task: task.clone(),
+        })
     }
 
     fn resources(&self) -> TaskResources<'_> {
-        TaskResources { reservations: &self.reservations, ports: &self.task.ports, generic: &self.task.generic }
+        TaskResources {
+            reservations: &self.reservations,
+            ports: &self.task.ports,
+            generic: &self.task.generic,
+        }
     }
 }
 
@@ -42,7 +50,10 @@ impl Reconciler<'_, '_> {
     /// Returns whether a task that will be replaced keeps running for now: until its successor runs or, in stop-first
     /// order, until the successor is ready.
     pub(super) fn keeps_running(&self, task: &SlotTask) -> bool {
-        if self.state(task) != Some(TaskState::Running) || self.is_abandoned(task) || self.is_superseded(task) {
+        if self.state(task) != Some(TaskState::Running)
+            || self.is_abandoned(task)
+            || self.is_superseded(task)
+        {
             return false;
         }
         match self.volume_copy_target(task) {
@@ -54,17 +65,26 @@ impl Reconciler<'_, '_> {
 
     /// Returns whether a running task has to end before its successor starts.
     pub(super) fn stops_first(&self, slot: &Slot) -> bool {
-        let is_moved = |task: &SlotTask| self.keeps_running(task) && self.volume_copy_target(task).is_some();
+        let is_moved =
+            |task: &SlotTask| self.keeps_running(task) && self.volume_copy_target(task).is_some();
         !self.starts_first || slot.current().any(is_moved)
     }
 
     /// Returns whether a task of a slot, other than the one at `position`, may run on a live node.
     pub(super) fn has_other_live_task(&self, slot: &Slot, position: usize) -> bool {
-        slot.tasks.iter().enumerate().any(|(at, task)| at != position && !self.runs_nowhere(task))
+        slot.tasks
+            .iter()
+            .enumerate()
+            .any(|(at, task)| at != position && !self.runs_nowhere(task))
     }
 
     /// Returns the desired state for the task at `position` when it is created or assigned to a node.
-    pub(super) fn initial_desired_state(&self, slot: &Slot, position: usize, stops_first: bool) -> TaskState {
+    pub(super) fn initial_desired_state(
+        &self,
+        slot: &Slot,
+        position: usize,
+        stops_first: bool,
+    ) -> TaskState {
         if self.prepares && stops_first && self.has_other_live_task(slot, position) {
             TaskState::Ready
         } else {
@@ -73,18 +93,29 @@ impl Reconciler<'_, '_> {
     }
 
     /// Returns the other task of a held-back task's slot on the same node. The two share their resources.
-    pub(super) fn colocated_task<'s>(&self, slot: &'s Slot, held: &SlotTask) -> Option<&'s SlotTask> {
+    pub(super) fn colocated_task<'s>(
+        &self,
+        slot: &'s Slot,
+        held: &SlotTask,
+    ) -> Option<&'s SlotTask> {
         let report = |task: &SlotTask| (self.input.report)(task.node?, task.id);
-        slot.tasks.iter().find(|task| task.id != held.id && task.node == held.node && occupies(task, report(task)))
+        slot.tasks.iter().find(|task| {
+            task.id != held.id && task.node == held.node && occupies(task, report(task))
+        })
     }
 
     /// Stops the predecessors of a held-back task once it is ready, and starts it once they have ended.
     pub(super) fn reconcile_held_back(&mut self, slot: &mut Slot, position: usize) {
         let task = &slot.tasks[position];
         let state = self.state(task);
-        let is_redundant =
-            slot.tasks[position + 1..].iter().any(|other| self.serves(other) && self.desired.matches(other));
-        let eviction = if is_lost(task, self.cluster) { Some("its node failed") } else { self.eviction_reason(task) };
+        let is_redundant = slot.tasks[position + 1..]
+            .iter()
+            .any(|other| self.serves(other) && self.desired.matches(other));
+        let eviction = if is_lost(task, self.cluster) {
+            Some("its node failed")
+        } else {
+            self.eviction_reason(task)
+        };
         if is_redundant || eviction.is_some() {
             self.shut_down(slot, position, state, eviction.unwrap_or_default());
             self.needs_another_round = true;
@@ -100,8 +131,14 @@ impl Reconciler<'_, '_> {
 
     /// Sets a note on the tasks that should leave their node but keep running because their successor cannot start.
     pub(super) fn note_blocked_eviction(&self, slot: &mut Slot, position: usize, why: &str) {
-        for task in slot.tasks[position + 1..].iter_mut().filter(|task| should_run(task)) {
-            if let Some(reason) = self.eviction_reason(task).filter(|_| self.keeps_running(task)) {
+        for task in slot.tasks[position + 1..]
+            .iter_mut()
+            .filter(|task| should_run(task))
+        {
+            if let Some(reason) = self
+                .eviction_reason(task)
+                .filter(|_| self.keeps_running(task))
+            {
                 let note = format!("{reason}, but its successor cannot start: {why}");
                 if task.note != note {
                     task.note = note;
@@ -112,44 +149,78 @@ impl Reconciler<'_, '_> {
 
     /// Chooses the node for the next task of a slot, or returns the reason why the task has to wait. In stop-first
     /// order the next task may reuse the resources of the running one.
-    pub(super) fn place(&mut self, name: SlotName, slot: &Slot, stops_first: bool) -> Result<Placed, String> {
+    pub(super) fn place(
+        &mut self,
+        name: SlotName,
+        slot: &Slot,
+        stops_first: bool,
+    ) -> Result<Placed, String> {
         let placed = self.choose(name, slot, stops_first)?;
         // The next task is held back until this one has ended. The two count as one, as they will in the next plan.
-        if let Some(ending) = self.stopping_on(placed.node, slot).filter(|_| stops_first && self.prepares) {
+        if let Some(ending) = self
+            .stopping_on(placed.node, slot)
+            .filter(|_| stops_first && self.prepares)
+        {
             let reservations = &self.request.reservations;
             let ports = self.request.ports;
-            let next = TaskResources { reservations, ports, generic: &placed.generic };
-            self.cluster.vacate(placed.node, self.input.service, ending.resources());
-            self.cluster.occupy_extra(placed.node, ending.resources(), next);
+            let next = TaskResources {
+                reservations,
+                ports,
+                generic: &placed.generic,
+            };
+            self.cluster
+                .vacate(placed.node, self.input.service, ending.resources());
+            self.cluster
+                .occupy_extra(placed.node, ending.resources(), next);
             self.placer = None;
         }
         Ok(placed)
     }
 
     fn choose(&mut self, name: SlotName, slot: &Slot, stops_first: bool) -> Result<Placed, String> {
-        let predecessor = if stops_first { self.predecessor(slot) } else { None };
+        let predecessor = if stops_first {
+            self.predecessor(slot)
+        } else {
+            None
+        };
         if let Some(predecessor) = &predecessor {
-            self.cluster.vacate(predecessor.node, self.input.service, predecessor.resources());
+            self.cluster.vacate(
+                predecessor.node,
+                self.input.service,
+                predecessor.resources(),
+            );
         }
         let chosen = self.required_node(name, slot);
         let accepts = |node: &NodeId| self.request.refusal(*node, self.cluster).is_none();
-        let same = predecessor.as_ref().map(|predecessor| predecessor.node).filter(accepts);
+        let same = predecessor
+            .as_ref()
+            .map(|predecessor| predecessor.node)
+            .filter(accepts);
         if let Some(predecessor) = &predecessor {
-            self.cluster.occupy(predecessor.node, self.input.service, predecessor.resources());
+            self.cluster.occupy(
+                predecessor.node,
+                self.input.service,
+                predecessor.resources(),
+            );
         }
         if let Some(node) = chosen? {
             self.placer = None; // its counts do not include this task
             return Ok(self.assign(node, predecessor));
         }
         if self.placer.is_none() {
-            (self.request.staying, self.request.leaving) = replicas::staying_and_leaving(self, slot);
+            (self.request.staying, self.request.leaving) =
+                replicas::staying_and_leaving(self, slot);
         }
         let request = &self.request;
         let cluster = &mut *self.cluster;
-        let placer = self.placer.get_or_insert_with(|| Placer::new(request, cluster));
+        let placer = self
+            .placer
+            .get_or_insert_with(|| Placer::new(request, cluster));
         match same {
             // The predecessor's node has the image, or at least some of its layers.
-            Some(node) if placer.is_even_on(request, node, cluster) => Ok(self.assign(node, predecessor)),
+            Some(node) if placer.is_even_on(request, node, cluster) => {
+                Ok(self.assign(node, predecessor))
+            }
             same => match (placer.place(request, cluster), same) {
                 (Ok(placed), _) => Ok(placed),
                 (Err(_), Some(node)) => Ok(self.assign(node, predecessor)),
@@ -159,14 +230,23 @@ impl Reconciler<'_, '_> {
     }
 
     fn predecessor(&self, slot: &Slot) -> Option<Predecessor> {
-        Predecessor::new(slot.current().find(|task| !is_held_back(task) && self.keeps_running(task))?)
+        Predecessor::new(
+            slot.current()
+                .find(|task| !is_held_back(task) && self.keeps_running(task))?,
+        )
     }
 
     /// Returns the newest task of a slot that takes resources on a node; `None` if a task of the slot keeps running
     /// there.
     fn stopping_on(&self, node: NodeId, slot: &Slot) -> Option<Predecessor> {
-        let is_there = |task: &&SlotTask| task.node == Some(node) && occupies(task, (self.input.report)(node, task.id));
-        if slot.current().filter(is_there).any(|task| self.keeps_running(task)) {
+        let is_there = |task: &&SlotTask| {
+            task.node == Some(node) && occupies(task, (self.input.report)(node, task.id))
+        };
+        if slot
+            .current()
+            .filter(is_there)
+            .any(|task| self.keeps_running(task))
+        {
             return None;
         }
         Predecessor::new(slot.tasks.iter().find(is_there)?)
@@ -177,12 +257,18 @@ impl Reconciler<'_, '_> {
         let Some(predecessor) = predecessor.filter(|predecessor| predecessor.node == node) else {
             return scheduler::assign(&self.request, node, self.cluster);
         };
-        self.cluster.vacate(node, self.input.service, predecessor.resources());
+        self.cluster
+            .vacate(node, self.input.service, predecessor.resources());
         let placed = scheduler::assign(&self.request, node, self.cluster);
         let reservations = &self.request.reservations;
         let ports = self.request.ports;
-        let next = TaskResources { reservations, ports, generic: &placed.generic };
-        self.cluster.occupy_extra(node, predecessor.resources(), next);
+        let next = TaskResources {
+            reservations,
+            ports,
+            generic: &placed.generic,
+        };
+        self.cluster
+            .occupy_extra(node, predecessor.resources(), next);
         // The two count as one task, which stays.
         if let Some(leaving) = self.request.leaving.get_mut(&node) {
             *leaving = leaving.saturating_sub(1);

@@ -60,7 +60,12 @@ impl Reconciler<'_, '_> {
     }
 
     fn error_of_task(&self, id: TaskId) -> String {
-        let task = self.input.slots.values().flat_map(|slot| &slot.tasks).find(|task| task.id == id);
+        let task = self
+            .input
+            .slots
+            .values()
+            .flat_map(|slot| &slot.tasks)
+            .find(|task| task.id == id);
         task.map(|task| self.error_of(task)).unwrap_or_default()
     }
 
@@ -69,7 +74,11 @@ impl Reconciler<'_, '_> {
             return Phase::Settled; // it is updated once its node is back or given up
         }
         let Some(position) = head(slot) else {
-            return if self.is_finished(slot) || !self.is_stopping(slot) { Phase::Settled } else { Phase::Replacing };
+            return if self.is_finished(slot) || !self.is_stopping(slot) {
+                Phase::Settled
+            } else {
+                Phase::Replacing
+            };
         };
         let task = &slot.tasks[position];
         let state = self.state(task);
@@ -79,16 +88,33 @@ impl Reconciler<'_, '_> {
         if !self.desired.matches(task) {
             let running = state == Some(TaskState::Running);
             let was_refused = self.rejected_task(slot).is_some();
-            return Phase::Dirty { running, successor_fits: true, was_refused };
+            return Phase::Dirty {
+                running,
+                successor_fits: true,
+                was_refused,
+            };
         }
-        let is_first = slot.tasks.iter().filter(|task| task.desired != TaskState::Remove).count() == 1;
+        let is_first = slot
+            .tasks
+            .iter()
+            .filter(|task| task.desired != TaskState::Remove)
+            .count()
+            == 1;
         match state {
             // The task could not be prepared, and its predecessor keeps running.
             Some(state) if state.is_terminal() && slot::is_held_back(task) => Phase::Unplaced,
             Some(state) if state.is_terminal() => Phase::Settled,
             Some(TaskState::Running) => {
-                let since = self.observations.running.get(&task.id).copied().unwrap_or(self.input.now.time);
-                Phase::Running { since, updated: self.desired.is_updated(task) }
+                let since = self
+                    .observations
+                    .running
+                    .get(&task.id)
+                    .copied()
+                    .unwrap_or(self.input.now.time);
+                Phase::Running {
+                    since,
+                    updated: self.desired.is_updated(task),
+                }
             }
             // The first task of a slot replaces nothing, so the update need not wait for it.
             Some(_) | None if is_first => Phase::Settled,
@@ -105,17 +131,31 @@ impl Reconciler<'_, '_> {
         if let Some((name, _)) = phases.iter().find(|(_, phase)| *phase == Phase::Unplaced) {
             let slot = self.slots.get(name)?;
             let task = &slot.tasks[head(slot)?];
-            return Some(if task.node.is_some() { self.error_of(task) } else { task.note.clone() });
+            return Some(if task.node.is_some() {
+                self.error_of(task)
+            } else {
+                task.note.clone()
+            });
         }
         let waits = |phase: &Phase| matches!(phase, Phase::Dirty { .. } | Phase::Replacing);
-        let slots = phases.iter().filter(|(_, phase)| waits(phase)).filter_map(|(name, _)| self.slots.get(name));
-        slots.filter_map(|slot| self.rejected_task(slot)).map(|task| task.note.clone()).next()
+        let slots = phases
+            .iter()
+            .filter(|(_, phase)| waits(phase))
+            .filter_map(|(name, _)| self.slots.get(name));
+        slots
+            .filter_map(|slot| self.rejected_task(slot))
+            .map(|task| task.note.clone())
+            .next()
     }
 
     /// Returns a past task of a slot that belongs to the update and could not be prepared.
     fn rejected_task<'s>(&self, slot: &'s Slot) -> Option<&'s SlotTask> {
-        let is_refused = |task: &&SlotTask| !should_run(task) && task.last_seen == Some(TaskState::Rejected);
-        slot.tasks.iter().filter(is_refused).find(|task| self.desired.is_updated(task))
+        let is_refused =
+            |task: &&SlotTask| !should_run(task) && task.last_seen == Some(TaskState::Rejected);
+        slot.tasks
+            .iter()
+            .filter(is_refused)
+            .find(|task| self.desired.is_updated(task))
     }
 
     /// Marks the running tasks whose successor would not fit, so that the update keeps them. Called while a slot is
@@ -123,13 +163,27 @@ impl Reconciler<'_, '_> {
     /// one batch.
     fn mark_irreplaceable_tasks(&mut self, phases: &mut [(SlotName, Phase)]) {
         let is_ending = |task: &&SlotTask| !should_run(task) && !self.runs_nowhere(task);
-        let ending = self.slots.values().flat_map(|slot| &slot.tasks).filter(is_ending);
+        let ending = self
+            .slots
+            .values()
+            .flat_map(|slot| &slot.tasks)
+            .filter(is_ending);
         // The resources of a stopping task are reserved for its own successor.
         let mut reserved: BTreeSet<NodeId> = ending.filter_map(|task| task.node).collect();
         for (name, phase) in phases {
-            if let Phase::Dirty { running: true, successor_fits, .. } = phase {
-                let task = self.slots.get(name).and_then(|slot| Some(slot.tasks[head(slot)?].clone()));
-                let node = task.filter(|task| self.successor_fits(task)).and_then(|task| task.node);
+            if let Phase::Dirty {
+                running: true,
+                successor_fits,
+                ..
+            } = phase
+            {
+                let task = self
+                    .slots
+                    .get(name)
+                    .and_then(|slot| Some(slot.tasks[head(slot)?].clone()));
+                let node = task
+                    .filter(|task| self.successor_fits(task))
+                    .and_then(|task| task.node);
                 *successor_fits = node.is_some_and(|node| reserved.insert(node));
             }
         }
@@ -137,9 +191,15 @@ impl Reconciler<'_, '_> {
 
     /// Returns whether the node of a running task would take the task's successor.
     fn successor_fits(&mut self, task: &SlotTask) -> bool {
-        let (Some(node), Some(template)) = (task.node, template_of(task)) else { return false };
+        let (Some(node), Some(template)) = (task.node, template_of(task)) else {
+            return false;
+        };
         let reservations = &template.resources.reservations;
-        let resources = TaskResources { reservations, ports: &task.ports, generic: &task.generic };
+        let resources = TaskResources {
+            reservations,
+            ports: &task.ports,
+            generic: &task.generic,
+        };
         if self.policy.order == UpdateOrder::StartFirst {
             return self.request.refusal(node, self.cluster).is_none();
         }
@@ -181,7 +241,9 @@ impl Reconciler<'_, '_> {
     /// rolled back before it replaced the task. Returns whether there was such a task.
     fn keep_up_to_date_task(&mut self, slot: &mut Slot) -> bool {
         let is_wanted = |task: &SlotTask| self.serves(task) && self.desired.matches(task);
-        let Some(kept) = slot.tasks.iter().position(is_wanted) else { return false };
+        let Some(kept) = slot.tasks.iter().position(is_wanted) else {
+            return false;
+        };
         self.stop_others(slot, Some(kept));
         true
     }
@@ -194,8 +256,10 @@ impl Reconciler<'_, '_> {
     /// Stops all tasks except one running task, which continues until the next one runs or is ready. Overlapping
     /// updates would otherwise accumulate tasks.
     fn keep_one(&mut self, slot: &mut Slot) {
-        let kept =
-            slot.tasks.iter().position(|task| should_run(task) && (self.serves(task) || self.keeps_running(task)));
+        let kept = slot
+            .tasks
+            .iter()
+            .position(|task| should_run(task) && (self.serves(task) || self.keeps_running(task)));
         self.stop_others(slot, kept);
     }
 

@@ -4,7 +4,8 @@ use super::locality::with_volume;
 use super::*;
 
 fn labelled(replicas: u32, label: &str) -> String {
-    with_volume(replicas, "a", "db", "").replace(r#""Labels":{"#, &format!(r#""Labels":{{{label},"#))
+    with_volume(replicas, "a", "db", "")
+        .replace(r#""Labels":{"#, &format!(r#""Labels":{{{label},"#))
 }
 
 #[test]
@@ -12,8 +13,20 @@ fn a_task_with_data_waits_for_its_node_unless_its_service_says_otherwise() {
     for (name, label, keeps_data, waits_for_data, want) in [
         ("a new cluster", r#""a":"b""#, true, true, 1),
         ("without data", r#""a":"b""#, false, true, 2),
-        ("the service's policy", r#""shoal.on-node-loss":"reschedule""#, true, true, 2),
-        ("the service's patience", r#""shoal.patience":"5s""#, true, true, 2),
+        (
+            "the service's policy",
+            r#""shoal.on-node-loss":"reschedule""#,
+            true,
+            true,
+            2,
+        ),
+        (
+            "the service's patience",
+            r#""shoal.patience":"5s""#,
+            true,
+            true,
+            2,
+        ),
         ("a cluster of 0.2", r#""a":"b""#, true, false, 2),
     ] {
         let mut world = World::new(3, &labelled(1, label));
@@ -63,13 +76,22 @@ fn a_service_follows_an_older_one_that_mounts_its_volume() {
     let mut world = World::new(3, &with_volume(1, "a", "db", ""));
     world.sharers.unplanned = Some("app".to_owned());
     world.plan();
-    assert_eq!(world.current()[0].1.note, "waiting for app, with which it shares a volume, to get a node");
+    assert_eq!(
+        world.current()[0].1.note,
+        "waiting for app, with which it shares a volume, to get a node"
+    );
     assert!(world.wake.is_some());
-    world.sharers =
-        VolumeSharers { nodes: BTreeMap::from([(NodeId(3), "app".to_owned())]), unplanned: None, pin: None };
+    world.sharers = VolumeSharers {
+        nodes: BTreeMap::from([(NodeId(3), "app".to_owned())]),
+        unplanned: None,
+        pin: None,
+    };
     world.set_availability(3, Availability::Pause);
     world.settle();
-    assert_eq!(world.current()[0].1.note, "waiting for room on node n3, where it shares a volume with app");
+    assert_eq!(
+        world.current()[0].1.note,
+        "waiting for room on node n3, where it shares a volume with app"
+    );
     world.set_availability(3, Availability::Active);
     world.settle();
     assert_eq!(world.nodes_used(), [3]);

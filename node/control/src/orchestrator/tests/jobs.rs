@@ -6,7 +6,8 @@ fn job(completions: u32, concurrent: u32, more: &str) -> String {
     )
 }
 
-const GLOBAL_JOB: &str = r#"{"Name":"job","TaskTemplate":{"ContainerSpec":{"Image":"a"}},"Mode":{"GlobalJob":{}}}"#;
+const GLOBAL_JOB: &str =
+    r#"{"Name":"job","TaskTemplate":{"ContainerSpec":{"Image":"a"}},"Mode":{"GlobalJob":{}}}"#;
 
 impl World {
     fn complete(&mut self, number: u32) {
@@ -17,11 +18,17 @@ impl World {
     fn done(&self) -> usize {
         let index = self.desired.as_ref().unwrap().index;
         let is_done = |task: &SlotTask| is_complete(task, None, index);
-        self.slots.values().filter(|slot| slot.tasks.iter().any(is_done)).count()
+        self.slots
+            .values()
+            .filter(|slot| slot.tasks.iter().any(is_done))
+            .count()
     }
 
     fn running(&self) -> usize {
-        self.reports.values().filter(|report| report.state == TaskState::Running).count()
+        self.reports
+            .values()
+            .filter(|report| report.state == TaskState::Running)
+            .count()
     }
 }
 
@@ -37,7 +44,10 @@ fn a_job_works_through_its_slots_a_few_at_a_time() {
         world.complete(number);
         world.settle();
     }
-    assert_eq!((world.numbers(), world.done(), world.progress.clone()), (vec![], 5, None));
+    assert_eq!(
+        (world.numbers(), world.done(), world.progress.clone()),
+        (vec![], 5, None)
+    );
     assert_eq!(world.ids, 5, "each piece of work was done once");
     // The slots remember completed work, so nothing runs again even though no node reports the tasks any more.
     world.reports.clear();
@@ -51,15 +61,25 @@ fn a_failed_task_is_retried_in_its_slot_and_counts_as_concurrent() {
     world.settle();
     world.end(0, TaskState::Failed, "exit 1");
     world.settle();
-    assert_eq!(world.running(), 0, "the delay counts, and nobody else takes the place meanwhile");
+    assert_eq!(
+        world.running(),
+        0,
+        "the delay counts, and nobody else takes the place meanwhile"
+    );
     world.settle_and_wait(2);
-    assert_eq!((world.numbers(), world.running(), world.done()), (vec![0], 1, 0));
+    assert_eq!(
+        (world.numbers(), world.running(), world.done()),
+        (vec![0], 1, 0)
+    );
     assert_eq!(world.slots[&SlotName::Replica(0)].tasks.len(), 2);
 }
 
 #[test]
 fn a_task_without_retries_left_lets_the_next_slot_start() {
-    for policy in [r#""Condition":"none""#, r#""Condition":"on-failure","MaxAttempts":1,"Delay":1"#] {
+    for policy in [
+        r#""Condition":"none""#,
+        r#""Condition":"on-failure","MaxAttempts":1,"Delay":1"#,
+    ] {
         let mut world = World::new(2, &job(2, 1, &format!(r#","RestartPolicy":{{{policy}}}"#)));
         for _ in 0..2 {
             world.settle();
@@ -84,7 +104,11 @@ fn a_change_begins_another_run_once_the_last_one_has_ended() {
     world.is_slow = true;
     world.set(&job(3, 2, "")); // even if the task template stays the same
     world.settle();
-    assert_eq!((world.current().len(), world.running(), world.done()), (0, 2, 0), "at most two at once, ever");
+    assert_eq!(
+        (world.current().len(), world.running(), world.done()),
+        (0, 2, 0),
+        "at most two at once, ever"
+    );
     world.is_slow = false;
     world.settle();
     assert_eq!((world.numbers(), world.running()), (vec![0, 1], 2));
@@ -94,7 +118,10 @@ fn a_change_begins_another_run_once_the_last_one_has_ended() {
         world.complete(number);
         world.settle();
     }
-    assert_eq!((world.numbers(), world.done(), world.slots.len()), (vec![], 3, 3));
+    assert_eq!(
+        (world.numbers(), world.done(), world.slots.len()),
+        (vec![], 3, 3)
+    );
 }
 
 #[test]
@@ -107,10 +134,16 @@ fn work_on_a_failed_node_is_done_elsewhere_and_counts_once() {
     assert_ne!(world.current()[0].1.id, first.id);
     // The node was only cut off, and its task completed meanwhile: the one that started elsewhere is not needed any
     // more.
-    world.reports.insert((first.node.unwrap(), first.id), report(TaskState::Complete, ""));
+    world.reports.insert(
+        (first.node.unwrap(), first.id),
+        report(TaskState::Complete, ""),
+    );
     world.set_failed(first.node.unwrap().0, false);
     world.settle();
-    assert_eq!((world.current().len(), world.running(), world.done()), (0, 0, 1));
+    assert_eq!(
+        (world.current().len(), world.running(), world.done()),
+        (0, 0, 1)
+    );
     world.reports.clear();
     assert!(world.plan().is_empty());
 }
@@ -135,10 +168,21 @@ fn a_global_job_runs_once_on_each_node_that_was_there() {
     let mut world = World::new(3, GLOBAL_JOB);
     world.settle();
     assert_eq!(world.nodes_used(), [1, 2, 3]);
-    let late = Node { joined: WallTime(u64::MAX), ..Node::default() };
+    let late = Node {
+        joined: WallTime(u64::MAX),
+        ..Node::default()
+    };
     world.cluster.nodes.insert(NodeId(4), late);
-    for task in world.current().into_iter().map(|(_, task)| task.clone()).collect::<Vec<_>>() {
-        world.reports.insert((task.node.unwrap(), task.id), report(TaskState::Complete, ""));
+    for task in world
+        .current()
+        .into_iter()
+        .map(|(_, task)| task.clone())
+        .collect::<Vec<_>>()
+    {
+        world.reports.insert(
+            (task.node.unwrap(), task.id),
+            report(TaskState::Complete, ""),
+        );
     }
     world.settle();
     assert_eq!((world.current().len(), world.done()), (0, 3));

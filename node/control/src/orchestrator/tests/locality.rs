@@ -7,7 +7,12 @@ pub(super) fn with_volume(replicas: u32, image: &str, source: &str, label: &str)
 }
 
 fn with_volumes(replicas: u32, image: &str, sources: &[&str], label: &str) -> String {
-    let mount = |source: &&str| format!(r#"{{"Type":"volume","Source":"{source}","Target":"/{}"}}"#, source.len());
+    let mount = |source: &&str| {
+        format!(
+            r#"{{"Type":"volume","Source":"{source}","Target":"/{}"}}"#,
+            source.len()
+        )
+    };
     let mounts: Vec<String> = sources.iter().map(mount).collect();
     let mounts = format!(r#""Mounts":[{}],"Image""#, mounts.join(","));
     node_loss::with_label(replicas, image, "shoal.node", label).replace(r#""Image""#, &mounts)
@@ -15,7 +20,10 @@ fn with_volumes(replicas: u32, image: &str, sources: &[&str], label: &str) -> St
 
 impl World {
     pub(super) fn set_volumes(&mut self, node: u128, volumes: &[&str]) {
-        let volumes = volumes.iter().map(|name| ((*name).to_owned(), None)).collect();
+        let volumes = volumes
+            .iter()
+            .map(|name| ((*name).to_owned(), None))
+            .collect();
         self.cluster.nodes.get_mut(&NodeId(node)).unwrap().volumes = volumes;
     }
 }
@@ -25,18 +33,57 @@ fn a_task_starts_on_the_node_of_its_volume() {
     let of_slot = "db-{{.Task.Slot}}";
     let log_of_slot = "log-{{.Task.Slot}}";
     for (name, sources, volumes, want) in [
-        ("one has it", &["db"][..], &[(3, &["db", "x"][..])][..], vec![3]),
+        (
+            "one has it",
+            &["db"][..],
+            &[(3, &["db", "x"][..])][..],
+            vec![3],
+        ),
         ("nobody has it", &["db"], &[(3, &["other"])], vec![1]),
-        ("of each replica its own", &[of_slot], &[(2, &["db-2"]), (3, &["db-1"])], vec![3, 2]),
-        ("both replicas have theirs on one node", &[of_slot], &[(3, &["db-1", "db-2"])], vec![3, 3]),
-        ("one of two is new", &["db", "wal"], &[(3, &["db"])], vec![3]),
-        ("one node has both", &["db", "wal"], &[(1, &["db"]), (3, &["db", "wal"])], vec![3]),
-        ("each replica has one of two", &[of_slot, log_of_slot], &[(2, &["db-2"]), (3, &["log-1"])], vec![3, 2]),
+        (
+            "of each replica its own",
+            &[of_slot],
+            &[(2, &["db-2"]), (3, &["db-1"])],
+            vec![3, 2],
+        ),
+        (
+            "both replicas have theirs on one node",
+            &[of_slot],
+            &[(3, &["db-1", "db-2"])],
+            vec![3, 3],
+        ),
+        (
+            "one of two is new",
+            &["db", "wal"],
+            &[(3, &["db"])],
+            vec![3],
+        ),
+        (
+            "one node has both",
+            &["db", "wal"],
+            &[(1, &["db"]), (3, &["db", "wal"])],
+            vec![3],
+        ),
+        (
+            "each replica has one of two",
+            &[of_slot, log_of_slot],
+            &[(2, &["db-2"]), (3, &["log-1"])],
+            vec![3, 2],
+        ),
     ] {
-        let mut world = World::new(3, &with_volumes(u32::try_from(want.len()).unwrap(), "a", sources, ""));
-        volumes.iter().for_each(|(node, volumes)| world.set_volumes(*node, volumes));
+        let mut world = World::new(
+            3,
+            &with_volumes(u32::try_from(want.len()).unwrap(), "a", sources, ""),
+        );
+        volumes
+            .iter()
+            .for_each(|(node, volumes)| world.set_volumes(*node, volumes));
         world.settle();
-        let nodes: Vec<_> = world.current().iter().map(|(_, task)| task.node.unwrap().0).collect();
+        let nodes: Vec<_> = world
+            .current()
+            .iter()
+            .map(|(_, task)| task.node.unwrap().0)
+            .collect();
         assert_eq!(nodes, want, "{name}");
     }
 }
@@ -65,7 +112,10 @@ fn data_are_found_again_after_a_service_had_no_tasks() {
     let task = world.current()[0].1.clone();
     assert_eq!(
         (task.node, &*task.note),
-        (None, "waiting for node n2, which has its data, until 1970-01-01 00:00:31 UTC")
+        (
+            None,
+            "waiting for node n2, which has its data, until 1970-01-01 00:00:31 UTC"
+        )
     );
     world.set_failed(2, false);
     world.settle();
@@ -99,7 +149,13 @@ fn a_task_stops_for_a_volume_move_and_restarts_at_the_destination() {
         world.set_volumes(1, &["db-1"]);
         world.set_volumes(2, &["db-2"]);
         let stays = world.current()[1].1.clone();
-        world.cluster.nodes.get_mut(&NodeId(1)).unwrap().volumes.insert("db-1".to_owned(), Some(NodeId(3)));
+        world
+            .cluster
+            .nodes
+            .get_mut(&NodeId(1))
+            .unwrap()
+            .volumes
+            .insert("db-1".to_owned(), Some(NodeId(3)));
         world.settle();
         assert_eq!(
             world.current().len(),
@@ -108,7 +164,11 @@ fn a_task_stops_for_a_volume_move_and_restarts_at_the_destination() {
         );
         world.is_slow = false;
         world.settle();
-        assert_eq!((world.nodes_used(), world.current()[1].1), (vec![2, 3], &stays), "{order}");
+        assert_eq!(
+            (world.nodes_used(), world.current()[1].1),
+            (vec![2, 3], &stays),
+            "{order}"
+        );
 
         // The move of the volume fails.
         world.set_volumes(1, &["db-1"]);
@@ -123,24 +183,46 @@ fn a_task_stops_for_a_volume_backup_and_restarts_on_the_same_node() {
     let replicated = with_volume(2, "a", "db", "");
     let start_first = replicated.replacen('{', r#"{"UpdateConfig":{"Order":"start-first"},"#, 1);
     let global = replicated.replace(r#""Replicated":{"Replicas":2}"#, r#""Global":{}"#);
-    for (name, spec) in [("stop-first", &replicated), ("start-first", &start_first), ("global", &global)] {
+    for (name, spec) in [
+        ("stop-first", &replicated),
+        ("start-first", &start_first),
+        ("global", &global),
+    ] {
         let mut world = World::new(2, spec);
         (world.keeps_data, world.is_slow) = (true, true);
         world.settle();
         world.set_volumes(1, &["db"]);
         world.set_volumes(2, &["db"]);
         let before: BTreeSet<TaskId> = world.current().iter().map(|(_, task)| task.id).collect();
-        world.cluster.nodes.get_mut(&NodeId(1)).unwrap().volumes.insert("db".to_owned(), Some(NodeId(1)));
+        world
+            .cluster
+            .nodes
+            .get_mut(&NodeId(1))
+            .unwrap()
+            .volumes
+            .insert("db".to_owned(), Some(NodeId(1)));
         world.settle();
         world.is_slow = false;
         world.settle_and_wait(3);
-        assert_eq!(world.nodes_used(), [2], "{name}: the other node's volume stays in use");
+        assert_eq!(
+            world.nodes_used(),
+            [2],
+            "{name}: the other node's volume stays in use"
+        );
         let waits = "waiting for the backup of its volume on node n1";
-        assert!(world.current().iter().any(|(_, task)| task.note == waits), "{name}: {:?}", world.current());
+        assert!(
+            world.current().iter().any(|(_, task)| task.note == waits),
+            "{name}: {:?}",
+            world.current()
+        );
         world.set_volumes(1, &["db"]);
         world.settle();
         assert_eq!(world.nodes_used(), [1, 2], "{name}");
-        let stayed = world.current().iter().filter(|(_, task)| before.contains(&task.id)).count();
+        let stayed = world
+            .current()
+            .iter()
+            .filter(|(_, task)| before.contains(&task.id))
+            .count();
         assert_eq!(stayed, 1, "{name}: only one task was replaced");
     }
 }
@@ -149,11 +231,23 @@ fn a_task_stops_for_a_volume_backup_and_restarts_on_the_same_node() {
 fn a_task_waits_if_the_node_of_its_volume_is_full() {
     let mut world = World::new(3, &with_volume(1, "a", "db", ""));
     world.settle();
-    world.cluster.nodes.get_mut(&NodeId(1)).unwrap().volumes.insert("db".to_owned(), Some(NodeId(3)));
+    world
+        .cluster
+        .nodes
+        .get_mut(&NodeId(1))
+        .unwrap()
+        .volumes
+        .insert("db".to_owned(), Some(NodeId(3)));
     world.set_availability(3, Availability::Pause);
     world.settle();
     let task = world.current()[0].1.clone();
-    assert_eq!((task.node, &*task.note), (None, "waiting for room on node n3, to which its data is being moved"));
+    assert_eq!(
+        (task.node, &*task.note),
+        (
+            None,
+            "waiting for room on node n3, to which its data is being moved"
+        )
+    );
 }
 
 #[test]
@@ -184,7 +278,10 @@ fn the_requested_node_applies_to_the_first_task_only() {
 
 #[test]
 fn a_moved_service_does_not_wait_for_its_lost_node() {
-    let mut world = World::new(3, &node_loss::with_label(1, "a", "shoal.on-node-loss", "wait"));
+    let mut world = World::new(
+        3,
+        &node_loss::with_label(1, "a", "shoal.on-node-loss", "wait"),
+    );
     world.settle();
     world.set_failed(1, true);
     world.settle_and_wait(3);
@@ -201,7 +298,10 @@ fn data_on_a_live_node_is_not_left_behind() {
         let spec = with_volume(1, "a", "db", "");
         spec.replace(r#""Labels":{"#, &format!(r#""Labels":{{{label}"#))
     };
-    for (name, label, is_left) in [("as usual", "", false), ("for a cache", r#""shoal.patience":"0s","#, true)] {
+    for (name, label, is_left) in [
+        ("as usual", "", false),
+        ("for a cache", r#""shoal.patience":"0s","#, true),
+    ] {
         let mut world = World::new(3, &spec(label));
         world.keeps_data = true;
         world.settle();
@@ -213,7 +313,11 @@ fn data_on_a_live_node_is_not_left_behind() {
         if is_left {
             continue;
         }
-        assert!(task.note.contains("its data is on node n1"), "{}", task.note);
+        assert!(
+            task.note.contains("its data is on node n1"),
+            "{}",
+            task.note
+        );
         world.set_availability(1, Availability::Active);
         world.settle_and_wait(3);
         assert_eq!(world.nodes_used(), [1]);
@@ -226,7 +330,10 @@ fn a_task_does_not_switch_to_a_stale_volume_of_the_same_name() {
     let waits = plain.replace(r#""Labels":{"#, r#""Labels":{"shoal.on-node-loss":"wait","#);
     let reads = plain.replace(r#""Type":"volume""#, r#""Type":"volume","ReadOnly":true"#);
     let barred = |spec: &str| {
-        spec.replace(r#""ContainerSpec""#, r#""Placement":{"Constraints":["node.hostname!=n3"]},"ContainerSpec""#)
+        spec.replace(
+            r#""ContainerSpec""#,
+            r#""Placement":{"Constraints":["node.hostname!=n3"]},"ContainerSpec""#,
+        )
     };
     for (name, spec, is_drained, want) in [
         ("drained", &plain, true, false),
@@ -245,14 +352,20 @@ fn a_task_does_not_switch_to_a_stale_volume_of_the_same_name() {
             world.set(&barred(spec))
         }
         world.settle_and_wait(10);
-        assert_eq!(world.nodes_used().contains(&2), want, "{name}: {:?}", world.current());
+        assert_eq!(
+            world.nodes_used().contains(&2),
+            want,
+            "{name}: {:?}",
+            world.current()
+        );
     }
 }
 
 #[test]
 fn a_database_starts_on_one_of_two_volumes_only_when_its_user_has_chosen() {
     let waiting = |replicas, node: &str| {
-        with_volume(replicas, "a", "db", node).replace(r#""Labels":{"#, r#""Labels":{"shoal.on-node-loss":"wait","#)
+        with_volume(replicas, "a", "db", node)
+            .replace(r#""Labels":{"#, r#""Labels":{"shoal.on-node-loss":"wait","#)
     };
     let with_two = |spec: &str| {
         let mut world = World::new(3, spec);
@@ -261,10 +374,18 @@ fn a_database_starts_on_one_of_two_volumes_only_when_its_user_has_chosen() {
         world.settle_and_wait(3);
         world
     };
-    assert_eq!(with_two(&with_volume(1, "a", "db", "")).current()[0].1.node, None, "also without the label");
+    assert_eq!(
+        with_two(&with_volume(1, "a", "db", "")).current()[0].1.node,
+        None,
+        "also without the label"
+    );
     let cache = waiting(1, "").replace(r#"on-node-loss":"wait"#, r#"patience":"0s"#);
     assert_eq!(with_two(&cache).nodes_used(), [2], "a cache takes any");
-    assert_eq!(with_two(&waiting(2, "")).nodes_used(), [2, 3], "each replica has one");
+    assert_eq!(
+        with_two(&waiting(2, "")).nodes_used(),
+        [2, 3],
+        "each replica has one"
+    );
     let mut world = with_two(&waiting(1, ""));
     let task = world.current()[0].1.clone();
     let why = "several nodes have its volumes: n2, n3; choose one with 'shoal service move'";
@@ -288,7 +409,13 @@ fn a_task_does_not_start_with_only_some_of_its_volumes() {
     let task = world.current()[0].1.clone();
     let why = "its volumes are on several nodes: db on n2; wal on n3; bring them together with 'shoal volume move'";
     assert_eq!((task.node, &*task.note), (None, why));
-    world.cluster.nodes.get_mut(&NodeId(3)).unwrap().volumes.insert("wal".to_owned(), Some(NodeId(2)));
+    world
+        .cluster
+        .nodes
+        .get_mut(&NodeId(3))
+        .unwrap()
+        .volumes
+        .insert("wal".to_owned(), Some(NodeId(2)));
     world.settle();
     assert_eq!(world.current()[0].1.node, None, "it is on its way");
     world.set_volumes(2, &["db", "wal"]);
@@ -308,7 +435,14 @@ fn an_added_volume_does_not_lead_a_task_to_an_older_copy_of_its_data() {
     world.settle_and_wait(10);
     assert_eq!(world.nodes_used(), [3]);
     let why = "its volumes are on several nodes: db, wal on n2; db on n3";
-    assert!(world.current().iter().any(|(_, task)| task.note.contains(why)), "{:?}", world.current());
+    assert!(
+        world
+            .current()
+            .iter()
+            .any(|(_, task)| task.note.contains(why)),
+        "{:?}",
+        world.current()
+    );
     world.set_volumes(2, &["db"]);
     world.set_volumes(3, &["db", "wal"]);
     world.settle_and_wait(10);
@@ -360,22 +494,48 @@ impl World {
             .iter()
             .filter(|volume| !self.has_volume(to, volume))
             .filter_map(|volume| {
-                let from = self.cluster.nodes.keys().find(|node| self.has_volume(**node, volume))?;
+                let from = self
+                    .cluster
+                    .nodes
+                    .keys()
+                    .find(|node| self.has_volume(**node, volume))?;
                 Some((*from, *volume))
             })
             .collect();
         let set = |world: &mut Self, node: NodeId, volume: &str, goes: Option<NodeId>| {
-            world.cluster.nodes.get_mut(&node).unwrap().volumes.insert(volume.to_owned(), goes);
+            world
+                .cluster
+                .nodes
+                .get_mut(&node)
+                .unwrap()
+                .volumes
+                .insert(volume.to_owned(), goes);
         };
-        leaving.iter().for_each(|(from, volume)| set(self, *from, volume, Some(to)));
-        self.settle_and_check_volumes(&leaving.iter().map(|(_, volume)| *volume).collect::<Vec<_>>(), to);
+        leaving
+            .iter()
+            .for_each(|(from, volume)| set(self, *from, volume, Some(to)));
+        self.settle_and_check_volumes(
+            &leaving
+                .iter()
+                .map(|(_, volume)| *volume)
+                .collect::<Vec<_>>(),
+            to,
+        );
         // A volume moves only once the task has ended, and the task keeps running while its successor is unplaced.
-        let goes_on = self.current().iter().any(|(_, task)| leaving.iter().any(|(from, _)| task.node == Some(*from)));
+        let goes_on = self
+            .current()
+            .iter()
+            .any(|(_, task)| leaving.iter().any(|(from, _)| task.node == Some(*from)));
         let arrive = if goes_on { 0 } else { arrive };
         let is_sent = !goes_on && !leaving.is_empty();
         for (index, (from, volume)) in leaving.into_iter().enumerate() {
             if index < arrive {
-                self.cluster.nodes.get_mut(&from).unwrap().volumes.remove(volume);
+                self.cluster
+                    .nodes
+                    .get_mut(&from)
+                    .unwrap()
+                    .volumes
+                    .remove(volume);
                 set(self, to, volume, None);
             } else {
                 set(self, from, volume, None);
@@ -398,18 +558,43 @@ impl World {
         }
         for (_, task) in self.current() {
             let Some(node) = task.node else { continue };
-            for volume in template_of(task).unwrap().container_spec.mounts.iter().map(|mount| &*mount.source) {
-                let exists = self.cluster.nodes.keys().any(|node| self.has_volume(*node, volume));
-                let is_here = self.has_volume(node, volume) || coming.contains(&volume) && node == to;
-                assert!(is_here || !exists, "{volume} is not on {node}: {:?}", self.cluster.nodes);
+            for volume in template_of(task)
+                .unwrap()
+                .container_spec
+                .mounts
+                .iter()
+                .map(|mount| &*mount.source)
+            {
+                let exists = self
+                    .cluster
+                    .nodes
+                    .keys()
+                    .any(|node| self.has_volume(*node, volume));
+                let is_here =
+                    self.has_volume(node, volume) || coming.contains(&volume) && node == to;
+                assert!(
+                    is_here || !exists,
+                    "{volume} is not on {node}: {:?}",
+                    self.cluster.nodes
+                );
             }
         }
     }
 
     /// Creates the missing volumes on the node of the running task.
     fn create_volumes(&mut self) {
-        let mounts = self.desired.as_ref().unwrap().spec.task_template.container_spec.mounts.clone();
-        let [node] = self.nodes_used()[..] else { return };
+        let mounts = self
+            .desired
+            .as_ref()
+            .unwrap()
+            .spec
+            .task_template
+            .container_spec
+            .mounts
+            .clone();
+        let [node] = self.nodes_used()[..] else {
+            return;
+        };
         let volumes = &mut self.cluster.nodes.get_mut(&NodeId(node)).unwrap().volumes;
         for mount in mounts {
             volumes.entry(mount.source).or_default();

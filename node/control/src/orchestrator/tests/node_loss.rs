@@ -3,7 +3,10 @@
 use super::*;
 
 pub(super) fn with_label(replicas: u32, image: &str, label: &str, value: &str) -> String {
-    format!(r#"{{"Labels":{{"{label}":"{value}"}},{}"#, &spec(replicas, image, "")[1..])
+    format!(
+        r#"{{"Labels":{{"{label}":"{value}"}},{}"#,
+        &spec(replicas, image, "")[1..]
+    )
 }
 
 /// Returns a world with one replica whose task keeps data on its node, that node, and the only other node.
@@ -23,7 +26,10 @@ fn a_task_waits_for_the_node_with_its_data() {
     world.settle();
     let waiting = world.current()[0].1.clone();
     assert_eq!((waiting.id, waiting.node), (before.id, before.node));
-    assert_eq!(waiting.note, "waiting for its node until 1970-01-01 00:00:31 UTC");
+    assert_eq!(
+        waiting.note,
+        "waiting for its node until 1970-01-01 00:00:31 UTC"
+    );
     assert_eq!(effective(&waiting, None, true).error, waiting.note);
     assert_eq!(world.wake, Some(world.now.time + Duration::from_secs(30)));
     world.pass(Duration::from_secs(29));
@@ -31,7 +37,11 @@ fn a_task_waits_for_the_node_with_its_data() {
     assert!(world.plan().is_empty(), "by a new holder, too");
     world.set_failed(here, false);
     world.settle();
-    assert_eq!(*world.current()[0].1, before, "it goes on as if nothing had happened");
+    assert_eq!(
+        *world.current()[0].1,
+        before,
+        "it goes on as if nothing had happened"
+    );
 
     world.set_failed(here, true);
     world.settle_and_wait(2);
@@ -40,7 +50,11 @@ fn a_task_waits_for_the_node_with_its_data() {
     world.settle();
     world.set(&spec(1, "b", ""));
     world.settle_and_wait(20);
-    assert_eq!(world.nodes_used(), [there], "once it was started elsewhere it stays there");
+    assert_eq!(
+        world.nodes_used(),
+        [there],
+        "once it was started elsewhere it stays there"
+    );
 }
 
 #[test]
@@ -63,7 +77,11 @@ fn a_service_sets_its_node_loss_timeout() {
         assert_eq!(waited, want, "{label}={value}");
         world.cluster.nodes.remove(&NodeId(here));
         world.settle();
-        assert_eq!(world.nodes_used(), [3 - here], "{label}={value}: a node that was removed is not waited for");
+        assert_eq!(
+            world.nodes_used(),
+            [3 - here],
+            "{label}={value}: a node that was removed is not waited for"
+        );
     }
 }
 
@@ -74,16 +92,26 @@ fn an_update_skips_the_slot_of_an_awaited_node() {
     world.set_failed(1, true);
     world.set(&with_label(3, "b", "shoal.on-node-loss", "wait"));
     world.settle_and_wait(20);
-    assert_eq!((world.images(), world.nodes_used()), (vec!["a".into(), "b".into(), "b".into()], vec![1, 2, 3]));
+    assert_eq!(
+        (world.images(), world.nodes_used()),
+        (vec!["a".into(), "b".into(), "b".into()], vec![1, 2, 3])
+    );
     assert_eq!(world.update_state(), Some(UpdateState::Completed));
     world.set_failed(1, false);
     world.settle_and_wait(20);
-    assert_eq!(world.images(), ["b", "b", "b"], "its turn comes when it is back");
+    assert_eq!(
+        world.images(),
+        ["b", "b", "b"],
+        "its turn comes when it is back"
+    );
 }
 
 #[test]
 fn a_task_restarts_on_the_node_with_its_data() {
-    for (name, is_back) in [("a program that fails", true), ("a machine without power", false)] {
+    for (name, is_back) in [
+        ("a program that fails", true),
+        ("a machine without power", false),
+    ] {
         let (mut world, here, _) = with_data(&spec(1, "a", ""));
         for _ in 0..3 {
             if !is_back {
@@ -106,7 +134,10 @@ fn a_task_restarts_on_the_node_with_its_data() {
     let waiting = world.slots[&SlotName::Replica(1)].tasks[0].clone();
     assert_eq!(
         (waiting.node, waiting.note.as_str()),
-        (None, "waiting for node n1, which has its data, until 1970-01-01 00:00:31 UTC")
+        (
+            None,
+            "waiting for node n1, which has its data, until 1970-01-01 00:00:31 UTC"
+        )
     );
     world.set_availability(here, Availability::Drain);
     world.settle_and_wait(3);

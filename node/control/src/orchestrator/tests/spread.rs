@@ -5,7 +5,8 @@ use shoal_protocol::spec::GenericResources;
 
 use super::*;
 
-const BY_ZONE: &str = r#","Placement":{"Preferences":[{"Spread":{"SpreadDescriptor":"node.labels.zone"}}]}"#;
+const BY_ZONE: &str =
+    r#","Placement":{"Preferences":[{"Spread":{"SpreadDescriptor":"node.labels.zone"}}]}"#;
 const BY_ZONE_AND_RACK: &str = r#","Placement":{"Preferences":[{"Spread":{"SpreadDescriptor":"node.labels.zone"}},
     {"Spread":{"SpreadDescriptor":"node.labels.rack"}}]}"#;
 
@@ -13,8 +14,12 @@ impl World {
     /// Assigns each node to a zone and a rack.
     fn place_nodes(&mut self, places: &[(&str, &str)]) {
         for (node, (zone, rack)) in self.cluster.nodes.values_mut().zip(places) {
-            let labels = [("zone", *zone), ("rack", *rack)].into_iter().filter(|(_, value)| !value.is_empty());
-            node.labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+            let labels = [("zone", *zone), ("rack", *rack)]
+                .into_iter()
+                .filter(|(_, value)| !value.is_empty());
+            node.labels = labels
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .collect();
         }
     }
 
@@ -22,12 +27,17 @@ impl World {
     fn groups(&self, depth: usize) -> BTreeMap<Vec<String>, u64> {
         let path = |node: &Node| {
             let value = |name: &&str| node.labels.get(*name).cloned().unwrap_or_default();
-            ["zone", "rack"][..depth].iter().map(value).collect::<Vec<_>>()
+            ["zone", "rack"][..depth]
+                .iter()
+                .map(value)
+                .collect::<Vec<_>>()
         };
         let live = self.cluster.nodes.values().filter(|node| node.ready);
         let mut groups: BTreeMap<Vec<String>, u64> = live.map(|node| (path(node), 0)).collect();
         for node in self.nodes_used() {
-            *groups.entry(path(&self.cluster.nodes[&NodeId(node)])).or_default() += 1;
+            *groups
+                .entry(path(&self.cluster.nodes[&NodeId(node)]))
+                .or_default() += 1;
         }
         groups
     }
@@ -42,7 +52,11 @@ fn zones_stay_even_when_nodes_fail_and_replicas_come_and_go() {
     let mut world = World::new(5, &spec(6, "a", BY_ZONE));
     world.place_nodes(&[("a", ""), ("a", ""), ("a", ""), ("b", ""), ("", "")]);
     world.settle();
-    assert_eq!(world.counts(1), [2, 2, 2], "the node without a zone is one of its own");
+    assert_eq!(
+        world.counts(1),
+        [2, 2, 2],
+        "the node without a zone is one of its own"
+    );
     world.set_failed(4, true);
     world.settle();
     assert_eq!(world.counts(1), [3, 3]);
@@ -51,10 +65,19 @@ fn zones_stay_even_when_nodes_fail_and_replicas_come_and_go() {
     world.settle();
     let mut counts = world.counts(1);
     counts.sort_unstable();
-    assert_eq!(counts, [3, 3, 4], "what came back gets the new ones, though its old tasks still end there");
+    assert_eq!(
+        counts,
+        [3, 3, 4],
+        "what came back gets the new ones, though its old tasks still end there"
+    );
     world.set(&spec(4, "a", BY_ZONE));
     world.settle();
-    assert_eq!(world.counts(1).iter().max(), Some(&2), "{:?}", world.groups(1));
+    assert_eq!(
+        world.counts(1).iter().max(),
+        Some(&2),
+        "{:?}",
+        world.groups(1)
+    );
     world.set(&spec(3, "a", BY_ZONE));
     world.settle();
     assert_eq!(world.counts(1), [1, 1, 1]);
@@ -69,7 +92,10 @@ fn a_task_on_its_way_elsewhere_does_not_count_in_its_zone() {
         ("not wanted any more", |node| node.os = "other".to_owned()),
     ];
     for (name, change) in changes {
-        let placement = BY_ZONE.replace("{\"Pref", r#"{"Constraints":["node.platform.os!=other"],"Pref"#);
+        let placement = BY_ZONE.replace(
+            "{\"Pref",
+            r#"{"Constraints":["node.platform.os!=other"],"Pref"#,
+        );
         let mut world = World::new(3, &spec(4, "a", &placement));
         world.place_nodes(&[("a", ""), ("a", ""), ("b", "")]);
         world.settle();
@@ -91,7 +117,10 @@ fn scaling_down_keeps_racks_of_a_zone_even_too() {
         world.settle();
         assert_eq!(world.counts(1), want, "{replicas} replicas");
         let racks = world.counts(2);
-        assert!(racks[0].abs_diff(racks[1]) <= 1 && racks[2].abs_diff(racks[3]) <= 1, "{racks:?}");
+        assert!(
+            racks[0].abs_diff(racks[1]) <= 1 && racks[2].abs_diff(racks[3]) <= 1,
+            "{racks:?}"
+        );
     }
 }
 
@@ -100,7 +129,10 @@ fn an_update_leaves_zones_even() {
     for order in ["stop-first", "start-first"] {
         let with = |image: &str| {
             let policy = format!(r#","UpdateConfig":{{"Order":"{order}"}}}}"#);
-            spec(6, image, BY_ZONE).strip_suffix('}').map(|spec| format!("{spec}{policy}")).unwrap()
+            spec(6, image, BY_ZONE)
+                .strip_suffix('}')
+                .map(|spec| format!("{spec}{policy}"))
+                .unwrap()
         };
         let mut world = World::new(4, &with("a"));
         world.place_nodes(&[("a", ""), ("a", ""), ("b", ""), ("c", "")]);
@@ -114,23 +146,38 @@ fn an_update_leaves_zones_even() {
 
 #[test]
 fn a_slot_records_which_resources_its_task_was_given() {
-    let gpu =
-        r#","Resources":{"Reservations":{"GenericResources":[{"DiscreteResourceSpec":{"Kind":"gpu","Value":1}}]}}"#;
+    let gpu = r#","Resources":{"Reservations":{"GenericResources":[{"DiscreteResourceSpec":{"Kind":"gpu","Value":1}}]}}"#;
     let mut world = World::new(2, &spec(3, "a", gpu));
-    for (node, names) in world.cluster.nodes.values_mut().zip([["gpu=a", "gpu=b"], ["gpu=c", "gpu=d"]]) {
+    for (node, names) in world
+        .cluster
+        .nodes
+        .values_mut()
+        .zip([["gpu=a", "gpu=b"], ["gpu=c", "gpu=d"]])
+    {
         node.generic = GenericResources::parse(names).unwrap();
     }
     let given = |world: &World| {
-        let mut given: Vec<String> = world.current().iter().flat_map(|(_, task)| task.generic.variables()).collect();
+        let mut given: Vec<String> = world
+            .current()
+            .iter()
+            .flat_map(|(_, task)| task.generic.variables())
+            .collect();
         given.sort_unstable();
         given.join(" ")
     };
     world.settle();
-    assert_eq!(given(&world), "DOCKER_RESOURCE_GPU=a DOCKER_RESOURCE_GPU=b DOCKER_RESOURCE_GPU=c");
+    assert_eq!(
+        given(&world),
+        "DOCKER_RESOURCE_GPU=a DOCKER_RESOURCE_GPU=b DOCKER_RESOURCE_GPU=c"
+    );
     world.set_failed(1, true);
     world.settle();
     assert_eq!(given(&world).matches("GPU=d").count(), 1);
-    let waiting = world.current().into_iter().filter(|(_, task)| task.node.is_none()).count();
+    let waiting = world
+        .current()
+        .into_iter()
+        .filter(|(_, task)| task.node.is_none())
+        .count();
     assert_eq!(waiting, 1, "there is no third one on the node that is left");
     world.set(&spec(3, "b", gpu));
     world.set_failed(1, false);

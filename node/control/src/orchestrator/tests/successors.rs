@@ -11,11 +11,19 @@ const PLANNED: [(&str, Change); 5] = [
         world.set(&spec(1, image, ""));
         world.desired.as_mut().unwrap().rolled_back = true;
     }),
-    ("a drain", |world, _| world.set_availability(1, Availability::Drain)),
-    ("a changed constraint", |world, _| {
-        world.set(&spec(1, "a", r#","Placement":{"Constraints":["node.hostname!=n1"]}"#));
+    ("a drain", |world, _| {
+        world.set_availability(1, Availability::Drain)
     }),
-    ("a moved service", |world, _| world.set(&node_loss::with_label(1, "a2", "shoal.node", "n2"))),
+    ("a changed constraint", |world, _| {
+        world.set(&spec(
+            1,
+            "a",
+            r#","Placement":{"Constraints":["node.hostname!=n1"]}"#,
+        ));
+    }),
+    ("a moved service", |world, _| {
+        world.set(&node_loss::with_label(1, "a2", "shoal.node", "n2"))
+    }),
 ];
 
 /// Returns a world whose only task runs on node 1.
@@ -27,7 +35,10 @@ fn on_node_1() -> World {
 }
 
 fn running(world: &World) -> Vec<TaskId> {
-    let running = world.reports.iter().filter(|(_, report)| report.state == TaskState::Running);
+    let running = world
+        .reports
+        .iter()
+        .filter(|(_, report)| report.state == TaskState::Running);
     running.map(|((_, task), _)| *task).collect()
 }
 
@@ -42,11 +53,24 @@ fn a_task_keeps_running_while_its_successor_cannot_be_prepared() {
             world.settle_and_wait(1);
             assert_eq!(running(&world), before, "{name}: {:?}", world.slots);
         }
-        let told: Vec<&str> = world.slots[&SlotName::Replica(1)].tasks.iter().map(|task| task.note.as_str()).collect();
-        assert!(told.iter().any(|note| note.contains("No such image")), "{name}: {told:?}");
-        let is_failed = world.progress.as_ref().map(|progress| (progress.state, progress.message.clone()));
+        let told: Vec<&str> = world.slots[&SlotName::Replica(1)]
+            .tasks
+            .iter()
+            .map(|task| task.note.as_str())
+            .collect();
+        assert!(
+            told.iter().any(|note| note.contains("No such image")),
+            "{name}: {told:?}"
+        );
+        let is_failed = world
+            .progress
+            .as_ref()
+            .map(|progress| (progress.state, progress.message.clone()));
         if let Some((state, message)) = is_failed {
-            assert!(matches!(state, UpdateState::Paused | UpdateState::RollbackPaused), "{name}: {message}");
+            assert!(
+                matches!(state, UpdateState::Paused | UpdateState::RollbackPaused),
+                "{name}: {message}"
+            );
             assert!(message.contains("No such image"), "{name}: {message}");
         } else {
             let stays = "its node is drained, but its successor cannot start: No such image: a";
@@ -60,8 +84,12 @@ fn a_task_keeps_running_while_its_successor_cannot_be_prepared() {
 fn failure_action_continue_completes_once_despite_a_rejecting_node() {
     for replicas in [1, 2] {
         let global = |image: &str| {
-            let text = spec(1, image, "").replace(r#""Replicated":{"Replicas":1}"#, r#""Global":{}"#);
-            text.replace(r#""Mode""#, r#""UpdateConfig":{"FailureAction":"continue"},"Mode""#)
+            let text =
+                spec(1, image, "").replace(r#""Replicated":{"Replicas":1}"#, r#""Global":{}"#);
+            text.replace(
+                r#""Mode""#,
+                r#""UpdateConfig":{"FailureAction":"continue"},"Mode""#,
+            )
         };
         let mut world = World::new(replicas, &global("a"));
         world.settle();
@@ -71,10 +99,16 @@ fn failure_action_continue_completes_once_despite_a_rejecting_node() {
         let told = world.told.len();
         world.settle_and_wait(30);
         assert_eq!(world.told.len(), told, "{replicas} nodes: {:?}", world.told);
-        assert!(running(&world).len() as u128 == replicas && world.images().contains(&"a".to_owned()));
+        assert!(
+            running(&world).len() as u128 == replicas && world.images().contains(&"a".to_owned())
+        );
         world.cut_off = None;
         world.settle_and_wait(5);
-        assert_eq!(world.images(), vec!["b"; replicas as usize], "it was tried again");
+        assert_eq!(
+            world.images(),
+            vec!["b"; replicas as usize],
+            "it was tried again"
+        );
         assert_eq!(world.update_state(), Some(UpdateState::Completed));
     }
 }
@@ -87,13 +121,25 @@ fn the_next_task_is_ready_before_the_running_one_ends() {
         change(&mut world, "b");
         world.plan();
         let next = world.current()[0].1.clone();
-        assert_eq!((next.desired, running(&world)), (TaskState::Ready, before.clone()), "{name}");
+        assert_eq!(
+            (next.desired, running(&world)),
+            (TaskState::Ready, before.clone()),
+            "{name}"
+        );
         assert!(world.plan().is_empty(), "{name}: it is waited for");
         world.is_slow = true;
         world.agents();
         world.plan();
         world.agents();
-        assert_eq!(world.current().iter().map(|(_, task)| task.id).collect::<Vec<_>>(), [next.id], "{name}");
+        assert_eq!(
+            world
+                .current()
+                .iter()
+                .map(|(_, task)| task.id)
+                .collect::<Vec<_>>(),
+            [next.id],
+            "{name}"
+        );
         assert_eq!(running(&world), before, "{name}: it takes its time to end");
         world.is_slow = false;
         world.settle_and_wait(3);
@@ -104,22 +150,42 @@ fn the_next_task_is_ready_before_the_running_one_ends() {
 #[test]
 fn a_successor_that_no_node_takes_stops_no_task() {
     for (name, change) in [
-        ("an update", (|world| world.set(&spec(1, "b", LABELLED))) as fn(&mut World)),
+        (
+            "an update",
+            (|world| world.set(&spec(1, "b", LABELLED))) as fn(&mut World),
+        ),
         ("a drain of the only node", |world| {
             world.set_availability(1, Availability::Drain);
             world.set_availability(2, Availability::Pause);
         }),
-        ("a label that is gone", |world| world.cluster.nodes.get_mut(&NodeId(1)).unwrap().labels.clear()),
+        ("a label that is gone", |world| {
+            world
+                .cluster
+                .nodes
+                .get_mut(&NodeId(1))
+                .unwrap()
+                .labels
+                .clear()
+        }),
     ] {
         let mut world = World::new(2, &spec(1, "a", LABELLED.replace("==c", "==b").as_str()));
-        world.cluster.nodes.get_mut(&NodeId(1)).unwrap().labels.insert("a".to_owned(), "b".to_owned());
+        world
+            .cluster
+            .nodes
+            .get_mut(&NodeId(1))
+            .unwrap()
+            .labels
+            .insert("a".to_owned(), "b".to_owned());
         world.settle();
         let before = running(&world);
         change(&mut world);
         world.settle_and_wait(5);
         assert_eq!((running(&world), before.len()), (before, 1), "{name}");
         let next = world.current()[0].1.clone();
-        assert!(next.node.is_none() && next.note.starts_with("no suitable node"), "{name}: {next:?}");
+        assert!(
+            next.node.is_none() && next.note.starts_with("no suitable node"),
+            "{name}: {next:?}"
+        );
     }
 }
 
@@ -130,9 +196,11 @@ fn a_successor_takes_the_place_of_its_predecessor() {
     let port = r#""EndpointSpec":{"Ports":[{"TargetPort":80,"PublishedPort":80,"PublishMode":"host"}]},"Mode""#;
     let memory = r#","Resources":{"Reservations":{"MemoryBytes":900000000}}"#;
     let one_each = r#","Placement":{"MaxReplicas":1}"#;
-    for (name, more, ports) in
-        [("a port", "", port), ("memory", memory, r#""Mode""#), ("a limit", one_each, r#""Mode""#)]
-    {
+    for (name, more, ports) in [
+        ("a port", "", port),
+        ("memory", memory, r#""Mode""#),
+        ("a limit", one_each, r#""Mode""#),
+    ] {
         for parallelism in [1, 0] {
             let policy = format!(r#""UpdateConfig":{{"Parallelism":{parallelism}}},{ports}"#);
             let text = |image| spec(3, image, more).replace(r#""Mode""#, &policy);
@@ -140,7 +208,11 @@ fn a_successor_takes_the_place_of_its_predecessor() {
             world.settle();
             world.set(&text("b"));
             world.settle_and_wait(20);
-            let want = (vec!["b".to_owned(); 3], vec![1, 2, 3], Some(UpdateState::Completed));
+            let want = (
+                vec!["b".to_owned(); 3],
+                vec![1, 2, 3],
+                Some(UpdateState::Completed),
+            );
             assert_eq!(
                 (world.images(), world.nodes_used(), world.update_state()),
                 want,
@@ -166,7 +238,10 @@ fn a_successor_that_is_not_needed_any_more_is_dropped() {
     assert_eq!(running(&world), before, "the drain was taken back");
 
     let (mut world, before) = prepared();
-    world.cluster.nodes.insert(NodeId(3), world.cluster.nodes[&NodeId(1)].clone());
+    world
+        .cluster
+        .nodes
+        .insert(NodeId(3), world.cluster.nodes[&NodeId(1)].clone());
     world.set_availability(3, Availability::Active);
     world.set_failed(2, true);
     world.plan();
@@ -177,7 +252,11 @@ fn a_successor_that_is_not_needed_any_more_is_dropped() {
     let (mut world, _) = prepared();
     world.set_failed(1, true);
     world.settle();
-    assert_eq!(world.nodes_used(), [2], "it runs at once when the other one is lost");
+    assert_eq!(
+        world.nodes_used(),
+        [2],
+        "it runs at once when the other one is lost"
+    );
 }
 
 #[test]
@@ -190,6 +269,10 @@ fn at_an_older_level_the_running_task_stops_first() {
         assert_eq!(world.current().len(), 0, "{name}");
         world.settle_and_wait(3);
         assert_eq!(running(&world).len(), 1, "{name}");
-        assert!(world.slots.values().all(|slot| slot.tasks.iter().all(|task| task.desired != TaskState::Ready)));
+        assert!(world.slots.values().all(|slot| {
+            slot.tasks
+                .iter()
+                .all(|task| task.desired != TaskState::Ready)
+        }));
     }
 }

@@ -18,7 +18,11 @@ fn an_update_goes_one_by_one_and_completes() {
     for round in 0..50 {
         world.plan();
         world.agents();
-        let running = world.reports.values().filter(|report| report.state == TaskState::Running).count();
+        let running = world
+            .reports
+            .values()
+            .filter(|report| report.state == TaskState::Running)
+            .count();
         assert!((2..=3).contains(&running), "{running} run");
         if round == 25 {
             assert_eq!(world.images(), ["b", "a", "a"], "the first is watched");
@@ -26,27 +30,49 @@ fn an_update_goes_one_by_one_and_completes() {
         }
     }
     assert_eq!(world.images(), ["b", "b", "b"]);
-    assert_eq!(world.update_state(), Some(UpdateState::Updating), "still watched");
+    assert_eq!(
+        world.update_state(),
+        Some(UpdateState::Updating),
+        "still watched"
+    );
     world.memory = Observations::default();
     world.settle_and_wait(2);
-    assert_eq!(world.update_state(), Some(UpdateState::Completed), "by a new holder too");
+    assert_eq!(
+        world.update_state(),
+        Some(UpdateState::Completed),
+        "by a new holder too"
+    );
     assert_eq!(world.progress.as_ref().unwrap().message, "update completed");
     world.set(&spec(4, "b", ""));
     world.settle();
-    assert_eq!(world.progress, None, "a change that is no update forgets the last one");
+    assert_eq!(
+        world.progress, None,
+        "a change that is no update forgets the last one"
+    );
 }
 
 #[test]
 fn start_first_never_drops_below_the_replica_count() {
-    let mut world = World::new(3, &with_policy(2, "a", r#""Order":"start-first","Parallelism":1"#));
+    let mut world = World::new(
+        3,
+        &with_policy(2, "a", r#""Order":"start-first","Parallelism":1"#),
+    );
     world.settle();
-    world.set(&with_policy(2, "b", r#""Order":"start-first","Parallelism":1"#));
+    world.set(&with_policy(
+        2,
+        "b",
+        r#""Order":"start-first","Parallelism":1"#,
+    ));
     for round in 0..50 {
         world.plan();
         if round == 25 {
             world.pass(Duration::from_secs(5));
         }
-        let running = world.reports.values().filter(|report| report.state == TaskState::Running).count();
+        let running = world
+            .reports
+            .values()
+            .filter(|report| report.state == TaskState::Running)
+            .count();
         assert!((2..=3).contains(&running), "{running} run");
         world.agents();
     }
@@ -72,7 +98,10 @@ fn a_completed_one_off_task_does_not_fail_its_update() {
         world.end(1, end, "");
         world.settle_and_wait(5);
         assert_eq!(world.update_state(), Some(want), "{condition}, {end:?}");
-        assert!(want == UpdateState::Paused || world.current().is_empty(), "the old version runs again");
+        assert!(
+            want == UpdateState::Paused || world.current().is_empty(),
+            "the old version runs again"
+        );
     }
 }
 
@@ -88,21 +117,36 @@ fn an_update_that_fails_pauses_and_the_next_spec_resumes_it() {
             world.agents();
             world.plan();
         }
-        let broken = world.slots.iter().find(|(_, slot)| slot.current().any(|task| task.index == 2)).unwrap();
-        let (SlotName::Replica(number), id) = (*broken.0, broken.1.tasks[0].id) else { panic!("replicated") };
+        let broken = world
+            .slots
+            .iter()
+            .find(|(_, slot)| slot.current().any(|task| task.index == 2))
+            .unwrap();
+        let (SlotName::Replica(number), id) = (*broken.0, broken.1.tasks[0].id) else {
+            panic!("replicated")
+        };
         world.end(number, TaskState::Failed, "exit 1");
         world.plan();
         assert_eq!(world.update_state(), Some(UpdateState::Paused), "{order}");
-        let want = format!("update paused due to failure or early termination of task {id}: exit 1");
+        let want =
+            format!("update paused due to failure or early termination of task {id}: exit 1");
         assert_eq!(world.progress.as_ref().unwrap().message, want, "{order}");
         world.pass(Duration::from_secs(60));
         world.settle();
         let old = world.images().iter().filter(|image| *image == "a").count();
-        assert_eq!(old, if order == "start-first" { 3 } else { 2 }, "{order}: the others are left alone");
+        assert_eq!(
+            old,
+            if order == "start-first" { 3 } else { 2 },
+            "{order}: the others are left alone"
+        );
         world.set(&with_policy(3, "c", &policy));
         world.settle_and_wait(5);
         assert_eq!(world.images(), ["c", "c", "c"], "{order}");
-        assert_eq!(world.update_state(), Some(UpdateState::Completed), "{order}");
+        assert_eq!(
+            world.update_state(),
+            Some(UpdateState::Completed),
+            "{order}"
+        );
     }
 }
 
@@ -112,7 +156,11 @@ impl World {
         self.set(spec);
         let index = self.desired.as_ref().unwrap().index;
         let update = Some(began).filter(|began| *began != index);
-        let object = ServiceObject { previous_spec: Some(before.to_owned()), update, ..self.object(spec, index) };
+        let object = ServiceObject {
+            previous_spec: Some(before.to_owned()),
+            update,
+            ..self.object(spec, index)
+        };
         self.desired = Some(Desired::parse(&object, self.progress.as_ref()).unwrap());
     }
 }
@@ -120,44 +168,75 @@ impl World {
 #[test]
 fn while_an_update_is_paused_new_tasks_are_of_the_version_before_it() {
     for order in ["stop-first", "start-first"] {
-        let spec = |replicas, image| with_policy(replicas, image, &format!(r#""Parallelism":1,"Order":"{order}""#));
+        let spec = |replicas, image| {
+            with_policy(
+                replicas,
+                image,
+                &format!(r#""Parallelism":1,"Order":"{order}""#),
+            )
+        };
         let mut world = World::new(3, &spec(3, "a"));
         world.settle();
         world.set_in_update(&spec(3, "b"), &spec(3, "a"), 2);
         world.settle();
-        let broken = *world.current().iter().find(|(_, task)| task.index == 2).unwrap();
-        let SlotName::Replica(number) = broken.0 else { panic!("replicated") };
+        let broken = *world
+            .current()
+            .iter()
+            .find(|(_, task)| task.index == 2)
+            .unwrap();
+        let SlotName::Replica(number) = broken.0 else {
+            panic!("replicated")
+        };
         world.end(number, TaskState::Failed, "exit 1");
         world.plan();
         assert_eq!(world.update_state(), Some(UpdateState::Paused), "{order}");
         let paused = world.progress.clone();
-        let old: Vec<TaskId> =
-            world.current().iter().filter(|(_, task)| task.index == 1).map(|(_, task)| task.id).collect();
+        let old: Vec<TaskId> = world
+            .current()
+            .iter()
+            .filter(|(_, task)| task.index == 1)
+            .map(|(_, task)| task.id)
+            .collect();
 
         // The user scales the service, and then a node fails.
         world.set_in_update(&spec(6, "b"), &spec(6, "a"), 2);
         world.settle_and_wait(5);
-        assert_eq!((world.images(), world.nodes_used()), (vec!["a".to_owned(); 6], vec![1, 1, 2, 2, 3, 3]), "{order}");
+        assert_eq!(
+            (world.images(), world.nodes_used()),
+            (vec!["a".to_owned(); 6], vec![1, 1, 2, 2, 3, 3]),
+            "{order}"
+        );
         assert!(
-            old.iter().all(|id| world.current().iter().any(|(_, task)| task.id == *id)),
+            old.iter()
+                .all(|id| world.current().iter().any(|(_, task)| task.id == *id)),
             "{order}: the others go on"
         );
         world.set_failed(1, true);
         world.settle_and_wait(5);
-        assert_eq!((world.images(), world.nodes_used()), (vec!["a".to_owned(); 6], vec![2, 2, 2, 3, 3, 3]), "{order}");
+        assert_eq!(
+            (world.images(), world.nodes_used()),
+            (vec!["a".to_owned(); 6], vec![2, 2, 2, 3, 3, 3]),
+            "{order}"
+        );
         assert_eq!(world.progress, paused, "{order}");
 
         world.set(&spec(6, "c"));
         world.settle_and_wait(20);
-        assert_eq!((world.images(), world.update_state()), (vec!["c".to_owned(); 6], Some(UpdateState::Completed)));
+        assert_eq!(
+            (world.images(), world.update_state()),
+            (vec!["c".to_owned(); 6], Some(UpdateState::Completed))
+        );
     }
 }
 
 #[test]
 fn a_version_that_fails_soon_replaces_one_batch() {
-    for (parallelism, order, want) in
-        [(1, "stop-first", 1), (2, "stop-first", 2), (1, "start-first", 1), (0, "stop-first", 6)]
-    {
+    for (parallelism, order, want) in [
+        (1, "stop-first", 1),
+        (2, "stop-first", 2),
+        (1, "start-first", 1),
+        (0, "stop-first", 6),
+    ] {
         let policy = format!(r#""Parallelism":{parallelism},"Order":"{order}""#);
         let mut world = World::new(3, &with_policy(6, "a", &policy));
         world.settle();
@@ -167,7 +246,12 @@ fn a_version_that_fails_soon_replaces_one_batch() {
         world.plan();
         let new = world.images().iter().filter(|image| *image == "b").count();
         assert_eq!(new, want, "{parallelism} at a time, {order}");
-        let (SlotName::Replica(number), _) = *world.current().iter().find(|(_, task)| task.index == 2).unwrap() else {
+        let (SlotName::Replica(number), _) = *world
+            .current()
+            .iter()
+            .find(|(_, task)| task.index == 2)
+            .unwrap()
+        else {
             panic!("replicated")
         };
         world.end(number, TaskState::Failed, "exit 1");
@@ -185,8 +269,15 @@ fn a_version_that_has_proved_itself_is_rolled_out_without_pauses() {
     world.set(&spec(6, "b", ""));
     let began = world.now.time;
     world.settle_and_wait(20);
-    assert_eq!((world.images(), world.update_state()), (vec!["b".to_owned(); 6], Some(UpdateState::Completed)));
-    assert_eq!(world.now.time.since(began), Duration::from_secs(10), "the first is watched, then all others together");
+    assert_eq!(
+        (world.images(), world.update_state()),
+        (vec!["b".to_owned(); 6], Some(UpdateState::Completed))
+    );
+    assert_eq!(
+        world.now.time.since(began),
+        Duration::from_secs(10),
+        "the first is watched, then all others together"
+    );
 }
 
 #[test]
@@ -201,7 +292,14 @@ fn a_rollback_keeps_healthy_tasks_of_the_old_version() {
     world.set(&with_policy(1, "a", policy));
     world.desired.as_mut().unwrap().rolled_back = true; // the rollback policy is stop-first
     world.settle_and_wait(20);
-    assert_eq!(world.current().iter().map(|(_, task)| task.id).collect::<Vec<_>>(), [well]);
+    assert_eq!(
+        world
+            .current()
+            .iter()
+            .map(|(_, task)| task.id)
+            .collect::<Vec<_>>(),
+        [well]
+    );
     assert_eq!(world.update_state(), Some(UpdateState::RollbackCompleted));
 }
 
@@ -214,19 +312,31 @@ fn an_unplaced_replica_does_not_block_an_update() {
     assert_eq!(world.nodes_used(), [2, 2, 3, 3]);
     world.set(&spec(6, "b", placement));
     world.settle_and_wait(20);
-    let placed = world.current().into_iter().filter(|(_, task)| task.node.is_some());
-    assert_eq!(placed.map(|(_, task)| task.index).collect::<Vec<_>>(), [2; 4]);
+    let placed = world
+        .current()
+        .into_iter()
+        .filter(|(_, task)| task.node.is_some());
+    assert_eq!(
+        placed.map(|(_, task)| task.index).collect::<Vec<_>>(),
+        [2; 4]
+    );
     assert_eq!(world.update_state(), Some(UpdateState::Completed));
 }
 
 #[test]
 fn a_version_that_fits_nowhere_stops_no_task_and_waits() {
-    for (parallelism, want) in [(1, &["b", "a", "a", "a"][..]), (2, &["b", "a", "b", "a", "a"])] {
+    for (parallelism, want) in [
+        (1, &["b", "a", "a", "a"][..]),
+        (2, &["b", "a", "b", "a", "a"]),
+    ] {
         let policy = format!(r#""UpdateConfig":{{"Parallelism":{parallelism}}},"Mode""#);
         let spec = |image, more| spec(3, image, more).replace(r#""Mode""#, &policy);
         let mut world = World::new(3, &spec("a", ""));
         world.settle();
-        world.set(&spec("b", r#","Placement":{"Constraints":["node.labels.a==b"]}"#));
+        world.set(&spec(
+            "b",
+            r#","Placement":{"Constraints":["node.labels.a==b"]}"#,
+        ));
         world.settle_and_wait(20);
         assert_eq!(world.images(), want);
         assert_eq!(world.update_state(), Some(UpdateState::Updating));
@@ -235,38 +345,62 @@ fn a_version_that_fits_nowhere_stops_no_task_and_waits() {
         let node = world.cluster.nodes.get_mut(&NodeId(2)).unwrap();
         node.labels.insert("a".to_owned(), "b".to_owned());
         world.settle_and_wait(20);
-        assert_eq!((world.images(), world.nodes_used()), (vec!["b".to_owned(); 3], vec![2; 3]));
+        assert_eq!(
+            (world.images(), world.nodes_used()),
+            (vec!["b".to_owned(); 3], vec![2; 3])
+        );
         assert_eq!(world.update_state(), Some(UpdateState::Completed));
     }
 }
 
 #[test]
 fn a_replica_that_no_longer_fits_does_not_block_an_update() {
-    let memory = |megabytes: u64| format!(r#","Resources":{{"Reservations":{{"MemoryBytes":{megabytes}000000}}}}"#);
+    let memory = |megabytes: u64| {
+        format!(r#","Resources":{{"Reservations":{{"MemoryBytes":{megabytes}000000}}}}"#)
+    };
     let mut world = World::new(4, &spec(4, "a", &memory(500)));
-    world.cluster.nodes.get_mut(&NodeId(1)).unwrap().memory_bytes = 500_000_000;
+    world
+        .cluster
+        .nodes
+        .get_mut(&NodeId(1))
+        .unwrap()
+        .memory_bytes = 500_000_000;
     world.settle();
     assert_eq!(world.nodes_used(), [1, 2, 3, 4]);
     world.set(&spec(4, "b", &memory(700)));
     for _ in 0..20 {
         world.settle_and_wait(1);
-        let running = world.reports.values().filter(|report| report.state == TaskState::Running).count();
+        let running = world
+            .reports
+            .values()
+            .filter(|report| report.state == TaskState::Running)
+            .count();
         assert!(running >= 3, "{running} run");
     }
     let old = world.images().iter().filter(|image| *image == "a").count();
-    assert_eq!((old, world.nodes_used()), (1, vec![1, 2, 3, 4]), "it goes on");
+    assert_eq!(
+        (old, world.nodes_used()),
+        (1, vec![1, 2, 3, 4]),
+        "it goes on"
+    );
     assert_eq!(world.update_state(), Some(UpdateState::Completed));
 }
 
 #[test]
 fn old_tasks_are_kept_where_the_new_version_does_not_fit() {
-    let memory = |megabytes: u64| format!(r#","Resources":{{"Reservations":{{"MemoryBytes":{megabytes}000000}}}}"#);
+    let memory = |megabytes: u64| {
+        format!(r#","Resources":{{"Reservations":{{"MemoryBytes":{megabytes}000000}}}}"#)
+    };
     let mut world = World::new(3, &spec(6, "a", &memory(450)));
     world.settle();
     world.set(&spec(6, "b", &memory(600)));
     world.settle_and_wait(30);
     let old = world.images().iter().filter(|image| *image == "a").count();
-    assert_eq!((world.nodes_used().len(), old), (6, 3), "one replica found no place, and no other followed");
+    assert_eq!(
+        (world.nodes_used().len(), old),
+        (6, 3),
+        "one replica found no place, and no other followed"
+    );
     assert_eq!(world.update_state(), Some(UpdateState::Updating));
 }
 
@@ -282,7 +416,11 @@ fn a_change_without_new_tasks_does_not_end_the_monitor_period() {
     world.settle();
     let progress = world.progress.clone().unwrap();
     assert_eq!((progress.index, progress.state), (2, UpdateState::Updating));
-    assert_eq!(world.images(), ["b", "a", "a", "b"], "the next batch still waits");
+    assert_eq!(
+        world.images(),
+        ["b", "a", "a", "b"],
+        "the next batch still waits"
+    );
     world.end(1, TaskState::Failed, "exit 1");
     world.settle_and_wait(20);
     assert_eq!(world.update_state(), Some(UpdateState::Paused));
@@ -292,17 +430,27 @@ fn a_change_without_new_tasks_does_not_end_the_monitor_period() {
 #[test]
 fn an_update_leaves_nodes_even() {
     // A node with more cores counts as emptier.
-    for (order, largest) in
-        ["stop-first", "start-first"].into_iter().flat_map(|order| (1..=3).map(move |node| (order, node)))
+    for (order, largest) in ["stop-first", "start-first"]
+        .into_iter()
+        .flat_map(|order| (1..=3).map(move |node| (order, node)))
     {
         let policy = format!(r#""Order":"{order}""#);
         let mut world = World::new(3, &with_policy(3, "0", &policy));
-        world.cluster.nodes.get_mut(&NodeId(largest)).unwrap().nano_cpus = 16_000_000_000;
+        world
+            .cluster
+            .nodes
+            .get_mut(&NodeId(largest))
+            .unwrap()
+            .nano_cpus = 16_000_000_000;
         world.settle();
         for image in ["1", "2", "3", "4"] {
             world.set(&with_policy(3, image, &policy));
             world.settle_and_wait(20);
-            assert_eq!(world.nodes_used(), [1, 2, 3], "{order}, node {largest} is the largest, update {image}");
+            assert_eq!(
+                world.nodes_used(),
+                [1, 2, 3],
+                "{order}, node {largest} is the largest, update {image}"
+            );
         }
     }
 }
@@ -311,7 +459,11 @@ fn an_update_leaves_nodes_even() {
 fn an_equivalent_template_restarts_nothing() {
     let mut world = World::new(2, &spec(2, "a", ""));
     world.settle();
-    world.set(&spec(2, "a", r#","ForceUpdate":0,"Resources":{"Limits":{},"Reservations":{}},"Runtime":"container""#));
+    world.set(&spec(
+        2,
+        "a",
+        r#","ForceUpdate":0,"Resources":{"Limits":{},"Reservations":{}},"Runtime":"container""#,
+    ));
     assert!(world.plan().is_empty());
     world.set(&spec(2, "a", r#","ForceUpdate":1"#));
     assert!(!world.plan().is_empty(), "a forced update does");

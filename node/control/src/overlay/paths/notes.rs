@@ -19,7 +19,11 @@ const NAMED_MAX: usize = 3;
 /// Adds one note for each obstacle that living nodes report.
 pub fn check(store: &Store, health: impl Fn(NodeId) -> Health, findings: &mut Findings) {
     if store.level() < Level::KERNEL_PATHS {
-        let has_networks = |node: &NodeId| store.reports_of(*node).any(|(_, report)| !report.networks.is_empty());
+        let has_networks = |node: &NodeId| {
+            store
+                .reports_of(*node)
+                .any(|(_, report)| !report.networks.is_empty())
+        };
         if store.listed().filter(has_networks).count() > 1 {
             findings.note(
                 "networks take a slower path than WireGuard while members may be of an older version; upgrade all \
@@ -31,11 +35,24 @@ pub fn check(store: &Store, health: impl Fn(NodeId) -> Health, findings: &mut Fi
     let is_alive = |node: NodeId| store.node(node).is_some() && !health(node).is_gone();
     let mut places: BTreeMap<(PathKind, Obstacle), BTreeSet<String>> = BTreeMap::new();
     for node in store.listed().filter(|node| is_alive(*node)) {
-        let reported = store.node_status(node).into_iter().flat_map(|status| &status.path_obstacles);
-        for (obstacle, peer) in reported.take(NOTES_MAX).filter(|(_, peer)| peer.is_none_or(is_alive)) {
-            let mut names: Vec<String> = peer.iter().chain([&node]).map(|node| store.hostname_or_id(*node)).collect();
+        let reported = store
+            .node_status(node)
+            .into_iter()
+            .flat_map(|status| &status.path_obstacles);
+        for (obstacle, peer) in reported
+            .take(NOTES_MAX)
+            .filter(|(_, peer)| peer.is_none_or(is_alive))
+        {
+            let mut names: Vec<String> = peer
+                .iter()
+                .chain([&node])
+                .map(|node| store.hostname_or_id(*node))
+                .collect();
             names.sort();
-            places.entry(*obstacle).or_default().insert(names.join(" and "));
+            places
+                .entry(*obstacle)
+                .or_default()
+                .insert(names.join(" and "));
         }
     }
     for ((kind, obstacle), places) in places.iter().take(NOTES_MAX) {
@@ -44,20 +61,36 @@ pub fn check(store: &Store, health: impl Fn(NodeId) -> Health, findings: &mut Fi
 }
 
 fn describe(kind: PathKind, obstacle: Obstacle, places: &BTreeSet<String>) -> String {
-    let mut named = places.iter().take(NAMED_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
+    let mut named = places
+        .iter()
+        .take(NAMED_MAX)
+        .map(String::as_str)
+        .collect::<Vec<_>>()
+        .join(", ");
     if places.len() > NAMED_MAX {
         named += &format!(" ({} more)", places.len() - NAMED_MAX);
     }
     let cause = match obstacle {
         Obstacle::Unsupported => {
-            format!("on {named}: the kernel does not support it; install one with the module '{}'", kind.label())
+            format!(
+                "on {named}: the kernel does not support it; install one with the module '{}'",
+                kind.label()
+            )
         }
         Obstacle::PortInUse(port) => {
-            let or_else = if kind == PathKind::WireGuard { ", or set wireguard-port in shoald.toml" } else { "" };
+            let or_else = if kind == PathKind::WireGuard {
+                ", or set wireguard-port in shoald.toml"
+            } else {
+                ""
+            };
             format!("on {named}: UDP port {port} is in use; stop the program that has it{or_else}")
         }
-        Obstacle::Failed => format!("on {named}: failed to set up the device; see the daemon's log"),
-        Obstacle::Blocked(port) => format!("between {named}: probes get no answer; open UDP port {port} between them"),
+        Obstacle::Failed => {
+            format!("on {named}: failed to set up the device; see the daemon's log")
+        }
+        Obstacle::Blocked(port) => {
+            format!("between {named}: probes get no answer; open UDP port {port} between them")
+        }
         Obstacle::TooLarge(bytes) => format!(
             "between {named}: packets of {bytes} bytes are lost; correct the MTU of the machines' interfaces, or lower \
              the networks' with --opt {MTU_OPTION}"

@@ -127,7 +127,13 @@ impl Path {
     /// one has passed lately.
     pub(super) fn probe(&mut self, now: Time) -> u16 {
         if self.config.is_up && self.unanswered >= PROBES_TO_FAIL {
-            *self = Self::new(PathConfig { is_up: false, ..self.config }, now);
+            *self = Self::new(
+                PathConfig {
+                    is_up: false,
+                    ..self.config
+                },
+                now,
+            );
         }
         if self.unanswered > 0 {
             self.score = self.score.saturating_sub(1);
@@ -136,11 +142,18 @@ impl Path {
             (self.next_full_size <= now, now + RETRY_DELAY)
         } else {
             let may_pass = self.unanswered == 0 || now < self.next_full_size;
-            (may_pass && self.last_reply.is_some(), next_interval(now + ROUND_TRIP_MAX))
+            (
+                may_pass && self.last_reply.is_some(),
+                next_interval(now + ROUND_TRIP_MAX),
+            )
         };
         self.next_probe = next_probe;
         self.unanswered = self.unanswered.saturating_add(1);
-        self.probe_bytes = if is_full_size { self.config.mtu } else { SMALL_PROBE_BYTES };
+        self.probe_bytes = if is_full_size {
+            self.config.mtu
+        } else {
+            SMALL_PROBE_BYTES
+        };
         self.probe_bytes
     }
 
@@ -159,7 +172,11 @@ impl Path {
             self.config.is_up = self.score >= SCORE_TO_RECOVER;
         }
         self.obstacle.take_if(|_| self.config.is_up);
-        self.next_probe = if self.config.is_up { next_interval(now) } else { now };
+        self.next_probe = if self.config.is_up {
+            next_interval(now)
+        } else {
+            now
+        };
     }
 
     /// Notes that the other daemon still offers this path. If it has been down for a while, the network is to blame.
@@ -168,16 +185,25 @@ impl Path {
             return;
         }
         let has_timed_out = now.since(self.tried_since) >= ENDPOINT_TIMEOUT;
-        let has_replies = self.last_reply.is_some_and(|reply| now.since(reply) < ENDPOINT_TIMEOUT);
+        let has_replies = self
+            .last_reply
+            .is_some_and(|reply| now.since(reply) < ENDPOINT_TIMEOUT);
         // If a probe of full size has passed lately, the link is only congested.
         if has_timed_out && self.next_full_size <= now {
-            self.obstacle =
-                Some(if has_replies { Obstacle::TooLarge(self.config.mtu) } else { Obstacle::Blocked(port) });
+            self.obstacle = Some(if has_replies {
+                Obstacle::TooLarge(self.config.mtu)
+            } else {
+                Obstacle::Blocked(port)
+            });
         }
-        let current = candidates.iter().position(|candidate| self.config.endpoint == (candidate.address, port).into());
+        let current = candidates
+            .iter()
+            .position(|candidate| self.config.endpoint == (candidate.address, port).into());
         if !has_replies
             && (has_timed_out || current.is_none())
-            && let Some(next) = current.and_then(|current| candidates.get(current + 1)).or(candidates.first())
+            && let Some(next) = current
+                .and_then(|current| candidates.get(current + 1))
+                .or(candidates.first())
         {
             self.config.endpoint = (next.address, port).into();
             self.config.attempt = self.config.attempt.wrapping_add(1);
@@ -186,9 +212,17 @@ impl Path {
     }
 
     /// Sets the MTU to that of the `networks`, or to what the routes of both machines leave room for.
-    pub(super) fn fit_mtu(&mut self, networks: u16, their_route: Option<u16>, candidates: &[Candidate]) {
+    pub(super) fn fit_mtu(
+        &mut self,
+        networks: u16,
+        their_route: Option<u16>,
+        candidates: &[Candidate],
+    ) {
         let address = self.config.endpoint.ip();
-        let own = candidates.iter().find(|candidate| candidate.address == address).or(candidates.first());
+        let own = candidates
+            .iter()
+            .find(|candidate| candidate.address == address)
+            .or(candidates.first());
         let Some(own) = own else { return };
         // A daemon that has just started does not know its route yet. What its predecessor said still holds.
         if their_route.is_none() && self.config.is_up {
@@ -199,7 +233,10 @@ impl Path {
             PathKind::Vxlan => 22, // with the inner Ethernet header
             PathKind::WireGuard => 32,
         };
-        let room = own.mtu.min(their_route.unwrap_or(u16::MAX)).saturating_sub(ip_and_udp + header);
+        let room = own
+            .mtu
+            .min(their_route.unwrap_or(u16::MAX))
+            .saturating_sub(ip_and_udp + header);
         self.config.mtu = networks.min(room.max(MTU_MIN));
     }
 }

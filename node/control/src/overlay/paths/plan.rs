@@ -45,10 +45,17 @@ impl PathPlan {
     /// Returns the paths for the networks of a plan. There are none while a node can be downgraded, since an older
     /// daemon would leave the devices open to removed nodes.
     pub fn new(store: &Store, me: NodeId, plan: &Plan, is_on_demand: bool) -> Self {
-        let cluster = store.cluster().filter(|_| store.level() >= Level::KERNEL_PATHS && !plan.networks.is_empty());
-        let Some(cluster) = cluster else { return Self::default() };
+        let cluster = store
+            .cluster()
+            .filter(|_| store.level() >= Level::KERNEL_PATHS && !plan.networks.is_empty());
+        let Some(cluster) = cluster else {
+            return Self::default();
+        };
         let mut peers: BTreeMap<NodeId, PlannedPeer> = BTreeMap::new();
-        for (node, _, network) in plan.remote_subnets().filter(|(node, ..)| store.node(*node).is_some()) {
+        for (node, _, network) in plan
+            .remote_subnets()
+            .filter(|(node, ..)| store.node(*node).is_some())
+        {
             let peer = peers.entry(node).or_default();
             peer.mtu = peer.mtu.max(network.mtu);
             peer.has_plain_network |= !network.is_encrypted;
@@ -56,10 +63,20 @@ impl PathPlan {
         // Routers with the same address could answer each other's probes, so they stay on the stream.
         let address = |node: &NodeId| PathKind::WireGuard.router_address(*node);
         let mut owners = BTreeMap::new();
-        peers.keys().chain([&me]).for_each(|node| *owners.entry(address(node)).or_insert(0) += 1);
+        peers
+            .keys()
+            .chain([&me])
+            .for_each(|node| *owners.entry(address(node)).or_insert(0) += 1);
         peers.retain(|node, _| owners[&address(node)] == 1);
-        let port = u16::try_from(cluster.shown().data_path_port).ok().filter(|port| *port != 0);
+        let port = u16::try_from(cluster.shown().data_path_port)
+            .ok()
+            .filter(|port| *port != 0);
         let vxlan_port = port.unwrap_or(DATA_PATH_PORT as u16);
-        Self { peers, is_on_demand, key_generation: Some(cluster.key_generation), vxlan_port }
+        Self {
+            peers,
+            is_on_demand,
+            key_generation: Some(cluster.key_generation),
+            vxlan_port,
+        }
     }
 }

@@ -27,13 +27,19 @@ trait Document: Clone + Default {
     }
 
     fn bytes(&self) -> Vec<Vec<u8>> {
-        self.give().iter().map(|record| codec::encode(record).unwrap()).collect()
+        self.give()
+            .iter()
+            .map(|record| codec::encode(record).unwrap())
+            .collect()
     }
 }
 
 impl Document for Store {
     fn take(&mut self, record: &Record) {
-        assert!(!matches!(self.merge(record), Merged::Refused(_)), "{record:?}");
+        assert!(
+            !matches!(self.merge(record), Merged::Refused(_)),
+            "{record:?}"
+        );
     }
 
     fn give(&self) -> Vec<Record> {
@@ -48,7 +54,9 @@ fn broken_law<D: Document>(a: &D, b: &D, c: &D) -> Option<&'static str> {
         ("associative", a.joined(b).joined(c), a.joined(&b.joined(c))),
         ("idempotent", a.joined(b), a.joined(b).joined(b).joined(a)),
     ];
-    laws.iter().find(|(_, left, right)| left.bytes() != right.bytes()).map(|(law, ..)| *law)
+    laws.iter()
+        .find(|(_, left, right)| left.bytes() != right.bytes())
+        .map(|(law, ..)| *law)
 }
 
 fn histories() -> impl Strategy<Value = [Vec<Record>; 3]> {
@@ -121,12 +129,21 @@ struct StampAlone(BTreeMap<Key, LWWReg<Record, Stamp>>);
 
 impl Document for StampAlone {
     fn take(&mut self, record: &Record) {
-        let theirs = LWWReg { val: record.clone(), marker: record.stamp };
-        self.0.entry(record.key).and_modify(|ours| ours.merge(theirs.clone())).or_insert(theirs);
+        let theirs = LWWReg {
+            val: record.clone(),
+            marker: record.stamp,
+        };
+        self.0
+            .entry(record.key)
+            .and_modify(|ours| ours.merge(theirs.clone()))
+            .or_insert(theirs);
     }
 
     fn give(&self) -> Vec<Record> {
-        self.0.values().map(|register| register.val.clone()).collect()
+        self.0
+            .values()
+            .map(|register| register.val.clone())
+            .collect()
     }
 }
 

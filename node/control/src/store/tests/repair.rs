@@ -25,18 +25,34 @@ fn merge_all(store: &mut Store, records: &[Record], from_role: Role) {
 fn round(here: (&mut Store, Role), there: (&mut Store, Role)) -> bool {
     let (here, here_role) = here;
     let (there, there_role) = there;
-    let SyncMessage::Digest(digests) = carried(SyncMessage::Digest(here.buckets())) else { unreachable!() };
+    let SyncMessage::Digest(digests) = carried(SyncMessage::Digest(here.buckets())) else {
+        unreachable!()
+    };
     let Some(summary) = there.answer_digest(&digests, Default::default()) else {
         return false;
     };
-    let SyncMessage::Summary { buckets, records, .. } = carried(summary) else { panic!("not a summary") };
-    let Some(exchange) = here.answer_summary(&buckets, &records, (NodeId(1), there_role), &BTreeSet::new()) else {
+    let SyncMessage::Summary {
+        buckets, records, ..
+    } = carried(summary)
+    else {
+        panic!("not a summary")
+    };
+    let Some(exchange) = here.answer_summary(
+        &buckets,
+        &records,
+        (NodeId(1), there_role),
+        &BTreeSet::new(),
+    ) else {
         return false;
     };
-    let SyncMessage::Exchange { records, wanted } = carried(exchange) else { panic!("not an exchange") };
+    let SyncMessage::Exchange { records, wanted } = carried(exchange) else {
+        panic!("not an exchange")
+    };
     merge_all(there, &records, here_role);
     if let Some(answer) = there.answer_exchange(&wanted) {
-        let SyncMessage::Records(records) = carried(answer) else { panic!("not records") };
+        let SyncMessage::Records(records) = carried(answer) else {
+            panic!("not records")
+        };
         merge_all(here, &records, there_role);
     }
     true
@@ -122,10 +138,22 @@ fn large_states_take_several_rounds_of_bounded_frames() {
     let mut full = Store::new();
     let spec = format!(r#"{{"Name":"{}"}}"#, "x".repeat(100 * 1024));
     for service in 0..100 {
-        full.put(Key::Service(ServiceId(service)), stamp(1, 1), NodeId(1), Some(&service_object(&spec))).unwrap();
+        full.put(
+            Key::Service(ServiceId(service)),
+            stamp(1, 1),
+            NodeId(1),
+            Some(&service_object(&spec)),
+        )
+        .unwrap();
     }
     for service in 0..20_000 {
-        full.put(Key::Progress(ServiceId(service)), stamp(1, 1), NodeId(1), None).unwrap();
+        full.put(
+            Key::Progress(ServiceId(service)),
+            stamp(1, 1),
+            NodeId(1),
+            None,
+        )
+        .unwrap();
     }
     let mut largest = base(Key::Service(ServiceId(5000)), stamp(1, 1), 1, None);
     largest.body = Some(vec![0; BODY_BYTES_MAX]);
@@ -143,19 +171,44 @@ fn a_worker_is_not_asked_for_records_that_it_has_no_authority_for() {
     let status = Value::NodeStatus(NodeStatus::default());
     let key = Key::NodeStatus(NodeId(1));
     for store in [&mut manager, &mut worker] {
-        store.put(Key::Node(NodeId(1)), stamp(1, 1), NodeId(2), Some(&node_object("{}"))).unwrap();
+        store
+            .put(
+                Key::Node(NodeId(1)),
+                stamp(1, 1),
+                NodeId(2),
+                Some(&node_object("{}")),
+            )
+            .unwrap();
     }
-    worker.put(key, stamp(1, 1), NodeId(1), Some(&status)).unwrap();
-    worker.put(Key::Service(ServiceId(1)), stamp(1, 1), NodeId(1), Some(&service_object("{}"))).unwrap();
+    worker
+        .put(key, stamp(1, 1), NodeId(1), Some(&status))
+        .unwrap();
+    worker
+        .put(
+            Key::Service(ServiceId(1)),
+            stamp(1, 1),
+            NodeId(1),
+            Some(&service_object("{}")),
+        )
+        .unwrap();
     round((&mut manager, Role::Manager), (&mut worker, Role::Worker));
     assert!(manager.node_status(NodeId(1)).is_some());
     assert_eq!(manager.service(ServiceId(1)), None);
-    let Some(SyncMessage::Summary { buckets, records, .. }) =
-        worker.answer_digest(&manager.buckets(), Default::default())
+    let Some(SyncMessage::Summary {
+        buckets, records, ..
+    }) = worker.answer_digest(&manager.buckets(), Default::default())
     else {
         panic!("they still differ");
     };
-    assert_eq!(manager.answer_summary(&buckets, &records, (NodeId(1), Role::Worker), &BTreeSet::new()), None);
+    assert_eq!(
+        manager.answer_summary(
+            &buckets,
+            &records,
+            (NodeId(1), Role::Worker),
+            &BTreeSet::new()
+        ),
+        None
+    );
 }
 
 /// The life of a tombstone: all nodes confirm it, the holder marks it, and the nodes drop it at different times. Then a
@@ -178,7 +231,9 @@ fn a_collected_tombstone_does_not_resurrect() {
         tracker.confirmed(NodeId(node as u128), &store.confirm(&asked));
     }
     assert_eq!(tracker.ready(&listed), [key]);
-    let mark = stores[0].put_collected(key, stamp(1, 3), NodeId(1)).unwrap();
+    let mark = stores[0]
+        .put_collected(key, stamp(1, 3), NodeId(1))
+        .unwrap();
     assert_eq!(stores[0].digest(), 0);
     stores[1].merge(&mark);
     assert_eq!(stores[1].collect(), BTreeSet::new(), "one call of grace");
@@ -188,7 +243,11 @@ fn a_collected_tombstone_does_not_resurrect() {
     let (left, straggler) = stores.split_at_mut(2);
     repair(&mut left[1], &mut straggler[0], 3);
     assert_eq!(left[1].service(ServiceId(1)), None);
-    assert_eq!(left[1].tombstones().count(), 1, "the bare tombstone came back");
+    assert_eq!(
+        left[1].tombstones().count(),
+        1,
+        "the bare tombstone came back"
+    );
     for other in [&mut left[1], &mut straggler[0]] {
         let mut holder = holder_of(&mark);
         repair(&mut holder, other, 3);

@@ -2,7 +2,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_protocol::spec::{
-    ContainerSpec, GenericResources, PortConfig, PublishMode, Reservations, Resources, TaskTemplate, Transport,
+    ContainerSpec, GenericResources, PortConfig, PublishMode, Reservations, Resources,
+    TaskTemplate, Transport,
 };
 use shoal_protocol::{ClusterId, NodeId, WallTime};
 
@@ -15,7 +16,10 @@ mod random;
 mod restarts;
 
 fn at(secs: u64) -> Now {
-    Now { time: Time(secs * 1000), wall: WallTime(secs * 1_000_000_000) }
+    Now {
+        time: Time(secs * 1000),
+        wall: WallTime(secs * 1_000_000_000),
+    }
 }
 
 fn agent() -> Agent {
@@ -25,7 +29,11 @@ fn agent() -> Agent {
         os: "linux".to_owned(),
         architecture: "x86_64".to_owned(),
         cluster: ClusterId(9),
-        capacity: Capacity { nano_cpus: 2_000_000_000, memory_bytes: 1 << 30, ..Capacity::default() },
+        capacity: Capacity {
+            nano_cpus: 2_000_000_000,
+            memory_bytes: 1 << 30,
+            ..Capacity::default()
+        },
     })
 }
 
@@ -45,7 +53,11 @@ fn template(memory_bytes: u64) -> TaskTemplate {
             ..ContainerSpec::default()
         },
         resources: Resources {
-            reservations: Reservations { memory_bytes, ..Reservations::default() }.into(),
+            reservations: Reservations {
+                memory_bytes,
+                ..Reservations::default()
+            }
+            .into(),
             ..Resources::default()
         }
         .into(),
@@ -59,7 +71,10 @@ fn wanted(desired: TaskState) -> Assignment {
         slot: SlotName::Replica(2),
         desired,
         template: Ok(Arc::new(template(0))),
-        annotations: Ok(ServiceAnnotations { name: "web".to_owned(), labels: BTreeMap::new() }),
+        annotations: Ok(ServiceAnnotations {
+            name: "web".to_owned(),
+            labels: BTreeMap::new(),
+        }),
         attachments: Ok(Vec::new()),
         ports: Vec::new(),
         generic: GenericResources::default(),
@@ -68,11 +83,20 @@ fn wanted(desired: TaskState) -> Assignment {
 }
 
 fn heavy(desired: TaskState, memory_bytes: u64) -> Assignment {
-    Assignment { template: Ok(Arc::new(template(memory_bytes))), ..wanted(desired) }
+    Assignment {
+        template: Ok(Arc::new(template(memory_bytes))),
+        ..wanted(desired)
+    }
 }
 
 fn set(agent: &mut Agent, tasks: &[(u128, Assignment)], now: Now) {
-    agent.set_wanted(tasks.iter().map(|(id, wanted)| (TaskId(*id), wanted.clone())).collect(), now);
+    agent.set_wanted(
+        tasks
+            .iter()
+            .map(|(id, wanted)| (TaskId(*id), wanted.clone()))
+            .collect(),
+        now,
+    );
 }
 
 fn running(id: u128) -> Running {
@@ -123,7 +147,10 @@ fn states(actions: &[AgentAction]) -> Vec<(u128, TaskState)> {
 fn plan_of(call: &DriverCall) -> &ContainerPlan {
     match call {
         DriverCall::Prepare(plan) | DriverCall::Check { plan, .. } => plan,
-        DriverCall::Start(_) | DriverCall::Stop { .. } | DriverCall::Remove(_) | DriverCall::CancelPull(_) => {
+        DriverCall::Start(_)
+        | DriverCall::Stop { .. }
+        | DriverCall::Remove(_)
+        | DriverCall::CancelPull(_) => {
             panic!("{call:?} has no plan")
         }
     }
@@ -136,10 +163,19 @@ fn answer_all_calls(agent: &mut Agent, now: Now) -> Vec<AgentAction> {
         if let AgentAction::Call(task, call) = &action {
             let report = match call {
                 DriverCall::Check { .. } => DriverReport::Checked,
-                DriverCall::Prepare(_) => DriverReport::Prepared { container_id: format!("c{}", task.0) },
+                DriverCall::Prepare(_) => DriverReport::Prepared {
+                    container_id: format!("c{}", task.0),
+                },
                 DriverCall::Start(_) => DriverReport::Started(running(task.0)),
                 DriverCall::Stop { .. } => {
-                    agent.handle_report(*task, DriverReport::Exited { code: 143, error: String::new() }, now);
+                    agent.handle_report(
+                        *task,
+                        DriverReport::Exited {
+                            code: 143,
+                            error: String::new(),
+                        },
+                        now,
+                    );
                     DriverReport::Stopped
                 }
                 DriverCall::Remove(_) => DriverReport::Removed,
@@ -157,19 +193,36 @@ fn a_task_runs_and_is_removed() {
     let mut agent = listed_agent();
     set(&mut agent, &[(1, wanted(TaskState::Running))], at(1));
     let actions = answer_all_calls(&mut agent, at(1));
-    assert_eq!(states(&actions), [(1, TaskState::Preparing), (1, TaskState::Starting), (1, TaskState::Running)]);
+    assert_eq!(
+        states(&actions),
+        [
+            (1, TaskState::Preparing),
+            (1, TaskState::Starting),
+            (1, TaskState::Running)
+        ]
+    );
 
     set(&mut agent, &[(1, wanted(TaskState::Shutdown))], at(2));
     let actions = answer_all_calls(&mut agent, at(2));
     assert_eq!(states(&actions), [(1, TaskState::Shutdown)]);
     assert_eq!(
         calls(&actions),
-        [&DriverCall::Stop { task: TaskId(1), grace: Duration::from_secs(10), pre_stop: PreStop::default() }]
+        [&DriverCall::Stop {
+            task: TaskId(1),
+            grace: Duration::from_secs(10),
+            pre_stop: PreStop::default()
+        }]
     );
 
     set(&mut agent, &[], at(3));
     let actions = answer_all_calls(&mut agent, at(3));
-    assert_eq!(actions, [AgentAction::Forget(TaskId(1)), AgentAction::Call(TaskId(1), DriverCall::Remove(TaskId(1)))]);
+    assert_eq!(
+        actions,
+        [
+            AgentAction::Forget(TaskId(1)),
+            AgentAction::Call(TaskId(1), DriverCall::Remove(TaskId(1)))
+        ]
+    );
     assert!(agent.is_empty());
 }
 
@@ -180,7 +233,10 @@ fn a_task_reports_when_its_removal_is_complete() {
     answer_all_calls(&mut agent, at(1));
     set(&mut agent, &[(1, wanted(TaskState::Remove))], at(2));
     let actions = answer_all_calls(&mut agent, at(2));
-    assert_eq!(states(&actions), [(1, TaskState::Shutdown), (1, TaskState::Remove)]);
+    assert_eq!(
+        states(&actions),
+        [(1, TaskState::Shutdown), (1, TaskState::Remove)]
+    );
 }
 
 #[test]
@@ -193,22 +249,46 @@ fn a_published_task_waits_for_its_connections_within_its_grace() {
         ..Default::default()
     };
     for (ports, grace, want) in [
-        (vec![port(PublishMode::Ingress, Transport::Tcp)], Some(10), 5),
-        (vec![port(PublishMode::Ingress, Transport::Udp), port(PublishMode::Ingress, Transport::Tcp)], Some(2), 2),
+        (
+            vec![port(PublishMode::Ingress, Transport::Tcp)],
+            Some(10),
+            5,
+        ),
+        (
+            vec![
+                port(PublishMode::Ingress, Transport::Udp),
+                port(PublishMode::Ingress, Transport::Tcp),
+            ],
+            Some(2),
+            2,
+        ),
         (vec![port(PublishMode::Ingress, Transport::Tcp)], Some(0), 0),
-        (vec![port(PublishMode::Ingress, Transport::Udp), port(PublishMode::Host, Transport::Tcp)], None, 0),
+        (
+            vec![
+                port(PublishMode::Ingress, Transport::Udp),
+                port(PublishMode::Host, Transport::Tcp),
+            ],
+            None,
+            0,
+        ),
         (Vec::new(), None, 0),
     ] {
         let mut agent = listed_agent();
         let mut template = template(0);
         template.container_spec.stop_grace_period = grace.map(|secs: u64| secs * 1_000_000_000);
         let template = Ok(Arc::new(template));
-        let published = |desired| Assignment { ports: ports.clone(), template: template.clone(), ..wanted(desired) };
+        let published = |desired| Assignment {
+            ports: ports.clone(),
+            template: template.clone(),
+            ..wanted(desired)
+        };
         set(&mut agent, &[(1, published(TaskState::Running))], at(1));
         answer_all_calls(&mut agent, at(1));
         set(&mut agent, &[(1, published(TaskState::Shutdown))], at(2));
         let actions = answer_all_calls(&mut agent, at(2));
-        let [DriverCall::Stop { pre_stop, .. }] = calls(&actions)[..] else { panic!("{actions:?}") };
+        let [DriverCall::Stop { pre_stop, .. }] = calls(&actions)[..] else {
+            panic!("{actions:?}")
+        };
         assert_eq!(pre_stop.drain, Duration::from_secs(want), "{ports:?}");
     }
 }
@@ -216,15 +296,27 @@ fn a_published_task_waits_for_its_connections_within_its_grace() {
 #[test]
 fn the_plan_carries_the_identity_of_the_task() {
     let mut agent = listed_agent();
-    let host =
-        PortConfig { target_port: 80, published_port: 81, publish_mode: PublishMode::Host, ..Default::default() };
-    let ingress = PortConfig { target_port: 80, published_port: 82, ..Default::default() };
+    let host = PortConfig {
+        target_port: 80,
+        published_port: 81,
+        publish_mode: PublishMode::Host,
+        ..Default::default()
+    };
+    let ingress = PortConfig {
+        target_port: 80,
+        published_port: 82,
+        ..Default::default()
+    };
     let global = Assignment {
         slot: SlotName::Node(NodeId(7)),
         ports: vec![host.clone(), ingress],
         ..wanted(TaskState::Running)
     };
-    set(&mut agent, &[(1, wanted(TaskState::Running)), (2, global)], at(1));
+    set(
+        &mut agent,
+        &[(1, wanted(TaskState::Running)), (2, global)],
+        at(1),
+    );
     let actions = drain(&mut agent);
     let plans: Vec<_> = calls(&actions).into_iter().map(plan_of).collect();
 
@@ -261,19 +353,51 @@ fn templates_are_filled_in_for_the_node_or_reject_the_task() {
     let with_hostname = |hostname: &str, labels: &[(&str, &str)]| {
         let mut template = template(0);
         template.container_spec.hostname = hostname.to_owned();
-        let labels = labels.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let annotations = Ok(ServiceAnnotations { name: "web".to_owned(), labels });
-        Assignment { template: Ok(Arc::new(template)), annotations, ..wanted(TaskState::Running) }
+        let labels = labels
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect();
+        let annotations = Ok(ServiceAnnotations {
+            name: "web".to_owned(),
+            labels,
+        });
+        Assignment {
+            template: Ok(Arc::new(template)),
+            annotations,
+            ..wanted(TaskState::Running)
+        }
     };
     let mut agent = listed_agent();
-    let good = with_hostname("{{.Node.Hostname}}-{{.Task.Slot}}-{{.Service.Labels.zone}}", &[("zone", "a")]);
-    set(&mut agent, &[(1, good), (2, with_hostname("{{.Service.Labels.zone}}", &[]))], at(1));
+    let good = with_hostname(
+        "{{.Node.Hostname}}-{{.Task.Slot}}-{{.Service.Labels.zone}}",
+        &[("zone", "a")],
+    );
+    set(
+        &mut agent,
+        &[
+            (1, good),
+            (2, with_hostname("{{.Service.Labels.zone}}", &[])),
+        ],
+        at(1),
+    );
     let actions = drain(&mut agent);
     let calls = calls(&actions);
-    assert_eq!((calls.len(), plan_of(calls[0]).spec.hostname.as_str()), (1, "n7-2-a"));
-    assert_eq!(states(&actions), [(1, TaskState::Preparing), (2, TaskState::Rejected)]);
+    assert_eq!(
+        (calls.len(), plan_of(calls[0]).spec.hostname.as_str()),
+        (1, "n7-2-a")
+    );
+    assert_eq!(
+        states(&actions),
+        [(1, TaskState::Preparing), (2, TaskState::Rejected)]
+    );
     let (_, rejected) = agent.statuses().last().unwrap();
-    assert!(rejected.error.starts_with("expanding hostname failed: template: expansion:1:17:"), "{}", rejected.error);
+    assert!(
+        rejected
+            .error
+            .starts_with("expanding hostname failed: template: expansion:1:17:"),
+        "{}",
+        rejected.error
+    );
 }
 
 #[test]
@@ -282,11 +406,20 @@ fn a_failed_removal_is_retried() {
     agent.found(vec![found(1, FoundState::exited(0))], at(1));
     agent.sync_complete(at(1));
     assert_eq!(calls(&drain(&mut agent)), [&DriverCall::Remove(TaskId(1))]);
-    agent.handle_report(TaskId(1), DriverReport::Failed { error: "busy".to_owned() }, at(2));
+    agent.handle_report(
+        TaskId(1),
+        DriverReport::Failed {
+            error: "busy".to_owned(),
+        },
+        at(2),
+    );
     assert_eq!(agent.poll_timeout(), Some(at(3).time));
     assert_eq!(drain(&mut agent), []);
     agent.handle_timeout(at(3));
-    assert_eq!(calls(&answer_all_calls(&mut agent, at(3))), [&DriverCall::Remove(TaskId(1))]);
+    assert_eq!(
+        calls(&answer_all_calls(&mut agent, at(3))),
+        [&DriverCall::Remove(TaskId(1))]
+    );
     assert!(agent.is_empty());
 }
 

@@ -4,7 +4,10 @@ use shoal_protocol::TaskId;
 
 use super::*;
 
-const NOW: Now = Now { time: Time(5_000), wall: WallTime(5_000_000_000) };
+const NOW: Now = Now {
+    time: Time(5_000),
+    wall: WallTime(5_000_000_000),
+};
 
 fn running() -> Running {
     Running {
@@ -40,19 +43,28 @@ fn checked(call: Option<Call>) -> Lifecycle {
 }
 
 fn prepared() -> DriverReport {
-    DriverReport::Prepared { container_id: "c1".to_owned() }
+    DriverReport::Prepared {
+        container_id: "c1".to_owned(),
+    }
 }
 
 fn failed() -> DriverReport {
-    DriverReport::Failed { error: "broken".to_owned() }
+    DriverReport::Failed {
+        error: "broken".to_owned(),
+    }
 }
 
 fn rejected() -> DriverReport {
-    DriverReport::Rejected { error: "No such image: x on n1".to_owned() }
+    DriverReport::Rejected {
+        error: "No such image: x on n1".to_owned(),
+    }
 }
 
 fn exited(code: i32) -> DriverReport {
-    DriverReport::Exited { code, error: String::new() }
+    DriverReport::Exited {
+        code,
+        error: String::new(),
+    }
 }
 
 type Outcome = (TaskState, Container, Option<Call>);
@@ -67,8 +79,20 @@ fn lifecycle_transitions() {
 
     let cases: Vec<(&str, Lifecycle, Goal, Option<DriverReport>, Outcome)> = vec![
         // Starting.
-        ("not admitted yet", life(S::Assigned, Absent, None), Run, None, (S::Assigned, Absent, None)),
-        ("accepted", life(S::Accepted, Absent, None), Run, None, (S::Preparing, Created, Some(Call::Prepare))),
+        (
+            "not admitted yet",
+            life(S::Assigned, Absent, None),
+            Run,
+            None,
+            (S::Assigned, Absent, None),
+        ),
+        (
+            "accepted",
+            life(S::Accepted, Absent, None),
+            Run,
+            None,
+            (S::Preparing, Created, Some(Call::Prepare)),
+        ),
         (
             "accepted and to be ready",
             life(S::Accepted, Absent, None),
@@ -90,7 +114,13 @@ fn lifecycle_transitions() {
             Some(prepared()),
             (S::Starting, Created, Some(Call::Start)),
         ),
-        ("ready and then to run", life(S::Ready, Created, None), Run, None, (S::Starting, Created, Some(Call::Start))),
+        (
+            "ready and then to run",
+            life(S::Ready, Created, None),
+            Run,
+            None,
+            (S::Starting, Created, Some(Call::Start)),
+        ),
         (
             "checked and to be ready waits",
             life(S::Preparing, Created, Some(Call::Prepare)),
@@ -98,7 +128,13 @@ fn lifecycle_transitions() {
             Some(Checked),
             (S::Ready, Created, None),
         ),
-        ("checked and then to run is created", checked(None), Run, None, (S::Ready, Created, Some(Call::Prepare))),
+        (
+            "checked and then to run is created",
+            checked(None),
+            Run,
+            None,
+            (S::Ready, Created, Some(Call::Prepare)),
+        ),
         (
             "created and then to run",
             checked(Some(Call::Prepare)),
@@ -110,7 +146,9 @@ fn lifecycle_transitions() {
             "checked, but a volume is on its way",
             checked(Some(Call::Prepare)),
             Run,
-            Some(RetryLater { reason: "volume db is on its way".to_owned() }),
+            Some(RetryLater {
+                reason: "volume db is on its way".to_owned(),
+            }),
             (S::Ready, Created, None),
         ),
         (
@@ -134,7 +172,13 @@ fn lifecycle_transitions() {
             None,
             (S::Shutdown, Created, Some(Call::Prepare)),
         ),
-        ("ready but fenced", life(S::Ready, Created, None), Keep, None, (S::Ready, Created, None)),
+        (
+            "ready but fenced",
+            life(S::Ready, Created, None),
+            Keep,
+            None,
+            (S::Ready, Created, None),
+        ),
         (
             "started",
             life(S::Starting, Created, Some(Call::Start)),
@@ -149,8 +193,20 @@ fn lifecycle_transitions() {
             None,
             (S::Preparing, Created, Some(Call::Prepare)),
         ),
-        ("running stays", life(S::Running, Running, None), Run, None, (S::Running, Running, None)),
-        ("running and fenced stays", life(S::Running, Running, None), Keep, None, (S::Running, Running, None)),
+        (
+            "running stays",
+            life(S::Running, Running, None),
+            Run,
+            None,
+            (S::Running, Running, None),
+        ),
+        (
+            "running and fenced stays",
+            life(S::Running, Running, None),
+            Keep,
+            None,
+            (S::Running, Running, None),
+        ),
         // Failures while starting.
         (
             "the image is missing",
@@ -188,14 +244,56 @@ fn lifecycle_transitions() {
             (S::Failed, Ended, None),
         ),
         // Tasks that end by themselves.
-        ("it finished", life(S::Running, Running, None), Run, Some(exited(0)), (S::Complete, Ended, None)),
-        ("it failed", life(S::Running, Running, None), Run, Some(exited(3)), (S::Failed, Ended, None)),
-        ("it failed while fenced", life(S::Running, Running, None), Keep, Some(exited(3)), (S::Failed, Ended, None)),
-        ("an ended task is not started again", life(S::Failed, Ended, None), Run, None, (S::Failed, Ended, None)),
-        ("nor one that finished", life(S::Complete, Ended, None), Run, None, (S::Complete, Ended, None)),
-        ("an end is told once", life(S::Failed, Ended, None), Run, Some(exited(0)), (S::Failed, Ended, None)),
+        (
+            "it finished",
+            life(S::Running, Running, None),
+            Run,
+            Some(exited(0)),
+            (S::Complete, Ended, None),
+        ),
+        (
+            "it failed",
+            life(S::Running, Running, None),
+            Run,
+            Some(exited(3)),
+            (S::Failed, Ended, None),
+        ),
+        (
+            "it failed while fenced",
+            life(S::Running, Running, None),
+            Keep,
+            Some(exited(3)),
+            (S::Failed, Ended, None),
+        ),
+        (
+            "an ended task is not started again",
+            life(S::Failed, Ended, None),
+            Run,
+            None,
+            (S::Failed, Ended, None),
+        ),
+        (
+            "nor one that finished",
+            life(S::Complete, Ended, None),
+            Run,
+            None,
+            (S::Complete, Ended, None),
+        ),
+        (
+            "an end is told once",
+            life(S::Failed, Ended, None),
+            Run,
+            Some(exited(0)),
+            (S::Failed, Ended, None),
+        ),
         // Tasks that are told to end.
-        ("it is stopped", life(S::Running, Running, None), Stop, None, (S::Running, Running, Some(Call::Stop))),
+        (
+            "it is stopped",
+            life(S::Running, Running, None),
+            Stop,
+            None,
+            (S::Running, Running, Some(Call::Stop)),
+        ),
         (
             "its end under stop is a shutdown",
             life(S::Running, Running, Some(Call::Stop)),
@@ -217,8 +315,20 @@ fn lifecycle_transitions() {
             Some(Stopped),
             (S::Shutdown, Ended, None),
         ),
-        ("stopped before it was let in", life(S::Assigned, Absent, None), Stop, None, (S::Shutdown, Absent, None)),
-        ("stopped when ready", life(S::Ready, Created, None), Stop, None, (S::Shutdown, Created, Some(Call::Remove))),
+        (
+            "stopped before it was let in",
+            life(S::Assigned, Absent, None),
+            Stop,
+            None,
+            (S::Shutdown, Absent, None),
+        ),
+        (
+            "stopped when ready",
+            life(S::Ready, Created, None),
+            Stop,
+            None,
+            (S::Shutdown, Created, Some(Call::Remove)),
+        ),
         (
             "found as if it was never started, and not wanted any more",
             life(S::Assigned, Created, None),
@@ -261,7 +371,13 @@ fn lifecycle_transitions() {
             Some(failed()),
             (S::Running, Running, None),
         ),
-        ("how it ended stays", life(S::Failed, Ended, None), Stop, None, (S::Failed, Ended, None)),
+        (
+            "how it ended stays",
+            life(S::Failed, Ended, None),
+            Stop,
+            None,
+            (S::Failed, Ended, None),
+        ),
         // Removal.
         (
             "what ran is stopped first",
@@ -284,7 +400,13 @@ fn lifecycle_transitions() {
             Some(exited(143)),
             (S::Shutdown, Ended, Some(Call::Stop)),
         ),
-        ("what never ran", life(S::Ready, Created, None), Discard, None, (S::Shutdown, Created, Some(Call::Remove))),
+        (
+            "what never ran",
+            life(S::Ready, Created, None),
+            Discard,
+            None,
+            (S::Shutdown, Created, Some(Call::Remove)),
+        ),
         (
             "nothing is left",
             life(S::Shutdown, Ended, Some(Call::Remove)),
@@ -299,10 +421,28 @@ fn lifecycle_transitions() {
             Some(failed()),
             (S::Shutdown, Ended, None),
         ),
-        ("nothing was there", life(S::Rejected, Absent, None), Discard, None, (S::Remove, Absent, None)),
+        (
+            "nothing was there",
+            life(S::Rejected, Absent, None),
+            Discard,
+            None,
+            (S::Remove, Absent, None),
+        ),
         // Reports that answer no outstanding call.
-        ("a stale answer", life(S::Running, Running, None), Run, Some(prepared()), (S::Running, Running, None)),
-        ("a stale failure", life(S::Running, Running, None), Run, Some(failed()), (S::Running, Running, None)),
+        (
+            "a stale answer",
+            life(S::Running, Running, None),
+            Run,
+            Some(prepared()),
+            (S::Running, Running, None),
+        ),
+        (
+            "a stale failure",
+            life(S::Running, Running, None),
+            Run,
+            Some(failed()),
+            (S::Running, Running, None),
+        ),
         (
             "an answer to another call",
             life(S::Preparing, Created, Some(Call::Prepare)),
@@ -315,13 +455,24 @@ fn lifecycle_transitions() {
         let outstanding = before.call;
         let was_over = before.status.state.is_terminal();
         let (after, call) = step(before, goal, report, NOW);
-        let ends_meanwhile = !was_over && after.status.state.is_terminal() && after.call == Some(Call::Prepare);
+        let ends_meanwhile =
+            !was_over && after.status.state.is_terminal() && after.call == Some(Call::Prepare);
         assert_eq!(call == Some(Call::CancelPull), ends_meanwhile, "{name}");
         let call = call.filter(|call| *call != Call::CancelPull); // this one is never outstanding
-        assert_eq!((after.status.state, after.container, after.call), want, "{name}");
+        assert_eq!(
+            (after.status.state, after.container, after.call),
+            want,
+            "{name}"
+        );
         let fresh = call.is_some();
-        assert!(!fresh || call == after.call, "{name}: what is returned is outstanding");
-        assert!(!(fresh && outstanding == after.call), "{name}: nothing is called twice");
+        assert!(
+            !fresh || call == after.call,
+            "{name}: what is returned is outstanding"
+        );
+        assert!(
+            !(fresh && outstanding == after.call),
+            "{name}: nothing is called twice"
+        );
     }
 }
 
@@ -333,13 +484,20 @@ fn the_status_tells_how_it_ended() {
         Some(DriverReport::Started(running())),
         NOW,
     );
-    assert_eq!((life.status.pid, life.status.since), (42, WallTime(4_000_000_000)), "since its process was started");
+    assert_eq!(
+        (life.status.pid, life.status.since),
+        (42, WallTime(4_000_000_000)),
+        "since its process was started"
+    );
     assert_eq!(life.status.message, "started");
 
     let (life, _) = step(life, Goal::Run, Some(exited(3)), NOW);
     assert_eq!(life.status.error, "task: non-zero exit (3)");
     assert_eq!(life.status.message, "started", "how far it had come");
-    assert_eq!((life.status.exit_code, life.status.pid, life.status.address), (Some(3), 0, None));
+    assert_eq!(
+        (life.status.exit_code, life.status.pid, life.status.address),
+        (Some(3), 0, None)
+    );
     assert_eq!(life.status.container_id, "c1", "its output is found by it");
 }
 
@@ -351,8 +509,15 @@ fn failed_stops_back_off_and_end_in_a_forced_removal() {
     let mut calls = Vec::new();
     for _ in 0..10 {
         (task, _) = step(task, Goal::Stop, Some(failed()), now);
-        assert!(task.status.error.ends_with("its container: broken"), "{}", task.status.error);
-        let early = Now { time: Time(task.retry.0 - 1), ..now };
+        assert!(
+            task.status.error.ends_with("its container: broken"),
+            "{}",
+            task.status.error
+        );
+        let early = Now {
+            time: Time(task.retry.0 - 1),
+            ..now
+        };
         let (_, call) = step(task.clone(), Goal::Stop, None, early);
         assert_eq!(call, None, "not before its time");
         waits.push(task.retry.since(now.time).as_secs());
@@ -366,7 +531,10 @@ fn failed_stops_back_off_and_end_in_a_forced_removal() {
     assert!(calls[2..].iter().all(|call| *call == Call::Remove));
 
     let (task, _) = step(task, Goal::Stop, Some(DriverReport::Removed), now);
-    assert_eq!((task.status.state, task.attempts, task.status.error.as_str()), (TaskState::Shutdown, 0, ""));
+    assert_eq!(
+        (task.status.state, task.attempts, task.status.error.as_str()),
+        (TaskState::Shutdown, 0, "")
+    );
 }
 
 #[test]
@@ -379,13 +547,48 @@ fn adopted_containers_keep_their_state() {
         networks: BTreeMap::new(),
     };
     for (name, state, told_to_end, want) in [
-        ("runs", FoundState::Running(running()), false, (TaskState::Running, Container::Running)),
-        ("never started", FoundState::Created, false, (TaskState::Assigned, Container::Created)),
-        ("failed", FoundState::exited(3), false, (TaskState::Failed, Container::Ended)),
-        ("finished", FoundState::exited(0), false, (TaskState::Complete, Container::Ended)),
-        ("killed with its node", FoundState::exited(137), false, (TaskState::Failed, Container::Ended)),
-        ("stopped", FoundState::exited(143), true, (TaskState::Shutdown, Container::Ended)),
-        ("failed before it was replaced", FoundState::exited(3), true, (TaskState::Failed, Container::Ended)),
+        (
+            "runs",
+            FoundState::Running(running()),
+            false,
+            (TaskState::Running, Container::Running),
+        ),
+        (
+            "never started",
+            FoundState::Created,
+            false,
+            (TaskState::Assigned, Container::Created),
+        ),
+        (
+            "failed",
+            FoundState::exited(3),
+            false,
+            (TaskState::Failed, Container::Ended),
+        ),
+        (
+            "finished",
+            FoundState::exited(0),
+            false,
+            (TaskState::Complete, Container::Ended),
+        ),
+        (
+            "killed with its node",
+            FoundState::exited(137),
+            false,
+            (TaskState::Failed, Container::Ended),
+        ),
+        (
+            "stopped",
+            FoundState::exited(143),
+            true,
+            (TaskState::Shutdown, Container::Ended),
+        ),
+        (
+            "failed before it was replaced",
+            FoundState::exited(3),
+            true,
+            (TaskState::Failed, Container::Ended),
+        ),
     ] {
         let life = Lifecycle::adopted(&found(state), told_to_end, NOW);
         assert_eq!((life.status.state, life.container), want, "{name}");
@@ -394,10 +597,20 @@ fn adopted_containers_keep_their_state() {
 
 #[test]
 fn the_progress_of_a_pull_is_reported_and_answers_no_call() {
-    let pulling = DriverReport::Pulling { received: 1_000_000, total: 4_000_000 };
-    let waiting = life(TaskState::Preparing, Container::Created, Some(Call::Prepare));
+    let pulling = DriverReport::Pulling {
+        received: 1_000_000,
+        total: 4_000_000,
+    };
+    let waiting = life(
+        TaskState::Preparing,
+        Container::Created,
+        Some(Call::Prepare),
+    );
     let (told, call) = step(waiting, Goal::Run, Some(pulling), NOW);
-    assert_eq!((&*told.status.message, told.call, call), ("pulling its image: 1MB of 4MB", Some(Call::Prepare), None));
+    assert_eq!(
+        (&*told.status.message, told.call, call),
+        ("pulling its image: 1MB of 4MB", Some(Call::Prepare), None)
+    );
 }
 
 #[test]
@@ -408,8 +621,14 @@ fn long_errors_are_cut_between_characters() {
 
 #[test]
 fn a_task_that_lacks_something_is_prepared_again_until_it_is_unwanted() {
-    let not_yet = || DriverReport::RetryLater { reason: "no manager answers".to_owned() };
-    let waiting = life(TaskState::Preparing, Container::Created, Some(Call::Prepare));
+    let not_yet = || DriverReport::RetryLater {
+        reason: "no manager answers".to_owned(),
+    };
+    let waiting = life(
+        TaskState::Preparing,
+        Container::Created,
+        Some(Call::Prepare),
+    );
     let (waiting, call) = step(waiting, Goal::Run, Some(not_yet()), NOW);
     assert_eq!((waiting.status.state, call), (TaskState::Preparing, None));
     assert_eq!(waiting.status.error, "no manager answers");
@@ -423,16 +642,33 @@ fn a_task_that_lacks_something_is_prepared_again_until_it_is_unwanted() {
         assert_eq!(call, Some(Call::Prepare));
         again = step(asks, Goal::Run, Some(not_yet()), now).0;
     }
-    assert_eq!((pauses[0], pauses[9]), (PREPARE_DELAY_MIN, PREPARE_DELAY_MAX));
+    assert_eq!(
+        (pauses[0], pauses[9]),
+        (PREPARE_DELAY_MIN, PREPARE_DELAY_MAX)
+    );
     // What was missing arrives.
     now.time = again.retry;
     let (asks, _) = step(again, Goal::Run, None, now);
     let (ready, call) = step(asks, Goal::Run, Some(prepared()), now);
-    assert_eq!((ready.status.state, call), (TaskState::Starting, Some(Call::Start)));
+    assert_eq!(
+        (ready.status.state, call),
+        (TaskState::Starting, Some(Call::Start))
+    );
     assert_eq!(ready.status.error, "");
     // The missing object is refused.
-    let (asks, _) = step(waiting.clone(), Goal::Run, None, Now { time: waiting.retry, ..NOW });
-    assert_eq!(step(asks, Goal::Run, Some(rejected()), NOW).0.status.state, TaskState::Rejected);
+    let (asks, _) = step(
+        waiting.clone(),
+        Goal::Run,
+        None,
+        Now {
+            time: waiting.retry,
+            ..NOW
+        },
+    );
+    assert_eq!(
+        step(asks, Goal::Run, Some(rejected()), NOW).0.status.state,
+        TaskState::Rejected
+    );
     // The task is not wanted any more, so it stops without waiting for the next attempt.
     let (stopped, call) = step(waiting.clone(), Goal::Stop, None, NOW);
     assert_eq!(
@@ -444,56 +680,133 @@ fn a_task_that_lacks_something_is_prepared_again_until_it_is_unwanted() {
 }
 
 fn health(status: HealthStatus, output: &str) -> Option<DriverReport> {
-    Some(DriverReport::Health { status, output: output.to_owned() })
+    Some(DriverReport::Health {
+        status,
+        output: output.to_owned(),
+    })
 }
 
 fn begun(health: HealthStatus) -> Lifecycle {
-    let started = DriverReport::Started(Running { health: Some(health), ..running() });
-    step(life(TaskState::Starting, Container::Created, Some(Call::Start)), Goal::Run, Some(started), NOW).0
+    let started = DriverReport::Started(Running {
+        health: Some(health),
+        ..running()
+    });
+    step(
+        life(TaskState::Starting, Container::Created, Some(Call::Start)),
+        Goal::Run,
+        Some(started),
+        NOW,
+    )
+    .0
 }
 
 #[test]
 fn a_task_with_a_health_check_is_running_once_healthy() {
     let task = begun(HealthStatus::Starting);
-    assert_eq!((task.status.state, task.status.pid), (TaskState::Starting, 42), "it runs, but is not well yet");
+    assert_eq!(
+        (task.status.state, task.status.pid),
+        (TaskState::Starting, 42),
+        "it runs, but is not well yet"
+    );
     let (task, call) = step(task, Goal::Run, health(HealthStatus::Starting, ""), NOW);
     assert_eq!((task.status.state, call), (TaskState::Starting, None));
     let (task, call) = step(task, Goal::Run, health(HealthStatus::Healthy, "ok"), NOW);
     assert_eq!((task.status.state, call), (TaskState::Running, None));
-    assert_eq!((task.status.message.as_str(), task.status.since), ("started", NOW.wall));
-    assert_eq!(begun(HealthStatus::Healthy).status.state, TaskState::Running);
+    assert_eq!(
+        (task.status.message.as_str(), task.status.since),
+        ("started", NOW.wall)
+    );
+    assert_eq!(
+        begun(HealthStatus::Healthy).status.state,
+        TaskState::Running
+    );
 }
 
 #[test]
 fn an_unhealthy_task_is_stopped_and_fails() {
     let error = "task: non-zero exit (143): dockerexec: unhealthy container: no answer";
     for (name, task, goal, code, want) in [
-        ("never was well", begun(HealthStatus::Starting), Goal::Run, 143, error),
-        ("was well", begun(HealthStatus::Healthy), Goal::Run, 143, error),
-        ("was placed by an earlier holder", begun(HealthStatus::Healthy), Goal::Keep, 143, error),
-        ("ends well", begun(HealthStatus::Healthy), Goal::Run, 0, "task: dockerexec: unhealthy container: no answer"),
+        (
+            "never was well",
+            begun(HealthStatus::Starting),
+            Goal::Run,
+            143,
+            error,
+        ),
+        (
+            "was well",
+            begun(HealthStatus::Healthy),
+            Goal::Run,
+            143,
+            error,
+        ),
+        (
+            "was placed by an earlier holder",
+            begun(HealthStatus::Healthy),
+            Goal::Keep,
+            143,
+            error,
+        ),
+        (
+            "ends well",
+            begun(HealthStatus::Healthy),
+            Goal::Run,
+            0,
+            "task: dockerexec: unhealthy container: no answer",
+        ),
     ] {
         let before = task.status.state;
-        let (task, call) = step(task, goal, health(HealthStatus::Unhealthy, " no\n answer\n"), NOW);
-        assert_eq!((task.status.state, call), (before, Some(Call::Stop)), "{name}: not failed while it may run");
+        let (task, call) = step(
+            task,
+            goal,
+            health(HealthStatus::Unhealthy, " no\n answer\n"),
+            NOW,
+        );
+        assert_eq!(
+            (task.status.state, call),
+            (before, Some(Call::Stop)),
+            "{name}: not failed while it may run"
+        );
         assert_eq!(task.status.address, None, "{name}: nobody is sent there");
         let (task, _) = step(task, goal, health(HealthStatus::Healthy, ""), NOW);
-        assert_eq!(task.status.state, before, "{name}: it is too late to be well");
+        assert_eq!(
+            task.status.state, before,
+            "{name}: it is too late to be well"
+        );
         let (ended, call) = step(task.clone(), goal, Some(exited(code)), NOW);
-        assert_eq!((ended.status.state, ended.status.error.as_str(), call), (TaskState::Failed, want, None), "{name}");
+        assert_eq!(
+            (ended.status.state, ended.status.error.as_str(), call),
+            (TaskState::Failed, want, None),
+            "{name}"
+        );
         let (ended, _) = step(ended, goal, Some(DriverReport::Stopped), NOW);
-        assert_eq!((ended.container, ended.call), (Container::Ended, None), "{name}");
+        assert_eq!(
+            (ended.container, ended.call),
+            (Container::Ended, None),
+            "{name}"
+        );
 
         let (unseen, _) = step(task.clone(), goal, Some(DriverReport::Stopped), NOW);
-        assert_eq!(unseen.status.state, TaskState::Failed, "{name}: also if its end was not seen");
+        assert_eq!(
+            unseen.status.state,
+            TaskState::Failed,
+            "{name}: also if its end was not seen"
+        );
         let (told, _) = step(task, Goal::Stop, Some(exited(code)), NOW);
-        assert_eq!(told.status.state, TaskState::Shutdown, "{name}: unless it was told to end meanwhile");
+        assert_eq!(
+            told.status.state,
+            TaskState::Shutdown,
+            "{name}: unless it was told to end meanwhile"
+        );
     }
 }
 
 #[test]
 fn an_adopted_unhealthy_container_is_stopped() {
-    let state = FoundState::Running(Running { health: Some(HealthStatus::Unhealthy), ..running() });
+    let state = FoundState::Running(Running {
+        health: Some(HealthStatus::Unhealthy),
+        ..running()
+    });
     let found = FoundContainer {
         task: TaskId(1),
         service: ServiceId(1),
@@ -509,16 +822,26 @@ fn an_adopted_unhealthy_container_is_stopped() {
 fn health_of_what_does_not_run_is_ignored() {
     let before = life(TaskState::Shutdown, Container::Ended, None);
     for status in [HealthStatus::Healthy, HealthStatus::Unhealthy] {
-        assert_eq!(step(before.clone(), Goal::Run, health(status, ""), NOW), (before.clone(), None));
+        assert_eq!(
+            step(before.clone(), Goal::Run, health(status, ""), NOW),
+            (before.clone(), None)
+        );
     }
 }
 
 #[test]
 fn a_task_whose_start_failed_ends_with_its_container() {
-    for (report, want) in [(failed(), TaskState::Failed), (rejected(), TaskState::Rejected)] {
+    for (report, want) in [
+        (failed(), TaskState::Failed),
+        (rejected(), TaskState::Rejected),
+    ] {
         let starting = life(TaskState::Starting, Container::Created, Some(Call::Start));
         let (life, call) = step(starting, Goal::Run, Some(report), NOW);
-        assert_eq!((life.status.state, call), (TaskState::Starting, Some(Call::Stop)), "it may run all the same");
+        assert_eq!(
+            (life.status.state, call),
+            (TaskState::Starting, Some(Call::Stop)),
+            "it may run all the same"
+        );
         let (life, _) = step(life, Goal::Stop, Some(DriverReport::Stopped), NOW);
         assert_eq!(life.status.state, want);
         assert!(!life.status.error.is_empty());

@@ -29,8 +29,15 @@ enum MemberEvent {
 enum Frame {
     Ping,
     Pong,
-    Probe { target: NodeId, request: u64 },
-    Probed { target: NodeId, request: u64, alive: bool },
+    Probe {
+        target: NodeId,
+        request: u64,
+    },
+    Probed {
+        target: NodeId,
+        request: u64,
+        alive: bool,
+    },
 }
 
 struct Daemon {
@@ -72,9 +79,16 @@ impl Network {
         };
         for &id in &ids {
             let view = View::new(id, Time(network.now));
-            network
-                .daemons
-                .insert(id, Daemon { view, is_dead: false, is_cut: false, paused_until: 0, wake_at: Time(0) });
+            network.daemons.insert(
+                id,
+                Daemon {
+                    view,
+                    is_dead: false,
+                    is_cut: false,
+                    paused_until: 0,
+                    wake_at: Time(0),
+                },
+            );
         }
         for &id in &ids {
             network.handle(id, Event::Members(ids.iter().copied().collect()));
@@ -87,11 +101,16 @@ impl Network {
 
     fn push(&mut self, delay: u64, to: NodeId, event: MemberEvent) {
         self.queued += 1;
-        self.queue.insert((self.now + delay, self.queued), (to, event));
+        self.queue
+            .insert((self.now + delay, self.queued), (to, event));
     }
 
     fn connects(&self, a: NodeId, b: NodeId) -> bool {
-        let is_up = |id| self.daemons.get(&id).is_some_and(|daemon| !daemon.is_dead && !daemon.is_cut);
+        let is_up = |id| {
+            self.daemons
+                .get(&id)
+                .is_some_and(|daemon| !daemon.is_dead && !daemon.is_cut)
+        };
         is_up(a) && is_up(b)
     }
 
@@ -122,24 +141,50 @@ impl Network {
             let took = handshake + self.daemons[&to].paused_until.saturating_sub(self.now);
             return (took.min(DIAL_MS), took <= DIAL_MS);
         }
-        let is_refused = self.daemons[&to].is_dead && !self.daemons[&to].is_cut && !self.daemons[&from].is_cut;
+        let is_refused =
+            self.daemons[&to].is_dead && !self.daemons[&to].is_cut && !self.daemons[&from].is_cut;
         (if is_refused { 3 } else { DIAL_MS }, false)
     }
 
     pub fn handle(&mut self, id: NodeId, event: Event) {
         let now = Time(self.now);
-        self.daemons.get_mut(&id).unwrap().view.handle_event(event, now);
-        while let Some(action) = self.daemons.get_mut(&id).and_then(|daemon| daemon.view.poll_action()) {
+        self.daemons
+            .get_mut(&id)
+            .unwrap()
+            .view
+            .handle_event(event, now);
+        while let Some(action) = self
+            .daemons
+            .get_mut(&id)
+            .and_then(|daemon| daemon.view.poll_action())
+        {
             match action {
                 Action::Ping { node } => self.send(id, node, Frame::Ping),
                 Action::Probe { node, request, .. } => {
                     let (took, alive) = self.dial(id, node);
-                    let outcome = if alive { ProbeOutcome::Answered } else { ProbeOutcome::Silent };
-                    self.push(took, id, MemberEvent::Event(Event::ProbeResult { node, request, outcome }));
+                    let outcome = if alive {
+                        ProbeOutcome::Answered
+                    } else {
+                        ProbeOutcome::Silent
+                    };
+                    self.push(
+                        took,
+                        id,
+                        MemberEvent::Event(Event::ProbeResult {
+                            node,
+                            request,
+                            outcome,
+                        }),
+                    );
                 }
-                Action::IndirectProbe { via, node, request } => {
-                    self.send(id, via, Frame::Probe { target: node, request })
-                }
+                Action::IndirectProbe { via, node, request } => self.send(
+                    id,
+                    via,
+                    Frame::Probe {
+                        target: node,
+                        request,
+                    },
+                ),
                 Action::ReportSilent { .. } | Action::MeasurePath { .. } => {} // these networks are small LANs
                 Action::Health { node, health } => self.log.push((self.now, id, node, health)),
             }
@@ -152,7 +197,11 @@ impl Network {
     }
 
     pub fn run_until(&mut self, end: u64) {
-        while let Some(entry) = self.queue.first_entry().filter(|entry| entry.key().0 <= end) {
+        while let Some(entry) = self
+            .queue
+            .first_entry()
+            .filter(|entry| entry.key().0 <= end)
+        {
             self.now = self.now.max(entry.key().0);
             let (id, event) = entry.remove();
             let daemon = &self.daemons[&id];
@@ -191,20 +240,45 @@ impl Network {
             Frame::Pong => {}
             Frame::Probe { target, request } => {
                 let (took, alive) = self.dial(id, target);
-                let frame = Frame::Probed { target, request, alive };
+                let frame = Frame::Probed {
+                    target,
+                    request,
+                    alive,
+                };
                 self.push(took, id, MemberEvent::Answer { to: from, frame });
             }
-            Frame::Probed { target, request, alive } => {
-                self.handle(id, Event::IndirectProbeResult { by: from, node: target, request, alive });
+            Frame::Probed {
+                target,
+                request,
+                alive,
+            } => {
+                self.handle(
+                    id,
+                    Event::IndirectProbeResult {
+                        by: from,
+                        node: target,
+                        request,
+                        alive,
+                    },
+                );
             }
         }
     }
 
     pub fn kill(&mut self, id: NodeId) {
         self.daemons.get_mut(&id).unwrap().is_dead = true;
-        let others: BTreeSet<NodeId> = self.daemons.keys().copied().filter(|&other| other != id).collect();
+        let others: BTreeSet<NodeId> = self
+            .daemons
+            .keys()
+            .copied()
+            .filter(|&other| other != id)
+            .collect();
         for other in others {
-            self.push(2, other, MemberEvent::Event(Event::Disconnected { node: id }));
+            self.push(
+                2,
+                other,
+                MemberEvent::Event(Event::Disconnected { node: id }),
+            );
         }
     }
 
@@ -222,12 +296,16 @@ impl Network {
 
     /// Returns when each other node declared `id` failed, in milliseconds after `since`.
     pub fn verdicts(&self, id: NodeId, since: u64) -> BTreeMap<NodeId, u64> {
-        let verdicts =
-            self.log.iter().filter(|(at, _, node, health)| *node == id && *health == Health::Failed && *at >= since);
+        let verdicts = self.log.iter().filter(|(at, _, node, health)| {
+            *node == id && *health == Health::Failed && *at >= since
+        });
         verdicts.map(|(at, by, ..)| (*by, at - since)).collect()
     }
 
     pub fn count(&self, wanted: Health) -> usize {
-        self.log.iter().filter(|(_, _, _, health)| *health == wanted).count()
+        self.log
+            .iter()
+            .filter(|(_, _, _, health)| *health == wanted)
+            .count()
     }
 }

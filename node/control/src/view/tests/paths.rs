@@ -14,11 +14,26 @@ struct Conditions {
     is_relayed: bool,
 }
 
-const LAN: Conditions = Conditions { round_trip_ms: 1, ping_ms: 1, is_dialable: true, is_relayed: false };
+const LAN: Conditions = Conditions {
+    round_trip_ms: 1,
+    ping_ms: 1,
+    is_dialable: true,
+    is_relayed: false,
+};
 const BUSY: Conditions = Conditions { ping_ms: 12, ..LAN };
-const FAR: Conditions = Conditions { round_trip_ms: 30, ping_ms: 30, ..LAN };
-const NAT: Conditions = Conditions { is_dialable: false, ..LAN };
-const RELAYED: Conditions = Conditions { is_relayed: true, ..NAT };
+const FAR: Conditions = Conditions {
+    round_trip_ms: 30,
+    ping_ms: 30,
+    ..LAN
+};
+const NAT: Conditions = Conditions {
+    is_dialable: false,
+    ..LAN
+};
+const RELAYED: Conditions = Conditions {
+    is_relayed: true,
+    ..NAT
+};
 
 struct Judge {
     view: View,
@@ -29,7 +44,11 @@ struct Judge {
 impl Judge {
     /// Returns a judge that was dialled by the node ten seconds ago.
     fn new(path: Conditions) -> Self {
-        let mut judge = Self { view: view(0), now: 0, measurements: 0 };
+        let mut judge = Self {
+            view: view(0),
+            now: 0,
+            measurements: 0,
+        };
         judge.measure(path, false);
         judge.hear(path, 10_000);
         judge
@@ -64,7 +83,8 @@ impl Judge {
                 }
             }
             if actions.contains(&Action::Ping { node: NODE }) {
-                self.view.handle_event(Event::Pong { node: NODE }, Time(self.now + path.ping_ms));
+                self.view
+                    .handle_event(Event::Pong { node: NODE }, Time(self.now + path.ping_ms));
             }
         }
     }
@@ -74,9 +94,18 @@ impl Judge {
         (1..=within_ms / 100).find_map(|step| {
             for action in self.step(NODE.0) {
                 if let Action::Probe { node, request, .. } = action {
-                    self.handle(Event::ProbeResult { node, request, outcome });
+                    self.handle(Event::ProbeResult {
+                        node,
+                        request,
+                        outcome,
+                    });
                 } else if let Action::IndirectProbe { via, node, request } = action {
-                    self.handle(Event::IndirectProbeResult { by: via, node, request, alive: false });
+                    self.handle(Event::IndirectProbeResult {
+                        by: via,
+                        node,
+                        request,
+                        alive: false,
+                    });
                 }
             }
             (self.view.health(NODE) == Health::Failed).then_some(step / 10)
@@ -93,7 +122,13 @@ fn silence_is_judged_by_the_path_and_a_closed_socket_at_once() {
         ("silent behind NAT", NAT, 0, Silent, 15),
         ("closed on a LAN", LAN, 0, Refused, 0),
         ("closed and far", FAR, 0, Refused, 0),
-        ("closed behind NAT, and no new connection", NAT, 0, Refused, 2),
+        (
+            "closed behind NAT, and no new connection",
+            NAT,
+            0,
+            Refused,
+            2,
+        ),
         ("closed by a relay", RELAYED, 0, Refused, 15),
         ("Swarm's default was chosen", LAN, 5, Silent, 15),
         ("a long heartbeat on a LAN", LAN, 10, Silent, 30),
@@ -118,7 +153,11 @@ fn a_router_that_has_always_refused_proves_nothing() {
 fn a_node_that_is_never_dialled_keeps_a_silent_link_until_its_verdict() {
     let seconds = |judge: &Judge| judge.view.link_timeout(NODE, Time(judge.now)).as_secs();
     assert_eq!([LAN, NAT].map(|path| seconds(&Judge::new(path))), [1, 15]);
-    let mut judge = Judge { view: view(0), now: 0, measurements: 0 };
+    let mut judge = Judge {
+        view: view(0),
+        now: 0,
+        measurements: 0,
+    };
     judge.measure(LAN, true);
     judge.hear(LAN, 10_000);
     assert_eq!(seconds(&judge), 15);
@@ -128,9 +167,13 @@ fn a_node_that_is_never_dialled_keeps_a_silent_link_until_its_verdict() {
 
 #[test]
 fn a_path_that_changes_is_measured_again() {
-    for (before, after, for_ms, want_s) in
-        [(LAN, FAR, 1200, 15), (BUSY, FAR, 1200, 15), (FAR, LAN, 1200, 1), (FAR, BUSY, 1200, 1), (NAT, LAN, 10_000, 1)]
-    {
+    for (before, after, for_ms, want_s) in [
+        (LAN, FAR, 1200, 15),
+        (BUSY, FAR, 1200, 15),
+        (FAR, LAN, 1200, 1),
+        (FAR, BUSY, 1200, 1),
+        (NAT, LAN, 10_000, 1),
+    ] {
         let mut judge = Judge::new(before);
         judge.hear(after, for_ms);
         assert_eq!(judge.verdict(Silent, 60_000), Some(want_s));
@@ -142,7 +185,11 @@ fn measurements_that_find_nothing_new_become_rare() {
     for (path, most) in [(LAN, 1), (FAR, 1), (BUSY, 10), (NAT, 10)] {
         let mut judge = Judge::new(path);
         judge.hear(path, 600_000);
-        assert!((1..=most).contains(&judge.measurements), "{}", judge.measurements);
+        assert!(
+            (1..=most).contains(&judge.measurements),
+            "{}",
+            judge.measurements
+        );
     }
 }
 
@@ -155,7 +202,11 @@ fn a_lan_that_stalls_often_is_lossy_for_a_while() {
             judge.hear(LAN, 5000);
         }
         judge.hear(LAN, steady_ms);
-        assert_eq!(judge.verdict(Silent, 60_000), Some(want_s), "{stalls} stalls, {steady_ms} ms ago");
+        assert_eq!(
+            judge.verdict(Silent, 60_000),
+            Some(want_s),
+            "{stalls} stalls, {steady_ms} ms ago"
+        );
     }
 }
 
@@ -174,7 +225,10 @@ fn any_data_is_a_sign_of_life_until_a_node_departs() {
         assert_eq!(judge.verdict(Silent, 1000), None);
         judge.handle(Event::DataReceived { node: NODE });
     }
-    judge.handle(Event::Departure { node: NODE, restarting: true });
+    judge.handle(Event::Departure {
+        node: NODE,
+        restarting: true,
+    });
     assert_eq!(judge.verdict(Silent, 5000), None);
     judge.handle(Event::DataReceived { node: NODE });
     assert!(matches!(judge.view.health(NODE), Health::Restarting { .. }));
@@ -183,7 +237,13 @@ fn any_data_is_a_sign_of_life_until_a_node_departs() {
 #[test]
 fn probes_allow_for_the_round_trip_and_a_lost_syn() {
     for (round_trip_ms, want_ms) in [(1, 600), (30, 1120), (300, 2200), (60_000, 9000)] {
-        let judge = Judge::new(Conditions { round_trip_ms, ..FAR });
-        assert_eq!(judge.view.probe_timeout(NODE, Time(judge.now)), Duration::from_millis(want_ms));
+        let judge = Judge::new(Conditions {
+            round_trip_ms,
+            ..FAR
+        });
+        assert_eq!(
+            judge.view.probe_timeout(NODE, Time(judge.now)),
+            Duration::from_millis(want_ms)
+        );
     }
 }

@@ -32,9 +32,14 @@ impl Freeze<'_> {
     /// Clones a file for later. Returns it if it has to be read now.
     pub(super) fn defer(&mut self, changed: ChangedFile) -> Option<ChangedFile> {
         // The entries for a file's other names have to follow its own.
-        let is_worthwhile = changed.status.st_size >= CLONE_BYTES_MIN && changed.status.st_nlink == 1;
-        let scratch = self.scratch.filter(|_| is_worthwhile && self.clones.len() < CLONES_MAX);
-        let Some(Ok(file)) = scratch.map(|scratch| clone(&changed.file, scratch)) else { return Some(changed) };
+        let is_worthwhile =
+            changed.status.st_size >= CLONE_BYTES_MIN && changed.status.st_nlink == 1;
+        let scratch = self
+            .scratch
+            .filter(|_| is_worthwhile && self.clones.len() < CLONES_MAX);
+        let Some(Ok(file)) = scratch.map(|scratch| clone(&changed.file, scratch)) else {
+            return Some(changed);
+        };
         self.clones.push(ChangedFile { file, ..changed });
         None
     }
@@ -54,7 +59,11 @@ impl<'a, W: Write> FrozenChanges<'a, W> {
         out: W,
     ) -> io::Result<Self> {
         let mut packer = Packer::new(open(volume)?, Some(base), TarWriter::new(out, Vec::new()));
-        packer.freeze = Some(Freeze { deadline, scratch, clones: Vec::new() });
+        packer.freeze = Some(Freeze {
+            deadline,
+            scratch,
+            clones: Vec::new(),
+        });
         packer.walk()?;
         Ok(Self(packer))
     }
@@ -62,7 +71,12 @@ impl<'a, W: Write> FrozenChanges<'a, W> {
     /// Completes the archive, and returns the new snapshot.
     pub fn finish(self) -> io::Result<Snapshot> {
         let mut packer = self.0;
-        for changed in packer.freeze.take().into_iter().flat_map(|freeze| freeze.clones) {
+        for changed in packer
+            .freeze
+            .take()
+            .into_iter()
+            .flat_map(|freeze| freeze.clones)
+        {
             packer.patch(changed)?;
         }
         packer.out.finish()?;
@@ -73,13 +87,20 @@ impl<'a, W: Write> FrozenChanges<'a, W> {
 /// Creates a file without a name, which is gone once it is closed. Only one caller at a time may use a directory.
 pub fn scratch_file(directory: &Path) -> io::Result<File> {
     let path = directory.join("scratch");
-    let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .open(&path)?;
     std::fs::remove_file(path).map(|()| file)
 }
 
 /// Returns true if files in a directory can be cloned.
 pub fn has_reflinks(directory: &Path) -> bool {
-    scratch_file(directory).and_then(|file| clone(&file, directory)).is_ok()
+    scratch_file(directory)
+        .and_then(|file| clone(&file, directory))
+        .is_ok()
 }
 
 fn clone(file: &File, scratch: &Path) -> io::Result<File> {
@@ -90,11 +111,16 @@ fn clone(file: &File, scratch: &Path) -> io::Result<File> {
 
 /// Returns the path of a file or directory of a volume that has changed since a time, if there is one. Fails with
 /// [`io::ErrorKind::TimedOut`] after `deadline`.
-pub fn find_changed(volume: &Path, since: SystemTime, deadline: Instant) -> io::Result<Option<String>> {
+pub fn find_changed(
+    volume: &Path,
+    since: SystemTime,
+    deadline: Instant,
+) -> io::Result<Option<String>> {
     let root = open(volume)?;
     let since = since.duration_since(UNIX_EPOCH).unwrap_or_default();
     // A time in the future is from before the clock was set back.
-    let is_recent = |time: Duration| time > since && UNIX_EPOCH.elapsed().is_ok_and(|now| time <= now);
+    let is_recent =
+        |time: Duration| time > since && UNIX_EPOCH.elapsed().is_ok_and(|now| time <= now);
     let mut remaining = vec![b".".to_vec()];
     while let Some(path) = remaining.pop() {
         if Instant::now() > deadline {

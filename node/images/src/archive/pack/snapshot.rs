@@ -46,7 +46,10 @@ pub(super) struct FileVersion {
 
 impl Default for Snapshot {
     fn default() -> Self {
-        Self { secret: rand::random(), files: HashMap::new() }
+        Self {
+            secret: rand::random(),
+            files: HashMap::new(),
+        }
     }
 }
 
@@ -56,13 +59,19 @@ impl Snapshot {
         out.write_all(&self.secret)?;
         let mut budget = ENCODED_BYTES_MAX;
         for (path, FileVersion { blocks, .. }) in &self.files {
-            let Some(left) = budget.checked_sub(FILE_OVERHEAD_BYTES + path.len() + blocks.len() * HASH_BYTES) else {
+            let Some(left) =
+                budget.checked_sub(FILE_OVERHEAD_BYTES + path.len() + blocks.len() * HASH_BYTES)
+            else {
                 continue;
             };
             budget = left;
             let hashes: Vec<u8> = blocks.iter().flat_map(|hash| hash.to_le_bytes()).collect();
             for field in [path, &hashes] {
-                out.write_all(&u32::try_from(field.len()).map_err(io::Error::other)?.to_le_bytes())?;
+                out.write_all(
+                    &u32::try_from(field.len())
+                        .map_err(io::Error::other)?
+                        .to_le_bytes(),
+                )?;
                 out.write_all(field)?;
             }
         }
@@ -78,8 +87,15 @@ impl Snapshot {
             let mut length = [0; 4];
             from.read_exact(&mut length)?;
             let length = u32::from_le_bytes(length) as usize;
-            let too_long = || io::Error::new(io::ErrorKind::InvalidData, "the list of a volume's blocks is too long");
-            budget = budget.checked_sub(length.saturating_add(overhead)).ok_or_else(too_long)?;
+            let too_long = || {
+                io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "the list of a volume's blocks is too long",
+                )
+            };
+            budget = budget
+                .checked_sub(length.saturating_add(overhead))
+                .ok_or_else(too_long)?;
             let mut bytes = vec![0; length];
             from.read_exact(&mut bytes).map(|()| bytes)
         };
@@ -88,14 +104,29 @@ impl Snapshot {
             if path.is_empty() {
                 return Ok(snapshot);
             }
-            let blocks = field(FILE_OVERHEAD_BYTES)?.as_chunks().0.iter().copied().map(u128::from_le_bytes).collect();
-            snapshot.files.insert(path, FileVersion { stamp: None, blocks });
+            let blocks = field(FILE_OVERHEAD_BYTES)?
+                .as_chunks()
+                .0
+                .iter()
+                .copied()
+                .map(u128::from_le_bytes)
+                .collect();
+            snapshot.files.insert(
+                path,
+                FileVersion {
+                    stamp: None,
+                    blocks,
+                },
+            );
         }
     }
 
     /// Returns an empty snapshot whose hashes can be compared with those of this one.
     pub(super) fn successor(&self) -> Self {
-        Self { secret: self.secret, files: HashMap::with_capacity(self.files.len()) }
+        Self {
+            secret: self.secret,
+            files: HashMap::with_capacity(self.files.len()),
+        }
     }
 
     pub(super) fn hash(&self, block: &[u8]) -> u128 {
@@ -104,7 +135,8 @@ impl Snapshot {
 
     /// Hashes the blocks in a part of a file that begins at a block.
     pub(super) fn hash_range(&self, file: &File, range: Range<u64>) -> io::Result<Vec<u128>> {
-        let mut buffer = vec![0; range.end.saturating_sub(range.start).min(READ_BYTES as u64) as usize];
+        let mut buffer =
+            vec![0; range.end.saturating_sub(range.start).min(READ_BYTES as u64) as usize];
         let mut hashes = Vec::new();
         for offset in range.clone().step_by(READ_BYTES) {
             let bytes = read_padded(file, offset..range.end, &mut buffer)?;
@@ -114,22 +146,40 @@ impl Snapshot {
     }
 
     /// Like [`Snapshot::hash_range`], on several cores.
-    pub(super) fn hash_range_in_parallel(&self, file: &File, range: Range<u64>) -> io::Result<Vec<u128>> {
+    pub(super) fn hash_range_in_parallel(
+        &self,
+        file: &File,
+        range: Range<u64>,
+    ) -> io::Result<Vec<u128>> {
         let bytes = range.end.saturating_sub(range.start);
         if bytes <= THREAD_BYTES_MIN {
             return self.hash_range(file, range);
         }
-        let threads = std::thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX);
-        let share = bytes.div_ceil(threads as u64).next_multiple_of(THREAD_BYTES_MIN);
+        let threads = std::thread::available_parallelism()
+            .map_or(1, NonZero::get)
+            .min(THREADS_MAX);
+        let share = bytes
+            .div_ceil(threads as u64)
+            .next_multiple_of(THREAD_BYTES_MIN);
         std::thread::scope(|scope| {
             let spawn = |start: u64| {
                 let part = start..range.end.min(start + share);
                 std::thread::Builder::new().spawn_scoped(scope, move || self.hash_range(file, part))
             };
-            let others = range.clone().step_by(share as usize).skip(1).map(spawn).collect::<io::Result<Vec<_>>>()?;
-            let mut hashes = self.hash_range(file, range.start..range.end.min(range.start + share))?;
+            let others = range
+                .clone()
+                .step_by(share as usize)
+                .skip(1)
+                .map(spawn)
+                .collect::<io::Result<Vec<_>>>()?;
+            let mut hashes =
+                self.hash_range(file, range.start..range.end.min(range.start + share))?;
             for other in others {
-                hashes.extend(other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
+                hashes.extend(
+                    other
+                        .join()
+                        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?,
+                );
             }
             Ok(hashes)
         })

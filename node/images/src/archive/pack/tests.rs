@@ -20,7 +20,10 @@ struct Pair {
 
 impl Pair {
     fn new() -> Self {
-        let pair = Self { directory: tempfile::tempdir().unwrap(), snapshot: Snapshot::default() };
+        let pair = Self {
+            directory: tempfile::tempdir().unwrap(),
+            snapshot: Snapshot::default(),
+        };
         fs::create_dir(pair.from("")).unwrap();
         fs::create_dir(pair.to("")).unwrap();
         pair
@@ -61,18 +64,29 @@ fn describe(directory: &Path) -> BTreeMap<PathBuf, String> {
         let status = fs::symlink_metadata(&path).unwrap();
         let content = match status.file_type() {
             kind if kind.is_dir() => {
-                remaining.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
+                remaining.extend(
+                    fs::read_dir(&path)
+                        .unwrap()
+                        .map(|entry| entry.unwrap().path()),
+                );
                 String::new()
             }
             kind if kind.is_symlink() => fs::read_link(&path).unwrap().display().to_string(),
-            kind if kind.is_file() => format!("{:x}", xxhash_rust::xxh3::xxh3_128(&fs::read(&path).unwrap())),
+            kind if kind.is_file() => format!(
+                "{:x}",
+                xxhash_rust::xxh3::xxh3_128(&fs::read(&path).unwrap())
+            ),
             _ => status.rdev().to_string(),
         };
         let links = if status.is_dir() { 0 } else { status.nlink() };
         let mode = status.mode();
         let owner = (status.uid(), status.gid());
         let time = (status.mtime(), status.mtime_nsec());
-        let time = if status.is_file() || status.is_dir() { time } else { (0, 0) };
+        let time = if status.is_file() || status.is_dir() {
+            time
+        } else {
+            (0, 0)
+        };
         let text = format!(
             "{mode:o} {owner:?} {links} {time:?} {} {content}",
             status.len().min(u64::from(!status.is_dir()) * u64::MAX)
@@ -95,36 +109,72 @@ fn a_volume_survives_packing_and_unpacking() {
     symlink("/etc/passwd", pair.from("link")).unwrap();
     symlink("..", pair.from("up")).unwrap();
     fs::write(pair.from(&"n".repeat(250)), "a long name").unwrap();
-    fs::write(pair.from("").join(std::ffi::OsStr::from_bytes(b"not \xff text")), "x").unwrap();
-    setxattr(pair.from("link").parent().unwrap(), "user.kind", b"test", XattrFlags::empty()).unwrap();
-    rustix::fs::mknodat(CWD, pair.from("null"), FileType::CharacterDevice, Mode::RUSR, rustix::fs::makedev(1, 3))
-        .unwrap();
+    fs::write(
+        pair.from("")
+            .join(std::ffi::OsStr::from_bytes(b"not \xff text")),
+        "x",
+    )
+    .unwrap();
+    setxattr(
+        pair.from("link").parent().unwrap(),
+        "user.kind",
+        b"test",
+        XattrFlags::empty(),
+    )
+    .unwrap();
+    rustix::fs::mknodat(
+        CWD,
+        pair.from("null"),
+        FileType::CharacterDevice,
+        Mode::RUSR,
+        rustix::fs::makedev(1, 3),
+    )
+    .unwrap();
     rustix::fs::mknodat(CWD, pair.from("pipe"), FileType::Fifo, Mode::RUSR, 0).unwrap();
     let hole = File::create(pair.from("hole")).unwrap();
     hole.set_len(100 << 20).unwrap();
     hole.write_at(b"x", 50 << 20).unwrap();
     let bytes = pair.send();
     assert!(bytes < 1 << 20, "{bytes} bytes for little more than a hole");
-    assert!(fs::metadata(pair.to("hole")).unwrap().blocks() * 512 < 1 << 20, "the hole is filled");
+    assert!(
+        fs::metadata(pair.to("hole")).unwrap().blocks() * 512 < 1 << 20,
+        "the hole is filled"
+    );
     let mut value = [0; 8];
-    assert_eq!(rustix::fs::getxattr(pair.to(""), "user.kind", &mut value[..]), Ok(4));
+    assert_eq!(
+        rustix::fs::getxattr(pair.to(""), "user.kind", &mut value[..]),
+        Ok(4)
+    );
     rustix::fs::removexattr(pair.from(""), "user.kind").unwrap();
     pair.send();
-    assert_eq!(rustix::fs::getxattr(pair.to(""), "user.kind", &mut value[..]), Err(Errno::NODATA));
-    assert_eq!(fs::read_dir(pair.directory.path()).unwrap().count(), 2, "something was made outside");
+    assert_eq!(
+        rustix::fs::getxattr(pair.to(""), "user.kind", &mut value[..]),
+        Err(Errno::NODATA)
+    );
+    assert_eq!(
+        fs::read_dir(pair.directory.path()).unwrap().count(),
+        2,
+        "something was made outside"
+    );
 
     let mut archive = Vec::new();
     pack(&pair.from(""), &mut archive).unwrap();
     remove_tree(&pair.to("")).unwrap();
     fs::create_dir(pair.to("")).unwrap();
     unpack_volume(&*archive, &pair.to(""), false).unwrap();
-    assert_eq!(describe(&pair.to("")), describe(&pair.from("")), "from an archive for people");
+    assert_eq!(
+        describe(&pair.to("")),
+        describe(&pair.from("")),
+        "from an archive for people"
+    );
 }
 
 #[test]
 fn only_what_changed_is_sent_again() {
     let mut pair = Pair::new();
-    let big: Vec<u8> = (0..8 * BLOCK_BYTES).map(|number| (number / 100) as u8).collect();
+    let big: Vec<u8> = (0..8 * BLOCK_BYTES)
+        .map(|number| (number / 100) as u8)
+        .collect();
     for name in ["big", "still", "shrinks", "grows"] {
         fs::write(pair.from(name), &big).unwrap();
     }
@@ -136,14 +186,32 @@ fn only_what_changed_is_sent_again() {
     let little = pair.send();
     assert!(little < 16 << 10, "{little} bytes though nothing changed");
 
-    File::options().write(true).open(pair.from("big")).unwrap().write_at(b"!", 3 * BLOCK_BYTES as u64 + 7).unwrap();
-    File::options().write(true).open(pair.from("shrinks")).unwrap().set_len(1000).unwrap();
-    File::options().write(true).open(pair.from("grows")).unwrap().set_len(9 * BLOCK_BYTES as u64 + 1).unwrap();
+    File::options()
+        .write(true)
+        .open(pair.from("big"))
+        .unwrap()
+        .write_at(b"!", 3 * BLOCK_BYTES as u64 + 7)
+        .unwrap();
+    File::options()
+        .write(true)
+        .open(pair.from("shrinks"))
+        .unwrap()
+        .set_len(1000)
+        .unwrap();
+    File::options()
+        .write(true)
+        .open(pair.from("grows"))
+        .unwrap()
+        .set_len(9 * BLOCK_BYTES as u64 + 1)
+        .unwrap();
     fs::remove_file(pair.from("gone")).unwrap();
     fs::rename(pair.from("directory"), pair.from("renamed")).unwrap();
     symlink("still", pair.from("directory")).unwrap();
     let bytes = pair.send();
-    assert!((BLOCK_BYTES..4 * BLOCK_BYTES).contains(&bytes), "{bytes} bytes for one block and three short pieces");
+    assert!(
+        (BLOCK_BYTES..4 * BLOCK_BYTES).contains(&bytes),
+        "{bytes} bytes for one block and three short pieces"
+    );
 
     fs::remove_file(pair.from("big")).unwrap();
     fs::create_dir(pair.from("big")).unwrap();
@@ -164,18 +232,39 @@ fn a_receiver_can_tell_what_it_has() {
     fs::hard_link(pair.from("big"), pair.from("link")).unwrap();
     pair.send();
     let mut encoded = Vec::new();
-    pack_changes(&pair.to(""), &Snapshot::default(), io::sink()).unwrap().encode(&mut encoded).unwrap();
-    assert!(Snapshot::decode(&encoded[..encoded.len() - 1]).is_err(), "truncated");
+    pack_changes(&pair.to(""), &Snapshot::default(), io::sink())
+        .unwrap()
+        .encode(&mut encoded)
+        .unwrap();
+    assert!(
+        Snapshot::decode(&encoded[..encoded.len() - 1]).is_err(),
+        "truncated"
+    );
     assert!(Snapshot::decode(io::repeat(0xff)).is_err(), "endless");
     let base = Snapshot::decode(&*encoded).unwrap();
-    File::options().write(true).open(pair.from("link")).unwrap().write_at(b"!", (8 << 20) + 5).unwrap();
+    File::options()
+        .write(true)
+        .open(pair.from("link"))
+        .unwrap()
+        .write_at(b"!", (8 << 20) + 5)
+        .unwrap();
 
     let late = FrozenChanges::capture(&pair.from(""), &base, Instant::now(), None, io::sink());
-    assert_eq!(late.err().map(|error| error.kind()), Some(io::ErrorKind::TimedOut));
+    assert_eq!(
+        late.err().map(|error| error.kind()),
+        Some(io::ErrorKind::TimedOut)
+    );
     let mut archive = Vec::new();
     let deadline = Instant::now() + Duration::from_secs(600);
-    FrozenChanges::capture(&pair.from(""), &base, deadline, None, &mut archive).unwrap().finish().unwrap();
-    assert!(archive.len() < 2 * BLOCK_BYTES, "{} bytes for one block", archive.len());
+    FrozenChanges::capture(&pair.from(""), &base, deadline, None, &mut archive)
+        .unwrap()
+        .finish()
+        .unwrap();
+    assert!(
+        archive.len() < 2 * BLOCK_BYTES,
+        "{} bytes for one block",
+        archive.len()
+    );
     unpack_volume(&*archive, &pair.to(""), false).unwrap();
     assert_eq!(describe(&pair.to("")), describe(&pair.from("")));
 }
@@ -188,19 +277,40 @@ fn a_change_during_a_pause_is_found() {
     let since = std::time::SystemTime::now();
     let deadline = std::time::Instant::now() + Duration::from_secs(600);
     assert_eq!(find_changed(&pair.from(""), since, deadline).unwrap(), None);
-    while fs::metadata(pair.from("deep/file")).unwrap().modified().unwrap() <= since {
+    while fs::metadata(pair.from("deep/file"))
+        .unwrap()
+        .modified()
+        .unwrap()
+        <= since
+    {
         fs::write(pair.from("deep/file"), "b").unwrap();
     }
-    assert_eq!(find_changed(&pair.from(""), since, deadline).unwrap().as_deref(), Some("./deep/file"));
+    assert_eq!(
+        find_changed(&pair.from(""), since, deadline)
+            .unwrap()
+            .as_deref(),
+        Some("./deep/file")
+    );
 }
 
 #[test]
 fn a_huge_sparse_file_is_refused_by_name() {
     let volume = tempfile::tempdir().unwrap();
-    fs::File::create(volume.path().join("holes")).unwrap().set_len(3 << 40).unwrap();
+    fs::File::create(volume.path().join("holes"))
+        .unwrap()
+        .set_len(3 << 40)
+        .unwrap();
     let base = Snapshot::default();
-    let packer = Packer::new(open(volume.path()).unwrap(), Some(&base), TarWriter::new(io::sink(), Vec::new()));
-    assert!(packer.run().is_err_and(|error| error.to_string().contains("with holes, the files")));
+    let packer = Packer::new(
+        open(volume.path()).unwrap(),
+        Some(&base),
+        TarWriter::new(io::sink(), Vec::new()),
+    );
+    assert!(
+        packer
+            .run()
+            .is_err_and(|error| error.to_string().contains("with holes, the files"))
+    );
 }
 
 #[test]
@@ -208,7 +318,11 @@ fn a_file_that_changes_while_it_is_read_keeps_the_archive_whole() {
     let directory = tempfile::tempdir().unwrap();
     let file = File::create_new(directory.path().join("file")).unwrap();
     file.write_at(b"some", 0).unwrap();
-    let mut reader = FixedSizeReader { file: File::open(directory.path().join("file")).unwrap(), offset: 0, size: 10 };
+    let mut reader = FixedSizeReader {
+        file: File::open(directory.path().join("file")).unwrap(),
+        offset: 0,
+        size: 10,
+    };
     let mut read = Vec::new();
     reader.read_to_end(&mut read).unwrap();
     assert_eq!(read, b"some\0\0\0\0\0\0");
@@ -217,7 +331,10 @@ fn a_file_that_changes_while_it_is_read_keeps_the_archive_whole() {
 #[test]
 fn patch_blocks_are_decoded_and_bounded() {
     let chunk = [&7_u64.to_le_bytes()[..], &2_u32.to_le_bytes(), b"ab"].concat();
-    assert_eq!(read_patch_block(&mut &chunk[..]).unwrap(), Some((7, b"ab".to_vec())));
+    assert_eq!(
+        read_patch_block(&mut &chunk[..]).unwrap(),
+        Some((7, b"ab".to_vec()))
+    );
     assert_eq!(read_patch_block(&mut &[][..]).unwrap(), None);
     assert!(read_patch_block(&mut &chunk[..13]).is_err());
     let endless = [&7_u64.to_le_bytes()[..], &u32::MAX.to_le_bytes()].concat();
@@ -241,7 +358,10 @@ impl Write for Flushes {
 #[test]
 fn a_large_file_without_changes_sends_keepalives() {
     let pair = Pair::new();
-    File::create(pair.from("disk")).unwrap().set_len(2 * KEEPALIVE_BYTES).unwrap();
+    File::create(pair.from("disk"))
+        .unwrap()
+        .set_len(2 * KEEPALIVE_BYTES)
+        .unwrap();
     let mut out = Flushes(0);
     pack_changes(&pair.from(""), &pair.snapshot, &mut out).unwrap();
     assert!(out.0 >= 2, "{} times", out.0);

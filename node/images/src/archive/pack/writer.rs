@@ -19,11 +19,19 @@ pub(super) struct TarWriter<W: Write> {
 
 impl<W: Write> TarWriter<W> {
     pub(super) fn new(out: W, prefix: Vec<u8>) -> Self {
-        Self { out: Builder::new(out), prefix }
+        Self {
+            out: Builder::new(out),
+            prefix,
+        }
     }
 
     /// Writes a directory. The top one has an empty path.
-    pub(super) fn directory(&mut self, header: Header, path: &[u8], content: &[u8]) -> io::Result<()> {
+    pub(super) fn directory(
+        &mut self,
+        header: Header,
+        path: &[u8],
+        content: &[u8],
+    ) -> io::Result<()> {
         match path {
             [] if self.prefix.is_empty() => self.file(header, b"./", content),
             [] => self.file(header, path, content),
@@ -32,21 +40,47 @@ impl<W: Write> TarWriter<W> {
     }
 
     /// Writes a symbolic link, or a hard link to an earlier entry.
-    pub(super) fn link(&mut self, mut header: Header, path: &[u8], target: &[u8]) -> io::Result<()> {
-        let prefix = if header.entry_type() == EntryType::Link { &self.prefix[..] } else { &[] };
-        self.name(&mut header.as_old_mut().linkname, &[prefix, target].concat(), EntryType::GNULongLink)?;
+    pub(super) fn link(
+        &mut self,
+        mut header: Header,
+        path: &[u8],
+        target: &[u8],
+    ) -> io::Result<()> {
+        let prefix = if header.entry_type() == EntryType::Link {
+            &self.prefix[..]
+        } else {
+            &[]
+        };
+        self.name(
+            &mut header.as_old_mut().linkname,
+            &[prefix, target].concat(),
+            EntryType::GNULongLink,
+        )?;
         self.file(header, path, io::empty())
     }
 
-    pub(super) fn file(&mut self, mut header: Header, path: &[u8], content: impl Read) -> io::Result<()> {
-        self.name(&mut header.as_old_mut().name, &[&self.prefix, path].concat(), EntryType::GNULongName)?;
+    pub(super) fn file(
+        &mut self,
+        mut header: Header,
+        path: &[u8],
+        content: impl Read,
+    ) -> io::Result<()> {
+        self.name(
+            &mut header.as_old_mut().name,
+            &[&self.prefix, path].concat(),
+            EntryType::GNULongName,
+        )?;
         header.set_cksum();
         self.out.append(&header, content)
     }
 
     /// Writes PAX records for the next entry.
     pub(super) fn extensions(&mut self, extensions: &[(String, Vec<u8>)]) -> io::Result<()> {
-        self.out.append_pax_extensions(extensions.iter().map(|(name, value)| (name.as_str(), value.as_slice())))
+        self.out.append_pax_extensions(
+            extensions
+                .iter()
+                .map(|(name, value)| (name.as_str(), value.as_slice())),
+        )
     }
 
     pub(super) fn flush(&mut self) -> io::Result<()> {

@@ -15,7 +15,8 @@ impl PaxRecords {
     pub(super) fn parse(bytes: Vec<u8>) -> io::Result<Self> {
         let mut rest = &bytes[..];
         while !rest.is_empty() {
-            (_, rest) = split(rest).ok_or_else(|| invalid("the archive has an invalid PAX header"))?;
+            (_, rest) =
+                split(rest).ok_or_else(|| invalid("the archive has an invalid PAX header"))?;
         }
         Ok(Self(bytes))
     }
@@ -32,7 +33,11 @@ impl PaxRecords {
 
     /// Returns the value of a key; the last one, if there are several. An empty value is none.
     pub fn get(&self, key: &[u8]) -> Option<&[u8]> {
-        self.iter().filter(|(found, _)| *found == key).last().map(|(_, value)| value).filter(|value| !value.is_empty())
+        self.iter()
+            .filter(|(found, _)| *found == key)
+            .last()
+            .map(|(_, value)| value)
+            .filter(|value| !value.is_empty())
     }
 
     /// Returns the value of a key as a whole number.
@@ -42,8 +47,15 @@ impl PaxRecords {
 }
 
 pub(super) fn number(digits: &[u8]) -> io::Result<u64> {
-    let parsed = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok());
-    parsed.ok_or_else(|| invalid(&format!("the archive has an invalid number: {}", digits.escape_ascii())))
+    let parsed = std::str::from_utf8(digits)
+        .ok()
+        .and_then(|digits| digits.parse().ok());
+    parsed.ok_or_else(|| {
+        invalid(&format!(
+            "the archive has an invalid number: {}",
+            digits.escape_ascii()
+        ))
+    })
 }
 
 type Record<'a> = (&'a [u8], &'a [u8]);

@@ -31,8 +31,14 @@ pub(super) enum Part {
 
 impl SparseMap {
     /// Reads the map of a GNU sparse entry. The archive has `stored` bytes of data.
-    pub(super) fn from_header(header: &Header, source: &mut Source<impl Read>, stored: u64) -> io::Result<Self> {
-        let gnu = header.as_gnu().ok_or_else(|| invalid("a sparse file has no header of GNU tar"))?;
+    pub(super) fn from_header(
+        header: &Header,
+        source: &mut Source<impl Read>,
+        stored: u64,
+    ) -> io::Result<Self> {
+        let gnu = header
+            .as_gnu()
+            .ok_or_else(|| invalid("a sparse file has no header of GNU tar"))?;
         let mut extents = VecDeque::new();
         let mut add = |parts: &[GnuSparseHeader]| {
             for part in parts.iter().filter(|part| !part.is_empty()) {
@@ -60,17 +66,25 @@ impl SparseMap {
         source: &mut Source<impl Read>,
         stored: &mut u64,
     ) -> io::Result<Option<Self>> {
-        if !records.iter().any(|(key, _)| key.starts_with(b"GNU.sparse.")) {
+        if !records
+            .iter()
+            .any(|(key, _)| key.starts_with(b"GNU.sparse."))
+        {
             return Ok(None);
         }
-        let extents = match (records.get(b"GNU.sparse.major"), records.get(b"GNU.sparse.minor")) {
+        let extents = match (
+            records.get(b"GNU.sparse.major"),
+            records.get(b"GNU.sparse.minor"),
+        ) {
             (Some(b"1"), Some(b"0")) => read_extents(source, stored)?,
             (None, None) | (Some(b"0"), Some(b"0" | b"1")) => pax_extents(records)?,
             _ => return Err(invalid("a sparse file has a version that is not known")),
         };
         let size = match records.number(b"GNU.sparse.realsize")? {
             Some(size) => size,
-            None => records.number(b"GNU.sparse.size")?.ok_or_else(|| invalid("a sparse file has no size"))?,
+            None => records
+                .number(b"GNU.sparse.size")?
+                .ok_or_else(|| invalid("a sparse file has no size"))?,
         };
         Self::new(extents, size, *stored).map(Some)
     }
@@ -87,9 +101,15 @@ impl SparseMap {
             bytes += length;
         }
         if bytes != stored {
-            return Err(invalid("a sparse file has more or less data than its map says"));
+            return Err(invalid(
+                "a sparse file has more or less data than its map says",
+            ));
         }
-        Ok(Self { extents, at: 0, size })
+        Ok(Self {
+            extents,
+            at: 0,
+            size,
+        })
     }
 
     /// Returns the rest of the file in bytes.
@@ -140,8 +160,9 @@ fn read_extents(source: &mut Source<impl Read>, stored: &mut u64) -> io::Result<
     let mut digits = Vec::new();
     loop {
         let mut block = [0; BLOCK_BYTES as usize];
-        *stored =
-            stored.checked_sub(BLOCK_BYTES).ok_or_else(|| invalid("the map of a sparse file exceeds its entry"))?;
+        *stored = stored
+            .checked_sub(BLOCK_BYTES)
+            .ok_or_else(|| invalid("the map of a sparse file exceeds its entry"))?;
         if !source.header(&mut block)? {
             return Err(truncated());
         }
@@ -164,5 +185,8 @@ fn pairs(numbers: &[u64]) -> io::Result<VecDeque<Extent>> {
     if !rest.is_empty() {
         return Err(invalid("the map of a sparse file lacks a length"));
     }
-    Ok(pairs.iter().map(|[offset, length]| (*offset, *length)).collect())
+    Ok(pairs
+        .iter()
+        .map(|[offset, length]| (*offset, *length))
+        .collect())
 }

@@ -23,14 +23,23 @@ impl Unpacker {
         name: &[u8],
         display_path: &str,
     ) -> Result<(), ImageError> {
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let flags =
+            OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let file = openat(parent, name, flags, Mode::from_raw_mode(0o600))
             .map_err(|error| ImageError::entry(display_path, error))?;
         let file = File::from(file);
         let bytes_left = self.bytes_max - self.written;
-        let copied = copy_with_holes(&mut entry.by_ref().take(bytes_left.saturating_add(1)), &file, display_path)?;
+        let copied = copy_with_holes(
+            &mut entry.by_ref().take(bytes_left.saturating_add(1)),
+            &file,
+            display_path,
+        )?;
         if copied > bytes_left {
-            return Err(ImageError::Invalid(format!("{} exceeds {} bytes", self.archive_kind.noun(), self.bytes_max)));
+            return Err(ImageError::Invalid(format!(
+                "{} exceeds {} bytes",
+                self.archive_kind.noun(),
+                self.bytes_max
+            )));
         }
         self.written += copied;
         self.set_metadata(entry, &file.into(), display_path)
@@ -46,11 +55,15 @@ impl Unpacker {
     ) -> Result<(), ImageError> {
         let mut head = [0; 9];
         entry.read_exact(&mut head).map_err(ImageError::archive)?;
-        let size = head[..8].iter().rev().fold(0, |size, byte| size << 8 | u64::from(*byte));
+        let size = head[..8]
+            .iter()
+            .rev()
+            .fold(0, |size, byte| size << 8 | u64::from(*byte));
         let is_new = head[8] != 0;
         let mut flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         if is_new {
-            self.remove_existing(parent, name).map_err(|error| ImageError::entry(display_path, error))?;
+            self.remove_existing(parent, name)
+                .map_err(|error| ImageError::entry(display_path, error))?;
             flags |= OFlags::CREATE | OFlags::EXCL;
         }
         let file = openat(parent, name, flags, Mode::from_raw_mode(0o600));
@@ -72,7 +85,10 @@ fn copy_with_holes(from: &mut impl Read, to: &File, display_path: &str) -> Resul
     loop {
         let mut filled = 0;
         while filled < buffer.len() {
-            match from.read(&mut buffer[filled..]).map_err(ImageError::archive)? {
+            match from
+                .read(&mut buffer[filled..])
+                .map_err(ImageError::archive)?
+            {
                 0 => break,
                 count => filled += count,
             }

@@ -12,11 +12,16 @@ use crate::error::ImageError;
 ///
 /// A path in a layer is one in a container, as with Docker: it may begin with a slash, and nothing is above the root.
 /// In volumes, there is no reason for such paths. Names are any bytes that a container can choose.
-pub(super) fn components(path: &[u8], archive_kind: ArchiveKind) -> Result<Vec<Vec<u8>>, ImageError> {
+pub(super) fn components(
+    path: &[u8],
+    archive_kind: ArchiveKind,
+) -> Result<Vec<Vec<u8>>, ImageError> {
     let refused = |what: &str| {
         let noun = archive_kind.noun();
         let display_path = path.escape_ascii();
-        Err(ImageError::Invalid(format!("{noun} holds {what}: {display_path}")))
+        Err(ImageError::Invalid(format!(
+            "{noun} holds {what}: {display_path}"
+        )))
     };
     if path.contains(&0) {
         return refused("a path with a zero byte");
@@ -28,7 +33,9 @@ pub(super) fn components(path: &[u8], archive_kind: ArchiveKind) -> Result<Vec<V
     for name in path.split(|byte| *byte == b'/') {
         match name {
             b"" | b"." => {}
-            b".." if archive_kind == ArchiveKind::Volume => return refused("a path that leads out of it"),
+            b".." if archive_kind == ArchiveKind::Volume => {
+                return refused("a path that leads out of it");
+            }
             b".." => drop(names.pop()),
             name => names.push(name.to_owned()),
         }
@@ -69,29 +76,60 @@ pub(super) fn xattrs<'a, R>(
     entry: &'a Entry<'_, R>,
     archive_kind: ArchiveKind,
 ) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
-    let named = entry.records().iter().filter_map(|(key, value)| Some((key.strip_prefix(b"SCHILY.xattr.")?, value)));
+    let named = entry
+        .records()
+        .iter()
+        .filter_map(|(key, value)| Some((key.strip_prefix(b"SCHILY.xattr.")?, value)));
     named.filter(move |(name, _)| archive_kind.is_allowed(name))
 }
 
 /// Returns the modification time of a file, with fractions of a second if the archive has them.
 pub(super) fn mtime<R>(entry: &Entry<'_, R>, archive_kind: ArchiveKind) -> Timespec {
-    let exact = entry.records().get(b"mtime").and_then(|text| parse_time(std::str::from_utf8(text).ok()?));
+    let exact = entry
+        .records()
+        .get(b"mtime")
+        .and_then(|text| parse_time(std::str::from_utf8(text).ok()?));
     let time = exact.unwrap_or_else(|| {
-        let seconds = entry.header().mtime().ok().and_then(|seconds| i64::try_from(seconds).ok()).unwrap_or(0);
-        Timespec { tv_sec: seconds, tv_nsec: 0 }
+        let seconds = entry
+            .header()
+            .mtime()
+            .ok()
+            .and_then(|seconds| i64::try_from(seconds).ok())
+            .unwrap_or(0);
+        Timespec {
+            tv_sec: seconds,
+            tv_nsec: 0,
+        }
     });
     // Docker counts in nanoseconds from 1970 on, and replaces what does not fit.
     let fits = (0..=i64::MAX / 1_000_000_000).contains(&time.tv_sec);
-    if archive_kind != ArchiveKind::Volume && !fits { Timespec { tv_sec: 0, tv_nsec: 0 } } else { time }
+    if archive_kind != ArchiveKind::Volume && !fits {
+        Timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        }
+    } else {
+        time
+    }
 }
 
 /// Parses seconds with a fraction. Source: POSIX, `pax`, "Extended header file times".
 fn parse_time(text: &str) -> Option<Timespec> {
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let nanos: String = fraction.chars().chain("000000000".chars()).take(9).collect();
-    Some(Timespec { tv_sec: seconds.parse().ok()?, tv_nsec: nanos.parse::<u32>().ok()?.into() })
+    let nanos: String = fraction
+        .chars()
+        .chain("000000000".chars())
+        .take(9)
+        .collect();
+    Some(Timespec {
+        tv_sec: seconds.parse().ok()?,
+        tv_nsec: nanos.parse::<u32>().ok()?.into(),
+    })
 }
 
 pub(super) fn times(time: Timespec) -> Timestamps {
-    Timestamps { last_access: time, last_modification: time }
+    Timestamps {
+        last_access: time,
+        last_modification: time,
+    }
 }

@@ -10,7 +10,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use rustix::fs::{
-    AtFlags, FileType, Mode, OFlags, ResolveFlags, fchmod, mkdirat, openat, openat2, readlinkat, statat, unlinkat,
+    AtFlags, FileType, Mode, OFlags, ResolveFlags, fchmod, mkdirat, openat, openat2, readlinkat,
+    statat, unlinkat,
 };
 use rustix::io::Errno;
 
@@ -19,8 +20,10 @@ use crate::error::ImageError;
 use crate::fs::remove_tree;
 
 /// Flags that open a directory to change it.
-pub(super) const DIRECTORY: OFlags =
-    OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+pub(super) const DIRECTORY: OFlags = OFlags::RDONLY
+    .union(OFlags::DIRECTORY)
+    .union(OFlags::NOFOLLOW)
+    .union(OFlags::CLOEXEC);
 /// Flags that open a directory to find entries in it.
 const LOOKUP: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 /// Upper bound on the symbolic links on the way to an entry, which is the kernel's own; an entry behind more is
@@ -35,7 +38,13 @@ impl Unpacker {
             ArchiveKind::Volume => ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS,
         };
         let current = if path.is_empty() { b"." } else { path };
-        openat2(&self.root, current, LOOKUP, Mode::empty(), within | ResolveFlags::NO_MAGICLINKS)
+        openat2(
+            &self.root,
+            current,
+            LOOKUP,
+            Mode::empty(),
+            within | ResolveFlags::NO_MAGICLINKS,
+        )
     }
 
     /// Opens the parent directory of an entry. Creates it if the archive has no entry for it.
@@ -43,15 +52,17 @@ impl Unpacker {
         let noun = self.archive_kind.noun();
         let display_path = String::from_utf8_lossy(path);
         let failed = |error: Errno| match error {
-            Errno::LOOP | Errno::NOTDIR | Errno::XDEV => {
-                ImageError::Invalid(format!("{noun} holds an entry below {display_path}, which is not a directory"))
-            }
+            Errno::LOOP | Errno::NOTDIR | Errno::XDEV => ImageError::Invalid(format!(
+                "{noun} holds an entry below {display_path}, which is not a directory"
+            )),
             error => ImageError::entry(&display_path, error),
         };
         if let Some((cached, directory)) = &self.parent
             && cached == path
         {
-            return directory.try_clone().map_err(|error| ImageError::io("failed to unpack", error));
+            return directory
+                .try_clone()
+                .map_err(|error| ImageError::io("failed to unpack", error));
         }
         let directory = match self.open(path) {
             Err(Errno::NOENT) => {
@@ -61,7 +72,9 @@ impl Unpacker {
             }
             other => other.map_err(failed)?,
         };
-        let copy = directory.try_clone().map_err(|error| ImageError::io("failed to unpack", error))?;
+        let copy = directory
+            .try_clone()
+            .map_err(|error| ImageError::io("failed to unpack", error))?;
         self.parent = Some((path.to_owned(), copy));
         Ok(directory)
     }
@@ -69,7 +82,10 @@ impl Unpacker {
     /// Opens a directory after creating its missing ancestors, including link targets. Returns how many directories
     /// were created.
     fn create_parents(&self, path: &[u8]) -> rustix::io::Result<(OwnedFd, usize)> {
-        let mut remaining: Vec<Vec<u8>> = path.rsplit(|byte| *byte == b'/').map(<[u8]>::to_owned).collect();
+        let mut remaining: Vec<Vec<u8>> = path
+            .rsplit(|byte| *byte == b'/')
+            .map(<[u8]>::to_owned)
+            .collect();
         // The components resolved so far, without links.
         let mut resolved: Vec<Vec<u8>> = Vec::new();
         let mut current = self.open(b"")?;
@@ -92,7 +108,8 @@ impl Unpacker {
                     openat(&current, &*name, LOOKUP | OFlags::NOFOLLOW, Mode::empty())?
                 }
                 Err(Errno::NOTDIR) if self.archive_kind != ArchiveKind::Volume => {
-                    let target = readlinkat(&current, &*name, Vec::new()).map_err(|_| Errno::NOTDIR)?;
+                    let target =
+                        readlinkat(&current, &*name, Vec::new()).map_err(|_| Errno::NOTDIR)?;
                     links += 1;
                     if links > LINKS_MAX {
                         return Err(Errno::LOOP);
@@ -101,7 +118,12 @@ impl Unpacker {
                         resolved.clear();
                         current = self.open(b"")?;
                     }
-                    remaining.extend(target.as_bytes().rsplit(|byte| *byte == b'/').map(<[u8]>::to_owned));
+                    remaining.extend(
+                        target
+                            .as_bytes()
+                            .rsplit(|byte| *byte == b'/')
+                            .map(<[u8]>::to_owned),
+                    );
                     continue;
                 }
                 other => other?,
@@ -113,7 +135,11 @@ impl Unpacker {
     }
 
     /// Makes a directory, unless there is one. Anything else of that name is replaced.
-    pub(super) fn ensure_directory(&mut self, parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<()> {
+    pub(super) fn ensure_directory(
+        &mut self,
+        parent: &OwnedFd,
+        name: &[u8],
+    ) -> rustix::io::Result<()> {
         match self.create_directory(parent, name) {
             Err(Errno::EXIST) if openat(parent, name, DIRECTORY, Mode::empty()).is_err() => {
                 self.remove_existing(parent, name)?;
@@ -126,14 +152,22 @@ impl Unpacker {
 
     /// Creates a directory with the default mode, regardless of the daemon's umask.
     fn create_directory(&self, parent: impl AsFd, name: &[u8]) -> rustix::io::Result<()> {
-        let mode = Mode::from_raw_mode(if self.archive_kind == ArchiveKind::Volume { 0o700 } else { 0o755 });
+        let mode = Mode::from_raw_mode(if self.archive_kind == ArchiveKind::Volume {
+            0o700
+        } else {
+            0o755
+        });
         mkdirat(&parent, name, mode)?;
         // Not by name: a running container may have put a link there by now.
         fchmod(openat(&parent, name, DIRECTORY, Mode::empty())?, mode)
     }
 
     /// Removes what a later entry replaces.
-    pub(super) fn remove_existing(&mut self, parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<()> {
+    pub(super) fn remove_existing(
+        &mut self,
+        parent: &OwnedFd,
+        name: &[u8],
+    ) -> rustix::io::Result<()> {
         let removed = match unlinkat(parent, name, AtFlags::empty()) {
             Err(Errno::NOENT) => return Ok(()),
             Err(Errno::ISDIR) => remove(parent, name),
@@ -152,13 +186,20 @@ pub(super) fn check_kind(
     is_directory: bool,
     display_path: &str,
 ) -> Result<(), ImageError> {
-    let Ok(status) = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) else { return Ok(()) };
-    let (old, new) = match (FileType::from_raw_mode(status.st_mode) == FileType::Directory, is_directory) {
+    let Ok(status) = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) else {
+        return Ok(());
+    };
+    let (old, new) = match (
+        FileType::from_raw_mode(status.st_mode) == FileType::Directory,
+        is_directory,
+    ) {
         (true, false) => ("directory", "non-directory"),
         (false, true) => ("non-directory", "directory"),
         (true, true) | (false, false) => return Ok(()),
     };
-    Err(ImageError::Invalid(format!("cannot overwrite {old} \"/{display_path}\" with a {new}")))
+    Err(ImageError::Invalid(format!(
+        "cannot overwrite {old} \"/{display_path}\" with a {new}"
+    )))
 }
 
 /// Removes an entry of a directory with everything in it.

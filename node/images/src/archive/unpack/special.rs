@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use rustix::fs::{
-    AtFlags, FileType, Mode, OFlags, XattrFlags, chmod, chownat, linkat, makedev, mknodat, openat, setxattr, statat,
-    symlinkat, utimensat,
+    AtFlags, FileType, Mode, OFlags, XattrFlags, chmod, chownat, linkat, makedev, mknodat, openat,
+    setxattr, statat, symlinkat, utimensat,
 };
 use rustix::io::Errno;
 use tar::EntryType;
@@ -42,7 +42,10 @@ impl Unpacker {
             EntryType::Char => (FileType::CharacterDevice, device(entry)?),
             EntryType::Block => (FileType::BlockDevice, device(entry)?),
             other => {
-                let text = format!("{} holds {display_path} of unknown type {other:?}", self.archive_kind.noun());
+                let text = format!(
+                    "{} holds {display_path} of unknown type {other:?}",
+                    self.archive_kind.noun()
+                );
                 return Err(ImageError::Invalid(text));
             }
         };
@@ -61,12 +64,18 @@ impl Unpacker {
         let noun = self.archive_kind.noun();
         let refused = |what: &str| {
             let target = String::from_utf8_lossy(entry.link());
-            ImageError::Invalid(format!("{noun} holds a hard link, {display_path}, to {target}, {what}"))
+            ImageError::Invalid(format!(
+                "{noun} holds a hard link, {display_path}, to {target}, {what}"
+            ))
         };
         let target = self.target_components(entry.link())?;
-        let (target_name, target_parents) = target.split_last().ok_or_else(|| refused("which is the root"))?;
+        let (target_name, target_parents) = target
+            .split_last()
+            .ok_or_else(|| refused("which is the root"))?;
         let failed = |error: Errno| match error {
-            Errno::NOENT | Errno::NOTDIR | Errno::LOOP => refused("which is not in it before the link"),
+            Errno::NOENT | Errno::NOTDIR | Errno::LOOP => {
+                refused("which is not in it before the link")
+            }
             Errno::PERM => refused("which is a directory"),
             error => ImageError::entry(display_path, error),
         };
@@ -91,7 +100,14 @@ impl Unpacker {
     ) -> Result<(), ImageError> {
         let failed = |error: Errno| ImageError::entry(display_path, error);
         let (uid, gid) = self.owner(entry)?;
-        chownat(parent, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW).map_err(failed)?;
+        chownat(
+            parent,
+            name,
+            Some(uid),
+            Some(gid),
+            AtFlags::SYMLINK_NOFOLLOW,
+        )
+        .map_err(failed)?;
         let status = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).map_err(failed)?;
         if FileType::from_raw_mode(status.st_mode) != FileType::Symlink {
             let handle = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -119,7 +135,13 @@ fn device<R>(entry: &Entry<'_, R>) -> Result<u64, ImageError> {
     let major = 329..337;
     let minor = 337..345;
     let half = |field: Range<usize>, value: io::Result<Option<u32>>| {
-        number(&header.as_bytes()[field], value.map(Option::unwrap_or_default))
+        number(
+            &header.as_bytes()[field],
+            value.map(Option::unwrap_or_default),
+        )
     };
-    Ok(makedev(half(major, header.device_major())?, half(minor, header.device_minor())?))
+    Ok(makedev(
+        half(major, header.device_major())?,
+        half(minor, header.device_minor())?,
+    ))
 }

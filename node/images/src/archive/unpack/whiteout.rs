@@ -15,7 +15,9 @@ const OPAQUE: &[u8] = b".wh..wh..opq";
 /// A directory that the layer has after a whiteout of the same name shows the files of lower layers again, as it does
 /// with Docker.
 pub(super) fn unpack(parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<bool> {
-    let Some(hidden) = name.strip_prefix(PREFIX) else { return Ok(false) };
+    let Some(hidden) = name.strip_prefix(PREFIX) else {
+        return Ok(false);
+    };
     if name == OPAQUE {
         set_opaque(&openat(parent, ".", DIRECTORY, Mode::empty())?)?;
         return Ok(true);
@@ -24,7 +26,13 @@ pub(super) fn unpack(parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<bool> 
     if hidden.starts_with(PREFIX) || matches!(hidden, b"" | b"." | b"..") {
         return Ok(true);
     }
-    match mknodat(parent, hidden, FileType::CharacterDevice, Mode::empty(), makedev(0, 0)) {
+    match mknodat(
+        parent,
+        hidden,
+        FileType::CharacterDevice,
+        Mode::empty(),
+        makedev(0, 0),
+    ) {
         // The layer has an entry of this name already. If that is a directory, only its content in lower layers is
         // hidden.
         Err(Errno::EXIST) => {
@@ -38,5 +46,10 @@ pub(super) fn unpack(parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<bool> 
 }
 
 fn set_opaque(directory: &OwnedFd) -> rustix::io::Result<()> {
-    fsetxattr(directory, "trusted.overlay.opaque", b"y", XattrFlags::empty())
+    fsetxattr(
+        directory,
+        "trusted.overlay.opaque",
+        b"y",
+        XattrFlags::empty(),
+    )
 }

@@ -39,15 +39,34 @@ fn pulls_have_the_same_results_as_with_docker() {
     // are in the same namespace.
     let work = thread::spawn(move || {
         if let Some(engine) = &engine {
-            let directory = Path::new(engine.trim_start_matches("unix://")).parent().unwrap();
+            let directory = Path::new(engine.trim_start_matches("unix://"))
+                .parent()
+                .unwrap();
             let holder = fs::read_to_string(directory.join("engine.pid")).unwrap();
-            let network = File::open(format!("/proc/{}/ns/net", holder.split(' ').next().unwrap())).unwrap();
+            let network = File::open(format!(
+                "/proc/{}/ns/net",
+                holder.split(' ').next().unwrap()
+            ))
+            .unwrap();
             move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
         }
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let all =
-            async { futures::future::join_all(rows().into_iter().map(|row| compare(row, engine.as_deref()))).await };
-        runtime.block_on(all).into_iter().flatten().collect::<Vec<String>>()
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        let all = async {
+            futures::future::join_all(
+                rows()
+                    .into_iter()
+                    .map(|row| compare(row, engine.as_deref())),
+            )
+            .await
+        };
+        runtime
+            .block_on(all)
+            .into_iter()
+            .flatten()
+            .collect::<Vec<String>>()
     });
     let differences = work.join().unwrap();
     assert!(differences.is_empty(), "{}", differences.join("\n"));
@@ -55,11 +74,21 @@ fn pulls_have_the_same_results_as_with_docker() {
 
 /// Pulls an image with this node, and with the engine if there is one. Returns what is not as it should be.
 async fn compare(row: Row, engine: Option<&str>) -> Vec<String> {
-    let start =
-        async || FakeRegistry::start(row.replies.iter().map(|(path, reply)| (path.as_str(), reply.clone()))).await;
+    let start = async || {
+        FakeRegistry::start(
+            row.replies
+                .iter()
+                .map(|(path, reply)| (path.as_str(), reply.clone())),
+        )
+        .await
+    };
     let fake = start().await;
     let fixture = Fixture::new();
-    let own = fixture.puller.pull(&fake.image(), None).await.map_err(|error| error.to_string());
+    let own = fixture
+        .puller
+        .pull(&fake.image(), None)
+        .await
+        .map_err(|error| error.to_string());
     let mut differences = Vec::new();
     let mut check = |who: &str, got: &Result<(), String>, part: Option<&str>| {
         let is_right = match (got, part) {
@@ -79,20 +108,34 @@ async fn compare(row: Row, engine: Option<&str>) -> Vec<String> {
     if let Some(engine) = engine {
         let fake = start().await;
         let docker = async |arguments: &[&str]| {
-            let ended = Command::new("docker").args(["--host", engine]).args(arguments).output().await.unwrap();
+            let ended = Command::new("docker")
+                .args(["--host", engine])
+                .args(arguments)
+                .output()
+                .await
+                .unwrap();
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-            if ended.status.success() { Ok(text(&ended.stdout)) } else { Err(text(&ended.stderr)) }
+            if ended.status.success() {
+                Ok(text(&ended.stdout))
+            } else {
+                Err(text(&ended.stderr))
+            }
         };
         let pulled = docker(&["pull", "--quiet", &fake.image()]).await;
         match row.want {
-            SucceedsHere(reason) if pulled.is_err() => eprintln!("{}: not with this engine ({reason})", row.name),
+            SucceedsHere(reason) if pulled.is_err() => {
+                eprintln!("{}: not with this engine ({reason})", row.name)
+            }
             _ => check("Docker Engine", &pulled.clone().map(drop), there),
         }
         if pulled.is_ok() {
             let id = docker(&["image", "inspect", "--format", "{{.Id}}", &fake.image()]).await;
             let own_id = fixture.images.list().first().map(|image| image.id.clone());
             if own.is_ok() && id.as_ref().ok() != own_id.as_ref() {
-                differences.push(format!("{}: the images are {id:?} and {own_id:?}", row.name));
+                differences.push(format!(
+                    "{}: the images are {id:?} and {own_id:?}",
+                    row.name
+                ));
             }
             docker(&["image", "rm", &fake.image()]).await.unwrap();
         }
@@ -122,14 +165,20 @@ impl Sample {
         let manifest = json!({"schemaVersion": 2, "mediaType": OCI_MANIFEST,
             "config": typed(&config, "application/vnd.oci.image.config.v1+json"),
             "layers": [typed(&layer, "application/vnd.oci.image.layer.v1.tar")]});
-        Self { layer, config, manifest, manifest_type: OCI_MANIFEST }
+        Self {
+            layer,
+            config,
+            manifest,
+            manifest_type: OCI_MANIFEST,
+        }
     }
 
     /// Describes the image as Docker did before there was a common standard.
     fn docker_schema(mut self, config_type: &str) -> Self {
         self.manifest["mediaType"] = DOCKER_MANIFEST.into();
         self.manifest["config"]["mediaType"] = config_type.into();
-        self.manifest["layers"][0]["mediaType"] = "application/vnd.docker.image.rootfs.diff.tar.gzip".into();
+        self.manifest["layers"][0]["mediaType"] =
+            "application/vnd.docker.image.rootfs.diff.tar.gzip".into();
         self.manifest_type = DOCKER_MANIFEST;
         self
     }
@@ -144,8 +193,14 @@ impl Sample {
         let own = [
             ("/v2/".to_owned(), ok(b"{}")),
             (MANIFEST.to_owned(), typed(self.manifest_type, &manifest)),
-            (format!("/v2/a/b/manifests/{}", digest(&manifest)), typed(self.manifest_type, &manifest)),
-            (format!("/v2/a/b/blobs/{}", digest(&self.config)), ok(&self.config)),
+            (
+                format!("/v2/a/b/manifests/{}", digest(&manifest)),
+                typed(self.manifest_type, &manifest),
+            ),
+            (
+                format!("/v2/a/b/blobs/{}", digest(&self.config)),
+                ok(&self.config),
+            ),
             (self.layer_path(), ok(&self.layer)),
         ];
         own.into_iter().chain(others).collect()
@@ -161,7 +216,10 @@ impl Sample {
                 "platform": {"os": "linux", "architecture": platform}});
             let index = json!({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [entry]});
             (kind, bytes) = (OCI_INDEX, index.to_string().into_bytes());
-            replies.push((format!("/v2/a/b/manifests/{}", digest(&bytes)), typed(kind, &bytes)));
+            replies.push((
+                format!("/v2/a/b/manifests/{}", digest(&bytes)),
+                typed(kind, &bytes),
+            ));
         }
         replies.push((MANIFEST.to_owned(), typed(kind, &bytes)));
         replies
@@ -169,7 +227,14 @@ impl Sample {
 }
 
 fn typed(kind: &str, body: &[u8]) -> Reply {
-    Reply::Plain(200, format!("content-type: {kind}\r\nDOCKER-Content-digest: {}\r\n", digest(body)), body.to_vec())
+    Reply::Plain(
+        200,
+        format!(
+            "content-type: {kind}\r\nDOCKER-Content-digest: {}\r\n",
+            digest(body)
+        ),
+        body.to_vec(),
+    )
 }
 
 fn plain(status: u16, headers: &str, body: &str) -> Reply {
@@ -184,15 +249,27 @@ fn with_auth(sample: &Sample, challenge: &str, token: Reply) -> Vec<(String, Rep
         let reply = Reply::ForToken("Bearer t1".to_owned(), Box::new(refusal()), Box::new(reply));
         (path, reply)
     });
-    shown.chain([("/token".to_owned(), token), ("/other".to_owned(), plain(200, "", r#"{"token":"t1"}"#))]).collect()
+    shown
+        .chain([
+            ("/token".to_owned(), token),
+            ("/other".to_owned(), plain(200, "", r#"{"token":"t1"}"#)),
+        ])
+        .collect()
 }
 
 fn row(name: &'static str, replies: Vec<(String, Reply)>, want: Want) -> Row {
-    Row { name, replies, want }
+    Row {
+        name,
+        replies,
+        want,
+    }
 }
 
 fn rows() -> Vec<Row> {
-    [layers(), documents(), logins(), refusals()].into_iter().flatten().collect()
+    [layers(), documents(), logins(), refusals()]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 /// Ways in which layers are delivered.
@@ -203,9 +280,15 @@ fn layers() -> Vec<Row> {
         row(name, one.replies(others), Succeeds)
     };
     let alone = |name, reply: &dyn Fn(Vec<u8>) -> Reply| {
-        with(name, &|one: &Sample| vec![(one.layer_path(), reply(one.layer.clone()))])
+        with(name, &|one: &Sample| {
+            vec![(one.layer_path(), reply(one.layer.clone()))]
+        })
     };
-    let broken = |body: Vec<u8>, supports_ranges| Reply::Broken { body, bytes_per_response: 3000, supports_ranges };
+    let broken = |body: Vec<u8>, supports_ranges| Reply::Broken {
+        body,
+        bytes_per_response: 3000,
+        supports_ranges,
+    };
     vec![
         with("a registry without peculiarities", &|_| Vec::new()),
         alone("a layer whose first byte is late", &|layer| {
@@ -222,32 +305,57 @@ fn layers() -> Vec<Row> {
             Reply::Raw(format!("{head}{bytes:x}\r\n{text}\r\n0\r\n\r\n"))
         }),
         alone("a layer without a length", &|layer| {
-            Reply::Raw(format!("HTTP/1.0 200 OK\r\n\r\n{}", String::from_utf8(layer).unwrap()))
+            Reply::Raw(format!(
+                "HTTP/1.0 200 OK\r\n\r\n{}",
+                String::from_utf8(layer).unwrap()
+            ))
         }),
         alone("a registry that is busy for a moment", &|layer| {
             Reply::Sequence(vec![plain(503, "retry-after: 0\r\n", ""), ok(&layer)])
         }),
         with("a layer that is elsewhere", &|one| {
             let moved = plain(302, "LOCATION: http://HOST/blob\r\n", "");
-            vec![(one.layer_path(), moved), ("/blob".to_owned(), ok(&one.layer))]
+            vec![
+                (one.layer_path(), moved),
+                ("/blob".to_owned(), ok(&one.layer)),
+            ]
         }),
     ]
 }
 
 /// Types and kinds of manifests.
 fn documents() -> Vec<Row> {
-    let docker_schema = |name, kind| row(name, Sample::new(name).docker_schema(kind).replies(Vec::new()), Succeeds);
+    let docker_schema = |name, kind| {
+        row(
+            name,
+            Sample::new(name).docker_schema(kind).replies(Vec::new()),
+            Succeeds,
+        )
+    };
     let name = "a layer that is marked as foreign";
-    let mut foreign = Sample::new(name).docker_schema("application/vnd.docker.container.image.v1+json");
-    foreign.manifest["layers"][0]["mediaType"] = "application/vnd.docker.image.rootfs.foreign.diff.tar.gzip".into();
+    let mut foreign =
+        Sample::new(name).docker_schema("application/vnd.docker.container.image.v1+json");
+    foreign.manifest["layers"][0]["mediaType"] =
+        "application/vnd.docker.image.rootfs.foreign.diff.tar.gzip".into();
     let nested = Sample::new("nested").nested(2, platform_architecture());
     vec![
-        docker_schema("a configuration that is a stream", "application/octet-stream"),
+        docker_schema(
+            "a configuration that is a stream",
+            "application/octet-stream",
+        ),
         docker_schema("a configuration that is JSON", "application/json"),
         docker_schema("a configuration that is a web page", "text/html"),
         row(name, foreign.replies(Vec::new()), Succeeds),
-        row("an index", Sample::new("index").nested(1, platform_architecture()), Succeeds),
-        row("an index within an index", nested, SucceedsHere("Docker 20.10 reads one index alone")),
+        row(
+            "an index",
+            Sample::new("index").nested(1, platform_architecture()),
+            Succeeds,
+        ),
+        row(
+            "an index within an index",
+            nested,
+            SucceedsHere("Docker 20.10 reads one index alone"),
+        ),
     ]
 }
 
@@ -256,42 +364,100 @@ fn logins() -> Vec<Row> {
     let moved = plain(307, "location: http://HOST/other\r\n", "");
     let none = "no basic auth credentials";
     [
-        ("a token server", r#"Bearer realm="http://HOST/token",service="s""#, token(), Succeeds),
-        ("a token server that has moved", r#"Bearer realm="http://HOST/token",service="s""#, moved, Succeeds),
-        ("an empty scope", r#"bearer realm="http://HOST/token",service="s",scope="""#, token(), Succeeds),
-        ("a login that nobody has", r#"Basic realm="x""#, token(), Errors(none, none)),
+        (
+            "a token server",
+            r#"Bearer realm="http://HOST/token",service="s""#,
+            token(),
+            Succeeds,
+        ),
+        (
+            "a token server that has moved",
+            r#"Bearer realm="http://HOST/token",service="s""#,
+            moved,
+            Succeeds,
+        ),
+        (
+            "an empty scope",
+            r#"bearer realm="http://HOST/token",service="s",scope="""#,
+            token(),
+            Succeeds,
+        ),
+        (
+            "a login that nobody has",
+            r#"Basic realm="x""#,
+            token(),
+            Errors(none, none),
+        ),
     ]
     .into_iter()
-    .map(|(name, challenge, token, want)| row(name, with_auth(&Sample::new(name), challenge, token), want))
+    .map(|(name, challenge, token, want)| {
+        row(name, with_auth(&Sample::new(name), challenge, token), want)
+    })
     .collect()
 }
 
 fn refusals() -> Vec<Row> {
     let layer = |name: &'static str, reply: &dyn Fn(Vec<u8>) -> Reply, want| {
         let one = Sample::new(name);
-        row(name, one.replies(vec![(one.layer_path(), reply(one.layer.clone()))]), want)
+        row(
+            name,
+            one.replies(vec![(one.layer_path(), reply(one.layer.clone()))]),
+            want,
+        )
     };
     let manifest = |name, reply, want| row(name, vec![(MANIFEST.to_owned(), reply)], want);
-    let error_body = |code: &str, text: &str| format!(r#"{{"errors":[{{"code":"{code}","message":"{text}"}}]}}"#);
-    let chart = Sample::new("chart").docker_schema("application/vnd.cncf.helm.config.v1+json").replies(Vec::new());
-    let old = json!({"schemaVersion": 1, "name": "a/b", "tag": "1", "fsLayers": [], "history": []}).to_string();
-    let old = typed("application/vnd.docker.distribution.manifest.v1+json", old.as_bytes());
+    let error_body = |code: &str, text: &str| {
+        format!(r#"{{"errors":[{{"code":"{code}","message":"{text}"}}]}}"#)
+    };
+    let chart = Sample::new("chart")
+        .docker_schema("application/vnd.cncf.helm.config.v1+json")
+        .replies(Vec::new());
+    let old = json!({"schemaVersion": 1, "name": "a/b", "tag": "1", "fsLayers": [], "history": []})
+        .to_string();
+    let old = typed(
+        "application/vnd.docker.distribution.manifest.v1+json",
+        old.as_bytes(),
+    );
     let unknown = "manifest unknown";
     let none = "no matching manifest for linux/";
     let limit = "toomanyrequests: You have reached your limit.";
-    let full = plain(429, "retry-after: 3600\r\n", &error_body("TOOMANYREQUESTS", "You have reached your limit."));
+    let full = plain(
+        429,
+        "retry-after: 3600\r\n",
+        &error_body("TOOMANYREQUESTS", "You have reached your limit."),
+    );
     let other = |mut layer: Vec<u8>| {
         layer[600] ^= 1;
         ok(&layer)
     };
     let gone = |_| plain(404, "", &error_body("BLOB_UNKNOWN", "blob unknown"));
     vec![
-        row("something that is no image", chart, Errors("it is not an image", "application/vnd.cncf.helm.config")),
-        row("an index without this platform", Sample::new("other").nested(1, "s390x"), Errors(none, none)),
+        row(
+            "something that is no image",
+            chart,
+            Errors("it is not an image", "application/vnd.cncf.helm.config"),
+        ),
+        row(
+            "an index without this platform",
+            Sample::new("other").nested(1, "s390x"),
+            Errors(none, none),
+        ),
         manifest("a manifest of schema 1", old, Errors("schema 1", "Error")),
-        manifest("no such tag", plain(404, "", &error_body("MANIFEST_UNKNOWN", unknown)), Errors(unknown, unknown)),
+        manifest(
+            "no such tag",
+            plain(404, "", &error_body("MANIFEST_UNKNOWN", unknown)),
+            Errors(unknown, unknown),
+        ),
         manifest("a limit that is reached", full, Errors(limit, limit)),
-        layer("another layer", &other, Errors("match its digest", "verification failed for digest")),
-        layer("a layer that is gone", &gone, Errors("blob unknown", "unknown blob")),
+        layer(
+            "another layer",
+            &other,
+            Errors("match its digest", "verification failed for digest"),
+        ),
+        layer(
+            "a layer that is gone",
+            &gone,
+            Errors("blob unknown", "unknown blob"),
+        ),
     ]
 }

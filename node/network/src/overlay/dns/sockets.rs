@@ -40,23 +40,30 @@ impl Sockets {
             bind(socket, &address)?;
         }
         listen(&tcp, BACKLOG)?;
-        Ok(Self { udp: udp.into(), tcp: tcp.into() })
+        Ok(Self {
+            udp: udp.into(),
+            tcp: tcp.into(),
+        })
     }
 
     /// Opens the sockets of a container, and makes them answer at [`RESOLVER`].
     pub(super) async fn open_in_container(container: &File) -> io::Result<Self> {
-        let (sockets, has_rules) = namespace::run_in(container, || match Self::open(RESOLVER, PREFERRED_PORT) {
-            Ok(sockets) => {
-                let has_rules = sockets.is_redirected();
-                Ok((sockets, has_rules))
-            }
-            Err(_) => Ok((Self::open(RESOLVER, 0)?, false)),
-        })?;
+        let (sockets, has_rules) =
+            namespace::run_in(container, || match Self::open(RESOLVER, PREFERRED_PORT) {
+                Ok(sockets) => {
+                    let has_rules = sockets.is_redirected();
+                    Ok((sockets, has_rules))
+                }
+                Err(_) => Ok((Self::open(RESOLVER, 0)?, false)),
+            })?;
         // Setting the rules again would take 50 ms per container, during which a restarted daemon answers no queries.
         if has_rules {
             return Ok(sockets);
         }
-        let rules = redirect_rules(sockets.udp.local_addr()?.port(), sockets.tcp.local_addr()?.port());
+        let rules = redirect_rules(
+            sockets.udp.local_addr()?.port(),
+            sockets.tcp.local_addr()?.port(),
+        );
         match nft_in_namespace(container, &rules).await {
             Ok(_) => Ok(sockets),
             Err(error) => {
@@ -69,7 +76,8 @@ impl Sockets {
     /// Returns true if a previous daemon's rules already redirect port 53 to these sockets. It probes with an empty
     /// datagram, which the server ignores.
     fn is_redirected(&self) -> bool {
-        let sent = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|probe| probe.send_to(&[], (RESOLVER, PORT)));
+        let sent = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))
+            .and_then(|probe| probe.send_to(&[], (RESOLVER, PORT)));
         sent.is_ok() && self.udp.peek_from(&mut []).is_ok()
     }
 }
@@ -82,7 +90,10 @@ impl Sockets {
 fn redirect_rules(udp: u16, tcp: u16) -> String {
     // ICMP "port unreachable" quotes the query, and the client matches it by the port at bit 240. `nft` does not fix
     // the checksum after rewriting that port, so an unused field absorbs the difference.
-    let refusal = format!("@th,240,16 {udp} @th,240,16 set {PORT} @th,48,16 set {}", udp.wrapping_sub(PORT));
+    let refusal = format!(
+        "@th,240,16 {udp} @th,240,16 set {PORT} @th,48,16 set {}",
+        udp.wrapping_sub(PORT)
+    );
     format!(
         "table ip shoal-dns {{}}\ndelete table ip shoal-dns\ntable ip shoal-dns {{\n\
          chain queries {{ type filter hook input priority 400; ip daddr != {RESOLVER} accept;\n\

@@ -31,15 +31,33 @@ pub(super) fn host_servers() -> Vec<NameServer> {
 
 /// Forwards a query to one server after the other, from this task's network, until one has an answer. If none has,
 /// returns the first refusal.
-pub(super) async fn forward(question: Vec<u8>, servers: Vec<NameServer>, is_tcp: bool) -> Option<Vec<u8>> {
+pub(super) async fn forward(
+    question: Vec<u8>,
+    servers: Vec<NameServer>,
+    is_tcp: bool,
+) -> Option<Vec<u8>> {
     forward_to_port(PORT, question, servers, is_tcp).await
 }
 
-async fn forward_to_port(port: u16, question: Vec<u8>, servers: Vec<NameServer>, is_tcp: bool) -> Option<Vec<u8>> {
+async fn forward_to_port(
+    port: u16,
+    question: Vec<u8>,
+    servers: Vec<NameServer>,
+    is_tcp: bool,
+) -> Option<Vec<u8>> {
     let mut refusal = None;
-    for server in servers.iter().take(SERVERS_MAX).filter_map(|server| server.socket_address(port).ok()) {
-        let exchange =
-            async { if is_tcp { query_tcp(&question, server).await } else { query_udp(&question, server).await } };
+    for server in servers
+        .iter()
+        .take(SERVERS_MAX)
+        .filter_map(|server| server.socket_address(port).ok())
+    {
+        let exchange = async {
+            if is_tcp {
+                query_tcp(&question, server).await
+            } else {
+                query_udp(&question, server).await
+            }
+        };
         match timeout(SERVER_TIMEOUT, exchange).await {
             Ok(Ok(answer)) if is_refusal(&answer) => refusal = refusal.or(Some(answer)),
             Ok(Ok(answer)) => return Some(answer),
@@ -50,11 +68,17 @@ async fn forward_to_port(port: u16, question: Vec<u8>, servers: Vec<NameServer>,
 }
 
 fn is_refusal(answer: &[u8]) -> bool {
-    answer.get(3).is_none_or(|flags| REFUSALS.contains(&(flags & 0xf)))
+    answer
+        .get(3)
+        .is_none_or(|flags| REFUSALS.contains(&(flags & 0xf)))
 }
 
 async fn query_udp(question: &[u8], server: SocketAddr) -> io::Result<Vec<u8>> {
-    let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr = if server.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     socket.send(question).await?;
@@ -71,7 +95,9 @@ async fn query_udp(question: &[u8], server: SocketAddr) -> io::Result<Vec<u8>> {
 
 async fn query_tcp(question: &[u8], server: SocketAddr) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
-    stream.write_u16(u16::try_from(question.len()).map_err(io::Error::other)?).await?;
+    stream
+        .write_u16(u16::try_from(question.len()).map_err(io::Error::other)?)
+        .await?;
     stream.write_all(question).await?;
     let mut answer = vec![0; usize::from(stream.read_u16().await?)];
     stream.read_exact(&mut answer).await?;
@@ -113,7 +139,11 @@ mod tests {
             ("it refuses", &[Some(5), Some(3)], Some(2)),
             ("it is silent", &[None, Some(0)], Some(2)),
             ("none has it", &[Some(5), Some(2)], Some(1)),
-            ("the fourth is not asked", &[Some(5), Some(5), Some(5), Some(0)], Some(1)),
+            (
+                "the fourth is not asked",
+                &[Some(5), Some(5), Some(5), Some(0)],
+                Some(1),
+            ),
             ("there is none", &[], None),
         ] {
             let (port, servers) = servers(codes).await;

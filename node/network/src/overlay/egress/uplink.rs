@@ -28,19 +28,38 @@ impl HostNamespace {
     ) -> io::Result<()> {
         let outer = egress_interface(node);
         let bridge = link_index(&self.handle, &egress.bridge).await?;
-        let bridge = bridge.ok_or_else(|| io::Error::other(format!("the bridge {} is gone", egress.bridge)))?;
+        let bridge = bridge
+            .ok_or_else(|| io::Error::other(format!("the bridge {} is gone", egress.bridge)))?;
         let exists = link_index(router.handle(), INTERFACE).await?.is_some();
         if !exists || link_index(&self.handle, &outer).await?.is_none() {
             self.add_veth(router, node, MTU, INTERFACE, &outer).await?;
         }
         let name = outer.clone();
-        self.runtime.spawn(async move { disable_ipv6(&name) }).await.map_err(io::Error::other)??;
-        let attached = LinkUnspec::new_with_name(&outer).controller(bridge).up().build();
-        self.handle.link().set(attached).execute().await.map_err(io::Error::other)?;
+        self.runtime
+            .spawn(async move { disable_ipv6(&name) })
+            .await
+            .map_err(io::Error::other)??;
+        let attached = LinkUnspec::new_with_name(&outer)
+            .controller(bridge)
+            .up()
+            .build();
+        self.handle
+            .link()
+            .set(attached)
+            .execute()
+            .await
+            .map_err(io::Error::other)?;
         // Containers without networks are attached to this bridge directly, and must reach only the host.
-        let port = link_index(&self.handle, &outer).await?.ok_or(io::ErrorKind::NotFound)?;
+        let port = link_index(&self.handle, &outer)
+            .await?
+            .ok_or(io::ErrorKind::NotFound)?;
         let isolated = LinkBridgePort::new(port).isolated(true).build();
-        self.handle.link().set_port(isolated).execute().await.map_err(io::Error::other)?;
+        self.handle
+            .link()
+            .set_port(isolated)
+            .execute()
+            .await
+            .map_err(io::Error::other)?;
         router.route_to_host(egress.gateway).await
     }
 }
@@ -49,17 +68,47 @@ impl Router {
     /// Brings up the interface to the host, and routes marked packets through it.
     async fn route_to_host(&self, gateway: Ipv4Addr) -> io::Result<()> {
         // Replies may come from any address, including one that overlaps an overlay network.
-        fs::write(format!("/proc/sys/net/ipv4/conf/{INTERFACE}/rp_filter"), "0")?;
+        fs::write(
+            format!("/proc/sys/net/ipv4/conf/{INTERFACE}/rp_filter"),
+            "0",
+        )?;
         let up = LinkUnspec::new_with_name(INTERFACE).up().build();
-        self.handle().link().set(up).execute().await.map_err(io::Error::other)?;
-        let index = link_index(self.handle(), INTERFACE).await?.ok_or(io::ErrorKind::NotFound)?;
-        let route = || RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index).table_id(EGRESS_MARK);
-        let to_host = route().destination_prefix(gateway, 32).scope(RouteScope::Link).build();
+        self.handle()
+            .link()
+            .set(up)
+            .execute()
+            .await
+            .map_err(io::Error::other)?;
+        let index = link_index(self.handle(), INTERFACE)
+            .await?
+            .ok_or(io::ErrorKind::NotFound)?;
+        let route = || {
+            RouteMessageBuilder::<Ipv4Addr>::new()
+                .output_interface(index)
+                .table_id(EGRESS_MARK)
+        };
+        let to_host = route()
+            .destination_prefix(gateway, 32)
+            .scope(RouteScope::Link)
+            .build();
         let out = route().gateway(gateway).build();
         for route in [to_host, out] {
-            self.handle().route().add(route).replace().execute().await.map_err(io::Error::other)?;
+            self.handle()
+                .route()
+                .add(route)
+                .replace()
+                .execute()
+                .await
+                .map_err(io::Error::other)?;
         }
-        let rule = self.handle().rule().add().v4().fw_mark(EGRESS_MARK).table_id(EGRESS_MARK).priority(EGRESS_MARK);
+        let rule = self
+            .handle()
+            .rule()
+            .add()
+            .v4()
+            .fw_mark(EGRESS_MARK)
+            .table_id(EGRESS_MARK)
+            .priority(EGRESS_MARK);
         ignore_errno(EEXIST, rule.action(RuleAction::ToTable).execute().await)
     }
 }

@@ -44,10 +44,16 @@ pub(super) struct Peer {
 impl Peer {
     /// Returns the peers for the paths of one device.
     pub(super) fn all<'a>(plan: &Plan, paths: impl Iterator<Item = &'a PathConfig>) -> Vec<Self> {
-        let new = |path: &PathConfig| Self { path: *path, blocks: [(path.router_address().into(), 32)].into() };
+        let new = |path: &PathConfig| Self {
+            path: *path,
+            blocks: [(path.router_address().into(), 32)].into(),
+        };
         let mut peers: BTreeMap<NodeId, Self> = paths.map(|path| (path.node, new(path))).collect();
         for (node, subnet, network) in plan.remote_subnets() {
-            if let Some(peer) = peers.get_mut(&node).filter(|peer| peer.path.may_carry(network.is_encrypted)) {
+            if let Some(peer) = peers
+                .get_mut(&node)
+                .filter(|peer| peer.path.may_carry(network.is_encrypted))
+            {
                 peer.blocks.extend(blocks(subnet, network.ipv6));
             }
         }
@@ -66,7 +72,11 @@ pub(super) struct FoundPeer {
 
 impl FoundPeer {
     pub(super) fn new(key: PathKey) -> Self {
-        Self { key, endpoint: None, blocks: BTreeSet::new() }
+        Self {
+            key,
+            endpoint: None,
+            blocks: BTreeSet::new(),
+        }
     }
 }
 
@@ -82,14 +92,25 @@ impl Site<'_> {
     /// Creates a device in the router. Its socket belongs to the namespace from which the request comes.
     pub(super) async fn create(&self, mut link: LinkMessage) -> io::Result<()> {
         let router = File::open("/proc/thread-self/ns/net")?;
-        link.attributes.push(LinkAttribute::NetNsFd(router.as_raw_fd()));
-        self.host.handle.link().add(link).execute().await.map_err(os_error)
+        link.attributes
+            .push(LinkAttribute::NetNsFd(router.as_raw_fd()));
+        self.host
+            .handle
+            .link()
+            .add(link)
+            .execute()
+            .await
+            .map_err(os_error)
     }
 
     /// Brings a device up, which binds its port, and returns its index.
     pub(super) async fn bring_up(&self, kind: PathKind) -> io::Result<u32> {
         let index = self.router.bring_up(interface(kind)).await?;
-        let address = self.router.handle().address().add(index, kind.router_address(self.node).into(), 32);
+        let address =
+            self.router
+                .handle()
+                .address()
+                .add(index, kind.router_address(self.node).into(), 32);
         address.replace().execute().await.map_err(os_error)?;
         Ok(index)
     }
@@ -117,10 +138,17 @@ pub(super) fn interface(kind: PathKind) -> &'static str {
 
 /// Returns the packets and bytes that a device has sent, then those that it has received.
 pub(super) fn counts(link: &LinkMessage) -> Option<[u64; 4]> {
-    link.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::Stats64(stats) => Some([stats.tx_packets, stats.tx_bytes, stats.rx_packets, stats.rx_bytes]),
-        _ => None,
-    })
+    link.attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            LinkAttribute::Stats64(stats) => Some([
+                stats.tx_packets,
+                stats.tx_bytes,
+                stats.rx_packets,
+                stats.rx_bytes,
+            ]),
+            _ => None,
+        })
 }
 
 /// Returns a secret from the kernel's random source, which never cuts a read of this size short (getrandom(2)).
@@ -128,5 +156,9 @@ pub(super) fn random_secret() -> io::Result<[u8; 32]> {
     let mut secret = [0; 32];
     // SAFETY: the pointer is to a live buffer of the given length.
     let read = unsafe { libc::getrandom(secret.as_mut_ptr().cast(), secret.len(), 0) };
-    if read < 0 { Err(io::Error::last_os_error()) } else { Ok(secret) }
+    if read < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(secret)
+    }
 }

@@ -4,7 +4,9 @@ use std::fs;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with, sockopt};
+use rustix::net::{
+    AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with, sockopt,
+};
 use shoal_control::overlay::paths::Event;
 use tokio::net::UdpSocket;
 
@@ -21,9 +23,17 @@ impl ProbeSocket {
     /// Opens the socket in this thread's namespace, which must be the router's.
     pub(super) fn open() -> io::Result<Self> {
         let group = rustix::process::getegid().as_raw();
-        fs::write("/proc/sys/net/ipv4/ping_group_range", format!("{group} {group}"))?;
+        fs::write(
+            "/proc/sys/net/ipv4/ping_group_range",
+            format!("{group} {group}"),
+        )?;
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        let socket = socket_with(AddressFamily::INET, SocketType::DGRAM, flags, Some(ipproto::ICMP))?;
+        let socket = socket_with(
+            AddressFamily::INET,
+            SocketType::DGRAM,
+            flags,
+            Some(ipproto::ICMP),
+        )?;
         // A user namespace refuses this. Probes whose replies find no room are repeated.
         let _ = sockopt::set_socket_recv_buffer_size_force(&socket, BUFFER_BYTES);
         UdpSocket::from_std(socket.into()).map(Self)
@@ -33,7 +43,12 @@ impl ProbeSocket {
     pub(super) fn send(&self, to: Ipv4Addr, bytes: u16) {
         let mut request = vec![ECHO_REQUEST];
         request.resize(bytes.saturating_sub(IP_HEADER_BYTES).into(), 0);
-        if let Err(error) = sendto(&self.0, &request, SendFlags::empty(), &SocketAddr::from((to, 0))) {
+        if let Err(error) = sendto(
+            &self.0,
+            &request,
+            SendFlags::empty(),
+            &SocketAddr::from((to, 0)),
+        ) {
             tracing::trace!(%to, %error, "failed to send a probe");
         }
     }
@@ -47,8 +62,13 @@ impl ProbeSocket {
         let mut reply = Vec::with_capacity(u16::MAX.into());
         std::iter::from_fn(move || {
             reply.clear();
-            let Ok((length, SocketAddr::V4(from))) = self.0.try_recv_buf_from(&mut reply) else { return None };
-            Some(Event::Reply(*from.ip(), u16::try_from(length).ok()?.saturating_add(IP_HEADER_BYTES)))
+            let Ok((length, SocketAddr::V4(from))) = self.0.try_recv_buf_from(&mut reply) else {
+                return None;
+            };
+            Some(Event::Reply(
+                *from.ip(),
+                u16::try_from(length).ok()?.saturating_add(IP_HEADER_BYTES),
+            ))
         })
     }
 }

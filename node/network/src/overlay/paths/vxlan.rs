@@ -13,7 +13,9 @@ use async_trait::async_trait;
 use futures::TryStreamExt;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
-use rtnetlink::packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage};
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage,
+};
 use rtnetlink::{Handle, LinkUnspec, LinkVxlan};
 use shoal_protocol::overlay_path::{PathKey, PathKind};
 
@@ -41,19 +43,42 @@ impl Vxlan {
     pub(super) async fn open(site: &Site<'_>, port: u16) -> io::Result<Self> {
         let name = interface(PathKind::Vxlan);
         let handle = site.router.handle().clone();
-        let mut device = Self { handle, index: 0, port, is_ipv6: site.is_ipv6, secret: PathKey([0; 32]) };
+        let mut device = Self {
+            handle,
+            index: 0,
+            port,
+            is_ipv6: site.is_ipv6,
+            secret: PathKey([0; 32]),
+        };
         if let Some(link) = link_by_name(&device.handle, name).await?
             && let Some(secret) = device.stored_secret(&link)
         {
-            return Ok(Self { index: link.header.index, secret, ..device });
+            return Ok(Self {
+                index: link.header.index,
+                secret,
+                ..device
+            });
         }
         site.remove(PathKind::Vxlan).await?;
         // Its chain belonged to the removed device.
         nft("table netdev shoal {}\ndelete table netdev shoal\n").await?;
         // With a checksum, the receiver's network card and kernel can merge segments.
-        let link = LinkVxlan::new(name, VNI).port(port).learning(false).udp_csum(true);
-        site.create(if site.is_ipv6 { link.local6(Ipv6Addr::UNSPECIFIED) } else { link }.build()).await?;
-        device.index = kernel::link_index(&device.handle, name).await?.ok_or(io::ErrorKind::NotFound)?;
+        let link = LinkVxlan::new(name, VNI)
+            .port(port)
+            .learning(false)
+            .udp_csum(true);
+        site.create(
+            if site.is_ipv6 {
+                link.local6(Ipv6Addr::UNSPECIFIED)
+            } else {
+                link
+            }
+            .build(),
+        )
+        .await?;
+        device.index = kernel::link_index(&device.handle, name)
+            .await?
+            .ok_or(io::ErrorKind::NotFound)?;
         device.replace_key().await?;
         nft(&rules(device.secret, &[])).await?;
         Ok(device)
@@ -65,10 +90,13 @@ impl Vxlan {
     }
 
     fn stored_secret(&self, link: &LinkMessage) -> Option<PathKey> {
-        let secret = link.attributes.iter().find_map(|attribute| match attribute {
-            LinkAttribute::IfAlias(alias) => alias.strip_prefix(&self.alias_prefix()),
-            _ => None,
-        });
+        let secret = link
+            .attributes
+            .iter()
+            .find_map(|attribute| match attribute {
+                LinkAttribute::IfAlias(alias) => alias.strip_prefix(&self.alias_prefix()),
+                _ => None,
+            });
         hex::decode(secret?).ok()?.try_into().ok().map(PathKey)
     }
 
@@ -77,8 +105,11 @@ impl Vxlan {
         for family in [AddressFamily::Unspec, AddressFamily::Bridge] {
             let mut request = self.handle.neighbours().get();
             request.message_mut().header.family = family;
-            let found: Vec<NeighbourMessage> = request.execute().try_collect().await.map_err(os_error)?;
-            let own = found.into_iter().filter(|message| message.header.ifindex == self.index);
+            let found: Vec<NeighbourMessage> =
+                request.execute().try_collect().await.map_err(os_error)?;
+            let own = found
+                .into_iter()
+                .filter(|message| message.header.ifindex == self.index);
             entries.extend(own.filter_map(|message| Some((parse_entry(&message)?, message))));
         }
         Ok(entries)
@@ -106,26 +137,45 @@ impl Device for Vxlan {
     async fn replace_key(&mut self) -> io::Result<PathKey> {
         let secret = random_secret()?;
         let alias = LinkAttribute::IfAlias(self.alias_prefix() + &hex::encode(secret));
-        let link = LinkUnspec::new_with_index(self.index).append_extra_attribute(alias).build();
-        self.handle.link().set(link).execute().await.map_err(os_error)?;
+        let link = LinkUnspec::new_with_index(self.index)
+            .append_extra_attribute(alias)
+            .build();
+        self.handle
+            .link()
+            .set(link)
+            .execute()
+            .await
+            .map_err(os_error)?;
         self.secret = PathKey(secret);
         Ok(self.secret)
     }
 
     async fn peers(&mut self) -> io::Result<Vec<FoundPeer>> {
         let entries = self.entries().await?;
-        let of = |wanted| entries.iter().map(|(entry, _)| *entry).filter(move |(family, ..)| *family == wanted);
+        let of = |wanted| {
+            entries
+                .iter()
+                .map(|(entry, _)| *entry)
+                .filter(move |(family, ..)| *family == wanted)
+        };
         let peers = of(AddressFamily::Inet).map(|(_, router, mac)| {
             let machine = of(AddressFamily::Bridge).find(|(.., other)| *other == mac);
             let endpoint = machine.map(|(_, address, _)| (address, self.port).into());
-            FoundPeer { key: PathKey::from_mac(mac), endpoint, blocks: [(router, 32)].into() }
+            FoundPeer {
+                key: PathKey::from_mac(mac),
+                endpoint,
+                blocks: [(router, 32)].into(),
+            }
         });
         Ok(peers.collect())
     }
 
     async fn set_peers(&mut self, wanted: &[Peer], _earlier: &[Peer]) -> io::Result<()> {
         nft(&rules(self.secret, wanted)).await?;
-        let mut missing: Vec<Entry> = wanted.iter().flat_map(|peer| self.entries_for(peer)).collect();
+        let mut missing: Vec<Entry> = wanted
+            .iter()
+            .flat_map(|peer| self.entries_for(peer))
+            .collect();
         let neighbours = self.handle.neighbours();
         for (entry, message) in self.entries().await? {
             if let Some(position) = missing.iter().position(|wanted| *wanted == entry) {
@@ -136,7 +186,10 @@ impl Device for Vxlan {
         }
         for (family, address, mac) in missing {
             let request = if family == AddressFamily::Bridge {
-                neighbours.add_bridge(self.index, &mac).destination(address).flags(NeighbourFlags::Own)
+                neighbours
+                    .add_bridge(self.index, &mac)
+                    .destination(address)
+                    .flags(NeighbourFlags::Own)
             } else {
                 neighbours.add(self.index, address).link_local_address(&mac)
             };
@@ -151,7 +204,11 @@ impl Device for Vxlan {
 
 /// Returns the gateway of routes to another router. It only selects the MAC address, and is never on the wire.
 pub(super) fn next_hop(router: Ipv4Addr, is_ipv6: bool) -> IpAddr {
-    if is_ipv6 { Ipv6Addr::from_bits((0xfe80 << 112) | u128::from(router.to_bits())).into() } else { router.into() }
+    if is_ipv6 {
+        Ipv6Addr::from_bits((0xfe80 << 112) | u128::from(router.to_bits())).into()
+    } else {
+        router.into()
+    }
 }
 
 fn parse_entry(message: &NeighbourMessage) -> Option<Entry> {
@@ -159,15 +216,25 @@ fn parse_entry(message: &NeighbourMessage) -> Option<Entry> {
     let mut mac = None;
     for attribute in &message.attributes {
         match attribute {
-            NeighbourAttribute::Destination(NeighbourAddress::Inet(found)) => address = Some(IpAddr::V4(*found)),
-            NeighbourAttribute::Destination(NeighbourAddress::Inet6(found)) => address = Some(IpAddr::V6(*found)),
-            NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => address = kernel::parse_address(bytes),
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(found)) => {
+                address = Some(IpAddr::V4(*found))
+            }
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(found)) => {
+                address = Some(IpAddr::V6(*found))
+            }
+            NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
+                address = kernel::parse_address(bytes)
+            }
             NeighbourAttribute::LinkLocalAddress(bytes) => mac = bytes.as_slice().try_into().ok(),
             _ => {}
         }
     }
     // The kernel adds entries for multicast groups by itself.
-    Some((message.header.family, address.filter(|address| !address.is_multicast())?, mac?))
+    Some((
+        message.header.family,
+        address.filter(|address| !address.is_multicast())?,
+        mac?,
+    ))
 }
 
 /// Returns the rules that accept each peer's frames from its own addresses, and drop all others.
@@ -175,7 +242,8 @@ fn parse_entry(message: &NeighbourMessage) -> Option<Entry> {
 /// A packet that passes during the change must still find the old rules. The kernel ensures that for the rules of a
 /// chain that stays, but not for a deleted chain or the elements of a map. So the table is flushed, and has no map.
 fn rules(secret: PathKey, peers: &[Peer]) -> String {
-    let mut text = "table netdev shoal {}\nflush table netdev shoal\ntable netdev shoal {\n".to_owned();
+    let mut text =
+        "table netdev shoal {}\nflush table netdev shoal\ntable netdev shoal {\n".to_owned();
     let mut senders = String::new();
     for (number, peer) in peers.iter().enumerate() {
         let mac = format_mac(secret.mac_for(peer.path.node));
@@ -183,12 +251,18 @@ fn rules(secret: PathKey, peers: &[Peer]) -> String {
         let _ = writeln!(text, "chain peer{number} {{");
         for (first, prefix) in &peer.blocks {
             let family = if first.is_ipv4() { "ip" } else { "ip6" };
-            let _ = writeln!(text, "{family} saddr {first}/{prefix} meta pkttype set host accept");
+            let _ = writeln!(
+                text,
+                "{family} saddr {first}/{prefix} meta pkttype set host accept"
+            );
         }
         text.push_str("}\n");
     }
     let device = interface(PathKind::Vxlan);
-    let _ = writeln!(text, "chain senders {{ type filter hook ingress device \"{device}\" priority 0;");
+    let _ = writeln!(
+        text,
+        "chain senders {{ type filter hook ingress device \"{device}\" priority 0;"
+    );
     text + &senders + "drop\n}\n}\n"
 }
 
@@ -206,7 +280,10 @@ mod tests {
     use super::*;
 
     fn run(program: &str, args: &[&str]) {
-        assert!(Command::new(program).args(args).status().unwrap().success(), "{program} {args:?}");
+        assert!(
+            Command::new(program).args(args).status().unwrap().success(),
+            "{program} {args:?}"
+        );
     }
 
     fn ip(command: &str) {
@@ -224,9 +301,14 @@ mod tests {
         let here = gettid().as_raw_nonzero();
         let sender = thread::spawn(move || {
             enter_new_network();
-            ip(&format!("link add out up type veth peer name {device} netns {here}"));
+            ip(&format!(
+                "link add out up type veth peer name {device} netns {here}"
+            ));
             ip("address add 192.0.2.1/24 dev out");
-            ip(&format!("neighbour add 192.0.2.2 lladdr {} dev out", format_mac(mac)));
+            ip(&format!(
+                "neighbour add 192.0.2.2 lladdr {} dev out",
+                format_mac(mac)
+            ));
             UdpSocket::bind("192.0.2.1:9").unwrap()
         });
         let sender = sender.join().unwrap();
@@ -242,14 +324,26 @@ mod tests {
         let key = PathKey([1; 32]);
         let kind = PathKind::Vxlan;
         let (sender, receiver) = sockets(key.mac_for(NodeId(1)));
-        receiver.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
+        receiver
+            .set_read_timeout(Some(Duration::from_secs(2)))
+            .unwrap();
         let arrives = || {
-            sender.send_to(b"ping", receiver.local_addr().unwrap()).unwrap();
+            sender
+                .send_to(b"ping", receiver.local_addr().unwrap())
+                .unwrap();
             rustix::io::retry_on_intr(|| rustix::io::read(&receiver, &mut [0; 4])).is_ok()
         };
         let endpoint = sender.local_addr().unwrap();
         let peers = [2, 1].map(|node| Peer {
-            path: PathConfig { node: NodeId(node), kind, key, endpoint, attempt: 0, mtu: 1420, is_up: true },
+            path: PathConfig {
+                node: NodeId(node),
+                kind,
+                key,
+                endpoint,
+                attempt: 0,
+                mtu: 1420,
+                is_up: true,
+            },
             blocks: [(endpoint.ip(), 32)].into(),
         });
         let set = |peers: &[Peer]| run("nft", &[&rules(key, peers)]);

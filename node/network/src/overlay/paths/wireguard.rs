@@ -105,30 +105,51 @@ fn public_key(private_key: [u8; 32]) -> PathKey {
 /// Replacing a peer's list of addresses would leave it empty for a moment. So addresses that it loses are given to a
 /// peer with the key `unused`, which is then removed.
 fn changes(found: &[FoundPeer], wanted: &[Peer], earlier: &[Peer], unused: PathKey) -> Vec<Change> {
-    let mut found: BTreeMap<PathKey, &FoundPeer> = found.iter().map(|peer| (peer.key, peer)).collect();
-    let earlier: BTreeMap<PathKey, _> = earlier.iter().map(|peer| (peer.path.key, peer.path)).collect();
+    let mut found: BTreeMap<PathKey, &FoundPeer> =
+        found.iter().map(|peer| (peer.key, peer)).collect();
+    let earlier: BTreeMap<PathKey, _> = earlier
+        .iter()
+        .map(|peer| (peer.path.key, peer.path))
+        .collect();
     let mut lost = Vec::new();
     let mut updates = Vec::new();
     for Peer { path, blocks } in wanted {
         let empty = FoundPeer::new(path.key);
         let found = found.remove(&path.key).unwrap_or(&empty);
         let earlier = earlier.get(&path.key);
-        let is_moved = earlier.is_some_and(|old| (old.endpoint, old.attempt) != (path.endpoint, path.attempt));
-        let endpoint: Option<SocketAddr> = (is_moved || found.endpoint.is_none()).then_some(path.endpoint);
+        let is_moved =
+            earlier.is_some_and(|old| (old.endpoint, old.attempt) != (path.endpoint, path.attempt));
+        let endpoint: Option<SocketAddr> =
+            (is_moved || found.endpoint.is_none()).then_some(path.endpoint);
         if endpoint.is_some() || earlier.is_none_or(|earlier| earlier.is_up != path.is_up) {
             // A keepalive would start the handshake before the other node has this one's key.
             let keepalive_seconds = if path.is_up { KEEPALIVE_SECONDS } else { 0 };
-            updates.push(Change::Peer { key: path.key, endpoint, keepalive_seconds });
+            updates.push(Change::Peer {
+                key: path.key,
+                endpoint,
+                keepalive_seconds,
+            });
         }
-        updates.extend(allow(path.key, &blocks.difference(&found.blocks).copied().collect::<Vec<_>>()));
+        updates.extend(allow(
+            path.key,
+            &blocks
+                .difference(&found.blocks)
+                .copied()
+                .collect::<Vec<_>>(),
+        ));
         lost.extend(found.blocks.difference(blocks).copied());
     }
-    let removed = found.into_keys().chain((!lost.is_empty()).then_some(unused)).map(Change::Remove);
+    let removed = found
+        .into_keys()
+        .chain((!lost.is_empty()).then_some(unused))
+        .map(Change::Remove);
     allow(unused, &lost).chain(removed).chain(updates).collect()
 }
 
 fn allow(key: PathKey, blocks: &[Block]) -> impl Iterator<Item = Change> {
-    blocks.chunks(BLOCKS_MAX).map(move |blocks| Change::Allow(key, blocks.to_vec()))
+    blocks
+        .chunks(BLOCKS_MAX)
+        .map(move |blocks| Change::Allow(key, blocks.to_vec()))
 }
 
 #[cfg(test)]
@@ -147,20 +168,52 @@ mod tests {
         let endpoint = SocketAddr::from(([192, 0, 2, 1], 2378));
         let peer = |attempt, lasts: [u8; 2]| {
             let kind = PathKind::WireGuard;
-            let path = PathConfig { node: NodeId(1), kind, key: KEY, endpoint, attempt, mtu: 1420, is_up: true };
-            vec![Peer { path, blocks: lasts.map(block).into() }]
+            let path = PathConfig {
+                node: NodeId(1),
+                kind,
+                key: KEY,
+                endpoint,
+                attempt,
+                mtu: 1420,
+                is_up: true,
+            };
+            vec![Peer {
+                path,
+                blocks: lasts.map(block).into(),
+            }]
         };
         let learnt = Some(SocketAddr::from(([192, 0, 2, 9], 40_000)));
-        let found = [FoundPeer { key: KEY, endpoint: learnt, blocks: [4, 8].map(block).into() }];
-        let set = |endpoint| Change::Peer { key: KEY, endpoint, keepalive_seconds: KEEPALIVE_SECONDS };
-        let exchange =
-            vec![Change::Allow(UNUSED, vec![block(8)]), Change::Remove(UNUSED), Change::Allow(KEY, vec![block(12)])];
+        let found = [FoundPeer {
+            key: KEY,
+            endpoint: learnt,
+            blocks: [4, 8].map(block).into(),
+        }];
+        let set = |endpoint| Change::Peer {
+            key: KEY,
+            endpoint,
+            keepalive_seconds: KEEPALIVE_SECONDS,
+        };
+        let exchange = vec![
+            Change::Allow(UNUSED, vec![block(8)]),
+            Change::Remove(UNUSED),
+            Change::Allow(KEY, vec![block(12)]),
+        ];
         for (name, wanted, earlier, want) in [
             ("a resync", peer(0, [4, 8]), peer(0, [4, 8]), vec![]),
             ("a restart", peer(0, [4, 8]), vec![], vec![set(None)]),
-            ("another attempt", peer(1, [4, 8]), peer(0, [4, 8]), vec![set(Some(endpoint))]),
+            (
+                "another attempt",
+                peer(1, [4, 8]),
+                peer(0, [4, 8]),
+                vec![set(Some(endpoint))],
+            ),
             ("another share", peer(0, [4, 12]), peer(0, [4, 8]), exchange),
-            ("removed while no daemon ran", vec![], vec![], vec![Change::Remove(KEY)]),
+            (
+                "removed while no daemon ran",
+                vec![],
+                vec![],
+                vec![Change::Remove(KEY)],
+            ),
         ] {
             assert_eq!(changes(&found, &wanted, &earlier, UNUSED), want, "{name}");
         }

@@ -7,7 +7,8 @@ use std::net::IpAddr;
 use futures::TryStreamExt;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
+    RouteType,
 };
 use shoal_control::overlay::Plan;
 
@@ -41,32 +42,58 @@ enum RouteTarget {
 
 impl Router {
     /// Reads the routes through a WireGuard or VXLAN device.
-    pub(in crate::overlay) async fn routes_through(&self, interface: u32) -> io::Result<BTreeMap<Block, KernelRoute>> {
-        let routes = self.routes().await?.into_iter().filter_map(|(block, target, _)| match target {
-            RouteTarget::Kernel(route) => (route.interface == interface).then_some((block, route)),
-            RouteTarget::Link(_) | RouteTarget::Unreachable => None,
-        });
+    pub(in crate::overlay) async fn routes_through(
+        &self,
+        interface: u32,
+    ) -> io::Result<BTreeMap<Block, KernelRoute>> {
+        let routes =
+            self.routes()
+                .await?
+                .into_iter()
+                .filter_map(|(block, target, _)| match target {
+                    RouteTarget::Kernel(route) => {
+                        (route.interface == interface).then_some((block, route))
+                    }
+                    RouteTarget::Link(_) | RouteTarget::Unreachable => None,
+                });
         Ok(routes.collect())
     }
 
     /// Adds a route for a block of addresses to an interface.
-    pub(in crate::overlay) async fn route_to(&self, block: Block, interface: u32) -> io::Result<()> {
+    pub(in crate::overlay) async fn route_to(
+        &self,
+        block: Block,
+        interface: u32,
+    ) -> io::Result<()> {
         self.add_route(block, RouteTarget::Link(interface)).await
     }
 
     /// Sets the kernel routes, and leads the other nodes' remaining shares to the stream.
     pub(in crate::overlay) async fn set_routes(&self, plan: &Plan) -> io::Result<()> {
-        let networks = plan.networks.values().flat_map(|network| blocks(network.subnet, network.ipv6));
-        let mut wanted: BTreeMap<_, _> = networks.map(|block| (block, RouteTarget::Unreachable)).collect();
-        let remote = plan.remote_subnets().flat_map(|(_, subnet, network)| blocks(subnet, network.ipv6));
+        let networks = plan
+            .networks
+            .values()
+            .flat_map(|network| blocks(network.subnet, network.ipv6));
+        let mut wanted: BTreeMap<_, _> = networks
+            .map(|block| (block, RouteTarget::Unreachable))
+            .collect();
+        let remote = plan
+            .remote_subnets()
+            .flat_map(|(_, subnet, network)| blocks(subnet, network.ipv6));
         wanted.extend(remote.map(|block| (block, RouteTarget::Link(self.tunnel))));
-        wanted.extend(self.kernel_routes.iter().map(|(block, route)| (*block, RouteTarget::Kernel(*route))));
+        wanted.extend(
+            self.kernel_routes
+                .iter()
+                .map(|(block, route)| (*block, RouteTarget::Kernel(*route))),
+        );
         for (block, found, message) in self.routes().await? {
             match wanted.get(&block) {
                 Some(target) if *target == found => drop(wanted.remove(&block)),
                 // They have the same metric, so the new one replaces it.
                 Some(target) if ![*target, found].contains(&RouteTarget::Unreachable) => {}
-                Some(_) | None => ignore_errno(ESRCH, self.handle.route().del(message).execute().await)?,
+                Some(_) | None => {
+                    ignore_errno(ESRCH, self.handle.route().del(message).execute().await)?
+                }
             }
         }
         for (block, target) in wanted {
@@ -83,28 +110,55 @@ impl Router {
     }
 
     async fn add_route(&self, (first, prefix): Block, target: RouteTarget) -> io::Result<()> {
-        let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(first, prefix).map_err(io::Error::other)?;
+        let route = RouteMessageBuilder::<IpAddr>::new()
+            .destination_prefix(first, prefix)
+            .map_err(io::Error::other)?;
         let route = match target {
-            RouteTarget::Link(interface) => route.output_interface(interface).scope(RouteScope::Link),
-            RouteTarget::Unreachable => route.kind(RouteType::Unreachable).priority(UNREACHABLE_METRIC),
-            RouteTarget::Kernel(KernelRoute { interface, gateway, mtu }) => {
+            RouteTarget::Link(interface) => {
+                route.output_interface(interface).scope(RouteScope::Link)
+            }
+            RouteTarget::Unreachable => route
+                .kind(RouteType::Unreachable)
+                .priority(UNREACHABLE_METRIC),
+            RouteTarget::Kernel(KernelRoute {
+                interface,
+                gateway,
+                mtu,
+            }) => {
                 let mut route = match gateway {
                     Some(gateway) => route.gateway(gateway).map_err(io::Error::other)?.onlink(),
                     None => route.scope(RouteScope::Link),
                 };
-                route.get_mut().attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu.into())]));
+                route
+                    .get_mut()
+                    .attributes
+                    .push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu.into())]));
                 route.output_interface(interface)
             }
         };
-        self.handle.route().add(route.build()).replace().execute().await.map_err(io::Error::other)
+        self.handle
+            .route()
+            .add(route.build())
+            .replace()
+            .execute()
+            .await
+            .map_err(io::Error::other)
     }
 
     /// Reads the routes that [`Router::set_routes`] manages. Those to containers vanish with their interfaces instead.
     async fn routes(&self) -> io::Result<Vec<(Block, RouteTarget, RouteMessage)>> {
-        let found = self.handle.route().get(RouteMessageBuilder::<IpAddr>::new().build()).execute();
+        let found = self
+            .handle
+            .route()
+            .get(RouteMessageBuilder::<IpAddr>::new().build())
+            .execute();
         let found: Vec<RouteMessage> = found.try_collect().await.map_err(io::Error::other)?;
-        let parsed = found.into_iter().filter_map(|message| parse(&message).map(|(block, to)| (block, to, message)));
-        Ok(parsed.filter(|(_, to, _)| !matches!(to, RouteTarget::Link(other) if *other != self.tunnel)).collect())
+        let parsed = found
+            .into_iter()
+            .filter_map(|message| parse(&message).map(|(block, to)| (block, to, message)));
+        Ok(parsed
+            .filter(|(_, to, _)| !matches!(to, RouteTarget::Link(other) if *other != self.tunnel))
+            .collect())
     }
 }
 
@@ -140,7 +194,11 @@ fn parse(message: &RouteMessage) -> Option<(Block, RouteTarget)> {
     }
     let target = match mtu {
         _ if header.kind == RouteType::Unreachable => RouteTarget::Unreachable,
-        Some(mtu) => RouteTarget::Kernel(KernelRoute { interface: interface?, gateway, mtu }),
+        Some(mtu) => RouteTarget::Kernel(KernelRoute {
+            interface: interface?,
+            gateway,
+            mtu,
+        }),
         None => RouteTarget::Link(interface?),
     };
     Some(((first?, header.destination_prefix_length), target))

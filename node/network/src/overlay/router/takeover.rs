@@ -36,8 +36,9 @@ impl Router {
                 Ok(Some(interface)) => {
                     self.set_up(task, &attachment).await.unwrap_or_else(failed);
                     let has_default_route = self.has_default_route(task, &attachment);
-                    let switched =
-                        namespace::run_in(&namespace, || switch_to_router(&interface, &attachment, has_default_route));
+                    let switched = namespace::run_in(&namespace, || {
+                        switch_to_router(&interface, &attachment, has_default_route)
+                    });
                     switched.unwrap_or_else(failed);
                     interface
                 }
@@ -51,7 +52,13 @@ impl Router {
             };
             attachments.push((interface, attachment));
         }
-        self.adopt(task, Container { namespace, attachments });
+        self.adopt(
+            task,
+            Container {
+                namespace,
+                attachments,
+            },
+        );
     }
 
     /// Moves a container's port from a network's bridge to the router. Returns the name of the interface in the
@@ -73,7 +80,9 @@ impl Router {
             // An earlier daemon has moved it.
             None => veth_peer_by_name(&self.handle, name).await?,
         };
-        inner.map(|inner| namespace::run_in(namespace, || interface_name(inner))).transpose()
+        inner
+            .map(|inner| namespace::run_in(namespace, || interface_name(inner)))
+            .transpose()
     }
 }
 

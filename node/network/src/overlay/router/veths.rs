@@ -15,11 +15,16 @@ use crate::kernel::{self, delete_link, link_index};
 
 impl Router {
     /// Adds an interface to a container for each attachment. The container brings them up itself.
-    pub(in crate::overlay) async fn connect(&mut self, task: TaskId, container: Container) -> io::Result<()> {
+    pub(in crate::overlay) async fn connect(
+        &mut self,
+        task: TaskId,
+        container: Container,
+    ) -> io::Result<()> {
         for (interface, attachment) in &container.attachments {
             // An interrupted attempt may have left an interface.
             delete_link(&self.handle, &link_name(task, attachment)).await?;
-            self.add_link(task, &container, interface, attachment).await?;
+            self.add_link(task, &container, interface, attachment)
+                .await?;
             self.set_up(task, attachment).await?;
         }
         self.adopt(task, container);
@@ -42,7 +47,8 @@ impl Router {
             delete_link(&self.handle, &link_name(task, &attachment)).await?;
         }
         for (interface, attachment) in &container.attachments {
-            self.repair_link(task, &container, interface, attachment).await?;
+            self.repair_link(task, &container, interface, attachment)
+                .await?;
             if self.has_default_route(task, attachment) {
                 namespace::run_in(&container.namespace, || {
                     with_netlink(async |inner| set_default_route(&inner, attachment.gateway).await)
@@ -58,14 +64,24 @@ impl Router {
     pub(super) async fn detach_shadowed(&mut self, plan: &Plan) -> io::Result<()> {
         let is_shadowed = |attachment: &Attachment| {
             !plan.networks.contains_key(&attachment.network)
-                && plan.networks.values().any(|other| other.subnet.overlaps(attachment.subnet))
+                && plan
+                    .networks
+                    .values()
+                    .any(|other| other.subnet.overlaps(attachment.subnet))
         };
         for (task, container) in &mut self.containers {
-            for (_, attachment) in container.attachments.iter().filter(|(_, attachment)| is_shadowed(attachment)) {
+            for (_, attachment) in container
+                .attachments
+                .iter()
+                .filter(|(_, attachment)| is_shadowed(attachment))
+            {
                 delete_link(&self.handle, &link_name(*task, attachment)).await?;
-                self.egress.retain(|other, egress| other != task || egress.inside != attachment.address);
+                self.egress
+                    .retain(|other, egress| other != task || egress.inside != attachment.address);
             }
-            container.attachments.retain(|(_, attachment)| !is_shadowed(attachment));
+            container
+                .attachments
+                .retain(|(_, attachment)| !is_shadowed(attachment));
         }
         Ok(())
     }
@@ -80,7 +96,10 @@ impl Router {
     pub(super) async fn repair(&self) {
         for (task, container) in &self.containers {
             for (interface, attachment) in &container.attachments {
-                if let Err(error) = self.repair_link(*task, container, interface, attachment).await {
+                if let Err(error) = self
+                    .repair_link(*task, container, interface, attachment)
+                    .await
+                {
                     tracing::warn!(%task, network = attachment.name, %error, "failed to repair a container's network");
                 }
             }
@@ -97,10 +116,12 @@ impl Router {
     ) -> io::Result<()> {
         let name = link_name(task, attachment);
         if link_index(&self.handle, &name).await?.is_none() {
-            self.add_link(task, container, interface, attachment).await?;
+            self.add_link(task, container, interface, attachment)
+                .await?;
             let has_default_route = self.has_default_route(task, attachment);
-            let configured =
-                namespace::run_in(&container.namespace, || reconfigure(interface, attachment, has_default_route));
+            let configured = namespace::run_in(&container.namespace, || {
+                reconfigure(interface, attachment, has_default_route)
+            });
             if configured.is_err() {
                 delete_link(&self.handle, &name).await?; // or the next attempt would consider it configured
                 return configured;
@@ -110,7 +131,9 @@ impl Router {
     }
 
     pub(super) fn has_default_route(&self, task: TaskId, attachment: &Attachment) -> bool {
-        self.egress.get(&task).is_some_and(|egress| egress.inside == attachment.address)
+        self.egress
+            .get(&task)
+            .is_some_and(|egress| egress.inside == attachment.address)
     }
 
     /// Creates the veth pair between the router and a container.
@@ -123,18 +146,39 @@ impl Router {
     ) -> io::Result<()> {
         let [a, b, c, d] = attachment.address.octets();
         let mtu = u32::from(attachment.mtu);
-        let peer = LinkUnspec::new_with_name(interface).address(vec![0x02, 0x42, a, b, c, d]).mtu(mtu);
+        let peer = LinkUnspec::new_with_name(interface)
+            .address(vec![0x02, 0x42, a, b, c, d])
+            .mtu(mtu);
         let peer = peer.setns_by_fd(container.namespace.as_raw_fd()).build();
         let pair = LinkVeth::new(&link_name(task, attachment), interface);
-        let pair = pair.set_info_data(InfoData::Veth(InfoVeth::Peer(peer))).mtu(mtu).build();
-        self.handle.link().add(pair).execute().await.map_err(io::Error::other)
+        let pair = pair
+            .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
+            .mtu(mtu)
+            .build();
+        self.handle
+            .link()
+            .add(pair)
+            .execute()
+            .await
+            .map_err(io::Error::other)
     }
 
     /// Sets up the router's interface to a container.
     pub(super) async fn set_up(&self, task: TaskId, attachment: &Attachment) -> io::Result<()> {
-        let index = set_up_link(&self.handle, &link_name(task, attachment), ipv6_of(attachment)).await?;
+        let index = set_up_link(
+            &self.handle,
+            &link_name(task, attachment),
+            ipv6_of(attachment),
+        )
+        .await?;
         if ipv6_of(attachment).is_some() {
-            let added = self.handle.address().add(index, LINK_ADDRESS.into(), 64).replace().execute().await;
+            let added = self
+                .handle
+                .address()
+                .add(index, LINK_ADDRESS.into(), 64)
+                .replace()
+                .execute()
+                .await;
             added.map_err(io::Error::other)?;
         }
         for block in blocks(Subnet::new(attachment.address, 32), ipv6_of(attachment)) {
@@ -147,5 +191,8 @@ impl Router {
 /// Returns the name of the router's interface to a task. It is a digest, as names have at most 15 characters and no
 /// identifier fits.
 pub(super) fn link_name(task: TaskId, attachment: &Attachment) -> String {
-    format!("c{}", &kernel::digest(&format!("{task} {}", attachment.network))[..12])
+    format!(
+        "c{}",
+        &kernel::digest(&format!("{task} {}", attachment.network))[..12]
+    )
 }

@@ -9,7 +9,11 @@ use crate::odd_images::image::{Image, dir, file, link};
 fn users(image: &mut Image) {
     let passwd = "root:x:0:0:root:/root:/bin/sh\n\n# people\n app:x:1000:1000 \nweb:x:33:34::/srv:\n1000:x:7:7::/named:\ntoor:x:0:5::/toor:";
     let group = "root:x:0:\n#old:x:9:web\nwww:x:34\nlogs:x:50:other,web\napp:x:1000:\n";
-    image.layer(&[dir("etc/"), file("etc/passwd", passwd), file("etc/group", group)]);
+    image.layer(&[
+        dir("etc/"),
+        file("etc/passwd", passwd),
+        file("etc/group", group),
+    ]);
 }
 
 /// Has the program run this line of a shell.
@@ -27,12 +31,21 @@ pub const PROGRAMS: &[Row] = &[
         },
         &["argument /probe/look"],
     ),
-    row("docker import", "no command at all", |image| image.defaults.clear(), &["refused"]),
+    row(
+        "docker import",
+        "no command at all",
+        |image| image.defaults.clear(),
+        &["refused"],
+    ),
     row(
         "Buildpacks",
         "an entrypoint that is a link, and an empty list of arguments",
         |image| {
-            image.layer(&[dir("/cnb"), dir("/cnb/process"), link("/cnb/process/web", "/probe/look")]);
+            image.layer(&[
+                dir("/cnb"),
+                dir("/cnb/process"),
+                link("/cnb/process/web", "/probe/look"),
+            ]);
             image.set("Entrypoint", json!(["/cnb/process/web"]));
             image.set("Cmd", json!([]));
             image.set("WorkingDir", "/workspace");
@@ -97,9 +110,24 @@ pub const PROGRAMS: &[Row] = &[
         },
         &["argument a b"],
     ),
-    row("crane append", "neither architecture nor system", |image| image.configuration.clear(), &["directory /"]),
-    row("by hand", "a program that is not there", |image| image.set("Entrypoint", json!(["/none"])), &["refused"]),
-    row("by hand", "a program that is a directory", |image| image.set("Entrypoint", json!(["/probe"])), &["refused"]),
+    row(
+        "crane append",
+        "neither architecture nor system",
+        |image| image.configuration.clear(),
+        &["directory /"],
+    ),
+    row(
+        "by hand",
+        "a program that is not there",
+        |image| image.set("Entrypoint", json!(["/none"])),
+        &["refused"],
+    ),
+    row(
+        "by hand",
+        "a program that is a directory",
+        |image| image.set("Entrypoint", json!(["/probe"])),
+        &["refused"],
+    ),
 ];
 
 fn as_user(image: &mut Image, user: &str) {
@@ -108,16 +136,66 @@ fn as_user(image: &mut Image, user: &str) {
 }
 
 pub const USERS: &[Row] = &[
-    row("distroless", "a user without databases", |image| image.set("User", "65532:65532"), &["uid=65532"]),
-    row("by hand", "a user with a short line", |image| as_user(image, "app"), &["uid=1000 gid=1000(app)"]),
-    row("s2i", "a user by number, who has a name, too", |image| as_user(image, "33"), &["50(logs)", "HOME=/srv"]),
-    row("s2i", "a user by number, with the group of root", |image| as_user(image, "1001:0"), &["uid=1001"]),
-    row("by hand", "a number that is also a name", |image| as_user(image, "1000"), &["uid=1000"]),
-    row("BuildKit", "a group by name", |image| as_user(image, "web:logs"), &["gid=50"]),
-    row("by hand", "a second name for root", |image| as_user(image, "toor"), &["uid=0", "HOME=/root"]),
-    row("BuildKit", "a user who is in no database", |image| as_user(image, "nonroot"), &["refused"]),
-    row("BuildKit", "a group that is in no database", |image| as_user(image, "web:none"), &["refused"]),
-    row("by hand", "a number that is too large", |image| as_user(image, "4294967294"), &["refused"]),
+    row(
+        "distroless",
+        "a user without databases",
+        |image| image.set("User", "65532:65532"),
+        &["uid=65532"],
+    ),
+    row(
+        "by hand",
+        "a user with a short line",
+        |image| as_user(image, "app"),
+        &["uid=1000 gid=1000(app)"],
+    ),
+    row(
+        "s2i",
+        "a user by number, who has a name, too",
+        |image| as_user(image, "33"),
+        &["50(logs)", "HOME=/srv"],
+    ),
+    row(
+        "s2i",
+        "a user by number, with the group of root",
+        |image| as_user(image, "1001:0"),
+        &["uid=1001"],
+    ),
+    row(
+        "by hand",
+        "a number that is also a name",
+        |image| as_user(image, "1000"),
+        &["uid=1000"],
+    ),
+    row(
+        "BuildKit",
+        "a group by name",
+        |image| as_user(image, "web:logs"),
+        &["gid=50"],
+    ),
+    row(
+        "by hand",
+        "a second name for root",
+        |image| as_user(image, "toor"),
+        &["uid=0", "HOME=/root"],
+    ),
+    row(
+        "BuildKit",
+        "a user who is in no database",
+        |image| as_user(image, "nonroot"),
+        &["refused"],
+    ),
+    row(
+        "BuildKit",
+        "a group that is in no database",
+        |image| as_user(image, "web:none"),
+        &["refused"],
+    ),
+    row(
+        "by hand",
+        "a number that is too large",
+        |image| as_user(image, "4294967294"),
+        &["refused"],
+    ),
     row(
         "nix dockerTools",
         "databases that are links",
@@ -140,7 +218,14 @@ pub const ENVIRONMENTS: &[Row] = &[
         "Docker before 1.10",
         "variables that are null, and lists that are empty",
         |image| {
-            for name in ["Env", "Volumes", "ExposedPorts", "Labels", "OnBuild", "Healthcheck"] {
+            for name in [
+                "Env",
+                "Volumes",
+                "ExposedPorts",
+                "Labels",
+                "OnBuild",
+                "Healthcheck",
+            ] {
                 image.set(name, Value::Null);
             }
             image.set("WorkingDir", "");
@@ -151,13 +236,38 @@ pub const ENVIRONMENTS: &[Row] = &[
     row(
         "by hand",
         "variables that come twice, are empty or have odd names",
-        |image| image.set("Env", json!(["A=1", "A=2", "B=", "C=a=b c", "my.app-name=x", "D=one\ntwo"])),
-        &["variable A=2", "variable B=", "variable C=a=b c", "variable my.app-name=x"],
+        |image| {
+            image.set(
+                "Env",
+                json!(["A=1", "A=2", "B=", "C=a=b c", "my.app-name=x", "D=one\ntwo"]),
+            )
+        },
+        &[
+            "variable A=2",
+            "variable B=",
+            "variable C=a=b c",
+            "variable my.app-name=x",
+        ],
     ),
-    row("by hand", "a variable without a value", |image| image.set("Env", json!(["A=1", "B"])), &["A=1"]),
-    row("by hand", "a variable without a name", |image| image.set("Env", json!(["A=1", "=x"])), &["refused"])
-        .differs(&[("", "shoal passes over such variables")]),
-    row("BuildKit", "an empty home directory", |image| image.set("Env", json!(["HOME="])), &["HOME=/"]),
+    row(
+        "by hand",
+        "a variable without a value",
+        |image| image.set("Env", json!(["A=1", "B"])),
+        &["A=1"],
+    ),
+    row(
+        "by hand",
+        "a variable without a name",
+        |image| image.set("Env", json!(["A=1", "=x"])),
+        &["refused"],
+    )
+    .differs(&[("", "shoal passes over such variables")]),
+    row(
+        "BuildKit",
+        "an empty home directory",
+        |image| image.set("Env", json!(["HOME="])),
+        &["HOME=/"],
+    ),
     row(
         "buildah",
         "a working directory that is missing, written in an odd way",
@@ -192,14 +302,24 @@ pub const ENVIRONMENTS: &[Row] = &[
         "MariaDB",
         "a volume with files, written to although the root is read-only",
         |image| {
-            image.layer(&[dir("data/").owner(5, 6).mode(0o700), file("data/x", "x").owner(5, 6)]);
+            image.layer(&[
+                dir("data/").owner(5, 6).mode(0o700),
+                file("data/x", "x").owner(5, 6),
+            ]);
             image.set("Volumes", json!({"/data": {}, "/new": {}}));
             image.spec.read_only = true;
-            let script =
-                "cd /data; echo y > y; cat x > /new/z; echo no > /no; $0 stat -c '%a %u:%g %n' /data /data/* /new/*";
-            image.set("Entrypoint", json!(["/probe/busybox", "sh", "-c", script, "/probe/busybox"]));
+            let script = "cd /data; echo y > y; cat x > /new/z; echo no > /no; $0 stat -c '%a %u:%g %n' /data /data/* /new/*";
+            image.set(
+                "Entrypoint",
+                json!(["/probe/busybox", "sh", "-c", script, "/probe/busybox"]),
+            );
         },
-        &["700 5:6 /data", "644 0:0 /data/y", "/new/z", "can't create /no"],
+        &[
+            "700 5:6 /data",
+            "644 0:0 /data/y",
+            "/new/z",
+            "can't create /no",
+        ],
     ),
     row(
         "by hand",
@@ -223,7 +343,10 @@ pub const ENVIRONMENTS: &[Row] = &[
 
 fn stopped_by(image: &mut Image, signal: &str, trap: &str) {
     image.set("StopSignal", signal);
-    shell(image, &format!("trap 'echo asked; exit 5' {trap}; echo ready; /probe/busybox sleep 1000 & wait"));
+    shell(
+        image,
+        &format!("trap 'echo asked; exit 5' {trap}; echo ready; /probe/busybox sleep 1000 & wait"),
+    );
 }
 fn checked(image: &mut Image, check: Value) {
     image.set("Healthcheck", check);

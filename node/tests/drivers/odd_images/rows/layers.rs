@@ -47,7 +47,14 @@ pub const ROWS: &[Row] = &[
     row(
         "bazel rules_docker",
         "names that begin with './'",
-        |image| image.layer(&[dir("./"), dir("./app"), file("./app/x", "x").owner(3, 4), link("./app/run", "x")]),
+        |image| {
+            image.layer(&[
+                dir("./"),
+                dir("./app"),
+                file("./app/x", "x").owner(3, 4),
+                link("./app/run", "x"),
+            ])
+        },
         &["3:4", "/app/run"],
     ),
     row(
@@ -55,9 +62,12 @@ pub const ROWS: &[Row] = &[
         "files without their directories, and bsdtar's records for times and flags",
         |image| {
             let records = |entry: crate::odd_images::image::Entry| {
-                entry.record("LIBARCHIVE.creationtime", "1000000000.5").record("SCHILY.fflags", "nodump")
+                entry
+                    .record("LIBARCHIVE.creationtime", "1000000000.5")
+                    .record("SCHILY.fflags", "nodump")
             };
-            image.layer(&[records(file("app/deep/x", "x")).record("mtime", "1000000001.123456789")]);
+            image
+                .layer(&[records(file("app/deep/x", "x")).record("mtime", "1000000001.123456789")]);
         },
         &["1000000001 /app/deep/x"],
     ),
@@ -65,8 +75,16 @@ pub const ROWS: &[Row] = &[
         "jib",
         "the same directories in each layer, and files of the first second",
         |image| {
-            image.layer(&[dir("app/"), dir("app/libs/"), file("app/libs/a.jar", "a").record("mtime", "1")]);
-            image.layer(&[dir("app/"), dir("app/classes/"), file("app/classes/B.class", "b").record("mtime", "1")]);
+            image.layer(&[
+                dir("app/"),
+                dir("app/libs/"),
+                file("app/libs/a.jar", "a").record("mtime", "1"),
+            ]);
+            image.layer(&[
+                dir("app/"),
+                dir("app/classes/"),
+                file("app/classes/B.class", "b").record("mtime", "1"),
+            ]);
         },
         &["1 /app/libs/a.jar", "1 /app/classes/B.class"],
     ),
@@ -74,7 +92,14 @@ pub const ROWS: &[Row] = &[
         "Docker before 1.10",
         "aufs' own files, and names that hide others",
         |image| {
-            image.layer(&[dir("a/"), file("a/x", "x"), file("a/y", "y"), dir("b/"), file("b/x", "x"), file("c", "c")]);
+            image.layer(&[
+                dir("a/"),
+                file("a/x", "x"),
+                file("a/y", "y"),
+                dir("b/"),
+                file("b/x", "x"),
+                file("c", "c"),
+            ]);
             image.layer(&[
                 file(".wh..wh.aufs", ""),
                 dir(".wh..wh.plnk"),
@@ -111,15 +136,30 @@ pub const ROWS: &[Row] = &[
         "docker commit",
         "files that take the place of directories, and the other way round",
         |image| {
-            image.layer(&[dir("a/"), file("a/x", "x"), file("b", "b"), dir("c/"), file("c/y", "y")]);
-            image.layer(&[file("a", "a file"), dir("b/"), file("b/z", "z"), link("c", "b")]);
+            image.layer(&[
+                dir("a/"),
+                file("a/x", "x"),
+                file("b", "b"),
+                dir("c/"),
+                file("c/y", "y"),
+            ]);
+            image.layer(&[
+                file("a", "a file"),
+                dir("b/"),
+                file("b/z", "z"),
+                link("c", "b"),
+            ]);
         },
         &["/b/z", "'/c' -> 'b'"],
     ),
     row(
         "buildah in OpenShift",
         "owners beyond the range of a header",
-        |image| image.layer(&[file("x", "x").record("uid", "1000700000").record("gid", "1000700001")]),
+        |image| {
+            image.layer(&[file("x", "x")
+                .record("uid", "1000700000")
+                .record("gid", "1000700001")])
+        },
         &["1000700000:1000700001"],
     ),
     row(
@@ -127,7 +167,10 @@ pub const ROWS: &[Row] = &[
         "long names in entries of their own",
         |image| {
             let name = ["long"; 40].join("-");
-            image.layer(&[other(b'L', "././@LongLink", format!("{name}\0")), file("short", "x")]);
+            image.layer(&[
+                other(b'L', "././@LongLink", format!("{name}\0")),
+                file("short", "x"),
+            ]);
         },
         &["long-long"],
     ),
@@ -142,7 +185,11 @@ pub const ROWS: &[Row] = &[
                 dir(store).mode(0o555),
                 file(format!("{store}/hello"), "hello").mode(0o444),
             ]);
-            image.layer(&[dir("./"), dir("./bin"), link("./bin/hello", format!("{store}/hello"))]);
+            image.layer(&[
+                dir("./"),
+                dir("./bin"),
+                link("./bin/hello", format!("{store}/hello")),
+            ]);
         },
         &["-hello/hello"],
     ),
@@ -151,7 +198,11 @@ pub const ROWS: &[Row] = &[
         "a hundred layers",
         |image| {
             for number in 0..100 {
-                image.layer(&[dir("/nix"), dir("/nix/store"), file(format!("/nix/store/{number}"), "")]);
+                image.layer(&[
+                    dir("/nix"),
+                    dir("/nix/store"),
+                    file(format!("/nix/store/{number}"), ""),
+                ]);
             }
         },
         &["/nix/store/0", "/nix/store/99"],
@@ -160,7 +211,11 @@ pub const ROWS: &[Row] = &[
         "apko",
         "devices in /dev",
         |image| {
-            image.layer(&[dir("dev"), device("dev/null", 1, 3), device("dev/console", 5, 1).mode(0o620)]);
+            image.layer(&[
+                dir("dev"),
+                device("dev/null", 1, 3),
+                device("dev/console", 5, 1).mode(0o620),
+            ]);
         },
         &["/dev"],
     ),
@@ -169,7 +224,12 @@ pub const ROWS: &[Row] = &[
         "absolute directories where the base image has a link",
         |image| {
             image.layer(&[dir("run/"), dir("var/"), link("var/run", "/run")]);
-            image.layer(&[dir("/var"), dir("/var/run"), dir("/var/run/ko"), file("/var/run/ko/x", "x").mode(0o555)]);
+            image.layer(&[
+                dir("/var"),
+                dir("/var/run"),
+                dir("/var/run/ko"),
+                file("/var/run/ko/x", "x").mode(0o555),
+            ]);
         },
         &["/var/run/ko/x"],
     ),
@@ -178,15 +238,29 @@ pub const ROWS: &[Row] = &[
         "a device in a jail of a program, which opens it",
         |image| {
             image.layer(&[dir("var/"), dir("var/jail/"), device("var/jail/null", 1, 3)]);
-            image
-                .set("Entrypoint", ["/probe/busybox", "sh", "-c", "echo x > /var/jail/null && echo opened"].as_slice());
+            image.set(
+                "Entrypoint",
+                [
+                    "/probe/busybox",
+                    "sh",
+                    "-c",
+                    "echo x > /var/jail/null && echo opened",
+                ]
+                .as_slice(),
+            );
         },
         &["opened"],
     ),
     row(
         "by hand",
         "files below a link of the same layer",
-        |image| image.layer(&[dir("usr/lib"), link("libx", "usr/lib"), file("libx/hello", "hello")]),
+        |image| {
+            image.layer(&[
+                dir("usr/lib"),
+                link("libx", "usr/lib"),
+                file("libx/hello", "hello"),
+            ])
+        },
         &["/usr/lib/hello"],
     ),
     row(
@@ -194,7 +268,9 @@ pub const ROWS: &[Row] = &[
         "extended attributes and times before 1970",
         |image| {
             image.layer(&[
-                file("x", "x").record("SCHILY.xattr.user.kind", "odd").record("mtime", "-1.5"),
+                file("x", "x")
+                    .record("SCHILY.xattr.user.kind", "odd")
+                    .record("mtime", "-1.5"),
                 file("y", "y").record("SCHILY.xattr.user.rootlesscontainers", [8, 1]),
             ]);
         },

@@ -7,11 +7,20 @@ use super::{Row, row};
 use crate::odd_images::image::{Image, dir, file, link};
 
 fn mount(image: &mut Image, target: &str) {
-    image.spec.mounts.push(Mount { kind: MountKind::Tmpfs, target: target.to_owned(), ..Mount::default() });
+    image.spec.mounts.push(Mount {
+        kind: MountKind::Tmpfs,
+        target: target.to_owned(),
+        ..Mount::default()
+    });
 }
 
 pub const ROWS: &[Row] = &[
-    row("ko", "nothing but a program", |_| {}, &["directory /", "/etc/mtab"]),
+    row(
+        "ko",
+        "nothing but a program",
+        |_| {},
+        &["directory /", "/etc/mtab"],
+    ),
     row(
         "OpenWrt",
         "files for names are links to nothing",
@@ -41,7 +50,13 @@ pub const ROWS: &[Row] = &[
     row(
         "by hand",
         "/dev, /proc and /sys are links, one of them to itself",
-        |image| image.layer(&[link("dev", "/run/dev"), link("proc", "proc"), link("sys", "../../sys")]),
+        |image| {
+            image.layer(&[
+                link("dev", "/run/dev"),
+                link("proc", "proc"),
+                link("sys", "../../sys"),
+            ])
+        },
         &["directory"],
     ),
     row(
@@ -53,10 +68,23 @@ pub const ROWS: &[Row] = &[
     row(
         "debootstrap",
         "files in /proc and /sys",
-        |image| image.layer(&[dir("proc/"), file("proc/cmdline", "x"), dir("sys/"), file("sys/x", "x"), dir("dev/")]),
+        |image| {
+            image.layer(&[
+                dir("proc/"),
+                file("proc/cmdline", "x"),
+                dir("sys/"),
+                file("sys/x", "x"),
+                dir("dev/"),
+            ])
+        },
         &["directory"],
     ),
-    row("by hand", "/etc is a file", |image| image.layer(&[file("etc", "")]), &["/etc/hosts"]),
+    row(
+        "by hand",
+        "/etc is a file",
+        |image| image.layer(&[file("etc", "")]),
+        &["/etc/hosts"],
+    ),
     row(
         "by hand",
         "/etc/hosts is a directory",
@@ -73,7 +101,11 @@ pub const ROWS: &[Row] = &[
         "Yocto",
         "the target of a mount is a link to nothing",
         |image| {
-            image.layer(&[dir("var/"), link("var/log", "volatile/log"), link("var/tmp", "volatile/tmp")]);
+            image.layer(&[
+                dir("var/"),
+                link("var/log", "volatile/log"),
+                link("var/tmp", "volatile/tmp"),
+            ]);
             mount(image, "/var/log");
             mount(image, "/var/tmp/deep");
         },
@@ -83,7 +115,10 @@ pub const ROWS: &[Row] = &[
         "by hand",
         "the target of a mount leads out of the root",
         |image| {
-            image.layer(&[link("data", "../../../../outside"), link("more", "/data/../../more-outside")]);
+            image.layer(&[
+                link("data", "../../../../outside"),
+                link("more", "/data/../../more-outside"),
+            ]);
             mount(image, "/data");
             mount(image, "/more");
         },
@@ -111,7 +146,12 @@ pub const ROWS: &[Row] = &[
         "rpm-ostree",
         "homes and other directories are links below /var, which is empty",
         |image| {
-            let links = [("home", "var/home"), ("root", "var/roothome"), ("srv", "var/srv"), ("opt", "var/opt")];
+            let links = [
+                ("home", "var/home"),
+                ("root", "var/roothome"),
+                ("srv", "var/srv"),
+                ("opt", "var/opt"),
+            ];
             image.layer(&links.map(|(name, target)| link(name, target)));
             image.layer(&[dir("var/")]);
             image.set("WorkingDir", "/opt/app");

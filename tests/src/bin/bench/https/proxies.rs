@@ -51,10 +51,18 @@ pub(super) const PEERS: [Peer; 4] = [
 impl Peer {
     pub(super) fn print_version(&self) -> Result<()> {
         let output = Command::new(self.program).arg(self.version).output();
-        let output =
-            output.with_context(|| format!("failed to run {}; install it and add it to PATH", self.program))?;
+        let output = output.with_context(|| {
+            format!(
+                "failed to run {}; install it and add it to PATH",
+                self.program
+            )
+        })?;
         let text = String::from_utf8([output.stdout, output.stderr].concat())?;
-        eprintln!("{}: {}", self.program, text.lines().next().unwrap_or_default());
+        eprintln!(
+            "{}: {}",
+            self.program,
+            text.lines().next().unwrap_or_default()
+        );
         Ok(())
     }
 
@@ -63,18 +71,34 @@ impl Peer {
         let dir = &node.lab.config.dir;
         let fill = |text: &str| {
             let text = text.replace("@PORT@", &port.to_string());
-            text.replace("@TASK1@", &tasks[0].to_string()).replace("@TASK2@", &tasks[1].to_string())
+            text.replace("@TASK1@", &tasks[0].to_string())
+                .replace("@TASK2@", &tasks[1].to_string())
         };
         fs::write(dir.join(self.config.0), fill(self.config.1))?;
         let log = dir.join(format!("{}.log", self.program));
         let file = File::create(&log)?;
         // In its own session, as the daemon is, because the kernel first divides the CPU time among sessions.
         let mut command = Command::new("setsid");
-        command.arg(self.program).args(fill(self.arguments).split(' ')).stdout(file.try_clone()?).stderr(file);
-        command.current_dir(dir).env_clear().env("HOME", dir).env("PATH", std::env::var("PATH")?);
+        command
+            .arg(self.program)
+            .args(fill(self.arguments).split(' '))
+            .stdout(file.try_clone()?)
+            .stderr(file);
+        command
+            .current_dir(dir)
+            .env_clear()
+            .env("HOME", dir)
+            .env("PATH", std::env::var("PATH")?);
         let child = in_namespace(node.namespace().as_deref(), || Ok(command.spawn()?))?;
         let pid = child.id().try_into()?;
-        Ok(Proxy { name: self.program, namespace: node.namespace(), port, log, pid, child: Some(child) })
+        Ok(Proxy {
+            name: self.program,
+            namespace: node.namespace(),
+            port,
+            log,
+            pid,
+            child: Some(child),
+        })
     }
 }
 
@@ -92,18 +116,38 @@ pub(super) struct Proxy {
 impl Proxy {
     pub(super) fn shoal(name: &'static str, node: Node<'_>) -> Result<Self> {
         let pid = node.daemon().context("the daemon does not run")?;
-        Ok(Self { name, namespace: node.namespace(), port: 443, log: node.log_path(), pid, child: None })
+        Ok(Self {
+            name,
+            namespace: node.namespace(),
+            port: 443,
+            log: node.log_path(),
+            pid,
+            child: None,
+        })
     }
 
     /// Returns the memory that is not a file's, in kB.
     pub(super) fn memory_kb(&self) -> Result<u64> {
-        self.sum("smaps_rollup", |text| text.split_once("Pss_Anon:")?.1.split_whitespace().next()?.parse().ok())
+        self.sum("smaps_rollup", |text| {
+            text.split_once("Pss_Anon:")?
+                .1
+                .split_whitespace()
+                .next()?
+                .parse()
+                .ok()
+        })
     }
 
     /// Returns `utime` and `stime` of proc_pid_stat(5), which count hundredths of a second.
     pub(super) fn cpu_time(&self) -> Result<Duration> {
         let ticks = self.sum("stat", |text| {
-            text.rsplit_once(") ")?.1.split(' ').skip(11).take(2).map(|ticks| ticks.parse::<u64>().ok()).sum()
+            text.rsplit_once(") ")?
+                .1
+                .split(' ')
+                .skip(11)
+                .take(2)
+                .map(|ticks| ticks.parse::<u64>().ok())
+                .sum()
         })?;
         Ok(Duration::from_millis(ticks * 10))
     }
@@ -113,12 +157,17 @@ impl Proxy {
         let is_own = |pid: &i32| {
             let is_child = |status: String| status.contains(&format!("\nPPid:\t{}\n", self.pid));
             *pid == self.pid
-                || (self.child.is_some() && fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(is_child))
+                || (self.child.is_some()
+                    && fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(is_child))
         };
-        let all = fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+        let all = fs::read_dir("/proc")?
+            .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
         let pids: Vec<i32> = all.filter(is_own).collect();
         ensure!(!pids.is_empty(), "{} has ended", self.name);
-        let read = |pid| parse(&fs::read_to_string(format!("/proc/{pid}/{file}"))?).context("unknown format in /proc");
+        let read = |pid| {
+            parse(&fs::read_to_string(format!("/proc/{pid}/{file}"))?)
+                .context("unknown format in /proc")
+        };
         pids.into_iter().map(read).sum()
     }
 }

@@ -12,11 +12,26 @@ use shoal_tests::wait::patient;
 pub(crate) const API_WAIT: Duration = Duration::from_secs(2);
 
 /// Sends a request to an engine. Returns its answer, or null if that is empty. Fails if the status is not 2xx.
-pub(crate) fn call(socket: &Path, method: &str, path: &str, body: &Value, limit: Duration) -> Result<Value> {
-    let body = if body.is_null() { String::new() } else { body.to_string() };
+pub(crate) fn call(
+    socket: &Path,
+    method: &str,
+    path: &str,
+    body: &Value,
+    limit: Duration,
+) -> Result<Value> {
+    let body = if body.is_null() {
+        String::new()
+    } else {
+        body.to_string()
+    };
     let answer = http::unix(socket, method, path, &body, patient(limit))?;
     let said = String::from_utf8_lossy(&answer.body);
-    ensure!((200..300).contains(&answer.status), "{method} {path}: {} {}", answer.status, said.trim());
+    ensure!(
+        (200..300).contains(&answer.status),
+        "{method} {path}: {} {}",
+        answer.status,
+        said.trim()
+    );
     if said.trim().is_empty() {
         return Ok(Value::Null);
     }

@@ -46,7 +46,17 @@ impl StubWorker {
         view.handle_event(view::Event::Members(topology), now);
         let probes = BTreeMap::new();
         let tasks = BTreeMap::new();
-        Self { me, view, managers, listeners, home: None, probes, tasks, serial: 0, actions: Vec::new() }
+        Self {
+            me,
+            view,
+            managers,
+            listeners,
+            home: None,
+            probes,
+            tasks,
+            serial: 0,
+            actions: Vec::new(),
+        }
     }
 
     pub(super) fn poll_timeout(&self) -> Time {
@@ -59,29 +69,64 @@ impl StubWorker {
             Event::Tick => Some(view::Event::Tick),
             Event::PeerUp { node, .. } => Some(view::Event::Connected { node }),
             Event::PeerDown { node } => Some(view::Event::Disconnected { node }),
-            Event::Probed { node, request, outcome } => match self.probes.remove(&request) {
+            Event::Probed {
+                node,
+                request,
+                outcome,
+            } => match self.probes.remove(&request) {
                 Some((asker, request)) => self.send(
                     asker,
-                    PeerMessage::Probed { request, target: node, alive: outcome == view::ProbeOutcome::Answered },
+                    PeerMessage::Probed {
+                        request,
+                        target: node,
+                        alive: outcome == view::ProbeOutcome::Answered,
+                    },
                 ),
-                None => Some(view::Event::ProbeResult { node, request, outcome }),
+                None => Some(view::Event::ProbeResult {
+                    node,
+                    request,
+                    outcome,
+                }),
             },
             Event::Message { from, message } => self.receive(from, message, digest, now.time),
             _ => None,
         };
-        event.into_iter().for_each(|event| self.view.handle_event(event, now.time));
+        event
+            .into_iter()
+            .for_each(|event| self.view.handle_event(event, now.time));
         while let Some(action) = self.view.poll_action() {
             match action {
-                view::Action::Ping { node } => drop(self.send(node, PeerMessage::Ping { digest, clock: now.wall })),
-                view::Action::Probe { node, request, timeout } => {
-                    self.actions.push(Action::Probe { node, address: None, request, timeout })
-                }
+                view::Action::Ping { node } => drop(self.send(
+                    node,
+                    PeerMessage::Ping {
+                        digest,
+                        clock: now.wall,
+                    },
+                )),
+                view::Action::Probe {
+                    node,
+                    request,
+                    timeout,
+                } => self.actions.push(Action::Probe {
+                    node,
+                    address: None,
+                    request,
+                    timeout,
+                }),
                 view::Action::IndirectProbe { via, node, request } => {
-                    self.send(via, PeerMessage::Probe { request, target: node });
+                    self.send(
+                        via,
+                        PeerMessage::Probe {
+                            request,
+                            target: node,
+                        },
+                    );
                 }
                 view::Action::ReportSilent { node } => {
-                    self.actions
-                        .push(Action::Broadcast { to: self.managers.clone(), message: PeerMessage::Silent { node } });
+                    self.actions.push(Action::Broadcast {
+                        to: self.managers.clone(),
+                        message: PeerMessage::Silent { node },
+                    });
                 }
                 view::Action::Health { .. } | view::Action::MeasurePath { .. } => {}
             }
@@ -89,8 +134,15 @@ impl StubWorker {
         self.follow(now.time);
     }
 
-    fn receive(&mut self, from: NodeId, message: PeerMessage, digest: u128, now: Time) -> Option<view::Event> {
-        self.view.handle_event(view::Event::FrameReceived { node: from }, now);
+    fn receive(
+        &mut self,
+        from: NodeId,
+        message: PeerMessage,
+        digest: u128,
+        now: Time,
+    ) -> Option<view::Event> {
+        self.view
+            .handle_event(view::Event::FrameReceived { node: from }, now);
         match message {
             PeerMessage::Ping { .. } => self.send(from, PeerMessage::Pong { digest }),
             PeerMessage::Probe { request, target } => {
@@ -105,9 +157,16 @@ impl StubWorker {
                 });
                 None
             }
-            PeerMessage::Probed { request, target, alive } => {
-                Some(view::Event::IndirectProbeResult { by: from, node: target, request, alive })
-            }
+            PeerMessage::Probed {
+                request,
+                target,
+                alive,
+            } => Some(view::Event::IndirectProbeResult {
+                by: from,
+                node: target,
+                request,
+                alive,
+            }),
             PeerMessage::Silent { node } => Some(view::Event::Silent { by: from, node }),
             PeerMessage::Absent { number, nodes } => {
                 self.home.as_mut()?.1 = number;
@@ -120,16 +179,28 @@ impl StubWorker {
     fn follow(&mut self, now: Time) {
         let is_alive = |manager: &NodeId| self.view.health(*manager) == Health::Alive;
         if !self.home.is_some_and(|(home, ..)| is_alive(&home)) {
-            self.home = self.managers.iter().copied().find(is_alive).map(|home| (home, 0, now));
+            self.home = self
+                .managers
+                .iter()
+                .copied()
+                .find(is_alive)
+                .map(|home| (home, 0, now));
         }
-        if let Some((home, seen, _)) = self.home.filter(|(.., due)| *due <= now && self.view.is_spoke()) {
+        if let Some((home, seen, _)) = self
+            .home
+            .filter(|(.., due)| *due <= now && self.view.is_spoke())
+        {
             self.home = Some((home, seen, Time(now.0 + FOLLOW_EVERY_MS)));
             self.send(home, PeerMessage::Follow { seen });
         }
     }
 
     fn send(&mut self, to: NodeId, message: PeerMessage) -> Option<view::Event> {
-        self.actions.push(Action::Send { to, message, bulk: false });
+        self.actions.push(Action::Send {
+            to,
+            message,
+            bulk: false,
+        });
         None
     }
 
@@ -138,30 +209,68 @@ impl StubWorker {
     }
 
     /// Starts or ends a task at once.
-    pub(super) fn run(&mut self, service: ServiceId, slot: SlotName, task: &SlotTask, now: Now) -> Result<()> {
+    pub(super) fn run(
+        &mut self,
+        service: ServiceId,
+        slot: SlotName,
+        task: &SlotTask,
+        now: Now,
+    ) -> Result<()> {
         let state = task.desired.min(TaskState::Shutdown);
-        if self.tasks.get(&task.id).is_some_and(|report| report.state == state) {
+        if self
+            .tasks
+            .get(&task.id)
+            .is_some_and(|report| report.state == state)
+        {
             return Ok(());
         }
         let container_id = format!("{:064x}", task.id.0);
         let address = Some(Ipv4Addr::LOCALHOST.into());
-        let report = TaskReport { state, container_id, address, ..Lifecycle::assigned(service, slot, now).status };
+        let report = TaskReport {
+            state,
+            container_id,
+            address,
+            ..Lifecycle::assigned(service, slot, now).status
+        };
         self.tasks.insert(task.id, report.clone());
-        self.write(Key::TaskStatus(self.me, task.id), &Value::TaskReport(report))
+        self.write(
+            Key::TaskStatus(self.me, task.id),
+            &Value::TaskReport(report),
+        )
     }
 
     /// Reports one of its tasks again. Returns false if it has none.
     pub(super) fn report_again(&mut self) -> Result<bool> {
-        let Some((task, report)) = self.tasks.iter().nth(self.serial as usize % self.tasks.len().max(1)) else {
+        let Some((task, report)) = self
+            .tasks
+            .iter()
+            .nth(self.serial as usize % self.tasks.len().max(1))
+        else {
             return Ok(false);
         };
-        self.write(Key::TaskStatus(self.me, *task), &Value::TaskReport(report.clone())).map(|()| true)
+        self.write(
+            Key::TaskStatus(self.me, *task),
+            &Value::TaskReport(report.clone()),
+        )
+        .map(|()| true)
     }
 
     fn write(&mut self, key: Key, value: &Value) -> Result<()> {
         self.serial += 1;
-        let record = Store::seal(key, Stamp { lineage: 0, epoch: 1, seq: self.serial }, self.me, Some(value))?;
-        self.actions.push(Action::Broadcast { to: self.listeners.clone(), message: PeerMessage::Delta(vec![record]) });
+        let record = Store::seal(
+            key,
+            Stamp {
+                lineage: 0,
+                epoch: 1,
+                seq: self.serial,
+            },
+            self.me,
+            Some(value),
+        )?;
+        self.actions.push(Action::Broadcast {
+            to: self.listeners.clone(),
+            message: PeerMessage::Delta(vec![record]),
+        });
         Ok(())
     }
 }

@@ -65,15 +65,28 @@ fn status(at: usize) -> NodeStatus {
     let version = format!("{}.0", Level::CURRENT);
     let os = "linux".to_owned();
     let architecture = "x86_64".to_owned();
-    NodeStatus { hostname, version, os, architecture, ..NodeStatus::default() }
+    NodeStatus {
+        hostname,
+        version,
+        os,
+        architecture,
+        ..NodeStatus::default()
+    }
 }
 
 fn granted(at: usize) -> RoleGrant {
-    RoleGrant::first(if at < MANAGERS { Role::Manager } else { Role::Worker })
+    RoleGrant::first(if at < MANAGERS {
+        Role::Manager
+    } else {
+        Role::Worker
+    })
 }
 
 fn moment(time: Time) -> Now {
-    Now { time, wall: WallTime(1_700_000_000_000_000_000 + time.0 * 1_000_000) }
+    Now {
+        time,
+        wall: WallTime(1_700_000_000_000_000_000 + time.0 * 1_000_000),
+    }
 }
 
 impl World {
@@ -84,12 +97,26 @@ impl World {
         let ids: Vec<NodeId> = (0..size).map(|_| NodeId(random.random())).collect();
         let (records, leases) = bootstrap::records(ids[0], ids[WORKER..].iter().copied(), now.wall);
         let managers = &ids[..MANAGERS];
-        let topology =
-            Topology::new(ids.iter().copied().collect(), MESH_LIMIT_DEFAULT, |id| managers.contains(&id), |_| false);
+        let topology = Topology::new(
+            ids.iter().copied().collect(),
+            MESH_LIMIT_DEFAULT,
+            |id| managers.contains(&id),
+            |_| false,
+        );
         let model = |at: usize| {
             if at > WORKER {
-                let turn = managers.iter().copied().cycle().skip(at % MANAGERS).take(MANAGERS).collect();
-                let listeners = ids[..=WORKER].iter().copied().filter(|id| topology.are_linked(*id, ids[at])).collect();
+                let turn = managers
+                    .iter()
+                    .copied()
+                    .cycle()
+                    .skip(at % MANAGERS)
+                    .take(MANAGERS)
+                    .collect();
+                let listeners = ids[..=WORKER]
+                    .iter()
+                    .copied()
+                    .filter(|id| topology.are_linked(*id, ids[at]))
+                    .collect();
                 return NodeModel::StandIn(Box::new(StubWorker::new(
                     ids[at],
                     topology.clone(),
@@ -128,11 +155,27 @@ impl World {
         };
         let machines = ids.iter().enumerate().map(machine).collect();
         let places = ids.iter().copied().zip(0..).collect();
-        let mut world = Self { now: now.time, machines, places, queue: BTreeMap::new(), serial: 0, unanswered: 0 };
+        let mut world = Self {
+            now: now.time,
+            machines,
+            places,
+            queue: BTreeMap::new(),
+            serial: 0,
+            unanswered: 0,
+        };
         for at in 0..size {
             world.push(0, at, Event::ContainersFound(Vec::new()));
-            for other in (0..size).filter(|other| *other != at && topology.are_linked(ids[at], ids[*other])) {
-                world.push(1, at, Event::PeerUp { node: ids[other], granted: granted(other) });
+            for other in
+                (0..size).filter(|other| *other != at && topology.are_linked(ids[at], ids[*other]))
+            {
+                world.push(
+                    1,
+                    at,
+                    Event::PeerUp {
+                        node: ids[other],
+                        granted: granted(other),
+                    },
+                );
             }
         }
         world.found()?;
@@ -155,10 +198,16 @@ impl World {
             let mut spec = store.node_spec(id).context("a node is not listed")?.clone();
             spec.availability = Availability::Drain;
             let version = store.node(id).context("a node is not listed")?.index;
-            Ok(Write::UpdateNode { id, version, spec: serde_json::to_string(&spec)? })
+            Ok(Write::UpdateNode {
+                id,
+                version,
+                spec: serde_json::to_string(&spec)?,
+            })
         };
         self.write((0..=WORKER).map(drain).collect::<Result<_>>()?)?;
-        self.run_until("three managers vote", |world| world.control(0).leases().voters().members.len() == MANAGERS)?;
+        self.run_until("three managers vote", |world| {
+            world.control(0).leases().voters().members.len() == MANAGERS
+        })?;
         Ok(())
     }
 
@@ -186,17 +235,33 @@ impl World {
     pub(super) fn write(&mut self, writes: Vec<Write>) -> Result<()> {
         for write in writes {
             self.unanswered += 1;
-            self.push(0, 0, Event::Request { request: self.serial, write });
+            self.push(
+                0,
+                0,
+                Event::Request {
+                    request: self.serial,
+                    write,
+                },
+            );
         }
-        self.run_until("the writes are answered", |world| world.unanswered == 0).map(drop)
+        self.run_until("the writes are answered", |world| world.unanswered == 0)
+            .map(drop)
     }
 
     /// Has a stand-in do something.
-    pub(super) fn with_stand_in<T>(&mut self, at: usize, act: impl FnOnce(&mut StubWorker) -> Result<T>) -> Result<T> {
-        let NodeModel::StandIn(stand_in) = &mut self.machines[at].model else { bail!("node {at} is real") };
+    pub(super) fn with_stand_in<T>(
+        &mut self,
+        at: usize,
+        act: impl FnOnce(&mut StubWorker) -> Result<T>,
+    ) -> Result<T> {
+        let NodeModel::StandIn(stand_in) = &mut self.machines[at].model else {
+            bail!("node {at} is real")
+        };
         let result = act(stand_in)?;
         let actions = std::mem::take(&mut stand_in.actions);
-        actions.into_iter().try_for_each(|action| self.perform(at, action))?;
+        actions
+            .into_iter()
+            .try_for_each(|action| self.perform(at, action))?;
         Ok(result)
     }
 
@@ -207,12 +272,17 @@ impl World {
     /// Kills a daemon, whose connections end at once.
     pub(super) fn kill(&mut self, at: usize) {
         self.machines[at].is_dead = true;
-        (0..self.machines.len()).for_each(|other| self.push(1, other, Event::PeerDown { node: self.id(at) }));
+        (0..self.machines.len())
+            .for_each(|other| self.push(1, other, Event::PeerDown { node: self.id(at) }));
     }
 
     pub(super) fn run_for(&mut self, time: Duration) -> Result<()> {
         let end = self.now + time;
-        while let Some(entry) = self.queue.first_entry().filter(|entry| entry.key().0 <= end) {
+        while let Some(entry) = self
+            .queue
+            .first_entry()
+            .filter(|entry| entry.key().0 <= end)
+        {
             self.now = entry.key().0;
             let (at, event) = entry.remove();
             self.handle(at, event)?;
@@ -222,10 +292,17 @@ impl World {
     }
 
     /// Lets time pass until a condition holds, and returns that time.
-    pub(super) fn run_until(&mut self, what: &str, is_so: impl Fn(&Self) -> bool) -> Result<Duration> {
+    pub(super) fn run_until(
+        &mut self,
+        what: &str,
+        is_so: impl Fn(&Self) -> bool,
+    ) -> Result<Duration> {
         let began = self.now;
         while !is_so(self) {
-            ensure!(self.now.since(began) < PATIENCE, "{what}: not within {PATIENCE:?} of simulated time");
+            ensure!(
+                self.now.since(began) < PATIENCE,
+                "{what}: not within {PATIENCE:?} of simulated time"
+            );
             self.run_for(Duration::from_millis(10))?;
         }
         Ok(self.now.since(began))
@@ -233,7 +310,8 @@ impl World {
 
     fn push(&mut self, after_ms: u64, at: usize, event: Event) {
         self.serial += 1;
-        self.queue.insert((Time(self.now.0 + after_ms), self.serial), (at, event));
+        self.queue
+            .insert((Time(self.now.0 + after_ms), self.serial), (at, event));
     }
 
     fn handle(&mut self, at: usize, event: Event) -> Result<()> {
@@ -255,7 +333,10 @@ impl World {
             }
             NodeModel::StandIn(stand_in) => {
                 stand_in.handle(event, digest, now);
-                (std::mem::take(&mut stand_in.actions), stand_in.poll_timeout())
+                (
+                    std::mem::take(&mut stand_in.actions),
+                    stand_in.poll_timeout(),
+                )
             }
         };
         let after_ms = due.0.saturating_sub(now.time.0).max(1);
@@ -263,7 +344,9 @@ impl World {
             machine.wake_at = Time(now.time.0 + after_ms);
             self.push(after_ms, at, Event::Tick);
         }
-        actions.into_iter().try_for_each(|action| self.perform(at, action))
+        actions
+            .into_iter()
+            .try_for_each(|action| self.perform(at, action))
     }
 
     fn perform(&mut self, at: usize, action: Action) -> Result<()> {
@@ -280,7 +363,15 @@ impl World {
                     (false, true) => ProbeOutcome::Refused,
                     (false, false) => ProbeOutcome::Answered,
                 };
-                self.push(if is_silent { 600 } else { 3 }, at, Event::Probed { node, request, outcome });
+                self.push(
+                    if is_silent { 600 } else { 3 },
+                    at,
+                    Event::Probed {
+                        node,
+                        request,
+                        outcome,
+                    },
+                );
             }
             _ => {}
         }
@@ -293,15 +384,26 @@ impl World {
             return Ok(());
         }
         let is_state = matches!(message, PeerMessage::Delta(_) | PeerMessage::Decided { .. });
-        let is_routine = matches!(message, PeerMessage::Ping { .. } | PeerMessage::Pong { .. } | PeerMessage::Lease(_));
+        let is_routine = matches!(
+            message,
+            PeerMessage::Ping { .. } | PeerMessage::Pong { .. } | PeerMessage::Lease(_)
+        );
         for receiver in to.iter().map(|id| self.places[id]).collect::<Vec<_>>() {
             if self.machines[receiver].is_cut || receiver > WORKER && is_state {
                 continue;
             }
             if receiver <= WORKER && !is_routine {
-                self.machines[receiver].meter.news_bytes += message.encode(Level::CURRENT)?.len() as u64;
+                self.machines[receiver].meter.news_bytes +=
+                    message.encode(Level::CURRENT)?.len() as u64;
             }
-            self.push(1, receiver, Event::Message { from: self.id(at), message: message.clone() });
+            self.push(
+                1,
+                receiver,
+                Event::Message {
+                    from: self.id(at),
+                    message: message.clone(),
+                },
+            );
         }
         match message {
             PeerMessage::Delta(records) if to.contains(&self.id(WORKER)) => self.hand_out(records),
@@ -312,11 +414,19 @@ impl World {
     /// Gives stand-ins the tasks that slots name for them.
     fn hand_out(&mut self, records: &[shoal_protocol::record::Record]) -> Result<()> {
         for record in records {
-            let Key::Slot(service, name) = record.key else { continue };
-            let Some(Value::Slot(slot)) = Value::from_record(record)? else { continue };
+            let Key::Slot(service, name) = record.key else {
+                continue;
+            };
+            let Some(Value::Slot(slot)) = Value::from_record(record)? else {
+                continue;
+            };
             for task in &slot.tasks {
-                let (Some(node), now) = (task.node, moment(self.now)) else { continue };
-                self.with_stand_in(self.places[&node], |stand_in| stand_in.run(service, name, task, now))?;
+                let (Some(node), now) = (task.node, moment(self.now)) else {
+                    continue;
+                };
+                self.with_stand_in(self.places[&node], |stand_in| {
+                    stand_in.run(service, name, task, now)
+                })?;
             }
         }
         Ok(())

@@ -43,15 +43,26 @@ impl Task {
     /// Finds a task's service and network by one of its processes. `None` if that has no [`VARIABLE`].
     pub(crate) fn from_process(id: &str, node: usize, pid: i32) -> Option<Self> {
         let variables = fs::read(format!("/proc/{pid}/environ")).ok()?;
-        let mut variables = variables.split(|byte| *byte == 0).filter_map(|variable| str::from_utf8(variable).ok());
-        let service = variables.find_map(|variable| variable.strip_prefix(VARIABLE)?.strip_prefix('='))?.to_owned();
-        Some(Self { id: id.to_owned(), service, node, network: File::open(process::network(pid)).ok()? })
+        let mut variables = variables
+            .split(|byte| *byte == 0)
+            .filter_map(|variable| str::from_utf8(variable).ok());
+        let service = variables
+            .find_map(|variable| variable.strip_prefix(VARIABLE)?.strip_prefix('='))?
+            .to_owned();
+        Some(Self {
+            id: id.to_owned(),
+            service,
+            node,
+            network: File::open(process::network(pid)).ok()?,
+        })
     }
 
     /// Moves this thread into the task's network, and returns the address of a service there.
     pub(crate) fn resolve(&self, service: &str) -> Result<SocketAddr> {
         move_into_link_name_space(self.network.as_fd(), Some(LinkNameSpaceType::Network))?;
-        let address = *dns::resolve(service, NAME_MAX)?.first().context("the name has no address")?;
+        let address = *dns::resolve(service, NAME_MAX)?
+            .first()
+            .context("the name has no address")?;
         Ok((address, 80).into())
     }
 
@@ -63,7 +74,10 @@ impl Task {
 
     /// Lets a new program in the task call a service, and returns the answer.
     pub(crate) fn exec(&self, manager: Node<'_>, service: &str) -> Result<String> {
-        manager.shoal().run_within(&["exec", &self.id, "/whoami", "ask", service], ANSWER_MAX)?.success()
+        manager
+            .shoal()
+            .run_within(&["exec", &self.id, "/whoami", "ask", service], ANSWER_MAX)?
+            .success()
     }
 }
 
@@ -77,6 +91,11 @@ pub(crate) fn get(address: SocketAddr) -> Result<String> {
 /// Returns the node of the task that gave an answer. Fails if the task is not one of `service`.
 pub(crate) fn answering_node(answer: &str, service: &str) -> Result<usize> {
     let field = |name| answer.lines().find_map(|line| line.strip_prefix(name));
-    ensure!(field("Service: ") == Some(service), "another service answered: {answer:?}");
-    Ok(field("Node: n").with_context(|| format!("the answer names no node: {answer:?}"))?.parse()?)
+    ensure!(
+        field("Service: ") == Some(service),
+        "another service answered: {answer:?}"
+    );
+    Ok(field("Node: n")
+        .with_context(|| format!("the answer names no node: {answer:?}"))?
+        .parse()?)
 }

@@ -30,9 +30,11 @@ impl Change {
     /// Returns how long after this change calls may still start and fail.
     fn grace(&self) -> Duration {
         match self {
-            Self::Ended(_) | Self::Began(_) | Self::Killed(_) | Self::Started(_) | Self::Healed(_) => {
-                Duration::from_secs(1)
-            }
+            Self::Ended(_)
+            | Self::Began(_)
+            | Self::Killed(_)
+            | Self::Started(_)
+            | Self::Healed(_) => Duration::from_secs(1),
             // Until the other nodes have noticed.
             Self::Cut(_) => Duration::from_millis(2500),
         }
@@ -66,9 +68,16 @@ impl Ledger {
     /// Returns `None` if no change excuses a failed call. Otherwise returns how long after the change the call started,
     /// or zero if the call was open at the change.
     pub(crate) fn excuse(&self, call: &Call) -> Option<Duration> {
-        let is_cut = |node: &usize| self.overlaps(call, &Change::Cut(*node), &Change::Healed(*node));
-        let is_down = |node: &usize| self.overlaps(call, &Change::Killed(*node), &Change::Started(*node));
-        if is_cut(&call.from) || call.daemons.iter().any(|node| is_cut(node) || is_down(node)) {
+        let is_cut =
+            |node: &usize| self.overlaps(call, &Change::Cut(*node), &Change::Healed(*node));
+        let is_down =
+            |node: &usize| self.overlaps(call, &Change::Killed(*node), &Change::Started(*node));
+        if is_cut(&call.from)
+            || call
+                .daemons
+                .iter()
+                .any(|node| is_cut(node) || is_down(node))
+        {
             return Some(Duration::ZERO);
         }
         let concerns = |change: &Change| match change {
@@ -78,20 +87,47 @@ impl Ledger {
             Change::Started(node) => call.daemons.contains(node),
             Change::Cut(_) | Change::Healed(_) | Change::Killed(_) => true,
         };
-        let ahead = |change: &Change| if matches!(change, Change::Ended(_)) { SHUTDOWN_MAX } else { SEEN_WITHIN };
-        let excuses = |(at, change): &&(Instant, Change)| {
-            concerns(change) && *at <= call.ended + ahead(change) && call.began <= *at + change.grace()
+        let ahead = |change: &Change| {
+            if matches!(change, Change::Ended(_)) {
+                SHUTDOWN_MAX
+            } else {
+                SEEN_WITHIN
+            }
         };
-        self.0.iter().filter(excuses).map(|(at, _)| call.began.saturating_duration_since(*at)).min()
+        let excuses = |(at, change): &&(Instant, Change)| {
+            concerns(change)
+                && *at <= call.ended + ahead(change)
+                && call.began <= *at + change.grace()
+        };
+        self.0
+            .iter()
+            .filter(excuses)
+            .map(|(at, _)| call.began.saturating_duration_since(*at))
+            .min()
     }
 
     /// Describes when tasks of the called service ended next to the call.
     pub(crate) fn nearest(&self, call: &Call) -> String {
-        let ended = self.0.iter().filter(|(_, change)| *change == Change::Ended(call.service.clone()));
-        let before = ended.clone().rfind(|(at, _)| *at <= call.began).map(|(at, _)| call.began - *at);
-        let after = ended.clone().find(|(at, _)| *at > call.began).map(|(at, _)| *at - call.began);
-        let text = |after: Option<Duration>| after.map_or_else(|| "never".to_owned(), |after| format!("{after:.1?}"));
-        format!("a task had ended {} before it began, the next one {} after", text(before), text(after))
+        let ended = self
+            .0
+            .iter()
+            .filter(|(_, change)| *change == Change::Ended(call.service.clone()));
+        let before = ended
+            .clone()
+            .rfind(|(at, _)| *at <= call.began)
+            .map(|(at, _)| call.began - *at);
+        let after = ended
+            .clone()
+            .find(|(at, _)| *at > call.began)
+            .map(|(at, _)| *at - call.began);
+        let text = |after: Option<Duration>| {
+            after.map_or_else(|| "never".to_owned(), |after| format!("{after:.1?}"))
+        };
+        format!(
+            "a task had ended {} before it began, the next one {} after",
+            text(before),
+            text(after)
+        )
     }
 
     /// Returns true if any part of the call lies between a change `first` and the next change `last`.
@@ -100,7 +136,11 @@ impl Ledger {
         for (at, change) in &self.0 {
             if change == first {
                 since = Some(*at);
-            } else if change == last && since.take().is_some_and(|since| since <= call.ended && call.began <= *at) {
+            } else if change == last
+                && since
+                    .take()
+                    .is_some_and(|since| since <= call.ended && call.began <= *at)
+            {
                 return true;
             }
         }
@@ -130,7 +170,14 @@ mod tests {
             ("a cable", 1, "db", 12_400, 12_500, Some(2_400)),
             ("a cable, too late", 1, "db", 12_600, 12_700, None),
             ("from a node without one", 2, "db", 15_000, 15_100, Some(0)),
-            ("from a node that has one again", 2, "db", 21_100, 21_200, None),
+            (
+                "from a node that has one again",
+                2,
+                "db",
+                21_100,
+                21_200,
+                None,
+            ),
         ] {
             let call = Call {
                 from,
@@ -140,7 +187,11 @@ mod tests {
                 began: at(began),
                 ended: at(ended),
             };
-            assert_eq!(ledger.excuse(&call), want.map(Duration::from_millis), "{name}");
+            assert_eq!(
+                ledger.excuse(&call),
+                want.map(Duration::from_millis),
+                "{name}"
+            );
         }
     }
 
@@ -160,8 +211,19 @@ mod tests {
         ] {
             let service = "web".to_owned();
             let began = at(began);
-            let call = Call { from: 1, daemons, inside: None, service, began, ended: began };
-            assert_eq!(ledger.excuse(&call), want.map(Duration::from_millis), "{name}");
+            let call = Call {
+                from: 1,
+                daemons,
+                inside: None,
+                service,
+                began,
+                ended: began,
+            };
+            assert_eq!(
+                ledger.excuse(&call),
+                want.map(Duration::from_millis),
+                "{name}"
+            );
         }
     }
 }

@@ -45,7 +45,9 @@ struct Member {
 /// Returns a random archive, which may be damaged or no archive at all.
 pub fn any(random: &mut StdRng) -> Vec<u8> {
     let mut bytes = match random.random_range(0..10) {
-        0 => (0..random.random_range(0..4096)).map(|_| random.random()).collect(),
+        0 => (0..random.random_range(0..4096))
+            .map(|_| random.random())
+            .collect(),
         1 => write(&members(random)),
         _ => write(&image(random)),
     };
@@ -74,23 +76,42 @@ pub fn any(random: &mut StdRng) -> Vec<u8> {
 
 /// Returns the members of an image in the format of `docker save`. Half of the images have an error.
 fn image(random: &mut StdRng) -> Vec<Member> {
-    let layers: Vec<Vec<u8>> = (0..random.random_range(1..4)).map(|_| write(&members(random))).collect();
-    let digests: Vec<String> =
-        layers.iter().map(|layer| format!("sha256:{}", hex::encode(Sha256::digest(layer)))).collect();
+    let layers: Vec<Vec<u8>> = (0..random.random_range(1..4))
+        .map(|_| write(&members(random)))
+        .collect();
+    let digests: Vec<String> = layers
+        .iter()
+        .map(|layer| format!("sha256:{}", hex::encode(Sha256::digest(layer))))
+        .collect();
     let config = json!({"architecture": "amd64", "os": "linux", "created": "1970-01-01T00:00:00Z",
         "config": {"Cmd": ["/a"], "Env": ["A=1"], "WorkingDir": "/", "User": "", "Labels": {"a": "b"},
             "Healthcheck": {"Test": ["NONE"]}, "ExposedPorts": {"80/tcp": {}}, "Volumes": {"/v": {}}},
         "rootfs": {"type": "layers", "diff_ids": digests}, "history": []});
-    let names: Vec<String> = (0..layers.len()).map(|number| format!("{number}/layer.tar")).collect();
-    let tag = *["fuzz:1", "fuzz:1", "fuzz", "a/b:c", "", "..", IMAGE].choose(random).unwrap_or(&"fuzz:1");
+    let names: Vec<String> = (0..layers.len())
+        .map(|number| format!("{number}/layer.tar"))
+        .collect();
+    let tag = *["fuzz:1", "fuzz:1", "fuzz", "a/b:c", "", "..", IMAGE]
+        .choose(random)
+        .unwrap_or(&"fuzz:1");
     let manifest = json!([{"Config": "config.json", "RepoTags": [tag], "Layers": names}]);
     let spoiled = random.random::<bool>();
-    let text = |value: &Value, random: &mut StdRng| if spoiled { document(value, random) } else { value.to_string() };
+    let text = |value: &Value, random: &mut StdRng| {
+        if spoiled {
+            document(value, random)
+        } else {
+            value.to_string()
+        }
+    };
     let mut members = vec![
         file("config.json", text(&config, random).into_bytes()),
         file("manifest.json", text(&manifest, random).into_bytes()),
     ];
-    members.extend(names.iter().zip(layers).map(|(name, layer)| file(name, layer)));
+    members.extend(
+        names
+            .iter()
+            .zip(layers)
+            .map(|(name, layer)| file(name, layer)),
+    );
     if spoiled {
         let place = random.random_range(0..members.len());
         match random.random_range(0..5) {
@@ -116,7 +137,9 @@ fn image(random: &mut StdRng) -> Vec<Member> {
 
 /// Returns the members of a random layer, valid and invalid ones.
 fn members(random: &mut StdRng) -> Vec<Member> {
-    (0..random.random_range(0..8)).map(|_| member(random)).collect()
+    (0..random.random_range(0..8))
+        .map(|_| member(random))
+        .collect()
 }
 
 fn member(random: &mut StdRng) -> Member {
@@ -126,12 +149,20 @@ fn member(random: &mut StdRng) -> Member {
     let kind = KINDS[random.random_range(0..KINDS.len())];
     let bytes = match kind {
         b'x' | b'g' => pax(random),
-        b'L' | b'K' => path(random).repeat(random.random_range(1..100)).into_bytes(),
+        b'L' | b'K' => path(random)
+            .repeat(random.random_range(1..100))
+            .into_bytes(),
         b'0' | b'7' | b'S' => vec![b'x'; random.random_range(0..3000)],
         _ => Vec::new(),
     };
     let claimed = random.random_ratio(1, 6).then(|| size(random));
-    Member { path: path(random), kind, link: path(random), bytes, claimed }
+    Member {
+        path: path(random),
+        kind,
+        link: path(random),
+        bytes,
+        claimed,
+    }
 }
 
 fn pax(random: &mut StdRng) -> Vec<u8> {
@@ -146,12 +177,18 @@ fn pax(random: &mut StdRng) -> Vec<u8> {
         "SCHILY.xattr.trusted.overlay.opaque=y",
     ];
     let record = RECORDS.choose(random).copied().unwrap_or_default();
-    let length = if random.random() { record.len() + 4 } else { random.random_range(0..100_000) };
+    let length = if random.random() {
+        record.len() + 4
+    } else {
+        random.random_range(0..100_000)
+    };
     format!("{length} {record}\n").into_bytes()
 }
 
 fn path(random: &mut StdRng) -> String {
-    PATHS.choose(random).map_or_else(String::new, |path| (*path).to_owned())
+    PATHS
+        .choose(random)
+        .map_or_else(String::new, |path| (*path).to_owned())
 }
 
 /// Returns a false size: too large for the archive, for any disk or for an integer, or not a number.
@@ -169,7 +206,13 @@ fn size(random: &mut StdRng) -> [u8; 12] {
 }
 
 fn file(path: &str, bytes: Vec<u8>) -> Member {
-    Member { path: path.to_owned(), kind: b'0', link: String::new(), bytes, claimed: None }
+    Member {
+        path: path.to_owned(),
+        kind: b'0',
+        link: String::new(),
+        bytes,
+        claimed: None,
+    }
 }
 
 fn write(members: &[Member]) -> Vec<u8> {
@@ -195,9 +238,12 @@ fn header(member: &Member) -> [u8; BLOCK] {
     put(116, b"0000000\0", 8);
     put(
         124,
-        &member
-            .claimed
-            .unwrap_or(*format!("{:011o}\0", member.bytes.len()).as_bytes().first_chunk().unwrap_or(&[0; 12])),
+        &member.claimed.unwrap_or(
+            *format!("{:011o}\0", member.bytes.len())
+                .as_bytes()
+                .first_chunk()
+                .unwrap_or(&[0; 12]),
+        ),
         12,
     );
     put(136, b"00000000000\0", 12);
@@ -216,15 +262,26 @@ mod tests {
 
     #[test]
     fn archives_are_what_a_library_reads() {
-        let members =
-            [file("a/b", b"hello".to_vec()), Member { kind: b'2', link: "a/b".into(), ..file("l", Vec::new()) }];
+        let members = [
+            file("a/b", b"hello".to_vec()),
+            Member {
+                kind: b'2',
+                link: "a/b".into(),
+                ..file("l", Vec::new())
+            },
+        ];
         let bytes = write(&members);
         let mut archive = tar::Archive::new(&bytes[..]);
         let found: Vec<(String, u64)> = archive
             .entries()
             .unwrap()
             .map(|entry| entry.unwrap())
-            .map(|entry| (String::from_utf8_lossy(&entry.path_bytes()).into_owned(), entry.size()))
+            .map(|entry| {
+                (
+                    String::from_utf8_lossy(&entry.path_bytes()).into_owned(),
+                    entry.size(),
+                )
+            })
             .collect();
         assert_eq!(found, [("a/b".to_owned(), 5), ("l".to_owned(), 0)]);
     }

@@ -14,8 +14,8 @@ use super::service::{leave_out, service, standalone};
 mod names;
 
 use names::{
-    CONTAINERS, EXECS, IMAGES, NETWORKS, NO_NAMES, NODES, OBJECTS, SERVICES, SHOWN_IMAGES, SPARE, TAGGED, TASKS,
-    TICKETS, VOLUMES,
+    CONTAINERS, EXECS, IMAGES, NETWORKS, NO_NAMES, NODES, OBJECTS, SERVICES, SHOWN_IMAGES, SPARE,
+    TAGGED, TASKS, TICKETS, VOLUMES,
 };
 
 /// The component that answers an endpoint.
@@ -70,16 +70,39 @@ pub enum Body {
     Bytes(Vec<u8>),
 }
 
-const fn node(method: &'static str, path: &'static str, draw: fn(&mut StdRng) -> Content) -> Endpoint {
-    Endpoint { method, path, handler: Handler::Node, draw }
+const fn node(
+    method: &'static str,
+    path: &'static str,
+    draw: fn(&mut StdRng) -> Content,
+) -> Endpoint {
+    Endpoint {
+        method,
+        path,
+        handler: Handler::Node,
+        draw,
+    }
 }
 
 const fn peers(path: &'static str, draw: fn(&mut StdRng) -> Content) -> Endpoint {
-    Endpoint { method: "POST", path, handler: Handler::Peers, draw }
+    Endpoint {
+        method: "POST",
+        path,
+        handler: Handler::Peers,
+        draw,
+    }
 }
 
-const fn engine(method: &'static str, path: &'static str, draw: fn(&mut StdRng) -> Content) -> Endpoint {
-    Endpoint { method, path, handler: Handler::Engine, draw }
+const fn engine(
+    method: &'static str,
+    path: &'static str,
+    draw: fn(&mut StdRng) -> Content,
+) -> Endpoint {
+    Endpoint {
+        method,
+        path,
+        handler: Handler::Engine,
+        draw,
+    }
 }
 
 /// All endpoints. A test compares them with the daemon's routes.
@@ -94,37 +117,84 @@ pub const ENDPOINTS: &[Endpoint] = &[
     node("GET", "/shoal/status", |_| plain(NO_NAMES)),
     node("GET", "/shoal/links", |_| plain(NO_NAMES)),
     node("GET", "/shoal/networks/check", |_| plain(NO_NAMES)),
-    node("GET", "/shoal/images", |_| query(NO_NAMES, vec![("node", json!("self"))])),
-    node("GET", "/shoal/stats", |_| plain(NO_NAMES)),
-    node("GET", "/shoal/volumes", |_| query(NO_NAMES, vec![("size", json!("1"))])),
-    node("POST", "/shoal/volumes/create", |_| {
-        with(body(NO_NAMES, json!({"Name": "vol", "Labels": {"a": "b"}})), ("node", json!("self")))
+    node("GET", "/shoal/images", |_| {
+        query(NO_NAMES, vec![("node", json!("self"))])
     }),
-    node("DELETE", "/shoal/volumes/{name}", |_| query(VOLUMES, vec![("node", json!("self"))])),
-    node("GET", "/shoal/volumes/{name}/archive", |_| query(VOLUMES, vec![("node", json!("self"))])),
-    node("POST", "/shoal/volumes/{name}/copy", |_| query(VOLUMES, vec![("node", json!("self"))])),
+    node("GET", "/shoal/stats", |_| plain(NO_NAMES)),
+    node("GET", "/shoal/volumes", |_| {
+        query(NO_NAMES, vec![("size", json!("1"))])
+    }),
+    node("POST", "/shoal/volumes/create", |_| {
+        with(
+            body(NO_NAMES, json!({"Name": "vol", "Labels": {"a": "b"}})),
+            ("node", json!("self")),
+        )
+    }),
+    node("DELETE", "/shoal/volumes/{name}", |_| {
+        query(VOLUMES, vec![("node", json!("self"))])
+    }),
+    node("GET", "/shoal/volumes/{name}/archive", |_| {
+        query(VOLUMES, vec![("node", json!("self"))])
+    }),
+    node("POST", "/shoal/volumes/{name}/copy", |_| {
+        query(VOLUMES, vec![("node", json!("self"))])
+    }),
     node("POST", "/shoal/volumes/{name}/archive", |random| Content {
         body: Body::Bytes(archive::any(random)),
         ..plain(VOLUMES)
     }),
-    node("POST", "/shoal/volumes/{name}/move", |_| body(VOLUMES, json!({"To": "self", "From": "a"}))),
-    node("GET", "/shoal/paths", |_| query(NO_NAMES, vec![("paths", json!(["/tmp"]))])),
-    node("POST", "/shoal/images/distribute", |_| query(NO_NAMES, vec![("image", json!("a:shoal-0123456789ab"))])),
-    Endpoint { method: "GET", ..peers("/tasks/{id}/image", |_| plain(&["<task>", "a"])) },
-    node("GET", "/shoal/tagged", |_| query(NO_NAMES, vec![("tag", json!("a:1")), ("service", json!("<service>"))])),
+    node("POST", "/shoal/volumes/{name}/move", |_| {
+        body(VOLUMES, json!({"To": "self", "From": "a"}))
+    }),
+    node("GET", "/shoal/paths", |_| {
+        query(NO_NAMES, vec![("paths", json!(["/tmp"]))])
+    }),
+    node("POST", "/shoal/images/distribute", |_| {
+        query(NO_NAMES, vec![("image", json!("a:shoal-0123456789ab"))])
+    }),
+    Endpoint {
+        method: "GET",
+        ..peers("/tasks/{id}/image", |_| plain(&["<task>", "a"]))
+    },
+    node("GET", "/shoal/tagged", |_| {
+        query(
+            NO_NAMES,
+            vec![("tag", json!("a:1")), ("service", json!("<service>"))],
+        )
+    }),
     node("GET", "/shoal/problems", |_| plain(NO_NAMES)),
     node("POST", "/shoal/services/{name}/run", |_| plain(SERVICES)),
-    node("GET", "/shoal/services/{name}/rebalance", |_| plain(SERVICES)),
-    node("POST", "/shoal/services/{name}/rebalance", |_| plain(SERVICES)),
-    node("GET", "/shoal/services/{name}/image", |_| query(SERVICES, Vec::new())),
-    node("POST", "/shoal/services/{name}/move", |_| body(SERVICES, json!({"To": "self"}))),
-    node("POST", "/shoal/volumes/{name}/offer", |_| query(VOLUMES, vec![("to", json!("<node>"))])),
+    node("GET", "/shoal/services/{name}/rebalance", |_| {
+        plain(SERVICES)
+    }),
+    node("POST", "/shoal/services/{name}/rebalance", |_| {
+        plain(SERVICES)
+    }),
+    node("GET", "/shoal/services/{name}/image", |_| {
+        query(SERVICES, Vec::new())
+    }),
+    node("POST", "/shoal/services/{name}/move", |_| {
+        body(SERVICES, json!({"To": "self"}))
+    }),
+    node("POST", "/shoal/volumes/{name}/offer", |_| {
+        query(VOLUMES, vec![("to", json!("<node>"))])
+    }),
     node("POST", "/shoal/volumes/{name}/take", |_| {
-        query(VOLUMES, vec![("from", json!("<node>")), ("ticket", json!("0123456789abcdef0123456789abcdef"))])
+        query(
+            VOLUMES,
+            vec![
+                ("from", json!("<node>")),
+                ("ticket", json!("0123456789abcdef0123456789abcdef")),
+            ],
+        )
     }),
     peers("/shoal/moves/{ticket}/finish", |_| plain(TICKETS)),
-    peers("/shoal/moves/{ticket}/files", |_| query(TICKETS, vec![("have", json!(0)), ("last", json!(1))])),
-    node("POST", "/shoal/volumes/{name}/promote", |_| body(VOLUMES, json!({"DryRun": true, "ToID": "<node>"}))),
+    peers("/shoal/moves/{ticket}/files", |_| {
+        query(TICKETS, vec![("have", json!(0)), ("last", json!(1))])
+    }),
+    node("POST", "/shoal/volumes/{name}/promote", |_| {
+        body(VOLUMES, json!({"DryRun": true, "ToID": "<node>"}))
+    }),
     peers("/shoal/standby/round", |_| plain(NO_NAMES)),
     peers("/shoal/moves/{ticket}/base", |_| plain(TICKETS)),
     peers("/shoal/moves/{ticket}/identity", |_| plain(TICKETS)),
@@ -139,12 +209,21 @@ pub const ENDPOINTS: &[Endpoint] = &[
     },
     node("GET", "/shoal/routes", |_| plain(NO_NAMES)),
     node("GET", "/shoal/routes/ca", |_| plain(NO_NAMES)),
-    node("POST", "/shoal/routes/renew", |_| body(NO_NAMES, json!({"Host": "a.test", "NewRoot": true}))),
+    node("POST", "/shoal/routes/renew", |_| {
+        body(NO_NAMES, json!({"Host": "a.test", "NewRoot": true}))
+    }),
     node("GET", "/shoal/upgrade", |_| plain(NO_NAMES)),
     node("POST", "/shoal/upgrade", |_| plain(NO_NAMES)),
     node("POST", "/shoal/recover", |_| plain(NO_NAMES)),
-    node("POST", "/shoal/backup", |_| body(NO_NAMES, json!({"Passphrase": "a"}))),
-    node("POST", "/shoal/restore", |_| with(body(NO_NAMES, json!("a\nshoal backup 1\n")), ("force", json!("0")))),
+    node("POST", "/shoal/backup", |_| {
+        body(NO_NAMES, json!({"Passphrase": "a"}))
+    }),
+    node("POST", "/shoal/restore", |_| {
+        with(
+            body(NO_NAMES, json!("a\nshoal backup 1\n")),
+            ("force", json!("0")),
+        )
+    }),
     node("GET", "/distribution/{*image}", |random| Content {
         names: SHOWN_IMAGES,
         headers: credentials(random),
@@ -155,7 +234,9 @@ pub const ENDPOINTS: &[Endpoint] = &[
     node("POST", "/swarm/join", |_| membership()),
     node("POST", "/swarm/leave", leave),
     node("POST", "/swarm/update", swarm_update),
-    node("POST", "/swarm/unlock", |_| body(NO_NAMES, json!({"UnlockKey": "SWMKEY-1-abc"}))),
+    node("POST", "/swarm/unlock", |_| {
+        body(NO_NAMES, json!({"UnlockKey": "SWMKEY-1-abc"}))
+    }),
     node("GET", "/swarm/unlockkey", |_| plain(NO_NAMES)),
     node("GET", "/nodes", |_| {
         list(
@@ -164,11 +245,17 @@ pub const ENDPOINTS: &[Endpoint] = &[
     }),
     node("GET", "/nodes/{id}", |_| plain(NODES)),
     node("DELETE", "/nodes/{id}", |random| {
-        query(&["nosuch", "a", "self", "<node>"], vec![("force", json!(random.random::<bool>()))])
+        query(
+            &["nosuch", "a", "self", "<node>"],
+            vec![("force", json!(random.random::<bool>()))],
+        )
     }),
     node("POST", "/nodes/{id}/update", |random| Content {
         query: vec![("version", version(random))],
-        ..body(NODES, json!({"Role": "manager", "Availability": "active", "Labels": {"zone": "a"}}))
+        ..body(
+            NODES,
+            json!({"Role": "manager", "Availability": "active", "Labels": {"zone": "a"}}),
+        )
     }),
     node("GET", "/services", |_| {
         with(
@@ -180,25 +267,52 @@ pub const ENDPOINTS: &[Endpoint] = &[
     }),
     node("POST", "/services/create", |random| {
         let name = pick(random, &["a", "b", "web"]);
-        Content { headers: credentials(random), ..body(NO_NAMES, service(name, random)) }
+        Content {
+            headers: credentials(random),
+            ..body(NO_NAMES, service(name, random))
+        }
     }),
-    node("GET", "/services/{id}", |_| query(SERVICES, vec![("insertDefaults", json!(true)), ("status", json!(true))])),
-    node("DELETE", "/services/{id}", |_| plain(&["a", "b", "web", "nosuch", "<service>"])),
+    node("GET", "/services/{id}", |_| {
+        query(
+            SERVICES,
+            vec![("insertDefaults", json!(true)), ("status", json!(true))],
+        )
+    }),
+    node("DELETE", "/services/{id}", |_| {
+        plain(&["a", "b", "web", "nosuch", "<service>"])
+    }),
     node("POST", "/services/{id}/update", |random| {
         let query = vec![
             ("version", version(random)),
-            ("rollback", json!(pick(random, &["", "", "", "previous", "x"]))),
-            ("registryAuthFrom", json!(pick(random, &["spec", "previous-spec", "x"]))),
+            (
+                "rollback",
+                json!(pick(random, &["", "", "", "previous", "x"])),
+            ),
+            (
+                "registryAuthFrom",
+                json!(pick(random, &["spec", "previous-spec", "x"])),
+            ),
         ];
         let (names, name): (&[&str], _) = if random.random() {
             (&["moving"], "moving")
         } else {
-            (&["a", "b", "web", "nosuch"], pick(random, &["a", "b", "web"]))
+            (
+                &["a", "b", "web", "nosuch"],
+                pick(random, &["a", "b", "web"]),
+            )
         };
-        Content { query, headers: credentials(random), ..body(names, service(name, random)) }
+        Content {
+            query,
+            headers: credentials(random),
+            ..body(names, service(name, random))
+        }
     }),
-    node("GET", "/services/{id}/logs", |random| query(SERVICES, logs(random))),
-    node("GET", "/secrets", |_| list(json!({"id": ["x"], "label": ["a"], "name": ["a"], "names": ["a"]}))),
+    node("GET", "/services/{id}/logs", |random| {
+        query(SERVICES, logs(random))
+    }),
+    node("GET", "/secrets", |_| {
+        list(json!({"id": ["x"], "label": ["a"], "name": ["a"], "names": ["a"]}))
+    }),
     node("POST", "/secrets/create", |random| file(random, "aGlkZGVu")),
     node("GET", "/secrets/{id}", |_| plain(OBJECTS)),
     node("DELETE", "/secrets/{id}", |_| plain(OBJECTS)),
@@ -207,7 +321,9 @@ pub const ENDPOINTS: &[Endpoint] = &[
         query: vec![("version", version(random))],
         ..file(random, "")
     }),
-    node("GET", "/configs", |_| list(json!({"id": ["x"], "label": ["a"], "name": ["a"], "names": ["a"]}))),
+    node("GET", "/configs", |_| {
+        list(json!({"id": ["x"], "label": ["a"], "name": ["a"], "names": ["a"]}))
+    }),
     node("POST", "/configs/create", |random| file(random, "Y29uZg==")),
     node("GET", "/configs/{id}", |_| plain(OBJECTS)),
     node("DELETE", "/configs/{id}", |_| plain(OBJECTS)),
@@ -221,30 +337,70 @@ pub const ENDPOINTS: &[Endpoint] = &[
             json!({"driver": ["overlay"], "id": ["x"], "label": ["a"], "name": ["a"], "scope": ["swarm"], "type": ["custom"]}),
         )
     }),
-    node("POST", "/networks/create", |random| body(NO_NAMES, network(random))),
-    node("POST", "/networks/prune", |_| list(json!({"label": ["a=b"]}))),
-    node("POST", "/networks/{id}/connect", |_| body(NETWORKS, json!({"Container": "own", "EndpointConfig": {}}))),
-    node("POST", "/networks/{id}/disconnect", |_| body(NETWORKS, json!({"Container": "own", "Force": true}))),
-    node("GET", "/networks/{id}", |_| query(NETWORKS, vec![("verbose", json!(true)), ("scope", json!("swarm"))])),
-    node("DELETE", "/networks/{id}", |_| plain(&["a", "b", "web", "nosuch", "ingress"])),
+    node("POST", "/networks/create", |random| {
+        body(NO_NAMES, network(random))
+    }),
+    node("POST", "/networks/prune", |_| {
+        list(json!({"label": ["a=b"]}))
+    }),
+    node("POST", "/networks/{id}/connect", |_| {
+        body(NETWORKS, json!({"Container": "own", "EndpointConfig": {}}))
+    }),
+    node("POST", "/networks/{id}/disconnect", |_| {
+        body(NETWORKS, json!({"Container": "own", "Force": true}))
+    }),
+    node("GET", "/networks/{id}", |_| {
+        query(
+            NETWORKS,
+            vec![("verbose", json!(true)), ("scope", json!("swarm"))],
+        )
+    }),
+    node("DELETE", "/networks/{id}", |_| {
+        plain(&["a", "b", "web", "nosuch", "ingress"])
+    }),
     node("GET", "/tasks", |_| {
         list(
             json!({"_up-to-date": ["true"], "desired-state": ["running"], "id": ["x"], "label": ["a"], "name": ["a"], "node": ["self"], "runtime": ["container"], "service": ["steady"]}),
         )
     }),
     node("GET", "/tasks/{id}", |_| plain(TASKS)),
-    node("GET", "/tasks/{id}/logs", |random| query(TASKS, logs(random))),
-    node("GET", "/images/json", |_| with(list(json!({"reference": [IMAGE]})), ("all", json!(1)))),
-    node("POST", "/images/load", |random| {
-        let query = if random.random_ratio(1, 3) { vec![("all", json!(1)), ("quiet", json!(1))] } else { Vec::new() };
-        Content { query, body: Body::Bytes(archive::any(random)), ..Content::default() }
+    node("GET", "/tasks/{id}/logs", |random| {
+        query(TASKS, logs(random))
     }),
-    node("POST", "/images/prune", |_| list(json!({"dangling": ["false"], "label": ["a=b"], "until": ["1h"]}))),
-    node("POST", "/containers/prune", |_| list(json!({"label": ["a=b"], "until": ["1h"]}))),
-    node("POST", "/build/prune", |_| query(NO_NAMES, vec![("all", json!(1))])),
+    node("GET", "/images/json", |_| {
+        with(list(json!({"reference": [IMAGE]})), ("all", json!(1)))
+    }),
+    node("POST", "/images/load", |random| {
+        let query = if random.random_ratio(1, 3) {
+            vec![("all", json!(1)), ("quiet", json!(1))]
+        } else {
+            Vec::new()
+        };
+        Content {
+            query,
+            body: Body::Bytes(archive::any(random)),
+            ..Content::default()
+        }
+    }),
+    node("POST", "/images/prune", |_| {
+        list(json!({"dangling": ["false"], "label": ["a=b"], "until": ["1h"]}))
+    }),
+    node("POST", "/containers/prune", |_| {
+        list(json!({"label": ["a=b"], "until": ["1h"]}))
+    }),
+    node("POST", "/build/prune", |_| {
+        query(NO_NAMES, vec![("all", json!(1))])
+    }),
     node("GET", "/images/{*name}", |_| plain(SHOWN_IMAGES)),
-    node("POST", "/images/{*name}", |_| query(TAGGED, vec![("repo", json!("fuzz")), ("tag", json!("2"))])),
-    node("DELETE", "/images/{*name}", |_| query(IMAGES, vec![("force", json!(true)), ("noprune", json!(false))])),
+    node("POST", "/images/{*name}", |_| {
+        query(TAGGED, vec![("repo", json!("fuzz")), ("tag", json!("2"))])
+    }),
+    node("DELETE", "/images/{*name}", |_| {
+        query(
+            IMAGES,
+            vec![("force", json!(true)), ("noprune", json!(false))],
+        )
+    }),
     node("GET", "/containers/json", |_| Content {
         query: vec![
             ("all", json!(true)),
@@ -257,47 +413,95 @@ pub const ENDPOINTS: &[Endpoint] = &[
         ],
         ..Content::default()
     }),
-    node("GET", "/containers/{id}/json", |_| query(CONTAINERS, vec![("size", json!(true))])),
-    node("GET", "/containers/{id}/logs", |random| query(CONTAINERS, logs(random))),
-    node("GET", "/volumes", |_| list(json!({"driver": ["local"], "label": ["a"], "name": ["vol"]}))),
+    node("GET", "/containers/{id}/json", |_| {
+        query(CONTAINERS, vec![("size", json!(true))])
+    }),
+    node("GET", "/containers/{id}/logs", |random| {
+        query(CONTAINERS, logs(random))
+    }),
+    node("GET", "/volumes", |_| {
+        list(json!({"driver": ["local"], "label": ["a"], "name": ["vol"]}))
+    }),
     node("POST", "/volumes/create", |_| {
-        body(NO_NAMES, json!({"Name": "vol", "Driver": "local", "Labels": {"a": "b"}}))
+        body(
+            NO_NAMES,
+            json!({"Name": "vol", "Driver": "local", "Labels": {"a": "b"}}),
+        )
     }),
-    node("POST", "/volumes/prune", |_| list(json!({"all": ["true"], "label": ["a=c"]}))),
+    node("POST", "/volumes/prune", |_| {
+        list(json!({"all": ["true"], "label": ["a=c"]}))
+    }),
     node("GET", "/volumes/{name}", |_| plain(VOLUMES)),
-    node("DELETE", "/volumes/{name}", |_| query(VOLUMES, vec![("force", json!(true))])),
-    node("GET", "/containers/{id}/stats", |_| {
-        query(CONTAINERS, vec![("stream", json!(false)), ("one-shot", json!(true))])
+    node("DELETE", "/volumes/{name}", |_| {
+        query(VOLUMES, vec![("force", json!(true))])
     }),
-    node("GET", "/containers/{id}/top", |_| query(CONTAINERS, vec![("ps_args", json!("-o pid,comm"))])),
-    node("POST", "/containers/{id}/kill", |_| query(CONTAINERS, vec![("signal", json!("CONT"))])),
-    node("POST", "/containers/{id}/stop", |_| query(SPARE, vec![("t", json!(0)), ("signal", json!("TERM"))])),
-    node("POST", "/containers/{id}/wait", |_| query(CONTAINERS, vec![("condition", json!("removed"))])),
-    node("DELETE", "/containers/{id}", |_| query(SPARE, vec![("force", json!(true)), ("v", json!(true))])),
-    node("GET", "/containers/{id}/archive", |_| query(CONTAINERS, vec![("path", json!("/etc/."))])),
-    node("PUT", "/containers/{id}/archive", |random| copy_in(random, CONTAINERS)),
-    node("GET", "/tasks/{id}/archive", |_| query(TASKS, vec![("path", json!("/etc/hosts"))])),
-    node("PUT", "/tasks/{id}/archive", |random| copy_in(random, TASKS)),
-    node("POST", "/containers/{id}/attach", |_| attachment(CONTAINERS)),
-    node("POST", "/containers/{id}/resize", |_| query(CONTAINERS, vec![("h", json!(24)), ("w", json!(80))])),
+    node("GET", "/containers/{id}/stats", |_| {
+        query(
+            CONTAINERS,
+            vec![("stream", json!(false)), ("one-shot", json!(true))],
+        )
+    }),
+    node("GET", "/containers/{id}/top", |_| {
+        query(CONTAINERS, vec![("ps_args", json!("-o pid,comm"))])
+    }),
+    node("POST", "/containers/{id}/kill", |_| {
+        query(CONTAINERS, vec![("signal", json!("CONT"))])
+    }),
+    node("POST", "/containers/{id}/stop", |_| {
+        query(SPARE, vec![("t", json!(0)), ("signal", json!("TERM"))])
+    }),
+    node("POST", "/containers/{id}/wait", |_| {
+        query(CONTAINERS, vec![("condition", json!("removed"))])
+    }),
+    node("DELETE", "/containers/{id}", |_| {
+        query(SPARE, vec![("force", json!(true)), ("v", json!(true))])
+    }),
+    node("GET", "/containers/{id}/archive", |_| {
+        query(CONTAINERS, vec![("path", json!("/etc/."))])
+    }),
+    node("PUT", "/containers/{id}/archive", |random| {
+        copy_in(random, CONTAINERS)
+    }),
+    node("GET", "/tasks/{id}/archive", |_| {
+        query(TASKS, vec![("path", json!("/etc/hosts"))])
+    }),
+    node("PUT", "/tasks/{id}/archive", |random| {
+        copy_in(random, TASKS)
+    }),
+    node("POST", "/containers/{id}/attach", |_| {
+        attachment(CONTAINERS)
+    }),
+    node("POST", "/containers/{id}/resize", |_| {
+        query(CONTAINERS, vec![("h", json!(24)), ("w", json!(80))])
+    }),
     node("POST", "/tasks/{id}/attach", |_| attachment(TASKS)),
-    node("POST", "/tasks/{id}/resize", |_| query(TASKS, vec![("h", json!(24)), ("w", json!(80))])),
+    node("POST", "/tasks/{id}/resize", |_| {
+        query(TASKS, vec![("h", json!(24)), ("w", json!(80))])
+    }),
     node("GET", "/shoal/page/log/{id}", |_| plain(TASKS)),
-    node("POST", "/containers/{id}/exec", |_| body(CONTAINERS, program())),
+    node("POST", "/containers/{id}/exec", |_| {
+        body(CONTAINERS, program())
+    }),
     node("POST", "/tasks/{id}/exec", |_| body(TASKS, program())),
     node("POST", "/tasks/{id}/exec/{exec}/start", |_| Content {
         body: Body::Json(json!({"Detach": false, "Tty": false})),
         ..hijacked(TASKS, Vec::new())
     }),
-    node("POST", "/tasks/{id}/exec/{exec}/resize", |_| query(TASKS, vec![("h", json!(24)), ("w", json!(80))])),
+    node("POST", "/tasks/{id}/exec/{exec}/resize", |_| {
+        query(TASKS, vec![("h", json!(24)), ("w", json!(80))])
+    }),
     node("GET", "/tasks/{id}/exec/{exec}/json", |_| plain(TASKS)),
     node("POST", "/exec/{id}/start", |_| Content {
         body: Body::Json(json!({"Detach": false, "Tty": false})),
         ..hijacked(EXECS, Vec::new())
     }),
-    node("POST", "/exec/{id}/resize", |_| query(EXECS, vec![("h", json!(24)), ("w", json!(80))])),
+    node("POST", "/exec/{id}/resize", |_| {
+        query(EXECS, vec![("h", json!(24)), ("w", json!(80))])
+    }),
     node("GET", "/exec/{id}/json", |_| plain(EXECS)),
-    node("GET", "/system/df", |_| query(NO_NAMES, vec![("type", json!("container"))])),
+    node("GET", "/system/df", |_| {
+        query(NO_NAMES, vec![("type", json!("container"))])
+    }),
     node("POST", "/auth", |_| {
         body(
             NO_NAMES,
@@ -305,27 +509,50 @@ pub const ENDPOINTS: &[Endpoint] = &[
         )
     }),
     node("POST", "/images/create", |random| Content {
-        query: vec![("fromImage", json!("127.0.0.1:1/nosuch")), ("tag", json!("1"))],
+        query: vec![
+            ("fromImage", json!("127.0.0.1:1/nosuch")),
+            ("tag", json!("1")),
+        ],
         headers: credentials(random),
         ..Content::default()
     }),
-    node("POST", "/containers/create", |random| with(body(NO_NAMES, standalone(random)), ("name", json!("own")))),
+    node("POST", "/containers/create", |random| {
+        with(body(NO_NAMES, standalone(random)), ("name", json!("own")))
+    }),
     node("POST", "/containers/{id}/start", |_| plain(SPARE)),
-    node("POST", "/containers/{id}/restart", |_| query(SPARE, vec![("t", json!(0))])),
-    node("POST", "/containers/{id}/rename", |_| query(SPARE, vec![("name", json!("a"))])),
+    node("POST", "/containers/{id}/restart", |_| {
+        query(SPARE, vec![("t", json!(0))])
+    }),
+    node("POST", "/containers/{id}/rename", |_| {
+        query(SPARE, vec![("name", json!("a"))])
+    }),
     node("POST", "/containers/{id}/pause", |_| plain(SPARE)),
     node("POST", "/containers/{id}/unpause", |_| plain(SPARE)),
     node("POST", "/containers/{id}/update", |_| {
-        body(SPARE, json!({"Memory": 1 << 26, "NanoCpus": 1 << 29, "PidsLimit": 9, "RestartPolicy": {"Name": "no"}}))
+        body(
+            SPARE,
+            json!({"Memory": 1 << 26, "NanoCpus": 1 << 29, "PidsLimit": 9, "RestartPolicy": {"Name": "no"}}),
+        )
     }),
     node("GET", "/containers/{id}/changes", |_| plain(CONTAINERS)),
     node("GET", "/containers/{id}/export", |_| plain(SPARE)),
     node("POST", "/commit", |_| Content {
-        query: vec![("container", json!("own")), ("repo", json!("fuzz")), ("changes", json!("ENV A=\"$PATH b\""))],
+        query: vec![
+            ("container", json!("own")),
+            ("repo", json!("fuzz")),
+            ("changes", json!("ENV A=\"$PATH b\"")),
+        ],
         ..body(NO_NAMES, json!({"Cmd": ["a"], "Labels": {"a": "b"}}))
     }),
-    node("GET", "/images/get", |_| query(NO_NAMES, vec![("names", json!(IMAGE))])),
-    Endpoint { method: "GET", ..peers("/shoal/layers/{digest}", |_| plain(&["sha256:00", "..", "a"])) },
+    node("GET", "/images/get", |_| {
+        query(NO_NAMES, vec![("names", json!(IMAGE))])
+    }),
+    Endpoint {
+        method: "GET",
+        ..peers("/shoal/layers/{digest}", |_| {
+            plain(&["sha256:00", "..", "a"])
+        })
+    },
     engine("POST", "/session", |_| hijacked(NO_NAMES, Vec::new())),
     engine("POST", "/build", |random| Content {
         query: vec![("t", json!("fuzz:1")), ("networkmode", json!("none"))],
@@ -339,15 +566,26 @@ fn pick(random: &mut StdRng, names: &[&'static str]) -> &'static str {
 }
 
 fn plain(names: &'static [&'static str]) -> Content {
-    Content { names, ..Content::default() }
+    Content {
+        names,
+        ..Content::default()
+    }
 }
 
 fn query(names: &'static [&'static str], query: Vec<(&'static str, Value)>) -> Content {
-    Content { names, query, ..Content::default() }
+    Content {
+        names,
+        query,
+        ..Content::default()
+    }
 }
 
 fn body(names: &'static [&'static str], body: Value) -> Content {
-    Content { names, body: Body::Json(body), ..Content::default() }
+    Content {
+        names,
+        body: Body::Json(body),
+        ..Content::default()
+    }
 }
 
 fn list(filters: Value) -> Content {
@@ -360,8 +598,15 @@ fn with(mut content: Content, parameter: (&'static str, Value)) -> Content {
 }
 
 fn copy_in(random: &mut StdRng, names: &'static [&'static str]) -> Content {
-    let parameters = vec![("path", json!("/etc")), ("copyUIDGID", json!(1)), ("noOverwriteDirNonDir", json!(1))];
-    Content { body: Body::Bytes(archive::any(random)), ..query(names, parameters) }
+    let parameters = vec![
+        ("path", json!("/etc")),
+        ("copyUIDGID", json!(1)),
+        ("noOverwriteDirNonDir", json!(1)),
+    ];
+    Content {
+        body: Body::Bytes(archive::any(random)),
+        ..query(names, parameters)
+    }
 }
 
 /// Returns the body of the first request of `docker exec`.
@@ -370,26 +615,48 @@ fn program() -> Value {
 }
 
 fn attachment(names: &'static [&'static str]) -> Content {
-    hijacked(names, ["stream", "logs", "stdout", "stdin"].map(|name| (name, json!(1))).into())
+    hijacked(
+        names,
+        ["stream", "logs", "stdout", "stdin"]
+            .map(|name| (name, json!(1)))
+            .into(),
+    )
 }
 
 /// Returns a request that upgrades its connection, as `docker exec` and `docker attach` do.
 fn hijacked(names: &'static [&'static str], parameters: Vec<(&'static str, Value)>) -> Content {
-    let headers = vec![("Upgrade", "tcp".to_owned()), ("Connection", "Upgrade".to_owned())];
-    Content { headers, ..query(names, parameters) }
+    let headers = vec![
+        ("Upgrade", "tcp".to_owned()),
+        ("Connection", "Upgrade".to_owned()),
+    ];
+    Content {
+        headers,
+        ..query(names, parameters)
+    }
 }
 
 /// Returns the object's current version, or a random small one.
 fn version(random: &mut StdRng) -> Value {
-    if random.random_ratio(1, 2) { json!("<version>") } else { json!(random.random_range(0..4)) }
+    if random.random_ratio(1, 2) {
+        json!("<version>")
+    } else {
+        json!(random.random_range(0..4))
+    }
 }
 
 /// Returns a request to leave the cluster without force. A node that has left its cluster would answer nothing else any
 /// more.
 fn leave(random: &mut StdRng) -> Content {
     const UNFORCED: [&str; 5] = ["0", "false", "", "no", "none"];
-    let query = if random.random() { Vec::new() } else { vec![("force", json!(pick(random, &UNFORCED)))] };
-    Content { query, ..Content::default() }
+    let query = if random.random() {
+        Vec::new()
+    } else {
+        vec![("force", json!(pick(random, &UNFORCED)))]
+    };
+    Content {
+        query,
+        ..Content::default()
+    }
 }
 
 fn membership() -> Content {
@@ -412,7 +679,10 @@ fn swarm_update(random: &mut StdRng) -> Content {
         "Dispatcher": {"HeartbeatPeriod": 5_000_000_000u64},
         "CAConfig": {"NodeCertExpiry": 7_776_000_000_000_000u64, "ForceRotate": 0, "ExternalCAs": []},
         "TaskDefaults": {}, "EncryptionConfig": {"AutoLockManagers": random.random_ratio(1, 4)}});
-    Content { query, ..body(NO_NAMES, spec) }
+    Content {
+        query,
+        ..body(NO_NAMES, spec)
+    }
 }
 
 fn network(random: &mut StdRng) -> Value {
@@ -420,9 +690,24 @@ fn network(random: &mut StdRng) -> Value {
         "EnableIPv6": true, "Scope": "swarm", "Labels": {"a": "b"}, "Options": {"encrypted": ""}, "CheckDuplicate": true,
         "ConfigOnly": true, "IPAM": {"Driver": "default", "Options": {}, "Config": [{"Subnet": "10.50.0.0/24",
             "Gateway": "10.50.0.1", "IPRange": "10.50.0.128/25", "AuxiliaryAddresses": {"h": "10.50.0.2"}}]}});
-    leave_out(&mut network, &["Options", "EnableIPv6", "ConfigOnly", "Scope", "IPAM", "Attachable"], random);
+    leave_out(
+        &mut network,
+        &[
+            "Options",
+            "EnableIPv6",
+            "ConfigOnly",
+            "Scope",
+            "IPAM",
+            "Attachable",
+        ],
+        random,
+    );
     if network["IPAM"].is_object() {
-        leave_out(&mut network["IPAM"]["Config"][0], &["Gateway", "IPRange", "AuxiliaryAddresses"], random);
+        leave_out(
+            &mut network["IPAM"]["Config"][0],
+            &["Gateway", "IPRange", "AuxiliaryAddresses"],
+            random,
+        );
     }
     network
 }
@@ -440,7 +725,10 @@ fn events(random: &mut StdRng) -> Content {
         "node": ["self"], "label": ["a=b"], "image": ["x"], "daemon": ["x"], "network": ["a"]});
     let mut query = vec![("filters", if random.random() { filters } else { json!({}) })];
     query.extend(moments(random));
-    Content { query, ..Content::default() }
+    Content {
+        query,
+        ..Content::default()
+    }
 }
 
 /// Returns random times for `since` and `until`. With a time in the future the answer is a stream without an end.
@@ -462,7 +750,13 @@ fn logs(random: &mut StdRng) -> Vec<(&'static str, Value)> {
         ("follow", json!(u8::from(random.random::<bool>()))),
         ("timestamps", json!(u8::from(random.random::<bool>()))),
         ("details", json!(u8::from(random.random::<bool>()))),
-        ("tail", json!(pick(random, &["all", "0", "1", "10", "18446744073709551615", "-1"]))),
+        (
+            "tail",
+            json!(pick(
+                random,
+                &["all", "0", "1", "10", "18446744073709551615", "-1"]
+            )),
+        ),
     ];
     if random.random() {
         query.extend(moments(random));
@@ -475,7 +769,10 @@ fn credentials(random: &mut StdRng) -> Vec<(&'static str, String)> {
     let text = match random.random_range(0..12) {
         0 => "e30=".to_owned(),
         // {"username":"u","password":"p","serveraddress":"127.0.0.1:1"}
-        1 | 2 => "eyJ1c2VybmFtZSI6InUiLCJwYXNzd29yZCI6InAiLCJzZXJ2ZXJhZGRyZXNzIjoiMTI3LjAuMC4xOjEifQ==".to_owned(),
+        1 | 2 => {
+            "eyJ1c2VybmFtZSI6InUiLCJwYXNzd29yZCI6InAiLCJzZXJ2ZXJhZGRyZXNzIjoiMTI3LjAuMC4xOjEifQ=="
+                .to_owned()
+        }
         3 => "####".to_owned(),
         4 => "bm8ganNvbg==".to_owned(),
         // {"username":1}

@@ -43,13 +43,17 @@ pub enum Outcome {
 
 /// Sends a request. Returns an error if the daemon behaves wrongly.
 pub fn send(socket: &Path, request: &Request, cut_at: u64) -> Result<Outcome> {
-    let mut stream = UnixStream::connect(socket).context("the daemon does not accept connections")?;
+    let mut stream =
+        UnixStream::connect(socket).context("the daemon does not accept connections")?;
     stream.set_write_timeout(Some(ANSWER_WAIT))?;
     match request.pace {
         Pace::Quick => {
             if let Err(error) = stream.write_all(&request.bytes) {
                 // A daemon that refuses a request need not read all of it.
-                ensure!(is_closed(error.kind()), "the daemon stopped reading: {error}");
+                ensure!(
+                    is_closed(error.kind()),
+                    "the daemon stopped reading: {error}"
+                );
             }
         }
         Pace::Slow => {
@@ -82,10 +86,17 @@ pub fn send(socket: &Path, request: &Request, cut_at: u64) -> Result<Outcome> {
         }
     }
     // The answer to HEAD has the headers of a body, but no body.
-    let outcome = answer(&mut stream, &mut bytes, !request.bytes.starts_with(b"HEAD "))?;
+    let outcome = answer(
+        &mut stream,
+        &mut bytes,
+        !request.bytes.starts_with(b"HEAD "),
+    )?;
     if matches!(outcome, Outcome::Status(status) if status < 500) && cut_at.is_multiple_of(4) {
         let begun = Instant::now();
-        while bytes.len() < LOOKED_AT_MAX && begun.elapsed() < LISTEN && is_readable(&stream, LISTEN)? {
+        while bytes.len() < LOOKED_AT_MAX
+            && begun.elapsed() < LISTEN
+            && is_readable(&stream, LISTEN)?
+        {
             if !read_more(&mut stream, &mut bytes, LISTEN)? {
                 break;
             }
@@ -99,7 +110,12 @@ fn several(stream: &mut UnixStream, wanted: usize) -> Result<Outcome> {
     const STATUS: &[u8] = b"HTTP/1.1 ";
     let begun = Instant::now();
     let mut bytes = Vec::new();
-    let count = |bytes: &[u8]| bytes.windows(STATUS.len()).filter(|window| *window == STATUS).count();
+    let count = |bytes: &[u8]| {
+        bytes
+            .windows(STATUS.len())
+            .filter(|window| *window == STATUS)
+            .count()
+    };
     while count(&bytes) < wanted {
         let left = ANSWER_WAIT.saturating_sub(begun.elapsed());
         if left.is_zero() || !read_more(stream, &mut bytes, left)? {
@@ -113,7 +129,10 @@ fn several(stream: &mut UnixStream, wanted: usize) -> Result<Outcome> {
 /// which must be below one second.
 fn is_readable(stream: &UnixStream, limit: Duration) -> Result<bool> {
     let mut found = [PollFd::new(stream, PollFlags::IN)];
-    let limit = Timespec { tv_sec: 0, tv_nsec: i64::from(limit.subsec_nanos()) };
+    let limit = Timespec {
+        tv_sec: 0,
+        tv_nsec: i64::from(limit.subsec_nanos()),
+    };
     Ok(rustix::event::poll(&mut found, Some(&limit))? > 0)
 }
 
@@ -124,7 +143,11 @@ pub fn half_a_head(socket: &Path, limit: Duration) -> Result<Duration> {
     stream.write_all(b"GET /info HTTP/1.1\r\nHost:")?;
     stream.set_read_timeout(Some(limit))?;
     let ended = stream.read(&mut [0]);
-    ensure!(matches!(ended, Ok(0)), "half a head was held for {} s: {ended:?}", begun.elapsed().as_secs());
+    ensure!(
+        matches!(ended, Ok(0)),
+        "half a head was held for {} s: {ended:?}",
+        begun.elapsed().as_secs()
+    );
     Ok(begun.elapsed())
 }
 
@@ -145,7 +168,11 @@ fn answer(stream: &mut UnixStream, bytes: &mut Vec<u8>, has_body: bool) -> Resul
             continue;
         }
         let left = ANSWER_WAIT.saturating_sub(begun.elapsed());
-        ensure!(!left.is_zero(), "no answer within {} s", ANSWER_WAIT.as_secs());
+        ensure!(
+            !left.is_zero(),
+            "no answer within {} s",
+            ANSWER_WAIT.as_secs()
+        );
         if !read_more(stream, bytes, left)? {
             ensure!(bytes.is_empty(), "the answer was cut in its head");
             return Ok(Outcome::Closed);
@@ -153,14 +180,20 @@ fn answer(stream: &mut UnixStream, bytes: &mut Vec<u8>, has_body: bool) -> Resul
         ensure!(bytes.len() < LOOKED_AT_MAX, "the answer's head has no end");
     };
     let head = String::from_utf8_lossy(&bytes[..head_end]).into_owned();
-    let status: u16 =
-        head.split(' ').nth(1).and_then(|code| code.parse().ok()).context("an answer without a status")?;
+    let status: u16 = head
+        .split(' ')
+        .nth(1)
+        .and_then(|code| code.parse().ok())
+        .context("an answer without a status")?;
     if status >= 500 && has_body {
         let begun = Instant::now();
         while bytes.len() < LOOKED_AT_MAX && !says_why(&bytes[head_end..]) {
             let left = BODY_WAIT.saturating_sub(begun.elapsed());
             if left.is_zero() || !read_more(stream, bytes, left)? {
-                bail!("status {status} without a message: {}", String::from_utf8_lossy(bytes));
+                bail!(
+                    "status {status} without a message: {}",
+                    String::from_utf8_lossy(bytes)
+                );
             }
         }
     }
@@ -184,13 +217,22 @@ fn read_more(stream: &mut UnixStream, bytes: &mut Vec<u8>, limit: Duration) -> R
 /// Returns true if a body, with or without the head of a chunk, is `{"message": "…"}`.
 fn says_why(body: &[u8]) -> bool {
     let text = String::from_utf8_lossy(body);
-    let object = text.find('{').zip(text.rfind('}')).and_then(|(from, to)| text.get(from..=to));
+    let object = text
+        .find('{')
+        .zip(text.rfind('}'))
+        .and_then(|(from, to)| text.get(from..=to));
     let value: Option<Value> = object.and_then(|object| serde_json::from_str(object).ok());
-    value.is_some_and(|value| value["message"].as_str().is_some_and(|message| !message.is_empty()))
+    value.is_some_and(|value| {
+        value["message"]
+            .as_str()
+            .is_some_and(|message| !message.is_empty())
+    })
 }
 
 fn find(bytes: &[u8], wanted: &[u8]) -> Option<usize> {
-    bytes.windows(wanted.len()).position(|window| window == wanted)
+    bytes
+        .windows(wanted.len())
+        .position(|window| window == wanted)
 }
 
 #[cfg(test)]

@@ -62,7 +62,10 @@ fn spoil(value: &mut Value, random: &mut StdRng) {
         }
         // The daemon ignores the case of field names.
         (2, Value::Object(fields)) => {
-            *fields = std::mem::take(fields).into_iter().map(|(name, value)| (name.to_lowercase(), value)).collect();
+            *fields = std::mem::take(fields)
+                .into_iter()
+                .map(|(name, value)| (name.to_lowercase(), value))
+                .collect();
         }
         (0 | 1, Value::Array(items)) => {
             let again = items.clone();
@@ -73,7 +76,11 @@ fn spoil(value: &mut Value, random: &mut StdRng) {
         (3, _) => {
             let mut nested = scalar(random);
             for _ in 0..random.random_range(1..NESTED) {
-                nested = if random.random() { json!([nested]) } else { json!({"a": nested}) };
+                nested = if random.random() {
+                    json!([nested])
+                } else {
+                    json!({"a": nested})
+                };
             }
             *value = nested;
         }
@@ -130,5 +137,7 @@ pub fn word(random: &mut StdRng) -> String {
         "a=b",
         "node.role==manager",
     ];
-    WORDS.choose(random).map_or_else(String::new, |word| (*word).to_owned())
+    WORDS
+        .choose(random)
+        .map_or_else(String::new, |word| (*word).to_owned())
 }

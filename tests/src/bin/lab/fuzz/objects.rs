@@ -39,40 +39,66 @@ impl Objects {
         for (stands_for, list, field) in LISTS {
             let objects = get(socket, &format!("/{list}")).unwrap_or_default();
             let objects = objects.as_array().cloned().unwrap_or_default();
-            let ids = objects.iter().filter_map(|object| Some(object[field].as_str()?.to_owned()));
+            let ids = objects
+                .iter()
+                .filter_map(|object| Some(object[field].as_str()?.to_owned()));
             known.identifiers.insert(stands_for, ids.collect());
             for object in &objects {
-                let (Some(name), Some(version)) =
-                    (object["Spec"]["Name"].as_str(), object["Version"]["Index"].as_u64())
-                else {
+                let (Some(name), Some(version)) = (
+                    object["Spec"]["Name"].as_str(),
+                    object["Version"]["Index"].as_u64(),
+                ) else {
                     continue;
                 };
                 known.versions.insert(format!("/{list}/{name}"), version);
             }
-            if let ("nodes", Some(version)) = (list, objects.first().and_then(|node| node["Version"]["Index"].as_u64()))
-            {
+            if let ("nodes", Some(version)) = (
+                list,
+                objects
+                    .first()
+                    .and_then(|node| node["Version"]["Index"].as_u64()),
+            ) {
                 known.versions.insert("/nodes/self".to_owned(), version);
             }
         }
-        let exec = known.identifiers["<task>"].iter().find_map(|task| create_exec(socket, task));
-        known.identifiers.insert("<exec>", exec.into_iter().collect());
+        let exec = known.identifiers["<task>"]
+            .iter()
+            .find_map(|task| create_exec(socket, task));
+        known
+            .identifiers
+            .insert("<exec>", exec.into_iter().collect());
         let swarm = get(socket, "/swarm").unwrap_or_default();
-        known.versions.extend(swarm["Version"]["Index"].as_u64().map(|version| ("/swarm".to_owned(), version)));
+        known.versions.extend(
+            swarm["Version"]["Index"]
+                .as_u64()
+                .map(|version| ("/swarm".to_owned(), version)),
+        );
         known
     }
 
     /// Replaces the placeholders in `text` with existing identifiers and with the version of the object at `path`.
     pub fn fill(&self, text: &str, path: &str, choice: usize) -> String {
         let mut text = text.to_owned();
-        for stands_for in LISTS.iter().map(|(stands_for, ..)| *stands_for).chain(["<exec>"]) {
+        for stands_for in LISTS
+            .iter()
+            .map(|(stands_for, ..)| *stands_for)
+            .chain(["<exec>"])
+        {
             if text.contains(stands_for) {
-                let ids = self.identifiers.get(stands_for).filter(|ids| !ids.is_empty());
-                text = text.replace(stands_for, ids.map_or("nosuch", |ids| ids[choice % ids.len()].as_str()));
+                let ids = self
+                    .identifiers
+                    .get(stands_for)
+                    .filter(|ids| !ids.is_empty());
+                text = text.replace(
+                    stands_for,
+                    ids.map_or("nosuch", |ids| ids[choice % ids.len()].as_str()),
+                );
             }
         }
         let object = path.strip_suffix("/update").unwrap_or(path);
         let version = self.versions.get(object).copied().unwrap_or_default();
-        text.replace("<version>", &version.to_string()).replace("%3Cversion%3E", &version.to_string())
+        text.replace("<version>", &version.to_string())
+            .replace("%3Cversion%3E", &version.to_string())
     }
 }
 
@@ -98,7 +124,11 @@ impl Shared {
 fn create_exec(socket: &Path, task: &str) -> Option<String> {
     let body = r#"{"Cmd": ["/whoami", "work", "1"], "AttachStdout": true}"#;
     let answer = http::unix(socket, "POST", &format!("/tasks/{task}/exec"), body, WAIT).ok()?;
-    Some(serde_json::from_slice::<Value>(&answer.body).ok()?["Id"].as_str()?.to_owned())
+    Some(
+        serde_json::from_slice::<Value>(&answer.body).ok()?["Id"]
+            .as_str()?
+            .to_owned(),
+    )
 }
 
 fn get(socket: &Path, path: &str) -> Result<Value> {

@@ -30,22 +30,48 @@ impl Tally {
     /// Prints all results. `before` and `peak` are the daemon's memory in bytes.
     pub fn report(&self, took: Duration, before: u64, peak: u64) {
         let all: u64 = self.outcomes.values().sum();
-        println!("{all} requests in {:.0} s, slowest {} ms", took.as_secs_f64(), self.slowest.as_millis());
-        println!("memory: {} kB at first, {} kB at most", before >> 10, peak >> 10);
+        println!(
+            "{all} requests in {:.0} s, slowest {} ms",
+            took.as_secs_f64(),
+            self.slowest.as_millis()
+        );
+        println!(
+            "memory: {} kB at first, {} kB at most",
+            before >> 10,
+            peak >> 10
+        );
         for ((kind, outcome), count) in &self.outcomes {
             println!("  {kind:<12} {outcome:<24} {count}");
         }
         let mut statuses: BTreeMap<u16, u64> = BTreeMap::new();
-        println!("{} of {} endpoints, with statuses:", self.endpoints.len(), ENDPOINTS.len());
+        println!(
+            "{} of {} endpoints, with statuses:",
+            self.endpoints.len(),
+            ENDPOINTS.len()
+        );
         for (place, counts) in &self.endpoints {
             let endpoint = &ENDPOINTS[*place];
-            let counts = counts.iter().inspect(|(status, count)| *statuses.entry(**status).or_default() += **count);
-            let counts: Vec<String> = counts.map(|(status, count)| format!("{status}: {count}")).collect();
-            println!("  {:<6} {:<30} {}", endpoint.method, endpoint.path, counts.join(", "));
+            let counts = counts
+                .iter()
+                .inspect(|(status, count)| *statuses.entry(**status).or_default() += **count);
+            let counts: Vec<String> = counts
+                .map(|(status, count)| format!("{status}: {count}"))
+                .collect();
+            println!(
+                "  {:<6} {:<30} {}",
+                endpoint.method,
+                endpoint.path,
+                counts.join(", ")
+            );
         }
-        let statuses: Vec<String> = statuses.iter().map(|(status, count)| format!("{status}: {count}")).collect();
+        let statuses: Vec<String> = statuses
+            .iter()
+            .map(|(status, count)| format!("{status}: {count}"))
+            .collect();
         println!("  {:<6} {:<30} {}", "all", "", statuses.join(", "));
-        if let (Some(least), Some(most)) = (self.half_heads.iter().min(), self.half_heads.iter().max()) {
+        if let (Some(least), Some(most)) =
+            (self.half_heads.iter().min(), self.half_heads.iter().max())
+        {
             let least = least.as_secs_f64();
             let most = most.as_secs_f64();
             println!(
@@ -64,10 +90,17 @@ impl Tally {
             return Vec::new();
         }
         let is_there = |place: usize| {
-            self.endpoints.get(&place).is_some_and(|counts| counts.keys().any(|status| !NOT_THERE.contains(status)))
+            self.endpoints
+                .get(&place)
+                .is_some_and(|counts| counts.keys().any(|status| !NOT_THERE.contains(status)))
         };
-        let own = ENDPOINTS.iter().enumerate().filter(|(_, endpoint)| endpoint.handler == Handler::Node);
-        own.map(|(place, _)| place).filter(|place| !is_there(*place)).collect()
+        let own = ENDPOINTS
+            .iter()
+            .enumerate()
+            .filter(|(_, endpoint)| endpoint.handler == Handler::Node);
+        own.map(|(place, _)| place)
+            .filter(|place| !is_there(*place))
+            .collect()
     }
 }
 
@@ -80,14 +113,27 @@ mod tests {
         let mut tally = Tally::default();
         assert!(tally.missed().is_empty(), "nothing was asked yet");
         for place in 0..ENDPOINTS.len() {
-            tally.endpoints.insert(place, BTreeMap::from([(200, 100), (404, 1)]));
+            tally
+                .endpoints
+                .insert(place, BTreeMap::from([(200, 100), (404, 1)]));
         }
         assert!(tally.missed().is_empty());
-        let place = |path: &str| ENDPOINTS.iter().position(|endpoint| endpoint.path == path).unwrap();
+        let place = |path: &str| {
+            ENDPOINTS
+                .iter()
+                .position(|endpoint| endpoint.path == path)
+                .unwrap()
+        };
         let info = place("/info");
-        tally.endpoints.insert(info, BTreeMap::from([(404, 100), (405, 3)]));
-        tally.endpoints.insert(place("/shoal/self/{what}"), BTreeMap::from([(404, 100)]));
-        tally.endpoints.insert(place("/session"), BTreeMap::from([(404, 100)]));
+        tally
+            .endpoints
+            .insert(info, BTreeMap::from([(404, 100), (405, 3)]));
+        tally
+            .endpoints
+            .insert(place("/shoal/self/{what}"), BTreeMap::from([(404, 100)]));
+        tally
+            .endpoints
+            .insert(place("/session"), BTreeMap::from([(404, 100)]));
         assert_eq!(tally.missed(), [info]);
     }
 }

@@ -44,7 +44,10 @@ impl Request {
     /// Returns the request as text for an error message.
     pub fn shown(&self) -> String {
         let text = String::from_utf8_lossy(&self.bytes);
-        text.chars().take(SHOWN_MAX).flat_map(char::escape_debug).collect()
+        text.chars()
+            .take(SHOWN_MAX)
+            .flat_map(char::escape_debug)
+            .collect()
     }
 }
 
@@ -56,8 +59,17 @@ pub fn any(random: &mut StdRng, known: &Objects) -> Request {
         70..84 => wire::any(random),
         84..86 => wire::pipelined(random),
         86..90 => large(random),
-        90..95 => Request { kind: "cut", pace: Pace::Cut, endpoint: None, ..shaped(random, known) },
-        _ => Request { kind: "slow", pace: Pace::Slow, ..wandering(random) },
+        90..95 => Request {
+            kind: "cut",
+            pace: Pace::Cut,
+            endpoint: None,
+            ..shaped(random, known)
+        },
+        _ => Request {
+            kind: "slow",
+            pace: Pace::Slow,
+            ..wandering(random)
+        },
     }
 }
 
@@ -65,8 +77,12 @@ pub fn any(random: &mut StdRng, known: &Objects) -> Request {
 fn shaped(random: &mut StdRng, known: &Objects) -> Request {
     // Requests that create or update services have the most fields, so they are more frequent.
     let chosen = if random.random_ratio(1, 4) {
-        let makes = |endpoint: &Endpoint| endpoint.method == "POST" && endpoint.path.starts_with("/services/");
-        let making: Vec<usize> = (0..ENDPOINTS.len()).filter(|place| makes(&ENDPOINTS[*place])).collect();
+        let makes = |endpoint: &Endpoint| {
+            endpoint.method == "POST" && endpoint.path.starts_with("/services/")
+        };
+        let making: Vec<usize> = (0..ENDPOINTS.len())
+            .filter(|place| makes(&ENDPOINTS[*place]))
+            .collect();
         making.choose(random).copied().unwrap_or_default()
     } else {
         random.random_range(0..ENDPOINTS.len())
@@ -95,21 +111,39 @@ pub fn to(chosen: usize, random: &mut StdRng, known: &Objects) -> Request {
         Body::Nothing => Vec::new(),
         Body::Json(value) => {
             head.push_str("Content-Type: application/json\r\n");
-            known.fill(&document(&value, random), &path, choice).into_bytes()
+            known
+                .fill(&document(&value, random), &path, choice)
+                .into_bytes()
         }
         Body::Bytes(bytes) => bytes,
     };
     let bytes = [head.into_bytes(), framed(&body, random)].concat();
     let endpoint = (is_spoken && !path.contains("..")).then_some(chosen);
-    Request { kind: "shaped", bytes, pace: Pace::Quick, is_whole: true, endpoint, answers: 0 }
+    Request {
+        kind: "shaped",
+        bytes,
+        pace: Pace::Quick,
+        is_whole: true,
+        endpoint,
+        answers: 0,
+    }
 }
 
 /// Replaces the placeholder in an endpoint's path with a name.
 fn path(endpoint: &Endpoint, names: &[&str], random: &mut StdRng) -> String {
-    let Some((before, rest)) = endpoint.path.split_once('{') else { return endpoint.path.to_owned() };
-    let after = &rest.split_once('}').map_or("", |(_, after)| after).replace("{exec}", "<exec>");
+    let Some((before, rest)) = endpoint.path.split_once('{') else {
+        return endpoint.path.to_owned();
+    };
+    let after = &rest
+        .split_once('}')
+        .map_or("", |(_, after)| after)
+        .replace("{exec}", "<exec>");
     // The rest of a path whose name may contain slashes is `/json`, as in `GET /images/{name}/json`.
-    let after = if rest.starts_with('*') && endpoint.method == "GET" { "/json" } else { after };
+    let after = if rest.starts_with('*') && endpoint.method == "GET" {
+        "/json"
+    } else {
+        after
+    };
     let name = match random.random_range(0..12) {
         0 => encoded(&word(random)),
         1 => encoded(names.choose(random).copied().unwrap_or("a")),
@@ -117,7 +151,11 @@ fn path(endpoint: &Endpoint, names: &[&str], random: &mut StdRng) -> String {
         _ => names.choose(random).copied().unwrap_or("a").to_owned(),
     };
     // An empty name would result in another endpoint's path.
-    let name = if name.is_empty() { "a".to_owned() } else { name };
+    let name = if name.is_empty() {
+        "a".to_owned()
+    } else {
+        name
+    };
     format!("{before}{name}{}", after.replace("{exec}", "a"))
 }
 
@@ -148,7 +186,11 @@ fn query_of(endpoint: &Endpoint, parameters: &[(&str, Value)], random: &mut StdR
 /// Ends the head and appends the body, with a `Content-Length` or in chunks.
 fn framed(body: &[u8], random: &mut StdRng) -> Vec<u8> {
     if body.is_empty() || random.random_ratio(3, 4) {
-        return [format!("Content-Length: {}\r\n\r\n", body.len()).as_bytes(), body].concat();
+        return [
+            format!("Content-Length: {}\r\n\r\n", body.len()).as_bytes(),
+            body,
+        ]
+        .concat();
     }
     let mut bytes = b"Transfer-Encoding: chunked\r\n\r\n".to_vec();
     for chunk in body.chunks(random.random_range(1..20_000)) {
@@ -162,7 +204,9 @@ fn framed(body: &[u8], random: &mut StdRng) -> Vec<u8> {
 
 /// Returns a request with a random method and a path that may not exist.
 fn wandering(random: &mut StdRng) -> Request {
-    const METHODS: [&str; 8] = ["GET", "POST", "DELETE", "HEAD", "PUT", "OPTIONS", "PATCH", "BREW"];
+    const METHODS: [&str; 8] = [
+        "GET", "POST", "DELETE", "HEAD", "PUT", "OPTIONS", "PATCH", "BREW",
+    ];
     const PARTS: [&str; 30] = [
         "services",
         "tasks",
@@ -250,16 +294,35 @@ fn further(random: &mut StdRng) -> String {
 fn large(random: &mut StdRng) -> Request {
     let mut head = String::from("GET /info HTTP/1.1\r\nHost: x\r\n");
     match random.random_range(0..4) {
-        0 => head.push_str(&format!("X: {}\r\n", "y".repeat(random.random_range(1_000..2_000_000)))),
-        1 => (0..random.random_range(50..5_000)).for_each(|number| head.push_str(&format!("X-{number}: y\r\n"))),
-        2 => head = format!("GET /{} HTTP/1.1\r\nHost: x\r\n", "a".repeat(random.random_range(1_000..500_000))),
+        0 => head.push_str(&format!(
+            "X: {}\r\n",
+            "y".repeat(random.random_range(1_000..2_000_000))
+        )),
+        1 => (0..random.random_range(50..5_000))
+            .for_each(|number| head.push_str(&format!("X-{number}: y\r\n"))),
+        2 => {
+            head = format!(
+                "GET /{} HTTP/1.1\r\nHost: x\r\n",
+                "a".repeat(random.random_range(1_000..500_000))
+            )
+        }
         _ => {
-            let body = format!("{{\"Name\":\"{}\"}}", "a".repeat(random.random_range(10_000..3_000_000)));
-            return Request { is_whole: false, ..write("large", "POST", "/configs/create", &body) };
+            let body = format!(
+                "{{\"Name\":\"{}\"}}",
+                "a".repeat(random.random_range(10_000..3_000_000))
+            );
+            return Request {
+                is_whole: false,
+                ..write("large", "POST", "/configs/create", &body)
+            };
         }
     }
     head.push_str("\r\n");
-    Request { is_whole: false, bytes: head.into_bytes(), ..write("large", "GET", "/", "") }
+    Request {
+        is_whole: false,
+        bytes: head.into_bytes(),
+        ..write("large", "GET", "/", "")
+    }
 }
 
 /// Returns a well-formed request.
@@ -269,7 +332,14 @@ pub fn write(kind: &'static str, method: &str, path: &str, body: &str) -> Reques
         "{method} {path} HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n"
     );
     let bytes = [head.as_bytes(), body.as_bytes()].concat();
-    Request { kind, bytes, pace: Pace::Quick, is_whole: true, endpoint: None, answers: 0 }
+    Request {
+        kind,
+        bytes,
+        pace: Pace::Quick,
+        is_whole: true,
+        endpoint: None,
+        answers: 0,
+    }
 }
 
 #[cfg(test)]
@@ -280,23 +350,46 @@ mod tests {
 
     fn draw(seed: u64, count: usize) -> Vec<Request> {
         let mut random = StdRng::seed_from_u64(seed);
-        (0..count).map(|_| any(&mut random, &Objects::default())).collect()
+        (0..count)
+            .map(|_| any(&mut random, &Objects::default()))
+            .collect()
     }
 
     #[test]
     fn requests_follow_from_the_seed() {
-        let bytes = |seed| draw(seed, 200).into_iter().map(|request| request.bytes).collect::<Vec<_>>();
+        let bytes = |seed| {
+            draw(seed, 200)
+                .into_iter()
+                .map(|request| request.bytes)
+                .collect::<Vec<_>>()
+        };
         assert_eq!(bytes(7), bytes(7));
         assert_ne!(bytes(7), bytes(8));
-        let kinds: BTreeSet<_> = draw(1, 500).into_iter().map(|request| request.kind).collect();
-        let want = ["cut", "large", "malformed", "pipelined", "shaped", "slow", "wandering"];
+        let kinds: BTreeSet<_> = draw(1, 500)
+            .into_iter()
+            .map(|request| request.kind)
+            .collect();
+        let want = [
+            "cut",
+            "large",
+            "malformed",
+            "pipelined",
+            "shaped",
+            "slow",
+            "wandering",
+        ];
         assert_eq!(kinds.into_iter().collect::<Vec<_>>(), want);
     }
 
     #[test]
     fn every_endpoint_is_drawn() {
-        let drawn: BTreeSet<usize> = draw(1, 3000).into_iter().filter_map(|request| request.endpoint).collect();
-        let missing: Vec<_> = (0..ENDPOINTS.len()).filter(|place| !drawn.contains(place)).collect();
+        let drawn: BTreeSet<usize> = draw(1, 3000)
+            .into_iter()
+            .filter_map(|request| request.endpoint)
+            .collect();
+        let missing: Vec<_> = (0..ENDPOINTS.len())
+            .filter(|place| !drawn.contains(place))
+            .collect();
         assert!(missing.is_empty(), "{missing:?}");
     }
 
@@ -308,7 +401,9 @@ mod tests {
             let line = text.lines().next().unwrap_or_default();
             if line.contains("/swarm/leave") {
                 asked += 1;
-                let forced = ["force=true", "force=1", "force=%", "force=a"].iter().any(|forced| line.contains(forced));
+                let forced = ["force=true", "force=1", "force=%", "force=a"]
+                    .iter()
+                    .any(|forced| line.contains(forced));
                 assert!(!forced, "{line}");
             }
         }

@@ -14,12 +14,18 @@ pub fn service(name: &str, random: &mut StdRng) -> Value {
         "RollbackConfig": {"Parallelism": 0, "Order": "stop-first"},
         "EndpointSpec": {"Mode": "vip", "Ports": [{"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 8099,
             "PublishMode": "ingress"}, {"Name": "u", "Protocol": "udp", "TargetPort": 53, "PublishMode": "host"}]}});
-    leave_out(&mut service, &["UpdateConfig", "RollbackConfig", "EndpointSpec"], random);
+    leave_out(
+        &mut service,
+        &["UpdateConfig", "RollbackConfig", "EndpointSpec"],
+        random,
+    );
     if random.random_ratio(1, 4) {
         service["Labels"] = json!({"shoal.http.80": format!("a.test/{name},*.b.test/{name}"),
             "shoal.http.80.tls": "internal", "shoal.http.80.protocol": "h2c", "shoal.http.80.timeout": "1m"});
     }
-    let is_job = ["ReplicatedJob", "GlobalJob"].iter().any(|mode| service["Mode"][mode].is_object());
+    let is_job = ["ReplicatedJob", "GlobalJob"]
+        .iter()
+        .any(|mode| service["Mode"][mode].is_object());
     if is_job && random.random_ratio(7, 8) {
         for part in ["UpdateConfig", "RollbackConfig"] {
             service[part] = Value::Null;
@@ -61,7 +67,11 @@ fn task(random: &mut StdRng) -> Value {
             "Platforms": [{"Architecture": "x86_64", "OS": "linux"}]},
         "Networks": [{"Target": "a", "Aliases": ["x", "y"], "DriverOpts": {}}], "ForceUpdate": 0, "Runtime": "container",
         "LogDriver": {"Name": "json-file", "Options": {"max-size": "1m"}}});
-    leave_out(&mut task, &["Placement", "Networks", "LogDriver", "Resources"], random);
+    leave_out(
+        &mut task,
+        &["Placement", "Networks", "LogDriver", "Resources"],
+        random,
+    );
     task
 }
 
@@ -80,7 +90,11 @@ fn container(random: &mut StdRng) -> Value {
     ];
     let template = |random: &mut StdRng| {
         let template = TEMPLATES.choose(random).copied().unwrap_or_default();
-        if random.random_ratio(1, 4) { template } else { "{{.Task.Slot}}" }
+        if random.random_ratio(1, 4) {
+            template
+        } else {
+            "{{.Task.Slot}}"
+        }
     };
     let env = template(random);
     let host = template(random);
@@ -161,11 +175,18 @@ mod tests {
             let service = service("a", &mut random);
             match ServiceSpec::parse(&service.to_string()) {
                 // Every node parses the stored spec again, and clients send it back.
-                Ok(read) => assert_eq!(ServiceSpec::parse(&read.to_json()).as_ref(), Ok(&read), "{service}"),
+                Ok(read) => assert_eq!(
+                    ServiceSpec::parse(&read.to_json()).as_ref(),
+                    Ok(&read),
+                    "{service}"
+                ),
                 Err(error) => *refused.entry(error.to_string()).or_default() += 1,
             }
         }
         let count: usize = refused.values().sum();
-        assert!(count < DRAWN / 2, "{count} of {DRAWN} are refused: {refused:#?}");
+        assert!(
+            count < DRAWN / 2,
+            "{count} of {DRAWN} are refused: {refused:#?}"
+        );
     }
 }

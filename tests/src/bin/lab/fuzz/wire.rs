@@ -32,7 +32,14 @@ pub fn any(random: &mut StdRng) -> Request {
             bytes
         }
     };
-    Request { kind: "malformed", bytes, pace: Pace::Quick, is_whole: false, endpoint: None, answers: 0 }
+    Request {
+        kind: "malformed",
+        bytes,
+        pace: Pace::Quick,
+        is_whole: false,
+        endpoint: None,
+        answers: 0,
+    }
 }
 
 /// Returns several requests on one connection, sometimes followed by garbage. All valid ones must be answered.
@@ -47,7 +54,14 @@ pub fn pipelined(random: &mut StdRng) -> Request {
     if random.random() {
         bytes.extend(b"\0\x01rubbish\r\n\r\n");
     }
-    Request { kind: "pipelined", bytes, pace: Pace::Quick, is_whole: true, endpoint: None, answers }
+    Request {
+        kind: "pipelined",
+        bytes,
+        pace: Pace::Quick,
+        is_whole: true,
+        endpoint: None,
+        answers,
+    }
 }
 
 fn line(random: &mut StdRng) -> Vec<u8> {
@@ -71,7 +85,9 @@ fn line(random: &mut StdRng) -> Vec<u8> {
         b"TRACE /info HTTP/1.1\r\nHost: x\r\nMax-Forwards: 0\r\n\r\n",
         b"\r\n\r\n\r\n\r\nGET /info HTTP/1.1\r\nHost: x\r\n\r\n",
     ];
-    LINES.choose(random).map_or_else(Vec::new, |line| line.to_vec())
+    LINES
+        .choose(random)
+        .map_or_else(Vec::new, |line| line.to_vec())
 }
 
 /// Returns a request with an invalid chunked body.
@@ -92,17 +108,39 @@ fn chunks(random: &mut StdRng) -> Vec<u8> {
         "\r\n\r\n",
         "2\r\n{}\r\n0\r\nContent-Length: 5\r\nHost: y\r\nbroken\r\n\r\n",
     ];
-    let mut body = BODIES.choose(random).copied().unwrap_or_default().to_owned();
+    let mut body = BODIES
+        .choose(random)
+        .copied()
+        .unwrap_or_default()
+        .to_owned();
     match random.random_range(0..6) {
         // Chunk extensions and trailers of excessive length.
-        0 => body = format!("2;{}\r\n{{}}\r\n0\r\n\r\n", "a".repeat(random.random_range(1..500_000))),
-        1 => body = format!("2\r\n{{}}\r\n0\r\n{}\r\n", "A: b\r\n".repeat(random.random_range(1..50_000))),
+        0 => {
+            body = format!(
+                "2;{}\r\n{{}}\r\n0\r\n\r\n",
+                "a".repeat(random.random_range(1..500_000))
+            )
+        }
+        1 => {
+            body = format!(
+                "2\r\n{{}}\r\n0\r\n{}\r\n",
+                "A: b\r\n".repeat(random.random_range(1..50_000))
+            )
+        }
         2 => body = "1\r\n \r\n".repeat(random.random_range(1..50_000)),
         _ => {}
     }
-    let path =
-        ["/services/create", "/configs/create", "/images/load", "/nosuch"].choose(random).copied().unwrap_or("/");
-    format!("POST {path} HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n{body}").into_bytes()
+    let path = [
+        "/services/create",
+        "/configs/create",
+        "/images/load",
+        "/nosuch",
+    ]
+    .choose(random)
+    .copied()
+    .unwrap_or("/");
+    format!("POST {path} HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n{body}")
+        .into_bytes()
 }
 
 /// Returns a request whose length headers contradict each other or the body, or are invalid.
@@ -122,11 +160,19 @@ fn lengths(random: &mut StdRng) -> Vec<u8> {
         "Transfer-Encoding: identity\r\nContent-Length: 2\r\n",
     ];
     let lengths = LENGTHS.choose(random).copied().unwrap_or_default();
-    let (method, path) =
-        *[("POST", "/services/create"), ("GET", "/info"), ("POST", "/images/load"), ("DELETE", "/services/a")]
-            .choose(random)
-            .unwrap_or(&("GET", "/info"));
-    let body = if random.random() { "{}" } else { "2\r\n{}\r\n0\r\n\r\nGET /info HTTP/1.1\r\nHost: x\r\n\r\n" };
+    let (method, path) = *[
+        ("POST", "/services/create"),
+        ("GET", "/info"),
+        ("POST", "/images/load"),
+        ("DELETE", "/services/a"),
+    ]
+    .choose(random)
+    .unwrap_or(&("GET", "/info"));
+    let body = if random.random() {
+        "{}"
+    } else {
+        "2\r\n{}\r\n0\r\n\r\nGET /info HTTP/1.1\r\nHost: x\r\n\r\n"
+    };
     format!("{method} {path} HTTP/1.1\r\nHost: x\r\n{lengths}\r\n{body}").into_bytes()
 }
 
@@ -192,7 +238,11 @@ fn upgrade(random: &mut StdRng) -> Vec<u8> {
     ];
     let protocol = PROTOCOLS.choose(random).copied().unwrap_or("tcp");
     let (method, path) = PATHS.choose(random).copied().unwrap_or(("GET", "/info"));
-    let connection = if random.random() { "Upgrade" } else { "keep-alive" };
+    let connection = if random.random() {
+        "Upgrade"
+    } else {
+        "keep-alive"
+    };
     format!(
         "{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: {connection}\r\nUpgrade: {protocol}\r\nContent-Length: 2\r\n\r\n{{}}raw bytes"
     )
@@ -201,10 +251,28 @@ fn upgrade(random: &mut StdRng) -> Vec<u8> {
 
 /// Returns a request that expects `100 Continue`, with or without its body.
 fn expecting(random: &mut StdRng) -> Vec<u8> {
-    let expect =
-        ["100-continue", "100-Continue", "200-ok", "", "100-continue, x"].choose(random).copied().unwrap_or("");
-    let path = ["/services/create", "/images/load", "/swarm/unlock", "/nosuch"].choose(random).copied().unwrap_or("/");
-    let (length, body) = *[(2, "{}"), (2, ""), (5_000_000, "{}"), (0, "")].choose(random).unwrap_or(&(2, "{}"));
+    let expect = [
+        "100-continue",
+        "100-Continue",
+        "200-ok",
+        "",
+        "100-continue, x",
+    ]
+    .choose(random)
+    .copied()
+    .unwrap_or("");
+    let path = [
+        "/services/create",
+        "/images/load",
+        "/swarm/unlock",
+        "/nosuch",
+    ]
+    .choose(random)
+    .copied()
+    .unwrap_or("/");
+    let (length, body) = *[(2, "{}"), (2, ""), (5_000_000, "{}"), (0, "")]
+        .choose(random)
+        .unwrap_or(&(2, "{}"));
     format!("POST {path} HTTP/1.1\r\nHost: x\r\nExpect: {expect}\r\nContent-Length: {length}\r\n\r\n{body}")
         .into_bytes()
 }

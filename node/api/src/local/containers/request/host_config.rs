@@ -6,7 +6,9 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use shoal_containers::driver::container_manager::Restart;
 use shoal_protocol::json::{self, Unsupported};
-use shoal_protocol::spec::container::{AppArmor, AppArmorMode, Privileges, Seccomp, SeccompMode, Ulimit};
+use shoal_protocol::spec::container::{
+    AppArmor, AppArmorMode, Privileges, Seccomp, SeccompMode, Ulimit,
+};
 use shoal_protocol::spec::{DeviceMapping, Limits, LogDriver, Mount};
 
 use crate::ApiError;
@@ -114,13 +116,22 @@ impl HostConfig {
             (self.device_requests.is_set, "--gpus"),
             (self.pid_mode.is_set, "--pid"),
             (self.uts_mode.is_set, "--uts"),
-            (!matches!(&*self.ipc_mode, "" | "private" | "shareable"), "--ipc"),
+            (
+                !matches!(&*self.ipc_mode, "" | "private" | "shareable"),
+                "--ipc",
+            ),
             (!matches!(&*self.runtime, "" | "runc"), "--runtime"),
-            (!matches!(&*self.volume_driver, "" | "local"), "--volume-driver"),
+            (
+                !matches!(&*self.volume_driver, "" | "local"),
+                "--volume-driver",
+            ),
         ];
         let flag = refused.into_iter().find(|(is_given, _)| *is_given);
         flag.map_or(Ok(()), |(_, flag)| {
-            Err(ApiError::unsupported_with_hint(flag, "it needs a node with Docker Engine"))
+            Err(ApiError::unsupported_with_hint(
+                flag,
+                "it needs a node with Docker Engine",
+            ))
         })
     }
 
@@ -128,24 +139,52 @@ impl HostConfig {
     pub(super) fn ignored(&self, sent: &Map<String, Value>) -> Vec<&'static str> {
         // Docker's client sends -1 for a swappiness that the user has not set.
         let is_set = |value: &Value| !json::is_zero(value) && *value != -1;
-        let is_given = |name: &&str| sent.iter().any(|(key, value)| key.eq_ignore_ascii_case(name) && is_set(value));
+        let is_given = |name: &&str| {
+            sent.iter()
+                .any(|(key, value)| key.eq_ignore_ascii_case(name) && is_set(value))
+        };
         IGNORED.into_iter().filter(is_given).collect()
     }
 
     pub(super) fn limits(&self) -> Limits {
-        let period = if self.cpu_period == 0 { CPU_PERIOD_DEFAULT } else { self.cpu_period };
-        let from_quota = u64::try_from(self.cpu_quota).unwrap_or(0).saturating_mul(1_000_000_000) / period;
-        let nano_cpus = if self.nano_cpus == 0 { from_quota } else { self.nano_cpus };
-        Limits { nano_cpus, memory_bytes: self.memory, pids: self.pids_limit.try_into().unwrap_or(0) }
+        let period = if self.cpu_period == 0 {
+            CPU_PERIOD_DEFAULT
+        } else {
+            self.cpu_period
+        };
+        let from_quota = u64::try_from(self.cpu_quota)
+            .unwrap_or(0)
+            .saturating_mul(1_000_000_000)
+            / period;
+        let nano_cpus = if self.nano_cpus == 0 {
+            from_quota
+        } else {
+            self.nano_cpus
+        };
+        Limits {
+            nano_cpus,
+            memory_bytes: self.memory,
+            pids: self.pids_limit.try_into().unwrap_or(0),
+        }
     }
 
     pub(super) fn log_driver(&self) -> Option<LogDriver> {
-        let LogConfig { r#type: name, config } = &self.log_config;
-        Some(LogDriver { name: name.clone(), options: config.clone() }).filter(|driver| *driver != LogDriver::default())
+        let LogConfig {
+            r#type: name,
+            config,
+        } = &self.log_config;
+        Some(LogDriver {
+            name: name.clone(),
+            options: config.clone(),
+        })
+        .filter(|driver| *driver != LogDriver::default())
     }
 
     pub(super) fn restart(&self) -> Result<Restart, String> {
-        let restart = match (&*self.restart_policy.name, self.restart_policy.maximum_retry_count) {
+        let restart = match (
+            &*self.restart_policy.name,
+            self.restart_policy.maximum_retry_count,
+        ) {
             ("on-failure", retries_max) => Restart::OnFailure(retries_max),
             ("" | "no", 0) => return Ok(Restart::Never),
             ("always", 0) => Restart::Always,
@@ -155,7 +194,9 @@ impl HostConfig {
             }
             (other, 0) => {
                 let policies = "'no', 'always', 'on-failure', or 'unless-stopped'";
-                return Err(format!("invalid restart policy: unknown policy '{other}'; use one of {policies}"));
+                return Err(format!(
+                    "invalid restart policy: unknown policy '{other}'; use one of {policies}"
+                ));
             }
         };
         if self.auto_remove {
@@ -168,26 +209,46 @@ impl HostConfig {
     /// Returns the extra lines of `/etc/hosts`. The request has them as `NAME:ADDRESS` or `NAME=ADDRESS`.
     pub(super) fn hosts(&self) -> Vec<String> {
         let line = |entry: &String| {
-            let (name, address) = entry.split_once('=').or_else(|| entry.split_once(':')).unwrap_or((entry, ""));
-            format!("{} {name}", address.trim_start_matches('[').trim_end_matches(']'))
+            let (name, address) = entry
+                .split_once('=')
+                .or_else(|| entry.split_once(':'))
+                .unwrap_or((entry, ""));
+            format!(
+                "{} {name}",
+                address.trim_start_matches('[').trim_end_matches(']')
+            )
         };
         self.extra_hosts.iter().map(line).collect()
     }
 
     pub(super) fn privileges(&self) -> Result<Privileges, ApiError> {
         let mut privileges = Privileges::default();
-        let implied = ["seccomp=unconfined", "apparmor=unconfined"].into_iter().filter(|_| self.privileged);
+        let implied = ["seccomp=unconfined", "apparmor=unconfined"]
+            .into_iter()
+            .filter(|_| self.privileged);
         for option in self.security_opt.iter().map(String::as_str).chain(implied) {
             match option.split_once(['=', ':']).unwrap_or((option, "true")) {
-                ("no-new-privileges", value @ ("true" | "false")) => privileges.no_new_privileges = value == "true",
-                ("seccomp", "unconfined") => {
-                    privileges.seccomp = Some(Seccomp { mode: SeccompMode::Unconfined, ..Seccomp::default() });
+                ("no-new-privileges", value @ ("true" | "false")) => {
+                    privileges.no_new_privileges = value == "true"
                 }
-                ("apparmor", "unconfined") => privileges.app_armor = Some(AppArmor { mode: AppArmorMode::Disabled }),
+                ("seccomp", "unconfined") => {
+                    privileges.seccomp = Some(Seccomp {
+                        mode: SeccompMode::Unconfined,
+                        ..Seccomp::default()
+                    });
+                }
+                ("apparmor", "unconfined") => {
+                    privileges.app_armor = Some(AppArmor {
+                        mode: AppArmorMode::Disabled,
+                    })
+                }
                 ("seccomp", "builtin") | ("apparmor", "docker-default") | ("label", "disable") => {}
                 (kind, _) => {
                     let what = format!("this --security-opt {kind}");
-                    return Err(ApiError::unsupported_with_hint(&what, "it needs a node with Docker Engine"));
+                    return Err(ApiError::unsupported_with_hint(
+                        &what,
+                        "it needs a node with Docker Engine",
+                    ));
                 }
             }
         }

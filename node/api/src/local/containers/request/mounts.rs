@@ -1,7 +1,9 @@
 //! Collects the binds, volumes and tmpfs mounts of a create request into one list. Source: moby, `volume/mounts`,
 //! `linuxParser`, and `daemon/volumes.go`, `registerMountPoints`.
 
-use shoal_protocol::spec::mount::{BindOptions, Mount, MountKind, TmpfsOptions, VolumeOptions, clean_path};
+use shoal_protocol::spec::mount::{
+    BindOptions, Mount, MountKind, TmpfsOptions, VolumeOptions, clean_path,
+};
 use shoal_protocol::units::Bytes;
 
 use super::host_config::HostConfig;
@@ -17,14 +19,28 @@ pub(super) fn collect<'a>(
     inherited: Vec<Mount>,
 ) -> Result<Vec<Mount>, String> {
     let binds = host.binds.iter().map(|text| parse_bind(text));
-    let tmpfs_mounts = host.tmpfs.iter().map(|(target, options)| parse_tmpfs(target, options));
+    let tmpfs_mounts = host
+        .tmpfs
+        .iter()
+        .map(|(target, options)| parse_tmpfs(target, options));
     let mut mounts: Vec<Mount> = binds.chain(tmpfs_mounts).collect::<Result<_, _>>()?;
     mounts.extend(host.mounts.iter().cloned());
-    let anonymous = volumes.map(|target| Mount { kind: MountKind::Volume, target: target.clone(), ..Mount::default() });
-    let shm =
-        (![0, SHM_BYTES].contains(&host.shm_size)).then(|| parse_tmpfs("/dev/shm", &format!("size={}", host.shm_size)));
-    for mount in inherited.into_iter().chain(anonymous).chain(shm.transpose()?) {
-        if !mounts.iter().any(|existing| clean_path(&existing.target) == clean_path(&mount.target)) {
+    let anonymous = volumes.map(|target| Mount {
+        kind: MountKind::Volume,
+        target: target.clone(),
+        ..Mount::default()
+    });
+    let shm = (![0, SHM_BYTES].contains(&host.shm_size))
+        .then(|| parse_tmpfs("/dev/shm", &format!("size={}", host.shm_size)));
+    for mount in inherited
+        .into_iter()
+        .chain(anonymous)
+        .chain(shm.transpose()?)
+    {
+        if !mounts
+            .iter()
+            .any(|existing| clean_path(&existing.target) == clean_path(&mount.target))
+        {
             mounts.push(mount);
         }
     }
@@ -40,26 +56,53 @@ fn parse_bind(text: &str) -> Result<Mount, String> {
         _ => return Err(format!("invalid volume specification: '{text}'")),
     };
     let is_path = source.starts_with('/');
-    let kind = if is_path { MountKind::Bind } else { MountKind::Volume };
-    let mut mount = Mount { kind, source: source.to_owned(), target: target.to_owned(), ..Mount::default() };
-    let mut bind_options = BindOptions { create_mountpoint: true, ..BindOptions::default() };
+    let kind = if is_path {
+        MountKind::Bind
+    } else {
+        MountKind::Volume
+    };
+    let mut mount = Mount {
+        kind,
+        source: source.to_owned(),
+        target: target.to_owned(),
+        ..Mount::default()
+    };
+    let mut bind_options = BindOptions {
+        create_mountpoint: true,
+        ..BindOptions::default()
+    };
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option {
             "ro" | "rw" => mount.read_only = option == "ro",
             // Containers have no SELinux labels, and the consistency options do not apply to Linux.
             "z" | "Z" | "cached" | "consistent" | "delegated" => {}
-            "nocopy" if !is_path => mount.volume_options = Some(VolumeOptions { no_copy: true, ..Default::default() }),
+            "nocopy" if !is_path => {
+                mount.volume_options = Some(VolumeOptions {
+                    no_copy: true,
+                    ..Default::default()
+                })
+            }
             _ => {
-                let propagation = serde_json::from_value(option.into()).ok().filter(|_| is_path);
-                bind_options.propagation = propagation.ok_or_else(|| format!("invalid mode: {options}"))?;
+                let propagation = serde_json::from_value(option.into())
+                    .ok()
+                    .filter(|_| is_path);
+                bind_options.propagation =
+                    propagation.ok_or_else(|| format!("invalid mode: {options}"))?;
             }
         }
     }
-    Ok(Mount { bind_options: is_path.then_some(bind_options), ..mount })
+    Ok(Mount {
+        bind_options: is_path.then_some(bind_options),
+        ..mount
+    })
 }
 
 fn parse_tmpfs(target: &str, options: &str) -> Result<Mount, String> {
-    let mut mount = Mount { kind: MountKind::Tmpfs, target: target.to_owned(), ..Mount::default() };
+    let mut mount = Mount {
+        kind: MountKind::Tmpfs,
+        target: target.to_owned(),
+        ..Mount::default()
+    };
     let mut settings = TmpfsOptions::default();
     for option in options.split(',').filter(|option| !option.is_empty()) {
         let invalid = || format!("invalid tmpfs option {option:?}");
@@ -69,9 +112,16 @@ fn parse_tmpfs(target: &str, options: &str) -> Result<Mount, String> {
             ("size", size) if !size.ends_with('%') => {
                 settings.size_bytes = size.parse::<Bytes>().map_err(|_| invalid())?.0
             }
-            ("mode", mode) => settings.mode = u32::from_str_radix(mode, 8).map_err(|_| invalid())?,
-            _ => settings.options.push(option.split('=').map(str::to_owned).collect()),
+            ("mode", mode) => {
+                settings.mode = u32::from_str_radix(mode, 8).map_err(|_| invalid())?
+            }
+            _ => settings
+                .options
+                .push(option.split('=').map(str::to_owned).collect()),
         }
     }
-    Ok(Mount { tmpfs_options: Some(settings), ..mount })
+    Ok(Mount {
+        tmpfs_options: Some(settings),
+        ..mount
+    })
 }

@@ -10,35 +10,67 @@ use super::host_config::{HostConfig, ignored_warning};
 use crate::ApiError;
 
 /// The settings that can be updated. Clients send zero to leave one unchanged, or null for `PidsLimit`.
-const UPDATABLE: [&str; 6] = ["RestartPolicy", "Memory", "NanoCpus", "CpuQuota", "CpuPeriod", "PidsLimit"];
+const UPDATABLE: [&str; 6] = [
+    "RestartPolicy",
+    "Memory",
+    "NanoCpus",
+    "CpuQuota",
+    "CpuPeriod",
+    "PidsLimit",
+];
 
 /// Returns the change that a request asks for, and warnings about ignored settings.
 pub(crate) fn parse_update(body: &str) -> Result<(Update, Vec<String>), ApiError> {
-    let invalid = |error: &dyn std::fmt::Display| ApiError::invalid(format!("invalid JSON: {error}"));
-    let mut sent: Map<String, Value> = serde_json::from_str(body).map_err(|error| invalid(&error))?;
-    let host: HostConfig = json::read_value(sent.clone().into()).map_err(|error| invalid(&error))?;
+    let invalid =
+        |error: &dyn std::fmt::Display| ApiError::invalid(format!("invalid JSON: {error}"));
+    let mut sent: Map<String, Value> =
+        serde_json::from_str(body).map_err(|error| invalid(&error))?;
+    let host: HostConfig =
+        json::read_value(sent.clone().into()).map_err(|error| invalid(&error))?;
     host.refuse_unsupported()?;
     let ignored = host.ignored(&sent);
-    let is_given =
-        |(name, value): &(&str, Value)| if *name == "PidsLimit" { !value.is_null() } else { !json::is_zero(value) };
+    let is_given = |(name, value): &(&str, Value)| {
+        if *name == "PidsLimit" {
+            !value.is_null()
+        } else {
+            !json::is_zero(value)
+        }
+    };
     let names = UPDATABLE.iter().chain(&ignored);
-    let changed: Vec<_> =
-        names.filter_map(|name| Some((*name, json::take(&mut sent, name)?))).filter(is_given).collect();
+    let changed: Vec<_> = names
+        .filter_map(|name| Some((*name, json::take(&mut sent, name)?)))
+        .filter(is_given)
+        .collect();
     let update = move |limits: &mut Limits, settings: &mut StandaloneSettings| {
-        let mut merged = settings.shown["HostConfig"].as_object().cloned().unwrap_or_default();
+        let mut merged = settings.shown["HostConfig"]
+            .as_object()
+            .cloned()
+            .unwrap_or_default();
         // `NanoCpus` and `CpuQuota` set the same limit, so an update of either replaces both.
-        if changed.iter().any(|(name, _)| matches!(*name, "NanoCpus" | "CpuQuota")) {
-            merged.retain(|name, _| !["NanoCpus", "CpuQuota"].iter().any(|key| key.eq_ignore_ascii_case(name)));
+        if changed
+            .iter()
+            .any(|(name, _)| matches!(*name, "NanoCpus" | "CpuQuota"))
+        {
+            merged.retain(|name, _| {
+                !["NanoCpus", "CpuQuota"]
+                    .iter()
+                    .any(|key| key.eq_ignore_ascii_case(name))
+            });
         }
         for (name, value) in changed {
             json::take(&mut merged, name);
             merged.insert(name.to_owned(), value);
         }
-        let host: HostConfig = json::read_value(merged.clone().into()).map_err(|error| error.to_string())?;
-        (*limits, settings.restart, settings.shown["HostConfig"]) = (host.limits(), host.restart()?, merged.into());
+        let host: HostConfig =
+            json::read_value(merged.clone().into()).map_err(|error| error.to_string())?;
+        (*limits, settings.restart, settings.shown["HostConfig"]) =
+            (host.limits(), host.restart()?, merged.into());
         validate_standalone(&ContainerSpec::default(), limits).map_err(|error| error.to_string())
     };
-    Ok((Box::new(update), ignored.into_iter().map(ignored_warning).collect()))
+    Ok((
+        Box::new(update),
+        ignored.into_iter().map(ignored_warning).collect(),
+    ))
 }
 
 #[cfg(test)]
@@ -51,25 +83,46 @@ mod tests {
     #[test]
     fn settings_that_a_request_leaves_at_zero_stay() {
         const MB: u64 = 1 << 20;
-        let before =
-            json!({"memory": 9 * MB, "NanoCpus": 7_000_000, "PidsLimit": 5, "RestartPolicy": {"Name": "always"}});
+        let before = json!({"memory": 9 * MB, "NanoCpus": 7_000_000, "PidsLimit": 5, "RestartPolicy": {"Name": "always"}});
         for (request, want) in [
-            (json!({"Memory": 0, "PidsLimit": null, "RestartPolicy": {"Name": ""}}), Ok((9, 7, 5, Restart::Always))),
-            (json!({"Memory": 8 * MB, "PidsLimit": 0, "RestartPolicy": {"Name": "no"}}), Ok((8, 7, 0, Restart::Never))),
-            (json!({"CpuQuota": 50_000, "PidsLimit": -1}), Ok((9, 500, 0, Restart::Always))),
+            (
+                json!({"Memory": 0, "PidsLimit": null, "RestartPolicy": {"Name": ""}}),
+                Ok((9, 7, 5, Restart::Always)),
+            ),
+            (
+                json!({"Memory": 8 * MB, "PidsLimit": 0, "RestartPolicy": {"Name": "no"}}),
+                Ok((8, 7, 0, Restart::Never)),
+            ),
+            (
+                json!({"CpuQuota": 50_000, "PidsLimit": -1}),
+                Ok((9, 500, 0, Restart::Always)),
+            ),
             (json!({"Memory": 1}), Err("memory")),
-            (json!({"RestartPolicy": {"Name": "often"}}), Err("unknown policy")),
+            (
+                json!({"RestartPolicy": {"Name": "often"}}),
+                Err("unknown policy"),
+            ),
         ] {
-            let mut settings =
-                StandaloneSettings { shown: json!({"HostConfig": before}), ..StandaloneSettings::default() };
+            let mut settings = StandaloneSettings {
+                shown: json!({"HostConfig": before}),
+                ..StandaloneSettings::default()
+            };
             let mut limits = Limits::default();
             let updated = parse_update(&request.to_string()).unwrap().0(&mut limits, &mut settings);
-            let got = (limits.memory_bytes / MB, limits.nano_cpus / 1_000_000, limits.pids, settings.restart);
+            let got = (
+                limits.memory_bytes / MB,
+                limits.nano_cpus / 1_000_000,
+                limits.pids,
+                settings.restart,
+            );
             match want {
                 Ok(want) => assert_eq!((updated, got), (Ok(()), want), "{request}"),
                 Err(words) => assert!(updated.unwrap_err().contains(words), "{request}"),
             }
         }
-        assert_eq!(parse_update(r#"{"CpuShares":2}"#).unwrap().1, [ignored_warning("CpuShares")]);
+        assert_eq!(
+            parse_update(r#"{"CpuShares":2}"#).unwrap().1,
+            [ignored_warning("CpuShares")]
+        );
     }
 }

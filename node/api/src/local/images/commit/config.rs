@@ -30,41 +30,63 @@ pub(super) struct ImageConfig {
 impl ImageConfig {
     /// Parses the configuration of an image or a container.
     pub(super) fn parse(settings: Value) -> Result<Self, String> {
-        json::read_value(if settings.is_null() { json!({}) } else { settings })
-            .map_err(|error| format!("invalid configuration: {error}"))
+        json::read_value(if settings.is_null() {
+            json!({})
+        } else {
+            settings
+        })
+        .map_err(|error| format!("invalid configuration: {error}"))
     }
 
     /// Returns the value of an environment variable.
     pub(super) fn env_var(&self, name: &str) -> Option<&str> {
-        self.env.iter().rev().find_map(|variable| variable.strip_prefix(name)?.strip_prefix('='))
+        self.env
+            .iter()
+            .rev()
+            .find_map(|variable| variable.strip_prefix(name)?.strip_prefix('='))
     }
 
     /// Overrides each field that `newer` sets.
     pub(super) fn merge(&mut self, newer: Self) {
         let texts = [&mut self.user, &mut self.working_dir, &mut self.stop_signal];
-        for (current, new) in texts.into_iter().zip([newer.user, newer.working_dir, newer.stop_signal]) {
+        for (current, new) in
+            texts
+                .into_iter()
+                .zip([newer.user, newer.working_dir, newer.stop_signal])
+        {
             if !new.is_empty() {
                 *current = new;
             }
         }
-        let words =
-            |words: Option<StringOrList>| words.map(Vec::from).map(|words| if words == [""] { vec![] } else { words });
+        let words = |words: Option<StringOrList>| {
+            words
+                .map(Vec::from)
+                .map(|words| if words == [""] { vec![] } else { words })
+        };
         let entrypoint = words(newer.entrypoint);
         let cmd = words(newer.cmd).unwrap_or_default();
         // A new entrypoint discards the old command, which held the old entrypoint's arguments.
         if !cmd.is_empty() || entrypoint.as_ref().is_some_and(|words| !words.is_empty()) {
             self.cmd = Some(StringOrList::Many(cmd));
         }
-        self.entrypoint = entrypoint.map(StringOrList::Many).or(self.entrypoint.take());
+        self.entrypoint = entrypoint
+            .map(StringOrList::Many)
+            .or(self.entrypoint.take());
         for variable in newer.env {
-            self.env.retain(|current| current.split('=').next() != variable.split('=').next());
+            self.env
+                .retain(|current| current.split('=').next() != variable.split('=').next());
             self.env.push(variable);
         }
         self.labels.extend(newer.labels);
         self.exposed_ports.extend(newer.exposed_ports);
         self.volumes.extend(newer.volumes);
         self.on_build.extend(newer.on_build);
-        self.healthcheck.extend(newer.healthcheck.into_iter().filter(|(_, value)| !json::is_zero(value)));
+        self.healthcheck.extend(
+            newer
+                .healthcheck
+                .into_iter()
+                .filter(|(_, value)| !json::is_zero(value)),
+        );
         if !newer.shell.is_empty() {
             self.shell = newer.shell;
         }
@@ -75,8 +97,14 @@ impl From<ImageConfig> for Value {
     /// Omits unset fields.
     fn from(config: ImageConfig) -> Self {
         let mut all = json!(config);
-        let is_set = |value: &Value| value.as_object().map_or(!json::is_zero(value), |members| !members.is_empty());
-        all.as_object_mut().into_iter().for_each(|all| all.retain(|_, value| is_set(value)));
+        let is_set = |value: &Value| {
+            value
+                .as_object()
+                .map_or(!json::is_zero(value), |members| !members.is_empty())
+        };
+        all.as_object_mut()
+            .into_iter()
+            .for_each(|all| all.retain(|_, value| is_set(value)));
         all
     }
 }
@@ -87,8 +115,16 @@ mod tests {
 
     #[test]
     fn a_health_check_keeps_what_a_newer_one_leaves_out() {
-        let mut config = ImageConfig::parse(json!({"Healthcheck": {"Test": ["CMD", "a"], "Retries": 9}})).unwrap();
-        config.merge(ImageConfig::parse(json!({"Healthcheck": {"Test": null, "Interval": 5, "Retries": 0}})).unwrap());
-        assert_eq!(Value::from(config), json!({"Healthcheck": {"Test": ["CMD", "a"], "Interval": 5, "Retries": 9}}));
+        let mut config =
+            ImageConfig::parse(json!({"Healthcheck": {"Test": ["CMD", "a"], "Retries": 9}}))
+                .unwrap();
+        config.merge(
+            ImageConfig::parse(json!({"Healthcheck": {"Test": null, "Interval": 5, "Retries": 0}}))
+                .unwrap(),
+        );
+        assert_eq!(
+            Value::from(config),
+            json!({"Healthcheck": {"Test": ["CMD", "a"], "Interval": 5, "Retries": 9}})
+        );
     }
 }

@@ -69,10 +69,15 @@ pub(super) struct Resolution {
 /// Returns true if a spec brings valid resolved images of its own, as one does that a client restores.
 pub(super) fn is_restored(spec: &ServiceSpec) -> bool {
     let container = &spec.task_template.container_spec;
-    let Some(tag) = Reference::parse(&container.image).map(Reference::with_default_tag) else { return false };
+    let Some(tag) = Reference::parse(&container.image).map(Reference::with_default_tag) else {
+        return false;
+    };
     let prefix = format!("{tag}@");
     let images = &container.resolved_images;
-    !images.is_empty() && images.iter().all(|image| is_digest(image.strip_prefix(&prefix).unwrap_or(image)))
+    !images.is_empty()
+        && images
+            .iter()
+            .all(|image| is_digest(image.strip_prefix(&prefix).unwrap_or(image)))
 }
 
 /// Replaces the resolved images in `spec` by those of the `previous` spec, or clears them if the image name changed.
@@ -86,8 +91,12 @@ pub(super) fn prepare(
     requested: Option<bool>,
 ) -> Option<Lookup> {
     let container = &mut spec.task_template.container_spec;
-    let same_image = previous.map(|old| &old.task_template.container_spec).filter(|old| old.image == container.image);
-    let pinned = same_image.map(|old| old.resolved_images.clone()).unwrap_or_default();
+    let same_image = previous
+        .map(|old| &old.task_template.container_spec)
+        .filter(|old| old.image == container.image);
+    let pinned = same_image
+        .map(|old| old.resolved_images.clone())
+        .unwrap_or_default();
     container.resolved_images.clone_from(&pinned);
     let reference = Reference::parse(&container.image)?;
     if reference.digest.is_some() || is_digest(&container.image) {
@@ -95,10 +104,16 @@ pub(super) fn prepare(
     }
     let trigger = match previous.filter(|old| old.has_same_tasks(spec)) {
         None => Trigger::NewTasks,
-        Some(old) if requested.unwrap_or_else(|| old.as_shown() == spec.as_shown()) => Trigger::Redeploy,
+        Some(old) if requested.unwrap_or_else(|| old.as_shown() == spec.as_shown()) => {
+            Trigger::Redeploy
+        }
         Some(_) => return None,
     };
-    Some(Lookup { tag: reference.with_default_tag().to_string(), trigger, pinned })
+    Some(Lookup {
+        tag: reference.with_default_tag().to_string(),
+        trigger,
+        pinned,
+    })
 }
 
 impl Lookup {
@@ -109,12 +124,23 @@ impl Lookup {
         let all_run_it = nodes.iter().all(|node| node.tagged.is_running);
         match newest_loaded(nodes) {
             Some((images, outdated)) if !outdated.is_empty() => {
-                let remedy = "so they get no new tasks of the service; use 'shoal image load --all'";
-                let warning = format!("these nodes have another image {}: {}; {remedy}", self.tag, outdated.join(", "));
-                Step::Done(Resolution { images, warning: Some(warning) })
+                let remedy =
+                    "so they get no new tasks of the service; use 'shoal image load --all'";
+                let warning = format!(
+                    "these nodes have another image {}: {}; {remedy}",
+                    self.tag,
+                    outdated.join(", ")
+                );
+                Step::Done(Resolution {
+                    images,
+                    warning: Some(warning),
+                })
             }
             Some(_) if is_unpinned_redeploy && all_run_it => Step::Done(self.unchanged()),
-            Some((images, _)) => Step::Done(Resolution { images, warning: None }),
+            Some((images, _)) => Step::Done(Resolution {
+                images,
+                warning: None,
+            }),
             None if is_unpinned_redeploy => Step::Done(self.unchanged()),
             None => Step::QueryRegistry,
         }
@@ -124,10 +150,17 @@ impl Lookup {
     pub(super) fn on_registry_digest(&self, digest: Result<String, impl Display>) -> Resolution {
         let tag = &self.tag;
         match digest {
-            Ok(digest) if is_digest(&digest) => Resolution { images: vec![format!("{tag}@{digest}")], warning: None },
+            Ok(digest) if is_digest(&digest) => Resolution {
+                images: vec![format!("{tag}@{digest}")],
+                warning: None,
+            },
             Err(error) if !self.pinned.is_empty() => {
-                let warning = format!("the service keeps its image, as {tag} could not be accessed: {error}");
-                Resolution { warning: Some(warning), ..self.unchanged() }
+                let warning =
+                    format!("the service keeps its image, as {tag} could not be accessed: {error}");
+                Resolution {
+                    warning: Some(warning),
+                    ..self.unchanged()
+                }
             }
             // Without a pin, each node resolves the tag itself. Clients that query the registry already warn of that.
             Ok(_) | Err(_) => self.unchanged(),
@@ -135,7 +168,10 @@ impl Lookup {
     }
 
     fn unchanged(&self) -> Resolution {
-        Resolution { images: self.pinned.clone(), warning: None }
+        Resolution {
+            images: self.pinned.clone(),
+            warning: None,
+        }
     }
 }
 
@@ -151,8 +187,14 @@ fn newest_loaded(nodes: &[NodeImage]) -> Option<(Vec<String>, Vec<&str>)> {
         }
     }
     let ids: BTreeSet<String> = newest.values().map(|tagged| tagged.id.clone()).collect();
-    let outdated = with_image().filter(|node| !ids.contains(&node.tagged.id)).map(|node| &*node.hostname).collect();
-    newest.values().any(|tagged| tagged.is_loaded).then(|| (ids.into_iter().collect(), outdated))
+    let outdated = with_image()
+        .filter(|node| !ids.contains(&node.tagged.id))
+        .map(|node| &*node.hostname)
+        .collect();
+    newest
+        .values()
+        .any(|tagged| tagged.is_loaded)
+        .then(|| (ids.into_iter().collect(), outdated))
 }
 
 #[cfg(test)]
@@ -170,18 +212,56 @@ mod tests {
         };
         let old = spec("web", "old");
         let same = spec("web", "from the client");
-        let relabelled = ServiceSpec { labels: [("a".to_owned(), "b".to_owned())].into(), ..same.clone() };
+        let relabelled = ServiceSpec {
+            labels: [("a".to_owned(), "b".to_owned())].into(),
+            ..same.clone()
+        };
         let mut other_user = same.clone();
         other_user.task_template.container_spec.user = "nobody".to_owned();
         for (name, new, previous, requested, want_trigger, want_pinned) in [
             ("a new service", &same, None, None, Some(NewTasks), ""),
-            ("another tag", &spec("web:2", "old"), Some(&old), None, Some(NewTasks), ""),
-            ("tasks are replaced anyway", &other_user, Some(&old), Some(false), Some(NewTasks), "old"),
+            (
+                "another tag",
+                &spec("web:2", "old"),
+                Some(&old),
+                None,
+                Some(NewTasks),
+                "",
+            ),
+            (
+                "tasks are replaced anyway",
+                &other_user,
+                Some(&old),
+                Some(false),
+                Some(NewTasks),
+                "old",
+            ),
             ("no change", &same, Some(&old), None, Some(Redeploy), "old"),
-            ("no change, and the client declines", &same, Some(&old), Some(false), None, "old"),
+            (
+                "no change, and the client declines",
+                &same,
+                Some(&old),
+                Some(false),
+                None,
+                "old",
+            ),
             ("only a label", &relabelled, Some(&old), None, None, "old"),
-            ("only a label, and the client asks", &relabelled, Some(&old), Some(true), Some(Redeploy), "old"),
-            ("a digest", &spec(&format!("web@{}", digest()), "old"), Some(&old), Some(true), None, ""),
+            (
+                "only a label, and the client asks",
+                &relabelled,
+                Some(&old),
+                Some(true),
+                Some(Redeploy),
+                "old",
+            ),
+            (
+                "a digest",
+                &spec(&format!("web@{}", digest()), "old"),
+                Some(&old),
+                Some(true),
+                None,
+                "",
+            ),
             ("an image ID", &spec(&digest(), "old"), None, None, None, ""),
         ] {
             let mut new = new.clone();
@@ -195,71 +275,181 @@ mod tests {
     fn loaded_images_are_pinned_and_others_need_the_registry() {
         // `want` is the pinned image and whether there is a warning, or `None` for a query of the registry.
         for (name, trigger, pinned, ids, is_running, want) in [
-            ("new tasks", NewTasks, None, &["a"][..], true, Some(("a", false))),
-            ("a newer image", Redeploy, Some("old"), &["a"], true, Some(("a", false))),
-            ("unpinned tasks already run it", Redeploy, None, &["a"], true, Some(("", false))),
-            ("unpinned tasks run another", Redeploy, None, &["a"], false, Some(("a", false))),
-            ("the nodes disagree", Redeploy, None, &["a", "b"], true, Some(("a", true))),
+            (
+                "new tasks",
+                NewTasks,
+                None,
+                &["a"][..],
+                true,
+                Some(("a", false)),
+            ),
+            (
+                "a newer image",
+                Redeploy,
+                Some("old"),
+                &["a"],
+                true,
+                Some(("a", false)),
+            ),
+            (
+                "unpinned tasks already run it",
+                Redeploy,
+                None,
+                &["a"],
+                true,
+                Some(("", false)),
+            ),
+            (
+                "unpinned tasks run another",
+                Redeploy,
+                None,
+                &["a"],
+                false,
+                Some(("a", false)),
+            ),
+            (
+                "the nodes disagree",
+                Redeploy,
+                None,
+                &["a", "b"],
+                true,
+                Some(("a", true)),
+            ),
             ("no node has it", NewTasks, None, &[""], true, None),
-            ("pulled and pinned", Redeploy, Some("old"), &["pulled"], true, None),
-            ("pulled and unpinned", Redeploy, None, &["pulled"], true, Some(("", false))),
+            (
+                "pulled and pinned",
+                Redeploy,
+                Some("old"),
+                &["pulled"],
+                true,
+                None,
+            ),
+            (
+                "pulled and unpinned",
+                Redeploy,
+                None,
+                &["pulled"],
+                true,
+                Some(("", false)),
+            ),
         ] {
             let node = |id: &&str| NodeImage {
                 hostname: String::new(),
                 platform: Default::default(),
-                tagged: TaggedImage { id: (*id).to_owned(), is_loaded: *id != "pulled", created: 0, is_running },
+                tagged: TaggedImage {
+                    id: (*id).to_owned(),
+                    is_loaded: *id != "pulled",
+                    created: 0,
+                    is_running,
+                },
             };
-            let got = match lookup(trigger, pinned).on_node_images(&ids.iter().map(node).collect::<Vec<_>>()) {
-                Step::Done(resolution) => Some((resolution.images.concat(), resolution.warning.is_some())),
+            let got = match lookup(trigger, pinned)
+                .on_node_images(&ids.iter().map(node).collect::<Vec<_>>())
+            {
+                Step::Done(resolution) => {
+                    Some((resolution.images.concat(), resolution.warning.is_some()))
+                }
                 Step::QueryRegistry => None,
             };
-            assert_eq!(got, want.map(|(image, warns)| (image.to_owned(), warns)), "{name}");
+            assert_eq!(
+                got,
+                want.map(|(image, warns)| (image.to_owned(), warns)),
+                "{name}"
+            );
         }
     }
 
     #[test]
     fn only_a_valid_digest_replaces_the_pinned_image() {
         for (name, pinned, response, want) in [
-            ("a digest", Some("old"), Ok(digest()), (&*format!("web:1@{}", digest()), false)),
-            ("a malformed digest", Some("old"), Ok("x".to_owned()), ("old", false)),
+            (
+                "a digest",
+                Some("old"),
+                Ok(digest()),
+                (&*format!("web:1@{}", digest()), false),
+            ),
+            (
+                "a malformed digest",
+                Some("old"),
+                Ok("x".to_owned()),
+                ("old", false),
+            ),
             ("an error", Some("old"), Err("timed out"), ("old", true)),
-            ("an error without a pin", None, Err("timed out"), ("", false)),
+            (
+                "an error without a pin",
+                None,
+                Err("timed out"),
+                ("", false),
+            ),
         ] {
             let got = lookup(NewTasks, pinned).on_registry_digest(response);
-            assert_eq!((&*got.images.concat(), got.warning.is_some()), want, "{name}");
+            assert_eq!(
+                (&*got.images.concat(), got.warning.is_some()),
+                want,
+                "{name}"
+            );
         }
     }
 
     #[test]
     fn a_tag_stands_for_the_newest_image_that_was_loaded() {
         for (name, nodes, want) in [
-            ("all have the same", &[("a", 1, "amd64"), ("a", 1, "amd64")][..], Some("a |")),
-            ("one has none", &[("", 0, "amd64"), ("a", 1, "amd64")], Some("a |")),
-            ("this node was away", &[("a", 1, "amd64"), ("b", 2, "amd64")], Some("b | n1")),
-            ("builds without a time", &[("b", 0, "amd64"), ("a", 0, "amd64")], Some("b | n2")),
-            ("two architectures", &[("b", 2, "amd64"), ("a", 1, "arm64")], Some("a b |")),
-            ("the newest is a registry's", &[("a", 1, "amd64"), ("pulled", 2, "amd64")], None),
+            (
+                "all have the same",
+                &[("a", 1, "amd64"), ("a", 1, "amd64")][..],
+                Some("a |"),
+            ),
+            (
+                "one has none",
+                &[("", 0, "amd64"), ("a", 1, "amd64")],
+                Some("a |"),
+            ),
+            (
+                "this node was away",
+                &[("a", 1, "amd64"), ("b", 2, "amd64")],
+                Some("b | n1"),
+            ),
+            (
+                "builds without a time",
+                &[("b", 0, "amd64"), ("a", 0, "amd64")],
+                Some("b | n2"),
+            ),
+            (
+                "two architectures",
+                &[("b", 2, "amd64"), ("a", 1, "arm64")],
+                Some("a b |"),
+            ),
+            (
+                "the newest is a registry's",
+                &[("a", 1, "amd64"), ("pulled", 2, "amd64")],
+                None,
+            ),
             ("nowhere", &[("", 0, "amd64")], None),
         ] {
-            let image = |(number, (id, created, architecture)): (u32, &(&str, u64, &str))| NodeImage {
-                hostname: format!("n{number}"),
-                platform: ((*architecture).to_owned(), String::new()),
-                tagged: TaggedImage {
-                    id: (*id).to_owned(),
-                    is_loaded: *id != "pulled",
-                    created: *created,
-                    is_running: true,
-                },
-            };
+            let image =
+                |(number, (id, created, architecture)): (u32, &(&str, u64, &str))| NodeImage {
+                    hostname: format!("n{number}"),
+                    platform: ((*architecture).to_owned(), String::new()),
+                    tagged: TaggedImage {
+                        id: (*id).to_owned(),
+                        is_loaded: *id != "pulled",
+                        created: *created,
+                        is_running: true,
+                    },
+                };
             let images: Vec<NodeImage> = (1..).zip(nodes).map(image).collect();
-            let got =
-                newest_loaded(&images).map(|(ids, outdated)| format!("{} | {}", ids.join(" "), outdated.join(" ")));
+            let got = newest_loaded(&images)
+                .map(|(ids, outdated)| format!("{} | {}", ids.join(" "), outdated.join(" ")));
             assert_eq!(got.as_deref().map(str::trim), want, "{name}");
         }
     }
 
     fn lookup(trigger: Trigger, pinned: Option<&str>) -> Lookup {
-        Lookup { tag: "web:1".to_owned(), trigger, pinned: pinned.map(str::to_owned).into_iter().collect() }
+        Lookup {
+            tag: "web:1".to_owned(),
+            trigger,
+            pinned: pinned.map(str::to_owned).into_iter().collect(),
+        }
     }
 
     fn digest() -> String {

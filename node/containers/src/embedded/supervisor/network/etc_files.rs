@@ -37,12 +37,24 @@ pub fn write(directory: &Path, bundle: &Bundle) -> io::Result<()> {
         NodeNetwork::Host | NodeNetwork::None => Some(Ipv4Addr::new(127, 0, 1, 1)),
     };
     // The addresses in the cluster's networks come first, because databases announce the first one that they find.
-    for address in bundle.plan.attachments.iter().map(|attachment| attachment.address).chain(address) {
-        let short = bundle.hostname.split_once('.').map_or_else(String::new, |(short, _)| format!(" {short}"));
+    for address in bundle
+        .plan
+        .attachments
+        .iter()
+        .map(|attachment| attachment.address)
+        .chain(address)
+    {
+        let short = bundle
+            .hostname
+            .split_once('.')
+            .map_or_else(String::new, |(short, _)| format!(" {short}"));
         hosts.push_str(&format!("{address}\t{}{short}\n", bundle.hostname));
     }
     let resolv = resolv_conf(&bundle.plan).to_string();
-    for (name, text) in NETWORK_FILES.iter().zip([hosts, format!("{}\n", bundle.hostname), resolv]) {
+    for (name, text) in NETWORK_FILES
+        .iter()
+        .zip([hosts, format!("{}\n", bundle.hostname), resolv])
+    {
         let path = directory.join(name);
         fs::write(&path, text)?;
         // They must be world-readable, whatever the daemon's umask is.
@@ -70,7 +82,11 @@ fn host_entry(entry: &str, gateway: &str) -> String {
     let words: Vec<&str> = entry.split_whitespace().collect();
     match words.split_first() {
         Some((&address, names)) => {
-            let address = if address == HOST_GATEWAY { gateway } else { address };
+            let address = if address == HOST_GATEWAY {
+                gateway
+            } else {
+                address
+            };
             format!("{address}\t{}\n", names.join(" "))
         }
         None => String::new(),
@@ -83,7 +99,8 @@ fn resolv_conf(plan: &ContainerPlan) -> ResolvConf {
     }
     let mut conf = ResolvConf::from_host_upstream();
     // A container reaches neither the machine's loopback interface nor IPv6 addresses outside the cluster's networks.
-    conf.servers.retain(|server| server.address.is_ipv4() && !server.address.is_loopback());
+    conf.servers
+        .retain(|server| server.address.is_ipv4() && !server.address.is_loopback());
     conf = conf.with_overrides(&plan.spec.dns);
     if !plan.attachments.is_empty() {
         // This resolver asks the container's own servers for names that no network has.

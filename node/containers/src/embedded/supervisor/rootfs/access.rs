@@ -32,12 +32,19 @@ pub fn with_root<T: Send>(
     }
     in_mount_namespace(|| {
         let scratch = BundleDir(directory.path(DIRECTORY));
-        mount_scratch_overlay(directory, bundle.layers.iter().cloned().chain(upper_layer(directory)))
-            .map_err(failed)?;
+        mount_scratch_overlay(
+            directory,
+            bundle.layers.iter().cloned().chain(upper_layer(directory)),
+        )
+        .map_err(failed)?;
         let root = Root::open(&scratch.0).map_err(failed)?;
         // Secrets are gone with the container.
         let mut bundle = bundle.clone();
-        bundle.plan.spec.mounts.retain(|mount| mount.kind != MountKind::Bind || Path::new(&mount.source).exists());
+        bundle
+            .plan
+            .spec
+            .mounts
+            .retain(|mount| mount.kind != MountKind::Bind || Path::new(&mount.source).exists());
         mounts::mount_existing(&scratch, &bundle, &root)?;
         Ok(work(&root))
     })
@@ -52,8 +59,8 @@ pub fn with_writable_root<T: Send>(
     let failed = |error| SuperviseError::io("failed to open the root file system", error);
     let _lock = match lock(directory, || Ok(running_root(directory)?.is_some())) {
         Err(SuperviseError::AlreadyStarted) => {
-            let root =
-                running_root(directory).and_then(|root| root.ok_or_else(|| io::Error::other("it has just ended")));
+            let root = running_root(directory)
+                .and_then(|root| root.ok_or_else(|| io::Error::other("it has just ended")));
             return Ok(work(&root.map_err(failed)?));
         }
         locked => locked?,
@@ -72,13 +79,20 @@ pub fn with_writable_root<T: Send>(
 
 /// Opens a container's own files, without what is mounted over them. They can be read as long as the handle is open.
 pub fn current_files(directory: &BundleDir, bundle: &Bundle) -> io::Result<OwnedFd> {
-    let running = directory.state()?.map(|state| state.container.open()).transpose()?.flatten();
+    let running = directory
+        .state()?
+        .map(|state| state.container.open())
+        .transpose()?
+        .flatten();
     detached_mount(|| match &running {
         Some(process) => {
             move_into_thread_name_spaces(process.as_fd(), ThreadNameSpaceType::MOUNT)?;
             Ok(PathBuf::from("/"))
         }
-        None => mount_scratch_overlay(directory, bundle.layers.iter().cloned().chain(upper_layer(directory))),
+        None => mount_scratch_overlay(
+            directory,
+            bundle.layers.iter().cloned().chain(upper_layer(directory)),
+        ),
     })
 }
 
@@ -99,10 +113,14 @@ fn detached_mount(find: impl FnOnce() -> io::Result<PathBuf> + Send) -> io::Resu
 }
 
 fn running_root(directory: &BundleDir) -> io::Result<Option<Root>> {
-    let Some(state) = directory.state()? else { return Ok(None) };
+    let Some(state) = directory.state()? else {
+        return Ok(None);
+    };
     let root = Root::of_process(state.container.pid);
     // Checked after opening: if the right process has the ID now, the root is its own.
-    Ok(root.ok().filter(|_| state.container.is_alive().unwrap_or(false)))
+    Ok(root
+        .ok()
+        .filter(|_| state.container.is_alive().unwrap_or(false)))
 }
 
 /// Returns the layer that the container has written, unless it never ran.
@@ -112,7 +130,10 @@ fn upper_layer(directory: &BundleDir) -> Option<PathBuf> {
 
 /// Mounts layers, lowest first, and returns their root. The kernel allows each writable layer for one mount only, so
 /// every caller has its own, in memory.
-fn mount_scratch_overlay(directory: &BundleDir, layers: impl Iterator<Item = PathBuf>) -> io::Result<PathBuf> {
+fn mount_scratch_overlay(
+    directory: &BundleDir,
+    layers: impl Iterator<Item = PathBuf>,
+) -> io::Result<PathBuf> {
     let scratch = directory.path(DIRECTORY);
     match fs::create_dir(&scratch) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),

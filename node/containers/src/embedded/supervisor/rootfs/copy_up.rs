@@ -9,9 +9,9 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
 use rustix::fs::{
-    AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, RenameFlags, Stat, Timespec, Timestamps, Uid, XattrFlags, chownat,
-    fchmod, fchown, fgetxattr, flistxattr, fsetxattr, fstat, futimens, mkdirat, mknodat, openat, readlinkat,
-    renameat_with, statat, symlinkat, unlinkat,
+    AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, RenameFlags, Stat, Timespec, Timestamps, Uid,
+    XattrFlags, chownat, fchmod, fchown, fgetxattr, flistxattr, fsetxattr, fstat, futimens,
+    mkdirat, mknodat, openat, readlinkat, renameat_with, statat, symlinkat, unlinkat,
 };
 use rustix::io::Errno;
 use shoal_protocol::spec::mount::VolumeOptions;
@@ -30,11 +30,23 @@ const FILLING: &str = "filling";
 /// Name of a file that is being copied into the volume.
 const PARTIAL: &str = "partial";
 
-const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const DIRECTORY: OFlags = OFlags::RDONLY
+    .union(OFlags::DIRECTORY)
+    .union(OFlags::NOFOLLOW)
+    .union(OFlags::CLOEXEC);
 
 /// Creates a volume if there is none, and fills it if it is empty.
-pub fn provide(volume: &VolumeDir, options: &VolumeOptions, target: &str, root: &Root) -> io::Result<()> {
-    let device = options.driver_config.as_ref().map(|driver| driver.options.clone()).unwrap_or_default();
+pub fn provide(
+    volume: &VolumeDir,
+    options: &VolumeOptions,
+    target: &str,
+    root: &Root,
+) -> io::Result<()> {
+    let device = options
+        .driver_config
+        .as_ref()
+        .map(|driver| driver.options.clone())
+        .unwrap_or_default();
     let (record, _lock) = volume.provide(&options.labels, &device)?;
     let record = volume.update_options(record, &device)?;
     let device = Device::parse(&record.options).map_err(io::Error::other)?;
@@ -48,14 +60,22 @@ pub fn provide(volume: &VolumeDir, options: &VolumeOptions, target: &str, root: 
     if options.no_copy || !is_empty && !filling.try_exists()? {
         return Ok(());
     }
-    let Some(source) = root.directory(target)? else { return Ok(()) };
+    let Some(source) = root.directory(target)? else {
+        return Ok(());
+    };
     File::create(&filling)?;
     let staging = openat(CWD, &volume.0, DIRECTORY, Mode::empty())?;
     let data = openat(&staging, "_data", DIRECTORY, Mode::empty())?;
     let copier = match is_mounted {
-        false => Copier { staging, partial: PARTIAL.to_owned() },
+        false => Copier {
+            staging,
+            partial: PARTIAL.to_owned(),
+        },
         // A rename cannot cross mounts. The name is unique, because other nodes may fill the same storage.
-        true => Copier { staging: data.try_clone()?, partial: format!(".{PARTIAL}-{}", record.created.0) },
+        true => Copier {
+            staging: data.try_clone()?,
+            partial: format!(".{PARTIAL}-{}", record.created.0),
+        },
     };
     copier.fill(&source, &data, 0)?;
     fs::remove_file(filling)
@@ -71,7 +91,9 @@ impl Copier {
     /// Copies the content of a directory, and then the directory's own attributes.
     fn fill(&self, source: &OwnedFd, target: &OwnedFd, depth: usize) -> io::Result<()> {
         if depth > DEPTH_MAX {
-            return Err(io::Error::other(format!("the image has directories nested deeper than {DEPTH_MAX} levels")));
+            return Err(io::Error::other(format!(
+                "the image has directories nested deeper than {DEPTH_MAX} levels"
+            )));
         }
         for entry in Dir::read_from(source)? {
             let entry = entry?;
@@ -84,43 +106,84 @@ impl Copier {
                 FileType::Directory => {
                     ignore(Errno::EXIST, mkdirat(target, name, Mode::RWXU))?;
                     let inner = openat(source, name, DIRECTORY, Mode::empty())?;
-                    self.fill(&inner, &openat(target, name, DIRECTORY, Mode::empty())?, depth + 1)?;
+                    self.fill(
+                        &inner,
+                        &openat(target, name, DIRECTORY, Mode::empty())?,
+                        depth + 1,
+                    )?;
                 }
                 FileType::RegularFile => self.file(source, target, name, &status)?,
                 FileType::Symlink => {
                     let link = readlinkat(source, name, Vec::new())?;
                     if ignore(Errno::EXIST, symlinkat(link, target, name))? {
                         let (uid, gid) = owner(&status);
-                        chownat(target, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
+                        chownat(
+                            target,
+                            name,
+                            Some(uid),
+                            Some(gid),
+                            AtFlags::SYMLINK_NOFOLLOW,
+                        )?;
                     }
                 }
                 kind @ FileType::Fifo => {
                     let mode = Mode::from_raw_mode(status.st_mode & 0o7777);
                     if ignore(Errno::EXIST, mknodat(target, name, kind, mode, 0))? {
                         let (uid, gid) = owner(&status);
-                        chownat(target, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
+                        chownat(
+                            target,
+                            name,
+                            Some(uid),
+                            Some(gid),
+                            AtFlags::SYMLINK_NOFOLLOW,
+                        )?;
                     }
                 }
                 // These do not work as copies: containers cannot open devices, and no program listens on a copied
                 // socket.
-                FileType::CharacterDevice | FileType::BlockDevice | FileType::Socket | FileType::Unknown => {}
+                FileType::CharacterDevice
+                | FileType::BlockDevice
+                | FileType::Socket
+                | FileType::Unknown => {}
             }
         }
         copy_attributes(source, target, &fstat(source)?)
     }
 
-    fn file(&self, source: &OwnedFd, target: &OwnedFd, name: &std::ffi::CStr, status: &Stat) -> io::Result<()> {
+    fn file(
+        &self,
+        source: &OwnedFd,
+        target: &OwnedFd,
+        name: &std::ffi::CStr,
+        status: &Stat,
+    ) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let mut from = File::from(openat(source, name, flags, Mode::empty())?);
-        ignore(Errno::NOENT, unlinkat(&self.staging, &self.partial, AtFlags::empty()))?;
+        ignore(
+            Errno::NOENT,
+            unlinkat(&self.staging, &self.partial, AtFlags::empty()),
+        )?;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let mut to = File::from(openat(&self.staging, &self.partial, flags, Mode::RUSR | Mode::WUSR)?);
+        let mut to = File::from(openat(
+            &self.staging,
+            &self.partial,
+            flags,
+            Mode::RUSR | Mode::WUSR,
+        )?);
         io::copy(&mut from, &mut to)?;
         copy_attributes(&from, &to, status)?;
-        let moved = match renameat_with(&self.staging, &self.partial, target, name, RenameFlags::NOREPLACE) {
+        let moved = match renameat_with(
+            &self.staging,
+            &self.partial,
+            target,
+            name,
+            RenameFlags::NOREPLACE,
+        ) {
             // NFS and others lack that flag.
             Err(Errno::INVAL) => match statat(target, name, AtFlags::SYMLINK_NOFOLLOW) {
-                Err(Errno::NOENT) => rustix::fs::renameat(&self.staging, &self.partial, target, name),
+                Err(Errno::NOENT) => {
+                    rustix::fs::renameat(&self.staging, &self.partial, target, name)
+                }
                 found => found.and(Err(Errno::EXIST)),
             },
             moved => moved,
@@ -140,17 +203,35 @@ fn copy_attributes(source: impl AsFd, target: impl AsFd, status: &Stat) -> io::R
     let mut names = vec![0u8; ATTRIBUTE_BYTES_MAX];
     let length = flistxattr(&source, &mut names).unwrap_or(0); // a file system without them has none
     let mut value = vec![0u8; ATTRIBUTE_BYTES_MAX];
-    for name in names[..length].split(|byte| *byte == 0).filter_map(|name| std::str::from_utf8(name).ok()) {
+    for name in names[..length]
+        .split(|byte| *byte == 0)
+        .filter_map(|name| std::str::from_utf8(name).ok())
+    {
         // Other attributes belong to the file system, such as those of overlayfs, or to the machine.
-        if name.starts_with("user.") || name == "security.capability" || name.starts_with("system.posix_acl_") {
+        if name.starts_with("user.")
+            || name == "security.capability"
+            || name.starts_with("system.posix_acl_")
+        {
             let length = fgetxattr(&source, name, &mut value[..])?;
-            ignore(Errno::NOTSUP, fsetxattr(&target, name, &value[..length], XattrFlags::empty()))?;
+            ignore(
+                Errno::NOTSUP,
+                fsetxattr(&target, name, &value[..length], XattrFlags::empty()),
+            )?;
         }
     }
-    let time = |secs, nanos| Timespec { tv_sec: secs, tv_nsec: nanos };
+    let time = |secs, nanos| Timespec {
+        tv_sec: secs,
+        tv_nsec: nanos,
+    };
     let times = Timestamps {
-        last_access: time(status.st_atime, i64::try_from(status.st_atime_nsec).unwrap_or_default()),
-        last_modification: time(status.st_mtime, i64::try_from(status.st_mtime_nsec).unwrap_or_default()),
+        last_access: time(
+            status.st_atime,
+            i64::try_from(status.st_atime_nsec).unwrap_or_default(),
+        ),
+        last_modification: time(
+            status.st_mtime,
+            i64::try_from(status.st_mtime_nsec).unwrap_or_default(),
+        ),
     };
     Ok(futimens(&target, &times)?)
 }

@@ -45,7 +45,10 @@ pub fn create(root: impl AsFd) -> Result<()> {
             Kind::File => {
                 clear(&parent, name)?;
                 let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                ignore(Errno::ISDIR, openat(&parent, name, flags, Mode::from_raw_mode(0o755)).map(drop))?;
+                ignore(
+                    Errno::ISDIR,
+                    openat(&parent, name, flags, Mode::from_raw_mode(0o755)).map(drop),
+                )?;
             }
             Kind::Link(target) => {
                 clear(&parent, name)?;
@@ -58,7 +61,10 @@ pub fn create(root: impl AsFd) -> Result<()> {
 
 fn make_directory(parent: impl AsFd, name: &str) -> Result<OwnedFd> {
     clear(&parent, name)?;
-    ignore(Errno::EXIST, mkdirat(&parent, name, Mode::from_raw_mode(0o755)))?;
+    ignore(
+        Errno::EXIST,
+        mkdirat(&parent, name, Mode::from_raw_mode(0o755)),
+    )?;
     open_directory(parent, name)
 }
 
@@ -110,7 +116,10 @@ mod tests {
             for name in ["etc/hosts", "etc/hostname", "etc/resolv.conf", ".dockerenv"] {
                 assert_eq!(fs::read(at(name)).unwrap(), b"", "{name}");
             }
-            assert_eq!(fs::read_link(at("etc/mtab")).unwrap().to_str(), Some("/proc/mounts"));
+            assert_eq!(
+                fs::read_link(at("etc/mtab")).unwrap().to_str(),
+                Some("/proc/mounts")
+            );
             assert_eq!(fs::read(outside.join("hosts")).unwrap(), b"of the machine");
         }
     }

@@ -18,8 +18,18 @@ const MODE_DEFAULT: u32 = 0o1777;
 /// Returns a tmpfs in the format of the runtime's specification. Of two conflicting options the later counts.
 pub fn describe(mount: &Mount, target: &str, point: &MountPoint) -> io::Result<runtime::Mount> {
     let mode = format!("mode={:o}", point.mode.unwrap_or(MODE_DEFAULT));
-    let requested = mount.tmpfs_options.clone().unwrap_or_default().mount_options();
-    let mut options = vec![if mount.read_only { "ro" } else { "rw" }, "nosuid", "nodev", "noexec", &mode];
+    let requested = mount
+        .tmpfs_options
+        .clone()
+        .unwrap_or_default()
+        .mount_options();
+    let mut options = vec![
+        if mount.read_only { "ro" } else { "rw" },
+        "nosuid",
+        "nodev",
+        "noexec",
+        &mode,
+    ];
     options.extend(requested.iter().map(String::as_str));
     runtime_spec::mount(target, "tmpfs", "tmpfs", &options).map_err(io::Error::other)
 }
@@ -27,8 +37,15 @@ pub fn describe(mount: &Mount, target: &str, point: &MountPoint) -> io::Result<r
 /// Mounts a tmpfs. It is writable whatever its options say, so that the targets of mounts below it can be created.
 pub fn mount(tmpfs: &runtime::Mount, point: &MountPoint) -> io::Result<()> {
     let options = parse_mount(tmpfs).map_err(io::Error::other)?;
-    let flags = MountFlags::from_bits_retain(options.flags.bits().try_into().map_err(io::Error::other)?);
+    let flags =
+        MountFlags::from_bits_retain(options.flags.bits().try_into().map_err(io::Error::other)?);
     let data = CString::new(options.data.join(","))?;
     let target = format!("/proc/self/fd/{}", point.handle.as_raw_fd());
-    Ok(rustix::mount::mount("tmpfs", target, "tmpfs", flags - MountFlags::RDONLY, data.as_c_str())?)
+    Ok(rustix::mount::mount(
+        "tmpfs",
+        target,
+        "tmpfs",
+        flags - MountFlags::RDONLY,
+        data.as_c_str(),
+    )?)
 }

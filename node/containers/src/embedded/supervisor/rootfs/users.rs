@@ -36,11 +36,20 @@ struct Group<'a> {
 
 /// Resolves `user`, `uid`, `user:group` or `uid:gid`; empty means root. Adds the supplementary groups, given by name or
 /// number.
-pub fn find(wanted: &str, supplementary: &[String], passwd: &str, group: &str) -> Result<User, SuperviseError> {
+pub fn find(
+    wanted: &str,
+    supplementary: &[String],
+    passwd: &str,
+    group: &str,
+) -> Result<User, SuperviseError> {
     let mut parts = wanted.split(':');
     let wanted_user = parts.next().unwrap_or_default();
     let wanted_group = parts.next().unwrap_or_default();
-    let number = if wanted_user.is_empty() { Some(0) } else { number(wanted_user)? };
+    let number = if wanted_user.is_empty() {
+        Some(0)
+    } else {
+        number(wanted_user)?
+    };
     let entry = accounts(passwd).find(|account| match number {
         Some(uid) => account.uid == uid,
         None => account.name == wanted_user,
@@ -49,7 +58,8 @@ pub fn find(wanted: &str, supplementary: &[String], passwd: &str, group: &str) -
         (Some(entry), _) => (entry.name, entry.uid, entry.gid),
         (None, Some(uid)) => ("", uid, 0),
         (None, None) => {
-            let text = format!("unable to find user {wanted_user}: no matching entries in passwd file");
+            let text =
+                format!("unable to find user {wanted_user}: no matching entries in passwd file");
             return Err(SuperviseError::Invalid(text));
         }
     };
@@ -76,8 +86,15 @@ pub fn find(wanted: &str, supplementary: &[String], passwd: &str, group: &str) -
         return Err(out_of_range(&id.to_string()));
     }
     // Several names may share a number, and then the first one decides on the home directory.
-    let home = accounts(passwd).find(|account| account.uid == uid).map_or("/", |account| account.home);
-    Ok(User { uid, gid, groups: all, home: home.to_owned() })
+    let home = accounts(passwd)
+        .find(|account| account.uid == uid)
+        .map_or("/", |account| account.home);
+    Ok(User {
+        uid,
+        gid,
+        groups: all,
+        home: home.to_owned(),
+    })
 }
 
 /// Parses an identifier; `None` if the text is a name.
@@ -93,14 +110,18 @@ fn number(text: &str) -> Result<Option<u32>, SuperviseError> {
 }
 
 fn out_of_range(id: &str) -> SuperviseError {
-    SuperviseError::Invalid(format!("uids and gids must be in range 0-{ID_MAX}, unlike {id}"))
+    SuperviseError::Invalid(format!(
+        "uids and gids must be in range 0-{ID_MAX}, unlike {id}"
+    ))
 }
 
 fn find_group(wanted: &str, group: &str) -> Result<u32, SuperviseError> {
     if let Some(gid) = number(wanted)? {
         return Ok(gid);
     }
-    let found = groups(group).find(|group| group.name == wanted).map(|group| group.gid);
+    let found = groups(group)
+        .find(|group| group.name == wanted)
+        .map(|group| group.gid);
     let text = || format!("unable to find group {wanted}: no matching entries in group file");
     found.ok_or_else(|| SuperviseError::Invalid(text()))
 }
@@ -109,16 +130,27 @@ fn accounts(passwd: &str) -> impl Iterator<Item = Account<'_>> {
     lines(passwd).map(|line| {
         let mut fields = line.split(':');
         let mut next = |skipped: usize| fields.nth(skipped).unwrap_or_default();
-        Account { name: next(0), uid: id(next(1)), gid: id(next(0)), home: next(1) }
+        Account {
+            name: next(0),
+            uid: id(next(1)),
+            gid: id(next(0)),
+            home: next(1),
+        }
     })
 }
 
 fn groups(group: &str) -> impl Iterator<Item = Group<'_>> {
-    lines(group).filter(|line| !line.starts_with('#')).map(|line| {
-        let mut fields = line.split(':');
-        let mut next = |skipped: usize| fields.nth(skipped).unwrap_or_default();
-        Group { name: next(0), gid: id(next(1)), members: next(0) }
-    })
+    lines(group)
+        .filter(|line| !line.starts_with('#'))
+        .map(|line| {
+            let mut fields = line.split(':');
+            let mut next = |skipped: usize| fields.nth(skipped).unwrap_or_default();
+            Group {
+                name: next(0),
+                gid: id(next(1)),
+                members: next(0),
+            }
+        })
 }
 
 fn lines(text: &str) -> impl Iterator<Item = &str> {
@@ -142,8 +174,12 @@ mod tests {
                       toor:x:0:5::/toor:\n50:x:51:52::/named:\n\
                       sly:x:4294967295:1::/:\ncunning:x:1:4294967295::/:\n";
         let group = "#all:x:9:web\nroot:x:0:\nwww:x:34:\nlogs:x:50:other,web\nshort:x:41\nold:x:60:web,short\n";
-        let user =
-            |uid, gid, groups: &[u32], home: &str| User { uid, gid, groups: groups.to_vec(), home: home.to_owned() };
+        let user = |uid, gid, groups: &[u32], home: &str| User {
+            uid,
+            gid,
+            groups: groups.to_vec(),
+            home: home.to_owned(),
+        };
         for (wanted, want) in [
             ("", Some(user(0, 0, &[0], "/root"))),
             ("web", Some(user(33, 34, &[34, 50, 60], ""))),
@@ -168,6 +204,9 @@ mod tests {
         }
         assert_eq!(find("", &[], "", "").unwrap(), user(0, 0, &[0], "/"));
         let supplementary = ["www", "70", "logs"].map(str::to_owned);
-        assert_eq!(find("web", &supplementary, passwd, group).unwrap().groups, [34, 50, 60, 70]);
+        assert_eq!(
+            find("web", &supplementary, passwd, group).unwrap().groups,
+            [34, 50, 60, 70]
+        );
     }
 }

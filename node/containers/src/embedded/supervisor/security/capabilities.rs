@@ -29,23 +29,40 @@ pub fn granted(settings: &ContainerSpec, limited_devices: bool) -> Vec<&'static 
         default.push("CAP_MKNOD");
     }
     // As with Docker 23 and later, "all" are those that the daemon can have. A machine may be a container itself.
-    let has_all =
-        settings.privileged || settings.capability_add.iter().any(|name| capability(name) == Some(CAPABILITY_ALL));
+    let has_all = settings.privileged
+        || settings
+            .capability_add
+            .iter()
+            .any(|name| capability(name) == Some(CAPABILITY_ALL));
     let possible = if has_all { bounding_set() } else { u64::MAX };
-    let known = CAPABILITIES.into_iter().take(known_to_kernel()).zip(0..).filter(|(_, bit)| possible >> bit & 1 == 1);
+    let known = CAPABILITIES
+        .into_iter()
+        .take(known_to_kernel())
+        .zip(0..)
+        .filter(|(_, bit)| possible >> bit & 1 == 1);
     let wanted = combine(settings, &default);
-    known.map(|(name, _)| name).filter(|name| wanted.contains(name)).collect()
+    known
+        .map(|(name, _)| name)
+        .filter(|name| wanted.contains(name))
+        .collect()
 }
 
 /// Returns a bit for each capability that this process can pass on. Source: proc_pid_status(5).
 fn bounding_set() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let digits = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
-    digits.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok()).unwrap_or(u64::MAX)
+    digits
+        .and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok())
+        .unwrap_or(u64::MAX)
 }
 
 fn combine(settings: &ContainerSpec, default: &[&'static str]) -> Vec<&'static str> {
-    let read = |names: &[String]| names.iter().filter_map(|name| capability(name)).collect::<Vec<_>>();
+    let read = |names: &[String]| {
+        names
+            .iter()
+            .filter_map(|name| capability(name))
+            .collect::<Vec<_>>()
+    };
     let add = read(&settings.capability_add);
     let drop = read(&settings.capability_drop);
     let has = |name: &str| {
@@ -63,8 +80,12 @@ fn combine(settings: &ContainerSpec, default: &[&'static str]) -> Vec<&'static s
 }
 
 fn known_to_kernel() -> usize {
-    let last = fs::read_to_string("/proc/sys/kernel/cap_last_cap").ok().and_then(|text| text.trim().parse().ok());
-    last.map_or(CAPABILITIES.len(), |last: usize| CAPABILITIES.len().min(last.saturating_add(1)))
+    let last = fs::read_to_string("/proc/sys/kernel/cap_last_cap")
+        .ok()
+        .and_then(|text| text.trim().parse().ok());
+    last.map_or(CAPABILITIES.len(), |last: usize| {
+        CAPABILITIES.len().min(last.saturating_add(1))
+    })
 }
 
 #[cfg(test)]
@@ -75,16 +96,27 @@ mod tests {
     fn added_and_dropped_capabilities_are_combined_as_docker_does() {
         for (add, drop, want) in [
             (&[][..], &[][..], &["CAP_CHOWN", "CAP_KILL"][..]),
-            (&["net_admin"], &[], &["CAP_CHOWN", "CAP_KILL", "CAP_NET_ADMIN"]),
+            (
+                &["net_admin"],
+                &[],
+                &["CAP_CHOWN", "CAP_KILL", "CAP_NET_ADMIN"],
+            ),
             (&[], &["CAP_KILL"], &["CAP_CHOWN"]),
             (&["CAP_KILL"], &["kill"], &["CAP_CHOWN", "CAP_KILL"]),
             (&["CAP_NET_RAW"], &["all"], &["CAP_NET_RAW"]),
             (&[], &["ALL"], &[]),
         ] {
             let texts = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-            let settings =
-                ContainerSpec { capability_add: texts(add), capability_drop: texts(drop), ..ContainerSpec::default() };
-            assert_eq!(combine(&settings, &["CAP_CHOWN", "CAP_KILL"]), want, "{add:?} {drop:?}");
+            let settings = ContainerSpec {
+                capability_add: texts(add),
+                capability_drop: texts(drop),
+                ..ContainerSpec::default()
+            };
+            assert_eq!(
+                combine(&settings, &["CAP_CHOWN", "CAP_KILL"]),
+                want,
+                "{add:?} {drop:?}"
+            );
         }
         let all_but = ContainerSpec {
             capability_add: vec!["ALL".to_owned()],
@@ -92,6 +124,9 @@ mod tests {
             ..ContainerSpec::default()
         };
         let got = combine(&all_but, &[]);
-        assert_eq!((got.len(), got.contains(&"CAP_SYS_ADMIN")), (CAPABILITIES.len() - 1, false));
+        assert_eq!(
+            (got.len(), got.contains(&"CAP_SYS_ADMIN")),
+            (CAPABILITIES.len() - 1, false)
+        );
     }
 }

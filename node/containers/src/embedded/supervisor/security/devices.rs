@@ -53,21 +53,38 @@ impl Devices {
             nodes.extend(walk(Path::new("/dev"), Path::new("/dev"))?);
         }
         // A privileged container has these already, if they exist.
-        let is_implied = |mapping: &&DeviceMapping| spec.privileged && mapping.path_on_host == mapping.target();
+        let is_implied =
+            |mapping: &&DeviceMapping| spec.privileged && mapping.path_on_host == mapping.target();
         for mapping in spec.devices.iter().filter(|mapping| !is_implied(mapping)) {
-            let failed = |error| io::Error::other(format!("{MISSING_DEVICE} {:?}: {error}", mapping.path_on_host));
+            let failed = |error| {
+                io::Error::other(format!(
+                    "{MISSING_DEVICE} {:?}: {error}",
+                    mapping.path_on_host
+                ))
+            };
             for (path, node) in resolve(mapping).map_err(failed)? {
-                rules.push(allow(node.typ(), Some(node.major()), Some(node.minor()), mapping.permissions()));
+                rules.push(allow(
+                    node.typ(),
+                    Some(node.major()),
+                    Some(node.minor()),
+                    mapping.permissions(),
+                ));
                 nodes.insert(path, node);
             }
         }
-        Ok(Self { nodes, rules: if spec.privileged { Vec::new() } else { rules } })
+        Ok(Self {
+            nodes,
+            rules: if spec.privileged { Vec::new() } else { rules },
+        })
     }
 }
 
 /// Returns true if a container has other device nodes than the default ones, or can create them.
 pub fn are_requested(spec: &ContainerSpec) -> bool {
-    let mut added = spec.capability_add.iter().filter_map(|name| capability(name));
+    let mut added = spec
+        .capability_add
+        .iter()
+        .filter_map(|name| capability(name));
     spec.privileged || !spec.devices.is_empty() || added.any(|name| CREATES_NODES.contains(&name))
 }
 
@@ -83,15 +100,34 @@ pub fn is_common(status: &Stat) -> bool {
 }
 
 fn default_rules() -> Vec<LinuxDeviceCgroup> {
-    let numbers = COMMON.map(|(major, minor)| (major, Some(minor))).into_iter().chain(TERMINALS);
-    let open = numbers
-        .map(|(major, minor)| allow(LinuxDeviceType::C, Some(major.into()), minor.map(i64::from), ALL_PERMISSIONS));
-    open.chain([LinuxDeviceType::C, LinuxDeviceType::B].map(|kind| allow(kind, None, None, "m"))).collect()
+    let numbers = COMMON
+        .map(|(major, minor)| (major, Some(minor)))
+        .into_iter()
+        .chain(TERMINALS);
+    let open = numbers.map(|(major, minor)| {
+        allow(
+            LinuxDeviceType::C,
+            Some(major.into()),
+            minor.map(i64::from),
+            ALL_PERMISSIONS,
+        )
+    });
+    open.chain([LinuxDeviceType::C, LinuxDeviceType::B].map(|kind| allow(kind, None, None, "m")))
+        .collect()
 }
 
-fn allow(kind: LinuxDeviceType, major: Option<i64>, minor: Option<i64>, access: &str) -> LinuxDeviceCgroup {
+fn allow(
+    kind: LinuxDeviceType,
+    major: Option<i64>,
+    minor: Option<i64>,
+    access: &str,
+) -> LinuxDeviceCgroup {
     let mut rule = LinuxDeviceCgroup::default();
-    rule.set_allow(true).set_typ(Some(kind)).set_major(major).set_minor(minor).set_access(Some(access.to_owned()));
+    rule.set_allow(true)
+        .set_typ(Some(kind))
+        .set_major(major)
+        .set_minor(minor)
+        .set_access(Some(access.to_owned()));
     rule
 }
 
@@ -100,8 +136,16 @@ fn resolve(mapping: &DeviceMapping) -> io::Result<Vec<(PathBuf, LinuxDevice)>> {
     let source = Path::new(&mapping.path_on_host);
     let target = PathBuf::from(mapping.target());
     let status = fs::metadata(source)?;
-    let nodes = if status.is_dir() { walk(source, &target)? } else { Vec::from_iter(node(target, &status)) };
-    if nodes.is_empty() { Err(io::Error::other("not a device node")) } else { Ok(nodes) }
+    let nodes = if status.is_dir() {
+        walk(source, &target)?
+    } else {
+        Vec::from_iter(node(target, &status))
+    };
+    if nodes.is_empty() {
+        Err(io::Error::other("not a device node"))
+    } else {
+        Ok(nodes)
+    }
 }
 
 /// Returns the devices below `source` as nodes below `target`. Follows no symbolic links.
@@ -114,11 +158,17 @@ fn walk(source: &Path, target: &Path) -> io::Result<Vec<(PathBuf, LinuxDevice)>>
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             entries += 1;
             if entries > ENTRIES_MAX {
-                return Err(io::Error::other(format!("{} has more than {ENTRIES_MAX} entries", source.display())));
+                return Err(io::Error::other(format!(
+                    "{} has more than {ENTRIES_MAX} entries",
+                    source.display()
+                )));
             }
             let path = target.join(entry.file_name());
             match entry.metadata() {
-                Ok(_) if PER_CONTAINER.iter().any(|name| path == Path::new("/dev").join(name)) => {}
+                Ok(_)
+                    if PER_CONTAINER
+                        .iter()
+                        .any(|name| path == Path::new("/dev").join(name)) => {}
                 Ok(status) if status.is_dir() => pending.push((entry.path(), path)),
                 Ok(status) => nodes.extend(node(path, &status)),
                 Err(_) => {}
@@ -136,7 +186,10 @@ fn node(path: PathBuf, status: &Metadata) -> Option<(PathBuf, LinuxDevice)> {
     };
     let mut node = LinuxDevice::default();
     node.set_path(path.clone()).set_typ(kind);
-    node.set_major(major(status.rdev()).into()).set_minor(minor(status.rdev()).into());
-    node.set_uid(Some(status.uid())).set_gid(Some(status.gid())).set_file_mode(Some(status.mode() & 0o777));
+    node.set_major(major(status.rdev()).into())
+        .set_minor(minor(status.rdev()).into());
+    node.set_uid(Some(status.uid()))
+        .set_gid(Some(status.gid()))
+        .set_file_mode(Some(status.mode() & 0o777));
     Some((path, node))
 }

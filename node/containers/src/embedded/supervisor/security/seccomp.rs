@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::io;
 
 use seccompiler::{
-    BackendError, BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
-    SeccompRule, TargetArch,
+    BackendError, BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition,
+    SeccompFilter, SeccompRule, TargetArch,
 };
 
 /// Numbers of the calls that are newer than the table, which fail with ENOSYS.
@@ -21,8 +21,8 @@ const CLONE_NAMESPACES: u64 = 0x7e02_0000;
 /// which programs become root on many kernels (CVE-2026-31431), and `AF_VSOCK` (40), which reaches virtual machines of
 /// the host.
 const FAMILIES: [u64; 32] = [
-    0, 1, 2, 7, 8, 9, 10, 13, 14, 15, 16, 17, 18, 21, 22, 24, 26, 27, 28, 29, 30, 31, 32, 33, 35, 36, 39, 41, 42, 43,
-    44, 45,
+    0, 1, 2, 7, 8, 9, 10, 13, 14, 15, 16, 17, 18, 21, 22, 24, 26, 27, 28, 29, 30, 31, 32, 33, 35,
+    36, 39, 41, 42, 43, 44, 45,
 ];
 /// Allowed arguments of `personality`: Linux, 32-bit, both with `UNAME26`, and the query for the current one.
 const PERSONALITIES: [u64; 5] = [0, 8, 0x2_0000, 0x2_0008, 0xffff_ffff];
@@ -35,20 +35,36 @@ impl Filters {
     /// Compiles the filters for this machine's architecture and a container with these capabilities.
     pub fn compile(capabilities: &[&str]) -> Result<Self, BackendError> {
         let arch = TargetArch::try_from(std::env::consts::ARCH)?;
-        let mut rules: BTreeMap<i64, Vec<SeccompRule>> =
-            COMMON.iter().chain(NATIVE).map(|number| (*number, Vec::new())).collect();
-        rules.insert(libc::SYS_clone, vec![rule(SeccompCmpOp::MaskedEq(CLONE_NAMESPACES), 0)?]);
+        let mut rules: BTreeMap<i64, Vec<SeccompRule>> = COMMON
+            .iter()
+            .chain(NATIVE)
+            .map(|number| (*number, Vec::new()))
+            .collect();
+        rules.insert(
+            libc::SYS_clone,
+            vec![rule(SeccompCmpOp::MaskedEq(CLONE_NAMESPACES), 0)?],
+        );
         rules.insert(libc::SYS_socket, one_of(&FAMILIES)?);
         rules.insert(libc::SYS_personality, one_of(&PERSONALITIES)?);
-        let granted = BY_CAPABILITY.iter().filter(|(name, _)| capabilities.contains(name));
-        rules.extend(granted.flat_map(|(_, calls)| calls.iter()).map(|number| (*number, Vec::new())));
+        let granted = BY_CAPABILITY
+            .iter()
+            .filter(|(name, _)| capabilities.contains(name));
+        rules.extend(
+            granted
+                .flat_map(|(_, calls)| calls.iter())
+                .map(|number| (*number, Vec::new())),
+        );
         let refuse = SeccompAction::Errno(libc::EPERM as u32);
         let allow = SeccompFilter::new(rules, refuse, SeccompAction::Allow, arch)?.try_into()?;
 
         // If both filters refuse a call, the one that was installed last determines the error. The arguments of
         // `clone3` cannot be looked at.
         let clone3 = (!capabilities.contains(&"CAP_SYS_ADMIN")).then_some(libc::SYS_clone3);
-        let unknown = clone3.into_iter().chain(NEWER).map(|number| (number, Vec::new())).collect();
+        let unknown = clone3
+            .into_iter()
+            .chain(NEWER)
+            .map(|number| (number, Vec::new()))
+            .collect();
         let absent = SeccompAction::Errno(libc::ENOSYS as u32);
         let newer = SeccompFilter::new(unknown, SeccompAction::Allow, absent, arch)?.try_into()?;
         Ok(Self(vec![allow, newer]))
@@ -64,20 +80,42 @@ impl Filters {
 /// Installs one filter. The library's function would also set `no_new_privs`.
 fn install(filter: &BpfProgram) -> io::Result<()> {
     let length = u16::try_from(filter.len()).map_err(io::Error::other)?;
-    let program = libc::sock_fprog { len: length, filter: filter.as_ptr().cast_mut().cast() };
+    let program = libc::sock_fprog {
+        len: length,
+        filter: filter.as_ptr().cast_mut().cast(),
+    };
     // SAFETY: the kernel copies the instructions, which outlive the call. They have the layout of `libc::sock_filter`.
-    let result = unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, 0, &raw const program) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_seccomp,
+            libc::SECCOMP_SET_MODE_FILTER,
+            0,
+            &raw const program,
+        )
+    };
+    if result == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 /// Returns rules that allow these values of a call's first argument.
 fn one_of(values: &[u64]) -> Result<Vec<SeccompRule>, BackendError> {
-    values.iter().map(|value| rule(SeccompCmpOp::Eq, *value)).collect()
+    values
+        .iter()
+        .map(|value| rule(SeccompCmpOp::Eq, *value))
+        .collect()
 }
 
 /// Returns a rule about a call's first argument.
 fn rule(operator: SeccompCmpOp, value: u64) -> Result<SeccompRule, BackendError> {
-    SeccompRule::new(vec![SeccompCondition::new(0, SeccompCmpArgLen::Dword, operator, value)?])
+    SeccompRule::new(vec![SeccompCondition::new(
+        0,
+        SeccompCmpArgLen::Dword,
+        operator,
+        value,
+    )?])
 }
 
 macro_rules! numbers {
@@ -140,7 +178,9 @@ const NATIVE: &[i64] = &[
 
 /// Calls that are allowed with any arguments, on this architecture alone.
 #[cfg(target_arch = "aarch64")]
-const NATIVE: &[i64] = &[292, 447, 451, 452, 453, 454, 455, 456, 457, 458, 463, 464, 465, 466];
+const NATIVE: &[i64] = &[
+    292, 447, 451, 452, 453, 454, 455, 456, 457, 458, 463, 464, 465, 466,
+];
 
 /// Additional calls for containers with a capability, allowed with any arguments. The last three of `CAP_SYS_ADMIN` are
 /// `lsm_get_self_attr`, `lsm_set_self_attr` and `lsm_list_modules`.

@@ -25,7 +25,10 @@ struct Client {
 impl Client {
     /// Returns false if the other end of the pipe is closed.
     fn is_connected(&self) -> bool {
-        poll(&mut [PollFd::new(&self.pipe, PollFlags::empty())], Some(&Timespec::default())) != Ok(1)
+        poll(
+            &mut [PollFd::new(&self.pipe, PollFlags::empty())],
+            Some(&Timespec::default()),
+        ) != Ok(1)
     }
 
     /// Writes as much as fits. Returns false if the client has gone.
@@ -54,7 +57,10 @@ impl AttachedClients {
         if self.0.len() == CLIENTS_MAX {
             self.0.pop_front();
         }
-        self.0.push_back(Client { pipe, pending: first.to_vec() });
+        self.0.push_back(Client {
+            pipe,
+            pending: first.to_vec(),
+        });
         Ok(reader.into())
     }
 
@@ -68,7 +74,10 @@ impl AttachedClients {
 
     /// Returns the pipes for which output waits. No more should be read from the container while there are any.
     pub(crate) fn blocked(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        self.0.iter().filter(|client| !client.pending.is_empty()).map(|client| client.pipe.as_fd())
+        self.0
+            .iter()
+            .filter(|client| !client.pending.is_empty())
+            .map(|client| client.pipe.as_fd())
     }
 
     /// Enlarges the pipes for the remaining output of a container that has exited.
@@ -115,7 +124,10 @@ mod tests {
         };
         let ends: Vec<File> = (0..=CLIENTS_MAX).map(&mut add).collect();
         clients.broadcast(b"x");
-        let counts: Vec<usize> = ends.iter().map(|mut end| end.read(&mut [0; 2]).unwrap()).collect();
+        let counts: Vec<usize> = ends
+            .iter()
+            .map(|mut end| end.read(&mut [0; 2]).unwrap())
+            .collect();
         assert_eq!(counts, [&[0][..], &[1; CLIENTS_MAX]].concat());
     }
 }

@@ -85,11 +85,32 @@ impl Console {
             true => clone(&self.inputs.stdin)?,
             false => None,
         };
-        let mut output = |stream, is_requested| if is_requested { copy(stream, &options) } else { Ok(None) };
-        let files = [stdin, output(0, options.stdout)?, output(1, options.stderr)?, clone(&self.inputs.terminal)?];
+        let mut output = |stream, is_requested| {
+            if is_requested {
+                copy(stream, &options)
+            } else {
+                Ok(None)
+            }
+        };
+        let files = [
+            stdin,
+            output(0, options.stdout)?,
+            output(1, options.stderr)?,
+            clone(&self.inputs.terminal)?,
+        ];
         let [stdin, stdout, stderr, terminal] = files.each_ref().map(Option::is_some);
-        let reply = serde_json::to_vec(&AttachReply { stdin, stdout, stderr, terminal, since: wall_now() })?;
-        fd_passing::send(&daemon, &reply, &files.into_iter().flatten().collect::<Vec<_>>())
+        let reply = serde_json::to_vec(&AttachReply {
+            stdin,
+            stdout,
+            stderr,
+            terminal,
+            since: wall_now(),
+        })?;
+        fd_passing::send(
+            &daemon,
+            &reply,
+            &files.into_iter().flatten().collect::<Vec<_>>(),
+        )
     }
 }
 

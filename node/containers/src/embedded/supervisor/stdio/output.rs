@@ -33,7 +33,11 @@ const READS_PER_POLL: usize = 32;
 
 /// Returns the names of a stream's files, oldest first, if it has so many.
 pub fn file_names(stream: &str, files: usize) -> Vec<String> {
-    (1..files).rev().map(|age| format!("{stream}.log.{age}")).chain([format!("{stream}.log")]).collect()
+    (1..files)
+        .rev()
+        .map(|age| format!("{stream}.log.{age}"))
+        .chain([format!("{stream}.log")])
+        .collect()
 }
 
 /// A stream with its files.
@@ -51,8 +55,14 @@ struct Recorder {
 }
 
 impl Recorder {
-    fn new(directory: &Path, stream: &'static str, pipe: Option<OwnedFd>, limits: LogLimits) -> io::Result<Self> {
-        pipe.iter().try_for_each(|pipe| rustix::io::ioctl_fionbio(pipe, true))?;
+    fn new(
+        directory: &Path,
+        stream: &'static str,
+        pipe: Option<OwnedFd>,
+        limits: LogLimits,
+    ) -> io::Result<Self> {
+        pipe.iter()
+            .try_for_each(|pipe| rustix::io::ioctl_fionbio(pipe, true))?;
         let mut recorder = Self {
             pipe: pipe.map(File::from),
             directory: directory.to_owned(),
@@ -80,8 +90,19 @@ impl Recorder {
 
     /// Returns the descriptors to poll: the pipes of blocked clients, or else the container's output.
     fn poll_fds(&self) -> Vec<PollFd<'_>> {
-        let full: Vec<_> = self.clients.blocked().map(|pipe| PollFd::from_borrowed_fd(pipe, PollFlags::OUT)).collect();
-        if full.is_empty() { self.pipe.iter().map(|pipe| PollFd::new(pipe, PollFlags::IN)).collect() } else { full }
+        let full: Vec<_> = self
+            .clients
+            .blocked()
+            .map(|pipe| PollFd::from_borrowed_fd(pipe, PollFlags::OUT))
+            .collect();
+        if full.is_empty() {
+            self.pipe
+                .iter()
+                .map(|pipe| PollFd::new(pipe, PollFlags::IN))
+                .collect()
+        } else {
+            full
+        }
     }
 
     /// Reads the output so far, but only a limited amount: the other stream and the end of the container must not be
@@ -93,7 +114,9 @@ impl Recorder {
         self.clients.broadcast(&[]);
         for _ in 0..READS_PER_POLL {
             let is_blocked = !is_last && self.clients.blocked().next().is_some();
-            let Some(pipe) = self.pipe.as_mut().filter(|_| !is_blocked) else { return };
+            let Some(pipe) = self.pipe.as_mut().filter(|_| !is_blocked) else {
+                return;
+            };
             match pipe.read(buffer) {
                 Ok(0) => self.close(),
                 Ok(count) => {
@@ -152,7 +175,11 @@ impl Recorder {
         match file.write_all(text) {
             Ok(()) => self.bytes += text.len() as u64,
             // This leaves one incomplete line at most, which readers skip.
-            Err(_) => self.bytes = file.metadata().map_or(self.bytes, |metadata| metadata.len()),
+            Err(_) => {
+                self.bytes = file
+                    .metadata()
+                    .map_or(self.bytes, |metadata| metadata.len())
+            }
         }
     }
 
@@ -204,7 +231,10 @@ impl Streams {
     ) -> io::Result<Self> {
         let recorder = |stream, pipe| Recorder::new(directory, stream, pipe, limits);
         Ok(Self {
-            outputs: [recorder("stdout", Some(stdout))?, recorder("stderr", stderr)?],
+            outputs: [
+                recorder("stdout", Some(stdout))?,
+                recorder("stderr", stderr)?,
+            ],
             console,
             awaits_client_until: None,
         })
@@ -218,10 +248,20 @@ impl Streams {
     /// Attaches the clients that wait. If that fails, the daemon sees its connection end.
     fn attach(&mut self) {
         let mut copy = |stream: usize, options: &AttachOptions| {
-            let Recorder { pipe: Some(_), line, clients, .. } = &mut self.outputs[stream] else { return Ok(None) };
+            let Recorder {
+                pipe: Some(_),
+                line,
+                clients,
+                ..
+            } = &mut self.outputs[stream]
+            else {
+                return Ok(None);
+            };
             self.awaits_client_until.take_if(|_| options.from_start);
             // An incomplete line, such as a prompt, is not in the log yet.
-            clients.add(if options.from_start { line } else { &[] }).map(Some)
+            clients
+                .add(if options.from_start { line } else { &[] })
+                .map(Some)
         };
         while self.console.accept(&mut copy).is_ok() {}
     }
@@ -238,14 +278,31 @@ impl Streams {
         let mut buffer = vec![0; 64 * 1024];
         loop {
             let watched = [ended, termination.requested(), self.console.listener()];
-            let mut waiting = watched.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).to_vec();
-            let held = self.awaits_client_until.and_then(|until| until.checked_duration_since(Instant::now()));
-            waiting.extend(self.outputs.iter().filter(|_| held.is_none()).flat_map(Recorder::poll_fds));
+            let mut waiting = watched
+                .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN))
+                .to_vec();
+            let held = self
+                .awaits_client_until
+                .and_then(|until| until.checked_duration_since(Instant::now()));
             waiting.extend(
-                health.as_ref().and_then(Monitor::poll_fds).map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)),
+                self.outputs
+                    .iter()
+                    .filter(|_| held.is_none())
+                    .flat_map(Recorder::poll_fds),
             );
-            let timeout =
-                health.as_ref().map(Monitor::timeout).into_iter().chain(termination.timeout()).chain(held).min();
+            waiting.extend(
+                health
+                    .as_ref()
+                    .and_then(Monitor::poll_fds)
+                    .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)),
+            );
+            let timeout = health
+                .as_ref()
+                .map(Monitor::timeout)
+                .into_iter()
+                .chain(termination.timeout())
+                .chain(held)
+                .min();
             let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
             match poll(&mut waiting, timeout.as_ref()) {
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
@@ -257,7 +314,11 @@ impl Streams {
             if has_client {
                 self.attach();
             }
-            for recorder in self.outputs.iter_mut().filter(|_| has_exited || held.is_none()) {
+            for recorder in self
+                .outputs
+                .iter_mut()
+                .filter(|_| has_exited || held.is_none())
+            {
                 recorder.read(&mut buffer, has_exited);
             }
             if got_sigterm {
@@ -296,7 +357,10 @@ mod tests {
         text.lines()
             .map(|line| {
                 let mut words = line.splitn(3, ' ').skip(1);
-                (words.next().unwrap().to_owned(), words.next().unwrap().len())
+                (
+                    words.next().unwrap().to_owned(),
+                    words.next().unwrap().len(),
+                )
             })
             .collect()
     }
@@ -304,31 +368,53 @@ mod tests {
     #[test]
     fn lines_are_kept_whole_whatever_the_chunks() {
         let directory = tempfile::tempdir().unwrap();
-        record(directory.path(), LogLimits::default(), &[b"one\ntw", b"o\n", b"\n", b"rest"]);
+        record(
+            directory.path(),
+            LogLimits::default(),
+            &[b"one\ntw", b"o\n", b"\n", b"rest"],
+        );
         let got = kinds_and_lengths(directory.path());
-        let want = [("F", 3), ("F", 3), ("F", 0), ("P", 4)].map(|(kind, length)| (kind.to_owned(), length));
+        let want = [("F", 3), ("F", 3), ("F", 0), ("P", 4)]
+            .map(|(kind, length)| (kind.to_owned(), length));
         assert_eq!(got, want);
     }
 
     #[test]
     fn long_lines_are_kept_in_parts() {
         let directory = tempfile::tempdir().unwrap();
-        record(directory.path(), LogLimits::default(), &[&vec![b'x'; LINE_BYTES_MAX + 5], b"\n"]);
+        record(
+            directory.path(),
+            LogLimits::default(),
+            &[&vec![b'x'; LINE_BYTES_MAX + 5], b"\n"],
+        );
         let got = kinds_and_lengths(directory.path());
         assert_eq!(got, [("P".to_owned(), LINE_BYTES_MAX), ("F".to_owned(), 5)]);
     }
 
     #[test]
     fn files_are_rotated_and_the_oldest_forgotten() {
-        let block = [b'x'; 1023].iter().chain(b"\n").copied().cycle().take(64 * 1024).collect::<Vec<u8>>();
+        let block = [b'x'; 1023]
+            .iter()
+            .chain(b"\n")
+            .copied()
+            .cycle()
+            .take(64 * 1024)
+            .collect::<Vec<u8>>();
         for (files, want) in [
             (3, &["stdout.log", "stdout.log.1", "stdout.log.2"][..]),
             (1, &["stdout.log"]),
             (2, &["stdout.log", "stdout.log.1"]),
         ] {
             let directory = tempfile::tempdir().unwrap();
-            let limits = LogLimits { file_bytes: 1 << 20, files };
-            record(directory.path(), limits, &vec![block.as_slice(); 5 * limits.file_bytes as usize / block.len()]);
+            let limits = LogLimits {
+                file_bytes: 1 << 20,
+                files,
+            };
+            record(
+                directory.path(),
+                limits,
+                &vec![block.as_slice(); 5 * limits.file_bytes as usize / block.len()],
+            );
             let mut names: Vec<String> = fs::read_dir(directory.path())
                 .unwrap()
                 .map(|entry| entry.unwrap().file_name().into_string().unwrap())
@@ -336,7 +422,9 @@ mod tests {
             names.sort();
             assert_eq!(names, want);
             for name in names {
-                assert!(fs::metadata(directory.path().join(name)).unwrap().len() <= limits.file_bytes);
+                assert!(
+                    fs::metadata(directory.path().join(name)).unwrap().len() <= limits.file_bytes
+                );
             }
         }
     }

@@ -18,23 +18,34 @@ pub(crate) const PTMX: &str = "/dev/pts/ptmx";
 /// Opens the program's end of a terminal.
 pub(crate) fn open_peer(controller: &OwnedFd) -> io::Result<OwnedFd> {
     unlockpt(controller)?;
-    Ok(ioctl_tiocgptpeer(controller, OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?)
+    Ok(ioctl_tiocgptpeer(
+        controller,
+        OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC,
+    )?)
 }
 
 /// Connects all streams of a container's first process to a new terminal, and sends the master to the supervisor. This
 /// runs in the container, before any code of the image.
 pub(crate) fn set_up_terminal(supervisor: &UnixStream) -> io::Result<()> {
-    let controller = open(PTMX, OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty())?;
+    let controller = open(
+        PTMX,
+        OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?;
     let terminal = open_peer(&controller)?;
     // This only fails if the process leads a session already, and then it is not needed.
     let _ = setsid();
     ioctl_tiocsctty(&terminal)?;
-    dup2_stdin(&terminal).and(dup2_stdout(&terminal)).and(dup2_stderr(&terminal))?;
+    dup2_stdin(&terminal)
+        .and(dup2_stdout(&terminal))
+        .and(dup2_stderr(&terminal))?;
     fd_passing::send(supervisor, b"t", &[controller])
 }
 
 /// Returns what [`set_up_terminal`] has sent.
 pub(crate) fn controller(container: &UnixStream) -> io::Result<OwnedFd> {
     let (_, mut files) = fd_passing::receive(container, &mut [0])?;
-    files.pop().ok_or_else(|| io::Error::other("the container has sent no terminal"))
+    files
+        .pop()
+        .ok_or_else(|| io::Error::other("the container has sent no terminal"))
 }

@@ -21,17 +21,30 @@ pub(crate) struct ContainerEnds {
 
 /// The supervisor's ends.
 pub(crate) enum SupervisorEnds {
-    Pipes { stdin: Option<OwnedFd>, stdout: OwnedFd, stderr: OwnedFd },
+    Pipes {
+        stdin: Option<OwnedFd>,
+        stdout: OwnedFd,
+        stderr: OwnedFd,
+    },
     Terminal(UnixStream),
 }
 
 /// Opens both ends for a program that runs as the user `uid`.
 pub(crate) fn open(bundle: &Bundle, uid: u32) -> io::Result<(ContainerEnds, SupervisorEnds)> {
-    let null = || File::options().read(true).write(true).open("/dev/null").map(OwnedFd::from);
+    let null = || {
+        File::options()
+            .read(true)
+            .write(true)
+            .open("/dev/null")
+            .map(OwnedFd::from)
+    };
     if bundle.plan.spec.tty {
         let (ours, theirs) = UnixStream::pair()?;
         return Ok((
-            ContainerEnds { streams: [null()?, null()?, null()?], terminal: Some(theirs) },
+            ContainerEnds {
+                streams: [null()?, null()?, null()?],
+                terminal: Some(theirs),
+            },
             SupervisorEnds::Terminal(ours),
         ));
     }
@@ -42,8 +55,15 @@ pub(crate) fn open(bundle: &Bundle, uid: u32) -> io::Result<(ContainerEnds, Supe
     let (stdout, output) = pipe_for(uid)?;
     let (stderr, errors) = pipe_for(uid)?;
     Ok((
-        ContainerEnds { streams: [input, output, errors], terminal: None },
-        SupervisorEnds::Pipes { stdin, stdout, stderr },
+        ContainerEnds {
+            streams: [input, output, errors],
+            terminal: None,
+        },
+        SupervisorEnds::Pipes {
+            stdin,
+            stdout,
+            stderr,
+        },
     ))
 }
 
@@ -52,16 +72,32 @@ impl SupervisorEnds {
     pub(crate) fn serve(self, directory: &Path, bundle: &Bundle) -> io::Result<Streams> {
         let spec = &bundle.plan.spec;
         let (stdin, outputs, terminal) = match self {
-            Self::Pipes { stdin, stdout, stderr } => (stdin, (stdout, Some(stderr)), None),
+            Self::Pipes {
+                stdin,
+                stdout,
+                stderr,
+            } => (stdin, (stdout, Some(stderr)), None),
             Self::Terminal(container) => {
                 let controller = pty::controller(&container)?;
-                let stdin = spec.open_stdin.then(|| controller.try_clone()).transpose()?;
+                let stdin = spec
+                    .open_stdin
+                    .then(|| controller.try_clone())
+                    .transpose()?;
                 (stdin, (controller.try_clone()?, None), Some(controller))
             }
         };
         // A terminal cannot be half-closed.
-        let inputs = Inputs { stdin, is_once: spec.is_stdin_once() && terminal.is_none(), terminal };
-        let mut streams = Streams::new(directory, outputs, bundle.log, Console::open(directory, inputs)?)?;
+        let inputs = Inputs {
+            stdin,
+            is_once: spec.is_stdin_once() && terminal.is_none(),
+            terminal,
+        };
+        let mut streams = Streams::new(
+            directory,
+            outputs,
+            bundle.log,
+            Console::open(directory, inputs)?,
+        )?;
         if spec.awaits_client() {
             streams.await_client(shoal_protocol::spec::container::AWAIT_CLIENT_MAX);
         }

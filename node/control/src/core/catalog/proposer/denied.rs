@@ -22,20 +22,29 @@ impl DeniedRequests {
         let Origin { node, request, .. } = origin;
         let waits_from = self.waits_from.entry(node).or_default();
         *waits_from = (*waits_from).max((request.incarnation, request.waits_from));
-        self.answers.retain(|(other, incarnation, number), _| *other != node || (*incarnation, *number) >= *waits_from);
-        self.answers.insert((node, request.incarnation, request.number), error);
+        self.answers.retain(|(other, incarnation, number), _| {
+            *other != node || (*incarnation, *number) >= *waits_from
+        });
+        self.answers
+            .insert((node, request.incarnation, request.number), error);
     }
 
     /// Returns whether the node that sent a request has its answer. Another copy may still arrive through a third
     /// manager.
     pub(super) fn is_no_longer_awaited(&self, origin: &Origin) -> bool {
         let waits_from = self.waits_from.get(&origin.node);
-        waits_from.is_some_and(|waits_from| (origin.request.incarnation, origin.request.number) < *waits_from)
+        waits_from.is_some_and(|waits_from| {
+            (origin.request.incarnation, origin.request.number) < *waits_from
+        })
     }
 
     /// Returns the answer to a request that was denied.
     pub(super) fn get(&self, origin: &Origin) -> Option<&WriteError> {
-        self.answers.get(&(origin.node, origin.request.incarnation, origin.request.number))
+        self.answers.get(&(
+            origin.node,
+            origin.request.incarnation,
+            origin.request.number,
+        ))
     }
 }
 
@@ -48,13 +57,29 @@ mod tests {
     #[test]
     fn a_copy_of_a_denied_request_is_never_carried_out() {
         let origin = |incarnation, number, waits_from| {
-            let request = RequestNumber { incarnation, number, waits_from };
-            Origin { node: NodeId(1), via: NodeId(2), request, epoch: 3 }
+            let request = RequestNumber {
+                incarnation,
+                number,
+                waits_from,
+            };
+            Origin {
+                node: NodeId(1),
+                via: NodeId(2),
+                request,
+                epoch: 3,
+            }
         };
         let mut denied = DeniedRequests::default();
         denied.remember(origin(1, 7, 5), WriteError::OutOfSequence);
-        assert_eq!(denied.get(&origin(1, 7, 5)), Some(&WriteError::OutOfSequence), "it may still be waited for");
-        assert!(!denied.is_no_longer_awaited(&origin(1, 6, 5)), "nothing was said about it");
+        assert_eq!(
+            denied.get(&origin(1, 7, 5)),
+            Some(&WriteError::OutOfSequence),
+            "it may still be waited for"
+        );
+        assert!(
+            !denied.is_no_longer_awaited(&origin(1, 6, 5)),
+            "nothing was said about it"
+        );
 
         denied.remember(origin(1, 9, 8), WriteError::OutOfSequence);
         assert!(
@@ -63,7 +88,10 @@ mod tests {
         );
         assert!(!denied.is_no_longer_awaited(&origin(1, 8, 8)));
         denied.remember(origin(2, 1, 1), WriteError::OutOfSequence);
-        assert!(denied.is_no_longer_awaited(&origin(1, 9, 8)), "the daemon was started again since");
+        assert!(
+            denied.is_no_longer_awaited(&origin(1, 9, 8)),
+            "the daemon was started again since"
+        );
         assert_eq!(denied.answers.len(), 1);
     }
 }

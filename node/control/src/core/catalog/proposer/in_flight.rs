@@ -35,7 +35,9 @@ pub(super) enum Purpose {
 impl Purpose {
     pub(super) fn origin(&self) -> Option<Origin> {
         match *self {
-            Self::Request(origin, _) | Self::FirstStep(origin, _) | Self::Refusal(origin, _) => Some(origin),
+            Self::Request(origin, _) | Self::FirstStep(origin, _) | Self::Refusal(origin, _) => {
+                Some(origin)
+            }
             Self::Inherited | Self::Claim | Self::Maintenance => None,
         }
     }
@@ -66,7 +68,13 @@ pub(super) enum Outcome {
 
 impl InFlight {
     pub(super) fn new(purpose: Purpose, proposal: Proposal) -> Self {
-        Self { purpose, proposal, stored: BTreeSet::new(), refused: BTreeMap::new(), sent_at: None }
+        Self {
+            purpose,
+            proposal,
+            stored: BTreeSet::new(),
+            refused: BTreeMap::new(),
+            sent_at: None,
+        }
     }
 
     /// Forgets all answers, because other voters decide now.
@@ -100,17 +108,27 @@ impl InFlight {
         // An inherited proposal is never replaced, because a user may have been told that it is done.
         let is_replaceable = matches!(self.purpose, Purpose::Request(..) | Purpose::FirstStep(..));
         match self.refused.values().next() {
-            Some(error) if possible < voters.majority() && is_replaceable => Outcome::DisksFull(error.clone()),
+            Some(error) if possible < voters.majority() && is_replaceable => {
+                Outcome::DisksFull(error.clone())
+            }
             Some(_) | None => Outcome::Waiting,
         }
     }
 
     /// Returns the voters to ask now: those that have not stored the proposal, if it is time to ask them.
     pub(super) fn due(&mut self, voters: &VoterSet, now: Time) -> Vec<NodeId> {
-        if self.sent_at.is_some_and(|asked| now.since(asked) < RESEND_AFTER) {
+        if self
+            .sent_at
+            .is_some_and(|asked| now.since(asked) < RESEND_AFTER)
+        {
             return Vec::new();
         }
         self.sent_at = Some(now);
-        voters.members.iter().filter(|voter| !self.stored.contains(voter)).copied().collect()
+        voters
+            .members
+            .iter()
+            .filter(|voter| !self.stored.contains(voter))
+            .copied()
+            .collect()
     }
 }

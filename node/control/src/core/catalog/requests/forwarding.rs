@@ -45,10 +45,16 @@ impl Requests {
             // The holder would check the same, but a version that does not know this request could not answer.
             Some(refusal)
         } else {
-            write.check().and_then(|()| self.add(request, write, now)).err()
+            write
+                .check()
+                .and_then(|()| self.add(request, write, now))
+                .err()
         };
         if let Some(error) = refused {
-            outbox.push(Action::Reply { request, result: Err(error) });
+            outbox.push(Action::Reply {
+                request,
+                result: Err(error),
+            });
         }
     }
 
@@ -65,23 +71,54 @@ impl Requests {
         if self.waiting.is_empty() {
             return;
         }
-        let here = leadership.writable_epoch(LeaseId::CATALOG, store, now).map(|epoch| (self.me, epoch));
-        let Some((holder, epoch)) = here.or_else(|| leadership.leases().holder(LeaseId::CATALOG)) else { return };
+        let here = leadership
+            .writable_epoch(LeaseId::CATALOG, store, now)
+            .map(|epoch| (self.me, epoch));
+        let Some((holder, epoch)) = here.or_else(|| leadership.leases().holder(LeaseId::CATALOG))
+        else {
+            return;
+        };
         let roles = Roles::new(store, nodes, leadership.voters());
-        let via = if here.is_some() { Some(self.me) } else { self.next_hop(holder, nodes, roles) };
+        let via = if here.is_some() {
+            Some(self.me)
+        } else {
+            self.next_hop(holder, nodes, roles)
+        };
         let Some(via) = via else { return };
         for (request, write) in self.take_due((holder, epoch), via, now) {
             let node = self.me;
             if via != self.me {
-                outbox.send(via, PeerMessage::Write { node, request, epoch, write });
-            } else if !proposer.enqueue(Origin { node, via, request, epoch }, write) {
+                outbox.send(
+                    via,
+                    PeerMessage::Write {
+                        node,
+                        request,
+                        epoch,
+                        write,
+                    },
+                );
+            } else if !proposer.enqueue(
+                Origin {
+                    node,
+                    via,
+                    request,
+                    epoch,
+                },
+                write,
+            ) {
                 self.returned(node, epoch, request);
             }
         }
     }
 
     /// Queues another manager's write at this node's proposer, or returns it to that manager if the queue is full.
-    pub(crate) fn accept(&mut self, origin: Origin, write: Write, proposer: &mut Proposer, outbox: &mut Outbox) {
+    pub(crate) fn accept(
+        &mut self,
+        origin: Origin,
+        write: Write,
+        proposer: &mut Proposer,
+        outbox: &mut Outbox,
+    ) {
         if !proposer.enqueue(origin, write) {
             self.answer(origin, None, outbox);
         }
@@ -96,12 +133,30 @@ impl Requests {
         nodes: &Nodes,
         outbox: &mut Outbox,
     ) {
-        let Origin { node, via, request, epoch } = origin;
-        let holder = leases.holder(LeaseId::CATALOG).filter(|(holder, holder_epoch)| {
-            *holder_epoch == epoch && *holder != self.me && *holder != node && nodes.is_connected(*holder)
-        });
+        let Origin {
+            node,
+            via,
+            request,
+            epoch,
+        } = origin;
+        let holder = leases
+            .holder(LeaseId::CATALOG)
+            .filter(|(holder, holder_epoch)| {
+                *holder_epoch == epoch
+                    && *holder != self.me
+                    && *holder != node
+                    && nodes.is_connected(*holder)
+            });
         match holder {
-            Some((holder, _)) if via == node => outbox.send(holder, PeerMessage::Write { node, request, epoch, write }),
+            Some((holder, _)) if via == node => outbox.send(
+                holder,
+                PeerMessage::Write {
+                    node,
+                    request,
+                    epoch,
+                    write,
+                },
+            ),
             _ => self.answer(origin, None, outbox),
         }
     }
@@ -127,10 +182,23 @@ impl Requests {
         sessions: &mut SyncSessions,
         outbox: &mut Outbox,
     ) {
-        let Origin { node, via: from, request, epoch } = origin;
+        let Origin {
+            node,
+            via: from,
+            request,
+            epoch,
+        } = origin;
         if node != self.me {
             if roles.is_manager(from) {
-                outbox.send(node, PeerMessage::WriteReply { node, request, epoch, result });
+                outbox.send(
+                    node,
+                    PeerMessage::WriteReply {
+                        node,
+                        request,
+                        epoch,
+                        result,
+                    },
+                );
             }
             return;
         }
@@ -145,14 +213,35 @@ impl Requests {
 
     /// Adds members again that have a valid certificate but are missing in the state. That happens after a recovery
     /// from an older state.
-    pub(crate) fn readmit_members(&mut self, leadership: &Leadership, store: &Store, nodes: &Nodes, now: Time) {
-        if store.lineage_id() == 0 || leadership.writable_epoch(LeaseId::CATALOG, store, now).is_none() {
+    pub(crate) fn readmit_members(
+        &mut self,
+        leadership: &Leadership,
+        store: &Store,
+        nodes: &Nodes,
+        now: Time,
+    ) {
+        if store.lineage_id() == 0
+            || leadership
+                .writable_epoch(LeaseId::CATALOG, store, now)
+                .is_none()
+        {
             return;
         }
         let key_generation = store.cluster().map_or(0, |cluster| cluster.key_generation);
         let is_unknown = |node: NodeId| store.stamp(&Key::Node(node)).is_none();
-        let admit = |(&id, &RoleGrant { role, key_generation: proved, .. }): (&NodeId, &RoleGrant)| {
-            let write = Write::AdmitNode { id, role, availability: Availability::Active };
+        let admit = |(
+            &id,
+            &RoleGrant {
+                role,
+                key_generation: proved,
+                ..
+            },
+        ): (&NodeId, &RoleGrant)| {
+            let write = Write::AdmitNode {
+                id,
+                role,
+                availability: Availability::Active,
+            };
             (is_unknown(id) && proved == key_generation).then_some(write)
         };
         for write in nodes.connected().iter().filter_map(admit) {
@@ -178,12 +267,19 @@ mod tests {
 
     #[test]
     fn a_write_that_a_disk_refused_is_stored_later_for_every_waiting_caller() {
-        let mut disk = Disk { is_full: true, ..Disk::default() };
+        let mut disk = Disk {
+            is_full: true,
+            ..Disk::default()
+        };
         let mut control = single_manager();
         run(&mut control, &mut disk, 0, 4_000);
         let shards = || LeaseId::all().filter(|lease| *lease != LeaseId::CATALOG);
-        let claimed = |control: &Control| shards().all(|lease| control.store().claim(lease).is_some());
-        assert!(claimed(&control), "a disk that is full of records still lets a node hold leases");
+        let claimed =
+            |control: &Control| shards().all(|lease| control.store().claim(lease).is_some());
+        assert!(
+            claimed(&control),
+            "a disk that is full of records still lets a node hold leases"
+        );
         assert!(disk.keys.is_empty());
         disk.is_full = false;
         run(&mut control, &mut disk, 4_000, 1_500);
@@ -198,16 +294,35 @@ mod tests {
         let mut control = single_manager();
         let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 4_000);
-        let write = || Write::CreateService { id: ServiceId(7), spec: SPEC.to_owned(), credentials: None };
-        control.handle_event(Event::Storage(Some("no space left: /data".to_owned())), at(4_000));
-        control.handle_event(Event::Request { request: 1, write: write() }, at(4_000));
+        let write = || Write::CreateService {
+            id: ServiceId(7),
+            spec: SPEC.to_owned(),
+            credentials: None,
+        };
+        control.handle_event(
+            Event::Storage(Some("no space left: /data".to_owned())),
+            at(4_000),
+        );
+        control.handle_event(
+            Event::Request {
+                request: 1,
+                write: write(),
+            },
+            at(4_000),
+        );
         let refused = Err(WriteError::Storage("no space left: /data".to_owned()));
         assert_eq!(run(&mut control, &mut disk, 4_000, 1), [(1, refused)]);
         assert_eq!(control.storage_refusal(), Some("no space left: /data"));
         assert!(control.store().service_spec(ServiceId(7)).is_none());
 
         control.handle_event(Event::Storage(None), at(4_001));
-        control.handle_event(Event::Request { request: 2, write: write() }, at(4_001));
+        control.handle_event(
+            Event::Request {
+                request: 2,
+                write: write(),
+            },
+            at(4_001),
+        );
         let answers = run(&mut control, &mut disk, 4_001, 100);
         assert!(matches!(answers[..], [(2, Ok(_))]), "{answers:?}");
         assert!(control.store().service_spec(ServiceId(7)).is_some());

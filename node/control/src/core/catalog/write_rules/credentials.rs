@@ -13,7 +13,9 @@ use crate::store::Store;
 pub(super) fn check(credentials: Option<&Sealed>) -> Result<(), WriteError> {
     match credentials {
         Some(sealed) if sealed.data.len() > HEADER_CHARS_MAX + SEAL_BYTES => {
-            let text = format!("registry credentials are larger than the limit of {HEADER_CHARS_MAX} bytes");
+            let text = format!(
+                "registry credentials are larger than the limit of {HEADER_CHARS_MAX} bytes"
+            );
             Err(WriteError::Invalid(text))
         }
         Some(_) | None => Ok(()),
@@ -28,11 +30,13 @@ pub(super) fn changed(
 ) -> Result<Option<Sealed>, WriteError> {
     match change {
         CredentialsChange::Keep => Ok(current.credentials.clone()),
-        CredentialsChange::Previous if current.previous_spec.is_none() => {
-            Err(WriteError::Precondition(format!("service {id} does not have a previous spec")))
-        }
+        CredentialsChange::Previous if current.previous_spec.is_none() => Err(
+            WriteError::Precondition(format!("service {id} does not have a previous spec")),
+        ),
         CredentialsChange::Previous => Ok(current.previous_credentials.clone()),
-        CredentialsChange::Set(credentials) => check(credentials.as_ref()).map(|()| credentials.clone()),
+        CredentialsChange::Set(credentials) => {
+            check(credentials.as_ref()).map(|()| credentials.clone())
+        }
     }
 }
 
@@ -49,7 +53,10 @@ pub(super) fn reseal(
     if current.index != version {
         return Err(WriteError::OutOfSequence); // the credentials may have changed since
     }
-    let pairs = [(&current.credentials, credentials), (&current.previous_credentials, previous)];
+    let pairs = [
+        (&current.credentials, credentials),
+        (&current.previous_credentials, previous),
+    ];
     let is_same = |(old, new): &(&Option<Sealed>, &Option<Sealed>)| match (old, new) {
         (Some(old), Some(new)) => old.data.len() == new.data.len(),
         (None, None) => true,
@@ -61,14 +68,23 @@ pub(super) fn reseal(
         )));
     }
     let is_older = |(old, new): &(&Option<Sealed>, &Option<Sealed>)| {
-        old.as_ref().zip(new.as_ref()).is_some_and(|(old, new)| old.key_generation < new.key_generation)
+        old.as_ref()
+            .zip(new.as_ref())
+            .is_some_and(|(old, new)| old.key_generation < new.key_generation)
     };
     if !pairs.iter().any(is_older) {
         return Ok(PlannedWrite::unchanged(version));
     }
-    let service =
-        ServiceObject { credentials: credentials.clone(), previous_credentials: previous.clone(), ..current.clone() };
-    Ok(PlannedWrite::one(Key::Service(id), Some(Value::Service(service)), version))
+    let service = ServiceObject {
+        credentials: credentials.clone(),
+        previous_credentials: previous.clone(),
+        ..current.clone()
+    };
+    Ok(PlannedWrite::one(
+        Key::Service(id),
+        Some(Value::Service(service)),
+        version,
+    ))
 }
 
 #[cfg(test)]

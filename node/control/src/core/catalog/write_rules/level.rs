@@ -7,12 +7,20 @@ use shoal_protocol::{Key, Level};
 use super::{PlannedWrite, WriteVersion};
 use crate::store::Store;
 
-pub(super) fn raise(to: Level, store: &Store, at: WriteVersion) -> Result<PlannedWrite, WriteError> {
+pub(super) fn raise(
+    to: Level,
+    store: &Store,
+    at: WriteVersion,
+) -> Result<PlannedWrite, WriteError> {
     check(to, store)?;
     if to <= store.level() {
         return Ok(PlannedWrite::unchanged(0));
     }
-    Ok(PlannedWrite::one(Key::LEVEL, Some(Value::Level(to)), at.index))
+    Ok(PlannedWrite::one(
+        Key::LEVEL,
+        Some(Value::Level(to)),
+        at.index,
+    ))
 }
 
 /// Refuses a level that some member cannot read, or may not be able to read. Nodes that are down count too, as they
@@ -20,7 +28,12 @@ pub(super) fn raise(to: Level, store: &Store, at: WriteVersion) -> Result<Planne
 pub(in crate::core) fn check(to: Level, store: &Store) -> Result<(), WriteError> {
     let behind = store.listed().filter_map(|node| {
         let name = store.hostname_or_id(node);
-        match store.node_status(node).map(|status| (status.version.as_str(), Level::from_version(&status.version))) {
+        match store.node_status(node).map(|status| {
+            (
+                status.version.as_str(),
+                Level::from_version(&status.version),
+            )
+        }) {
             Some((_, Some(level))) if level >= to => None,
             Some((version, Some(_))) => Some(format!("{name} runs {version}")),
             Some((_, None)) | None => Some(format!("the version of {name} is not known")),
@@ -52,17 +65,37 @@ mod tests {
     fn report(store: &mut Store, node: u128, version: &str) {
         let id = NodeId(node);
         let hostname = format!("n{node}");
-        let status = NodeStatus { hostname, version: version.to_owned(), ..NodeStatus::default() };
-        let seq = store.stamp(&Key::NodeStatus(id)).map_or(1, |stamp| stamp.seq + 1);
-        let stamp = Stamp { seq, ..Stamp::default() };
-        store.put(Key::NodeStatus(id), stamp, id, Some(&Value::NodeStatus(status))).unwrap();
+        let status = NodeStatus {
+            hostname,
+            version: version.to_owned(),
+            ..NodeStatus::default()
+        };
+        let seq = store
+            .stamp(&Key::NodeStatus(id))
+            .map_or(1, |stamp| stamp.seq + 1);
+        let stamp = Stamp {
+            seq,
+            ..Stamp::default()
+        };
+        store
+            .put(
+                Key::NodeStatus(id),
+                stamp,
+                id,
+                Some(&Value::NodeStatus(status)),
+            )
+            .unwrap();
     }
 
     #[test]
     fn an_upgrade_is_finished_only_once_every_member_runs_the_new_version() {
         let mut store = Store::new();
         for id in [1, 2, 3].map(NodeId) {
-            let admit = Write::AdmitNode { id, role: Role::Manager, availability: Availability::Active };
+            let admit = Write::AdmitNode {
+                id,
+                role: Role::Manager,
+                availability: Availability::Active,
+            };
             apply_write(&mut store, &admit).unwrap();
         }
         report(&mut store, 1, "0.2.0");

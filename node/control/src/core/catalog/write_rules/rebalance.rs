@@ -15,10 +15,19 @@ pub(super) fn compare_and_set(
     after: &Rebalance,
     store: &Store,
 ) -> Result<PlannedWrite, WriteError> {
-    let current = store.service(id).ok_or_else(|| missing_object(&Key::Service(id), "service", id, store))?;
+    let current = store
+        .service(id)
+        .ok_or_else(|| missing_object(&Key::Service(id), "service", id, store))?;
     if current.index != version || current.rebalance.as_ref() != before {
         return Err(WriteError::OutOfSequence);
     }
-    let service = ServiceObject { rebalance: Some(after.clone()), ..current.clone() };
-    Ok(PlannedWrite::one(Key::Service(id), Some(Value::Service(service)), version))
+    let service = ServiceObject {
+        rebalance: Some(after.clone()),
+        ..current.clone()
+    };
+    Ok(PlannedWrite::one(
+        Key::Service(id),
+        Some(Value::Service(service)),
+        version,
+    ))
 }

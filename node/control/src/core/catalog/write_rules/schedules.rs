@@ -39,13 +39,32 @@ pub(super) fn with_runs(
 }
 
 /// Returns the runs so far. A run in progress goes on, also one from before the job had a schedule.
-fn carry_over(id: ServiceId, spec: &ServiceSpec, schedule: &Schedule, store: &Store, now: WallTime) -> Runs {
+fn carry_over(
+    id: ServiceId,
+    spec: &ServiceSpec,
+    schedule: &Schedule,
+    store: &Store,
+    now: WallTime,
+) -> Runs {
     let current = store.service(id);
-    let mut runs = current.and_then(|current| current.runs.clone()).unwrap_or_else(|| {
-        let started = current.filter(|_| store.slots(id).any(|(_, slot)| slot.current().next().is_some()));
-        Runs { last: started.map(|current| Run::new(current.index, current.updated)), ..Runs::default() }
-    });
-    let is_kept = |label| store.service_spec(id).is_some_and(|old| old.labels.get(label) == spec.labels.get(label));
+    let mut runs = current
+        .and_then(|current| current.runs.clone())
+        .unwrap_or_else(|| {
+            let started = current.filter(|_| {
+                store
+                    .slots(id)
+                    .any(|(_, slot)| slot.current().next().is_some())
+            });
+            Runs {
+                last: started.map(|current| Run::new(current.index, current.updated)),
+                ..Runs::default()
+            }
+        });
+    let is_kept = |label| {
+        store
+            .service_spec(id)
+            .is_some_and(|old| old.labels.get(label) == spec.labels.get(label))
+    };
     if runs.handled_until.is_none() || !is_kept(SCHEDULE) || !is_kept(ZONE) {
         // This node's clock may be wrong, so its time is only shown until the voters' time replaces it.
         runs.handled_until = None;
@@ -60,8 +79,14 @@ fn announcement(spec: &ServiceSpec, schedule: &Schedule, now: WallTime) -> Strin
         return format!("{name} does not run while it is scaled to 0");
     }
     let times = std::iter::successors(schedule.next_after(now), |time| schedule.next_after(*time));
-    let times: Vec<String> = times.take(TIMES_SHOWN).map(|time| schedule.format(time)).collect();
-    format!("{name} runs next at {}; 'shoal service run {name}' runs it now", times.join(", "))
+    let times: Vec<String> = times
+        .take(TIMES_SHOWN)
+        .map(|time| schedule.format(time))
+        .collect();
+    format!(
+        "{name} runs next at {}; 'shoal service run {name}' runs it now",
+        times.join(", ")
+    )
 }
 
 /// Takes the step of a schedule that is due at `now`, unless it was taken already.
@@ -72,32 +97,53 @@ pub(super) fn advance(
     is_down: impl Fn(NodeId) -> bool,
     at: WriteVersion,
 ) -> PlannedWrite {
-    match store.service(id).zip(crate::schedule::advance(id, store, is_down, now, at.index)) {
+    match store
+        .service(id)
+        .zip(crate::schedule::advance(id, store, is_down, now, at.index))
+    {
         Some((service, runs)) => store_runs(id, service, runs, at),
         None => PlannedWrite::unchanged(0),
     }
 }
 
 /// Starts a run at a user's request.
-pub(super) fn run_now(id: ServiceId, store: &Store, at: WriteVersion) -> Result<PlannedWrite, WriteError> {
+pub(super) fn run_now(
+    id: ServiceId,
+    store: &Store,
+    at: WriteVersion,
+) -> Result<PlannedWrite, WriteError> {
     let found = store.service(id).zip(store.service_spec(id));
-    let (service, spec) = found.ok_or_else(|| missing_object(&Key::Service(id), "service", id, store))?;
+    let (service, spec) =
+        found.ok_or_else(|| missing_object(&Key::Service(id), "service", id, store))?;
     let name = &spec.name;
     let refusal = match &service.runs {
         None => format!("{name} has no schedule; 'shoal restart {name}' starts its tasks again"),
         Some(runs) if runs.active().is_some() => {
             format!("a run of {name} is in progress; see 'shoal service ps {name}'")
         }
-        Some(_) if is_suspended(spec.mode.kind()) => format!("{name} is scaled to 0; scale it up first"),
+        Some(_) if is_suspended(spec.mode.kind()) => {
+            format!("{name} is scaled to 0; scale it up first")
+        }
         Some(runs) => {
-            let runs = Runs { last: Some(Run::new(at.index, at.wall)), ..runs.clone() };
+            let runs = Runs {
+                last: Some(Run::new(at.index, at.wall)),
+                ..runs.clone()
+            };
             return Ok(store_runs(id, service, runs, at));
         }
     };
     Err(WriteError::Precondition(refusal))
 }
 
-fn store_runs(id: ServiceId, service: &ServiceObject, runs: Runs, at: WriteVersion) -> PlannedWrite {
-    let service = ServiceObject { runs: Some(runs), ..service.clone() };
+fn store_runs(
+    id: ServiceId,
+    service: &ServiceObject,
+    runs: Runs,
+    at: WriteVersion,
+) -> PlannedWrite {
+    let service = ServiceObject {
+        runs: Some(runs),
+        ..service.clone()
+    };
     PlannedWrite::one(Key::Service(id), Some(Value::Service(service)), at.index)
 }

@@ -8,9 +8,18 @@ use shoal_protocol::write::WriteError;
 use super::{PlannedWrite, WriteVersion};
 use crate::store::Store;
 
-pub(super) fn update(changes: &[TlsChange], store: &Store, at: WriteVersion) -> Result<PlannedWrite, WriteError> {
+pub(super) fn update(
+    changes: &[TlsChange],
+    store: &Store,
+    at: WriteVersion,
+) -> Result<PlannedWrite, WriteError> {
     let mut planned = PlannedWrite::unchanged(at.index);
-    for TlsChange { key, expected, record } in changes {
+    for TlsChange {
+        key,
+        expected,
+        record,
+    } in changes
+    {
         if !KEYS.contains(key) || store.unreadable(key).is_some() {
             let text = "the record of a certificate is not known to this version; update shoald on all managers";
             return Err(WriteError::Precondition(text.to_owned()));

@@ -40,7 +40,8 @@ pub(super) fn history(
         };
     }
     let credentials = current.credentials.clone();
-    let (previous_spec, previous_credentials) = match (is_known_good(id, current, store), rollback) {
+    let (previous_spec, previous_credentials) = match (is_known_good(id, current, store), rollback)
+    {
         (true, _) => (Some(current.spec.clone()), credentials),
         // The tasks that the rollback replaces may still need their credentials.
         (false, true) => (None, credentials),
@@ -49,19 +50,32 @@ pub(super) fn history(
             None => (Some(current.spec.clone()), credentials),
         },
     };
-    History { previous_spec, previous_credentials, rolled_back: rollback, update: None }
+    History {
+        previous_spec,
+        previous_credentials,
+        rolled_back: rollback,
+        update: None,
+    }
 }
 
 /// Returns whether a service's current version is a valid rollback target: its update completed or replaced no tasks. A
 /// rollback only restores such a version, so it counts as soon as it starts.
 fn is_known_good(id: ServiceId, current: &ServiceObject, store: &Store) -> bool {
-    let Some(spec) = store.service_spec(id).filter(|spec| !spec.mode.is_job()) else { return true };
-    match current.progress_of_update(store.progress(id)).map(|progress| progress.state) {
+    let Some(spec) = store.service_spec(id).filter(|spec| !spec.mode.is_job()) else {
+        return true;
+    };
+    match current
+        .progress_of_update(store.progress(id))
+        .map(|progress| progress.state)
+    {
         Some(UpdateState::Completed | UpdateState::RollbackCompleted) => true,
         Some(UpdateState::Paused | UpdateState::RollbackPaused) => false,
         Some(UpdateState::Updating | UpdateState::RollbackStarted) => current.rolled_back,
         None => {
-            let previous = current.previous_spec.as_deref().and_then(|previous| ServiceSpec::read(previous).ok());
+            let previous = current
+                .previous_spec
+                .as_deref()
+                .and_then(|previous| ServiceSpec::read(previous).ok());
             let replaces = previous.is_some_and(|previous| !spec.has_same_tasks(&previous));
             current.rolled_back || !replaces || !has_older_tasks(id, current, store)
         }
@@ -77,30 +91,50 @@ struct Unfinished {
 
 /// Returns the unfinished update of a service if `spec`, which is about to be written, describes the same tasks. A
 /// write that arrives before the record of the update's completion is treated as part of the update.
-fn unfinished(id: ServiceId, current: &ServiceObject, spec: &ServiceSpec, store: &Store) -> Option<Unfinished> {
+fn unfinished(
+    id: ServiceId,
+    current: &ServiceObject,
+    spec: &ServiceSpec,
+    store: &Store,
+) -> Option<Unfinished> {
     if spec.mode.is_job() || !spec.has_same_tasks(store.service_spec(id)?) {
         return None;
     }
     let previous = match &current.previous_spec {
-        Some(previous) => Some(ServiceSpec::read(previous).ok().filter(|previous| !spec.has_same_tasks(previous))?),
+        Some(previous) => Some(
+            ServiceSpec::read(previous)
+                .ok()
+                .filter(|previous| !spec.has_same_tasks(previous))?,
+        ),
         None if current.rolled_back => None,
         None => return None, // the service was never changed
     };
-    match current.progress_of_update(store.progress(id)).map(|progress| progress.state) {
+    match current
+        .progress_of_update(store.progress(id))
+        .map(|progress| progress.state)
+    {
         Some(UpdateState::Completed | UpdateState::RollbackCompleted) => return None,
         Some(
-            UpdateState::Updating | UpdateState::RollbackStarted | UpdateState::Paused | UpdateState::RollbackPaused,
+            UpdateState::Updating
+            | UpdateState::RollbackStarted
+            | UpdateState::Paused
+            | UpdateState::RollbackPaused,
         ) => {}
         // The update has just been written, unless there was no task to replace.
         None if has_older_tasks(id, current, store) => {}
         None => return None,
     }
-    Some(Unfinished { previous: previous.map(|previous| spec.clone().with_tasks_of(previous).to_json()) })
+    Some(Unfinished {
+        previous: previous.map(|previous| spec.clone().with_tasks_of(previous).to_json()),
+    })
 }
 
 /// Returns whether a task from before a service's last update is meant to run.
 fn has_older_tasks(id: ServiceId, current: &ServiceObject, store: &Store) -> bool {
-    store.slots(id).flat_map(|(_, slot)| slot.current()).any(|task| task.index < current.update_index())
+    store
+        .slots(id)
+        .flat_map(|(_, slot)| slot.current())
+        .any(|task| task.index < current.update_index())
 }
 
 #[cfg(test)]

@@ -13,37 +13,66 @@ use super::{PlannedWrite, WriteVersion};
 use crate::store::Store;
 
 /// Changes all records or none.
-pub(super) fn update(changes: &[VolumeChange], store: &Store, at: WriteVersion) -> Result<PlannedWrite, WriteError> {
+pub(super) fn update(
+    changes: &[VolumeChange],
+    store: &Store,
+    at: WriteVersion,
+) -> Result<PlannedWrite, WriteError> {
     check_level(store)?;
     let mut planned = PlannedWrite::unchanged(at.index);
     for VolumeChange { from, to } in changes {
-        let Some(name) = to.as_ref().or(from.as_ref()).map(|record| &record.name) else { continue };
+        let Some(name) = to.as_ref().or(from.as_ref()).map(|record| &record.name) else {
+            continue;
+        };
         if store.volume(name) != from.as_ref() {
             return Err(WriteError::OutOfSequence);
         }
-        planned.changes.push((Key::volume(name), to.clone().map(Value::Volume)));
+        planned
+            .changes
+            .push((Key::volume(name), to.clone().map(Value::Volume)));
     }
     Ok(planned)
 }
 
 /// Checks the standby of a new or changed service.
-pub(super) fn check_service(id: ServiceId, spec: &ServiceSpec, store: &Store) -> Result<(), WriteError> {
+pub(super) fn check_service(
+    id: ServiceId,
+    spec: &ServiceSpec,
+    store: &Store,
+) -> Result<(), WriteError> {
     // An earlier version took the label with any value. Such a service can be updated as long as the label stays.
     let is_inherited = store.service_spec(id).is_some_and(|before| {
         let is_idle = before.standby().is_none() || store.level() < Level::STANDBY;
         is_idle && before.labels.get(STANDBY) == spec.labels.get(STANDBY)
     });
-    let promotes = matches!(OnNodeLoss::effective(&spec.labels, true), OnNodeLoss::Promote(_));
+    let promotes = matches!(
+        OnNodeLoss::effective(&spec.labels, true),
+        OnNodeLoss::Promote(_)
+    );
     let has_label = spec.labels.contains_key(STANDBY) && !is_inherited;
     if !has_label && !promotes && spec.mounted_copies().is_empty() {
         return Ok(());
     }
     check_level(store)?;
-    spec.check_standby().map_err(|error| WriteError::Invalid(error.to_string()))?;
-    let others = store.services().filter(|(other, ..)| *other != id).map(|(_, _, other)| other);
-    let mounts = others.chain([spec]).filter(|spec| spec.standby().is_some()).flat_map(ServiceSpec::common_mounts);
-    if mounts.map(|mount| &mount.source).collect::<BTreeSet<_>>().len() > STANDBY_VOLUMES_MAX {
-        return Err(WriteError::Precondition(format!("at most {STANDBY_VOLUMES_MAX} volumes can have a standby")));
+    spec.check_standby()
+        .map_err(|error| WriteError::Invalid(error.to_string()))?;
+    let others = store
+        .services()
+        .filter(|(other, ..)| *other != id)
+        .map(|(_, _, other)| other);
+    let mounts = others
+        .chain([spec])
+        .filter(|spec| spec.standby().is_some())
+        .flat_map(ServiceSpec::common_mounts);
+    if mounts
+        .map(|mount| &mount.source)
+        .collect::<BTreeSet<_>>()
+        .len()
+        > STANDBY_VOLUMES_MAX
+    {
+        return Err(WriteError::Precondition(format!(
+            "at most {STANDBY_VOLUMES_MAX} volumes can have a standby"
+        )));
     }
     Ok(())
 }
@@ -53,5 +82,7 @@ fn check_level(store: &Store) -> Result<(), WriteError> {
         return Ok(());
     }
     let level = Level::STANDBY;
-    Err(WriteError::Precondition(format!("standby copies need {level} on all nodes, and then 'shoal upgrade finish'")))
+    Err(WriteError::Precondition(format!(
+        "standby copies need {level} on all nodes, and then 'shoal upgrade finish'"
+    )))
 }

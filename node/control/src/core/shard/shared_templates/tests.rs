@@ -11,12 +11,19 @@ use crate::core::{Control, Event};
 const ID: ServiceId = ServiceId(7);
 
 fn status() -> NodeStatus {
-    NodeStatus { version: env!("CARGO_PKG_VERSION").to_owned(), ..NodeStatus::default() }
+    NodeStatus {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        ..NodeStatus::default()
+    }
 }
 
 /// Returns the spec of a service. Its tasks wait for a node if they need a worker.
 fn spec(image: &str, replicas: u32, needs_worker: bool) -> String {
-    let constraints = if needs_worker { r#""node.role==worker""# } else { "" };
+    let constraints = if needs_worker {
+        r#""node.role==worker""#
+    } else {
+        ""
+    };
     format!(
         r#"{{"Name":"web","Mode":{{"Replicated":{{"Replicas":{replicas}}}}},"TaskTemplate":{{
             "ContainerSpec":{{"Image":"{image}","Env":["PORT=80","MODE=production","DATABASE=db.example.com:5432"],
@@ -28,26 +35,56 @@ fn spec(image: &str, replicas: u32, needs_worker: bool) -> String {
 }
 
 fn write(control: &mut Control, disk: &mut Disk, write: Write, from: u64) {
-    control.handle_event(Event::Request { request: from, write }, at(from));
+    control.handle_event(
+        Event::Request {
+            request: from,
+            write,
+        },
+        at(from),
+    );
     let answers = run(control, disk, from, 300);
     assert!(matches!(answers[..], [(_, Ok(_))]), "{answers:?}");
 }
 
 fn create(control: &mut Control, disk: &mut Disk, spec: String, from: u64) {
-    write(control, disk, Write::CreateService { id: ID, spec, credentials: None }, from);
+    write(
+        control,
+        disk,
+        Write::CreateService {
+            id: ID,
+            spec,
+            credentials: None,
+        },
+        from,
+    );
 }
 
 fn update(control: &mut Control, disk: &mut Disk, spec: String, from: u64) {
     let version = control.store().service(ID).unwrap().index;
     let credentials = CredentialsChange::Keep;
-    write(control, disk, Write::UpdateService { id: ID, version, spec, rollback: false, credentials }, from);
+    write(
+        control,
+        disk,
+        Write::UpdateService {
+            id: ID,
+            version,
+            spec,
+            rollback: false,
+            credentials,
+        },
+        from,
+    );
 }
 
 /// Returns a node that continues with those records of another one that `is_kept` allows.
 fn next_holder(control: &Control, is_kept: impl Fn(&Key) -> bool) -> Control {
     let mut next = boot(status());
     let store = control.store();
-    next.records = store.keys().filter(|key| is_kept(key)).filter_map(|key| store.record(key)).collect();
+    next.records = store
+        .keys()
+        .filter(|key| is_kept(key))
+        .filter_map(|key| store.record(key))
+        .collect();
     next.leases = Some(control.leases().durable().clone());
     next.catalog = Some(control.replica.report().clone());
     next.incarnation = 2;
@@ -57,9 +94,14 @@ fn next_holder(control: &Control, is_kept: impl Fn(&Key) -> bool) -> Control {
 /// Returns the number of shared templates, and of tasks that have a reference and an inline copy.
 fn forms(control: &Control) -> (usize, usize, usize) {
     let store = control.store();
-    let templates = store.keys().filter(|key| key.template_of().is_some() && !store.is_removed(key)).count();
+    let templates = store
+        .keys()
+        .filter(|key| key.template_of().is_some() && !store.is_removed(key))
+        .count();
     let tasks = || store.slots(ID).flat_map(|(_, slot)| &slot.tasks);
-    let copies = tasks().filter(|task| task.template.json().is_some()).count();
+    let copies = tasks()
+        .filter(|task| task.template.json().is_some())
+        .count();
     (templates, tasks().count() - copies, copies)
 }
 
@@ -67,9 +109,17 @@ fn forms(control: &Control) -> (usize, usize, usize) {
 fn bytes(control: &Control) -> (usize, usize) {
     let store = control.store();
     let is_meant = |key: &&Key| matches!(key, Key::Slot(..)) || key.template_of().is_some();
-    let size = |key: &Key| store.record(key).and_then(|record| record.body).map_or(0, |body| body.len());
+    let size = |key: &Key| {
+        store
+            .record(key)
+            .and_then(|record| record.body)
+            .map_or(0, |body| body.len())
+    };
     let slots = store.keys().filter(|key| matches!(key, Key::Slot(..)));
-    (store.keys().filter(is_meant).map(size).sum(), slots.map(size).max().unwrap_or(0))
+    (
+        store.keys().filter(is_meant).map(size).sum(),
+        slots.map(size).max().unwrap_or(0),
+    )
 }
 
 /// Shows the sizes with `--no-capture`.
@@ -80,15 +130,26 @@ fn a_task_takes_few_bytes_whatever_its_template_is() {
     let sizes = [Control::new(earlier, at(0)), single_manager(status())].map(|mut control| {
         let mut disk = Disk::default();
         run(&mut control, &mut disk, 0, 4_000);
-        create(&mut control, &mut disk, spec("shoal/whoami:latest", 1_000, false), 4_000);
+        create(
+            &mut control,
+            &mut disk,
+            spec("shoal/whoami:latest", 1_000, false),
+            4_000,
+        );
         assert_eq!(control.store().slots(ID).count(), 1_000);
         let (all, largest) = bytes(&control);
-        println!("level {}: 1,000 tasks take {all} bytes, a slot {largest} at most", control.store().level());
+        println!(
+            "level {}: 1,000 tasks take {all} bytes, a slot {largest} at most",
+            control.store().level()
+        );
         (all, largest)
     });
     let [(before, _), (after, slot)] = sizes;
     assert!(slot < 100, "{slot}");
-    assert!(after < 1_000 * 100 + 1_000 && after * 3 < before, "{before} to {after}");
+    assert!(
+        after < 1_000 * 100 + 1_000 && after * 3 < before,
+        "{before} to {after}"
+    );
 }
 
 #[test]
@@ -100,9 +161,18 @@ fn templates_are_shared_once_all_nodes_know_them() {
     run(&mut control, &mut disk, 0, 4_000);
     create(&mut control, &mut disk, spec("a", 2, false), 4_000);
     assert_eq!(forms(&control), (0, 0, 2));
-    write(&mut control, &mut disk, Write::RaiseLevel { to: Level::CURRENT }, 5_000);
+    write(
+        &mut control,
+        &mut disk,
+        Write::RaiseLevel { to: Level::CURRENT },
+        5_000,
+    );
     update(&mut control, &mut disk, spec("a", 3, false), 6_000);
-    assert_eq!(forms(&control), (1, 1, 2), "what is not written again stays as it is");
+    assert_eq!(
+        forms(&control),
+        (1, 1, 2),
+        "what is not written again stays as it is"
+    );
     let mut next = next_holder(&control, |_| true);
     run(&mut next, &mut disk, 0, 10_000);
     assert_eq!(forms(&next), (1, 3, 0));
@@ -121,8 +191,17 @@ fn a_template_is_removed_after_its_last_task() {
             .for_each(|tenth| drop(run_with_actions(control, &mut disk, tenth * 100, 1)));
     };
     pass(&mut control, 6..130);
-    assert_eq!(forms(&control), (1, 2, 0), "the tasks had not started, so they have the new one");
-    write(&mut control, &mut Disk::default(), Write::RemoveService { id: ID }, 130_000);
+    assert_eq!(
+        forms(&control),
+        (1, 2, 0),
+        "the tasks had not started, so they have the new one"
+    );
+    write(
+        &mut control,
+        &mut Disk::default(),
+        Write::RemoveService { id: ID },
+        130_000,
+    );
     pass(&mut control, 131..260);
     assert_eq!(forms(&control), (0, 0, 0));
 }
@@ -135,14 +214,28 @@ fn a_template_is_not_written_for_a_slot_that_is_refused() {
     run(&mut control, &mut disk, 0, 4_000);
     create(&mut control, &mut disk, spec("a", 1, true), 4_000);
     let key = Key::Slot(ID, SlotName::Replica(1));
-    let stamp = Stamp { lineage: 0, epoch: 99, seq: 1 };
-    let slot = control.store().slot(ID, SlotName::Replica(1)).cloned().map(Value::Slot);
-    control.replica.store_mut().merge(&Store::seal(key, stamp, ME, slot.as_ref()).unwrap());
+    let stamp = Stamp {
+        lineage: 0,
+        epoch: 99,
+        seq: 1,
+    };
+    let slot = control
+        .store()
+        .slot(ID, SlotName::Replica(1))
+        .cloned()
+        .map(Value::Slot);
+    control
+        .replica
+        .store_mut()
+        .merge(&Store::seal(key, stamp, ME, slot.as_ref()).unwrap());
     control.take_telemetry();
     update(&mut control, &mut disk, spec("b", 1, true), 5_000);
     assert_eq!(forms(&control), (1, 1, 0));
     let planned = control.take_telemetry().counts.services_planned;
-    assert!((1..10).contains(&planned) && control.unsettled_events() == 0, "planned {planned} times");
+    assert!(
+        (1..10).contains(&planned) && control.unsettled_events() == 0,
+        "planned {planned} times"
+    );
 }
 
 /// The earlier holder's disk is gone, and no other node got the template.

@@ -75,7 +75,13 @@ impl World {
                 let furthest = self.furthest.entry(task).or_insert(desired);
                 *furthest = desired.max(*furthest);
                 let desired = *furthest;
-                self.wanted.insert(task, Assignment { fenced, ..heavy(desired, 1 << 28) });
+                self.wanted.insert(
+                    task,
+                    Assignment {
+                        fenced,
+                        ..heavy(desired, 1 << 28)
+                    },
+                );
                 self.agent.set_wanted(self.wanted.clone(), self.now);
             }
             Step::Drop(id) => {
@@ -88,13 +94,21 @@ impl World {
                 if self.containers.get(&task) == Some(&true) {
                     self.containers.insert(task, false);
                     let error = String::new();
-                    self.agent.handle_report(task, DriverReport::Exited { code, error }, self.now);
+                    self.agent
+                        .handle_report(task, DriverReport::Exited { code, error }, self.now);
                 }
             }
             Step::Check(id, is_well) => {
                 if self.containers.get(&TaskId(id)) == Some(&true) {
-                    let status = if is_well { HealthStatus::Healthy } else { HealthStatus::Unhealthy };
-                    let report = DriverReport::Health { status, output: String::new() };
+                    let status = if is_well {
+                        HealthStatus::Healthy
+                    } else {
+                        HealthStatus::Unhealthy
+                    };
+                    let report = DriverReport::Health {
+                        status,
+                        output: String::new(),
+                    };
                     self.agent.handle_report(TaskId(id), report, self.now);
                 }
             }
@@ -108,7 +122,9 @@ impl World {
     }
 
     fn answer(&mut self, task: TaskId, how: u8) {
-        let Some(call) = self.outstanding.remove(&task) else { return };
+        let Some(call) = self.outstanding.remove(&task) else {
+            return;
+        };
         let error = "no".to_owned();
         let report = match (how, call) {
             (4, _) => DriverReport::Failed { error },
@@ -116,16 +132,28 @@ impl World {
             (_, DriverCall::Check { .. }) => DriverReport::Checked,
             (_, DriverCall::Prepare(_)) => {
                 self.containers.entry(task).or_insert(false);
-                DriverReport::Prepared { container_id: "c".to_owned() }
+                DriverReport::Prepared {
+                    container_id: "c".to_owned(),
+                }
             }
             (_, DriverCall::Start(_)) => {
                 self.containers.insert(task, true);
                 let health = (task.0 % 2 == 1).then_some(HealthStatus::Starting); // every other task has a health check
-                DriverReport::Started(Running { health, ..running(task.0) })
+                DriverReport::Started(Running {
+                    health,
+                    ..running(task.0)
+                })
             }
             (_, DriverCall::Stop { .. }) => {
                 if self.containers.insert(task, false) == Some(true) {
-                    self.agent.handle_report(task, DriverReport::Exited { code: 143, error: String::new() }, self.now);
+                    self.agent.handle_report(
+                        task,
+                        DriverReport::Exited {
+                            code: 143,
+                            error: String::new(),
+                        },
+                        self.now,
+                    );
                     self.perform();
                 }
                 DriverReport::Stopped
@@ -143,8 +171,10 @@ impl World {
         while let Some(action) = self.agent.poll_action() {
             match action {
                 AgentAction::Call(task, DriverCall::CancelPull(_)) => {
-                    let waits =
-                        matches!(self.outstanding.get(&task), Some(DriverCall::Prepare(_) | DriverCall::Check { .. }));
+                    let waits = matches!(
+                        self.outstanding.get(&task),
+                        Some(DriverCall::Prepare(_) | DriverCall::Check { .. })
+                    );
                     assert!(waits, "only a call that pulls an image is given up");
                 }
                 AgentAction::Call(task, call) => {
@@ -152,9 +182,16 @@ impl World {
                     assert_eq!(before, None, "one call at a time");
                 }
                 AgentAction::Report(task, report) => {
-                    assert!(self.wanted.contains_key(&task), "only what is wanted is reported");
+                    assert!(
+                        self.wanted.contains_key(&task),
+                        "only what is wanted is reported"
+                    );
                     let before = self.said.insert(task, report.state);
-                    assert!(before <= Some(report.state), "{before:?} to {:?}", report.state);
+                    assert!(
+                        before <= Some(report.state),
+                        "{before:?} to {:?}",
+                        report.state
+                    );
                 }
                 AgentAction::Forget(task) => {
                     self.said.remove(&task);

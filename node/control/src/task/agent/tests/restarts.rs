@@ -6,7 +6,12 @@ use super::*;
 fn a_restart_changes_nothing_about_tasks_that_had_ended() {
     let ended = |state, error: &str| {
         let life = Lifecycle::assigned(ServiceId(3), SlotName::Replica(2), at(1));
-        TaskReport { state, since: WallTime(7), error: error.to_owned(), ..life.status }
+        TaskReport {
+            state,
+            since: WallTime(7),
+            error: error.to_owned(),
+            ..life.status
+        }
     };
     let before = BTreeMap::from([
         (TaskId(1), ended(TaskState::Shutdown, "")),
@@ -20,11 +25,19 @@ fn a_restart_changes_nothing_about_tasks_that_had_ended() {
         if is_told_first {
             set(&mut agent, &told, at(9));
         }
-        agent.found(vec![found(1, FoundState::exited(143)), found(2, FoundState::exited(3))], at(9));
+        agent.found(
+            vec![
+                found(1, FoundState::exited(143)),
+                found(2, FoundState::exited(3)),
+            ],
+            at(9),
+        );
         set(&mut agent, &told, at(9));
         drain(&mut agent);
-        let reports: BTreeMap<TaskId, TaskReport> =
-            agent.statuses().map(|(task, report)| (task, report.clone())).collect();
+        let reports: BTreeMap<TaskId, TaskReport> = agent
+            .statuses()
+            .map(|(task, report)| (task, report.clone()))
+            .collect();
         assert_eq!(reports, before);
     }
 }
@@ -32,7 +45,14 @@ fn a_restart_changes_nothing_about_tasks_that_had_ended() {
 #[test]
 fn nothing_is_done_before_the_driver_was_listed() {
     let mut agent = agent();
-    set(&mut agent, &[(1, wanted(TaskState::Running)), (2, wanted(TaskState::Shutdown))], at(1));
+    set(
+        &mut agent,
+        &[
+            (1, wanted(TaskState::Running)),
+            (2, wanted(TaskState::Shutdown)),
+        ],
+        at(1),
+    );
     agent.sync_complete(at(1));
     assert_eq!(drain(&mut agent), []);
 }
@@ -63,28 +83,50 @@ fn a_wanted_container_is_adopted_in_either_order() {
         assert_eq!(actions[0], AgentAction::Adopt(TaskId(1)));
         assert_eq!(
             states(&actions),
-            [(1, TaskState::Running), (2, TaskState::Shutdown), (3, TaskState::Failed), (4, TaskState::Shutdown)],
+            [
+                (1, TaskState::Running),
+                (2, TaskState::Shutdown),
+                (3, TaskState::Failed),
+                (4, TaskState::Shutdown)
+            ],
             "wanted first: {wanted_first}"
         );
         assert!(calls(&actions).is_empty());
         let (_, status) = agent.statuses().next().unwrap();
-        assert_eq!((status.container_id.as_str(), status.since), ("c1", WallTime(1)));
+        assert_eq!(
+            (status.container_id.as_str(), status.since),
+            ("c1", WallTime(1))
+        );
     }
 }
 
 #[test]
 fn an_unwanted_container_is_removed_only_after_a_manager_was_heard() {
     let mut agent = agent();
-    agent.found(vec![found(1, FoundState::Running(running(1))), found(2, FoundState::Created)], at(1));
+    agent.found(
+        vec![
+            found(1, FoundState::Running(running(1))),
+            found(2, FoundState::Created),
+        ],
+        at(1),
+    );
     set(&mut agent, &[], at(1));
-    assert_eq!(answer_all_calls(&mut agent, at(1)), [AgentAction::Adopt(TaskId(1))], "watched, not touched");
+    assert_eq!(
+        answer_all_calls(&mut agent, at(1)),
+        [AgentAction::Adopt(TaskId(1))],
+        "watched, not touched"
+    );
 
     agent.sync_complete(at(2));
     let actions = answer_all_calls(&mut agent, at(2));
     assert_eq!(
         calls(&actions),
         [
-            &DriverCall::Stop { task: TaskId(1), grace: plan::STOP_GRACE_UNKNOWN, pre_stop: PreStop::default() },
+            &DriverCall::Stop {
+                task: TaskId(1),
+                grace: plan::STOP_GRACE_UNKNOWN,
+                pre_stop: PreStop::default()
+            },
             &DriverCall::Remove(TaskId(2)),
             &DriverCall::Remove(TaskId(1)),
         ]
@@ -97,22 +139,55 @@ fn a_prepared_container_is_found_and_used() {
     let mut agent = agent();
     agent.found(vec![found(1, FoundState::Created)], at(1));
     set(&mut agent, &[(1, wanted(TaskState::Running))], at(1));
-    assert_eq!(states(&answer_all_calls(&mut agent, at(1))).last(), Some(&(1, TaskState::Running)));
+    assert_eq!(
+        states(&answer_all_calls(&mut agent, at(1))).last(),
+        Some(&(1, TaskState::Running))
+    );
 }
 
 #[test]
 fn a_fenced_slot_starts_nothing_and_keeps_running_tasks() {
     let mut agent = listed_agent();
-    let fenced = |desired| Assignment { fenced: true, ..wanted(desired) };
-    set(&mut agent, &[(1, fenced(TaskState::Running)), (2, wanted(TaskState::Running))], at(1));
+    let fenced = |desired| Assignment {
+        fenced: true,
+        ..wanted(desired)
+    };
+    set(
+        &mut agent,
+        &[
+            (1, fenced(TaskState::Running)),
+            (2, wanted(TaskState::Running)),
+        ],
+        at(1),
+    );
     answer_all_calls(&mut agent, at(1));
-    set(&mut agent, &[(1, fenced(TaskState::Running)), (2, fenced(TaskState::Running))], at(2));
+    set(
+        &mut agent,
+        &[
+            (1, fenced(TaskState::Running)),
+            (2, fenced(TaskState::Running)),
+        ],
+        at(2),
+    );
     assert!(calls(&answer_all_calls(&mut agent, at(2))).is_empty());
-    let got: Vec<_> = agent.statuses().map(|(task, status)| (task.0, status.state)).collect();
+    let got: Vec<_> = agent
+        .statuses()
+        .map(|(task, status)| (task.0, status.state))
+        .collect();
     assert_eq!(got, [(1, TaskState::Assigned), (2, TaskState::Running)]);
 
-    set(&mut agent, &[(1, wanted(TaskState::Running)), (2, fenced(TaskState::Shutdown))], at(3));
+    set(
+        &mut agent,
+        &[
+            (1, wanted(TaskState::Running)),
+            (2, fenced(TaskState::Shutdown)),
+        ],
+        at(3),
+    );
     answer_all_calls(&mut agent, at(3));
-    let got: Vec<_> = agent.statuses().map(|(task, status)| (task.0, status.state)).collect();
+    let got: Vec<_> = agent
+        .statuses()
+        .map(|(task, status)| (task.0, status.state))
+        .collect();
     assert_eq!(got, [(1, TaskState::Running), (2, TaskState::Shutdown)]);
 }

@@ -11,7 +11,9 @@ use netlink_packet_wireguard::{
     WireguardAttribute as Attribute, WireguardCmd, WireguardMessage, WireguardPeer,
     WireguardPeerAttribute as PeerAttribute, WireguardPeerFlags,
 };
-use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_core::{
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+};
 use shoal_protocol::overlay_path::PathKey;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
@@ -30,7 +32,11 @@ impl Netlink {
     /// Opens a connection for a device in this thread's namespace.
     pub(super) fn open(interface: &'static str) -> io::Result<Self> {
         let (connection, handle, _) = genetlink::new_connection()?;
-        Ok(Self { interface, handle, _connection: AbortOnDropHandle::new(tokio::spawn(connection)) })
+        Ok(Self {
+            interface,
+            handle,
+            _connection: AbortOnDropHandle::new(tokio::spawn(connection)),
+        })
     }
 
     /// Returns the attributes of all parts of the reply.
@@ -40,16 +46,30 @@ impl Netlink {
         flags: u16,
         attribute: Option<Attribute>,
     ) -> io::Result<Vec<Attribute>> {
-        let attributes = [Attribute::IfName(self.interface.to_owned())].into_iter().chain(attribute).collect();
-        let mut request = NetlinkMessage::from(GenlMessage::from_payload(WireguardMessage { cmd, attributes }));
+        let attributes = [Attribute::IfName(self.interface.to_owned())]
+            .into_iter()
+            .chain(attribute)
+            .collect();
+        let mut request = NetlinkMessage::from(GenlMessage::from_payload(WireguardMessage {
+            cmd,
+            attributes,
+        }));
         request.header.flags = NLM_F_REQUEST | flags;
         let exchange = async {
-            let mut parts = self.handle.request(request).await.map_err(io::Error::other)?;
+            let mut parts = self
+                .handle
+                .request(request)
+                .await
+                .map_err(io::Error::other)?;
             let mut attributes = Vec::new();
             while let Some(part) = parts.next().await {
                 match part.map_err(io::Error::other)?.payload {
-                    NetlinkPayload::InnerMessage(message) => attributes.extend(message.payload.attributes),
-                    NetlinkPayload::Error(error) if error.code.is_some() => return Err(error.to_io()),
+                    NetlinkPayload::InnerMessage(message) => {
+                        attributes.extend(message.payload.attributes)
+                    }
+                    NetlinkPayload::Error(error) if error.code.is_some() => {
+                        return Err(error.to_io());
+                    }
                     _ => {}
                 }
             }
@@ -63,11 +83,16 @@ impl Netlink {
 impl Configure for Netlink {
     async fn get(&mut self) -> io::Result<Settings> {
         let mut settings = Settings::default();
-        for attribute in self.request(WireguardCmd::GetDevice, NLM_F_DUMP, None).await? {
+        for attribute in self
+            .request(WireguardCmd::GetDevice, NLM_F_DUMP, None)
+            .await?
+        {
             match attribute {
                 Attribute::PrivateKey(key) => settings.private_key = Some(key),
                 Attribute::ListenPort(port) => settings.port = port,
-                Attribute::Peers(peers) => peers.into_iter().for_each(|peer| add_peer(&mut settings.peers, peer)),
+                Attribute::Peers(peers) => peers
+                    .into_iter()
+                    .for_each(|peer| add_peer(&mut settings.peers, peer)),
                 _ => {}
             }
         }
@@ -82,16 +107,35 @@ impl Configure for Netlink {
         let attribute = match change {
             Change::PrivateKey(key) => Attribute::PrivateKey(key),
             Change::Port(port) => Attribute::ListenPort(port),
-            Change::Peer { key, endpoint, keepalive_seconds } => {
+            Change::Peer {
+                key,
+                endpoint,
+                keepalive_seconds,
+            } => {
                 let keepalive = PeerAttribute::PersistentKeepalive(keepalive_seconds);
-                peer(key, endpoint.map(PeerAttribute::Endpoint).into_iter().chain([keepalive]).collect())
+                peer(
+                    key,
+                    endpoint
+                        .map(PeerAttribute::Endpoint)
+                        .into_iter()
+                        .chain([keepalive])
+                        .collect(),
+                )
             }
-            Change::Allow(key, blocks) => {
-                peer(key, vec![PeerAttribute::AllowedIps(blocks.into_iter().map(allowed_ip).collect())])
-            }
-            Change::Remove(key) => peer(key, vec![PeerAttribute::Flags(WireguardPeerFlags::RemoveMe)]),
+            Change::Allow(key, blocks) => peer(
+                key,
+                vec![PeerAttribute::AllowedIps(
+                    blocks.into_iter().map(allowed_ip).collect(),
+                )],
+            ),
+            Change::Remove(key) => peer(
+                key,
+                vec![PeerAttribute::Flags(WireguardPeerFlags::RemoveMe)],
+            ),
         };
-        self.request(WireguardCmd::SetDevice, NLM_F_ACK, Some(attribute)).await.map(drop)
+        self.request(WireguardCmd::SetDevice, NLM_F_ACK, Some(attribute))
+            .await
+            .map(drop)
     }
 }
 
@@ -102,14 +146,20 @@ fn add_peer(peers: &mut Vec<FoundPeer>, WireguardPeer(attributes): WireguardPeer
             (PeerAttribute::PublicKey(key), Some(last)) if last.key.0 == key => {}
             (PeerAttribute::PublicKey(key), _) => peers.push(FoundPeer::new(PathKey(key))),
             (PeerAttribute::Endpoint(endpoint), Some(peer)) => peer.endpoint = Some(endpoint),
-            (PeerAttribute::AllowedIps(blocks), Some(peer)) => peer.blocks.extend(blocks.iter().filter_map(block)),
+            (PeerAttribute::AllowedIps(blocks), Some(peer)) => {
+                peer.blocks.extend(blocks.iter().filter_map(block))
+            }
             _ => {}
         }
     }
 }
 
 fn allowed_ip((first, prefix): Block) -> WireguardAllowedIp {
-    let family = if first.is_ipv4() { Family::Ipv4 } else { Family::Ipv6 };
+    let family = if first.is_ipv4() {
+        Family::Ipv4
+    } else {
+        Family::Ipv6
+    };
     WireguardAllowedIp(vec![
         BlockAttribute::Family(family),
         BlockAttribute::IpAddr(first),

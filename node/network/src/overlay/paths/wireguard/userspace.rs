@@ -30,18 +30,26 @@ impl Userspace {
     /// Returns the node's device, if a program serves its socket.
     pub(super) async fn find(node: NodeId) -> Option<Self> {
         let socket = PathBuf::from(format!("/var/run/wireguard/{}.sock", interface(node)));
-        UnixStream::connect(&socket).await.is_ok().then_some(Self { socket })
+        UnixStream::connect(&socket)
+            .await
+            .is_ok()
+            .then_some(Self { socket })
     }
 
     /// Returns the lines of the reply.
     async fn request(&self, request: &str) -> io::Result<Vec<String>> {
         let exchange = async {
             let mut stream = UnixStream::connect(&self.socket).await?;
-            stream.write_all(format!("{request}\n\n").as_bytes()).await?;
+            stream
+                .write_all(format!("{request}\n\n").as_bytes())
+                .await?;
             let mut lines = BufReader::new(stream.take(REPLY_BYTES_MAX)).lines();
             let mut reply = Vec::new();
             while let Some(line) = lines.next_line().await? {
-                match line.strip_prefix("errno=").and_then(|code| code.parse::<i32>().ok()) {
+                match line
+                    .strip_prefix("errno=")
+                    .and_then(|code| code.parse::<i32>().ok())
+                {
                     Some(0) => return Ok(reply),
                     Some(code) => return Err(io::Error::from_raw_os_error(code.saturating_abs())),
                     None => reply.push(line),
@@ -64,7 +72,11 @@ impl Configure for Userspace {
         let lines = match change {
             Change::PrivateKey(key) => vec![format!("private_key={}", hex::encode(key))],
             Change::Port(port) => vec![format!("listen_port={port}")],
-            Change::Peer { key, endpoint, keepalive_seconds } => {
+            Change::Peer {
+                key,
+                endpoint,
+                keepalive_seconds,
+            } => {
                 let keepalive = format!("persistent_keepalive_interval={keepalive_seconds}");
                 [peer(key), keepalive]
                     .into_iter()
@@ -72,12 +84,16 @@ impl Configure for Userspace {
                     .collect()
             }
             Change::Allow(key, blocks) => {
-                let blocks = blocks.iter().map(|(first, prefix)| format!("allowed_ip={first}/{prefix}"));
+                let blocks = blocks
+                    .iter()
+                    .map(|(first, prefix)| format!("allowed_ip={first}/{prefix}"));
                 [peer(key)].into_iter().chain(blocks).collect()
             }
             Change::Remove(key) => vec![peer(key), "remove=true".to_owned()],
         };
-        self.request(&format!("set=1\n{}", lines.join("\n"))).await.map(drop)
+        self.request(&format!("set=1\n{}", lines.join("\n")))
+            .await
+            .map(drop)
     }
 }
 
@@ -92,7 +108,11 @@ fn parse(lines: &[String]) -> Option<Settings> {
             ("endpoint", value) => settings.peers.last_mut()?.endpoint = value.parse().ok(),
             ("allowed_ip", value) => {
                 let (first, prefix) = value.split_once('/')?;
-                settings.peers.last_mut()?.blocks.insert((first.parse().ok()?, prefix.parse().ok()?));
+                settings
+                    .peers
+                    .last_mut()?
+                    .blocks
+                    .insert((first.parse().ok()?, prefix.parse().ok()?));
             }
             _ => {}
         }

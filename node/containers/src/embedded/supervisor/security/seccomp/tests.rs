@@ -56,8 +56,17 @@ const CALLS: &str = "
 ";
 
 /// The families of sockets that Docker's profile allows, as ranges. Source: the same.
-const ALLOWED_FAMILIES: [std::ops::RangeInclusive<u32>; 9] =
-    [0..=2, 7..=10, 13..=18, 21..=22, 24..=24, 26..=33, 35..=36, 39..=39, 41..=45];
+const ALLOWED_FAMILIES: [std::ops::RangeInclusive<u32>; 9] = [
+    0..=2,
+    7..=10,
+    13..=18,
+    21..=22,
+    24..=24,
+    26..=33,
+    35..=36,
+    39..=39,
+    41..=45,
+];
 
 /// Where this filter differs, with the reason.
 const DIFFERENCES: [(&str, &str); 0] = [];
@@ -121,7 +130,11 @@ fn run(program: &BpfProgram, call: u32, argument: u32) -> u32 {
 /// Returns the error with which a call fails; `None` if it is allowed. Of two filters that refuse a call, the one that
 /// was installed last has its way.
 fn error_of(filters: &Filters, call: u32, argument: u32) -> Option<i32> {
-    let mut refused = filters.0.iter().rev().map(|filter| run(filter, call, argument));
+    let mut refused = filters
+        .0
+        .iter()
+        .rev()
+        .map(|filter| run(filter, call, argument));
     let error = refused.find(|action| action >> 16 == libc::SECCOMP_RET_ERRNO >> 16);
     error.map(|action| (action & 0xffff) as i32)
 }
@@ -148,8 +161,15 @@ fn table() -> Vec<(u32, &'static str, Option<Vec<String>>)> {
 #[test]
 fn the_filter_allows_what_dockers_newest_profile_allows() {
     let table = table();
-    assert_eq!(table.last().map(|(number, ..)| i64::from(*number)), Some(NEWER.start() - 1));
-    let needed = table.iter().filter_map(|(_, _, needs)| needs.clone()).flatten().collect::<BTreeSet<String>>();
+    assert_eq!(
+        table.last().map(|(number, ..)| i64::from(*number)),
+        Some(NEWER.start() - 1)
+    );
+    let needed = table
+        .iter()
+        .filter_map(|(_, _, needs)| needs.clone())
+        .flatten()
+        .collect::<BTreeSet<String>>();
     let mut found = BTreeSet::new();
     for extra in needed.iter().map(String::as_str).chain([""]) {
         let capabilities: Vec<&str> = DEFAULT.into_iter().chain([extra]).collect();
@@ -157,7 +177,9 @@ fn the_filter_allows_what_dockers_newest_profile_allows() {
         assert!(filters.0.iter().all(|filter| filter.len() < 4096));
         for (number, name, needs) in &table {
             let has = |needed: &String| capabilities.contains(&needed.as_str());
-            let is_allowed = needs.as_ref().is_some_and(|needs| needs.is_empty() || needs.iter().any(has));
+            let is_allowed = needs
+                .as_ref()
+                .is_some_and(|needs| needs.is_empty() || needs.iter().any(has));
             let want = match (is_allowed, *name) {
                 (true, _) => None,
                 (false, "clone3") => Some(libc::ENOSYS),
@@ -172,7 +194,13 @@ fn the_filter_allows_what_dockers_newest_profile_allows() {
             assert_eq!(error_of(&filters, newer as u32, 0), Some(libc::ENOSYS));
         }
     }
-    assert_eq!(found, DIFFERENCES.iter().map(|(name, _)| *name).collect::<BTreeSet<_>>());
+    assert_eq!(
+        found,
+        DIFFERENCES
+            .iter()
+            .map(|(name, _)| *name)
+            .collect::<BTreeSet<_>>()
+    );
 }
 
 /// Guards against CVE-2026-31431: a kernel's `AF_ALG` lets programs become root.
@@ -182,18 +210,41 @@ fn sockets_and_other_calls_with_rules_are_those_of_docker() {
     let refused = |call: i64, argument: u32| error_of(&filters, call as u32, argument).is_some();
     for family in 0..200 {
         let is_allowed = ALLOWED_FAMILIES.iter().any(|range| range.contains(&family));
-        assert_eq!(refused(libc::SYS_socket, family), !is_allowed, "family {family}");
+        assert_eq!(
+            refused(libc::SYS_socket, family),
+            !is_allowed,
+            "family {family}"
+        );
     }
-    for (value, is_refused) in
-        [(0, false), (8, false), (0x2_0000, false), (0x2_0008, false), (u32::MAX, false), (0x4_0000, true)]
-    {
-        assert_eq!(refused(libc::SYS_personality, value), is_refused, "personality {value:#x}");
+    for (value, is_refused) in [
+        (0, false),
+        (8, false),
+        (0x2_0000, false),
+        (0x2_0008, false),
+        (u32::MAX, false),
+        (0x4_0000, true),
+    ] {
+        assert_eq!(
+            refused(libc::SYS_personality, value),
+            is_refused,
+            "personality {value:#x}"
+        );
     }
-    for namespace in
-        [libc::CLONE_NEWNS, libc::CLONE_NEWCGROUP, libc::CLONE_NEWUTS, libc::CLONE_NEWIPC, libc::CLONE_NEWUSER]
-    {
-        assert!(refused(libc::SYS_clone, namespace as u32 | libc::SIGCHLD as u32), "{namespace:#x}");
+    for namespace in [
+        libc::CLONE_NEWNS,
+        libc::CLONE_NEWCGROUP,
+        libc::CLONE_NEWUTS,
+        libc::CLONE_NEWIPC,
+        libc::CLONE_NEWUSER,
+    ] {
+        assert!(
+            refused(libc::SYS_clone, namespace as u32 | libc::SIGCHLD as u32),
+            "{namespace:#x}"
+        );
     }
-    assert!(refused(libc::SYS_clone, libc::CLONE_NEWPID as u32) && refused(libc::SYS_clone, libc::CLONE_NEWNET as u32));
+    assert!(
+        refused(libc::SYS_clone, libc::CLONE_NEWPID as u32)
+            && refused(libc::SYS_clone, libc::CLONE_NEWNET as u32)
+    );
     assert!(!refused(libc::SYS_clone, libc::CLONE_THREAD as u32));
 }

@@ -13,13 +13,24 @@ use crate::http::{maintenance, status};
 use crate::view::Health;
 
 fn upgraded(mut store: Store) -> Store {
-    store.put(Key::LEVEL, Stamp::default(), NodeId(1), Some(&Value::Level(Level::HTTP_ROUTES))).unwrap();
+    store
+        .put(
+            Key::LEVEL,
+            Stamp::default(),
+            NodeId(1),
+            Some(&Value::Level(Level::HTTP_ROUTES)),
+        )
+        .unwrap();
     store
 }
 
 /// Creates or updates a service with labels such as `80=a.test 80.tls=off`, and with published ports.
 fn deploy(store: &mut Store, id: u128, labels: &str, ports: &[u16]) -> Result<u64, String> {
-    let ports = Vec::from_iter(ports.iter().map(|port| json!({"TargetPort": 80, "PublishedPort": port})));
+    let ports = Vec::from_iter(
+        ports
+            .iter()
+            .map(|port| json!({"TargetPort": 80, "PublishedPort": port})),
+    );
     let mut spec = json!({"Name": format!("s{id}"), "TaskTemplate": {"ContainerSpec": {"Image": "a"}},
         "EndpointSpec": {"Ports": ports}});
     for (label, value) in labels.split(' ').filter_map(|label| label.split_once('=')) {
@@ -28,10 +39,18 @@ fn deploy(store: &mut Store, id: u128, labels: &str, ports: &[u16]) -> Result<u6
     let id = ServiceId(id);
     let spec = spec.to_string();
     let write = match store.service(id).map(|service| service.index) {
-        None => Write::CreateService { id, spec, credentials: None },
-        Some(version) => {
-            Write::UpdateService { id, version, spec, rollback: false, credentials: CredentialsChange::Keep }
-        }
+        None => Write::CreateService {
+            id,
+            spec,
+            credentials: None,
+        },
+        Some(version) => Write::UpdateService {
+            id,
+            version,
+            spec,
+            rollback: false,
+            credentials: CredentialsChange::Keep,
+        },
     };
     apply_write(store, &write)
 }
@@ -51,7 +70,10 @@ fn with_certificate() -> (Store, Write) {
     let certificate = |id| Certificate {
         id,
         chain: String::new(),
-        key: Sealed { key_generation: 1, data: Vec::new() },
+        key: Sealed {
+            key_generation: 1,
+            data: Vec::new(),
+        },
         issuer_name: String::new(),
         not_before: WallTime(0),
         not_after: WallTime(u64::MAX),
@@ -60,8 +82,11 @@ fn with_certificate() -> (Store, Write) {
     deploy(&mut store, 1, "80=a.test 80.tls=internal", &[]).unwrap();
     let mut site = Site::new("a.test".to_owned(), Issuer::Internal(1));
     site.install(certificate(2));
-    let changes = [TlsRecord::Root(certificate(1)), site.into()].map(|record| store.tls_change(record).unwrap());
-    let write = Write::UpdateTls { changes: changes.to_vec() };
+    let changes = [TlsRecord::Root(certificate(1)), site.into()]
+        .map(|record| store.tls_change(record).unwrap());
+    let write = Write::UpdateTls {
+        changes: changes.to_vec(),
+    };
     apply_write(&mut store, &write).unwrap();
     (store, write)
 }
@@ -71,17 +96,39 @@ fn a_route_and_its_ports_have_one_owner() {
     let mut store = upgraded(cluster());
     for (id, labels, ports, expected) in [
         (1, "", &[443][..], "accepted"),
-        (2, "80=a.test 80.tls=internal", &[], "route a.test needs port 443, which service s1 publishes"),
+        (
+            2,
+            "80=a.test 80.tls=internal",
+            &[],
+            "route a.test needs port 443, which service s1 publishes",
+        ),
         (2, "80=a.test 80.tls=off", &[], "accepted"),
-        (3, "", &[80], "route a.test needs port 80, which service s3 publishes"),
+        (
+            3,
+            "",
+            &[80],
+            "route a.test needs port 80, which service s3 publishes",
+        ),
         (1, "80=b.test 80.tls=internal", &[], "accepted"),
-        (3, "81=A.test/ 81.tls=off", &[], "route a.test is in use by service s2"),
-        (3, "81=a.test/api 81.tls=internal", &[], "a.test has tls=off in service s2"),
+        (
+            3,
+            "81=A.test/ 81.tls=off",
+            &[],
+            "route a.test is in use by service s2",
+        ),
+        (
+            3,
+            "81=a.test/api 81.tls=internal",
+            &[],
+            "a.test has tls=off in service s2",
+        ),
         (3, "81=a.test/api 81.tls=off", &[], "accepted"),
         (3, "81=a.test/api 81.tls=internal", &[], "accepted"),
         (4, "80=c.test 80.tls=secret:c", &[], "secret not found: c"),
     ] {
-        let outcome = deploy(&mut store, id, labels, ports).err().unwrap_or_else(|| "accepted".to_owned());
+        let outcome = deploy(&mut store, id, labels, ports)
+            .err()
+            .unwrap_or_else(|| "accepted".to_owned());
         assert!(outcome.starts_with(expected), "{labels}: {outcome}");
     }
 }
@@ -107,16 +154,27 @@ fn only_front_doors_open_ports_and_get_keys() {
     let (site, id) = table(&store, 2).keys.wanted["a.test"];
     assert!(authorize_key(&store, &table(&store, 1), NodeId(2), TlsRecord::ROOT, 1).is_err());
     assert!(authorize_key(&store, &HttpTable::default(), NodeId(2), site, id).is_err());
-    for (label, is_accepted, expected) in
-        [("yes", false, [true, true]), ("true", true, [true, false]), ("false", true, [false, true])]
-    {
+    for (label, is_accepted, expected) in [
+        ("yes", false, [true, true]),
+        ("true", true, [true, false]),
+        ("false", true, [false, true]),
+    ] {
         let spec = json!({"Role": "manager", "Availability": "active", "Labels": {"shoal.front-door": label}});
         let version = store.node(NodeId(1)).unwrap().index;
-        let write = Write::UpdateNode { id: NodeId(1), version, spec: spec.to_string() };
+        let write = Write::UpdateNode {
+            id: NodeId(1),
+            version,
+            spec: spec.to_string(),
+        };
         assert_eq!(apply_write(&mut store, &write).is_ok(), is_accepted);
-        assert_eq!([1, 2].map(|node| table(&store, node).ports.contains(&443)), expected);
         assert_eq!(
-            [1, 2].map(|node| authorize_key(&store, &table(&store, 1), NodeId(node), site, id).is_ok()),
+            [1, 2].map(|node| table(&store, node).ports.contains(&443)),
+            expected
+        );
+        assert_eq!(
+            [1, 2].map(
+                |node| authorize_key(&store, &table(&store, 1), NodeId(node), site, id).is_ok()
+            ),
             expected
         );
     }
@@ -125,16 +183,31 @@ fn only_front_doors_open_ports_and_get_keys() {
 #[test]
 fn a_write_from_an_outdated_reading_is_refused() {
     let (mut store, write) = with_certificate();
-    assert_eq!(apply_write(&mut store, &write), Err(WriteError::OutOfSequence.to_string()));
+    assert_eq!(
+        apply_write(&mut store, &write),
+        Err(WriteError::OutOfSequence.to_string())
+    );
 }
 
 #[test]
 fn a_reserved_name_is_never_ordered_and_keeps_the_certificate_of_its_former_issuer() {
     let (mut store, _) = with_certificate();
     deploy(&mut store, 1, "80=a.test,nas,www.example.com", &[]).unwrap();
-    assert!(matches!(Acme::default().next_step(&store, Time(0)), Step::Wait(_)));
+    assert!(matches!(
+        Acme::default().next_step(&store, Time(0)),
+        Step::Wait(_)
+    ));
     assert_eq!(findings(&store).matches("or tls=internal").count(), 3);
-    assert_eq!((table(&store, 1).keys.wanted["a.test"].1, maintenance::plan(&store, WallTime(1))), (2, Vec::new()));
+    assert_eq!(
+        (
+            table(&store, 1).keys.wanted["a.test"].1,
+            maintenance::plan(&store, WallTime(1))
+        ),
+        (2, Vec::new())
+    );
     deploy(&mut store, 1, "", &[]).unwrap();
-    assert!(matches!(maintenance::plan(&store, WallTime(1))[..], [(_, _, maintenance::Work::Remove)]));
+    assert!(matches!(
+        maintenance::plan(&store, WallTime(1))[..],
+        [(_, _, maintenance::Work::Remove)]
+    ));
 }

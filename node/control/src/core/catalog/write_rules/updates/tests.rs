@@ -16,11 +16,25 @@ fn spec(image: &str, replicas: u64) -> String {
 
 fn put(store: &mut Store, key: Key, value: &Value) {
     let seq = store.stamp(&key).map_or(1, |stamp| stamp.seq + 1);
-    store.put(key, Stamp { lineage: 0, epoch: 1, seq }, NodeId(1), Some(value)).unwrap();
+    store
+        .put(
+            key,
+            Stamp {
+                lineage: 0,
+                epoch: 1,
+                seq,
+            },
+            NodeId(1),
+            Some(value),
+        )
+        .unwrap();
 }
 
 fn apply_write(store: &mut Store, write: &Write) {
-    let at = WriteVersion { index: store.last_index() + 1, wall: WallTime(7) };
+    let at = WriteVersion {
+        index: store.last_index() + 1,
+        wall: WallTime(7),
+    };
     for (key, value) in plan_write(write, store, |_| false, at).unwrap().changes {
         put(store, key, &value.unwrap());
     }
@@ -30,20 +44,50 @@ fn update(store: &mut Store, image: &str, replicas: u64, rollback: bool) {
     let version = store.service(WEB).unwrap().index;
     let spec = spec(image, replicas);
     let credentials = CredentialsChange::Keep;
-    apply_write(store, &Write::UpdateService { id: WEB, version, spec, rollback, credentials });
+    apply_write(
+        store,
+        &Write::UpdateService {
+            id: WEB,
+            version,
+            spec,
+            rollback,
+            credentials,
+        },
+    );
 }
 
 /// Returns a service that was created with image `a` and index 1, and has one task of that time.
 fn created() -> Store {
     let mut store = Store::new();
-    apply_write(&mut store, &Write::CreateService { id: WEB, spec: spec("a", 3), credentials: None });
-    let task = SlotTask { index: 1, desired: TaskState::Running, ..SlotTask::default() };
-    put(&mut store, Key::Slot(WEB, SlotName::Replica(1)), &Value::Slot(Slot { tasks: vec![task] }));
+    apply_write(
+        &mut store,
+        &Write::CreateService {
+            id: WEB,
+            spec: spec("a", 3),
+            credentials: None,
+        },
+    );
+    let task = SlotTask {
+        index: 1,
+        desired: TaskState::Running,
+        ..SlotTask::default()
+    };
+    put(
+        &mut store,
+        Key::Slot(WEB, SlotName::Replica(1)),
+        &Value::Slot(Slot { tasks: vec![task] }),
+    );
     store
 }
 
 fn report(store: &mut Store, index: u64, state: UpdateState) {
-    let progress = Progress { index, state, started: WallTime(0), completed: None, message: String::new() };
+    let progress = Progress {
+        index,
+        state,
+        started: WallTime(0),
+        completed: None,
+        message: String::new(),
+    };
     put(store, Key::Progress(WEB), &Value::Progress(progress));
 }
 
@@ -52,11 +96,19 @@ fn stand(store: &Store) -> (u64, String, u64) {
     let service = store.service(WEB).unwrap();
     let previous = ServiceSpec::read(service.previous_spec.as_ref().unwrap()).unwrap();
     let replicas = previous.mode.replicated.as_ref().unwrap().replicas.unwrap();
-    (service.update_index(), previous.task_template.container_spec.image, replicas)
+    (
+        service.update_index(),
+        previous.task_template.container_spec.image,
+        replicas,
+    )
 }
 
 fn image(spec: &str) -> String {
-    ServiceSpec::read(spec).unwrap().task_template.container_spec.image
+    ServiceSpec::read(spec)
+        .unwrap()
+        .task_template
+        .container_spec
+        .image
 }
 
 #[test]
@@ -64,15 +116,25 @@ fn a_service_that_is_scaled_goes_on_with_its_update() {
     use UpdateState::{Completed, Paused, RollbackStarted, Updating};
     for (name, progress, want) in [
         ("just written", None, (2, "a", 5)),
-        ("just written, after another one", Some((1, Completed)), (2, "a", 5)),
+        (
+            "just written, after another one",
+            Some((1, Completed)),
+            (2, "a", 5),
+        ),
         ("in progress", Some((2, Updating)), (2, "a", 5)),
-        ("failed, and not rolled back yet", Some((2, RollbackStarted)), (2, "a", 5)),
+        (
+            "failed, and not rolled back yet",
+            Some((2, RollbackStarted)),
+            (2, "a", 5),
+        ),
         ("paused", Some((2, Paused)), (2, "a", 5)),
         ("over", Some((2, Completed)), (3, "b", 3)),
     ] {
         let mut store = created();
         update(&mut store, "b", 3, false);
-        progress.into_iter().for_each(|(index, state)| report(&mut store, index, state));
+        progress
+            .into_iter()
+            .for_each(|(index, state)| report(&mut store, index, state));
         update(&mut store, "b", 5, false);
         let (index, image, replicas) = stand(&store);
         assert_eq!((index, image.as_str(), replicas), want, "{name}");
@@ -101,24 +163,47 @@ fn a_rollback_restores_the_last_good_version() {
         ("just written", None, "a", None),
         ("in progress", Some(Updating), "a", None),
         ("paused", Some(Paused), "a", None),
-        ("failed, and rolled back by the managers", Some(RollbackStarted), "a", None),
+        (
+            "failed, and rolled back by the managers",
+            Some(RollbackStarted),
+            "a",
+            None,
+        ),
     ] {
         let mut store = created();
         update(&mut store, "b", 3, false);
-        state.into_iter().for_each(|state| report(&mut store, 2, state));
+        state
+            .into_iter()
+            .for_each(|state| report(&mut store, 2, state));
         let mut updated = store.clone();
         update(&mut updated, "c", 3, false);
         assert_eq!(stand(&updated).1, other, "{name}: another update begins");
 
         update(&mut store, "", 0, true);
         let service = store.service(WEB).unwrap();
-        assert_eq!((image(&service.spec).as_str(), service.rolled_back), ("a", true), "{name}");
-        assert_eq!(service.previous_spec.as_deref().map(image).as_deref(), again, "{name}: a second rollback");
+        assert_eq!(
+            (image(&service.spec).as_str(), service.rolled_back),
+            ("a", true),
+            "{name}"
+        );
+        assert_eq!(
+            service.previous_spec.as_deref().map(image).as_deref(),
+            again,
+            "{name}: a second rollback"
+        );
         report(&mut store, 3, RollbackStarted);
         update(&mut store, "a", 5, false);
         let service = store.service(WEB).unwrap().clone();
-        assert_eq!((service.update_index(), service.rolled_back), (3, true), "{name}: scaled meanwhile");
-        assert_eq!(service.previous_spec.as_deref().map(image).as_deref(), again, "{name}: scaled meanwhile");
+        assert_eq!(
+            (service.update_index(), service.rolled_back),
+            (3, true),
+            "{name}: scaled meanwhile"
+        );
+        assert_eq!(
+            service.previous_spec.as_deref().map(image).as_deref(),
+            again,
+            "{name}: scaled meanwhile"
+        );
         if again.is_none() {
             let write = Write::UpdateService {
                 id: WEB,
@@ -127,8 +212,16 @@ fn a_rollback_restores_the_last_good_version() {
                 rollback: true,
                 credentials: CredentialsChange::Keep,
             };
-            let refused =
-                plan_write(&write, &store, |_| false, WriteVersion { index: 9, wall: WallTime(7) }).unwrap_err();
+            let refused = plan_write(
+                &write,
+                &store,
+                |_| false,
+                WriteVersion {
+                    index: 9,
+                    wall: WallTime(7),
+                },
+            )
+            .unwrap_err();
             let want = "does not have a previous spec: its last update was rolled back already";
             assert!(refused.to_string().contains(want), "{name}: {refused}");
         }

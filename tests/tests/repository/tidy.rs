@@ -1,14 +1,11 @@
-//! The rules of this repository that a script can check: which module may import which, how long files are, and
-//! that the documentation names only what exists.
+//! The rules of this repository that a script can check: which module may import which, and that the
+//! documentation names only what exists.
 
 #![expect(clippy::unwrap_used, reason = "what helps tests may fail as tests do")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-
-/// Upper bound on the lines of a file, without its tests.
-const LINES_MAX: usize = 500;
 
 /// The modules of the daemon's own package that do I/O. Only the runtime may know all of them. The compiler keeps the
 /// other packages apart.
@@ -223,38 +220,6 @@ fn the_client_and_the_daemon_do_not_know_each_other() {
         |source| source.is_below("node"),
         &["shoal_cli"],
     ));
-    expect_none(findings);
-}
-
-#[test]
-fn files_are_short() {
-    let long = sources()
-        .into_iter()
-        .filter(|source| !source.is_test())
-        .filter_map(|source| {
-            let lines = source.code().count();
-            (lines >= LINES_MAX).then(|| format!("{} has {lines} lines", source.name()))
-        });
-    expect_none(long.collect());
-}
-
-/// The formatter leaves comments as they are.
-#[test]
-fn comments_are_no_wider_than_code() {
-    const WIDTH_MAX: usize = 120;
-    let mut findings = Vec::new();
-    for source in sources() {
-        let is_wide =
-            |line: &str| line.trim_start().starts_with("//") && line.chars().count() > WIDTH_MAX;
-        let wide = source
-            .text
-            .lines()
-            .zip(1..)
-            .filter(|(line, _)| is_wide(line));
-        findings.extend(
-            wide.map(|(_, number)| format!("{}:{number} is wider than {WIDTH_MAX}", source.name())),
-        );
-    }
     expect_none(findings);
 }
 

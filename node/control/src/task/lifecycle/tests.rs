@@ -69,7 +69,6 @@ fn exited(code: i32) -> DriverReport {
 
 type Outcome = (TaskState, Container, Option<Call>);
 
-#[expect(clippy::too_many_lines, reason = "one table of transitions")]
 #[test]
 fn lifecycle_transitions() {
     use Container::*;

@@ -20,9 +20,7 @@ fn routers(path: &Path) -> Vec<String> {
 
 /// Returns the routes in the daemon's source code.
 fn routes() -> Vec<(String, String)> {
-    let route =
-        Regex::new(r#"(?s)\.route\(\s*(?:&path\()?"([^"]*)"\)?,(.*?)\)\s*(?:\n\s*(?:\.|\}))"#)
-            .unwrap();
+    let route = Regex::new(r#"\.route\(\s*(?:&path\()?"([^"]*)"\)?,"#).unwrap();
     let method = Regex::new(r"\b(get|post|put|delete)\(").unwrap();
     let mut found = Vec::new();
     for source in routers(&shoal_tests::lab::repository().join("node/api/src")) {
@@ -31,10 +29,9 @@ fn routes() -> Vec<(String, String)> {
         } else {
             &[""]
         };
-        // Two routes may be on neighbouring lines, so each search starts at the end of the previous match.
-        let mut rest = &*source;
-        while let Some(captures) = route.captures(rest) {
-            for method in method.captures_iter(&captures[2]) {
+        for captures in route.captures_iter(&source) {
+            let handlers = rest_of_call(&source[captures.get_match().end()..]);
+            for method in method.captures_iter(handlers) {
                 for prefix in prefixes {
                     found.push((
                         method[1].to_uppercase(),
@@ -42,10 +39,23 @@ fn routes() -> Vec<(String, String)> {
                     ));
                 }
             }
-            rest = &rest[captures.get(2).unwrap().end()..];
         }
     }
     found
+}
+
+/// Returns the text up to the parenthesis that closes the call in which it begins.
+fn rest_of_call(text: &str) -> &str {
+    let mut depth = 0;
+    for (at, character) in text.char_indices() {
+        match character {
+            '(' => depth += 1,
+            ')' if depth == 0 => return &text[..at],
+            ')' => depth -= 1,
+            _ => {}
+        }
+    }
+    text
 }
 
 #[test]

@@ -36,6 +36,8 @@ pub enum Phase {
     Replacing,
     /// The update has replaced the slot's task, but no node takes the new one.
     Unplaced,
+    /// The slot waits for a node through no fault of the update: it had none before either, or its node is away.
+    Pending,
     /// The slot's task runs the current spec.
     Running {
         /// Time at which this holder first saw the task running.
@@ -43,8 +45,7 @@ pub enum Phase {
         /// True if the task was made for the current index, so that an early end counts as a failure of the update.
         updated: bool,
     },
-    /// The update need not wait for the slot: its task is waiting for a restart, had no node before either, or has done
-    /// its work.
+    /// The update need not wait for the slot: its task is waiting for a restart, or has done its work.
     Settled,
 }
 
@@ -165,9 +166,27 @@ pub fn wants_rollback(progress: &Progress, index: u64, rolls_back: bool) -> bool
     progress.state == UpdateState::RollbackStarted && progress.index == index && !rolls_back
 }
 
+/// Returns whether slots wait for a node while the current spec neither runs nor starts in any other.
+pub fn has_placed_nothing(slots: &[(SlotName, Phase)]) -> bool {
+    let mut is_waiting = false;
+    for (_, phase) in slots {
+        match phase {
+            Phase::Running { .. } | Phase::Replacing => return false,
+            Phase::Unplaced | Phase::Pending => is_waiting = true,
+            Phase::Dirty { .. } | Phase::Settled => {}
+        }
+    }
+    is_waiting
+}
+
 /// Returns whether there is an update although no slot is dirty, because all slots were between two tasks and got the
 /// new version anyway.
 fn is_implicit_update(input: &Input<'_>) -> bool {
+    // An update of one-off tasks completes as it begins, so it begins only when one of them has a node.
+    if input.change == Change::OneOffTasks && has_placed_nothing(input.slots) {
+        return false;
+    }
+
     let was_under_way = input
         .progress
         .is_some_and(|progress| progress.state == UpdateState::Updating);
@@ -247,11 +266,13 @@ fn continue_update(input: &Input<'_>, progress: &Progress, dirty: &[Dirty]) -> S
             ..progress.clone()
         });
     }
-    let is_any = |which: fn(&Phase) -> bool| input.slots.iter().any(|(_, phase)| which(phase));
-    // An unplaced slot does not keep the update from completing, unless the new version runs nowhere at all.
-    let runs_nowhere = is_any(|phase| *phase == Phase::Unplaced)
-        && !is_any(|phase| matches!(phase, Phase::Running { .. }));
-    let is_in_progress = runs_nowhere || is_any(|phase| *phase == Phase::Replacing);
+
+    // A slot without a node does not keep the update from completing, unless the new version runs nowhere at all.
+    let is_replacing = input
+        .slots
+        .iter()
+        .any(|(_, phase)| *phase == Phase::Replacing);
+    let is_in_progress = is_replacing || has_placed_nothing(input.slots);
     let watched_until = pending_deadlines(input, Duration::from_nanos(input.policy.monitor)).max();
     if dirty.is_empty() && !is_in_progress && watched_until.is_none() {
         let (state, message) = match (input.rolls_back, progress.message.as_str()) {
@@ -322,6 +343,7 @@ fn pending_deadlines(input: &Input<'_>, period: Duration) -> impl Iterator<Item 
             | Phase::Dirty { .. }
             | Phase::Replacing
             | Phase::Unplaced
+            | Phase::Pending
             | Phase::Settled => None,
         })
 }

@@ -237,7 +237,40 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     /// Records when tasks were first seen running or ended, and counts failures.
     fn observe(&mut self) {
         self.schedule_wait_deadline();
+        for (&name, slot) in self.input.slots {
+            for position in slot::current_positions(slot, 0) {
+                self.observe_task(name, slot, position);
+            }
+        }
+    }
+
+    fn observe_task(&mut self, name: SlotName, slot: &Slot, position: usize) {
         let now = self.input.now.time;
+        let task = &slot.tasks[position];
+        let (Some(node), Some(state)) = (task.node, self.state(task)) else {
+            return;
+        };
+        if state == TaskState::Running {
+            self.observations.running.entry(task.id).or_insert(now);
+        }
+        if !state.is_terminal() || self.observations.ended.contains_key(&task.id) {
+            return;
+        }
+
+        self.observations.ended.insert(task.id, now);
+        match state {
+            TaskState::Rejected => self.observations.note_rejection(node, now),
+            TaskState::Failed => self.observations.note_failure(node, now),
+            _ => {}
+        }
+        if self.fails_the_update(task, state) && !self.is_on_trial(name, slot, position, state) {
+            self.observations
+                .note_update_failure(self.desired.update, task.id);
+        }
+    }
+
+    /// Returns whether a task of the update in progress has ended within its monitor period.
+    fn fails_the_update(&self, task: &SlotTask, state: TaskState) -> bool {
         let is_updating = self.input.progress.is_some_and(|progress| {
             progress.index == self.desired.update
                 && matches!(
@@ -245,42 +278,17 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                     UpdateState::Updating | UpdateState::RollbackStarted
                 )
         });
-        for task in self
-            .input
-            .slots
-            .values()
-            .flat_map(|slot| slot.tasks.iter())
-            .filter(|task| should_run(task))
-        {
-            let (Some(node), Some(state)) = (task.node, reported_state(task, &self.input)) else {
-                continue;
-            };
-            if state == TaskState::Running {
-                self.observations.running.entry(task.id).or_insert(now);
-            }
-            if !state.is_terminal() || self.observations.ended.contains_key(&task.id) {
-                continue;
-            }
-            self.observations.ended.insert(task.id, now);
-            match state {
-                TaskState::Rejected => self.observations.note_rejection(node, now),
-                TaskState::Failed => self.observations.note_failure(node, now),
-                _ => {}
-            }
-            let monitor = Duration::from_nanos(self.policy.monitor);
-            let ran_long = self
-                .observations
-                .running
-                .get(&task.id)
-                .is_some_and(|since| now.since(*since) >= monitor);
-            // A one-off task that completed is not a failure: a rollback would make the old version do its work again.
-            let is_done = state == TaskState::Complete
-                && self.restart_policy().condition != RestartCondition::Any;
-            if is_updating && self.desired.is_updated(task) && !ran_long && !is_done {
-                self.observations
-                    .note_update_failure(self.desired.update, task.id);
-            }
-        }
+        let monitor = Duration::from_nanos(self.policy.monitor);
+        let ran_long = self
+            .observations
+            .running
+            .get(&task.id)
+            .is_some_and(|since| self.input.now.time.since(*since) >= monitor);
+        // A one-off task that completed is not a failure: a rollback would make the old version do its work again.
+        let is_done = state == TaskState::Complete
+            && self.restart_policy().condition != RestartCondition::Any;
+
+        is_updating && self.desired.is_updated(task) && !ran_long && !is_done
     }
 
     fn reconcile_slot(&mut self, name: SlotName, slot: &mut Slot) {
@@ -309,13 +317,20 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         if self.mode.is_job() {
             return self.is_job_finished(slot);
         }
-        slot.tasks.first().is_some_and(|task| {
-            let ended = matches!(
-                task.last_seen,
-                Some(TaskState::Complete | TaskState::Shutdown | TaskState::Failed)
-            );
-            ended && task.desired == TaskState::Shutdown && self.desired.matches(task)
-        })
+        let Some(task) = slot.tasks.first() else {
+            return false;
+        };
+        let has_ended = matches!(
+            task.last_seen,
+            Some(TaskState::Complete | TaskState::Shutdown | TaskState::Failed)
+        );
+        if !has_ended || task.desired != TaskState::Shutdown {
+            return false;
+        }
+
+        // A paused update desires the version before it again, but not in a slot where that had failed as well.
+        let is_of_paused_update = task.index > self.desired.index;
+        self.desired.matches(task) || (is_of_paused_update && slot::follows_an_ended_task(slot, 0))
     }
 
     /// Returns whether a task that was told to end may still run on a live node, so that its successor has to wait.

@@ -28,6 +28,21 @@ pub(super) fn is_held_back(task: &SlotTask) -> bool {
     task.desired == TaskState::Ready
 }
 
+/// Returns whether a past task had exited before it was told to end.
+pub(super) fn has_ended_by_itself(task: &SlotTask) -> bool {
+    matches!(
+        task.last_seen,
+        Some(TaskState::Complete | TaskState::Failed)
+    )
+}
+
+/// Returns whether the task at `position` took the place of one that had exited, rather than of one that ran.
+pub(super) fn follows_an_ended_task(slot: &Slot, position: usize) -> bool {
+    slot.tasks
+        .get(position + 1)
+        .is_some_and(has_ended_by_itself)
+}
+
 /// Returns the position of the newest task that should run.
 pub(super) fn head(slot: &Slot) -> Option<usize> {
     slot.tasks.iter().position(should_run)

@@ -9,7 +9,9 @@ use shoal_protocol::value::{Slot, SlotTask};
 
 use super::Reconciler;
 use crate::backoff;
-use crate::orchestrator::slot::{KeepUntil, is_held_back, should_run};
+use crate::orchestrator::slot::{
+    KeepUntil, follows_an_ended_task, has_ended_by_itself, is_held_back, should_run,
+};
 
 /// Time for which a slot waits after a node rejected its task. It doubles with each rejection in a row, up to
 /// [`REJECTED_DELAY_MAX`].
@@ -86,6 +88,24 @@ impl Reconciler<'_, '_> {
         }
     }
 
+    /// Returns whether the ended task at `position` is restarted before an update judges its version.
+    ///
+    /// A failed update goes back to the version before it. That helps nobody in a slot where that version had failed
+    /// too, so there the new one gets the attempts of the restart policy, as in Swarm. Unlimited attempts would never
+    /// end in a verdict.
+    pub(super) fn is_on_trial(
+        &self,
+        name: SlotName,
+        slot: &Slot,
+        position: usize,
+        state: TaskState,
+    ) -> bool {
+        matches!(state, TaskState::Complete | TaskState::Failed)
+            && self.restart_policy().max_attempts > 0
+            && follows_an_ended_task(slot, position)
+            && self.may_restart(name, slot, position, state)
+    }
+
     fn may_restart(&self, name: SlotName, slot: &Slot, position: usize, state: TaskState) -> bool {
         let policy = self.restart_policy();
         let by_condition = match policy.condition {
@@ -103,13 +123,7 @@ impl Reconciler<'_, '_> {
             // Without a window, the slot's history also counts, so that a new holder knows of restarts that it has not
             // seen.
             0 => {
-                let ended = |task: &&SlotTask| {
-                    task.index == index
-                        && matches!(
-                            task.last_seen,
-                            Some(TaskState::Complete | TaskState::Failed)
-                        )
-                };
+                let ended = |task: &&SlotTask| task.index == index && has_ended_by_itself(task);
                 seen.len()
                     .max(slot.tasks[position + 1..].iter().filter(ended).count())
             }

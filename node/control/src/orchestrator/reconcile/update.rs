@@ -52,7 +52,10 @@ impl Reconciler<'_, '_> {
             self.with_slot(name, Self::start_update);
             // A slot whose new task finds no node does not delay the update: the next slot has its turn.
             let phase = self.slots.get(&name).map(|slot| self.phase(name, slot));
-            self.needs_another_round |= matches!(phase, Some(Phase::Settled | Phase::Unplaced));
+            self.needs_another_round |= matches!(
+                phase,
+                Some(Phase::Settled | Phase::Unplaced | Phase::Pending)
+            );
         }
         if let Some(progress) = step.progress {
             self.progress = progress;
@@ -71,7 +74,7 @@ impl Reconciler<'_, '_> {
 
     fn phase(&self, name: SlotName, slot: &Slot) -> Phase {
         if self.waits_for_node(slot) {
-            return Phase::Settled; // it is updated once its node is back or given up
+            return Phase::Pending; // it is updated once its node is back or given up
         }
         let Some(position) = head(slot) else {
             return if self.is_finished(slot) || !self.is_stopping(slot) {
@@ -83,7 +86,7 @@ impl Reconciler<'_, '_> {
         let task = &slot.tasks[position];
         let state = self.state(task);
         if self.node_takes_no_tasks(name) {
-            return Phase::Settled; // it is updated once its node takes tasks again
+            return Phase::Pending; // it is updated once its node takes tasks again
         }
         if !self.desired.matches(task) {
             let running = state == Some(TaskState::Running);
@@ -103,6 +106,7 @@ impl Reconciler<'_, '_> {
         match state {
             // The task could not be prepared, and its predecessor keeps running.
             Some(state) if state.is_terminal() && slot::is_held_back(task) => Phase::Unplaced,
+            Some(state) if self.is_on_trial(name, slot, position, state) => Phase::Replacing,
             Some(state) if state.is_terminal() => Phase::Settled,
             Some(TaskState::Running) => {
                 let since = self
@@ -117,11 +121,11 @@ impl Reconciler<'_, '_> {
                 }
             }
             // The first task of a slot replaces nothing, so the update need not wait for it.
-            Some(_) | None if is_first => Phase::Settled,
+            Some(_) | None if is_first && task.node.is_some() => Phase::Settled,
+            Some(_) | None if is_first => Phase::Pending,
             Some(_) | None if task.node.is_some() => Phase::Replacing,
             Some(_) | None if self.replaces_old_version(slot, position) => Phase::Unplaced,
-            // The task was without a node before the update too, so the update need not wait for it.
-            Some(_) | None => Phase::Settled,
+            Some(_) | None => Phase::Pending,
         }
     }
 
@@ -137,6 +141,16 @@ impl Reconciler<'_, '_> {
                 task.note.clone()
             });
         }
+
+        let is_dirty = |(_, phase): &(SlotName, Phase)| matches!(phase, Phase::Dirty { .. });
+        if updater::has_placed_nothing(phases) && !phases.iter().any(is_dirty) {
+            let slots = phases.iter().filter_map(|(name, _)| self.slots.get(name));
+            let mut tasks = slots.flat_map(Slot::current);
+            if let Some(pending) = tasks.find(|task| task.node.is_none()) {
+                return Some(pending.note.clone());
+            }
+        }
+
         let waits = |phase: &Phase| matches!(phase, Phase::Dirty { .. } | Phase::Replacing);
         let slots = phases
             .iter()

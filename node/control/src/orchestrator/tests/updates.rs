@@ -468,3 +468,127 @@ fn an_equivalent_template_restarts_nothing() {
     world.set(&spec(2, "a", r#","ForceUpdate":1"#));
     assert!(!world.plan().is_empty(), "a forced update does");
 }
+
+impl World {
+    /// Stores an update from the version `before`, and returns its object.
+    fn begin_update(&mut self, spec: &str, before: &str) -> ServiceObject {
+        self.set(spec);
+        let index = self.desired.as_ref().unwrap().index;
+        let object = ServiceObject {
+            previous_spec: Some(before.to_owned()),
+            ..self.object(spec, index)
+        };
+        self.read(&object);
+        object
+    }
+
+    /// Reads the service again, as a holder does whenever the progress of its update changes.
+    fn read(&mut self, object: &ServiceObject) {
+        self.desired = Some(Desired::parse(object, self.progress.as_ref()).unwrap());
+    }
+
+    /// Fails each task of the first slot as soon as it runs, until no other follows. Returns their images.
+    fn fail_each_start(&mut self, object: &ServiceObject) -> Vec<String> {
+        let mut started = Vec::new();
+        self.settle();
+        while !self.current().is_empty() && started.len() < 20 {
+            started.extend(self.images());
+            self.end(1, TaskState::Failed, "exit 3");
+            self.plan();
+            self.read(object);
+            self.pass(Duration::from_secs(5));
+            self.settle();
+        }
+        started
+    }
+}
+
+/// Returns a service whose first version has used up its two attempts, and the object of its update to the image `b`.
+fn updated_after_its_attempts(condition: &str) -> (World, ServiceObject) {
+    let policy = format!(r#","RestartPolicy":{{"Condition":"{condition}","MaxAttempts":2}}"#);
+    let first = spec(1, "a", &policy);
+    let mut world = World::new(1, &first);
+    assert_eq!(world.fail_each_start(&world.object(&first, 1)), ["a"; 3]);
+    let object = world.begin_update(&spec(1, "b", &policy), &first);
+    (world, object)
+}
+
+#[test]
+fn an_update_of_a_service_that_gave_up_has_all_its_attempts() {
+    for condition in ["any", "on-failure"] {
+        let (mut world, object) = updated_after_its_attempts(condition);
+        assert_eq!(world.fail_each_start(&object), ["b"; 3], "{condition}");
+    }
+}
+
+#[test]
+fn an_update_of_a_service_that_gave_up_is_judged_by_its_last_attempt() {
+    let (mut world, object) = updated_after_its_attempts("any");
+    world.fail_each_start(&object);
+    assert_eq!(world.update_state(), Some(UpdateState::Paused));
+
+    let (mut world, _) = updated_after_its_attempts("any");
+    world.settle();
+    world.end(1, TaskState::Failed, "exit 3");
+    world.plan();
+    assert_eq!(world.update_state(), Some(UpdateState::Updating));
+    world.settle_and_wait(5);
+    assert_eq!(world.images(), ["b"]);
+    assert_eq!(world.update_state(), Some(UpdateState::Completed));
+}
+
+#[test]
+fn attempts_do_not_delay_the_return_to_a_version_that_ran() {
+    let policy = r#","RestartPolicy":{"MaxAttempts":2}"#;
+    let mut world = World::new(1, &spec(1, "a", policy));
+    world.settle();
+    let object = world.begin_update(&spec(1, "b", policy), &spec(1, "a", policy));
+    assert_eq!(world.fail_each_start(&object)[..2], ["b", "a"]);
+}
+
+#[test]
+fn an_update_that_placed_nothing_completes_only_once_a_task_runs() {
+    for (condition, meanwhile) in [("any", Some(UpdateState::Updating)), ("none", None)] {
+        let more = format!(
+            r#","Placement":{{"Constraints":["node.labels.a==b"]}},"RestartPolicy":{{"Condition":"{condition}"}}"#
+        );
+        let mut world = World::new(1, &spec(2, "a", &more));
+        world.settle();
+        world.begin_update(&spec(2, "b", &more), &spec(2, "a", &more));
+        world.settle_and_wait(5);
+        assert_eq!(world.update_state(), meanwhile, "{condition}");
+        for (_, message) in &world.told {
+            assert!(
+                message.starts_with("update in progress: no suitable node"),
+                "{message}"
+            );
+        }
+
+        let node = world.cluster.nodes.get_mut(&NodeId(1)).unwrap();
+        node.labels.insert("a".to_owned(), "b".to_owned());
+        world.settle_and_wait(5);
+        assert_eq!(world.images(), ["b", "b"], "{condition}");
+        assert_eq!(
+            world.update_state(),
+            Some(UpdateState::Completed),
+            "{condition}"
+        );
+    }
+}
+
+#[test]
+fn an_update_is_not_completed_while_its_only_task_waits_for_a_lost_node() {
+    let mut world = World::new(2, &spec(1, "a", ""));
+    (world.keeps_data, world.waits_for_data) = (true, true);
+    world.settle();
+    let node = world.nodes_used()[0];
+    world.set_failed(node, true);
+    world.begin_update(&spec(1, "b", ""), &spec(1, "a", ""));
+    world.settle_and_wait(5);
+    assert_eq!(world.update_state(), Some(UpdateState::Updating));
+
+    world.set_failed(node, false);
+    world.settle_and_wait(5);
+    assert_eq!(world.images(), ["b"]);
+    assert_eq!(world.update_state(), Some(UpdateState::Completed));
+}

@@ -66,18 +66,12 @@ impl Release {
         self.tar(&["--extract", "--preserve-permissions"], index, into)
     }
 
-    /// Packs the data directory of node `index`, without its images. Nothing may use it.
+    /// Packs the data directory of node `index` with its images, to which services are pinned. Nothing may
+    /// use it.
     pub fn pack(&self, index: usize, from: &Path) -> Result<()> {
         // Sockets, which cannot be packed, are left out with a warning.
         self.tar(
-            &[
-                "--create",
-                "--sort=name",
-                "--exclude=./images",
-                "--exclude=./layers",
-                "--warning=no-file-ignored",
-                ".",
-            ],
+            &["--create", "--sort=name", "--warning=no-file-ignored", "."],
             index,
             from,
         )

@@ -46,7 +46,8 @@ pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
     lab.node(2).start_and_wait(START_WAIT)?;
     wait_until("both nodes are ready", START_WAIT, || lab.all_ready())?;
     populate::fill(&lab)?;
-    if args.programs.is_none() {
+    let has_routes = manager.shoal().run(&["route", "ls"])?.code == 0;
+    if has_routes {
         populate::fill_since_0_3(&lab)?;
     }
     write("surface.txt", surface::of(&lab)?.into_iter().collect())?;

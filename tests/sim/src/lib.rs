@@ -80,6 +80,15 @@ impl Options {
             mesh_limit: MESH_LIMIT_DEFAULT,
         }
     }
+
+    /// Returns the number of nodes that join one by one. A large cluster lists its workers from the start.
+    fn joining(&self) -> usize {
+        if self.nodes > MESH_LIMIT_DEFAULT {
+            3
+        } else {
+            self.nodes
+        }
+    }
 }
 
 /// An event at a host. `life` is the daemon's life for which it was queued; a later life ignores it.
@@ -196,6 +205,23 @@ impl Sim {
     /// # Panics
     /// Panics if the nodes cannot form a cluster, since there is nothing to test then.
     pub fn new(options: Options) -> Self {
+        let mut sim = Self::with_first_node(options);
+        for index in 1..options.joining() {
+            sim.join(index);
+        }
+        for index in options.joining()..options.nodes {
+            sim.start(index);
+        }
+        assert!(
+            sim.run_until(Duration::from_secs(30), Self::is_formed),
+            "the nodes do not know each other; replay: SHOAL_SEED={}",
+            options.seed
+        );
+        sim
+    }
+
+    /// Starts only the first host, which creates the cluster. The others wait for [`Sim::join`].
+    pub fn with_first_node(options: Options) -> Self {
         trace::enable_from_env();
         let mut sim = Self {
             options,
@@ -234,40 +260,38 @@ impl Sim {
             sim.places.insert(id, index);
         }
         trace::name(sim.hosts.iter().map(|host| host.id));
-        let joining = if options.nodes > MESH_LIMIT_DEFAULT {
-            3
-        } else {
-            options.nodes
-        };
-        sim.found(joining);
-        for index in 1..joining {
-            let write = Write::AdmitNode {
-                id: sim.hosts[index].id,
-                role: sim.hosts[index].granted.role,
-                availability: Availability::Active,
-            };
-            let request = sim.request(0, write);
-            assert!(
-                sim.run_until(Duration::from_secs(30), |sim| sim
-                    .answers
-                    .contains_key(&request)),
-                "node {index} was not admitted; replay: SHOAL_SEED={}",
-                options.seed
-            );
-            assert!(sim.answers[&request].is_ok(), "{:?}", sim.answers[&request]);
-            sim.start(index);
-        }
-        (joining..options.nodes).for_each(|index| sim.start(index));
-        assert!(
-            sim.run_until(Duration::from_secs(30), Self::is_formed),
-            "the nodes do not know each other; replay: SHOAL_SEED={}",
-            options.seed
-        );
+        sim.found(options.joining());
         sim
     }
 
+    /// Has the first node, which is the seed of all others, admit a host. Then starts that host's daemon.
+    ///
+    /// # Panics
+    /// Panics if the host is not admitted.
+    pub fn join(&mut self, index: usize) {
+        let write = Write::AdmitNode {
+            id: self.hosts[index].id,
+            role: self.hosts[index].granted.role,
+            availability: Availability::Active,
+        };
+        let request = self.request(0, write);
+        assert!(
+            self.run_until(Duration::from_secs(30), |sim| sim
+                .answers
+                .contains_key(&request)),
+            "node {index} was not admitted; replay: SHOAL_SEED={}",
+            self.options.seed
+        );
+        assert!(
+            self.answers[&request].is_ok(),
+            "{:?}",
+            self.answers[&request]
+        );
+        self.start(index);
+    }
+
     /// Returns true if every node knows all others, and as many managers as possible are voters.
-    fn is_formed(&self) -> bool {
+    pub fn is_formed(&self) -> bool {
         let voters = if self.hosts.len() < 3 { 1 } else { 3 };
         self.hosts.iter().filter_map(Host::control).all(|control| {
             let store = control.store();

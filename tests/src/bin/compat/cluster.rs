@@ -12,6 +12,7 @@ use shoal_tests::lab::network::SWARM;
 use shoal_tests::lab::{Driver, Guard, Lab, LabConfig};
 use shoal_tests::shoal;
 
+use crate::machine::Machine;
 use crate::normalize::Normaliser;
 
 /// Number of nodes in each cluster.
@@ -97,7 +98,7 @@ impl Cluster {
             started,
         };
         fs::create_dir_all(cluster.dir().join("client"))?;
-        cluster.normaliser = Normaliser::new(cluster.versions()?);
+        cluster.normaliser = Normaliser::new(cluster.versions()?, Machine::this(&cluster.dir)?);
         Ok(cluster)
     }
 

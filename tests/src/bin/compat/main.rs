@@ -3,6 +3,8 @@
 //! The same scripts (`tests/compat/*.steps`) run on two Docker Engines in Swarm mode and on two nodes of shoal, with
 //! either driver. Their output is normalised before it is compared; [`normalize`] has the rules. The run fails if there
 //! is a difference that `tests/compat/differences.txt` does not list, or if a run of all scripts misses a listed one.
+//!
+//! Swarm's answers can come from a [`recording`] instead, so that only shoal has to run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -17,18 +19,30 @@ use shoal_tests::lab::{Driver, Lab, hosts, repository};
 mod cluster;
 mod diff;
 mod fields;
+mod machine;
 mod normalize;
+mod recording;
 mod rust_client;
 mod script;
 
 use cluster::{Clients, Cluster, Peer};
-use script::Record;
+use script::{Record, Records};
 
 /// Begin the records of what only asks. The answers are printed as a table.
 const QUESTIONS: [&str; 3] = ["inside ", "names ", "reach "];
 
 /// Scripts that take minutes, and run only if they are asked for.
 const LONG: [&str; 2] = ["33-names", "95-standalone"];
+
+/// Scripts that a run of all recorded ones leaves out. The answers to the first depend on the kernel. The others create
+/// their own clusters, and are recorded one by one.
+const RECORDED_APART: [&str; 5] = [
+    "35-inside",
+    "91-docker-py-tests",
+    "92-aiodocker-tests",
+    "93-ansible-tests",
+    "94-stacks",
+];
 
 /// The script that creates the cluster for all others.
 const FIRST: &str = "1-tutorial";
@@ -58,6 +72,12 @@ struct Args {
     /// Only run the scripts on shoal, without a comparison
     #[arg(long)]
     alone: bool,
+    /// Compare with Swarm's answers in tests/compat/swarm instead of starting Swarm
+    #[arg(long, conflicts_with = "alone")]
+    recorded: bool,
+    /// Write Swarm's answers to tests/compat/swarm
+    #[arg(long, conflicts_with_all = ["alone", "recorded"])]
+    record: bool,
     /// Print all recorded output
     #[arg(long)]
     verbose: bool,
@@ -96,22 +116,22 @@ fn run(args: &Args) -> Result<()> {
             .iter()
             .all(|(path, exists)| Path::new(path).exists() == *exists)
     });
-    let scripts = scripts(&args.scripts)?;
+
+    let mut scripts = scripts(&args.scripts)?;
+    if args.scripts.is_empty() && (args.recorded || args.record) {
+        scripts.retain(|name, _| !RECORDED_APART.contains(&name.as_str()));
+    }
     let drivers = if args.driver.is_empty() {
         vec![Driver::Docker, Driver::Embedded]
     } else {
         args.driver.clone()
     };
-    print_clients(args)?;
+    let mut setup = client_versions(args)?;
+    setup.extend(recording::kind_of_machine());
+
     // Swarm and shoal run at the same time. They use different names for their devices, and mostly wait.
     let (swarm, ours) = std::thread::scope(|scope| {
-        let swarm = scope.spawn(|| {
-            if args.alone {
-                Ok(Records::new())
-            } else {
-                record(Peer::Swarm, args, &scripts)
-            }
-        });
+        let swarm = scope.spawn(|| answers_of_swarm(args, &scripts, &setup));
         let ours = drivers
             .iter()
             .map(|driver| (*driver, record(Peer::Shoal(*driver), args, &scripts)));
@@ -144,8 +164,30 @@ fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// The records of each script, by its name.
-type Records = BTreeMap<String, Vec<Record>>;
+/// Returns Swarm's answers to the scripts: from the recording if that is asked for and fits, else from a real Swarm.
+fn answers_of_swarm(
+    args: &Args,
+    scripts: &BTreeMap<String, String>,
+    setup: &[String],
+) -> Result<Records> {
+    if args.alone {
+        return Ok(Records::new());
+    }
+    if args.recorded {
+        match recording::read(&data("swarm"), scripts.keys(), setup)? {
+            Some(records) => return Ok(records),
+            None => println!(
+                "swarm: the recording is of other clients or another kind of machine; asking a real Swarm"
+            ),
+        }
+    }
+
+    let records = record(Peer::Swarm, args, scripts)?;
+    if args.record {
+        recording::write(&data("swarm"), &records, setup)?;
+    }
+    Ok(records)
+}
 
 /// Creates a cluster and runs the scripts on it, in the order of their names.
 fn record(peer: Peer, args: &Args, scripts: &BTreeMap<String, String>) -> Result<Records> {
@@ -271,8 +313,9 @@ fn flags(command: &str) -> impl Iterator<Item = &str> {
     flags.map(|flag| flag.split('=').next().unwrap_or(flag))
 }
 
-/// Prints the versions of Docker's clients. Any version will do, because both clusters get the same ones.
-fn print_clients(args: &Args) -> Result<()> {
+/// Prints and returns the versions of Docker's clients. Any will do, as long as both clusters get the same ones.
+fn client_versions(args: &Args) -> Result<Vec<String>> {
+    let mut versions = Vec::new();
     for client in [&args.docker, &args.newest] {
         let mut command = std::process::Command::new(client);
         command.arg("--version");
@@ -281,8 +324,9 @@ fn print_clients(args: &Args) -> Result<()> {
             .with_context(|| format!("failed to run {}", client.display()))?
             .success()?;
         println!("client: {}", version.trim());
+        versions.push(version.trim().to_owned());
     }
-    Ok(())
+    Ok(versions)
 }
 
 /// Returns the texts of the wanted scripts by name, with the one that creates the cluster.
@@ -290,10 +334,13 @@ fn scripts(wanted: &[String]) -> Result<BTreeMap<String, String>> {
     if let [path] = wanted
         && path.ends_with(".steps")
     {
-        return Ok(BTreeMap::from([(
-            path.clone(),
-            fs::read_to_string(path).with_context(|| path.clone())?,
-        )]));
+        let name = Path::new(path)
+            .file_stem()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned();
+        let text = fs::read_to_string(path).with_context(|| path.clone())?;
+        return Ok(BTreeMap::from([(name, text)]));
     }
     let mut scripts = BTreeMap::new();
     for entry in fs::read_dir(data(""))?.flatten() {

@@ -1,5 +1,4 @@
-//! Makes the output of two clusters comparable by replacing IDs, times, addresses, ports and versions, and nothing
-//! else.
+//! Makes the output of two clusters comparable by replacing IDs, times, addresses, ports and versions.
 //!
 //! The rules, in the order in which they are applied:
 //!
@@ -11,6 +10,8 @@
 //! 5. versions: those of the daemon's programs, as each cluster reports them, and the version of an object
 //!    (`Version.Index`).
 //!
+//! The directories and the size of the [`Machine`] are replaced too.
+//!
 //! The width of a column depends on the replaced texts. So several blanks count as two, and blanks at the end of a line
 //! are ignored. The number of progress lines depends on time, so only those remain that tell the result. JSON is
 //! compared by field, because the order of fields has no meaning.
@@ -19,6 +20,8 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 use serde_json::{Deserializer, Value};
+
+use crate::machine::Machine;
 
 /// Patterns and their replacements, in the order in which they are applied.
 static RULES: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
@@ -60,19 +63,20 @@ const SHORT: usize = 12;
 pub struct Normaliser {
     /// Versions of the programs that this cluster consists of, longest first.
     versions: Vec<String>,
+    machine: Machine,
 }
 
 impl Normaliser {
     /// Creates a normaliser for a cluster whose programs have these versions.
-    pub fn new(mut versions: Vec<String>) -> Self {
+    pub fn new(mut versions: Vec<String>, machine: Machine) -> Self {
         versions.retain(|version| !version.is_empty());
         versions.sort_by_key(|version| std::cmp::Reverse(version.len()));
-        Self { versions }
+        Self { versions, machine }
     }
 
     /// Returns the output of a command as lines to compare. Output in JSON becomes one line per field.
     pub fn lines(&self, text: &str) -> Vec<String> {
-        match documents(text) {
+        let lines = match documents(text) {
             Some(documents) => {
                 let mut lines = Vec::new();
                 for document in &documents {
@@ -82,7 +86,11 @@ impl Normaliser {
                 lines
             }
             None => self.plain(text),
-        }
+        };
+        lines
+            .iter()
+            .map(|line| self.machine.name_sizes(line))
+            .collect()
     }
 
     fn plain(&self, text: &str) -> Vec<String> {
@@ -104,7 +112,7 @@ impl Normaliser {
 
     /// Applies all replacements to a text.
     pub fn text(&self, text: &str) -> String {
-        let mut text = text.to_owned();
+        let mut text = self.machine.name_paths(text);
         for (rule, with) in RULES.iter() {
             text = match *with {
                 "<short>" => rule
@@ -168,7 +176,10 @@ mod tests {
 
     #[test]
     fn only_what_may_differ_is_replaced() {
-        let normaliser = Normaliser::new(vec!["20.10.24+dfsg1".into(), String::new()]);
+        let normaliser = Normaliser::new(
+            vec!["20.10.24+dfsg1".into(), String::new()],
+            Machine::default(),
+        );
         for (text, want) in [
             (
                 "dikudt41jnh24m67n37plsnsp *   n1   Ready  Leader  20.10.24+dfsg1",

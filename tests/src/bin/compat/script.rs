@@ -38,8 +38,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
+use serde::{Deserialize, Serialize};
+use shoal_tests::always;
 use shoal_tests::evidence;
 use shoal_tests::lab::hosts::load_image;
 use shoal_tests::lab::repository;
@@ -69,8 +71,11 @@ pub const OUTPACED: &str = "update out of sequence";
 /// Upper bound on the repetitions after [`OUTPACED`].
 pub const OUTPACED_MAX: usize = 10;
 
+/// The records of each script, by its name.
+pub type Records = BTreeMap<String, Vec<Record>>;
+
 /// The normalised result of a command.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The command as written in the script.
     pub at: String,
@@ -334,7 +339,7 @@ impl Runner<'_> {
             .stderr(Stdio::null())
             .spawn()?;
         let printed = wait_until(&format!("it prints {wanted}"), WAIT, || {
-            ensure!(child.try_wait()?.is_none(), "it has ended");
+            always!(child.try_wait()?.is_none(), "it has ended");
             Ok(fs::read_to_string(&path)?.contains(wanted))
         });
         let process =

@@ -3,6 +3,9 @@
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 
+# The versions with which the answers in tests/compat/swarm were recorded.
+NEWEST_CLIENT=(docker-cli=29.5.2 docker-compose)
+
 loudly() {
   printf '\n!!! %s\n' "$*" >&2
 }
@@ -38,7 +41,7 @@ need_newest_client() {
   if [ ! -x "$client/usr/bin/docker-compose" ] && command -v micromamba >/dev/null; then
     printf '\n!!! installing the newest client of Docker from conda-forge into %s\n' "$client" >&2
     rm -rf "$client"
-    micromamba create --quiet --yes --prefix "$PWD/$client/usr" --channel conda-forge docker-cli docker-compose >&2
+    micromamba create --quiet --yes --prefix "$PWD/$client/usr" --channel conda-forge "${NEWEST_CLIENT[@]}" >&2
   fi
   # The client of Debian's development release, in a list of packages of its own: nothing of that release is installed.
   if [ ! -x "$client/usr/bin/docker-compose" ]; then
@@ -58,6 +61,39 @@ need_newest_client() {
   fi
 }
 
+# Makes the virtual environment $1 with the packages of the file $2. Further arguments are flags for pip.
+need_python_packages() {
+  cmp -s "$2" "$1/requirements.txt" && return
+  need_venv
+  loudly "installing the packages of $2 from PyPI into $1"
+  python3 -m venv --clear "$1"
+  "$1/bin/pip" install --quiet --disable-pip-version-check "${@:3}" -r "$2" >&2
+  cp "$2" "$1/requirements.txt"
+}
+
+# Installs the clients that are compared with Swarm.
+need_compat_clients() {
+  need_python_packages target/compat-venv tests/compat/requirements.txt --no-deps
+  need_newest_client
+}
+
+# Unpacks the clients' own tests. They run against the clients in the virtual environment.
+need_compat_suites() {
+  local suites=target/compat-suites
+  cmp -s tests/compat/suites.txt "$suites/suites.txt" && return
+  loudly "downloading the clients' own tests from PyPI into $suites"
+  rm -rf "$suites"
+  mkdir -p "$suites"
+  target/compat-venv/bin/pip download --quiet --no-deps --no-binary :all: --disable-pip-version-check \
+    -d "$suites" -r tests/compat/suites.txt >&2
+  tar -xzf "$suites"/docker-*.tar.gz -C "$suites" --wildcards '*/tests'
+  tar -xzf "$suites"/aiodocker-*.tar.gz -C "$suites" --wildcards '*/tests' '*/pyproject.toml'
+  tar -xzf "$suites"/ansible-*.tar.gz -C "$suites" --wildcards '*/community/docker' '*/community/crypto' \
+    '*/community/library_inventory_filtering_v1'
+  rm "$suites"/*.tar.gz
+  cp tests/compat/suites.txt "$suites/"
+}
+
 # Prints the directory in which Cargo puts the programs of the profile SHOAL_PROFILE.
 bin_dir() {
   local profile=${SHOAL_PROFILE:-dev}
@@ -66,6 +102,7 @@ bin_dir() {
 }
 
 # Runs 'cargo build' with these flags, so that all scripts and the tests share what it has built.
+# A first build takes minutes, so it names each package that it compiles, also through a pipe.
 compile() {
   local flags=(--manifest-path "$root/Cargo.toml" --target-dir "$(dirname "$(bin_dir)")" --workspace)
   if [ "${SHOAL_PROFILE:-dev}" = dist ]; then
@@ -74,7 +111,6 @@ compile() {
   else
     flags+=(--features 'shoal-containers/testing,shoal-api/testing')
   fi
-  [ -t 2 ] || flags+=(--quiet) # a first build takes minutes, so a person gets its progress
   cargo build --profile "${SHOAL_PROFILE:-dev}" "${flags[@]}" "$@" >&2
 }
 

@@ -1,13 +1,10 @@
 # The stages of which the parts of scripts/test are made. They run one after the other, so none disturbs the deadlines of another.
 #
-# The caller sets 'scratch', a directory for the running part, 'current', its name, and 'counts', a file for the numbers of tests.
-# shellcheck shell=bash disable=SC2154
+# The caller sets 'scratch', a directory for the running part, 'current', its name, 'counts', a file for the numbers of
+# tests, and SHOAL_SKIPPED, a file with a line for each check that could not run. Tests add to that too.
+# shellcheck shell=bash disable=SC2153,SC2154
 
-RUFF=ruff==0.17.8
 SLOWEST_SHOWN=5
-
-# Functions with #[test] that are none: other tests start them as a process.
-HELPERS='(test(=disk::tests::child_that_writes_until_killed) | test(=top::screen::tests::panics_with_the_screen_open))'
 
 # Prints seconds as minutes and seconds.
 clock() {
@@ -22,32 +19,12 @@ stage() {
   printf -- '--- %s: %s took %s\n' "$current" "$1" "$(clock $((SECONDS - began)))"
 }
 
-need_root() {
-  [ "$(id -u)" = 0 ] || fail "'$current' needs root, as it starts containers; 'scripts/test quick' does not"
+# Counts a check as skipped: skip 'NAME: REASON'
+skip() {
+  echo "$1" >>"$SHOAL_SKIPPED"
 }
 
-need_ruff() {
-  local venv=$PWD/target/tools/$RUFF
-  if [ ! -x "$venv/bin/ruff" ]; then
-    need_venv
-    loudly "installing $RUFF from PyPI into target/tools"
-    python3 -m venv "$venv"
-    "$venv/bin/pip" install --quiet --disable-pip-version-check "$RUFF"
-  fi
-}
-
-# Debian has no package of actionlint, so it comes from conda-forge.
-need_actionlint() {
-  local prefix=$PWD/target/tools/actionlint
-  PATH=$PATH:$prefix/bin
-  if ! command -v actionlint >/dev/null; then
-    command -v micromamba >/dev/null || fail "there is no actionlint: install it, or micromamba"
-    loudly "installing actionlint from conda-forge into target/tools"
-    micromamba create --quiet --yes --no-deps --prefix "$prefix" --channel conda-forge actionlint
-  fi
-}
-
-# Runs the checks that take seconds. Those whose tool is missing are left out with a notice.
+# Runs the checks that take seconds. Those whose tool is missing are skipped.
 check_style() {
   local ruff=target/tools/$RUFF/bin/ruff scripts
   stage rustfmt cargo fmt --all --check
@@ -55,26 +32,29 @@ check_style() {
     mapfile -t scripts < <(grep -rlE '^#!.*\b(ba)?sh$|^# shellcheck shell=' .ci cli/src scripts tests/machine)
     stage shellcheck shellcheck "${scripts[@]}"
   else
-    loudly "shell scripts were NOT checked: there is no shellcheck"
+    skip "shellcheck: 'scripts/test lints' installs it"
   fi
   if [ -x "$ruff" ]; then
     stage 'ruff format' "$ruff" format --quiet --diff
     stage 'ruff check' "$ruff" check --quiet
   else
-    loudly "Python scripts were NOT checked: 'scripts/test lints' installs ruff"
+    skip "ruff: 'scripts/test lints' installs it"
   fi
 }
 
-check_clippy() {
-  stage clippy cargo clippy --quiet "$@" --all-targets -- --deny warnings
+check_advisories() {
+  local status=0
+  scripts/audit || status=$?
+  [ $status = 3 ] || return $status
+  skip "advisories: this machine does not reach their repository"
 }
 
-check_advisories() {
-  scripts/audit || { [ $? = 3 ] && loudly "advisories were NOT checked: this machine does not reach them"; }
+has_nextest() {
+  cargo nextest --version >/dev/null 2>&1
 }
 
 build_tests() {
-  if ! cargo nextest --version >/dev/null 2>&1; then
+  if ! has_nextest; then
     loudly "no cargo-nextest: installing it"
     cargo install --locked cargo-nextest
   fi
@@ -84,7 +64,7 @@ build_tests() {
 # Runs tests, counts them, and prints the slowest. Passes are shown only where they are few and slow.
 nextest() {
   local log=$scratch/nextest.log status=0 hidden='^ +PASS \[ +[0-9]\.'
-  cargo nextest run --color never --cargo-quiet "$@" 2>&1 | tee "$log" | grep --line-buffered -vE "$hidden" || status=$?
+  "${as_user[@]}" cargo nextest run --color never "$@" 2>&1 | tee "$log" | grep --line-buffered -vE "$hidden" || status=$?
   echo "The slowest:"
   sed -nE 's/^ +PASS \[ *([0-9.]+)s\] +(\([ 0-9/]+\) )?/\1 /p' "$log" | sort -rn |
     awk -v shown="$SLOWEST_SHOWN" 'NR <= shown { printf "%8.1f s  %s %s\n", $1, $2, $3 }'
@@ -92,100 +72,50 @@ nextest() {
   return "$status"
 }
 
-# Runs the tests that the running part claims.
-run_claimed() {
-  stage tests nextest --workspace --run-ignored only -E "${filters[$current]}"
+# Runs tests with Cargo alone, and counts them.
+cargo_test() {
+  local log=$scratch/cargo.log status=0
+  cargo test --no-fail-fast "$@" -- --quiet 2>&1 | tee "$log" || status=$?
+  sed -nE 's/^test result: .* ([0-9]+) passed; ([0-9]+) failed.*/\1 \2/p' "$log" | awk '{ print $1 + $2, $1 }' >>"$counts"
+  return "$status"
 }
 
-list_tests() {
-  cargo nextest list --workspace --cargo-quiet --color never --message-format oneline "$@"
+# Prints the ignored tests that these flags of nextest select, each after the name of its binary.
+list_ignored() {
+  cargo nextest list --workspace --cargo-quiet --color never --message-format oneline --run-ignored only "$@"
 }
 
-# Fails if an ignored test or the story of a machine is in no part, or if a central test is gone.
-check_claims() {
-  local found name
-  found=$(list_tests --run-ignored only -E "not ($(printf '(%s) | ' "${filters[@]}") $HELPERS)")
-  [ -z "$found" ] || fail "these tests are ignored, and no part in scripts/lib/parts.sh claims them:"$'\n'"$found"
-  found=$(list_tests --run-ignored only -E "${filters[cluster]}")
-  for name in "${CENTRAL[@]}"; do
-    grep -q " $name\$" <<<"$found" || fail "CENTRAL in scripts/lib/parts.sh names $name, which is no test"
-  done
-  grep -rlxF '. ./steps.sh' tests/machine | while read -r name; do
-    grep -q "^ *story ${name##*/} " scripts/lib/parts.sh || fail "no part in scripts/lib/parts.sh runs $name"
-  done
+# Runs the ignored tests that these flags of nextest select.
+run_ignored() {
+  local flags=("$@")
+  if ! has_ipv6_loopback; then
+    list_ignored "$@" | awk '/ipv6/ && !/::(e2e|drivers) / { print $2 ": this machine has no ::1" }' >>"$SHOAL_SKIPPED"
+    mapfile -t -O ${#flags[@]} flags < <(echo -- && sed -n 's/^\(.*\): this machine has no ::1$/--skip\n\1/p' "$SHOAL_SKIPPED")
+  fi
+  stage tests nextest --workspace --run-ignored only "${flags[@]}"
 }
 
-build_programs() {
-  SHOAL_BIN_DIR=$(scripts/build)
-  export SHOAL_BIN_DIR
-}
-
-# Installs and builds what real nodes need.
-prepare_labs() {
-  need_root
-  need ip iproute2
-  need nsenter util-linux
-  need nft nftables
-  stage 'build the programs' build_programs
-}
-
-prepare_clusters() {
-  need_root
-  need busybox busybox-static
-  need ps procps
-  need tini-static tini
+# Prepares and runs the ignored tests that these flags of nextest select.
+run_selected() {
   build_tests
-  prepare_labs
+  list_ignored "$@" >"$scratch/selected"
+  prepare_for "$scratch/selected"
+  run_ignored "$@"
+}
+
+# Fails unless each ignored test is in exactly one profile.
+check_profiles() {
+  local profile wrong
+  list_ignored | sort >"$scratch/ignored"
+  for profile in central stories shard-{1,2,3} ungated; do
+    list_ignored --profile "$profile"
+  done | sort >"$scratch/in-profiles"
+  wrong=$(comm -3 "$scratch/ignored" "$scratch/in-profiles")
+  [ -z "$wrong" ] || fail "these tests are in no profile of .config/nextest.toml, or in two:"$'\n'"$wrong"
 }
 
 lab() {
   "$SHOAL_BIN_DIR/lab" --dir "$scratch/lab" "$@"
-}
-
-# Builds an image of Debian's packages. The tests would do that themselves, but beside each other.
-build_image() {
-  need_root
-  need busybox busybox-static
-  if [ -d "tests/images/$1" ]; then
-    need buildah buildah
-    need mmdebstrap mmdebstrap
-  fi
-  stage "build the image $1" scripts/debian-image "$@"
-}
-
-compare() {
-  need_root
-  need dockerd docker.io
-  need busybox busybox-static
-  need musl-gcc musl-tools
-  need_venv
-  prepare_labs
-  stage 'beside Swarm' scripts/compat "$@"
-}
-
-build_package() {
-  need_root
-  need busybox busybox-static
-  SHOAL_PROFILE=dev stage 'build the package' scripts/package "$@"
-}
-
-# Builds the client, the daemon and these tools as they are shipped, into the directory 'shipped'.
-build_shipped() {
-  need_root
-  SHOAL_PROFILE=dist stage 'build as shipped' scripts/build shoal shoald "$@"
-  # shellcheck disable=SC2034 # for the caller
-  shipped=$(SHOAL_PROFILE=dist bin_dir)
-}
-
-# Runs a story of tests/machine in an emulated machine: story NAME [FLAG...] -- [FILE...]
-story() {
-  local name=$1 flags=()
-  shift
-  while [ "$1" != -- ]; do
-    flags+=("$1")
-    shift
-  done
-  stage "a machine: $name ${flags[*]}" scripts/vm "${flags[@]}" "tests/machine/$name" "${@:2}"
 }
 
 # Removes what the running part has left.

@@ -479,6 +479,20 @@ impl Drop for Guard {
 }
 
 impl Lab {
+    /// Fails if a daemon has panicked. A panic ends only one of its tasks, so a test might not notice it otherwise.
+    pub fn check_panics(&self) -> Result<()> {
+        for node in self.nodes() {
+            // A node that was never started has no log.
+            let log = fs::read(node.log_path()).unwrap_or_default();
+            let log = String::from_utf8_lossy(&log);
+            if let Some(start) = log.find(shoal::PANIC) {
+                let lines: Vec<&str> = log[start..].lines().take(2).collect();
+                bail!("node {}{}", node.index, lines.join(" "));
+            }
+        }
+        Ok(())
+    }
+
     /// Prints the end of each daemon's log, to help find out why a test failed.
     pub fn print_logs(&self) {
         const LINES: usize = 60;

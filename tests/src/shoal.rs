@@ -7,10 +7,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
+use crate::always;
 use crate::wait::patient;
 
 /// Timeout of one command. The longest ones wait until a service has converged.
 const COMMAND_WAIT: Duration = Duration::from_secs(120);
+
+/// What Rust prints when a thread panics.
+pub(crate) const PANIC: &str = " panicked at ";
 
 /// The result of a command.
 #[derive(Debug, Clone)]
@@ -28,6 +32,7 @@ pub struct Output {
 impl Output {
     /// Returns standard output, or an error with all output if the exit status is not 0.
     pub fn success(self) -> Result<String> {
+        always!(!self.stderr.contains(PANIC), "{}", self.stderr.trim());
         match self.code {
             0 => Ok(self.stdout),
             code => bail!("exit status {code}: {}{}", self.stdout, self.stderr.trim()),

@@ -1,11 +1,35 @@
 //! Waits for conditions with a timeout, so that tests need no fixed pauses.
+//!
+//! A condition can fail in two ways. An ordinary error means "not yet", as what the test waits for may not exist, and
+//! the condition is asked again. [`Wrong`] means that it saw what must never happen, which no later answer excuses.
 
+use std::fmt;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
 /// Pause between two checks of a condition.
 const PAUSE: Duration = Duration::from_millis(20);
+
+/// An observation that must never be made, not even for a moment. It ends a wait at once.
+#[derive(Debug)]
+pub struct Wrong(pub String);
+
+impl fmt::Display for Wrong {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Wrong {}
+
+/// Like `ensure!`, for what has to hold at every moment of a wait: fails with [`Wrong`].
+#[macro_export]
+macro_rules! always {
+    ($condition:expr, $($message:tt)+) => {
+        ::anyhow::ensure!($condition, $crate::wait::Wrong(format!($($message)+)))
+    };
+}
 
 /// Returns a timeout for this machine: `SHOAL_PATIENCE` times as long, for emulated ones.
 pub fn patient(limit: Duration) -> Duration {
@@ -15,10 +39,8 @@ pub fn patient(limit: Duration) -> Duration {
     limit * factor.unwrap_or(1)
 }
 
-/// Waits until `condition` returns a value, and returns that with the time it took. Fails after `limit` with the last
-/// error.
-///
-/// A `condition` that returns an error or `None` is tried again, because what the test waits for may not exist yet.
+/// Waits until `condition` returns a value, and returns that with the time it took. Fails at once with a [`Wrong`]
+/// observation, and otherwise after `limit` with the last error.
 pub fn wait_for<T>(
     what: &str,
     limit: Duration,
@@ -30,6 +52,7 @@ pub fn wait_for<T>(
         let reason = match condition() {
             Ok(Some(value)) => return Ok((value, start.elapsed())),
             Ok(None) => None,
+            Err(error) if error.is::<Wrong>() => return Err(error.context(what.to_owned())),
             Err(error) => Some(error),
         };
         if start.elapsed() > limit {
@@ -45,7 +68,7 @@ pub fn wait_for<T>(
     }
 }
 
-/// Waits until `condition` returns true, and returns the time it took. Fails after `limit` with the last error.
+/// Waits until `condition` returns true, and returns the time it took. Fails as [`wait_for`] does.
 pub fn wait_until(
     what: &str,
     limit: Duration,
@@ -85,6 +108,22 @@ mod tests {
         })
         .unwrap();
         assert!(took >= PAUSE);
+    }
+
+    #[test]
+    fn a_later_answer_does_not_excuse_a_wrong_one_even_in_a_nested_wait() {
+        let limit = Duration::from_secs(10);
+        let mut answers = ["front", "back"].into_iter();
+        let result = wait_until("outer", limit, || {
+            wait_until("inner", limit, || {
+                let answer = answers.next().unwrap();
+                always!(answer == "back", "{answer} answered");
+                Ok(true)
+            })?;
+            Ok(true)
+        });
+        let error = result.unwrap_err();
+        assert_eq!(format!("{error:#}"), "outer: inner: front answered");
     }
 
     #[test]

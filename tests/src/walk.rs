@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 
+use crate::always;
 use crate::evidence;
 use crate::http::{TlsClient, in_namespace};
 use crate::lab::{IMAGE, Lab, PORT};
@@ -43,6 +44,7 @@ const LOAD_PER_SECOND: u32 = 50;
 struct Report {
     is_verbose: bool,
     steps: usize,
+    skipped: Vec<&'static str>,
 }
 
 impl Report {
@@ -51,6 +53,12 @@ impl Report {
         self.steps += 1;
         println!("{:>2}. {text}", self.steps);
         self.detail("");
+    }
+
+    /// Leaves out a step that this machine cannot run.
+    fn skip(&mut self, name: &'static str, reason: &str) {
+        println!("    Skipped: {name}. {reason}");
+        self.skipped.push(name);
     }
 
     fn detail(&self, text: &str) {
@@ -91,8 +99,9 @@ fn show(lab: &Lab, index: usize, args: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Runs all steps in a bare test cluster of three nodes. `archive` is the path of the demo image.
-pub fn walk(lab: &Lab, archive: &Path, is_verbose: bool) -> Result<()> {
+/// Runs all steps in a bare test cluster of three nodes. `archive` is the path of the demo image. Returns the names
+/// of the steps that this machine could not run.
+pub fn walk(lab: &Lab, archive: &Path, is_verbose: bool) -> Result<Vec<&'static str>> {
     ensure!(
         lab.config.nodes == 3 && lab.config.bare,
         "the walk needs three nodes that have not joined"
@@ -100,6 +109,7 @@ pub fn walk(lab: &Lab, archive: &Path, is_verbose: bool) -> Result<()> {
     let report = &mut Report {
         is_verbose,
         steps: 0,
+        skipped: Vec::new(),
     };
     form(lab, report).context("forming a cluster")?;
     create(lab, report, archive).context("creating a service")?;
@@ -113,7 +123,9 @@ pub fn walk(lab: &Lab, archive: &Path, is_verbose: bool) -> Result<()> {
     come_back(lab, report, 2, first).context("node 2 comes back")?;
     scale(lab, report, 1).context("scaling down")?;
     report.step("Scaled to 1: the other seven containers are gone.");
-    kill_the_holder(lab, report).context("killing the node that holds most leases")
+    kill_the_holder(lab, report).context("killing the node that holds most leases")?;
+
+    Ok(report.skipped.clone())
 }
 
 fn form(lab: &Lab, report: &mut Report) -> Result<()> {
@@ -204,7 +216,7 @@ fn serve_https(lab: &Lab, report: &mut Report) -> Result<()> {
         })
     };
     if bind(80).and(bind(443)).is_err() {
-        report.step("NOT SHOWN: HTTPS for a name needs ports 80 and 443, and another program uses one of them.");
+        report.skip("HTTPS for a name", "Another program uses port 80 or 443.");
         return Ok(());
     }
     report.run(
@@ -272,7 +284,10 @@ fn inspect_cluster(lab: &Lab, report: &mut Report) -> Result<()> {
 /// Creates two services on one network and checks that one reaches the other by its name.
 fn talk(lab: &Lab, report: &mut Report) -> Result<()> {
     if Command::new("nft").arg("--version").output().is_err() {
-        report.step("NOT SHOWN: services that call each other by name need nft (Debian's package nftables).");
+        report.skip(
+            "calls between services",
+            "They need nft (Debian's package nftables).",
+        );
         return Ok(());
     }
     report.run(lab, 1, &["network", "create", "-d", "overlay", "shop"])?;
@@ -319,7 +334,7 @@ fn talk(lab: &Lab, report: &mut Report) -> Result<()> {
                 .get(name)
                 .with_context(|| format!("no {name} in {fields:?}"))
         };
-        ensure!(field("Service")? == "back", "another service answered");
+        always!(field("Service")? == "back", "another service answered");
         seen.insert(format!("slot {} on {}", field("Slot")?, field("Node")?));
         Ok(seen.len() == 2)
     })?;

@@ -214,11 +214,20 @@ mod tests {
         let loopback = IpAddr::from([127, 0, 0, 1]);
         let v4 = PortSocket::open("0.0.0.0:0".parse().unwrap()).unwrap();
         answers_come_from(v4, &[loopback, other]).await;
-        if let Ok(both) = PortSocket::open("[::]:0".parse().unwrap()) {
-            answers_come_from(both, &[Ipv6Addr::LOCALHOST.into(), loopback, other]).await;
-        }
         let one = PortSocket::open("127.0.0.9:0".parse().unwrap()).unwrap();
         answers_come_from(one, &[other]).await;
+    }
+
+    #[tokio::test]
+    #[ignore = "needs IPv6 on loopback"]
+    async fn an_ipv6_socket_answers_from_addresses_of_both_families() {
+        let both = PortSocket::open("[::]:0".parse().unwrap()).unwrap();
+        let asked = [
+            Ipv6Addr::LOCALHOST.into(),
+            [127, 0, 0, 1].into(),
+            [127, 0, 0, 9].into(),
+        ];
+        answers_come_from(both, &asked).await;
     }
 
     #[tokio::test]

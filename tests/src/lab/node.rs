@@ -227,14 +227,13 @@ impl Node<'_> {
     pub fn wait_answers(self, limit: Duration) -> Result<()> {
         let what = format!("node {} answers", self.index);
         wait_until(&what, limit, || {
-            if self.daemon().is_none() {
-                // The log is removed with the cluster, often before anyone reads this.
-                bail!(
-                    "its daemon does not run; {} ends with:\n{}",
-                    self.log_path().display(),
-                    self.log_tail(10)
-                );
-            }
+            // The log is removed with the cluster, often before anyone reads this.
+            ensure!(
+                self.daemon().is_some(),
+                "its daemon does not run; {} ends with:\n{}",
+                self.log_path().display(),
+                self.log_tail(10)
+            );
             // Any answer will do: a daemon without a cluster refuses the request.
             let output = self.shoal().run_within(&["node", "ls"], limit)?;
             let silent = output.stderr.contains("is shoald running");

@@ -1,91 +1,50 @@
-//! Whole clusters of real daemons in network namespaces. Needs root, iproute2 and the demo image, so each test is
-//! ignored unless `scripts/test` asks for it. `scripts/lib/parts.sh` says which part has which module.
+//! Whole clusters of real daemons, in network namespaces or emulated machines. They need root, so each test is ignored
+//! unless `scripts/test` asks for it.
+//!
+//! A test's path says when it runs, by the profiles in `.config/nextest.toml`. Each subject has a folder or a file here,
+//! which belongs to one shard. Within a file, the name of a module moves its tests elsewhere:
+//!
+//! - `central`: a central promise, checked by `scripts/test`;
+//! - `story`: the main story of a feature, checked for every commit;
+//! - `docker`: a test that needs Docker Engine, in the shard of its subject;
+//! - `twin`: the test beside it once more with the docker driver, run only on request.
 
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use shoal_tests::evidence;
 use shoal_tests::isolation::stand_apart;
-use shoal_tests::lab::{Driver, Guard, IMAGE, Lab, LabConfig, repository};
+use shoal_tests::lab::{Driver, Guard, IMAGE, Lab, LabConfig};
 use shoal_tests::wait::wait_until;
-use shoal_tests::{evidence, walk};
 
-mod alerts;
-mod attach;
-mod attachable;
-mod autolock;
 mod backups;
-mod boot;
-mod build;
 mod cgroups;
-mod clocks;
-mod clusters;
-mod connections;
-mod container_ops;
-mod cpu_starvation;
-mod database;
-mod deploy;
-mod disk;
-mod drains;
-mod durability;
-mod events;
-mod exec;
-mod failover;
-mod front_door;
-mod health;
-mod image_transfer;
+mod compat;
+mod containers;
+mod databases;
+mod https;
 mod images;
-mod import;
 mod intruder;
 mod intrusion_checks;
-mod ipv6;
-mod jobs;
-mod keys;
-mod leave;
-mod leftovers;
 mod links;
-mod logs;
-mod moves;
-mod network_isolation;
-mod noisy_neighbour;
-mod overlay;
-mod packet_paths;
+mod machine;
+mod membership;
+mod networks;
 mod page;
-mod pauses;
-mod placement;
-mod ports;
+mod paths;
 mod programs;
-mod prometheus;
-mod proxy;
-mod reach;
-mod readmission;
-mod rebalance;
-mod recovery;
-mod registry;
-mod rejoin;
 mod relays;
-mod released;
-mod roles;
-mod run;
 mod schedules;
-mod secrets;
-mod short_names;
-mod silent_failures;
-mod slow_clients;
+mod scripts;
+mod services;
+mod smoke;
 mod soak;
-mod stack;
-mod standalone;
 mod standby;
-mod star;
-mod start_failures;
-mod successors;
-mod switch;
-mod tcp;
-mod top;
-mod udp;
-mod unauthorized;
-mod updates;
-mod upgrades;
-mod volumes;
+mod tutorial;
+mod upgrade;
+mod walk;
 
 const START_WAIT: Duration = Duration::from_secs(30);
 const WAIT: Duration = Duration::from_secs(60);
@@ -94,6 +53,20 @@ const PUBLISHED: u16 = 8080;
 /// Creates a service that is monitored for one second after each change instead of five. The tests' tasks fail at once
 /// or not at all.
 const CREATE: [&str; 4] = ["service", "create", "--update-monitor", "1s"];
+
+/// Returns the random source of a test. Its seed is the same in every run, unless `SHOAL_SEED` names another.
+fn seeded() -> Result<StdRng> {
+    let seed = seed()?;
+    println!("repeat with SHOAL_SEED={seed}");
+    Ok(StdRng::seed_from_u64(seed))
+}
+
+fn seed() -> Result<u64> {
+    match std::env::var("SHOAL_SEED") {
+        Ok(text) => text.parse().context("SHOAL_SEED is not a number"),
+        Err(_) => Ok(1),
+    }
+}
 
 /// Returns data for a volume, large enough that copying it takes a while: 32 MiB, or `SHOAL_BALLAST_MIB`.
 fn ballast() -> Result<Vec<u8>> {
@@ -151,8 +124,9 @@ fn load_busybox(lab: &Lab) -> Result<String> {
     Ok(image.reference)
 }
 
-/// Prints the daemons' logs if a test failed without a panic.
+/// Ends a test: it also fails if a daemon has panicked. Prints the daemons' logs after a failure.
 fn check(lab: &Lab, result: Result<()>) -> Result<()> {
+    let result = result.and_then(|()| lab.check_panics());
     if let Err(error) = &result {
         // Ahead of the logs too, as they are long.
         eprintln!("failed: {error:#}");
@@ -187,24 +161,4 @@ fn wait_well(lab: &Lab, replicas: usize, excused: &[usize]) -> Result<()> {
         }
     })
     .map(|_| ())
-}
-
-fn walk_on(driver: Driver) -> Result<()> {
-    let cluster = cluster(3, driver, |config| config.bare = true)?;
-    check(
-        &cluster,
-        walk::walk(&cluster, &repository().join("target/demo/whoami.tar"), true),
-    )
-}
-
-#[test]
-#[ignore = "needs root"]
-fn the_walk_on_the_embedded_driver() -> Result<()> {
-    walk_on(Driver::Embedded)
-}
-
-#[test]
-#[ignore = "needs root and Docker Engine"]
-fn the_walk_on_the_docker_driver() -> Result<()> {
-    walk_on(Driver::Docker)
 }

@@ -15,11 +15,12 @@ use shoal_tests::lab::{Driver, Lab, Node, PACKAGES_WAIT, debian_image};
 use shoal_tests::shoal::text;
 use shoal_tests::wait::{wait_for, wait_until};
 
+use crate::images::registry::Registry;
 use crate::intrusion_checks::MARKER;
-use crate::registry::Registry;
 use crate::{CREATE, PUBLISHED, START_WAIT, ballast, check, cluster};
 use table::{PROGRAMS, Program};
 
+mod clusters;
 mod table;
 
 /// Timeout until a program answers, also on a machine that is busy with other tests.
@@ -44,12 +45,6 @@ fn some_programs_outlive_updates_reboots_and_drains() -> Result<()> {
 #[ignore = "needs root"]
 fn every_program_outlives_updates_reboots_and_drains() -> Result<()> {
     outlive(Driver::Embedded, &chosen()?)
-}
-
-#[test]
-#[ignore = "needs root and Docker Engine"]
-fn every_program_outlives_updates_reboots_and_drains_on_the_docker_driver() -> Result<()> {
-    outlive(Driver::Docker, &chosen()?)
 }
 
 /// Returns the names in `SHOAL_PROGRAMS`, such as `redis,nginx`, or else those of all programs.
@@ -424,5 +419,15 @@ impl Trial<'_> {
             Ok(self.lab.nodes().all(|node| node.tasks().is_empty()))
         })
         .map(drop)
+    }
+}
+
+mod twin {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root and Docker Engine"]
+    fn every_program_outlives_updates_reboots_and_drains_on_the_docker_driver() -> Result<()> {
+        outlive(Driver::Docker, &chosen()?)
     }
 }

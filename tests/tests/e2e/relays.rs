@@ -12,63 +12,15 @@ use shoal_tests::traffic::{Requests, Route, Transfer};
 use shoal_tests::wait::wait_until;
 use shoal_tests::{evidence, http};
 
-use crate::image_transfer::layer;
+use crate::containers::leftovers::output;
+use crate::images::registry::Registry;
+use crate::images::transfer::layer;
 use crate::intrusion_checks::MARKER;
-use crate::leftovers::output;
-use crate::overlay::wait_found;
-use crate::registry::Registry;
+use crate::networks::overlay::wait_found;
 use crate::{CREATE, Cluster, PUBLISHED, START_WAIT, WAIT, check, cluster, load_busybox};
 
 /// Size of an image, a volume or a transfer: several windows of a stream.
 const BULK_BYTES: usize = 2_000_000;
-
-#[test]
-#[ignore = "needs root"]
-fn workers_behind_two_nats_do_everything_through_a_relay() -> Result<()> {
-    let lab = behind_nats(Nat::Symmetric, |_| {})?;
-    scenario(&lab, || {
-        let route = deploy(&lab)?;
-        let shell = [
-            "--name=shell",
-            "--network=app",
-            "--constraint=node.hostname==n3",
-            &load_busybox(&lab)?,
-        ];
-        let manager = lab.node(1).shoal();
-        manager.ok(&[&CREATE[..], &shell, &["sleep", "1000"]].concat())?;
-        manager.ok(&["volume", "create", "--node", "n2", "data"])?;
-        let registry = Registry::of_cluster(&lab)?;
-        let tasks = evidence::containers(&lab);
-        let requests = Requests::start(&route)?;
-        for (from, to) in [(2, 3), (3, 2)] {
-            wait_status(&lab, 0, "relayed links: n2 and n3 (via n1)")?;
-            talk(&lab)?;
-            ensure!(manager.ok(&["exec", "shell", "sh", "-c", "echo here"])? == "here\n");
-            share_image(&lab, &registry, from, to)?;
-            move_volume(&lab, from, to)?;
-            lab.node(from).change_address()?;
-            println!(
-                "answers again {:.1?} after a new address",
-                wait_answers(&requests)?
-            );
-        }
-        ensure!(lab.node(2).metric("shoal_link_paths{path=\"relayed\"}")? == 1);
-        lab.node(2).set_nat(Nat::OneToOne)?;
-        println!(
-            "direct {:.1?} after a port was forwarded",
-            wait_path(&lab, "direct")?
-        );
-        wait_answers(&requests)?;
-        requests.stop()?;
-        ensure!(evidence::containers(&lab) == tasks, "a task was replaced");
-        lab.node(3).kill_daemon()?;
-        println!(
-            "a killed daemon is down after {:.1?}",
-            wait_status(&lab, 1, "node n3 is down")?
-        );
-        Ok(())
-    })
-}
 
 #[test]
 #[ignore = "needs root"]
@@ -321,7 +273,7 @@ fn share_image(lab: &Lab, registry: &Registry, from: usize, to: usize) -> Result
 
 fn move_volume(lab: &Lab, from: usize, to: usize) -> Result<()> {
     let file = |node: usize| -> Result<_> {
-        let volume = crate::overlay::object(lab.node(node), "/volumes/data")?;
+        let volume = crate::networks::overlay::object(lab.node(node), "/volumes/data")?;
         Ok(format!("{}/file", text(&volume, "Mountpoint")))
     };
     let data = layer(BULK_BYTES + from)?;
@@ -374,4 +326,56 @@ fn wait_path(lab: &Lab, path: &str) -> Result<Duration> {
             Ok(true)
         },
     )
+}
+
+mod story {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn workers_behind_two_nats_do_everything_through_a_relay() -> Result<()> {
+        let lab = behind_nats(Nat::Symmetric, |_| {})?;
+        scenario(&lab, || {
+            let route = deploy(&lab)?;
+            let shell = [
+                "--name=shell",
+                "--network=app",
+                "--constraint=node.hostname==n3",
+                &load_busybox(&lab)?,
+            ];
+            let manager = lab.node(1).shoal();
+            manager.ok(&[&CREATE[..], &shell, &["sleep", "1000"]].concat())?;
+            manager.ok(&["volume", "create", "--node", "n2", "data"])?;
+            let registry = Registry::of_cluster(&lab)?;
+            let tasks = evidence::containers(&lab);
+            let requests = Requests::start(&route)?;
+            for (from, to) in [(2, 3), (3, 2)] {
+                wait_status(&lab, 0, "relayed links: n2 and n3 (via n1)")?;
+                talk(&lab)?;
+                ensure!(manager.ok(&["exec", "shell", "sh", "-c", "echo here"])? == "here\n");
+                share_image(&lab, &registry, from, to)?;
+                move_volume(&lab, from, to)?;
+                lab.node(from).change_address()?;
+                println!(
+                    "answers again {:.1?} after a new address",
+                    wait_answers(&requests)?
+                );
+            }
+            ensure!(lab.node(2).metric("shoal_link_paths{path=\"relayed\"}")? == 1);
+            lab.node(2).set_nat(Nat::OneToOne)?;
+            println!(
+                "direct {:.1?} after a port was forwarded",
+                wait_path(&lab, "direct")?
+            );
+            wait_answers(&requests)?;
+            requests.stop()?;
+            ensure!(evidence::containers(&lab) == tasks, "a task was replaced");
+            lab.node(3).kill_daemon()?;
+            println!(
+                "a killed daemon is down after {:.1?}",
+                wait_status(&lab, 1, "node n3 is down")?
+            );
+            Ok(())
+        })
+    }
 }

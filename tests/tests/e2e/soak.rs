@@ -9,7 +9,7 @@ use shoal_tests::footprint::Footprint;
 use shoal_tests::http;
 use shoal_tests::lab::{IMAGE, Lab, Node};
 
-use crate::slow_clients::hang_up;
+use crate::networks::slow_clients::hang_up;
 use crate::{CREATE, PUBLISHED, WAIT, check, formed, load_busybox};
 
 /// The growth that is allowed between the second sixth of the time and the last one. Histories of tasks and events fill

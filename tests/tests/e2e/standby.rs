@@ -92,20 +92,6 @@ fn noise(bytes: usize) -> Vec<u8> {
     noise
 }
 
-#[test]
-#[ignore = "needs root"]
-fn a_copy_takes_over_and_the_old_volume_is_kept() -> Result<()> {
-    let cluster = three_nodes(Driver::Embedded)?;
-    check(&cluster, life(&cluster))
-}
-
-#[test]
-#[ignore = "needs root and Docker Engine"]
-fn a_copy_takes_over_with_engines() -> Result<()> {
-    let cluster = three_nodes(Driver::Docker)?;
-    check(&cluster, life(&cluster))
-}
-
 fn life(lab: &Lab) -> Result<()> {
     let image = start_writer(lab)?;
     let ballast = noise(4 << 20);
@@ -327,4 +313,26 @@ fn a_full_disk_on_the_standby_harms_no_task_there() -> Result<()> {
         wait_for_copies(lab, 2, WAIT).map(drop)
     };
     check(&cluster, run(&cluster))
+}
+
+mod story {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_copy_takes_over_and_the_old_volume_is_kept() -> Result<()> {
+        let cluster = three_nodes(Driver::Embedded)?;
+        check(&cluster, life(&cluster))
+    }
+}
+
+mod docker {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root and Docker Engine"]
+    fn a_copy_takes_over_with_engines() -> Result<()> {
+        let cluster = three_nodes(Driver::Docker)?;
+        check(&cluster, life(&cluster))
+    }
 }

@@ -1,6 +1,6 @@
 //! Checks that this version reads what released versions stored and sent, from the files in `tests/released/`.
 //!
-//! What they offered to programs needs a running cluster: `e2e/released.rs`.
+//! What they offered to programs needs a running cluster: `e2e/membership/released.rs`.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -99,8 +99,9 @@ impl Suite<'_> {
                 if self.driver.engine().starts_with("docker 20.")
                     && format!("{error:#}").contains("unable to apply caps") =>
             {
-                eprintln!("skipped: this engine cannot start privileged containers here");
-                Ok(())
+                report_skipped(
+                    "privileged containers with the docker driver: this machine lacks a capability",
+                )
             }
             result => result,
         }
@@ -142,4 +143,18 @@ impl Suite<'_> {
         ensure!(got == want, "{got:?} is not {want:?} with {settings}");
         Ok(())
     }
+}
+
+/// Adds a check that could not run to the list that `scripts/test` prints. Without that list the check fails.
+fn report_skipped(check: &str) -> anyhow::Result<()> {
+    use std::io::Write;
+
+    let Some(path) = std::env::var_os("SHOAL_SKIPPED") else {
+        anyhow::bail!("failed to check {check}; name a file in SHOAL_SKIPPED to go on without it");
+    };
+    let mut list = std::fs::File::options()
+        .append(true)
+        .create(true)
+        .open(path)?;
+    Ok(writeln!(list, "{check}")?)
 }

@@ -8,6 +8,7 @@ use super::*;
 const LOCALHOST_V6: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 
 #[tokio::test]
+#[ignore = "needs IPv6 on loopback"]
 async fn connections_reach_tasks_of_both_families_here_and_there() {
     let a = EchoTask::start_at(LOCALHOST_V6, b'a').await;
     let b = EchoTask::start_at(LOCALHOST_V6, b'b').await;
@@ -35,6 +36,7 @@ async fn connections_reach_tasks_of_both_families_here_and_there() {
 }
 
 #[tokio::test]
+#[ignore = "needs IPv6 on loopback"]
 async fn datagrams_reach_tasks_here_and_there() {
     let a = EchoDatagrams::start_at(LOCALHOST_V6, b'a').await;
     for node in [HERE, THERE] {

@@ -410,6 +410,7 @@ async fn a_far_member_is_dialled_for_its_first_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs IPv6 on loopback"]
 async fn the_default_listen_address_covers_an_advertised_ipv6_address() {
     let cluster = TestCluster::new();
     let key = NodeKey::generate();

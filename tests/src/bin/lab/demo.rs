@@ -1,7 +1,7 @@
 //! `scripts/demo`: runs the walk of [`shoal_tests::walk`] on this machine, with nodes on 127.0.0.1 to 127.0.0.3.
 
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use shoal_tests::lab::{Driver, Guard, Lab, LabConfig, Layout};
@@ -44,18 +44,9 @@ pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
     config.docker_host = (args.driver == Driver::Docker).then(|| args.docker_host.clone());
     let lab = Guard(Lab::create(config)?);
     let result = walk::walk(&lab, &args.image, args.verbose);
-    if result.is_err() {
-        lab.print_logs();
-    } else {
-        let more = if args.verbose {
-            ""
-        } else {
-            " With --verbose the demo shows every command."
-        };
-        println!(
-            "All steps passed, in {:.0} s.{more}",
-            start.elapsed().as_secs_f64()
-        );
+    match &result {
+        Ok(skipped) => print_summary(skipped, start.elapsed(), args.verbose),
+        Err(_) => lab.print_logs(),
     }
     if args.keep {
         println!(
@@ -65,5 +56,21 @@ pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
         println!("Remove them: scripts/demo --down");
         std::mem::forget(lab);
     }
-    result
+    result.map(drop)
+}
+
+fn print_summary(skipped: &[&str], took: Duration, is_verbose: bool) {
+    let seconds = took.as_secs_f64();
+    if skipped.is_empty() {
+        print!("All steps passed, in {seconds:.0} s.");
+    } else {
+        print!(
+            "Skipped: {}. The other steps passed, in {seconds:.0} s.",
+            skipped.join(", ")
+        );
+    }
+    if !is_verbose {
+        print!(" With --verbose the demo shows every command.");
+    }
+    println!();
 }

@@ -169,17 +169,9 @@ fn attack(lab: &Lab, args: &Args) -> Result<()> {
         "seed {}: the daemon ended",
         args.seed
     );
-    let log = fs::read_to_string(node.log_path())?;
-    let panics: Vec<&str> = log
-        .lines()
-        .filter(|line| line.contains("panicked"))
-        .collect();
-    ensure!(
-        panics.is_empty(),
-        "seed {}: {}",
-        args.seed,
-        panics.join("\n")
-    );
+    node.lab
+        .check_panics()
+        .with_context(|| format!("seed {}", args.seed))?;
     let missed: Vec<String> = tally
         .missed()
         .into_iter()

@@ -8,15 +8,14 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
+use rand::RngExt;
 use shoal_protocol::WallTime;
 use shoal_tests::lab::{Driver, Lab};
 use shoal_tests::standby::{copies, create, exec, prepare, wait_for_copies};
 use shoal_tests::wait::{wait_for, wait_until};
 
 use super::{shoal, three_nodes};
-use crate::{START_WAIT, WAIT, check};
+use crate::{START_WAIT, WAIT, check, seeded};
 
 const KINDS: [&str; 3] = ["postgres", "mariadb", "sqlite"];
 
@@ -27,19 +26,9 @@ fn promoted_databases_are_whole_whichever_node_died() -> Result<()> {
     check(&cluster, kill_and_promote(&cluster))
 }
 
-#[test]
-#[ignore = "needs root and Docker Engine"]
-fn promoted_databases_are_whole_with_engines() -> Result<()> {
-    let cluster = three_nodes(Driver::Docker)?;
-    check(&cluster, kill_and_promote(&cluster))
-}
-
 fn kill_and_promote(lab: &Lab) -> Result<()> {
     let rounds: usize = std::env::var("SHOAL_ROUNDS").map_or(Ok(2), |rounds| rounds.parse())?;
-    let seed = std::env::var("SHOAL_SEED")
-        .map_or_else(|_| Ok(rand::rng().random()), |seed| seed.parse())?;
-    println!("repeat with SHOAL_SEED={seed}");
-    let mut random = StdRng::seed_from_u64(seed);
+    let mut random = seeded()?;
     let out = lab.config.dir.join("out");
     fs::create_dir(&out)?;
     prepare(lab)?;
@@ -143,4 +132,15 @@ fn check_database(lab: &Lab, kind: &str, promised: &BTreeSet<String>) -> Result<
         promised.len()
     );
     exec(lab, kind, &["check"], WAIT).map(drop)
+}
+
+mod twin {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root and Docker Engine"]
+    fn promoted_databases_are_whole_with_engines() -> Result<()> {
+        let cluster = three_nodes(Driver::Docker)?;
+        check(&cluster, kill_and_promote(&cluster))
+    }
 }

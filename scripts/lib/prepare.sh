@@ -1,0 +1,193 @@
+# Installs and builds what tests need. prepare_SUBJECT does that for the folder or file SUBJECT in tests/tests/e2e.
+#
+# Tests would build images and released versions themselves, but beside others that have deadlines to meet.
+# shellcheck shell=bash disable=SC2154
+
+RUFF=ruff==0.17.8
+
+need_ruff() {
+  local venv=$PWD/target/tools/$RUFF
+  if [ ! -x "$venv/bin/ruff" ]; then
+    need_venv
+    loudly "installing $RUFF from PyPI into target/tools"
+    python3 -m venv "$venv"
+    "$venv/bin/pip" install --quiet --disable-pip-version-check "$RUFF"
+  fi
+}
+
+# Debian has no package of actionlint, so it comes from conda-forge. Without micromamba it stays missing.
+need_actionlint() {
+  local prefix=$PWD/target/tools/actionlint
+  PATH=$PATH:$prefix/bin
+  if ! command -v actionlint >/dev/null && command -v micromamba >/dev/null; then
+    loudly "installing actionlint from conda-forge into target/tools"
+    micromamba create --quiet --yes --no-deps --prefix "$prefix" --channel conda-forge actionlint
+  fi
+}
+
+# Installs the Debian package $2 unless Debian's Python has the module $1.
+need_python_module() {
+  /usr/bin/python3 -c "import $1" 2>/dev/null || install_package "Python's module $1" "$2"
+}
+
+build_programs() {
+  SHOAL_BIN_DIR=$(scripts/build)
+  export SHOAL_BIN_DIR
+}
+
+# Builds an image of Debian's packages, or of a Dockerfile in tests/images.
+build_image() {
+  if [ -d "tests/images/$1" ]; then
+    need buildah buildah
+    need mmdebstrap mmdebstrap
+  fi
+  stage "build the image $1" scripts/debian-image "$@"
+}
+
+build_release() {
+  stage "build release $1" scripts/build-release "$1"
+}
+
+# What every real node needs.
+prepare_nodes() {
+  need busybox busybox-static
+  need ip iproute2
+  need nft nftables
+  need nsenter util-linux
+  need ps procps
+  need tini-static tini
+  stage 'build the programs' build_programs
+}
+
+# Starts the engine of the docker driver's own tests.
+start_engine() {
+  need dockerd docker.io
+  need musl-gcc musl-tools
+  stage 'Docker Engine' scripts/engine up "$scratch/engine"
+  export SHOAL_TEST_DOCKER_HOST=unix://$scratch/engine/docker.sock
+}
+
+# Prepares for the tests that the file $1 lists, each after the name of its binary.
+prepare_for() {
+  local subject
+  prepare_nodes
+  need dockerd docker.io # it has the client 'docker' too
+  if grep -qE '::drivers (docker|odd_images|embedded::(names|firewalls))::' "$1"; then
+    start_engine
+  fi
+  while read -r subject <&3; do
+    if declare -F "prepare_$subject" >/dev/null; then
+      "prepare_$subject"
+    fi
+  done 3< <(sed -nE 's/^shoal-tests::e2e ([a-z_]+)::.*/\1/p' "$1" | sort -u)
+}
+
+# The stories need less than all tests of their subjects.
+prepare_stories() {
+  prepare_nodes
+  start_engine
+  need docker-registry docker-registry
+  need wireguard-go wireguard-go
+  prepare_https
+  prepare_tutorial
+  build_release 984fa14
+}
+
+prepare_backups() {
+  need restic restic
+  need_python_packages target/backup-venv tests/stacks/backup/requirements.txt
+  prepare_databases
+  build_image restic restic openssh-client curl jq
+}
+
+prepare_compat() {
+  need musl-gcc musl-tools
+  need_python_module yaml python3-yaml
+  need_compat_clients
+  need_compat_suites
+}
+
+prepare_databases() {
+  build_image databases postgresql-15 postgresql-client-15 redis-server redis-tools
+}
+
+prepare_https() {
+  need curl curl
+  need h2load nghttp2-client
+  need haproxy haproxy
+  need openssl openssl
+  need pebble pebble
+  need_python_module websockets python3-websockets
+  need_python_module grpc python3-grpcio
+}
+
+prepare_images() {
+  need buildah buildah
+  need docker-registry docker-registry
+}
+
+prepare_machine() {
+  need mmdebstrap mmdebstrap
+  need mkfs.ext4 e2fsprogs
+  need qemu-system-x86_64 qemu-system-x86
+  need sshd openssh-server
+  need sudo sudo
+  need_newest_client
+  SHOAL_PROFILE=dev stage 'build the packages' scripts/package --all
+  build_release 147022e
+  build_release e5d2c459
+}
+
+prepare_networks() {
+  build_image prometheus
+}
+
+prepare_page() {
+  need chromedriver chromium-driver
+}
+
+prepare_paths() {
+  need wireguard-go wireguard-go
+  build_release e5d2c459
+}
+
+prepare_programs() {
+  local recipe
+  need docker-registry docker-registry
+  for recipe in tests/images/*; do
+    build_image "${recipe##*/}"
+  done
+}
+
+prepare_relays() {
+  need docker-registry docker-registry
+  build_release e5d2c459
+}
+
+prepare_services() {
+  prepare_databases
+}
+
+prepare_standby() {
+  build_image standby postgresql-15 postgresql-client-15 mariadb-server-core mariadb-client-core sqlite3
+}
+
+prepare_tutorial() {
+  need buildah buildah
+  need curl curl
+  need openssl openssl
+  need pebble pebble
+  need restic restic
+  need sshd openssh-server
+  need_python_packages target/backup-venv tests/stacks/backup/requirements.txt
+  prepare_databases
+  build_image tutorial python3{,.11}-minimal libpython3.11-{minimal,stdlib} python3-psycopg2 restic curl jq
+}
+
+prepare_upgrade() {
+  local commit
+  prepare_databases
+  for commit in c7ddfca 147022e e5d2c459 984fa14; do
+    build_release "$commit"
+  done
+}

@@ -1,0 +1,12 @@
+//! `exec`, `attach`, logs, events, `docker run`, and what containers leave behind.
+
+mod attach;
+mod container_ops;
+mod events;
+mod exec;
+pub(crate) mod leftovers;
+mod logs;
+mod noisy_neighbour;
+mod short_names;
+mod standalone;
+mod top;

@@ -1,0 +1,4 @@
+//! Volumes that move, and PostgreSQL while machines fail.
+
+mod postgres;
+mod volumes;

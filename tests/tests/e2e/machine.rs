@@ -1,0 +1,124 @@
+//! The stories of `tests/machine/`: the packages and `shoal machine`, on emulated machines with their own kernel,
+//! systemd, control groups v2 and AppArmor.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+use shoal_tests::lab::{bin_dir, released_programs, repository};
+
+use crate::scripts::{command, run};
+
+/// Packages of the machine for stories that need more than a small server has. They share it, since making a disk takes
+/// longer than a boot.
+const WITH_TOOLS: [&str; 2] = ["--with", "openssh-server,rpm,sudo,ufw"];
+
+/// Returns the file with this ending that `scripts/package --all` has built.
+fn package(ending: &str) -> Result<PathBuf> {
+    let dir = bin_dir()?.with_file_name("package");
+    let missing = || {
+        format!(
+            "no {ending} in {}: run scripts/package --all",
+            dir.display()
+        )
+    };
+    for entry in fs::read_dir(&dir).with_context(missing)? {
+        let path = entry?.path();
+        if path.to_string_lossy().ends_with(ending) {
+            return Ok(path);
+        }
+    }
+    anyhow::bail!(missing())
+}
+
+/// Runs a story in a machine that `scripts/vm` boots with these flags.
+fn story(name: &str, flags: &[&str], files: &[PathBuf]) -> Result<()> {
+    run(command("scripts/vm")?
+        .args(["--timeout", "1500"])
+        .args(flags)
+        .arg(format!("tests/machine/{name}"))
+        .args(files))
+}
+
+#[test]
+#[ignore = "needs root and an emulator"]
+fn the_package_lives_on_debian_12() -> Result<()> {
+    story("life", &[], &[package(".deb")?])
+}
+
+#[test]
+#[ignore = "needs root and an emulator"]
+fn the_package_lives_on_debian_13() -> Result<()> {
+    story("life", &["--release", "trixie"], &[package(".deb")?])
+}
+
+#[test]
+#[ignore = "needs root and an emulator"]
+fn the_package_upgrades_an_installation_by_hand() -> Result<()> {
+    let older = released_programs("147022e")?;
+    let mut files = vec![package(".deb")?];
+    files.extend(["shoal", "shoald", "shoald.service"].map(|name| older.join(name)));
+    story("upgrade", &[], &files)
+}
+
+#[test]
+#[ignore = "needs root and an emulator"]
+fn a_node_works_behind_firewalls() -> Result<()> {
+    let flags = ["--with", "firewalld,iptables,ufw"];
+    story("firewalls", &flags, &[package(".deb")?])
+}
+
+#[test]
+#[ignore = "needs root and an emulator"]
+fn a_node_works_beside_docker_engine() -> Result<()> {
+    let flags = ["--with", "docker.io,iptables,python3"];
+    story("containers", &flags, &[package(".deb")?])
+}
+
+#[test]
+#[ignore = "needs root and an emulator"]
+fn a_node_works_from_the_rpm_and_from_the_archive() -> Result<()> {
+    story(
+        "packages",
+        &WITH_TOOLS,
+        &[package(".rpm")?, package(".tar.gz")?],
+    )
+}
+
+#[test]
+#[ignore = "needs root and an emulator"]
+fn setup_installs_the_package_on_a_machine_with_systemd() -> Result<()> {
+    story("setup-systemd", &WITH_TOOLS, &[package(".deb")?])
+}
+
+#[test]
+#[ignore = "needs root and the tools that scripts/test setup installs"]
+fn setup_explains_each_failure_and_succeeds_at_the_second_try() -> Result<()> {
+    run(command("tests/machine/setup")?
+        .arg(released_programs("e5d2c459")?)
+        .arg("target/compat-client/usr/bin/docker"))
+}
+
+/// The machine that runs the tests may lack WireGuard, and then has `wireguard-go` stand in for it.
+#[test]
+#[ignore = "needs root and an emulator"]
+fn packets_take_the_kernels_wireguard() -> Result<()> {
+    // This program looks for the demo image at the path that it was built with.
+    let dir = tempfile::tempdir()?;
+    let archive = dir.path().join("repository.tar");
+    run(std::process::Command::new("tar")
+        .args(["--absolute-names", "-cf"])
+        .arg(&archive)
+        .arg(repository().join("target/demo/whoami.tar")))?;
+    let tests = dir.path().join("e2e");
+    fs::copy(std::env::current_exe()?, &tests)?;
+
+    let programs = bin_dir()?;
+    let files = [
+        archive,
+        tests,
+        programs.join("shoal"),
+        programs.join("shoald"),
+    ];
+    story("wireguard", &[], &files)
+}

@@ -1,0 +1,72 @@
+//! Data directories of released versions, started with this version: everything that was stored and offered is there.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use shoal_tests::lab::Driver;
+use shoal_tests::released::{Release, populate, surface};
+use shoal_tests::wait::wait_until;
+
+use crate::{WAIT, check, cluster};
+
+/// Lines of earlier surfaces that this version does not have, with the reason. They begin with these words.
+const CORRECTED: [(&str, &str); 1] = [(
+    "shoal network create x exits with 1",
+    "since 0.2, a network without a driver is one of the node",
+)];
+
+fn open(release: &Release) -> Result<()> {
+    let cluster = cluster(2, Driver::Embedded, |config| config.managers = 1)?;
+    let manager = cluster.node(1);
+    let result = (|| {
+        for node in cluster.nodes() {
+            release.unpack(node.index, &node.data_dir())?;
+            node.start_and_wait(WAIT)?;
+        }
+        wait_until("both nodes are ready", WAIT, || cluster.all_ready())?;
+        // The records of releases before 0.3 hold no images. Their services name a tag, so today's image serves.
+        if manager.shoal().json(&["image", "ls"])?.is_empty() {
+            cluster.load_image()?;
+        }
+        populate::settle(&cluster)?;
+
+        let wanted = release.lines("stored.txt")?;
+        let found = surface::stored(&cluster)?;
+        let lost: Vec<&String> = wanted.difference(&found).collect();
+        ensure!(
+            lost.is_empty(),
+            "stored and not there, or changed: {lost:#?}"
+        );
+        let kept = fs::read_to_string(manager.data_dir().join(populate::KEPT))
+            .context("the volume's file")?;
+        ensure!(kept == populate::KEPT_TEXT, "the volume has {kept:?}");
+        let offered = release.lines("surface.txt")?;
+        ensure!(
+            offered.len() > 1000,
+            "only {} lines in surface.txt",
+            offered.len()
+        );
+        wait_until("everything is offered as before", WAIT, || {
+            let now = surface::of(&cluster)?;
+            let mut gone = surface::missing(&offered, &now);
+            gone.retain(|line| !CORRECTED.iter().any(|(start, _)| line.starts_with(start)));
+            ensure!(
+                gone.is_empty(),
+                "gone, although programs may use it (see docs/upgrades.md): {gone:#?}"
+            );
+            Ok(true)
+        })?;
+        Ok(())
+    })();
+    check(&cluster, result).with_context(|| release.commit())
+}
+
+mod central {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn clusters_of_released_versions_go_on_with_all_that_they_had() -> Result<()> {
+        Release::all()?.iter().try_for_each(open)
+    }
+}

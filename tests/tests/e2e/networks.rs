@@ -1,0 +1,13 @@
+//! Overlay networks, names and published ports.
+
+mod attachable;
+mod connections;
+pub(crate) mod ipv6;
+mod network_isolation;
+pub(crate) mod overlay;
+mod ports;
+mod prometheus;
+mod proxy;
+pub(crate) mod reach;
+pub(crate) mod slow_clients;
+mod udp;

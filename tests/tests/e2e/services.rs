@@ -1,0 +1,15 @@
+//! Deployments, updates, drains, jobs and secrets.
+
+mod deploy;
+mod drains;
+mod health;
+mod import;
+mod jobs;
+mod moves;
+mod placement;
+mod run;
+pub(crate) mod secrets;
+mod silent_failures;
+mod stack;
+mod successors;
+mod updates;

@@ -1,0 +1,45 @@
+//! A short run of each search of `scripts/lab`, with a fixed seed.
+
+use std::path::Path;
+
+use anyhow::Result;
+use shoal_tests::isolation::stand_apart;
+use shoal_tests::lab::bin_dir;
+
+use crate::scripts::{command, run};
+use crate::{check, formed, seed};
+
+/// Runs a search in the test cluster whose directory is `dir`.
+fn search(dir: &Path, arguments: &[&str]) -> Result<()> {
+    run(command(bin_dir()?.join("lab"))?
+        .arg("--dir")
+        .arg(dir)
+        .args(arguments)
+        .arg(format!("--seed={}", seed()?)))
+}
+
+mod story {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn malformed_requests_harm_no_daemon() -> Result<()> {
+        stand_apart()?;
+        let dir = tempfile::tempdir()?;
+        search(&dir.path().join("lab"), &["fuzz", "--for=30s"])
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn services_and_their_calls_outlast_each_kind_of_fault() -> Result<()> {
+        let cluster = formed(5)?;
+        let dir = &cluster.config.dir;
+        let result = (|| {
+            for fault in ["kill", "cut", "pause", "churn"] {
+                search(dir, &["chaos", fault, "--for=10s"])?;
+            }
+            search(dir, &["calls", "--for=20s", "--services=10", "--rate=100"])
+        })();
+        check(&cluster, result)
+    }
+}

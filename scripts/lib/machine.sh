@@ -17,6 +17,16 @@ need_toolchain() {
   cargo --version >/dev/null 2>&1 || fail "needs the Rust toolchain: https://rustup.rs"
 }
 
+# Builds in the user's cache if the checkout, or the build in it, belongs to somebody else.
+choose_target_dir() {
+  local dir=$root/target
+  [ -e "$dir" ] || dir=$root
+  if [ -z "${CARGO_TARGET_DIR:-}" ] && [ ! -w "$dir" ]; then
+    export CARGO_TARGET_DIR=${XDG_CACHE_HOME:-$HOME/.cache}/shoal/target
+    echo "$dir is not writable, so the build goes to $CARGO_TARGET_DIR."
+  fi
+}
+
 # Gives what root has built with a user's toolchain to that user, whose own builds would fail on it otherwise.
 # The files of images keep their owners.
 return_build_to_its_owner() {

@@ -171,7 +171,7 @@ run_compose() {
   need_newest_client
   need_python_module yaml python3-yaml
   build_tests
-  run_ignored -E "$(e2e ^compat::stack_config)"
+  SHOAL_BIN_DIR=$(bin_dir) run_ignored -E "$(e2e ^compat::stack_config)"
 }
 
 part workflow 'actionlint over the workflows of the forge'

@@ -32,15 +32,6 @@ const QUESTION_WAIT: Duration = Duration::from_secs(2);
 /// Pause between two questions.
 const QUESTION_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Programs for every run: one with data, and one that never has root's rights.
-const QUICK: [&str; 2] = ["redis", "nginx"];
-
-#[test]
-#[ignore = "needs root"]
-fn some_programs_outlive_updates_reboots_and_drains() -> Result<()> {
-    outlive(Driver::Embedded, &QUICK)
-}
-
 #[test]
 #[ignore = "needs root"]
 fn every_program_outlives_updates_reboots_and_drains() -> Result<()> {

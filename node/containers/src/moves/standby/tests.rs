@@ -199,6 +199,7 @@ fn read(data: &Path) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_round_that_breaks_off_leaves_the_former_copy() {
     let disks = Disks::with_copy().await;
     disks.write("2");
@@ -213,6 +214,7 @@ async fn a_round_that_breaks_off_leaves_the_former_copy() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_interrupted_commit_takes_all_copies_or_none() {
     for (committed, want) in [(0, "1"), (1, "2")] {
         let disks = Disks::with_copy().await;
@@ -235,6 +237,7 @@ async fn an_interrupted_commit_takes_all_copies_or_none() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn only_changes_travel_after_restarts_and_a_segment_can_be_repeated() {
     let disks = Disks::with_copy().await;
     let copy = disks.data(STANDBY, &copy_name("db"));
@@ -255,6 +258,7 @@ async fn only_changes_travel_after_restarts_and_a_segment_can_be_repeated() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn another_or_an_older_volume_does_not_overwrite_the_copy() {
     let disks = Disks::with_copy().await;
     disks.write("wrong");
@@ -274,6 +278,7 @@ async fn another_or_an_older_volume_does_not_overwrite_the_copy() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_unreadable_marker_holds_up_only_its_own_volume() {
     let disks = Disks::with_copy().await;
     let marker = disks
@@ -308,6 +313,7 @@ async fn an_unreadable_marker_holds_up_only_its_own_volume() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn only_the_standby_gets_a_round() {
     let disks = Disks::with_copy().await;
     let primary = disks.start(PRIMARY, Link(None, 0)).await;
@@ -333,6 +339,7 @@ async fn only_the_standby_gets_a_round() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_interrupted_promotion_leaves_either_the_copy_or_the_volume() {
     for steps in 0..4 {
         let disks = Disks::with_copy().await;

@@ -50,6 +50,7 @@ run_unprivileged() {
     list_ignored --profile central >"$scratch/left-out"
   else
     stage tests cargo_test --workspace
+    reason='needs containers, or takes minutes'
     cargo test --quiet --workspace -- --list --ignored | sed -n 's/^\(.*\): test$/- \1/p' >"$scratch/left-out"
   fi
   awk -v reason="$reason" '{ print $2 ": " reason }' "$scratch/left-out" >>"$SHOAL_SKIPPED"

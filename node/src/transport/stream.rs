@@ -14,6 +14,9 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::activity::Activity;
 use super::framing::Framed;
+use fused::Fused;
+
+mod fused;
 
 /// A stream to another node: ordered bytes in both directions, authenticated and encrypted, with backpressure. Shutting
 /// it down ends one direction only. The opener must write first, as the other node learns of the stream with its first
@@ -39,7 +42,7 @@ impl PeerStream {
     /// Returns a stream that does not depend on a link.
     pub(super) fn new(stream: Stream) -> Self {
         Self {
-            inner: Box::new(stream.compat()),
+            inner: Box::new(Fused::new(stream.compat())),
             gone: CancellationToken::new(),
             _permit: None,
         }
@@ -53,7 +56,7 @@ impl PeerStream {
         permit: Permit<NodeId>,
         is_framed: bool,
     ) -> Self {
-        let stream = Cancellable::new(stream.compat(), link);
+        let stream = Cancellable::new(Fused::new(stream.compat()), link);
         let gone = CancellationToken::new();
         let inner: Box<dyn Duplex> = if is_framed {
             Box::new(Framed::new(stream, gone.clone()))

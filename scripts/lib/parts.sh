@@ -4,7 +4,7 @@
 # shellcheck shell=bash disable=SC2034,SC2154 # it shares its variables with scripts/test and stages.sh
 
 CI_PARTS=(lints unit central stories)
-UNPRIVILEGED=(quick lints unit simulation compose workflow crates models seeds seeds-large)
+UNPRIVILEGED=(quick lints unit unprivileged simulation compose workflow crates models seeds seeds-large)
 
 parts=()
 as_user=()
@@ -42,20 +42,6 @@ run_quick() {
   fi
 }
 
-# Stands in for 'unit' and 'central' on a machine that cannot run containers. It installs nothing.
-run_unprivileged() {
-  local reason='needs containers'
-  if has_nextest; then
-    run_unit
-    list_ignored --profile central >"$scratch/left-out"
-  else
-    stage tests cargo_test --workspace
-    reason='needs containers, or takes minutes'
-    cargo test --quiet --workspace -- --list --ignored | sed -n 's/^\(.*\): test$/- \1/p' >"$scratch/left-out"
-  fi
-  awk -v reason="$reason" '{ print $2 ": " reason }' "$scratch/left-out" >>"$SHOAL_SKIPPED"
-}
-
 # The levels and shards.
 
 part lints 'formatters, shellcheck, ruff and clippy'
@@ -76,6 +62,19 @@ run_unit() {
   build_tests
   stage 'each ignored test has a profile' check_profiles
   stage tests nextest --workspace
+}
+
+# It installs nothing. What it leaves out is listed first, so that a failure does not hide that.
+part unprivileged "stands in for 'unit' and 'central' on a machine that cannot run containers"
+run_unprivileged() {
+  if has_nextest; then
+    build_tests
+    list_ignored --profile central | sed 's/^[^ ]* //; s/$/: needs containers/' >>"$SHOAL_SKIPPED"
+    run_unit
+  else
+    cargo test --workspace -- --list --ignored | sed -n 's/: test$/: needs containers, or takes minutes/p' >>"$SHOAL_SKIPPED"
+    stage tests cargo_test --workspace
+  fi
 }
 
 part central 'real containers, and real clusters that keep the central promises'

@@ -60,7 +60,7 @@ fn a_program_is_confined_as_its_container() {
     isolated(async {
         let (node, driver) = Node::new().await?;
         let line = "grep -E '^(Seccomp|NoNewPrivs|Cap...|Uid|Gid|Groups):' /proc/self/status; cat /proc/self/cgroup; \
-                    ls -l /proc/self/ns | grep -o '[a-z]*:.[0-9]*'; ls /proc/self/fd; hostname; pwd; ulimit -a; \
+                    for ns in /proc/self/ns/*; do busybox readlink $ns; done; ls /proc/self/fd; hostname; pwd; ulimit -a; \
                     env | grep -v SHLVL; cat /proc/self/oom_score_adj; busybox stat -L -c %d:%i /proc/self/fd/0";
         for (number, user) in [(1, ""), (2, "65534:7")] {
             let mut plan = node.plan(number, &format!("{line}; sleep 1000"));

@@ -18,6 +18,7 @@ pub mod id;
 pub mod image;
 pub mod ipv6;
 pub mod json;
+pub mod labels;
 pub mod lease;
 pub mod level;
 pub mod lineage;

@@ -19,10 +19,10 @@ use crate::tree::{entries, strings, text};
 mod build;
 mod container;
 mod depends_on;
+mod labels;
 mod mounts;
 mod networks;
 mod ports;
-mod routes;
 mod secrets;
 mod service;
 mod unsupported;
@@ -37,8 +37,6 @@ struct Context<'a> {
     one_shots: BTreeSet<&'a str>,
     /// The names that `links` give a service, by the keys of the service and the network.
     link_aliases: BTreeMap<(&'a str, &'a str), BTreeSet<&'a str>>,
-    /// True if the files were written for Swarm, where a service restarts unless it says otherwise.
-    is_for_swarm: bool,
 }
 
 pub(crate) fn convert(reader: &Reader<'_>, project: &Project) -> Result<Stack, Fault> {
@@ -48,16 +46,12 @@ pub(crate) fn convert(reader: &Reader<'_>, project: &Project) -> Result<Stack, F
         ));
     }
     let tree = &project.tree;
-    let any_has =
-        |key: &str| entries(&tree["services"]).any(|(_, service)| !service[key].is_null());
     let context = Context {
         reader,
         project,
         tree,
         one_shots: depends_on::one_shots(project),
         link_aliases: networks::link_aliases(reader, tree)?,
-        is_for_swarm: (text(&tree["version"]).starts_with('3') || any_has("deploy"))
-            && !any_has("restart"),
     };
     let mut services = Vec::new();
     let mut keys = BTreeMap::new();

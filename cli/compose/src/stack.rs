@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::docker_api::FileBody;
 use shoal_protocol::object::network::NetworkRequest;
-use shoal_protocol::spec::{Maybe, ServiceSpec};
+use shoal_protocol::spec::{Maybe, ServiceSpec, volume_sharing};
 
 use crate::legacy::Legacy;
 
@@ -58,8 +58,8 @@ pub struct StackService {
     pub after: Vec<Dependency>,
     /// True if another service waits for this one to complete.
     pub is_one_shot: bool,
-    /// True if the file expects all replicas to see the same volumes, as on the one machine of Compose.
-    pub shares_volumes: bool,
+    /// What the file expects of the named volumes of its replicas.
+    pub replica_volumes: ReplicaVolumes,
     /// How its image is built.
     pub build: Option<Build>,
     /// The bind mounts of the spec.
@@ -75,12 +75,35 @@ impl StackService {
         self.legacy.changes(running, &self.spec)
     }
 
+    /// Returns true if all replicas are to see the same volumes. Those that do so in the `running` service go on with it.
+    pub fn shares_volumes(&self, running: Option<&ServiceSpec>) -> bool {
+        match self.replica_volumes {
+            ReplicaVolumes::Shared => true,
+            ReplicaVolumes::AsDeployed => running.is_some_and(|running| {
+                volume_sharing::label_value(&running.labels) == Some(volume_sharing::SHARED)
+            }),
+            ReplicaVolumes::PerNode => false,
+        }
+    }
+
     /// Keeps Swarm's default where a running service has it and the file is silent, so that no task is replaced.
     pub fn keep_defaults_of(&mut self, running: &ServiceSpec) {
         if self.legacy.has_implied_restart && running.task_template.restart_policy.is_absent() {
             self.spec.task_template.restart_policy = Maybe::default();
         }
     }
+}
+
+/// The meaning of a named volume for the replicas of a service that has no label for it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ReplicaVolumes {
+    /// All see the same files, as on the one machine of Compose.
+    #[default]
+    Shared,
+    /// The service was written for Swarm, so each node has a volume of its own, unless they share one already.
+    AsDeployed,
+    /// Each node has a volume of its own, as the file says where the replicas run.
+    PerNode,
 }
 
 /// An entry of `depends_on` with a condition.

@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{ServiceSpec, SpecError};
-use crate::units::Nanos;
+use crate::labels::table;
 
 /// Label for the policy when a node fails: [`RESCHEDULE`], [`WAIT`] or [`PROMOTE`].
-pub const ON_NODE_LOSS: &str = "shoal.on-node-loss";
+pub const ON_NODE_LOSS: &str = table::ON_NODE_LOSS.name;
 
 /// Label for the time to wait for a failed node before its tasks are started elsewhere, such as `30s`.
-pub const TIMEOUT_LABEL: &str = "shoal.patience";
+pub const TIMEOUT_LABEL: &str = table::PATIENCE.name;
 
 /// Label for the node on which each update starts the service's tasks, by name or identifier, if it is eligible. Does
 /// not pin them to it: a task that is replaced later starts where its data are.
-pub const NODE: &str = "shoal.node";
+pub const NODE: &str = table::NODE.name;
 
 /// Value of [`ON_NODE_LOSS`]: start the tasks on other nodes.
 pub const RESCHEDULE: &str = "reschedule";
@@ -47,28 +47,14 @@ pub enum OnNodeLoss {
 impl OnNodeLoss {
     /// Reads the policy from the labels of a service.
     pub fn from_labels(labels: &BTreeMap<String, String>) -> Result<Self, SpecError> {
-        let invalid = |label, reason| SpecError::Invalid(format!("label {label}: {reason}"));
-        let timeout = labels.get(TIMEOUT_LABEL).map(|text| {
-            text.parse::<Nanos>()
-                .map_err(|error| invalid(TIMEOUT_LABEL, error))
-        });
-        let timeout = timeout
-            .transpose()?
-            .map(|timeout| Duration::from_nanos(timeout.0));
-        match (labels.get(ON_NODE_LOSS).map(String::as_str), timeout) {
-            (None | Some(RESCHEDULE), timeout) => Ok(Self::Reschedule(timeout)),
+        let timeout = table::PATIENCE.duration(labels)?;
+        match (table::ON_NODE_LOSS.choice(labels)?, timeout) {
             (Some(PROMOTE), timeout) => Ok(Self::Promote(timeout.unwrap_or(TIMEOUT_WITH_DATA))),
             (Some(WAIT), None) => Ok(Self::Wait),
-            (Some(WAIT), Some(_)) => Err(invalid(
-                TIMEOUT_LABEL,
-                format!("this label has no effect with {ON_NODE_LOSS}={WAIT}"),
-            )),
-            (Some(text), _) => Err(invalid(
-                ON_NODE_LOSS,
-                format!(
-                    "'{text}' is not known: expected {RESCHEDULE} or {WAIT}, or {PROMOTE} with a standby"
-                ),
-            )),
+            (Some(WAIT), Some(_)) => Err(table::PATIENCE.invalid(format!(
+                "this label has no effect with {ON_NODE_LOSS}={WAIT}"
+            ))),
+            (_, timeout) => Ok(Self::Reschedule(timeout)),
         }
     }
 
@@ -136,7 +122,7 @@ mod tests {
             ),
             (
                 &[(ON_NODE_LOSS, "stay")],
-                Err("expected reschedule or wait"),
+                Err("expected reschedule, wait or promote"),
             ),
             (
                 &[(TIMEOUT_LABEL, "soon")],

@@ -1,9 +1,10 @@
 //! The label by which a service asks to be spread again without a command.
 
 use super::{ModeKind, ServiceSpec, SpecError};
+use crate::labels::table;
 
 /// Label whose value is [`AUTO`] or [`OFF`].
-pub const REBALANCE: &str = "shoal.rebalance";
+pub const REBALANCE: &str = table::REBALANCE.name;
 
 /// Value of [`REBALANCE`]: tasks move to nodes that have been well for some minutes.
 pub const AUTO: &str = "auto";
@@ -27,11 +28,9 @@ pub fn is_changed(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> bool {
 
 /// Refuses a label that could have no effect.
 pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
-    let reason = match spec.labels.get(REBALANCE).map(String::as_str) {
-        None | Some(OFF) => return Ok(()),
-        Some(AUTO) if matches!(spec.mode.kind(), ModeKind::Replicated { .. }) => return Ok(()),
-        Some(AUTO) => "only a replicated service can be rebalanced".to_owned(),
-        Some(other) => format!("'{other}' is not known: expected {AUTO} or {OFF}"),
-    };
-    Err(SpecError::Invalid(format!("label {REBALANCE}: {reason}")))
+    let is_replicated = matches!(spec.mode.kind(), ModeKind::Replicated { .. });
+    if table::REBALANCE.choice(&spec.labels)? == Some(AUTO) && !is_replicated {
+        return Err(table::REBALANCE.invalid("only a replicated service can be rebalanced"));
+    }
+    Ok(())
 }

@@ -11,20 +11,20 @@ use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
 
 use super::{ServiceSpec, SpecError};
+use crate::labels::{self, Label, table};
 use crate::time::WallTime;
-use crate::units::Nanos;
 
 /// Label with the cron expression.
-pub const SCHEDULE: &str = "shoal.schedule";
+pub const SCHEDULE: &str = table::SCHEDULE.name;
 
 /// Label with the IANA time zone of the expression; UTC if there is none.
-pub const ZONE: &str = "shoal.schedule.zone";
+pub const ZONE: &str = table::SCHEDULE_ZONE.name;
 
 /// Label with the time after which a run is stopped and has failed; `0s` means never.
-pub const TIMEOUT: &str = "shoal.schedule.timeout";
+pub const TIMEOUT: &str = table::SCHEDULE_TIMEOUT.name;
 
 /// Label with the time by which a run may start late, as after an outage; `0s` means any.
-pub const DEADLINE: &str = "shoal.schedule.deadline";
+pub const DEADLINE: &str = table::SCHEDULE_DEADLINE.name;
 
 /// All labels of a schedule.
 pub const LABELS: [&str; 4] = [SCHEDULE, ZONE, TIMEOUT, DEADLINE];
@@ -61,12 +61,13 @@ impl Schedule {
         if let Some((label, _)) =
             labels_of(spec).find(|(label, _)| !LABELS.contains(&label.as_str()))
         {
+            let remedy = match labels::suggest(label) {
+                Some(meant) => format!("did you mean {meant}?"),
+                None => format!("expected one of {}", LABELS.join(", ")),
+            };
             return Err(invalid(
                 label,
-                &format!(
-                    "this label is not known: expected one of {}",
-                    LABELS.join(", ")
-                ),
+                &format!("this label is not known: {remedy}"),
             ));
         }
         let Some(expression) = spec.labels.get(SCHEDULE) else {
@@ -90,8 +91,8 @@ impl Schedule {
                 .labels
                 .get(ZONE)
                 .map_or(Ok(TimeZone::UTC), |name| parse_zone(name))?,
-            timeout: limit(&spec.labels, TIMEOUT, TIMEOUT_DEFAULT)?,
-            deadline: limit(&spec.labels, DEADLINE, DEADLINE_DEFAULT)?,
+            timeout: limit(&spec.labels, &table::SCHEDULE_TIMEOUT, TIMEOUT_DEFAULT)?,
+            deadline: limit(&spec.labels, &table::SCHEDULE_DEADLINE, DEADLINE_DEFAULT)?,
         };
         if schedule
             .deadline
@@ -198,16 +199,11 @@ fn parse_zone(name: &str) -> Result<TimeZone, SpecError> {
 
 fn limit(
     labels: &BTreeMap<String, String>,
-    label: &str,
+    label: &Label,
     default: Duration,
 ) -> Result<Option<Duration>, SpecError> {
-    let Some(text) = labels.get(label) else {
-        return Ok(Some(default));
-    };
-    let Nanos(nanos) = text
-        .parse::<Nanos>()
-        .map_err(|error| invalid(label, &error))?;
-    Ok((nanos > 0).then(|| Duration::from_nanos(nanos)))
+    let limit = label.duration(labels)?.unwrap_or(default);
+    Ok((!limit.is_zero()).then_some(limit))
 }
 
 fn wall_time(zoned: &ZonedDateTime) -> Option<WallTime> {

@@ -1,33 +1,26 @@
 //! Labels of a service that keep a standby copy of its volumes on another node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::error::{SpecError, invalid};
-use super::node_loss::has_policy;
+use super::node_loss::{WAIT, has_policy};
 use super::{OnNodeLoss, ServiceSpec};
-use crate::units::{Bytes, Nanos};
+use crate::labels::table;
 
 /// Label for the interval between two copies, such as `1m`.
-pub const STANDBY: &str = "shoal.standby";
+pub const STANDBY: &str = table::STANDBY.name;
 
 /// Label for the longest time for which a round may freeze the writers, such as `3s`.
-pub const MAX_PAUSE: &str = "shoal.standby.max-pause";
+pub const MAX_PAUSE: &str = table::STANDBY_MAX_PAUSE.name;
 
 /// Label for the bytes that a round may send each second, such as `5m`.
-pub const MAX_RATE: &str = "shoal.standby.max-rate";
+pub const MAX_RATE: &str = table::STANDBY_MAX_RATE.name;
 
-const INTERVALS: RangeInclusive<Duration> =
-    Duration::from_secs(1)..=Duration::from_secs(7 * 86_400);
-const PAUSES: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(60);
 const MAX_PAUSE_DEFAULT: Duration = Duration::from_secs(1);
 
 /// About a quarter of a gigabit link, in bytes a second.
 const MAX_RATE_DEFAULT: u64 = 32 << 20;
-
-/// At a lower rate the standby would time out between two frames.
-const MAX_RATE_MIN: u64 = 64 << 10;
 
 /// Time for a round itself, before its copy counts as late.
 const ROUND_ALLOWANCE: Duration = Duration::from_secs(30);
@@ -46,35 +39,16 @@ pub struct StandbyPolicy {
 impl StandbyPolicy {
     /// Reads the labels of a service; `None` if they ask for no standby.
     pub fn from_labels(labels: &BTreeMap<String, String>) -> Result<Option<Self>, SpecError> {
-        let duration = |label: &str, range: RangeInclusive<Duration>, expected: &str| {
-            let Some(text) = labels.get(label) else {
-                return Ok(None);
-            };
-            match text.parse().map(|Nanos(nanos)| Duration::from_nanos(nanos)) {
-                Ok(duration) if range.contains(&duration) => Ok(Some(duration)),
-                Ok(_) | Err(_) => Err(SpecError::Invalid(format!(
-                    "label {label}: expected a duration {expected}"
-                ))),
-            }
-        };
-        let Some(interval) = duration(STANDBY, INTERVALS, "from 1s to 168h, such as 1m")? else {
+        let Some(interval) = table::STANDBY.duration(labels)? else {
             return Ok(None);
         };
-        let max_pause =
-            duration(MAX_PAUSE, PAUSES, "from 1ms to 1m, such as 3s")?.unwrap_or(MAX_PAUSE_DEFAULT);
-        match labels
-            .get(MAX_RATE)
-            .map_or(Ok(Bytes(MAX_RATE_DEFAULT)), |text| text.parse())
-        {
-            Ok(Bytes(max_rate @ MAX_RATE_MIN..)) => Ok(Some(Self {
-                interval,
-                max_pause,
-                max_rate,
-            })),
-            Ok(_) | Err(_) => Err(SpecError::Invalid(format!(
-                "label {MAX_RATE}: expected bytes a second from 64k, such as 5m"
-            ))),
-        }
+        let max_pause = table::STANDBY_MAX_PAUSE.duration(labels)?;
+        let max_rate = table::STANDBY_MAX_RATE.rate(labels)?;
+        Ok(Some(Self {
+            interval,
+            max_pause: max_pause.unwrap_or(MAX_PAUSE_DEFAULT),
+            max_rate: max_rate.unwrap_or(MAX_RATE_DEFAULT),
+        }))
     }
 
     /// Returns the age from which a copy is late. One round may fail before that.
@@ -125,9 +99,10 @@ impl ServiceSpec {
         let on_node_loss = OnNodeLoss::from_labels(&self.labels)?;
         if StandbyPolicy::from_labels(&self.labels)?.is_none() {
             return match on_node_loss {
-                OnNodeLoss::Promote(_) => {
-                    invalid("--on-node-loss promote needs a copy to promote: add --standby 1m")
-                }
+                OnNodeLoss::Promote(_) => Err(table::ON_NODE_LOSS.invalid(format!(
+                    "promote needs a copy to promote: add {}",
+                    table::STANDBY.setting("1m", self)
+                ))),
                 OnNodeLoss::Reschedule(_) | OnNodeLoss::Wait | OnNodeLoss::WaitForData => Ok(()),
             };
         }
@@ -145,11 +120,14 @@ impl ServiceSpec {
         } else if !self.shares_volumes() {
             "the tasks have separate volumes on each node; use one replica, or the label shoal.volumes=shared"
         } else if has_policy(&self.labels) && matches!(on_node_loss, OnNodeLoss::Reschedule(_)) {
-            "a rescheduled task would start without its data; use --on-node-loss wait or promote"
+            &format!(
+                "a rescheduled task would start without its data; use {}, or promote",
+                table::ON_NODE_LOSS.setting(WAIT, self)
+            )
         } else {
             return Ok(());
         };
-        invalid(format!("label {STANDBY}: {reason}"))
+        Err(table::STANDBY.invalid(reason))
     }
 }
 

@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{ModeKind, Mount, ServiceSpec, SpecError};
+use crate::labels::table;
 
 /// Label for the meaning of a service's named volumes: [`SHARED`] or [`PER_REPLICA`].
-pub const VOLUMES: &str = "shoal.volumes";
+pub const VOLUMES: &str = table::VOLUMES.name;
 
 /// Value of [`VOLUMES`]: all replicas run on the node that has the volumes.
 pub const SHARED: &str = "shared";
@@ -20,14 +21,11 @@ pub const PER_REPLICA: &str = "per-replica";
 /// Checks the value of [`VOLUMES`].
 pub(super) fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     let is_global = matches!(spec.mode.kind(), ModeKind::Global | ModeKind::GlobalJob);
-    let reason = match label_value(&spec.labels) {
-        Some(SHARED) if is_global => {
-            "a global service runs on each node, so its tasks cannot share a volume".to_owned()
-        }
-        None | Some(SHARED | PER_REPLICA) => return Ok(()),
-        Some(text) => format!("'{text}' is not known: expected {SHARED} or {PER_REPLICA}"),
-    };
-    Err(SpecError::Invalid(format!("label {VOLUMES}: {reason}")))
+    if table::VOLUMES.choice(&spec.labels)? == Some(SHARED) && is_global {
+        return Err(table::VOLUMES
+            .invalid("a global service runs on each node, so its tasks cannot share a volume"));
+    }
+    Ok(())
 }
 
 /// Returns the value of [`VOLUMES`].

@@ -3,6 +3,7 @@
 mod circles;
 mod compatibility;
 mod fields;
+mod labels;
 mod licences;
 mod released;
 mod tidy;

@@ -40,10 +40,10 @@ const IMPURE: [&str; 17] = [
 ];
 
 /// A source file of this repository.
-struct Source {
+pub(crate) struct Source {
     /// Path relative to the root of the repository.
-    path: PathBuf,
-    text: String,
+    pub(crate) path: PathBuf,
+    pub(crate) text: String,
 }
 
 impl Source {
@@ -94,7 +94,7 @@ impl Source {
 }
 
 /// Returns all Rust files of the repository, without build results.
-fn sources() -> Vec<Source> {
+pub(crate) fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let mut sources = Vec::new();
     let mut left = ["protocol", "node", "cli", "tests"]

@@ -5,11 +5,13 @@ use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::validate::NAME_CHARS_MAX;
 use shoal_protocol::units::NanoCpus;
 
-use super::{Context, build, container, depends_on, mounts, nanos, networks, ports, unsupported};
+use super::{
+    Context, build, container, depends_on, labels, mounts, nanos, networks, ports, unsupported,
+};
 use crate::error::Fault;
 use crate::legacy::{Effect, IGNORED_KEYS, Legacy};
 use crate::schema::SERVICE;
-use crate::stack::{IMAGE_LABEL, StackService};
+use crate::stack::{IMAGE_LABEL, ReplicaVolumes, StackService};
 use crate::tree::{items, text};
 
 /// The default of `cpu_period` in microseconds. Source: Linux, `cpu.max`.
@@ -33,11 +35,24 @@ pub(super) fn convert(context: &Context<'_>, key: &str) -> Result<StackService, 
         spec: ServiceSpec::parse(&spec).map_err(|error| Fault::new(error.to_string()))?,
         after: depends_on::conditions(context, key, service),
         is_one_shot: context.one_shots.contains(key),
-        shares_volumes: !context.is_for_swarm && service["deploy"]["placement"].is_null(),
+        replica_volumes: replica_volumes(context, service),
         build: build::convert(context, service).map_err(|fault| fault.within("build"))?,
         binds: mounts::binds(service),
         legacy,
     })
+}
+
+/// Judges a service by its own keys and the file's version, so that no edit of another service changes the answer.
+fn replica_volumes(context: &Context<'_>, service: &Json) -> ReplicaVolumes {
+    let deploy = &service["deploy"];
+    let looks_like_swarm = text(&context.tree["version"]).starts_with('3') || !deploy.is_null();
+    if !deploy["placement"].is_null() {
+        ReplicaVolumes::PerNode
+    } else if looks_like_swarm && service["restart"].is_null() {
+        ReplicaVolumes::AsDeployed
+    } else {
+        ReplicaVolumes::Shared
+    }
 }
 
 fn spec(
@@ -69,9 +84,8 @@ fn spec(
         "LogDriver": service.get("logging").map(|log| json!({"Name": log["driver"], "Options": log["options"]})),
     });
     template["ContainerSpec"] = container::convert(context, key, service, &image, legacy)?;
-    let mut labels = context.labels(&deploy["labels"]);
+    let mut labels = labels::convert(context, key, service);
     labels.insert(IMAGE_LABEL.to_owned(), image);
-    super::routes::convert(context, key, service, &mut labels);
     let ports = ports::convert(context, key, service, &mut labels)
         .map_err(|fault| fault.within("ports"))?;
     let mut update = deploy["update_config"].clone();
@@ -208,7 +222,7 @@ fn restart_policy(
                 .push(("restart: no", Effect::Setting("/RestartPolicy")));
             Ok(json!({"Condition": "none"}))
         }
-        "" if context.is_for_swarm || !may_be_one_off(service) => Ok(Json::Null),
+        "" if !may_be_one_off(service) => Ok(Json::Null),
         // As with Compose, a command that has done its work does not run again. A task that fails is still replaced.
         "" => {
             legacy.has_implied_restart = true;

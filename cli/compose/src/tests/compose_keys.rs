@@ -269,10 +269,52 @@ fn values_that_docker_stack_reads_differently_are_named() {
         );
         assert!(new.reinterpreted(&new.spec).is_empty(), "{keys}");
     }
-    let running = service(&(web("command: a") + "version: '3'")).spec;
+    let mut running = service(&web("command: a")).spec;
+    running.task_template.restart_policy = Default::default();
     let mut new = service(&web("command: a"));
     new.keep_defaults_of(&running);
     assert_eq!(new.spec, running);
+}
+
+#[test]
+fn a_label_of_shoal_works_in_either_place() {
+    for (keys, want, warning) in [
+        ("labels: [shoal.standby=1m]", json!("1m"), ""),
+        ("deploy: {labels: [shoal.standby=1m]}", json!("1m"), ""),
+        (
+            "labels: [shoal.standby=1m]\ndeploy: {labels: [shoal.standby=2m]}",
+            json!("2m"),
+            "has another value in deploy.labels",
+        ),
+    ] {
+        let case = Case::of(&[&web(keys)]);
+        assert_eq!(case.spec()["Labels"]["shoal.standby"], want, "{keys}");
+        case.assert_warning(warning);
+    }
+    let spec = Case::of(&[&web("labels: [own=1, shoal.stdin-once=true]")]).spec();
+    assert!(spec["Labels"]["own"].is_null() && spec["Labels"]["shoal.stdin-once"].is_null());
+}
+
+#[test]
+fn no_key_of_one_service_changes_the_meaning_of_another() {
+    for version in ["", "version: '3'\n"] {
+        for keys in [
+            "command: seed",
+            "scale: 2\nvolumes: ['v:/v']",
+            "deploy: {replicas: 2}\nvolumes: ['v:/v']",
+        ] {
+            let beside = |other: &str| {
+                let file = web(keys)
+                    + &format!("  zother: {{image: a, {other}}}\nvolumes: {{v: }}\n{version}");
+                Case::of(&[&file]).stack().unwrap().0.services.remove(0)
+            };
+            let plain = beside("user: a");
+            assert_eq!(plain.key, "web");
+            for other in ["deploy: {labels: [a=b]}", "restart: always"] {
+                assert_eq!(beside(other), plain, "{version}{keys} beside {other}");
+            }
+        }
+    }
 }
 
 #[test]

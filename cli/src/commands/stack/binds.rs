@@ -385,7 +385,7 @@ fn share_named_volumes(stack: &mut Stack, cluster: &Cluster) {
     for spec in stack
         .services
         .iter_mut()
-        .filter(|service| service.shares_volumes)
+        .filter(|service| service.shares_volumes(cluster.spec(&service.spec.name)))
         .map(|service| &mut service.spec)
     {
         let is_split = cluster

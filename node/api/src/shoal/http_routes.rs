@@ -3,13 +3,11 @@
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use shoal_protocol::Level;
 use shoal_protocol::http::{RouteStatus, labels};
 use shoal_protocol::spec::ServiceSpec;
 
 use crate::server::query;
-use crate::swarm::require_level;
-use crate::{Api, ApiError, SnapshotQuery};
+use crate::{Api, ApiError};
 
 /// `GET /shoal/routes`.
 pub(super) async fn list(State(api): State<Api>) -> Result<Json<Vec<RouteStatus>>, ApiError> {
@@ -50,8 +48,6 @@ impl Api {
         if routes.is_empty() {
             return Ok(());
         }
-        let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
-        require_level(level, Level::HTTP_ROUTES, "an HTTP route")?;
         self.backend.check_certificates(&routes).await
     }
 }

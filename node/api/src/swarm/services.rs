@@ -7,10 +7,9 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use serde::Deserialize;
 use shoal_protocol::docker_api::{Created, Updated};
-use shoal_protocol::spec::volume_sharing::{self, SHARED};
-use shoal_protocol::spec::{ServiceSpec, rebalance, schedule};
+use shoal_protocol::spec::{ServiceSpec, rebalance};
 use shoal_protocol::write::{CredentialsChange, Write};
-use shoal_protocol::{Level, ServiceId};
+use shoal_protocol::{Level, ServiceId, labels};
 
 use super::require_level;
 use crate::local::registry;
@@ -49,6 +48,12 @@ pub(crate) struct InspectQuery {
     #[serde(rename = "insertDefaults")]
     insert_defaults: Option<String>,
     status: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct CreateQuery {
+    #[serde(rename = "resolveImage")]
+    resolve_image: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -118,6 +123,7 @@ pub(crate) async fn inspect(
 /// `POST /services/create`.
 pub(crate) async fn create(
     State(api): State<Api>,
+    Query(query): Query<CreateQuery>,
     headers: HeaderMap,
     body: String,
 ) -> Result<(StatusCode, Json<Created>), ApiError> {
@@ -128,8 +134,13 @@ pub(crate) async fn create(
         spec.name = name_generator::generate(id.0);
     }
     let mut spec = api.validate_spec(spec, None).await?;
+    let label_warnings = labels::warnings(&spec, None);
+    let requested = query
+        .resolve_image
+        .as_deref()
+        .map(|text| query::is_true(Some(text)));
     let image_warning = api
-        .resolve_image(id, &mut spec, None, None, login.auth.as_ref())
+        .resolve_image(id, &mut spec, None, requested, login.auth.as_ref())
         .await?;
     let spec = spec.to_json();
     let credentials = match login.auth {
@@ -148,6 +159,7 @@ pub(crate) async fn create(
     let warnings = login
         .warning
         .into_iter()
+        .chain(label_warnings)
         .chain(image_warning)
         .chain(written.warnings)
         .collect();
@@ -183,6 +195,7 @@ pub(crate) async fn update(
     let (_, service) = api.service(&name, false).await?;
     let kept =
         extensions::keep_omitted(&mut spec, &service.spec, &headers, &body).filter(|_| !rollback);
+    let label_warnings = labels::warnings(&spec, Some(&service.spec));
     let (spec, image_warning) = if rollback {
         Default::default() // the lease holder uses the previous spec
     } else {
@@ -224,6 +237,7 @@ pub(crate) async fn update(
         .warning
         .into_iter()
         .chain(kept)
+        .chain(label_warnings)
         .chain(image_warning)
         .chain(written.warnings)
         .collect();
@@ -252,25 +266,11 @@ impl Api {
         spec: ServiceSpec,
         before: Option<&ServiceSpec>,
     ) -> Result<ServiceSpec, ApiError> {
-        let is_shared =
-            |spec: &ServiceSpec| volume_sharing::label_value(&spec.labels) == Some(SHARED);
-        if is_shared(&spec) && !before.is_some_and(is_shared) {
+        for feature in labels::new_features(&spec, before) {
             let level = self.backend.snapshot(SnapshotQuery::default()).await?.level;
-            require_level(level, Level::DATA_RULES, "a volume that replicas share")?;
-        }
-        if schedule::is_changed(&spec, before) {
-            require_level(
-                self.backend.snapshot(SnapshotQuery::default()).await?.level,
-                Level::SCHEDULES,
-                "a schedule",
-            )?;
+            require_level(level, feature.level, feature.name)?;
         }
         if rebalance::is_changed(&spec, before) {
-            require_level(
-                self.backend.snapshot(SnapshotQuery::default()).await?.level,
-                Level::REBALANCING,
-                "rebalancing",
-            )?;
             rebalance::validate(&spec)?;
         }
         if let Some(setting) = spec.task_template.container_spec.extended_setting() {

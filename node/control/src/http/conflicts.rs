@@ -132,7 +132,9 @@ fn web_ports(ports: &[PortConfig], mode: PublishMode) -> impl Iterator<Item = u1
 impl Candidate<'_> {
     fn check_ports(&self, mode: PublishMode) -> Result<(), String> {
         let remedy = match mode {
-            PublishMode::Ingress => "replace that port by a route (--http), or publish another",
+            PublishMode::Ingress => {
+                "replace that port by a route (the label shoal.http.PORT), or publish another"
+            }
             PublishMode::Host => "nodes that run its tasks serve no routes on that port",
         };
         let conflict = |route: &HttpRoute, port, owner| {

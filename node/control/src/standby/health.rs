@@ -1,8 +1,9 @@
 //! Finds standby copies that are late, and data that have no second copy.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::docker_api::{StandbyStatus, age_text};
+use shoal_protocol::labels::table;
 use shoal_protocol::volume::{StandbyCopy, VolumeRecord};
 use shoal_protocol::{Level, WallTime};
 
@@ -64,7 +65,7 @@ pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<St
         }
     }
     all.sort_by(|one, other| one.volume.cmp(&other.volume));
-    findings.notes.extend(single_copy_note(store));
+    findings.notes.extend(single_copy_notes(store));
     all
 }
 
@@ -97,9 +98,9 @@ fn lateness(
     };
     let age = now.since(copy.taken);
     (age > group.policy.late_after()).then(|| {
-        let cause = failure
-            .as_deref()
-            .unwrap_or("a round is still under way; raise --standby or shoal.standby.max-rate");
+        let cause = failure.as_deref().unwrap_or(
+            "a round is still under way; raise the label shoal.standby or shoal.standby.max-rate",
+        );
         format!(
             "the standby copy of volume {name} is {} old: {cause}",
             age_text(age.as_secs())
@@ -107,8 +108,11 @@ fn lateness(
     })
 }
 
-/// Names the volumes that services write, and that the loss of one machine would destroy.
-fn single_copy_note(store: &Store) -> Option<String> {
+/// Names the volumes that services write, and that the loss of one machine would destroy: a note for each remedy.
+fn single_copy_notes(store: &Store) -> Vec<String> {
+    if store.level() < Level::STANDBY {
+        return Vec::new();
+    }
     let has_second = |name: &str| {
         let Some(record) = store.volume(name) else {
             return false;
@@ -121,13 +125,22 @@ fn single_copy_note(store: &Store) -> Option<String> {
         .services()
         .map(|(_, _, spec)| spec)
         .filter(|spec| spec.shares_volumes());
-    let written = specs
-        .flat_map(|spec| spec.common_mounts())
-        .filter(|mount| !mount.read_only);
-    let names: BTreeSet<&str> = written
-        .map(|mount| mount.source.as_str())
-        .filter(|name| !has_second(name))
-        .collect();
+    let mut by_remedy: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+    for spec in specs {
+        for mount in spec.common_mounts() {
+            if !mount.read_only && !has_second(&mount.source) {
+                let remedy = table::STANDBY.advice("1m", spec);
+                by_remedy.entry(remedy).or_default().insert(&mount.source);
+            }
+        }
+    }
+    by_remedy
+        .into_iter()
+        .map(|(remedy, names)| single_copy_note(names, &remedy))
+        .collect()
+}
+
+fn single_copy_note(names: BTreeSet<&str>, remedy: &str) -> String {
     let more = names.len().saturating_sub(LISTED_MAX);
     let more = if more > 0 {
         format!(" and {more} more")
@@ -135,10 +148,8 @@ fn single_copy_note(store: &Store) -> Option<String> {
         String::new()
     };
     let names = Vec::from_iter(names.into_iter().take(LISTED_MAX)).join(", ");
-    (!names.is_empty() && store.level() >= Level::STANDBY).then(|| {
-        format!(
-            "these volumes have no copy on a second node: {names}{more}; that takes 'shoal service update --standby \
-             1m', and another node that could run the service"
-        )
-    })
+    format!(
+        "these volumes have no copy on a second node: {names}{more}; that takes {remedy}, and another node that \
+         could run the service"
+    )
 }

@@ -93,7 +93,7 @@ fn node_with_copy(store: &Store, name: &str) -> Result<NodeId, String> {
         .and_then(|record| Some((record, record.standby?)))
     else {
         return Err(format!(
-            "waiting for a standby copy of volume {name}; a service that mounts it needs --standby"
+            "waiting for a standby copy of volume {name}; a service that mounts it needs the label shoal.standby"
         ));
     };
     if copy_on(store, node, record).is_none() || is_being_promoted(store, record) {

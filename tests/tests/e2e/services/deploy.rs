@@ -13,6 +13,7 @@ use shoal_tests::wait::wait_until;
 use crate::{PUBLISHED, WAIT, check, formed};
 
 mod failures;
+mod labels;
 mod laptop;
 mod mounts;
 

@@ -94,6 +94,7 @@ fn replicas_share_a_named_volume_unless_they_were_deployed_for_swarm() {
         ([for_compose; 2], true),
         ([for_swarm; 2], false),
         ([for_swarm, for_compose], false),
+        ([for_compose, for_swarm], true),
     ] {
         let mut fixture = Fixture::new();
         for file in files {

@@ -12,9 +12,9 @@ use shoal_protocol::spec::schedule::{self, Schedule};
 use shoal_protocol::spec::{
     Mount, NodeNetwork, PublishMode, PublishedPort, ServiceSpec, SpecError,
 };
-use shoal_protocol::spec::{rebalance, templates, volume_sharing};
+use shoal_protocol::spec::{rebalance, templates};
 use shoal_protocol::subnet::Subnet;
-use shoal_protocol::{Kind, Level};
+use shoal_protocol::{Kind, Level, labels};
 
 use super::{Action, Plan, routes};
 use crate::commands::stack::belongs;
@@ -246,21 +246,19 @@ fn check_service(spec: &ServiceSpec, stack: &str, cluster: &Cluster) -> Result<(
             ));
         }
     }
-    let is_shared = volume_sharing::label_value(&spec.labels) == Some(volume_sharing::SHARED);
-    let shared = is_shared.then_some(("a volume that replicas share", Level::DATA_RULES));
+    let features = labels::new_features(spec, cluster.spec(&spec.name));
+    let features = features.iter().map(|feature| (feature.name, feature.level));
     let extended = spec
         .task_template
         .container_spec
         .extended_setting()
         .map(|name| (name, Level::EXTENDED_SETTINGS));
-    let mut settings: Vec<_> = shared.into_iter().chain(extended).collect();
+    let settings = features.chain(extended);
     if schedule::is_changed(spec, cluster.spec(&spec.name)) {
         Schedule::of(spec).map_err(|error| error.to_string())?;
-        settings.push(("a schedule", Level::SCHEDULES));
     }
     if rebalance::is_changed(spec, cluster.spec(&spec.name)) {
         rebalance::validate(spec).map_err(|error| error.to_string())?;
-        settings.push(("rebalancing", Level::REBALANCING));
     }
     for (setting, needed) in settings {
         if cluster.level.is_some_and(|level| level < needed) {

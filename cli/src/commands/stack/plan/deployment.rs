@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use shoal_compose::{Stack, StackService};
-use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::Service;
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::node_loss::{ON_NODE_LOSS, WAIT};
 use shoal_protocol::spec::schedule::{self, Schedule};
 use shoal_protocol::value::UpdateState;
+use shoal_protocol::{TaskState, labels};
 
 use super::{Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, versions};
 use crate::commands::service::split_volume_warnings;
@@ -51,6 +51,7 @@ pub(crate) fn plan(
             Schedule::of(&service.spec)
                 .map_err(|error| format!("service {}: {error}", service.spec.name))?;
         }
+        plan.warnings.extend(labels::warnings(&service.spec, None));
         plan.warnings
             .extend(old.and_then(|old| node_loss_warning(&service.spec, old)));
         plan.warnings

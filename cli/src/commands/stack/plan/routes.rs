@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use shoal_protocol::Kind;
 use shoal_protocol::http::{HTTP_PORT, HTTPS_PORT, labels};
 use shoal_protocol::spec::{PublishedPort, ServiceSpec};
-use shoal_protocol::{Kind, Level};
 
 use super::Plan;
 use crate::commands::stack::cluster::Cluster;
@@ -61,13 +61,7 @@ pub(super) fn check(plan: &Plan, cluster: &Cluster) -> Vec<String> {
 }
 
 fn check_labels(spec: &ServiceSpec, plan: &Plan, cluster: &Cluster) -> Result<(), String> {
-    let needed = Level::HTTP_ROUTES;
-    if !labels::parse(&spec.labels)?.is_empty() && cluster.level.is_some_and(|level| level < needed)
-    {
-        return Err(format!(
-            "a route needs shoal {needed} on all nodes: upgrade them, then run 'shoal upgrade finish'"
-        ));
-    }
+    labels::parse(&spec.labels)?;
     let is_new = |name: &str| {
         plan.new_files
             .iter()

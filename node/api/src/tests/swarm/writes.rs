@@ -411,6 +411,30 @@ async fn a_node_update_needs_an_explicit_role() {
 }
 
 #[tokio::test]
+async fn a_misspelt_label_is_stored_with_a_warning_and_a_new_feature_waits_for_its_level() {
+    let server = Server::start(FakeBackend::new());
+    let body = |label: &str| {
+        json!({"Name": "db", "Labels": {label: "1m"}, "TaskTemplate": {"ContainerSpec": {"Image": "a"}}})
+            .to_string()
+    };
+    let (status, response) = server
+        .send(Method::POST, "/services/create", body("shoal.stanby"))
+        .await;
+    let response = String::from_utf8_lossy(&response);
+    assert!(
+        status == StatusCode::CREATED && response.contains("did you mean shoal.standby?"),
+        "{response}"
+    );
+    let (status, message) = server
+        .expect_error(Method::POST, "/services/create", body("shoal.standby"))
+        .await;
+    assert!(
+        status == 400 && message.starts_with("a standby copy needs shoal 0.3"),
+        "{message}"
+    );
+}
+
+#[tokio::test]
 async fn extended_settings_are_refused_by_name_until_the_upgrade_is_finished() {
     let server = Server::start(FakeBackend::new());
     let body = r#"{"Name":"vpn","TaskTemplate":{"ContainerSpec":{"Image":"a","Privileged":true}}}"#;

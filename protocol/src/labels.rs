@@ -1,0 +1,298 @@
+//! shoal's own labels, which carry the settings that Docker's API has no field for.
+//!
+//! [`table`] has a row for each. This module reads values by these rows, finds labels that are misspelt or in the wrong
+//! place, and tells which level a write needs. What a setting means together with the rest of a spec is decided by the
+//! module of its feature.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::time::Duration;
+
+use crate::level::Level;
+use crate::spec::{LABEL_STACK, ServiceSpec, SpecError};
+use crate::units::{Bytes, Nanos};
+
+pub mod table;
+#[cfg(test)]
+mod tests;
+
+/// Start of the name of each label. Labels with another start belong to the user.
+const PREFIX: &str = "shoal.";
+/// The part of a row's name that stands for a port.
+const PORT: &str = "PORT";
+/// Upper bound on the edits between a misspelt name and the one that is suggested.
+const TYPOS_MAX: usize = 2;
+/// Upper bound on the warnings about one service.
+const WARNINGS_MAX: usize = 8;
+
+type Labels = BTreeMap<String, String>;
+
+/// A row of the table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Label {
+    /// The name, in which `PORT` stands for a port.
+    pub name: &'static str,
+    /// The object on which it has an effect.
+    pub place: Place,
+    /// The values that it takes.
+    pub value: ValueType,
+    /// The feature that it turns on, if the first level lacks that.
+    pub feature: Option<Feature>,
+    /// The flag of `shoal service update` that sets it to the flag's value.
+    pub flag: Option<&'static str>,
+    /// Its effect, in Markdown for the reference page.
+    pub meaning: &'static str,
+}
+
+/// The kinds of objects that have labels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Place {
+    /// The labels of a service itself.
+    Service,
+    /// The labels of a container, or of the containers of a service.
+    Container,
+    /// The labels of a node.
+    Node,
+    /// The labels of a network, or its driver's options.
+    Network,
+    /// The labels of a volume.
+    Volume,
+    /// The labels of a secret or config.
+    File,
+}
+
+/// The values that a label takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ValueType {
+    /// Any duration in Go's notation.
+    Duration,
+    /// A duration from the first bound to the second, both as users write them.
+    DurationBetween(&'static str, &'static str),
+    /// Bytes a second, at least this many, as users write them.
+    RateFrom(&'static str),
+    /// One of these words.
+    Choice(&'static [&'static str]),
+    /// A text of this description, which the module of the feature parses.
+    Text(&'static str),
+    /// shoal sets the label itself.
+    Internal,
+}
+
+/// A feature that a cluster has from a level on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Feature {
+    /// Its name in a refusal.
+    pub name: &'static str,
+    /// The level that it needs.
+    pub level: Level,
+    /// The only value of the label that asks for it; `None` if all do.
+    pub only_for: Option<&'static str>,
+}
+
+/// Returns the row of a label; `None` if it is not one of shoal's.
+pub fn find(name: &str) -> Option<&'static Label> {
+    let pattern = without_port(name).0;
+    table::ALL.iter().find(|label| label.name == pattern)
+}
+
+/// Returns the label that an unknown name was probably meant to be.
+pub fn suggest(name: &str) -> Option<String> {
+    let (pattern, port) = without_port(&name.to_ascii_lowercase());
+    let settable = table::ALL
+        .iter()
+        .filter(|label| label.value != ValueType::Internal);
+    let (_, closest) = settable
+        // The difference in length is a lower bound, and spares the comparison of a long name.
+        .filter(|label| label.name.len().abs_diff(pattern.len()) <= TYPOS_MAX)
+        .map(|label| (strsim::osa_distance(&pattern, label.name), label.name))
+        .filter(|(typos, _)| *typos <= TYPOS_MAX)
+        .min()?;
+    Some(closest.replace(PORT, port.as_deref().unwrap_or(PORT)))
+}
+
+/// Returns a name with `PORT` in the place of its port, and that port.
+fn without_port(name: &str) -> (String, Option<String>) {
+    let mut parts: Vec<&str> = name.splitn(4, '.').collect();
+    let port = parts
+        .get_mut(2)
+        .filter(|part| part.starts_with(|char: char| char.is_ascii_digit()))
+        .map(|part| std::mem::replace(part, PORT).to_owned());
+    (parts.join("."), port)
+}
+
+/// Returns the features that a write asks for by labels which the service did not have with these values. Only such a
+/// write is refused below their level, since older versions stored any label.
+pub fn new_features(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Vec<Feature> {
+    let mut features = Vec::new();
+    for (name, value) in &spec.labels {
+        let is_new = before.and_then(|before| before.labels.get(name)) != Some(value);
+        if let Some(feature) = find(name).and_then(|label| label.feature)
+            && is_new
+            && feature.only_for.is_none_or(|only| only == value)
+            && !features.contains(&feature)
+        {
+            features.push(feature);
+        }
+    }
+    features
+}
+
+/// Returns a warning for each label of a service that looks like one of shoal's and has no effect. Those that the
+/// service had `before` are left out. They are not refused, because any label is valid for Docker.
+pub fn warnings(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for place in [Place::Service, Place::Container] {
+        let is_new = |name: &&String| {
+            before.is_none_or(|before| !labels_at(before, place).contains_key(*name))
+        };
+        // A Compose file's `labels` reach both places, and count as the service's.
+        let is_own = |name: &&String| place == Place::Service || !spec.labels.contains_key(*name);
+        for name in labels_at(spec, place).keys().filter(is_new).filter(is_own) {
+            warnings.extend(
+                without_effect(name, place)
+                    .map(|reason| format!("service {}: label {name} {reason}", spec.name)),
+            );
+        }
+    }
+    warnings.truncate(WARNINGS_MAX);
+    warnings
+}
+
+fn labels_at(spec: &ServiceSpec, place: Place) -> &Labels {
+    if place == Place::Container {
+        &spec.task_template.container_spec.labels
+    } else {
+        &spec.labels
+    }
+}
+
+/// Says why a label has no effect at a place; `None` if it has one, or is the user's own.
+fn without_effect(name: &str, place: Place) -> Option<String> {
+    match find(name) {
+        Some(label) if label.place == place || label.value == ValueType::Internal => None,
+        Some(label) => Some(format!(
+            "has no effect on a {place}; set it on the {}",
+            label.place
+        )),
+        None => match suggest(name) {
+            Some(meant) => Some(format!(
+                "is not known and has no effect; did you mean {meant}?"
+            )),
+            None => name.starts_with(PREFIX).then(|| {
+                "is not known and has no effect; docs/labels.md lists shoal's labels".to_owned()
+            }),
+        },
+    }
+}
+
+impl Label {
+    /// Reads a duration within the bounds of the row; `None` if the label is not set.
+    pub fn duration(&self, labels: &Labels) -> Result<Option<Duration>, SpecError> {
+        let nanos = |text: &str| text.parse().ok().map(|Nanos(nanos)| nanos);
+        self.read(labels, |text| {
+            let value = nanos(text)?;
+            if let ValueType::DurationBetween(min, max) = self.value
+                && !(nanos(min)?..=nanos(max)?).contains(&value)
+            {
+                return None;
+            }
+            Some(Duration::from_nanos(value))
+        })
+    }
+
+    /// Reads bytes a second within the bound of the row; `None` if the label is not set.
+    pub fn rate(&self, labels: &Labels) -> Result<Option<u64>, SpecError> {
+        let bytes = |text: &str| text.parse().ok().map(|Bytes(bytes)| bytes);
+        self.read(labels, |text| {
+            let value = bytes(text)?;
+            if let ValueType::RateFrom(min) = self.value
+                && value < bytes(min)?
+            {
+                return None;
+            }
+            Some(value)
+        })
+    }
+
+    /// Reads one of the words of the row; `None` if the label is not set.
+    pub fn choice(&self, labels: &Labels) -> Result<Option<&'static str>, SpecError> {
+        let (Some(text), ValueType::Choice(words)) = (labels.get(self.name), self.value) else {
+            return Ok(None);
+        };
+        match words.iter().find(|word| *word == text) {
+            Some(word) => Ok(Some(word)),
+            None => Err(self.invalid(format!("'{text}' is not known: expected {}", self.value))),
+        }
+    }
+
+    fn read<T>(
+        &self,
+        labels: &Labels,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Result<Option<T>, SpecError> {
+        let Some(text) = labels.get(self.name) else {
+            return Ok(None);
+        };
+        match parse(text) {
+            Some(value) => Ok(Some(value)),
+            None => Err(self.invalid(format!("expected {}", self.value))),
+        }
+    }
+
+    /// Returns the error for a spec that is refused because of this label.
+    pub fn invalid(&self, reason: impl Display) -> SpecError {
+        SpecError::Invalid(format!("label {}: {reason}", self.name))
+    }
+
+    /// Says how to give a service this label: by its flag, but not in a stack, whose next deployment would undo that.
+    pub fn setting(&self, value: &str, spec: &ServiceSpec) -> String {
+        let name = self.name;
+        match self.flag {
+            _ if spec.labels.contains_key(LABEL_STACK) => {
+                format!("the label {name}={value} in the stack's file")
+            }
+            Some(flag) => format!("{flag} {value}"),
+            None => format!("--label-add {name}={value}"),
+        }
+    }
+
+    /// Says the same as [`Self::setting`], with the whole command, for a message that no command has caused.
+    pub fn advice(&self, value: &str, spec: &ServiceSpec) -> String {
+        let setting = self.setting(value, spec);
+        if spec.labels.contains_key(LABEL_STACK) {
+            setting
+        } else {
+            format!("'shoal service update {setting}'")
+        }
+    }
+}
+
+impl Display for Place {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Service => "service",
+            Self::Container => "container",
+            Self::Node => "node",
+            Self::Network => "network",
+            Self::Volume => "volume",
+            Self::File => "secret or config",
+        })
+    }
+}
+
+/// Describes the values, so that the text can follow "expected".
+impl Display for ValueType {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Duration => f.write_str("a duration such as 10s, 1m30s or 500ms"),
+            Self::DurationBetween(min, max) => write!(f, "a duration from {min} to {max}"),
+            Self::RateFrom(min) => write!(f, "bytes a second from {min}, such as 5m"),
+            Self::Choice([others @ .., last]) if !others.is_empty() => {
+                write!(f, "{} or {last}", others.join(", "))
+            }
+            Self::Choice(words) => f.write_str(&words.concat()),
+            Self::Text(description) => f.write_str(description),
+            Self::Internal => f.write_str("set by shoal"),
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! The table of shoal's labels. `docs/labels.md` shows it, and a test keeps that page and the sources true to it.
+//!
+//! A new label is a row of [`ALL`]. If code reads it through its row, the row also gets a constant.
+
+use super::ValueType::{Choice, Duration, DurationBetween, Internal, RateFrom, Text};
+use super::{Feature, Label, Place, ValueType};
+use crate::level::Level;
+
+/// See [`crate::spec::node_loss`].
+pub const ON_NODE_LOSS: Label = service(
+    "shoal.on-node-loss",
+    Choice(&["reschedule", "wait", "promote"]),
+    "what its tasks do [when their node is lost](services.md#when-a-node-is-lost)",
+)
+.with_flag("--on-node-loss");
+
+/// See [`crate::spec::node_loss`].
+pub const PATIENCE: Label = service(
+    "shoal.patience",
+    Duration,
+    "time for which its tasks wait for a lost node",
+)
+.with_flag("--patience");
+
+/// See [`crate::spec::node_loss`].
+pub const NODE: Label = service(
+    "shoal.node",
+    Text("a node's name or ID"),
+    "the node on which an update starts its tasks, unless their data is elsewhere",
+);
+
+/// See [`crate::spec::volume_sharing`].
+pub const VOLUMES: Label = service(
+    "shoal.volumes",
+    Choice(&["shared", "per-replica"]),
+    "whether its replicas [share their volumes](services.md#mount-files)",
+)
+.needing(Feature {
+    only_for: Some("shared"),
+    ..feature("a volume that replicas share", Level::DATA_RULES)
+});
+
+/// See [`crate::spec::standby`].
+pub const STANDBY: Label = service(
+    "shoal.standby",
+    DurationBetween("1s", "168h"),
+    "time between two updates of a [standby copy](standby.md) of its volumes",
+)
+.with_flag("--standby")
+.needing(STANDBYS);
+
+/// See [`crate::spec::standby`].
+pub const STANDBY_MAX_PAUSE: Label = service(
+    "shoal.standby.max-pause",
+    DurationBetween("1ms", "1m"),
+    "longest time for which such an update freezes the writers",
+)
+.needing(STANDBYS);
+
+/// See [`crate::spec::standby`]. At a lower rate the standby would time out between two frames.
+pub const STANDBY_MAX_RATE: Label = service(
+    "shoal.standby.max-rate",
+    RateFrom("64k"),
+    "highest rate at which such an update sends",
+)
+.needing(STANDBYS);
+
+/// See [`crate::spec::schedule`].
+pub const SCHEDULE: Label = service(
+    "shoal.schedule",
+    Text("a cron expression"),
+    "the [times](schedules.md) at which a job runs",
+)
+.with_flag("--schedule")
+.needing(SCHEDULES);
+
+/// See [`crate::spec::schedule`].
+pub const SCHEDULE_ZONE: Label = service(
+    "shoal.schedule.zone",
+    Text("an IANA time zone"),
+    "the zone of these times",
+)
+.with_flag("--schedule-zone")
+.needing(SCHEDULES);
+
+/// See [`crate::spec::schedule`].
+pub const SCHEDULE_TIMEOUT: Label = service(
+    "shoal.schedule.timeout",
+    Duration,
+    "time after which a run is stopped",
+)
+.with_flag("--schedule-timeout")
+.needing(SCHEDULES);
+
+/// See [`crate::spec::schedule`].
+pub const SCHEDULE_DEADLINE: Label = service(
+    "shoal.schedule.deadline",
+    Duration,
+    "how late a run may start",
+)
+.with_flag("--schedule-deadline")
+.needing(SCHEDULES);
+
+/// See [`crate::spec::rebalance`].
+pub const REBALANCE: Label = service(
+    "shoal.rebalance",
+    Choice(&["auto", "off"]),
+    "whether its replicas are [spread again](operations.md#spread-replicas-again) without a command",
+)
+.needing(feature("rebalancing", Level::REBALANCING));
+
+const STANDBYS: Feature = feature("a standby copy", Level::STANDBY);
+const SCHEDULES: Feature = feature("a schedule", Level::SCHEDULES);
+const ROUTES: Feature = feature("an HTTP route", Level::HTTP_ROUTES);
+
+/// All labels, in the order of the reference page.
+pub const ALL: &[Label] = &[
+    ON_NODE_LOSS,
+    PATIENCE,
+    NODE,
+    VOLUMES,
+    STANDBY,
+    STANDBY_MAX_PAUSE,
+    STANDBY_MAX_RATE,
+    SCHEDULE,
+    SCHEDULE_ZONE,
+    SCHEDULE_TIMEOUT,
+    SCHEDULE_DEADLINE,
+    REBALANCE,
+    service(
+        "shoal.http.PORT",
+        Text("host names with commas between them"),
+        "the [routes](https.md#routes) to that port of its containers",
+    )
+    .needing(ROUTES),
+    service(
+        "shoal.http.PORT.tls",
+        Text("auto, internal, secret:NAME or off"),
+        "the source of their certificates",
+    )
+    .needing(ROUTES),
+    service(
+        "shoal.http.PORT.protocol",
+        Choice(&["http", "h2c"]),
+        "what the containers speak",
+    )
+    .needing(ROUTES),
+    service(
+        "shoal.http.PORT.timeout",
+        Duration,
+        "time for which a container may be silent before it responds",
+    )
+    .needing(ROUTES),
+    service(
+        "shoal.http.PORT.hsts",
+        Duration,
+        "`max-age` of `Strict-Transport-Security`",
+    )
+    .needing(ROUTES),
+    service(
+        "shoal.publish.PORT",
+        Text("an IP address"),
+        "the only address on which nodes open that [published port](services.md#publish-a-port)",
+    ),
+    service(
+        "shoal.proxy.PORT",
+        Choice(&["v1", "v2"]),
+        "the version of the PROXY protocol that tells tasks their client's address",
+    ),
+    service(
+        "shoal.connections.PORT",
+        Text("a number from 1"),
+        "most connections that each node forwards at once",
+    ),
+    row(
+        "shoal.stdin-once",
+        Place::Container,
+        Choice(&["true"]),
+        "closes its input when the first attached client closes its own",
+    ),
+    row(
+        "shoal.await-client",
+        Place::Container,
+        Choice(&["true"]),
+        "holds back its output until a client attaches",
+    ),
+    row(
+        "shoal.front-door",
+        Place::Node,
+        Choice(&["true", "false"]),
+        "whether it [serves routes](https.md#choose-the-front-doors)",
+    ),
+    row(
+        "shoal.encryption",
+        Place::Network,
+        Choice(&["on", "off"]),
+        "as a driver option: whether its packets are [encrypted](networks.md#turn-encryption-off-on-a-trusted-lan)",
+    ),
+    internal(
+        "shoal.stack.node",
+        Place::Service,
+        "the node that has its directories",
+    ),
+    internal("shoal.cluster.id", Place::Container, "its cluster"),
+    internal("shoal.node.id", Place::Container, "its node"),
+    internal("shoal.task.slot", Place::Container, "its slot"),
+    internal(
+        "shoal.task.networks",
+        Place::Container,
+        "its networks and addresses",
+    ),
+    internal(
+        "shoal.task.outside",
+        Place::Container,
+        "the address by which it reaches the outside",
+    ),
+    internal(
+        "shoal.drained",
+        Place::Node,
+        "its availability before it drained itself",
+    ),
+    internal(
+        "shoal.network.id",
+        Place::Network,
+        "the overlay network that an engine's bridge carries",
+    ),
+    internal(
+        "shoal.set-aside",
+        Place::Volume,
+        "its name before it was set aside",
+    ),
+    internal(
+        "shoal.standby-copy",
+        Place::Volume,
+        "the volume of which it is a copy",
+    ),
+    internal(
+        "shoal.stack.source",
+        Place::File,
+        "the path in a Compose file that it stands for; volumes have it too",
+    ),
+    internal(
+        "shoal.stack.version-of",
+        Place::File,
+        "the name of which it is a version",
+    ),
+    internal(
+        "shoal.stack.rollback",
+        Place::File,
+        "the number of a stack's rollback record",
+    ),
+    internal(
+        "shoal.stack.unfinished",
+        Place::File,
+        "the deployment of that record has not succeeded",
+    ),
+    internal(
+        "shoal.stack.locked-by",
+        Place::File,
+        "the command that holds a stack's lock",
+    ),
+];
+
+const fn row(name: &'static str, place: Place, value: ValueType, meaning: &'static str) -> Label {
+    Label {
+        name,
+        place,
+        value,
+        feature: None,
+        flag: None,
+        meaning,
+    }
+}
+
+const fn service(name: &'static str, value: ValueType, meaning: &'static str) -> Label {
+    row(name, Place::Service, value, meaning)
+}
+
+const fn internal(name: &'static str, place: Place, meaning: &'static str) -> Label {
+    row(name, place, Internal, meaning)
+}
+
+const fn feature(name: &'static str, level: Level) -> Feature {
+    Feature {
+        name,
+        level,
+        only_for: None,
+    }
+}
+
+impl Label {
+    const fn with_flag(mut self, flag: &'static str) -> Self {
+        self.flag = Some(flag);
+        self
+    }
+
+    const fn needing(mut self, feature: Feature) -> Self {
+        self.feature = Some(feature);
+        self
+    }
+}

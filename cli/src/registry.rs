@@ -39,6 +39,17 @@ pub(crate) struct RegistryArgs {
     pub(crate) no_resolve_image: bool,
 }
 
+impl RegistryArgs {
+    /// Returns the path of the request that creates a service. The daemon would otherwise resolve the tag itself.
+    pub(crate) fn create_path(self) -> &'static str {
+        if self.no_resolve_image {
+            "/services/create?resolveImage=false"
+        } else {
+            "/services/create"
+        }
+    }
+}
+
 /// A registry's data about an image. Source: Docker Engine API v1.50, `DistributionInspect`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]

@@ -164,7 +164,7 @@ async fn create(client: &Client, args: &RunArgs) -> Result<String, CliError> {
         false => registry::pin(client, template, args.registry, auth.as_deref()).await?,
     };
     let created: Created = client
-        .post_as(auth.as_deref(), "/services/create", &spec)
+        .post_as(auth.as_deref(), args.registry.create_path(), &spec)
         .await?;
     warn(
         &unpinned

@@ -112,7 +112,7 @@ pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliErro
     let auth = registry::header(&template.container_spec.image, registry).await?;
     let unpinned = registry::pin(client, template, registry, auth.as_deref()).await?;
     let created: Created = client
-        .post_as(auth.as_deref(), "/services/create", &spec)
+        .post_as(auth.as_deref(), registry.create_path(), &spec)
         .await?;
     warn(
         &unpinned

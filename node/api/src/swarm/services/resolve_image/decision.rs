@@ -84,7 +84,7 @@ pub(super) fn is_restored(spec: &ServiceSpec) -> bool {
 /// Returns the lookup that the write needs, if any.
 ///
 /// `requested` tells whether the client wants a new image even if nothing else replaces tasks. It defaults to true for
-/// a write that changes nothing.
+/// a write that changes nothing. A new service is left unpinned if the client declines.
 pub(super) fn prepare(
     spec: &mut ServiceSpec,
     previous: Option<&ServiceSpec>,
@@ -103,6 +103,7 @@ pub(super) fn prepare(
         return None;
     }
     let trigger = match previous.filter(|old| old.has_same_tasks(spec)) {
+        None if previous.is_none() && requested == Some(false) => return None,
         None => Trigger::NewTasks,
         Some(old) if requested.unwrap_or_else(|| old.as_shown() == spec.as_shown()) => {
             Trigger::Redeploy
@@ -220,6 +221,14 @@ mod tests {
         other_user.task_template.container_spec.user = "nobody".to_owned();
         for (name, new, previous, requested, want_trigger, want_pinned) in [
             ("a new service", &same, None, None, Some(NewTasks), ""),
+            (
+                "a new service, and the client declines",
+                &same,
+                None,
+                Some(false),
+                None,
+                "",
+            ),
             (
                 "another tag",
                 &spec("web:2", "old"),

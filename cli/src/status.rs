@@ -20,10 +20,20 @@ pub(crate) struct Status {
     pub(crate) routes: Vec<RouteStatus>,
     pub(crate) agree: bool,
     pub(crate) warnings: Vec<String>,
+    /// The warnings with their keys; empty before version 0.3.1.
+    pub(crate) problems: Vec<Problem>,
     pub(crate) notes: Vec<String>,
     pub(crate) standbys: Vec<StandbyStatus>,
     /// Services that lack tasks; `None` if the daemon does not tell, as version 0.1.
     pub(crate) services: Option<Vec<UnderReplicatedService>>,
+}
+
+/// A warning with the key that it keeps while its text changes.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct Problem {
+    pub(crate) key: String,
+    pub(crate) message: String,
 }
 
 /// A service that has fewer running tasks than it should.

@@ -57,3 +57,21 @@ on() {
   nsenter --target "$(cat "$STORY_DIR/n$1/pid")" --mount --net --uts \
     env -i HOME=/root PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin sh -ec "$2"
 }
+
+# Runs a command, which has to end with the status $1 and to print the text $2.
+ends() {
+  local status=0
+  printf '$ %s\n' "${*:3}"
+  "${@:3}" 2>&1 | tee said || status=$?
+  [ $status = "$1" ] && grep -qF -- "$2" said && return
+  echo "wanted status $1 and '$2'; the status is $status"
+  return 1
+}
+
+# Makes the archive $1 of the programs in the directory $2.
+pack() {
+  install -D -t archive/usr/bin "$2"/shoal{,d}
+  install -D -t archive/etc/shoal "$here/../../docs/shoald.toml"
+  cp "$here/../../scripts/archive/install" archive/
+  tar -cf "$1" archive
+}

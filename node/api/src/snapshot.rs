@@ -351,8 +351,8 @@ pub struct StatusReport {
     pub agree: bool,
     /// Problems of the cluster; empty if it is healthy.
     pub warnings: Vec<String>,
-    /// The same problems with their keys, for alerts.
-    #[serde(skip)]
+    /// The same problems with their keys, by which alerts and clients tell a new problem from an old one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
     /// Features that this node's setup lacks, which is no fault.
     pub notes: Vec<String>,

@@ -99,6 +99,12 @@ fn setup_explains_each_failure_and_succeeds_at_the_second_try() -> Result<()> {
         .arg("target/compat-client/usr/bin/docker"))
 }
 
+#[test]
+#[ignore = "needs root and the tools that scripts/test setup installs"]
+fn setup_carries_a_bad_package_no_further_at_the_second_try() -> Result<()> {
+    run(&mut command("tests/machine/bad-upgrade")?)
+}
+
 /// The machine that runs the tests may lack WireGuard, and then has `wireguard-go` stand in for it.
 #[test]
 #[ignore = "needs root and an emulator"]

@@ -3,6 +3,7 @@
 use serde_json::Value;
 use shoal_protocol::docker_api::{Info, LocalNodeState, Node, NodeState};
 
+use self::baseline::Baseline;
 use super::cluster::Cluster;
 use super::host::Host;
 use super::package::PackageArgs;
@@ -11,6 +12,8 @@ use crate::error::CliError;
 use crate::output::print;
 use crate::status::Status;
 use crate::table::printable;
+
+mod baseline;
 
 /// Flags of `machine upgrade`.
 #[derive(Debug, clap::Args)]
@@ -21,6 +24,9 @@ pub(crate) struct UpgradeArgs {
     /// Skip the checks of the cluster's version and health, as when no manager starts
     #[arg(long, requires = "machines")]
     force: bool,
+    /// Go on although the cluster is less healthy than before an upgrade that has stopped
+    #[arg(long, conflicts_with = "force")]
+    accept_problems: bool,
     #[command(flatten)]
     packages: PackageArgs,
     /// The machines, as ssh reaches them [default: all of the cluster]
@@ -33,13 +39,25 @@ pub(super) async fn run(client: &Client, args: UpgradeArgs) -> Result<(), CliErr
     if args.force {
         return force(&args).await;
     }
+    let cluster = Cluster::read(client).await?;
+    let mut unproven = Baseline::read(client).await?;
+    if args.accept_problems && unproven.take().is_some() {
+        forget_baseline(client).await;
+    }
+    let suspect = unproven.as_ref().map(|baseline| &*baseline.node);
     let logins = match args.machines.is_empty() {
-        true => all_logins(&Cluster::read(client).await?)?,
+        true => all_logins(&cluster, suspect)?,
         false => args.machines.into_iter().map(Some).collect(),
     };
     for login in logins {
-        upgrade(client, login.as_ref(), &args.packages).await.map_err(|error| {
-            error.with("The upgrade has stopped. Run it again to continue, or name the machines to go on with.")
+        upgrade(client, login.as_ref(), &args.packages, &mut unproven).await.map_err(|error| {
+            error.with(match unproven {
+                Some(_) => {
+                    "The upgrade has stopped. Mend the cause and run it again, go back with the older --package, or \
+                     go on with --accept-problems."
+                }
+                None => "The upgrade has stopped. Run it again to continue, or name the machines to go on with.",
+            })
         })?;
     }
     // One of the notes says when the upgrade can be finished.
@@ -64,10 +82,12 @@ async fn force(args: &UpgradeArgs) -> Result<(), CliError> {
 }
 
 /// Orders all machines by what a bad package would cost: nodes that are down, workers, managers, the manager in use.
-fn all_logins(cluster: &Cluster) -> Result<Vec<Option<Remote>>, CliError> {
+/// The `suspect`, at which the last upgrade has stopped, comes before all of them.
+fn all_logins(cluster: &Cluster, suspect: Option<&str>) -> Result<Vec<Option<Remote>>, CliError> {
     let mut nodes: Vec<&Node> = cluster.nodes.iter().collect();
     nodes.sort_by_key(|&node| {
         (
+            suspect != Some(&node.id),
             node.status.state == NodeState::Ready,
             node.spec.role,
             node.id == cluster.manager,
@@ -90,10 +110,12 @@ fn all_logins(cluster: &Cluster) -> Result<Vec<Option<Remote>>, CliError> {
         .collect())
 }
 
+/// Upgrades one machine. `unproven` is the baseline that the cluster has yet to reach again, before and afterwards.
 async fn upgrade(
     client: &Client,
     login: Option<&Remote>,
     packages: &PackageArgs,
+    unproven: &mut Option<Baseline>,
 ) -> Result<(), CliError> {
     let cluster = Cluster::read(client).await?;
     let mut host = Host::open(login).await?;
@@ -110,9 +132,23 @@ async fn upgrade(
         Some(true) if node.manager_status.is_some() => Some(client.get("/swarm/unlockkey").await?),
         _ => None,
     };
-    let before: Status = client.get("/shoal/status").await?;
+    let status: Status = client.get("/shoal/status").await?;
+    let before = choose_baseline(unproven.as_ref(), &status, &node.id)
+        .map_err(|reason| host.shell.error(reason))?;
     if let Some(package) = package {
-        check_restart(&before, &node.id).map_err(|reason| host.shell.error(reason))?;
+        check_restart(&status, &node.id).map_err(|reason| host.shell.error(reason))?;
+        if unproven.as_ref() != Some(&before) {
+            if unproven.is_some() {
+                forget_baseline(client).await;
+            }
+            // An upgrade may be the cure for a cluster that takes no writes.
+            if let Err(error) = before.store(client).await {
+                host.shell.report(format!(
+                    "a second run will not know how healthy the cluster is now: {error}"
+                ));
+            }
+            *unproven = Some(before.clone());
+        }
         host.install(&package).await?;
     }
     host.start().await?;
@@ -135,14 +171,42 @@ async fn upgrade(
                 "it does not reach a majority of the managers".to_owned(),
             ));
         }
-        Ok(regression(
-            &before,
-            &client.get("/shoal/status").await?,
-            &node.id,
-        ))
+        Ok(before.regression(&client.get("/shoal/status").await?))
     })
     .await?;
+    if unproven.take().is_some() {
+        forget_baseline(client).await;
+    }
     print_version(&host).await
+}
+
+/// Returns the health that the cluster must have after the restart of `node`. Damage that is left of an earlier
+/// upgrade never becomes part of it, and only the node at which that has stopped may be touched while it lasts.
+fn choose_baseline(
+    unproven: Option<&Baseline>,
+    status: &Status,
+    node: &str,
+) -> Result<Baseline, String> {
+    let damage = unproven.and_then(|earlier| Some((earlier, earlier.regression(status)?)));
+    match damage {
+        None => Ok(Baseline::new(status, node)),
+        Some((earlier, _)) if earlier.node == node => Ok(earlier.clone()),
+        Some((earlier, damage)) => {
+            let suspect = status.nodes.iter().find(|other| other.id == earlier.node);
+            let name = suspect.map_or(&earlier.node, |suspect| &suspect.hostname);
+            Err(format!(
+                "it is left as it is, since the cluster has not recovered from the upgrade of {name}: {damage}"
+            ))
+        }
+    }
+}
+
+/// A baseline that stays does no harm while the cluster is as healthy, so a failure does not stop the upgrade.
+async fn forget_baseline(client: &Client) {
+    if let Err(error) = Baseline::remove(client).await {
+        let error = printable(&error.to_string());
+        eprintln!("failed to remove the state of the last upgrade: {error}");
+    }
 }
 
 /// Prints the version that runs. Fails if it is not the installed one.
@@ -171,37 +235,6 @@ fn check_restart(status: &Status, node: &str) -> Result<(), String> {
         ));
     }
     Ok(())
-}
-
-/// Returns what is worse than before the restart of `node`. Older problems do not hold up an upgrade.
-fn regression(before: &Status, now: &Status, node: &str) -> Option<String> {
-    let mut expected = now
-        .nodes
-        .iter()
-        .filter(|other| other.id == node || is_ready(before, &other.id));
-    if let Some(missing) = expected.find(|other| other.state != "ready") {
-        return Some(format!("node {} is {}", missing.hostname, missing.state));
-    }
-    if before.quorum && (!now.quorum || now.leases.iter().any(|lease| lease.holder.is_empty())) {
-        return Some("the managers have not taken up all leases".to_owned());
-    }
-    if before.agree && !now.agree {
-        return Some("the nodes are not in sync".to_owned());
-    }
-    // Their texts differ between versions, and contain ages.
-    if now.warnings.len() > before.warnings.len() {
-        return Some(now.warnings.join("; "));
-    }
-    let lacked = before.services.as_ref()?;
-    let service = now
-        .services
-        .iter()
-        .flatten()
-        .find(|service| lacked.iter().all(|old| old.name != service.name))?;
-    Some(format!(
-        "service {} lacks tasks: {}",
-        service.name, service.reason
-    ))
 }
 
 fn is_ready(status: &Status, node: &str) -> bool {
@@ -250,6 +283,39 @@ mod tests {
         ] {
             assert_eq!(check_restart(&status, node).is_ok(), want, "{name}");
         }
+    }
+
+    fn regression(before: &Status, now: &Status, node: &str) -> Option<String> {
+        Baseline::new(before, node).regression(now)
+    }
+
+    #[test]
+    fn a_problem_that_ends_does_not_hide_one_that_begins() {
+        let with = |key: &str, message: &str| {
+            let problems = json!([{"Key": key, "Message": message}]);
+            status("", json!({"Warnings": [message], "Problems": problems}))
+        };
+        let before = with("standby/db", "the copy is 2m old");
+        let older = with("standby/db", "the copy is 3m old");
+        assert_eq!(regression(&before, &older, "a"), None);
+        let other = with("port/a/80", "port 80");
+        assert_eq!(regression(&before, &other, "a").unwrap(), "port 80");
+        let without_keys = status("", json!({"Warnings": ["an old copy"]}));
+        assert_eq!(regression(&without_keys, &older, "a"), None);
+        assert_eq!(regression(&before, &without_keys, "a"), None);
+    }
+
+    #[test]
+    fn a_second_run_does_not_take_the_damage_of_the_first_as_normal() {
+        let well = status("", json!({}));
+        let damaged = status("", json!({"Services": [{"Name": "web"}]}));
+        let first = Baseline::new(&well, "w");
+        let again = choose_baseline(Some(&first), &damaged, "w").unwrap();
+        assert!(again.regression(&damaged).is_some() && again.regression(&well).is_none());
+        let refusal = choose_baseline(Some(&first), &damaged, "a").unwrap_err();
+        assert!(refusal.contains("upgrade of w: service web"), "{refusal}");
+        let mended = choose_baseline(Some(&first), &well, "a");
+        assert_eq!(mended, Ok(Baseline::new(&well, "a")));
     }
 
     #[test]

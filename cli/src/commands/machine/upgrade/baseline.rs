@@ -1,0 +1,131 @@
+//! The health of a cluster before a machine was upgraded, with which its later health is compared.
+//!
+//! The baseline is kept in a config until the cluster is as healthy again. Otherwise a second run, which may come from
+//! another laptop, would take the damage of the first as normal.
+
+use std::collections::BTreeSet;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+use shoal_protocol::docker_api::{Created, File, FileBody};
+
+use crate::client::{Client, decode};
+use crate::error::CliError;
+use crate::status::Status;
+
+const CONFIG_NAME: &str = "shoal-machine-upgrade";
+
+/// What was well, and what was wrong already, before a node's daemon was replaced.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Baseline {
+    /// The ID of that node.
+    pub(super) node: String,
+    pub(super) quorum: bool,
+    agree: bool,
+    ready_nodes: BTreeSet<String>,
+    warnings: usize,
+    /// The keys of these warnings; `None` if the daemon does not tell.
+    problems: Option<BTreeSet<String>>,
+    /// The services that lacked tasks; `None` if the daemon does not tell.
+    lacking_services: Option<BTreeSet<String>>,
+}
+
+impl Baseline {
+    pub(super) fn new(status: &Status, node: &str) -> Self {
+        let ready = status.nodes.iter().filter(|node| node.state == "ready");
+        let keys = status.problems.iter().map(|problem| problem.key.clone());
+        Self {
+            node: node.to_owned(),
+            quorum: status.quorum,
+            agree: status.agree,
+            ready_nodes: ready.map(|node| node.id.clone()).collect(),
+            warnings: status.warnings.len(),
+            problems: has_keys(status).then(|| keys.collect()),
+            lacking_services: status
+                .services
+                .as_ref()
+                .map(|services| services.iter().map(|it| it.name.clone()).collect()),
+        }
+    }
+
+    /// Returns what is worse now. Older problems do not hold up an upgrade.
+    pub(super) fn regression(&self, now: &Status) -> Option<String> {
+        let mut expected = now
+            .nodes
+            .iter()
+            .filter(|node| node.id == self.node || self.ready_nodes.contains(&node.id));
+        if let Some(missing) = expected.find(|node| node.state != "ready") {
+            return Some(format!("node {} is {}", missing.hostname, missing.state));
+        }
+        if self.quorum && (!now.quorum || now.leases.iter().any(|lease| lease.holder.is_empty())) {
+            return Some("the managers have not taken up all leases".to_owned());
+        }
+        if self.agree && !now.agree {
+            return Some("the nodes are not in sync".to_owned());
+        }
+        if let Some(warning) = self.new_warning(now) {
+            return Some(warning);
+        }
+        let lacked = self.lacking_services.as_ref()?;
+        let mut services = now.services.iter().flatten();
+        let service = services.find(|service| !lacked.contains(&service.name))?;
+        Some(format!(
+            "service {} lacks tasks: {}",
+            service.name, service.reason
+        ))
+    }
+
+    fn new_warning(&self, now: &Status) -> Option<String> {
+        match self.problems.as_ref().filter(|_| has_keys(now)) {
+            Some(known) => now
+                .problems
+                .iter()
+                .find(|problem| !known.contains(&problem.key))
+                .map(|problem| problem.message.clone()),
+            // Only their number is left to compare, as their texts differ between versions and contain ages.
+            None => (now.warnings.len() > self.warnings).then(|| now.warnings.join("; ")),
+        }
+    }
+
+    /// Returns the baseline of an upgrade that has stopped.
+    pub(super) async fn read(client: &Client) -> Result<Option<Self>, CliError> {
+        let config: File = match client.get(&format!("/configs/{CONFIG_NAME}")).await {
+            Err(error) if error.is_not_found() => return Ok(None),
+            answer => answer?,
+        };
+        let data = STANDARD.decode(config.spec.data.unwrap_or_default());
+        match data.ok().and_then(|data| decode(&data).ok()) {
+            Some(baseline) => Ok(Some(baseline)),
+            None => Err(CliError::Failed(format!(
+                "failed to read the state of the last upgrade; run 'shoal config rm {CONFIG_NAME}'"
+            ))),
+        }
+    }
+
+    pub(super) async fn store(&self, client: &Client) -> Result<(), CliError> {
+        let data = serde_json::to_vec(self).expect("it consists of JSON's types");
+        let body = FileBody {
+            name: CONFIG_NAME.to_owned(),
+            data: Some(STANDARD.encode(data)),
+            ..FileBody::default()
+        };
+        client
+            .post::<_, Created>("/configs/create", &body)
+            .await
+            .map(drop)
+    }
+
+    /// Removes the stored baseline, if there is one.
+    pub(super) async fn remove(client: &Client) -> Result<(), CliError> {
+        match client.delete(&format!("/configs/{CONFIG_NAME}")).await {
+            Err(error) if error.is_not_found() => Ok(()),
+            answer => answer,
+        }
+    }
+}
+
+fn has_keys(status: &Status) -> bool {
+    status.problems.len() == status.warnings.len()
+}

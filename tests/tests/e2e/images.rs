@@ -1,6 +1,7 @@
 //! Registries, shared layers, pruning, and starts that fail.
 
 mod build;
+mod built_code;
 mod pruning;
 pub(crate) mod registry;
 mod start_failures;

@@ -4,8 +4,9 @@
 //! rollback finds the earlier image.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
-use shoal_compose::{Build, IMAGE_LABEL, Stack};
+use shoal_compose::{Build, Stack, StackService};
 use shoal_protocol::docker_api::{Node, Service};
 use shoal_protocol::image::{Reference, oci_architecture};
 use shoal_protocol::spec::{Platform, ServiceSpec};
@@ -15,11 +16,16 @@ pub(crate) use shoal_protocol::image::is_built;
 
 use self::archive::SavedImage;
 use self::builder::Builder;
+use self::source::Source;
 use crate::client::Client;
+use crate::commands::service::warn;
 use crate::error::CliError;
+use crate::registry::RegistryArgs;
 
 mod archive;
 mod builder;
+mod lookup;
+mod source;
 mod upload;
 
 /// The flags of a deployment that bear on builds.
@@ -29,17 +35,12 @@ pub(crate) struct Mode {
     pub(crate) rebuild: bool,
     /// True to build nothing that `rebuild` does not ask for.
     pub(crate) dry_run: bool,
+    /// Whether and how a registry is asked for an image that could be built instead.
+    pub(crate) registry: RegistryArgs,
 }
 
-/// Where a service with a `build` section gets its image.
-#[derive(Debug, PartialEq, Eq)]
-enum Source {
-    Build,
-    /// The image that an earlier deployment has built.
-    Running,
-    /// The image that the file names.
-    Named,
-}
+/// The specs of the deployed services by name.
+type Running<'a> = BTreeMap<&'a str, &'a ServiceSpec>;
 
 /// Builds the images that are needed and writes their names into the specs. Changes nothing in the cluster.
 pub(crate) async fn prepare(
@@ -48,44 +49,108 @@ pub(crate) async fn prepare(
     running: &[Service],
     mode: Mode,
 ) -> Result<Images, CliError> {
-    let running: BTreeMap<&str, &ServiceSpec> = running
+    let running: Running<'_> = running
         .iter()
         .map(|old| (&*old.spec.name, &old.spec))
         .collect();
+    let sources = choose_sources(client, &stack.services, &running, mode).await?;
     let mut images = Images::default();
     // Services with the same section, such as a web server and its workers, share one build.
     let mut builds: Vec<(&Build, Vec<&mut ServiceSpec>)> = Vec::new();
-    for service in &mut stack.services {
+    for (service, source) in stack.services.iter_mut().zip(&sources) {
         let Some(build) = &service.build else {
             continue;
         };
         let spec = &mut service.spec;
-        let old = running.get(&*spec.name);
-        match (source(build, spec, old.copied(), mode.rebuild), old) {
-            (Source::Running, Some(old)) => {
+        match source {
+            Source::Running => {
                 eprintln!(
                     "{} keeps the image that was built last; add --build to ship changed code",
                     spec.name
                 );
-                set_image(
-                    spec,
-                    image_of(old),
-                    old.task_template.placement.platforms.clone(),
-                );
+                copy_image(spec, running[&*spec.name]);
             }
-            (Source::Running | Source::Named, _) => {}
-            (Source::Build, _) if mode.dry_run && !mode.rebuild => {
+            Source::Named => eprintln!(
+                "{} runs the image that the file names; add --build to build it instead",
+                spec.name
+            ),
+            Source::SameAs(_) => {}
+            Source::Build if mode.dry_run && !mode.rebuild => {
                 images.unbuilt.push(spec.name.clone());
                 set_image(spec, &built_name(spec, &"0".repeat(64))?, Vec::new());
             }
-            (Source::Build, _) => match builds.iter_mut().find(|(other, _)| *other == build) {
+            Source::Build => match builds.iter_mut().find(|(other, _)| *other == build) {
                 Some((_, specs)) => specs.push(spec),
                 None => builds.push((build, vec![spec])),
             },
         }
     }
+    build_all(client, builds, &mut images).await?;
+    // A service may take the image of one that has just given up its earlier build for a new one.
+    for follower in 0..sources.len() {
+        let mut index = follower;
+        while let Source::SameAs(builder) = sources[index] {
+            index = builder;
+        }
+        if index != follower {
+            let builder = stack.services[index].spec.clone();
+            copy_image(&mut stack.services[follower].spec, &builder);
+        }
+    }
+    Ok(images)
+}
+
+/// Returns the source of each service. As with Compose, an image that the file names is built if it cannot be pulled.
+async fn choose_sources(
+    client: &Client,
+    services: &[StackService],
+    running: &Running<'_>,
+    mode: Mode,
+) -> Result<Vec<Source>, CliError> {
+    let running = |service: &StackService| running.get(&*service.spec.name).copied();
+    let mut own: Vec<Source> = services
+        .iter()
+        .map(|service| source::own(service, running(service), mode.rebuild))
+        .collect();
+    let mut sources = source::share(services, &own);
+    for (index, service) in services.iter().enumerate() {
+        // A registry that does not answer is no reason to replace the image that runs.
+        let is_deployed =
+            running(service).is_some_and(|old| source::names_same_image(service, old));
+        if let Some(build) = &service.build
+            && sources[index] == Source::Named
+            && !is_deployed
+            && let Some(cause) = lookup::why_missing(client, &service.spec, mode.registry).await?
+            && can_build(build).await
+        {
+            warn(&[format!(
+                "{} is built, as no node has image {} and it cannot be pulled: {cause}",
+                service.spec.name,
+                image_of(&service.spec)
+            )]);
+            own[index] = Source::Build;
+            sources = source::share(services, &own);
+        }
+    }
+    Ok(sources)
+}
+
+/// Returns false on a machine that has the Compose file, but not the sources or no builder.
+async fn can_build(build: &Build) -> bool {
+    let context = Path::new(&build.context);
+    let dockerfile = context.join(build.dockerfile.as_deref().unwrap_or("Dockerfile"));
+    let has_sources =
+        !context.is_absolute() || build.dockerfile_inline.is_some() || dockerfile.exists();
+    has_sources && build.unsupported.is_empty() && Builder::find().await.is_ok()
+}
+
+async fn build_all(
+    client: &Client,
+    builds: Vec<(&Build, Vec<&mut ServiceSpec>)>,
+    images: &mut Images,
+) -> Result<(), CliError> {
     if builds.is_empty() {
-        return Ok(images);
+        return Ok(());
     }
     let builder = Builder::find().await?;
     let nodes: Vec<Node> = client.get("/nodes").await?;
@@ -107,29 +172,7 @@ pub(crate) async fn prepare(
         }
         images.add(client, image, names).await?;
     }
-    Ok(images)
-}
-
-/// Decides as Compose does: an image is built on request, or if the service would have none.
-fn source(
-    build: &Build,
-    spec: &ServiceSpec,
-    running: Option<&ServiceSpec>,
-    rebuild: bool,
-) -> Source {
-    // An edit of `image:` asks for that image.
-    let was_built = |old: &ServiceSpec| {
-        is_built(image_of(old)) && old.labels.get(IMAGE_LABEL) == spec.labels.get(IMAGE_LABEL)
-    };
-    if rebuild || build.is_forced {
-        Source::Build
-    } else if running.is_some_and(was_built) {
-        Source::Running
-    } else if build.has_image {
-        Source::Named
-    } else {
-        Source::Build
-    }
+    Ok(())
 }
 
 async fn build_image(
@@ -214,6 +257,14 @@ fn image_of(spec: &ServiceSpec) -> &str {
     &spec.task_template.container_spec.image
 }
 
+fn copy_image(spec: &mut ServiceSpec, from: &ServiceSpec) {
+    set_image(
+        spec,
+        image_of(from),
+        from.task_template.placement.platforms.clone(),
+    );
+}
+
 fn set_image(spec: &mut ServiceSpec, image: &str, platforms: Vec<Platform>) {
     image.clone_into(&mut spec.task_template.container_spec.image);
     spec.task_template.placement.platforms = platforms;
@@ -222,65 +273,6 @@ fn set_image(spec: &mut ServiceSpec, image: &str, platforms: Vec<Platform>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn an_image_is_built_on_request_or_if_there_is_none() {
-        let spec = |(written, image): (&str, &str)| {
-            let mut spec = ServiceSpec::default();
-            spec.labels
-                .insert(IMAGE_LABEL.to_owned(), written.to_owned());
-            set_image(&mut spec, image, Vec::new());
-            spec
-        };
-        let built = "app:shoal-0123456789ab";
-        for (name, has_image, running, rebuild, want) in [
-            ("the first deployment", false, None, false, Source::Build),
-            ("the file names an image", true, None, false, Source::Named),
-            (
-                "it was built before",
-                true,
-                Some(("app", built)),
-                false,
-                Source::Running,
-            ),
-            (
-                "on request",
-                true,
-                Some(("app", built)),
-                true,
-                Source::Build,
-            ),
-            (
-                "the file names another image now",
-                true,
-                Some(("app:1", built)),
-                false,
-                Source::Named,
-            ),
-            (
-                "the file no longer names an image",
-                false,
-                Some(("nginx", "nginx")),
-                false,
-                Source::Build,
-            ),
-        ] {
-            let build = Build {
-                has_image,
-                ..Build::default()
-            };
-            assert_eq!(
-                source(
-                    &build,
-                    &spec(("app", "app")),
-                    running.map(spec).as_ref(),
-                    rebuild
-                ),
-                want,
-                "{name}"
-            );
-        }
-    }
 
     #[test]
     fn the_platform_is_one_that_a_node_runs() {

@@ -13,6 +13,7 @@ use super::{binds, build, of_stack, stack_name};
 use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::query;
+use crate::registry::RegistryArgs;
 
 /// Flags of `stack deploy`.
 #[derive(Debug, clap::Args)]
@@ -44,6 +45,10 @@ pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliErro
     let mode = build::Mode {
         rebuild: args.build,
         dry_run: args.apply.dry_run,
+        registry: RegistryArgs {
+            with_registry_auth: args.apply.with_registry_auth,
+            no_resolve_image: args.resolve_image == ResolveImage::Never,
+        },
     };
     let built = build::prepare(client, &mut stack, &running, mode).await?;
 

@@ -16,6 +16,7 @@ use crate::error::CliError;
 const BUILDER_VARIABLE: &str = "SHOAL_BUILDER";
 /// Timeout for a builder to print its version. A build has none, as the user watches it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+const NO_CACHE: &str = "--no-cache";
 
 /// A program that builds images.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,32 +77,27 @@ impl Builder {
         tag: &str,
         platform: Option<&str>,
     ) -> Result<File, String> {
-        let no_file = |error: io::Error| {
-            format!("a temporary file failed: {error}; set TMPDIR to another directory")
-        };
         let scratch = tempfile::tempdir().map_err(no_file)?;
-        let id_file = scratch.path().join("id");
-        let mut command = self.command();
-        command
-            .args(self.arguments(build, tag, platform))
-            .arg("--iidfile")
-            .arg(&id_file);
-        if let Some(text) = &build.dockerfile_inline {
-            let dockerfile = scratch.path().join("Dockerfile");
-            fs::write(&dockerfile, text).map_err(no_file)?;
-            command.arg("--file").arg(dockerfile);
+        let scratch = scratch.path();
+        let arguments = self.arguments(build, tag, platform);
+        let mut id = self.run_build(build, &arguments, scratch).await?;
+        // Only buildx succeeds without an image, and only it knows `--load`. Source: Docker's manual, "Build drivers".
+        if id.is_empty() && self.is_docker() {
+            eprintln!("The builder has kept the image in its cache; loading it from there");
+            let mut arguments = arguments;
+            arguments.retain(|argument| argument != NO_CACHE);
+            arguments.push("--load".to_owned());
+            id = self.run_build(build, &arguments, scratch).await?;
         }
-        self.run(
-            command
-                .envs(&build.secret_variables)
-                .args(["--", &build.context]),
-        )
-        .await?;
+        if id.is_empty() {
+            return Err(format!(
+                "{self} reported no image, so {tag} may be an earlier build; choose a builder that stores its result"
+            ));
+        }
 
-        let archive = scratch.path().join("image.tar");
+        let archive = scratch.join("image.tar");
         let mut command = self.command();
-        let id = fs::read_to_string(id_file).map_err(no_file)?;
-        let id = id.trim().trim_start_matches("sha256:");
+        let id = id.as_str();
         match self {
             // With containerd's store, the ID that a build reports need not be one that `save` knows.
             Self::Docker | Self::LocalDocker => {
@@ -124,6 +120,32 @@ impl Builder {
         };
         self.run(&mut command).await?;
         File::open(archive).map_err(no_file)
+    }
+
+    /// Runs one build, and returns the ID of its image; empty if the builder has stored none.
+    async fn run_build(
+        self,
+        build: &Build,
+        arguments: &[String],
+        scratch: &Path,
+    ) -> Result<String, String> {
+        let id_file = scratch.join("id");
+        let mut command = self.command();
+        command.args(arguments).arg("--iidfile").arg(&id_file);
+        if let Some(text) = &build.dockerfile_inline {
+            let dockerfile = scratch.join("Dockerfile");
+            fs::write(&dockerfile, text).map_err(no_file)?;
+            command.arg("--file").arg(dockerfile);
+        }
+        command
+            .envs(&build.secret_variables)
+            .args(["--", &build.context]);
+        self.run(&mut command).await?;
+        match fs::read_to_string(id_file) {
+            Ok(id) => Ok(id.trim().trim_start_matches("sha256:").to_owned()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+            Err(error) => Err(no_file(error)),
+        }
     }
 
     /// Returns the arguments for the keys of a `build` section, without the context.
@@ -166,7 +188,7 @@ impl Builder {
                     .map(|(name, value)| format!("--{flag}={name}={value}")),
             );
         }
-        arguments.extend(build.no_cache.then(|| "--no-cache".to_owned()));
+        arguments.extend(build.no_cache.then(|| NO_CACHE.to_owned()));
         arguments.extend(build.pull.then(|| {
             if self.is_docker() {
                 "--pull"
@@ -201,6 +223,10 @@ impl Builder {
             Err(error) => Err(format!("{self} did not start: {error}")),
         }
     }
+}
+
+fn no_file(error: io::Error) -> String {
+    format!("a temporary file failed: {error}; set TMPDIR to another directory")
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::Arc;
 
 use futures::{StreamExt, stream};
 use hyper::Method;
@@ -34,7 +35,7 @@ pub(crate) struct Images {
 
 #[derive(Debug)]
 struct Upload {
-    image: SavedImage,
+    image: Arc<SavedImage>,
     names: BTreeSet<String>,
     /// Number of layers, from the lowest, that the manager has by the time of this upload.
     skipped: usize,
@@ -72,7 +73,7 @@ impl Images {
         });
         let skipped = shared.max().unwrap_or(0);
         self.uploads.push(Upload {
-            image,
+            image: Arc::new(image),
             names,
             skipped,
         });
@@ -141,9 +142,11 @@ impl Upload {
                 "failed to pack an image: {error}; set TMPDIR to a directory with free space"
             ))
         };
-        let archive = self
-            .image
-            .repack(&self.names, self.skipped)
+        // Compressing may take minutes, in which the stack's lock has to be renewed.
+        let (image, names, skipped) = (self.image.clone(), self.names.clone(), self.skipped);
+        let archive = tokio::task::spawn_blocking(move || image.repack(&names, skipped))
+            .await
+            .unwrap_or_else(|panic| Err(io::Error::other(panic)))
             .map_err(failed)?;
         let size = human_size(archive.metadata().map_err(failed)?.len());
         print(&format!("Sending image {}: {size}\n", self.summary()))?;

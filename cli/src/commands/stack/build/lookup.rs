@@ -1,0 +1,48 @@
+//! Finds out whether the nodes can get an image without a build.
+
+use std::future::ready;
+
+use futures::{StreamExt, stream};
+use shoal_protocol::docker_api::{Image, Node, NodeState};
+use shoal_protocol::spec::ServiceSpec;
+
+use super::{image_of, source};
+use crate::client::{Client, escape};
+use crate::error::CliError;
+use crate::registry::{self, RegistryArgs};
+
+/// Upper bound on the nodes that are asked at the same time.
+const CONCURRENT_NODES_MAX: usize = 16;
+
+/// Returns the registry's error if neither it nor a node has the image of a spec. If the flags forbid the question,
+/// the image counts as present.
+pub(super) async fn why_missing(
+    client: &Client,
+    spec: &ServiceSpec,
+    flags: RegistryArgs,
+) -> Result<Option<String>, CliError> {
+    let Some(tag) = source::tag(image_of(spec)) else {
+        return Ok(None);
+    };
+    let auth = registry::header(&tag, flags).await?;
+    let mut template = spec.task_template.clone();
+    let Some(unpinned) = registry::pin(client, &mut template, flags, auth.as_deref()).await? else {
+        return Ok(None);
+    };
+    let mut nodes: Vec<Node> = client.get("/nodes").await?;
+    nodes.retain(|node| node.status.state == NodeState::Ready);
+    let is_on_a_node = stream::iter(&nodes)
+        .map(|node| has_image(client, node, &tag))
+        .buffer_unordered(CONCURRENT_NODES_MAX)
+        .any(ready)
+        .await;
+    Ok((!is_on_a_node).then_some(unpinned.cause))
+}
+
+/// A node that does not answer counts as one without the image.
+async fn has_image(client: &Client, node: &Node, tag: &str) -> bool {
+    let path = format!("/shoal/images?node={}", escape(&node.id));
+    let images: Vec<Image> = client.get(&path).await.unwrap_or_default();
+    let mut names = images.iter().flat_map(|image| &image.repo_tags);
+    names.any(|name| source::tag(name).as_deref() == Some(tag))
+}

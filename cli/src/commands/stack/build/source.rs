@@ -1,0 +1,150 @@
+//! Decides where each service of a stack gets its image. Pure.
+
+use std::collections::BTreeMap;
+
+use shoal_compose::{Build, IMAGE_LABEL, StackService};
+use shoal_protocol::image::{Reference, is_built};
+use shoal_protocol::spec::ServiceSpec;
+
+use super::image_of;
+
+/// Where a service gets its image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    Build,
+    /// The image that an earlier deployment has built.
+    Running,
+    /// The image that the file names.
+    Named,
+    /// The image of the service with this index, which builds the one that the file names.
+    SameAs(usize),
+}
+
+/// Decides for one service as Compose does: an image is built on request, or if the service would have none.
+pub(super) fn own(service: &StackService, running: Option<&ServiceSpec>, rebuild: bool) -> Source {
+    let Some(build) = &service.build else {
+        return Source::Named;
+    };
+    if rebuild || build.is_forced {
+        Source::Build
+    } else if running.is_some_and(|old| is_built(image_of(old)) && names_same_image(service, old)) {
+        Source::Running
+    } else if build.has_image {
+        Source::Named
+    } else {
+        Source::Build
+    }
+}
+
+/// Returns false after an edit of `image:`, which asks for that image.
+pub(super) fn names_same_image(service: &StackService, running: &ServiceSpec) -> bool {
+    running.labels.get(IMAGE_LABEL) == service.spec.labels.get(IMAGE_LABEL)
+}
+
+/// Gives a built image to all services that name it, as they find it under its tag on the one machine of Compose.
+pub(super) fn share(services: &[StackService], sources: &[Source]) -> Vec<Source> {
+    let mut builders: BTreeMap<String, usize> = BTreeMap::new();
+    // A new build comes before an earlier one.
+    for wanted in [Source::Build, Source::Running] {
+        for (index, service) in services.iter().enumerate() {
+            if let Some(build) = service.build.as_ref().filter(|_| sources[index] == wanted) {
+                for tag in tags(build, &service.spec) {
+                    builders.entry(tag).or_insert(index);
+                }
+            }
+        }
+    }
+    let shared = |(service, source): (&StackService, &Source)| {
+        let builder = tag(image_of(&service.spec)).and_then(|tag| builders.get(&tag).copied());
+        match (*source, builder) {
+            (Source::Named, Some(builder)) => Source::SameAs(builder),
+            (Source::Running, Some(builder)) if sources[builder] == Source::Build => {
+                Source::SameAs(builder)
+            }
+            (source, _) => source,
+        }
+    };
+    services.iter().zip(sources).map(shared).collect()
+}
+
+fn tags<'a>(build: &'a Build, spec: &'a ServiceSpec) -> impl Iterator<Item = String> {
+    let further = build.tags.iter().map(String::as_str);
+    further.chain([image_of(spec)]).filter_map(tag)
+}
+
+/// Returns a name in the one form that all its spellings have; `None` if it has a digest, which no build changes.
+pub(super) fn tag(image: &str) -> Option<String> {
+    Reference::parse(image)
+        .filter(|reference| reference.digest.is_none())?
+        .tagged()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Source::{Build as New, Named, Running, SameAs};
+    use super::*;
+
+    fn service(written: &str, image: &str, build: Option<Build>) -> StackService {
+        let mut spec = ServiceSpec::default();
+        spec.labels
+            .insert(IMAGE_LABEL.to_owned(), written.to_owned());
+        spec.task_template.container_spec.image = image.to_owned();
+        StackService {
+            spec,
+            build,
+            ..StackService::default()
+        }
+    }
+
+    #[test]
+    fn an_image_is_built_on_request_or_if_there_is_none() {
+        let built = "app:shoal-0123456789ab";
+        for (name, has_image, running, rebuild, want) in [
+            ("the first deployment", false, None, false, New),
+            ("the file names an image", true, None, false, Named),
+            ("it was built", true, Some(("app", built)), false, Running),
+            ("on request", true, Some(("app", built)), true, New),
+            ("another name", true, Some(("app:1", built)), false, Named),
+            ("no name now", false, Some(("nginx", "nginx")), false, New),
+        ] {
+            let build = Build {
+                has_image,
+                ..Build::default()
+            };
+            let running = running.map(|(written, image)| service(written, image, None).spec);
+            let service = service("app", "app", Some(build));
+            assert_eq!(own(&service, running.as_ref(), rebuild), want, "{name}");
+        }
+    }
+
+    #[test]
+    fn every_service_that_names_a_built_image_runs_it() {
+        let build = Build {
+            tags: vec!["shop:stable".to_owned()],
+            ..Build::default()
+        };
+        let pinned = format!("shop:latest@sha256:{}", "0".repeat(64));
+        for (image, builder, source, want) in [
+            ("shop", New, Named, SameAs(1)),
+            ("docker.io/library/shop:latest", New, Named, SameAs(1)),
+            ("shop:stable", New, Named, SameAs(1)),
+            ("shop", Running, Named, SameAs(1)),
+            ("shop", New, Running, SameAs(1)),
+            ("shop", New, New, New),
+            ("shop", Running, Running, Running),
+            ("shop", Named, Named, Named),
+            ("shop:1", New, Named, Named),
+            (&pinned, New, Named, Named),
+        ] {
+            let services = [
+                service(image, image, (source != Named).then(Build::default)),
+                service("shop", "shop", Some(build.clone())),
+            ];
+            assert_eq!(
+                share(&services, &[source, builder]),
+                [want, builder],
+                "{image}: {builder:?}, {source:?}"
+            );
+        }
+    }
+}

@@ -12,7 +12,8 @@ use shoal_protocol::units::Nanos;
 use super::binds::{NewStorage, local};
 use super::build::Images;
 use super::cluster::Cluster;
-use super::plan::{self, Action, Plan, RecordChange, Removal, ServiceStep, versions};
+use super::lock::{self, Lock, Purpose};
+use super::plan::{self, Action, Plan, RecordChange, Removal, ServiceStep, diff, versions};
 use super::{failure, history, rm, wait};
 use crate::client::{Client, escape};
 use crate::commands::route;
@@ -43,6 +44,29 @@ pub(super) struct ApplyArgs {
     pub(super) with_registry_auth: bool,
 }
 
+impl ApplyArgs {
+    /// Does `work` with the lock of a stack, which a dry run does without.
+    pub(super) async fn locked(
+        &self,
+        client: &Client,
+        stack: &str,
+        purpose: Purpose,
+        work: impl AsyncFnOnce(&Lock<'_>) -> Result<(), CliError>,
+    ) -> Result<(), CliError> {
+        let purpose = if self.dry_run { Purpose::Look } else { purpose };
+        lock::hold(client, stack, purpose, self.wait_limit(), work).await
+    }
+
+    /// Returns the limit of a wait for another deployment.
+    pub(super) fn wait_limit(&self) -> Duration {
+        if self.timeout.is_zero() {
+            lock::WAIT_MAX
+        } else {
+            self.timeout
+        }
+    }
+}
+
 /// Parses a duration. A number alone means seconds, as for Compose's timeouts.
 fn duration(text: &str) -> Result<Duration, String> {
     match text.parse::<u32>() {
@@ -57,6 +81,7 @@ pub(super) struct Executor<'a> {
     pub(super) args: &'a ApplyArgs,
     pub(super) plan: &'a Plan,
     pub(super) cluster: &'a Cluster,
+    pub(super) lock: &'a Lock<'a>,
 }
 
 /// The IDs of the secrets and configs that were just created.
@@ -74,6 +99,7 @@ impl Executor<'_> {
             return lines.iter().try_for_each(|line| say(line));
         }
         images.send(self.client).await?;
+        self.lock.confirm().await?;
         if let RecordChange::Replace(record) = &self.plan.record {
             if let Some(record) = record {
                 self.create_file(Kind::Config, record).await?;
@@ -106,6 +132,9 @@ impl Executor<'_> {
                 self.warn_of_unpruned();
                 return Ok(());
             }
+            for service in &services {
+                self.confirm_version(service).await?;
+            }
             if !self.args.quiet {
                 route::ls::show_deployed(
                     self.client,
@@ -114,6 +143,7 @@ impl Executor<'_> {
                 .await;
             }
         }
+        self.lock.confirm().await?;
         self.clean_up().await
     }
 
@@ -211,7 +241,10 @@ impl Executor<'_> {
                 let failure =
                     wait::for_dependency(self.client, name, other, dependency.condition, watchdog)
                         .await?;
-                let Some(reason) = failure else { continue };
+                let Some(reason) = failure else {
+                    self.confirm_version(other).await?;
+                    continue;
+                };
                 if dependency.is_required {
                     let state = if step.action == Action::Create {
                         "is not deployed"
@@ -223,6 +256,9 @@ impl Executor<'_> {
                         .await);
                 }
                 warn(&[format!("{name} goes on, though {reason}")]);
+            }
+            if step.action != Action::Keep {
+                self.lock.confirm().await?;
             }
             for replaced in &step.replaces {
                 self.stop(&self.cluster.services[&replaced.name], watchdog)
@@ -261,7 +297,7 @@ impl Executor<'_> {
                 .post_as(auth.as_deref(), "/services/create", &spec)
                 .await;
             let created = created.map_err(failed("create service", &name))?;
-            warn(&created.warnings);
+            self.warn_once(created.warnings);
             return Ok(Changed {
                 id: created.id,
                 name,
@@ -301,8 +337,8 @@ impl Executor<'_> {
             };
             let updated: Result<Updated, _> =
                 self.client.post_as(auth.as_deref(), &path, spec).await;
-            warn(
-                &updated
+            self.warn_once(
+                updated
                     .map_err(failed("update service", &name))?
                     .warnings
                     .unwrap_or_default(),
@@ -318,6 +354,33 @@ impl Executor<'_> {
                 Intent::Rollback
             },
         })
+    }
+
+    /// Prints those of the daemon's warnings that the plan has not given already.
+    fn warn_once(&self, mut warnings: Vec<String>) {
+        warnings.retain(|warning| !self.plan.warnings.contains(warning));
+        warn(&warnings);
+    }
+
+    /// Fails if a service that was waited for has another version than the plan's. Clients that know no lock, such as
+    /// Docker's, can have written one.
+    async fn confirm_version(&self, changed: &Changed) -> Result<(), CliError> {
+        let name = &changed.name;
+        let path = format!("/services/{}", escape(&changed.id));
+        let now: Service = self.client.get(&path).await?;
+        let before = self.cluster.services.get(name);
+        let is_written = before.is_none_or(|before| before.version != now.version);
+        let mut planned = self.plan.services.iter().map(|step| &step.spec);
+        if is_written
+            && planned.any(|spec| spec.name == *name && !diff::is_same_version(spec, &now.spec))
+        {
+            self.warn_of_unpruned();
+            return Err(CliError::Failed(format!(
+                "this deployment was overtaken: another update or a rollback has given {name} another version; see \
+                 'shoal service inspect --pretty {name}', and deploy again if this one is still wanted"
+            )));
+        }
+        Ok(())
     }
 
     /// Stops the tasks of a service. Once it is removed, the daemon no longer shows whether they still run.

@@ -7,9 +7,10 @@ use super::apply::{ApplyArgs, Executor};
 use super::cluster::{self, Cluster};
 use super::files::FileArgs;
 use super::images::{self, ResolveImage};
+use super::lock::{Lock, Purpose};
 use super::plan::deployment;
 use super::plan::versions::{self, Versions};
-use super::{binds, build, of_stack, stack_name};
+use super::{binds, build, migrations, of_stack, stack_name};
 use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::query;
@@ -38,7 +39,21 @@ pub(crate) struct DeployArgs {
 
 /// Creates or updates the objects of a stack.
 pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliError> {
-    let mut stack = args.files.load_stack(args.stack.as_deref())?;
+    let stack = args.files.load_stack(args.stack.as_deref())?;
+    let name = stack.name.clone();
+    // The lock covers the build too. Otherwise a slow build would be deployed over a later, faster one.
+    let work = async |lock: &Lock<'_>| deploy(client, &args, stack, lock).await;
+    args.apply
+        .locked(client, &name, Purpose::Deploy, work)
+        .await
+}
+
+async fn deploy(
+    client: &Client,
+    args: &DeployArgs,
+    mut stack: Stack,
+    lock: &Lock<'_>,
+) -> Result<(), CliError> {
     let running: Vec<Service> = client
         .get(&format!("/services?{}", query(&[of_stack(&stack.name)])))
         .await?;
@@ -54,6 +69,11 @@ pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliErro
 
     // A build takes minutes, so the snapshot is read after it.
     let mut cluster = Cluster::read(client, &stack.name).await?;
+    let under_way = migrations::before_deployment(&stack, &cluster);
+    if !under_way.is_empty() && !args.apply.dry_run {
+        migrations::wait(client, &under_way, &cluster, args.apply.wait_limit()).await?;
+        cluster = Cluster::read(client, &stack.name).await?;
+    }
     let sources = binds::read_sources(&stack);
     cluster
         .read_storage(client, &binds::host_paths(&stack, &sources, &cluster))
@@ -81,6 +101,7 @@ pub(crate) async fn run(client: &Client, args: DeployArgs) -> Result<(), CliErro
         args: &args.apply,
         plan: &plan,
         cluster: &cluster,
+        lock,
     }
     .run(built)
     .await

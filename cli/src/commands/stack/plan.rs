@@ -13,7 +13,7 @@ use super::binds::{NewStorage, SOURCE_LABEL};
 
 mod checks;
 pub(super) mod deployment;
-mod diff;
+pub(super) mod diff;
 pub(super) mod rollback;
 mod routes;
 #[cfg(test)]

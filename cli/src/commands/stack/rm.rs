@@ -4,6 +4,7 @@ use shoal_protocol::Kind;
 use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{File, Network, Service, Task};
 
+use super::lock::{self, Lock, Purpose};
 use super::plan::Removal;
 use super::{belongs, of_stack, stack_name};
 use crate::client::{Client, escape};
@@ -27,8 +28,14 @@ pub(crate) struct RmArgs {
 pub(crate) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
     let mut failures = Vec::new();
     for stack in &args.stacks {
-        match remove(client, stack).await? {
-            Some(true) if !args.detach => wait(client, stack).await?,
+        let work = async |_: &Lock<'_>| {
+            let outcome = remove(client, stack).await?;
+            if outcome == Some(true) && !args.detach {
+                wait(client, stack).await?;
+            }
+            Ok(outcome)
+        };
+        match lock::hold(client, stack, Purpose::Remove, lock::WAIT_MAX, work).await? {
             Some(true) => {}
             Some(false) => failures.push(format!(
                 "failed to remove some resources from stack: {stack}"

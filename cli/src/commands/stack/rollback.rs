@@ -4,7 +4,8 @@ use super::apply::{ApplyArgs, Executor};
 use super::build::Images;
 use super::cluster::Cluster;
 use super::history::Record;
-use super::{plan, stack_name};
+use super::lock::{Lock, Purpose};
+use super::{migrations, plan, stack_name};
 use crate::client::Client;
 use crate::error::CliError;
 
@@ -20,6 +21,13 @@ pub(crate) struct RollbackArgs {
 
 /// Takes the services of a stack back to before its last deployment.
 pub(crate) async fn run(client: &Client, args: RollbackArgs) -> Result<(), CliError> {
+    let work = async |lock: &Lock<'_>| roll_back(client, &args, lock).await;
+    args.apply
+        .locked(client, &args.stack, Purpose::Rollback, work)
+        .await
+}
+
+async fn roll_back(client: &Client, args: &RollbackArgs, lock: &Lock<'_>) -> Result<(), CliError> {
     let stack = &args.stack;
     let mut cluster = Cluster::read(client, stack).await?;
     let Some(record) = Record::last(&cluster, stack) else {
@@ -31,6 +39,11 @@ pub(crate) async fn run(client: &Client, args: RollbackArgs) -> Result<(), CliEr
             ),
         }));
     };
+    let under_way = migrations::before_rollback(&record, &cluster);
+    if !under_way.is_empty() && !args.apply.dry_run {
+        migrations::wait(client, &under_way, &cluster, args.apply.wait_limit()).await?;
+        cluster = Cluster::read(client, stack).await?;
+    }
     let configs = record
         .specs()
         .flat_map(|spec| &spec.task_template.container_spec.configs);
@@ -43,6 +56,7 @@ pub(crate) async fn run(client: &Client, args: RollbackArgs) -> Result<(), CliEr
         args: &args.apply,
         plan: &plan,
         cluster: &cluster,
+        lock,
     }
     .run(Images::default())
     .await

@@ -4,6 +4,7 @@ use std::fs;
 
 use clap::Parser;
 use serde_json::json;
+use shoal_compose::Stack;
 use shoal_protocol::Kind;
 use shoal_protocol::docker_api::{File, FileBody, Network, PathStatus};
 use shoal_protocol::json::read_value;
@@ -59,13 +60,18 @@ impl Fixture {
         fs::write(path, content).unwrap();
     }
 
-    /// Plans a deployment with `--prune`.
-    pub(super) fn plan(&mut self, file: &str) -> Result<Plan, String> {
+    /// Reads a Compose file as the project's.
+    pub(super) fn load(&self, file: &str) -> Stack {
         self.write("compose.yml", file);
-        let mut stack = Flags::parse_from(["", "-c", &self.path("compose.yml")])
+        Flags::parse_from(["", "-c", &self.path("compose.yml")])
             .files
             .load_stack(Some("s"))
-            .unwrap();
+            .unwrap()
+    }
+
+    /// Plans a deployment with `--prune`.
+    pub(super) fn plan(&mut self, file: &str) -> Result<Plan, String> {
+        let mut stack = self.load(file);
         let sources = binds::read_sources(&stack);
         self.cluster.paths.clear();
         for path in binds::host_paths(&stack, &sources, &self.cluster) {

@@ -16,6 +16,7 @@ mod failures;
 mod labels;
 mod laptop;
 mod mounts;
+mod overlap;
 
 /// Timeout of a request.
 const LIMIT: Duration = Duration::from_secs(5);

@@ -25,6 +25,19 @@ pub(super) fn changes(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
     changes
 }
 
+/// Returns true if two specs run the same program with the same variables and files. Scaling, moving or restarting a
+/// service changes none of these.
+pub(crate) fn is_same_version(one: &ServiceSpec, other: &ServiceSpec) -> bool {
+    let [one, other] = [one, other].map(|spec| &spec.task_template.container_spec);
+    (&one.image, &one.command, &one.args) == (&other.image, &other.command, &other.args)
+        && variables(one) == variables(other)
+        && file_names(one) == file_names(other)
+}
+
+fn file_names(container: &ContainerSpec) -> BTreeSet<&str> {
+    container.files().map(|file| file.name).collect()
+}
+
 fn variables(container: &ContainerSpec) -> BTreeMap<String, &String> {
     let name = |entry: &str| {
         format!(

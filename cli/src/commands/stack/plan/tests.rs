@@ -282,3 +282,46 @@ fn a_deployment_or_a_rollback_that_ends_a_standby_says_so() {
     assert!(warns(roll_back(&fixture)));
     assert!(!warns(fixture.plan(&with("shoal.standby=2m")).unwrap()));
 }
+
+#[test]
+fn a_label_of_shoal_works_or_the_plan_says_why_not() {
+    let plan = |labels: &str| {
+        Fixture::new().plan(&file(&format!(
+            "a: {{image: i, volumes: ['data:/d'], labels: [{labels}]}}"
+        )))
+    };
+    let works = plan("shoal.standby=1m").unwrap();
+    assert!(works.services[0].spec.standby().is_some() && works.warnings.is_empty());
+    let warnings = plan("shoal.stanby=1m").unwrap().warnings.concat();
+    assert!(
+        warnings.contains("did you mean shoal.standby?"),
+        "{warnings}"
+    );
+    for (label, want) in [
+        ("shoal.schedule=@daily", "only a job can have a schedule"),
+        (
+            "shoal.on-node-loss=promote",
+            "add the label shoal.standby=1m in the stack's file",
+        ),
+    ] {
+        let refusal = plan(label).unwrap_err();
+        assert!(refusal.contains(want), "{refusal}");
+    }
+}
+
+#[test]
+fn only_another_program_or_setting_overtakes_a_deployment() {
+    let spec = |keys: &str| {
+        let plan = Fixture::new().plan(&file(&format!("a: {{{keys}}}")));
+        plan.unwrap().services.remove(0).spec
+    };
+    for (keys, want) in [
+        ("image: i, scale: 3, deploy: {labels: [a=b]}", true),
+        ("image: other", false),
+        ("image: i, command: other", false),
+        ("image: i, environment: [V=2]", false),
+    ] {
+        let is_same = super::diff::is_same_version(&spec("image: i"), &spec(keys));
+        assert_eq!(is_same, want, "{keys}");
+    }
+}

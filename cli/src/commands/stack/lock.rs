@@ -1,0 +1,375 @@
+//! The lock that lets one command at a time change a stack.
+//!
+//! The lock is a config, as only one client can create a name. It lacks the label of the stack, so no listing of the
+//! stack shows it. Its holder writes it again every few seconds, and a waiting client removes a lock whose version has
+//! stood still by that client's own clock. Each lock has an ID of its own, so an overtaken holder can neither renew nor
+//! remove that of its successor.
+
+use std::cell::RefCell;
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::Value;
+use shoal_protocol::docker_api::{Created, File, FileBody};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{sleep, timeout};
+
+use crate::client::{Client, escape};
+use crate::commands::service::warn;
+use crate::error::CliError;
+use crate::filter::{Filter, query};
+use crate::progress::POLL_INTERVAL;
+
+/// The label of a lock. Its value describes the holder.
+const HOLDER_LABEL: &str = "shoal.stack.locked-by";
+/// Time between two renewals.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+/// Time without a renewal after which the holder counts as dead.
+const EXPIRY: Duration = Duration::from_secs(30);
+/// Upper bound on a wait for another command, or for what it has left running, unless the user gives a timeout.
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(30 * 60);
+/// Lower bound on the wait for a lock. With a shorter timeout, no command would get past the lock of a dead client.
+const WAIT_MIN: Duration = EXPIRY.saturating_add(RENEWAL_INTERVAL);
+/// Timeout for removing one's own lock, which expires otherwise.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a command does to a stack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Deploy,
+    Rollback,
+    Remove,
+    /// A dry run, which takes no lock.
+    Look,
+}
+
+/// A command's claim to a stack.
+pub(super) struct Lock<'a> {
+    client: &'a Client,
+    stack: &'a str,
+    /// The ID of the config that this command has created.
+    id: RefCell<Option<String>>,
+}
+
+/// Does `work` while no other command changes the stack. Gives it up half-way if the lock is lost or a signal arrives.
+pub(super) async fn hold<T>(
+    client: &Client,
+    stack: &str,
+    purpose: Purpose,
+    limit: Duration,
+    work: impl AsyncFnOnce(&Lock<'_>) -> Result<T, CliError>,
+) -> Result<T, CliError> {
+    let lock = Lock {
+        client,
+        stack,
+        id: RefCell::new(None),
+    };
+    let locked_work = async {
+        lock.acquire(purpose, limit.max(WAIT_MIN)).await?;
+        tokio::select! {
+            biased;
+            result = work(&lock) => result,
+            lost = lock.renew_until_lost() => Err(lost),
+        }
+    };
+    // The work comes first, as it has an answer of its own to Ctrl-C while it shows progress.
+    let result = tokio::select! {
+        biased;
+        result = locked_work => result,
+        signal = interrupted() => Err(signal),
+    };
+    lock.release().await;
+    result
+}
+
+/// Waits for a signal that asks this process to end. A hangup is left alone, since `nohup` may have it ignored.
+async fn interrupted() -> CliError {
+    let mut listeners = [SignalKind::interrupt(), SignalKind::terminate()].map(signal);
+    let [Ok(interrupt), Ok(terminate)] = &mut listeners else {
+        return CliError::Failed("failed to listen for signals".to_owned());
+    };
+    let signal = tokio::select! {
+        _ = interrupt.recv() => SignalKind::interrupt(),
+        _ = terminate.recv() => SignalKind::terminate(),
+    };
+    // Shells use this exit status for a process that was ended by a signal.
+    CliError::Exited(128 + signal.as_raw_value() as u8)
+}
+
+impl Lock<'_> {
+    /// Fails if another command has taken the stack over.
+    pub(super) async fn confirm(&self) -> Result<(), CliError> {
+        let Some(path) = self.path() else {
+            return Ok(());
+        };
+        match self.client.get::<File>(&path).await {
+            Err(error) if error.is_not_found() => Err(self.lost()),
+            answer => answer.map(drop),
+        }
+    }
+
+    async fn acquire(&self, purpose: Purpose, limit: Duration) -> Result<(), CliError> {
+        let command = match purpose {
+            Purpose::Deploy => "deploy",
+            Purpose::Rollback => "rollback",
+            Purpose::Remove => "rm",
+            Purpose::Look => return Ok(()),
+        };
+        let stack = self.stack;
+        let began = Instant::now();
+        let mut contender = Contender::new(began);
+        let mut announced = None;
+        loop {
+            let stored = self.read().await?;
+            let own = self.id.borrow().clone();
+            let written = match contender.observe(stored.as_ref(), own.as_deref(), Instant::now()) {
+                Step::Proceed => return Ok(()),
+                Step::Create => self.create(command).await,
+                Step::Remove(dead) => self.remove_expired(dead).await,
+                Step::Wait => Ok(false),
+            };
+            match written {
+                Ok(true) => continue,
+                Ok(false) => {}
+                // A removal frees room, so it must work in a cluster that has none for a lock.
+                Err(CliError::Daemon { .. }) if purpose == Purpose::Remove => return Ok(()),
+                Err(error) => {
+                    return Err(CliError::Failed(format!(
+                        "failed to lock stack {stack}: {error}"
+                    )));
+                }
+            }
+            let holder = stored.as_ref().map(holder);
+            if began.elapsed() >= limit {
+                return Err(CliError::Failed(format!(
+                    "failed to lock stack {stack} in {} s, as it is held by {}; end that command, or try again later",
+                    limit.as_secs(),
+                    holder.as_deref().unwrap_or("another command")
+                )));
+            }
+            if let Some(holder) = holder.filter(|holder| announced.as_ref() != Some(holder)) {
+                warn(&[format!(
+                    "Waiting for stack {stack}, which is held by {holder}"
+                )]);
+                announced = Some(holder);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn read(&self) -> Result<Option<File>, CliError> {
+        let name = self.name();
+        let path = format!("/configs?{}", query(&[Filter::new("name", &name)]));
+        let configs: Vec<File> = self.client.get(&path).await?;
+        match configs.into_iter().find(|config| config.spec.name == name) {
+            Some(config) if !config.spec.labels.contains_key(HOLDER_LABEL) => {
+                Err(CliError::Failed(format!(
+                    "failed to lock stack {}: a config of yours has the name {name}; give it another name",
+                    self.stack
+                )))
+            }
+            stored => Ok(stored),
+        }
+    }
+
+    /// Returns false if another client was faster.
+    async fn create(&self, command: &str) -> Result<bool, CliError> {
+        let user = std::env::var("USER")
+            .unwrap_or_else(|_| format!("uid {}", rustix::process::getuid().as_raw()));
+        let holder = format!(
+            "'shoal stack {command}' of {user} on {} (pid {})",
+            rustix::system::uname().nodename().to_string_lossy(),
+            std::process::id()
+        );
+        let body = FileBody {
+            name: self.name(),
+            data: Some(STANDARD.encode(&holder)),
+            labels: [(HOLDER_LABEL.to_owned(), holder)].into(),
+            ..FileBody::default()
+        };
+        match self.client.post("/configs/create", &body).await {
+            Ok(Created { id, .. }) => {
+                self.id.replace(Some(id));
+                Ok(true)
+            }
+            Err(CliError::Daemon { status: 409, .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns false if another client was faster.
+    async fn remove_expired(&self, lock: &File) -> Result<bool, CliError> {
+        match self.client.delete(&config_path(&lock.id)).await {
+            Ok(()) => {
+                warn(&[format!(
+                    "Taking over stack {}, as its holder has been silent for {} s",
+                    self.stack,
+                    EXPIRY.as_secs()
+                )]);
+                // The next read may still show the removed lock, so it is not repeated at once.
+                Ok(false)
+            }
+            Err(error) if error.is_not_found() => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Other failures than the loss are left to the next renewal: the work meets them too, and reports them.
+    async fn renew_until_lost(&self) -> CliError {
+        let Some(path) = self.path() else {
+            return std::future::pending().await;
+        };
+        loop {
+            sleep(RENEWAL_INTERVAL).await;
+            if self
+                .renew(&path)
+                .await
+                .is_err_and(|error| error.is_not_found())
+            {
+                return self.lost();
+            }
+        }
+    }
+
+    async fn renew(&self, path: &str) -> Result<(), CliError> {
+        let lock: File = self.client.get(path).await?;
+        let path = format!("{path}/update?version={}", lock.version.index);
+        self.client
+            .post::<_, Value>(&path, &lock.spec)
+            .await
+            .map(drop)
+    }
+
+    async fn release(&self) {
+        let Some(path) = self.path() else { return };
+        let is_gone = match timeout(RELEASE_TIMEOUT, self.client.delete(&path)).await {
+            Ok(Ok(())) => true,
+            Ok(Err(error)) => error.is_not_found(),
+            Err(_) => false,
+        };
+        if !is_gone {
+            warn(&[format!(
+                "failed to unlock stack {}; the next command on it may wait {} s",
+                self.stack,
+                EXPIRY.as_secs()
+            )]);
+        }
+    }
+
+    fn lost(&self) -> CliError {
+        CliError::Failed(format!(
+            "this command has lost the lock of stack {stack}, so another one may have overtaken it; see 'shoal stack \
+             services {stack}', and run it again if it is still wanted",
+            stack = self.stack
+        ))
+    }
+
+    fn name(&self) -> String {
+        super::suffixed_name(self.stack, ".deploy-lock")
+    }
+
+    fn path(&self) -> Option<String> {
+        self.id.borrow().as_deref().map(config_path)
+    }
+}
+
+fn config_path(id: &str) -> String {
+    format!("/configs/{}", escape(id))
+}
+
+fn holder(lock: &File) -> String {
+    let holder = lock
+        .spec
+        .labels
+        .get(HOLDER_LABEL)
+        .map_or("", String::as_str);
+    match lock.created_at.split_once('.') {
+        Some((seconds, _)) => format!("{holder} since {seconds}Z"),
+        None => format!("{holder} since {}", lock.created_at),
+    }
+}
+
+/// What a client that wants the lock has seen of it. Pure.
+struct Contender {
+    /// The ID and version of the lock; `None` while there is none.
+    seen: Option<(String, u64)>,
+    unchanged_since: Instant,
+}
+
+/// The next step of a client that wants the lock.
+#[derive(Debug, PartialEq, Eq)]
+enum Step<'a> {
+    Proceed,
+    Create,
+    Remove(&'a File),
+    Wait,
+}
+
+impl Contender {
+    fn new(now: Instant) -> Self {
+        Self {
+            seen: None,
+            unchanged_since: now,
+        }
+    }
+
+    /// Decides from the `stored` lock, and the ID of the one that this client has created. It proceeds only when its
+    /// manager shows that one, as the manager may lack the last holder's writes until then.
+    fn observe<'a>(
+        &mut self,
+        stored: Option<&'a File>,
+        own: Option<&str>,
+        now: Instant,
+    ) -> Step<'a> {
+        let seen = stored.map(|lock| (lock.id.clone(), lock.version.index));
+        if seen != self.seen {
+            self.seen = seen;
+            self.unchanged_since = now;
+        }
+        let has_expired = now.duration_since(self.unchanged_since) >= EXPIRY;
+        match stored {
+            Some(lock) if own == Some(&lock.id) => Step::Proceed,
+            Some(lock) if has_expired => Step::Remove(lock),
+            None if own.is_none() || has_expired => Step::Create,
+            Some(_) | None => Step::Wait,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lock(id: &str, version: u64) -> File {
+        let mut lock = File {
+            id: id.to_owned(),
+            ..File::default()
+        };
+        lock.version.index = version;
+        lock
+    }
+
+    #[test]
+    fn a_lock_is_taken_when_it_is_free_or_its_holder_is_silent() {
+        let [first, renewed, second, own] =
+            [("a", 1), ("a", 2), ("b", 3), ("own", 4)].map(|(id, version)| lock(id, version));
+        let start = Instant::now();
+        let mut contender = Contender::new(start);
+        for (name, seconds, stored, created, want) in [
+            ("it is free", 0, None, None, Step::Create),
+            ("another was faster", 1, Some(&first), None, Step::Wait),
+            ("it is renewed", 30, Some(&renewed), None, Step::Wait),
+            ("a renewal counts", 59, Some(&renewed), None, Step::Wait),
+            ("silence", 60, Some(&renewed), None, Step::Remove(&renewed)),
+            ("a new holder", 61, Some(&second), None, Step::Wait),
+            ("it is released", 62, None, None, Step::Create),
+            ("the manager lags", 63, None, Some("own"), Step::Wait),
+            ("it was removed unseen", 92, None, Some("own"), Step::Create),
+            ("it is ours", 93, Some(&own), Some("own"), Step::Proceed),
+        ] {
+            let now = start + Duration::from_secs(seconds);
+            assert_eq!(contender.observe(stored, created, now), want, "{name}");
+        }
+    }
+}

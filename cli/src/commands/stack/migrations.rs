@@ -1,0 +1,140 @@
+//! Lets a migration end that an earlier deployment has left running, as after Ctrl-C or the death of its client.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use shoal_compose::Stack;
+use shoal_protocol::TaskState;
+use shoal_protocol::docker_api::{Service, Task};
+
+use super::cluster::Cluster;
+use super::history::Record;
+use crate::client::Client;
+use crate::error::CliError;
+use crate::filter::{Filter, query};
+use crate::progress::POLL_INTERVAL;
+
+/// Returns the running migrations that a deployment must not disturb: the services that others wait for to complete,
+/// in its file or in that of the last deployment.
+pub(super) fn before_deployment<'a>(stack: &Stack, cluster: &'a Cluster) -> Vec<&'a Service> {
+    let record = Record::last(cluster, &stack.name).unwrap_or_default();
+    let is_migration = |service: &&Service| {
+        let name = &service.spec.name;
+        match stack.services.iter().find(|new| new.spec.name == *name) {
+            Some(new) => new.is_one_shot,
+            None => {
+                let mut recorded = record.services.iter();
+                !service.spec.mode.is_job()
+                    && recorded.any(|old| old.name == *name && old.runs_once)
+            }
+        }
+    };
+    cluster
+        .services_of(&stack.name)
+        .filter(|service| runs_to_an_end(service, cluster))
+        .filter(is_migration)
+        .collect()
+}
+
+/// Returns the running migrations that a rollback would remove. It leaves the others alone anyway.
+pub(super) fn before_rollback<'a>(record: &Record, cluster: &'a Cluster) -> Vec<&'a Service> {
+    let created = record.services.iter().filter(|old| old.spec.is_none());
+    created
+        .filter(|old| old.runs_once)
+        .filter_map(|old| cluster.services.get(&old.name))
+        .filter(|service| !service.spec.mode.is_job() && runs_to_an_end(service, cluster))
+        .collect()
+}
+
+fn runs_to_an_end(service: &Service, cluster: &Cluster) -> bool {
+    let is_job = service.spec.mode.is_job() && service.schedule().is_none();
+    let tasks = cluster.tasks.get(&service.id).into_iter().flatten();
+    (is_job || service.spec.stays_complete()) && !under_way(tasks).is_empty()
+}
+
+/// Returns the IDs of the tasks whose program runs, or may begin at any moment.
+fn under_way<'a>(tasks: impl IntoIterator<Item = &'a Task>) -> BTreeSet<&'a str> {
+    let is_under_way = |task: &&Task| {
+        matches!(task.desired_state, TaskState::Running | TaskState::Complete)
+            && (TaskState::Assigned..=TaskState::Running).contains(&task.status.state)
+    };
+    let tasks = tasks.into_iter().filter(is_under_way);
+    tasks.map(|task| &*task.id).collect()
+}
+
+/// Waits for the tasks of these migrations that are under way in `cluster`. Later tasks do not count, or a migration
+/// that fails again and again could never be replaced.
+pub(super) async fn wait(
+    client: &Client,
+    migrations: &[&Service],
+    cluster: &Cluster,
+    limit: Duration,
+) -> Result<(), CliError> {
+    let since = Instant::now();
+    for service in migrations {
+        let name = &service.spec.name;
+        let remedy = format!("'shoal service rm {name}' ends it");
+        eprintln!("Waiting for {name}, which an earlier deployment has started; {remedy}");
+        let awaited = under_way(cluster.tasks.get(&service.id).into_iter().flatten());
+        while !under_way(&tasks_of(client, service).await?).is_disjoint(&awaited) {
+            if since.elapsed() >= limit {
+                return Err(CliError::Failed(format!(
+                    "nothing was changed, as {name} still runs after {} s; --timeout allows more, and {remedy}",
+                    limit.as_secs()
+                )));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
+async fn tasks_of(client: &Client, service: &Service) -> Result<Vec<Task>, CliError> {
+    let path = format!("/tasks?{}", query(&[Filter::new("service", &service.id)]));
+    match client.get(&path).await {
+        Err(error) if error.is_not_found() => Ok(Vec::new()),
+        tasks => tasks,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use shoal_protocol::json::read_value;
+
+    use super::*;
+    use crate::commands::stack::testing::Fixture;
+
+    fn file(migration: &str) -> String {
+        let after = format!("{{{migration}: {{condition: service_completed_successfully}}}}");
+        format!("services: {{{migration}: {{image: i}}, web: {{image: i, depends_on: {after}}}}}")
+    }
+
+    #[test]
+    fn only_a_migration_that_is_under_way_is_waited_for() {
+        for (name, state, next, want) in [
+            ("it runs", "running", "migrate", "s_migrate"),
+            ("it is about to", "preparing", "migrate", "s_migrate"),
+            ("it is renamed", "running", "other", "s_migrate"),
+            ("it has ended", "complete", "migrate", ""),
+            ("it has no node", "pending", "migrate", ""),
+        ] {
+            let mut fixture = Fixture::new();
+            fixture.deploy("services: {web: {image: i}}");
+            fixture.deploy(&file("migrate"));
+            for service in ["s_migrate", "s_web"] {
+                let task = json!([{"DesiredState": "running", "Status": {"State": state}}]);
+                let tasks = read_value(task).unwrap();
+                fixture.cluster.tasks.insert(service.to_owned(), tasks);
+            }
+            let names = |services: Vec<&Service>| {
+                String::from_iter(services.iter().map(|service| &*service.spec.name))
+            };
+            let stack = fixture.load(&file(next));
+            let cluster = &fixture.cluster;
+            assert_eq!(names(before_deployment(&stack, cluster)), want, "{name}");
+            let record = Record::last(cluster, "s").unwrap();
+            assert_eq!(names(before_rollback(&record, cluster)), want, "{name}");
+        }
+    }
+}

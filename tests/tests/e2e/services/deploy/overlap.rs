@@ -1,0 +1,206 @@
+//! Commands that want to change one stack at the same time.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::Child;
+
+use anyhow::{Context, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+use shoal_tests::shoal::Shoal;
+use shoal_tests::wait::wait_until;
+
+use crate::{WAIT, check, formed, load_busybox};
+
+/// The migration of version V ends when the file `go-V` exists.
+const FILE: &str = r#"
+x-idle: &idle {image: "$IMAGE", command: sleep 999, stop_signal: KILL, deploy: {update_config: {monitor: 1s}}}
+services:
+  db: {<<: *idle, volumes: ["data:/data"]}
+  cache: *idle
+  migrate:
+    <<: *idle
+    command: sh -c 'echo begin $V >>/data/log; until test -e /data/go-$V; do sleep 1; done; echo end $V >>/data/log'
+    volumes: ["data:/data"]
+  web: {<<: *idle, environment: [V], depends_on: {migrate: {condition: service_completed_successfully}}}
+volumes: {data: }
+"#;
+const LOCK: &str = "app.deploy-lock";
+
+#[test]
+#[ignore = "needs root"]
+fn a_second_deployment_and_a_removal_wait_for_the_first() -> Result<()> {
+    with_first_migration(|app, mut first| {
+        let mut second = app.deploy("2")?;
+        second.says("which is held by 'shoal stack deploy' of")?;
+        let version = || app.lock("{{.Version.Index}}");
+        let before = version()?;
+        wait_until("the lock is renewed", WAIT, || Ok(version()? != before))?;
+        app.finish_migration("1")?;
+        first.ends_with(0)?;
+        app.logs("begin 1\nend 1\nbegin 2\n")?;
+
+        app.finish_migration("2")?;
+        second.ends_with(0)?;
+        ensure!(app.shoal.ok(&["exec", "app_web", "sh", "-c", "echo $V"])? == "2\n");
+
+        let mut third = app.deploy("3")?;
+        app.logs("begin 1\nend 1\nbegin 2\nend 2\nbegin 3\n")?;
+        let mut removal = app.start("rm", &["rm", "app"])?;
+        removal.says("Waiting for stack app")?;
+        app.finish_migration("3")?;
+        third.ends_with(0)?;
+        removal.ends_with(0)?;
+        for kind in ["service", "config"] {
+            let left = app.shoal.ok(&[kind, "ls", "-q"])?;
+            ensure!(left.is_empty(), "a {kind} is left: {left}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_client_that_died_is_overtaken_but_its_migration_ends() -> Result<()> {
+    with_first_migration(|app, mut first| {
+        first.child.kill()?;
+        let mut second = app.deploy("2")?;
+        second.says("Taking over stack app")?;
+        second.says("Waiting for app_migrate")?;
+        app.finish_migration("2")?;
+        app.finish_migration("1")?;
+        second.ends_with(0)?;
+        app.logs("begin 1\nend 1\nbegin 2\nend 2\n")
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_deployment_that_is_ended_or_overtaken_does_not_succeed() -> Result<()> {
+    with_first_migration(|app, mut first| {
+        kill_process(Pid::from_child(&first.child), Signal::TERM)?;
+        first.ends_with(143)?;
+        ensure!(app.lock("{{.ID}}").is_err(), "its lock is left");
+
+        let mut second = app.deploy("2")?;
+        second.says("Waiting for app_migrate")?;
+        app.shoal.ok(&["config", "rm", LOCK])?;
+        second.ends_with(1)?;
+        second.says("has lost the lock of stack app")?;
+
+        app.finish_migration("1")?;
+        let mut third = app.deploy("3")?;
+        third.says("app_web waits for app_migrate")?;
+        app.shoal
+            .ok(&["service", "update", "-d", "--env-add", "V=4", "app_cache"])?;
+        app.finish_migration("3")?;
+        third.ends_with(1)?;
+        third.says("this deployment was overtaken")
+    })
+}
+
+/// Runs a test from the moment at which the first deployment waits for its migration.
+fn with_first_migration(test: impl FnOnce(&App, Running) -> Result<()>) -> Result<()> {
+    let cluster = formed(1)?;
+    let app = App {
+        shoal: cluster.node(1).shoal(),
+        image: load_busybox(&cluster)?,
+        dir: tempfile::tempdir()?,
+    };
+    fs::write(app.dir.path().join("compose.yml"), FILE)?;
+    let result = app.deploy("1").and_then(|first| {
+        first.says("app_web waits for app_migrate")?;
+        app.logs("begin 1\n")?;
+        test(&app, first)
+    });
+    check(&cluster, result)
+}
+
+struct App {
+    shoal: Shoal,
+    image: String,
+    dir: tempfile::TempDir,
+}
+
+impl App {
+    fn deploy(&self, version: &str) -> Result<Running> {
+        self.start(
+            version,
+            &["deploy", "-q", "--resolve-image", "never", "app"],
+        )
+    }
+
+    fn start(&self, version: &str, args: &[&str]) -> Result<Running> {
+        let path = self.dir.path().join(format!("output-{version}"));
+        let output = File::create(&path)?;
+        let child = self
+            .shoal
+            .command(&[&["stack"], args].concat())
+            .current_dir(self.dir.path())
+            .envs([("V", version), ("IMAGE", &self.image)])
+            .stdout(output.try_clone()?)
+            .stderr(output)
+            .spawn()?;
+        Ok(Running { child, path })
+    }
+
+    fn lock(&self, format: &str) -> Result<String> {
+        self.shoal
+            .ok(&["config", "inspect", "--format", format, LOCK])
+    }
+
+    fn finish_migration(&self, version: &str) -> Result<()> {
+        let file = format!("/data/go-{version}");
+        self.shoal.ok(&["exec", "app_db", "touch", &file]).map(drop)
+    }
+
+    fn logs(&self, want: &str) -> Result<()> {
+        wait_until(
+            &format!("the migrations have logged {want:?}"),
+            WAIT,
+            || {
+                let log = self.shoal.ok(&["exec", "app_db", "cat", "/data/log"])?;
+                ensure!(log == want, "{log:?}");
+                Ok(true)
+            },
+        )
+        .map(drop)
+    }
+}
+
+/// A client in the background, which is killed when this is dropped.
+struct Running {
+    child: Child,
+    /// The file with its output.
+    path: PathBuf,
+}
+
+impl Running {
+    fn says(&self, text: &str) -> Result<()> {
+        // One of these waits includes the 30 s after which a lock expires.
+        wait_until(&format!("the client says {text:?}"), WAIT * 2, || {
+            let output = fs::read_to_string(&self.path)?;
+            ensure!(output.contains(text), "{output}");
+            Ok(true)
+        })
+        .map(drop)
+    }
+
+    fn ends_with(&mut self, code: i32) -> Result<()> {
+        let ended = wait_until("the client ends", WAIT, || {
+            Ok(self.child.try_wait()?.is_some())
+        });
+        let output = fs::read_to_string(&self.path)?;
+        ended.with_context(|| output.clone())?;
+        let status = self.child.wait()?;
+        ensure!(status.code() == Some(code), "{status}: {output}");
+        Ok(())
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        // It may have ended already.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}

@@ -1,6 +1,7 @@
 //! The commands `shoal stack …`. A stack is what has its name in the label [`NAMESPACE_LABEL`], so Docker's client and
 //! this one find the same objects.
 
+mod anonymous_volumes;
 mod apply;
 mod binds;
 mod build;

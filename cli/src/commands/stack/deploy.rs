@@ -10,7 +10,7 @@ use super::images::{self, ResolveImage};
 use super::lock::{Lock, Purpose};
 use super::plan::deployment;
 use super::plan::versions::{self, Versions};
-use super::{binds, build, migrations, of_stack, stack_name};
+use super::{anonymous_volumes, binds, build, migrations, of_stack, stack_name};
 use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::query;
@@ -74,11 +74,13 @@ async fn deploy(
         migrations::wait(client, &under_way, &cluster, args.apply.wait_limit()).await?;
         cluster = Cluster::read(client, &stack.name).await?;
     }
+    let volume_warnings = anonymous_volumes::name(&mut stack, &cluster);
     let sources = binds::read_sources(&stack);
     cluster
         .read_storage(client, &binds::host_paths(&stack, &sources, &cluster))
         .await?;
-    let binds = binds::translate(&mut stack, &sources, &cluster).map_err(CliError::Failed)?;
+    let mut binds = binds::translate(&mut stack, &sources, &cluster).map_err(CliError::Failed)?;
+    binds.warnings.extend(volume_warnings);
     compare_files(client, &stack, &mut cluster).await?;
     for spec in stack.services.iter_mut().map(|service| &mut service.spec) {
         let running = cluster.services.get(&spec.name);

@@ -13,7 +13,7 @@ use super::cluster::Cluster;
 use super::files::FileArgs;
 use super::plan::versions::{self, Versions};
 use super::plan::{Action, Plan, RecordChange, deployment};
-use super::{binds, history};
+use super::{anonymous_volumes, binds, history};
 
 #[derive(Parser)]
 struct Flags {
@@ -72,6 +72,7 @@ impl Fixture {
     /// Plans a deployment with `--prune`.
     pub(super) fn plan(&mut self, file: &str) -> Result<Plan, String> {
         let mut stack = self.load(file);
+        let volume_warnings = anonymous_volumes::name(&mut stack, &self.cluster);
         let sources = binds::read_sources(&stack);
         self.cluster.paths.clear();
         for path in binds::host_paths(&stack, &sources, &self.cluster) {
@@ -88,7 +89,8 @@ impl Fixture {
                     .insert(path.clone(), status);
             }
         }
-        let binds = binds::translate(&mut stack, &sources, &self.cluster)?;
+        let mut binds = binds::translate(&mut stack, &sources, &self.cluster)?;
+        binds.warnings.extend(volume_warnings);
         let stored = Versions::new(&self.cluster);
         let same = versions::defined(&stack).flat_map(|(kind, body)| {
             stored

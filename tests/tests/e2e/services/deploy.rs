@@ -12,6 +12,7 @@ use shoal_tests::wait::wait_until;
 
 use crate::{PUBLISHED, WAIT, check, formed};
 
+mod anonymous_volumes;
 mod failures;
 mod labels;
 mod laptop;

@@ -1,0 +1,205 @@
+//! Gives names to the volumes that a Compose file leaves without one. Pure.
+//!
+//! Compose hands such a volume from a container to its successor, while a node removes it with its task. With a name it
+//! outlives the task, and the scheduler keeps the next one with it.
+
+use std::path::Path;
+
+use shoal_compose::{NAMESPACE_LABEL, Stack};
+use shoal_protocol::spec::mount::{MountKind, clean_path};
+use shoal_protocol::spec::standby::STANDBY;
+use shoal_protocol::spec::{Mount, ServiceSpec, UpdateOrder};
+
+use super::cluster::Cluster;
+use super::short_hash;
+
+/// Names of directories with dependencies or build results. A volume there only keeps a bind mount from hiding the
+/// image's files, and would hide those of the next image if it were kept.
+const IMAGE_DIRECTORIES: [&str; 12] = [
+    ".angular",
+    ".next",
+    ".nuxt",
+    ".svelte-kit",
+    ".venv",
+    "__pycache__",
+    "_build",
+    "bower_components",
+    "dist",
+    "node_modules",
+    "vendor",
+    "venv",
+];
+/// Directories whose files no program expects to find again.
+const SCRATCH_DIRECTORIES: [&str; 4] = ["/run", "/tmp", "/var/run", "/var/tmp"];
+/// Upper bound on the readable part of a volume's name.
+const NAME_CHARS_MAX: usize = 64;
+/// Follows the name if each replica has a volume. The first one keeps that of a single replica.
+const SLOT_SUFFIX: &str = r#"{{if ne .Task.Slot "1"}}-{{.Task.Slot}}{{end}}"#;
+
+/// Names the anonymous volumes that may hold data. Returns a warning for each of those that cannot be kept.
+pub(super) fn name(stack: &mut Stack, cluster: &Cluster) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for spec in stack.services.iter_mut().map(|service| &mut service.spec) {
+        let mut mounts = spec.task_template.container_spec.mounts.clone();
+        for mount in mounts.iter_mut().filter(|mount| is_anonymous(mount)) {
+            match decide(spec, mount, cluster.spec(&spec.name)) {
+                Fate::Named(name) => {
+                    mount.source = name;
+                    let labels = &mut mount.volume_options.get_or_insert_default().labels;
+                    labels.insert(NAMESPACE_LABEL.to_owned(), stack.name.clone());
+                }
+                Fate::Disposable => {}
+                Fate::Lost(cause) => warnings.push(format!(
+                    "{}: each new task starts with an empty {}, as {cause}; to keep its data, copy them into a named \
+                     volume and mount that",
+                    spec.name, mount.target
+                )),
+            }
+        }
+        spec.task_template.container_spec.mounts = mounts;
+    }
+    warnings
+}
+
+/// What becomes of an anonymous volume.
+enum Fate {
+    Named(String),
+    /// It holds no data, so each task gets a new one, and the service is tied to no node.
+    Disposable,
+    /// Each task gets a new one for this reason, although it may hold data.
+    Lost(&'static str),
+}
+
+fn decide(spec: &ServiceSpec, mount: &Mount, running: Option<&ServiceSpec>) -> Fate {
+    let target = clean_path(&mount.target);
+    let deployed = running
+        .iter()
+        .flat_map(|running| &running.task_template.container_spec.mounts)
+        .find(|old| clean_path(&old.target) == target);
+    let single = volume_name(&spec.name, &target);
+    let per_replica = format!("{single}{SLOT_SUFFIX}");
+    let has_name = |name: &str| deployed.is_some_and(|old| old.source == name);
+    let has_replicas = spec.tasks_at_once().is_some_and(|tasks| tasks > 1);
+    // A volume that has its name keeps it, whatever else changes.
+    if has_name(&per_replica) && spec.labels.contains_key(STANDBY) && !has_replicas {
+        return Fate::Named(single);
+    }
+    if has_name(&per_replica) {
+        return Fate::Named(per_replica);
+    }
+    if !has_name(&single) {
+        if mount.read_only || spec.mode.is_job() || holds_no_data(&target) {
+            return Fate::Disposable;
+        }
+        if deployed.is_some_and(is_anonymous) {
+            return Fate::Lost("it was deployed with a volume for each task");
+        }
+        if spec.update_policy().order == UpdateOrder::StartFirst {
+            return Fate::Lost("with 'order: start-first' two tasks would write to it at once");
+        }
+        if has_replicas && spec.labels.contains_key(STANDBY) {
+            return Fate::Lost("a standby cannot copy a volume for each replica");
+        }
+    }
+    Fate::Named(if has_replicas { per_replica } else { single })
+}
+
+fn is_anonymous(mount: &Mount) -> bool {
+    mount.kind == MountKind::Volume && mount.source.is_empty()
+}
+
+fn holds_no_data(target: &str) -> bool {
+    let path = Path::new(target);
+    SCRATCH_DIRECTORIES.contains(&target)
+        || IMAGE_DIRECTORIES.iter().any(|name| path.ends_with(name))
+}
+
+/// The hash keeps apart what the readable part does not, such as `/a/b` and `/a-b`.
+fn volume_name(service: &str, target: &str) -> String {
+    let words = target
+        .split(|char: char| !char.is_ascii_alphanumeric())
+        .filter(|word| !word.is_empty());
+    let readable = format!("{service}_{}", Vec::from_iter(words).join("-"));
+    let hash = short_hash(&format!("{service}\0{target}"));
+    format!("{readable:.NAME_CHARS_MAX$}-{hash}")
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_protocol::spec::templates::{TaskContext, volume_names};
+
+    use super::*;
+    use crate::commands::stack::testing::Fixture;
+
+    fn file(keys: &str) -> String {
+        format!("services: {{db: {{image: i, {keys}}}}}")
+    }
+
+    /// Returns the named volumes of a replica of the deployed service.
+    fn volumes(fixture: &Fixture, slot: u32) -> Vec<String> {
+        let context = TaskContext {
+            slot: slot.to_string(),
+            ..TaskContext::default()
+        };
+        let template = &fixture.cluster.services["s_db"].spec.task_template;
+        Vec::from_iter(volume_names(&template.container_spec.mounts, &context))
+    }
+
+    #[test]
+    fn each_replica_keeps_a_volume_of_its_own_through_every_change() {
+        let mut fixture = Fixture::new();
+        fixture.deploy(&file("volumes: [/var/lib/db]"));
+        // Deployed data are found by this name, so it must never change.
+        let first = format!("s_db_var-lib-db-{}", short_hash("s_db\0/var/lib/db"));
+        assert_eq!(volumes(&fixture, 1), [first.as_str()]);
+        assert_eq!(fixture.deploy(&file("volumes: [/var/lib/db]")), [""; 0]);
+        for keys in [
+            "user: other",
+            "deploy: {update_config: {order: start-first}}",
+            "scale: 3",
+            "scale: 1",
+        ] {
+            fixture.deploy(&file(&format!("volumes: [/var/lib/db/], {keys}")));
+            assert_eq!(volumes(&fixture, 1), [first.as_str()], "{keys}");
+        }
+        assert_eq!(volumes(&fixture, 2), [format!("{first}-2")]);
+        fixture.deploy(&file("volumes: [/var/lib/db], labels: [shoal.standby=1m]"));
+        assert_eq!(volumes(&fixture, 1), [first]);
+    }
+
+    #[test]
+    fn a_volume_stays_with_its_task_if_it_has_no_data_or_with_a_warning() {
+        for (keys, want) in [
+            ("volumes: [/app/node_modules, /tmp]", ""),
+            ("volumes: [{type: volume, target: /d, read_only: true}]", ""),
+            ("volumes: [/work], deploy: {mode: replicated-job}", ""),
+            (
+                "volumes: [/d], deploy: {update_config: {order: start-first}}",
+                "starts with an empty /d, as with 'order: start-first'",
+            ),
+        ] {
+            let mut fixture = Fixture::new();
+            let plan = fixture.plan(&file(keys)).unwrap();
+            let warnings = plan.warnings.concat();
+            assert!(
+                warnings.contains(want) && warnings.is_empty() == want.is_empty(),
+                "{keys}: {warnings}"
+            );
+            fixture.apply(&plan);
+            assert_eq!(volumes(&fixture, 1), [""; 0], "{keys}");
+        }
+    }
+
+    #[test]
+    fn a_deployed_anonymous_volume_is_not_replaced() {
+        let mut fixture = Fixture::new();
+        let file = file("volumes: [/data]");
+        fixture.deploy(&file);
+        let deployed = &mut fixture.cluster.services.get_mut("s_db").unwrap().spec;
+        let mount = &mut deployed.task_template.container_spec.mounts[0];
+        (mount.source, mount.volume_options) = (String::new(), None);
+        let plan = fixture.plan(&file).unwrap();
+        assert_eq!(plan.describe(), [""; 0]);
+        assert!(plan.warnings.concat().contains("an empty /data"));
+    }
+}

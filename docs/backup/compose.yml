@@ -38,7 +38,7 @@ services:
       labels: {shoal.schedule: "0 15 * * SUN", shoal.schedule.zone: "${BACKUP_ZONE:-UTC}"}
 
 volumes:
-  db: {external: true, name: db@standby}
+  db: {external: true, name: "${DB_VOLUME:-db}@standby"}
 
 configs:
   script: {file: backup.sh}

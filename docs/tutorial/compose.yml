@@ -20,7 +20,7 @@ services:
     # deploy: {labels: {shoal.standby: 10s}}
 
 volumes:
-  db: {name: db}
+  db:
 
 secrets:
   password: {file: password.txt}

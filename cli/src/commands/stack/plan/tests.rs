@@ -325,3 +325,31 @@ fn only_another_program_or_setting_overtakes_a_deployment() {
         assert_eq!(is_same, want, "{keys}");
     }
 }
+
+#[test]
+fn the_tutorials_file_gives_each_stack_a_database_of_its_own() {
+    let text = include_str!("../../../../../docs/tutorial/compose.yml");
+    let volume = |name| {
+        let (stack, _) = shoal_compose::stack(&shoal_compose::Request {
+            files: &["compose.yml".to_owned()],
+            env_files: &[],
+            profiles: &[],
+            name: Some(name),
+            project_directory: None,
+            working_directory: "/app",
+            environment: &[("SITE".to_owned(), format!("{name}.example.com"))].into(),
+            interpolates: true,
+            read_file: &|path| match path {
+                "/app/compose.yml" => Ok(text.into()),
+                "/app/password.txt" => Ok(b"secret".into()),
+                _ => Err(std::io::ErrorKind::NotFound.into()),
+            },
+        })
+        .unwrap();
+        let specs = stack.services.iter().map(|service| &service.spec);
+        let mounts = specs.flat_map(|spec| spec.common_mounts());
+        Vec::from_iter(mounts.map(|mount| mount.source.clone()))
+    };
+    assert_eq!(volume("guestbook"), ["guestbook_db"]);
+    assert_eq!(volume("staging"), ["staging_db"]);
+}

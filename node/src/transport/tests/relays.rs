@@ -155,7 +155,7 @@ async fn a_node_with_all_its_circuits_leaves_room_for_another() {
         held.push(stream);
         while relay.handle.shared.accepted.used() <= count {
             assert!(began.elapsed() < DEADLINE);
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
     assert!(circuit(a, relay.id, b.id).await.is_err());

@@ -1,4 +1,4 @@
-//! Test of the throughput of a tunnel. Run with `--nocapture` to see the figure.
+//! Tests of a tunnel that carries bulk. The benchmarks measure its speed.
 
 use super::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -11,7 +11,6 @@ async fn a_tunnel_carries_bulk() {
     let mut b = cluster.node(Role::Manager).await;
     link(&mut a, &mut b).await;
     let mut near = a.handle.open_tunnel(b.id).await.unwrap();
-    let begun = Instant::now();
     let writing = tokio::spawn(async move {
         let chunk = vec![7; 64 << 10];
         for _ in 0..BYTES / chunk.len() {
@@ -35,9 +34,6 @@ async fn a_tunnel_carries_bulk() {
     }
     writing.await.unwrap();
     assert_eq!(total, BYTES);
-    let rate = (BYTES >> 20) as f64 / begun.elapsed().as_secs_f64();
-    println!("{rate:.0} MiB/s through one tunnel, both nodes on this machine");
-    assert!(rate > 20.0, "{rate:.0} MiB/s is far too slow");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -18,7 +18,7 @@ impl Level {
     pub const FIRST: Level = Level(2);
 
     /// The level of this version, the highest at which it works.
-    pub const CURRENT: Level = Level(4);
+    pub const CURRENT: Level = Level(5);
 
     /// From this level on, nodes prepare a task's successor while the task still runs (desired state
     /// [`crate::TaskState::Ready`]).
@@ -82,6 +82,10 @@ impl Level {
 
     /// From this level on, labels declare HTTP routes ([`crate::http`]), whose certificates are in the catalog.
     pub const HTTP_ROUTES: Level = Level(4);
+
+    /// From this level on, the cluster remembers where the data of services are: see [`crate::volume::VolumeRecord`]
+    /// and [`crate::value::Slot::home`].
+    pub const REMEMBERED_DATA: Level = Level(5);
 
     /// Returns the level of a version such as `0.2.0`; `None` if this version does not know it.
     pub fn from_version(version: &str) -> Option<Level> {

@@ -6,14 +6,16 @@ use shoal_protocol::Level;
 pub(super) const HELLO: StreamProtocol = StreamProtocol::new("/shoal/hello/1");
 /// The protocols by which nodes join, in the order in which they are proposed. The messages are the same; the protocol
 /// tells the level that both nodes know.
-pub(super) const JOIN: [(StreamProtocol, Level); 3] = [
+pub(super) const JOIN: [(StreamProtocol, Level); 4] = [
+    (StreamProtocol::new("/shoal/join/5"), Level(5)),
     (StreamProtocol::new("/shoal/join/4"), Level(4)),
     (StreamProtocol::new("/shoal/join/3"), Level(3)),
     (StreamProtocol::new("/shoal/join/1"), Level::FIRST),
 ];
 /// The protocols of the control stream in order of preference, each with its level. The last is no longer supported:
 /// negotiating it reveals a peer that is too old or has no protocol in common.
-pub(super) const CONTROL: [(StreamProtocol, Level); 4] = [
+pub(super) const CONTROL: [(StreamProtocol, Level); 5] = [
+    (StreamProtocol::new("/shoal/control/5"), Level(5)),
     (StreamProtocol::new("/shoal/control/4"), Level(4)),
     (StreamProtocol::new("/shoal/control/3"), Level(3)),
     (StreamProtocol::new("/shoal/control/2"), Level::FIRST),

@@ -462,9 +462,9 @@ mod tests {
         let mut facts = facts();
         facts.level = Level::FIRST;
         for (versions, want) in [
-            (["0.3.0", "0.2.0"], 0),
-            (["0.3.0", ""], 0),
-            (["0.3.0", "0.3.1"], 1),
+            (["0.4.0", "0.3.0"], 0),
+            (["0.4.0", ""], 0),
+            (["0.4.0", "0.4.1"], 1),
         ] {
             for (node, version) in facts.nodes.iter_mut().zip(versions) {
                 node.status.as_mut().unwrap().version = version.to_owned();

@@ -48,7 +48,9 @@ pub use task::{
 };
 pub use upgrade::{NodeVersion, Upgrade};
 pub use usage::{NodeUsage, TaskUsage};
-pub use volume::{MoveProgress, NodeVolume, NodeVolumes, Promotion, StandbyStatus, age_text};
+pub use volume::{
+    KnownVolume, MoveProgress, NodeVolume, NodeVolumes, Promotion, StandbyStatus, age_text,
+};
 
 /// A header of `exec` and `attach`. In a request it asks for an empty frame after the last output, and in the response
 /// it promises one. Without that frame, a client cannot tell truncated output from complete output.

@@ -235,6 +235,10 @@ impl PeerMessage {
             Self::Write {
                 write: Write::UpdateVolumes { .. },
                 ..
+            } => Level::REMEMBERED_DATA,
+            Self::Write {
+                write: Write::UpdateStandbyVolumes { .. },
+                ..
             } => Level::STANDBY,
             Self::Write {
                 write: Write::RaiseLevel { .. },

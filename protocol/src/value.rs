@@ -81,7 +81,7 @@ pub enum Value {
     Template(String),
     /// A certificate or ACME account, for [`TlsRecord::key`].
     Tls(TlsRecord),
-    /// A volume with a standby, for [`Key::volume`].
+    /// The volume that holds the data of a name, for [`Key::volume`].
     Volume(VolumeRecord),
 }
 
@@ -228,7 +228,7 @@ impl Value {
             Self::Node(value) => codec::encode(value),
             Self::Service(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
             Self::Progress(value) => codec::encode(value),
-            Self::Slot(value) => codec::encode(value),
+            Self::Slot(value) => codec::encode_truncated(usize::from(value.home.is_none()), value),
             Self::NodeStatus(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
             Self::TaskReport(value) => codec::encode(value),
             Self::Object(value) => codec::encode(value),
@@ -240,7 +240,7 @@ impl Value {
             Self::Level(value) => codec::encode(value),
             Self::Template(value) => codec::encode(value),
             Self::Tls(value) => codec::encode(value),
-            Self::Volume(value) => codec::encode(value),
+            Self::Volume(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
         }
     }
 }
@@ -418,9 +418,17 @@ pub struct Slot {
     /// update, or three if the newer one is lost. The others are history: at most
     /// [`crate::settings::ClusterSettings::task_history`] that have ended, and some that are still ending.
     pub tasks: Vec<SlotTask>,
+    /// The node on which the slot's last task kept data ([`TaskReport::keeps_data`]). Reports are lost with their node,
+    /// this is not. `None` below [`Level::REMEMBERED_DATA`].
+    pub home: Option<NodeId>,
 }
 
 impl Slot {
+    /// Returns a slot with these tasks, which have kept no data.
+    pub fn new(tasks: Vec<SlotTask>) -> Self {
+        Self { tasks, home: None }
+    }
+
     /// Returns the tasks that are meant to run.
     pub fn current(&self) -> impl Iterator<Item = &SlotTask> {
         self.tasks
@@ -508,9 +516,7 @@ mod tests {
                 id: TaskId(*id),
                 ..SlotTask::default()
             };
-            Value::Slot(Slot {
-                tasks: tasks.iter().map(task).collect(),
-            })
+            Value::Slot(Slot::new(tasks.iter().map(task).collect()))
         };
         let claim = |lease| {
             Value::Claim(Claim {
@@ -727,9 +733,7 @@ mod round_trip {
             (Key::Service(id), Value::Service(scaled)),
             (
                 Key::Slot(id, SlotName::Replica(1)),
-                Value::Slot(Slot {
-                    tasks: vec![task, given],
-                }),
+                Value::Slot(Slot::new(vec![task, given])),
             ),
             (
                 Key::NodeStatus(NodeId(1)),

@@ -1,4 +1,4 @@
-//! Volumes with a standby copy: their records in the catalog, and what nodes report of them.
+//! Volumes that hold the data of services: their records in the catalog, and what nodes report of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +20,15 @@ pub const ERROR_BYTES_MAX: usize = 400;
 
 /// Label of a volume that was set aside. Its value is the former name.
 pub const LABEL_SET_ASIDE: &str = "shoal.set-aside";
+
+/// What stands between the former name of a volume that was set aside and its number, as in `db.aside-1`.
+pub const SET_ASIDE_INFIX: &str = ".aside-";
+
+/// Returns the former name of a volume if its name is that of one that was set aside.
+pub fn set_aside_from(name: &str) -> Option<&str> {
+    let (former, number) = name.rsplit_once(SET_ASIDE_INFIX)?;
+    number.parse::<u32>().is_ok().then_some(former)
+}
 
 impl Key {
     /// Returns the key of a volume's record.
@@ -56,6 +65,9 @@ impl Identity {
 }
 
 /// Says which volume of a name is the data, and which node keeps its copy.
+///
+/// Below [`crate::Level::REMEMBERED_DATA`] only volumes with a standby have one, and the fields from `services` on are
+/// zero.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeRecord {
     /// Name of the volume.
@@ -70,6 +82,16 @@ pub struct VolumeRecord {
     pub promoted_from: Option<NodeId>,
     /// The nodes that had another volume of this name while the data were available. Those are no restored backups.
     pub namesakes: BTreeSet<NodeId>,
+    /// Names of the services that write to the volume, or did before they were removed.
+    pub services: BTreeSet<String>,
+    /// Host name of the primary, for messages after its removal.
+    pub hostname: String,
+    /// The node to which the primary last reported to be moving the volume.
+    pub destination: Option<NodeId>,
+    /// The volume of the primary that a user chose as the data, until it has the name and the identity of this record.
+    pub chosen: Option<String>,
+    /// The time at which the last service stopped asking for a copy; 0 if none ever did.
+    pub retired: WallTime,
 }
 
 impl VolumeRecord {
@@ -82,7 +104,24 @@ impl VolumeRecord {
             standby: None,
             promoted_from: None,
             namesakes: BTreeSet::new(),
+            services: BTreeSet::new(),
+            hostname: String::new(),
+            destination: None,
+            chosen: None,
+            retired: WallTime(0),
         }
+    }
+
+    /// Returns the number of trailing fields that are zero. Each encodes to one byte.
+    pub(crate) fn trailing_zero_fields(&self) -> usize {
+        let unset = [
+            self.retired == WallTime(0),
+            self.chosen.is_none(),
+            self.destination.is_none(),
+            self.hostname.is_empty(),
+            self.services.is_empty(),
+        ];
+        unset.into_iter().take_while(|is_unset| *is_unset).count()
     }
 }
 
@@ -95,10 +134,86 @@ pub struct VolumeChange {
     pub to: Option<VolumeRecord>,
 }
 
+/// Encodes changes as level 4 does. Their records are inside of a message, where no field can be appended.
+pub(crate) mod level_4 {
+    use std::collections::BTreeSet;
+
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::{Identity, NodeId, VolumeChange, VolumeRecord};
+
+    #[derive(Serialize, Deserialize)]
+    struct Record {
+        name: String,
+        identity: Identity,
+        primary: NodeId,
+        standby: Option<NodeId>,
+        promoted_from: Option<NodeId>,
+        namesakes: BTreeSet<NodeId>,
+    }
+
+    #[derive(Serialize, Deserialize)]
+    struct Change {
+        from: Option<Record>,
+        to: Option<Record>,
+    }
+
+    impl From<&VolumeRecord> for Record {
+        fn from(record: &VolumeRecord) -> Self {
+            Self {
+                name: record.name.clone(),
+                identity: record.identity,
+                primary: record.primary,
+                standby: record.standby,
+                promoted_from: record.promoted_from,
+                namesakes: record.namesakes.clone(),
+            }
+        }
+    }
+
+    impl From<Record> for VolumeRecord {
+        fn from(record: Record) -> Self {
+            Self {
+                standby: record.standby,
+                promoted_from: record.promoted_from,
+                namesakes: record.namesakes,
+                ..Self::new(&record.name, record.identity, record.primary)
+            }
+        }
+    }
+
+    /// Returns true if this encoding loses nothing of a change.
+    pub(crate) fn can_encode(change: &VolumeChange) -> bool {
+        let mut records = change.from.iter().chain(&change.to);
+        records.all(|record| VolumeRecord::from(Record::from(record)) == *record)
+    }
+
+    pub(crate) fn serialize<S: Serializer>(
+        changes: &[VolumeChange],
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(changes.iter().map(|change| Change {
+            from: change.from.as_ref().map(Record::from),
+            to: change.to.as_ref().map(Record::from),
+        }))
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Vec<VolumeChange>, D::Error> {
+        let changes = Vec::<Change>::deserialize(deserializer)?;
+        let widen = |change: Change| VolumeChange {
+            from: change.from.map(VolumeRecord::from),
+            to: change.to.map(VolumeRecord::from),
+        };
+        Ok(changes.into_iter().map(widen).collect())
+    }
+}
+
 /// A node's reports, by the name of the volume.
 pub type VolumeReports = BTreeMap<String, VolumeReport>;
 
-/// What a node has of a volume with a standby.
+/// What a node has of a volume with an identity.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeReport {
     /// The identity of the node's volume of this name; `None` if there is no such volume, or it has no identity.

@@ -11,7 +11,7 @@ use crate::time::WallTime;
 use crate::tls::TlsChange;
 use crate::token::Role;
 use crate::value::{Alerts, ClusterObject, Rebalance};
-use crate::volume::VolumeChange;
+use crate::volume::{VolumeChange, level_4};
 
 pub(crate) mod outcome;
 
@@ -149,9 +149,10 @@ pub enum Write {
         /// The changes, of which all or none are made.
         changes: Vec<TlsChange>,
     },
-    /// Changes the records of volumes with a standby, all or none.
-    UpdateVolumes {
+    /// The form of [`Write::UpdateVolumes`] that level 4 reads: see [`Write::update_volumes`].
+    UpdateStandbyVolumes {
         /// The changes, each with the record that it replaces.
+        #[serde(with = "level_4")]
         changes: Vec<VolumeChange>,
     },
     /// Starts or ends a run of a scheduled job, if that is due. Needs [`Level::SCHEDULES`].
@@ -182,6 +183,11 @@ pub enum Write {
         /// The whole new record.
         alerts: Alerts,
     },
+    /// Changes the records of volumes, all or none. Needs [`Level::REMEMBERED_DATA`].
+    UpdateVolumes {
+        /// The changes, each with the record that it replaces.
+        changes: Vec<VolumeChange>,
+    },
 }
 
 /// The change of a service's registry credentials in an update. Source: Docker Engine API v1.50, `registryAuthFrom`.
@@ -196,6 +202,15 @@ pub enum CredentialsChange {
 }
 
 impl Write {
+    /// Returns the write that changes records of volumes, in the oldest form that has all their fields.
+    pub fn update_volumes(changes: Vec<VolumeChange>) -> Self {
+        if changes.iter().all(level_4::can_encode) {
+            Self::UpdateStandbyVolumes { changes }
+        } else {
+            Self::UpdateVolumes { changes }
+        }
+    }
+
     /// Refuses a write that is invalid regardless of the cluster's state. Every spec is checked here before it is
     /// written.
     pub fn check(&self) -> Result<(), WriteError> {
@@ -241,6 +256,7 @@ impl Write {
             | Self::RunJob { .. }
             | Self::Rebalance { .. }
             | Self::RemoveObject { .. }
+            | Self::UpdateStandbyVolumes { .. }
             | Self::UpdateVolumes { .. }
             | Self::RaiseLevel { .. } => Ok(()),
         };
@@ -297,6 +313,7 @@ impl Write {
             | Self::RunJob { .. }
             | Self::Rebalance { .. }
             | Self::RemoveObject { .. }
+            | Self::UpdateStandbyVolumes { .. }
             | Self::UpdateVolumes { .. }
             | Self::RaiseLevel { .. } => 0,
         }

@@ -90,8 +90,8 @@ run_models() {
 part seeds 'tool: simulated clusters with new seeds'
 run_seeds() {
   stage build compile --bin sim
-  for scenario in rivals storm cuts upgrades clocks; do
-    stage "$scenario" "$(bin_dir)/sim" "$(new_seed)" --scenario "$scenario" --seconds "$(share 5)"
+  for scenario in rivals storm cuts upgrades clocks operator; do
+    stage "$scenario" "$(bin_dir)/sim" "$(new_seed)" --scenario "$scenario" --seconds "$(share 6)"
   done
 }
 

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use serde_json::Value;
+
+use super::volume::left_behind;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::output::print;
@@ -24,6 +27,11 @@ pub(crate) async fn run(client: &Client, args: LeaveArgs) -> Result<(), CliError
     } else {
         "/swarm/leave"
     };
+    let warnings = match client.get::<Value>("/info").await {
+        Ok(info) => left_behind(client, info["Swarm"]["NodeID"].as_str().unwrap_or_default()).await,
+        Err(_) => Vec::new(), // leaving reports what is wrong
+    };
     client.post_and_wait(path, LEAVE_TIMEOUT).await?;
+    warnings.iter().for_each(|warning| eprintln!("{warning}"));
     print("Node left the swarm.\n")
 }

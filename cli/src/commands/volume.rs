@@ -10,12 +10,13 @@ mod prune;
 mod rm;
 
 use clap::Subcommand;
-use shoal_protocol::docker_api::{NodeVolume, NodeVolumes, StandbyStatus};
+use shoal_protocol::docker_api::{KnownVolume, NodeVolume, NodeVolumes, StandbyStatus};
 use shoal_protocol::natural_sort::sort_by_name;
 use shoal_protocol::units::human_size;
 
 use crate::client::{Client, escape};
 use crate::error::CliError;
+use crate::table::printable;
 
 pub(crate) use self::mv::follow;
 
@@ -33,7 +34,7 @@ pub(crate) enum VolumeCommand {
     Ls(ls::LsArgs),
     /// Move a volume and the tasks that use it to another node
     Move(mv::MoveArgs),
-    /// Go on with the standby copy of a volume whose node is lost
+    /// Go on with the standby copy of a volume, or with a volume that was set aside
     Promote(promote::PromoteArgs),
     /// Remove unused volumes on all nodes, named ones as well
     Prune(prune::PruneArgs),
@@ -89,6 +90,23 @@ pub(super) fn standby_table(copies: &[StandbyStatus]) -> String {
     }
 }
 
+/// Returns a warning for each volume of a node that holds the data of a service, for when that node goes. Returns none
+/// if the daemon cannot tell.
+pub(super) async fn left_behind(client: &Client, node_id: &str) -> Vec<String> {
+    let known: Vec<KnownVolume> = client.get("/shoal/data").await.unwrap_or_default();
+    let is_data = |volume: &&KnownVolume| volume.node_id == node_id && !volume.services.is_empty();
+    let warning = |volume: &KnownVolume| {
+        let KnownVolume { name, hostname, .. } = volume;
+        printable(&format!(
+            "WARNING: volume {name} stays on the disk of {hostname}, and {} will not start without it; keep that \
+             machine and join it again, or see 'shoal status' for other ways to go on",
+            volume.services.join(", ")
+        ))
+        .to_string()
+    };
+    known.iter().filter(is_data).map(warning).collect()
+}
+
 /// Lists the volumes of all nodes, ordered by host name. With `sizes`, the files are counted. Prints a warning for each
 /// node that does not answer.
 async fn list_on_all_nodes(client: &Client, sizes: bool) -> Result<Vec<NodeVolumes>, CliError> {
@@ -101,7 +119,7 @@ async fn list_on_all_nodes(client: &Client, sizes: bool) -> Result<Vec<NodeVolum
             "WARNING: failed to list the volumes of node {}: {}",
             node.hostname, node.error
         );
-        eprintln!("{}", crate::table::printable(&warning));
+        eprintln!("{}", printable(&warning));
     }
     Ok(nodes)
 }

@@ -16,8 +16,9 @@ use shoal_containers::driver::{
 };
 use shoal_containers::moves::Moves;
 use shoal_control::overlay::Attachment;
-use shoal_control::standby::promotion::PlannedPromotion;
+use shoal_control::volumes::promotion::{self, PlannedPromotion};
 use shoal_identity::{Backup, Purpose, UnlockKey};
+use shoal_protocol::docker_api::KnownVolume;
 use shoal_protocol::docker_api::{
     ContainerStats, JoinTokens, PeerLink, RebalanceStatus, TaskReachability,
 };
@@ -239,12 +240,14 @@ pub trait ShoalBackend {
     /// Returns the links that this node has or should have.
     async fn links(&self) -> Result<Vec<PeerLink>, ApiError>;
 
-    /// Chooses the standby copy that would take over from a volume. With `force`, the volume may be available.
+    /// Plans the changes by which the copy or volume that a user asks for becomes the data.
     async fn plan_promotion(
         &self,
-        volume: String,
-        force: bool,
+        request: promotion::Request,
     ) -> Result<PlannedPromotion, ApiError>;
+
+    /// Returns the volumes that the replicated state knows of, also those of nodes that are down or removed.
+    async fn known_volumes(&self) -> Result<Vec<KnownVolume>, ApiError>;
 
     /// Checks how this node's containers reach the tasks of a service, or of all services for `None`, through their
     /// shared networks.

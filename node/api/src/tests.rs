@@ -31,9 +31,10 @@ use shoal_containers::moves::Moves;
 use shoal_control::core::catalog::write_rules;
 use shoal_control::overlay::Attachment;
 use shoal_control::renewal::Validity;
-use shoal_control::standby::promotion::PlannedPromotion;
 use shoal_control::store::Store;
+use shoal_control::volumes::promotion::{self, PlannedPromotion};
 use shoal_identity::{Backup, ManagerKey, Purpose, UnlockKey};
+use shoal_protocol::docker_api::KnownVolume;
 use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};
 use shoal_protocol::http::{HttpRoute, RenewRequest};
 use shoal_protocol::lease::{LeaseId, VoterSet};
@@ -210,7 +211,7 @@ fn slot(
     put(
         store,
         Key::Slot(service, name),
-        &value::Value::Slot(Slot { tasks: vec![task] }),
+        &value::Value::Slot(Slot::new(vec![task])),
     );
     if let (Some(node), Some(state)) = (node, state) {
         let report = TaskReport {
@@ -737,7 +738,11 @@ impl ShoalBackend for FakeBackend {
         Ok(())
     }
 
-    async fn plan_promotion(&self, _: String, _: bool) -> Result<PlannedPromotion, ApiError> {
+    async fn known_volumes(&self) -> Result<Vec<KnownVolume>, ApiError> {
+        Ok(Vec::new())
+    }
+
+    async fn plan_promotion(&self, _: promotion::Request) -> Result<PlannedPromotion, ApiError> {
         Err(ApiError::unsupported("promoting volumes"))
     }
 

@@ -51,7 +51,6 @@ use crate::driver::{
 
 pub mod bundle;
 pub mod cgroup;
-mod clock;
 mod config;
 mod container;
 mod error;

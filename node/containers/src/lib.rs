@@ -1,6 +1,7 @@
 //! Runs the containers of a node: with a Docker Engine ([`docker`]) or by itself ([`embedded`]). Both are a
 //! [`driver::Driver`]. Volumes move between nodes through [`moves`].
 
+mod clock;
 #[cfg(any(test, feature = "testing"))]
 pub mod conformance;
 pub mod docker;

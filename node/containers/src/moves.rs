@@ -143,6 +143,9 @@ pub trait SourceClient: Send + Sync + 'static {
     /// Returns the identity of the volume, if it has one.
     async fn identity(&self, node: NodeId, ticket: &str) -> Result<Option<Identity>, MoveError>;
 
+    /// Asks the node whether it has a volume at this moment.
+    async fn has_volume(&self, node: NodeId, name: &str) -> Result<bool, MoveError>;
+
     /// Asks the node for a round of changes for this one's standby copies: see [`Moves::send_round`].
     async fn round(&self, node: NodeId, request: TarStream) -> Result<TarStream, MoveError>;
 }

@@ -58,7 +58,7 @@ pub mod event;
 pub mod keys;
 pub mod recovery;
 pub mod secret_access;
-pub mod standby;
+pub mod volumes;
 
 mod boot;
 mod diagnostics;
@@ -120,7 +120,7 @@ pub struct Control {
     // The containers of this node, and the traffic to them.
     tasks: Tasks,
     traffic: Traffic,
-    standby: standby::StandbyTracker,
+    volumes: volumes::VolumeTracker,
     /// Throttles updates of routes and links. The flag is set while an update waits for it.
     throttle: Throttle,
     is_update_deferred: bool,
@@ -169,7 +169,7 @@ impl Control {
             key_rotation: KeyRotation::default(),
             requests: Requests::new(boot.me, boot.incarnation),
             traffic: Traffic::new(boot.me, boot.serves_host_ports, now.time),
-            standby: Default::default(),
+            volumes: Default::default(),
             throttle: Throttle::default(),
             is_update_deferred: false,
             outbox: Outbox::default(),

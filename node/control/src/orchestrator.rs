@@ -191,6 +191,8 @@ pub struct Input<'a> {
     pub prepares: bool,
     /// True if tasks with data on a lost node wait for it by default.
     pub waits_for_data: bool,
+    /// True if all nodes can read [`Slot::home`].
+    pub remembers_homes: bool,
     /// The other services that mount volumes of this one.
     pub sharers: &'a VolumeSharers,
     /// Current time on both clocks.

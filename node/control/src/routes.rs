@@ -296,16 +296,14 @@ mod tests {
                 false,
             ),
         ] {
-            let slot = Slot { tasks: vec![task] };
+            let slot = Slot::new(vec![task]);
             assert_eq!(
                 expects_backend(&slot, OnNodeLoss::Wait, &Store::new(), &|_| Health::Alive),
                 want,
                 "{name}"
             );
         }
-        let slot = Slot {
-            tasks: vec![placed],
-        };
+        let slot = Slot::new(vec![placed]);
         for (policy, want) in [
             (OnNodeLoss::Reschedule(None), true),
             (OnNodeLoss::Wait, false),

@@ -196,9 +196,7 @@ fn put_task(store: &mut Store, service: u32, task: u32, state: TaskState) -> Res
     put(
         store,
         Key::Slot(service, slot),
-        &Value::Slot(Slot {
-            tasks: vec![planned],
-        }),
+        &Value::Slot(Slot::new(vec![planned])),
     )?;
     let own = address((node << (32 - SHARE_PREFIX)) + FIRST + number / NODES);
     let report = TaskReport {

@@ -22,17 +22,17 @@ use shoal_containers::driver::volumes::Volumes;
 use shoal_containers::driver::{Driver, DriverError, ImageInfo, LogQuery, Processes, RemovedImage};
 use shoal_containers::embedded::LazyStorage;
 use shoal_containers::moves::Moves;
-use shoal_control::core::standby::with_facts;
+use shoal_control::core::volumes::with_facts;
 use shoal_control::core::{Control, Event};
 use shoal_control::findings::Findings;
 use shoal_control::http;
 use shoal_control::overlay::paths;
 use shoal_control::renewal::Validity;
-use shoal_control::standby::promotion::PlannedPromotion;
-use shoal_control::standby::{Facts, health, promotion};
+use shoal_control::volumes::promotion::PlannedPromotion;
+use shoal_control::volumes::{Facts, health, promotion};
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{
-    ContainerStats, JoinTokens, PeerLink, RebalanceStatus, TaskReachability,
+    ContainerStats, JoinTokens, KnownVolume, PeerLink, RebalanceStatus, TaskReachability,
 };
 use shoal_protocol::http::{HttpRoute, RenewRequest};
 use shoal_protocol::lease::LeaseId;
@@ -553,14 +553,25 @@ impl ShoalBackend for NodeBackend {
 
     async fn plan_promotion(
         &self,
-        volume: String,
-        force: bool,
+        request: promotion::Request,
     ) -> Result<PlannedPromotion, ApiError> {
         let planned = self.read_control(move |control, now| {
-            let plan = |facts: Facts<'_>| promotion::by_request(facts, &volume, force, now.wall);
+            let plan = |facts: Facts<'_>| promotion::by_request(facts, &request, now.wall);
             with_facts(control.store(), control.nodes(), now.time, plan)
         });
         Ok(planned.await??)
+    }
+
+    async fn known_volumes(&self) -> Result<Vec<KnownVolume>, ApiError> {
+        self.read_control(|control, now| {
+            with_facts(
+                control.store(),
+                control.nodes(),
+                now.time,
+                health::known_volumes,
+            )
+        })
+        .await
     }
 
     async fn volume_moves(&self) -> Result<Arc<Moves>, ApiError> {

@@ -347,7 +347,7 @@ impl Member {
                 } => self.probe(node, address, request, timeout),
                 Action::MeasurePath { node, address } => self.measure_path(node, address),
                 Action::Overlay(plan) => self.shells.overlay.apply(*plan),
-                Action::Standby(plan) => self
+                Action::Volumes(plan) => self
                     .shells
                     .moves
                     .iter()

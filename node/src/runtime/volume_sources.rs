@@ -9,9 +9,11 @@ use axum::extract::Request;
 use axum::http::{Method, StatusCode, header};
 use axum::response::Response;
 use futures::{StreamExt, TryStreamExt};
+use serde::de::DeserializeOwned;
 use shoal_api::{COPY_HEADER, read_error_message};
 use shoal_containers::moves::{MoveError, SourceClient, TarStream};
 use shoal_protocol::NodeId;
+use shoal_protocol::docker_api::NodeVolumes;
 use shoal_protocol::volume::Identity;
 
 use super::peer_api::call_peer;
@@ -26,23 +28,28 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Upper bound on the JSON of a volume's identity in bytes.
 const IDENTITY_BYTES_MAX: usize = 1024;
 
+/// Upper bound on the JSON of a node's volumes in bytes.
+const LISTING_BYTES_MAX: usize = 16 << 20;
+
 /// Requests volumes from other nodes.
 pub(super) struct TransportSources(pub(super) TransportHandle);
 
 impl TransportSources {
     async fn request(&self, node: NodeId, path: String) -> Result<Response, MoveError> {
-        self.send(node, path, Body::empty(), RESPONSE_TIMEOUT).await
+        self.send(node, Method::POST, path, Body::empty(), RESPONSE_TIMEOUT)
+            .await
     }
 
     async fn send(
         &self,
         node: NodeId,
+        method: Method,
         path: String,
         body: Body,
         limit: Duration,
     ) -> Result<Response, MoveError> {
         let request = Request::builder()
-            .method(Method::POST)
+            .method(method)
             .uri(path)
             .header(header::HOST, "shoal")
             .body(body);
@@ -61,6 +68,16 @@ impl TransportSources {
             _ => Err(MoveError::Failed(read_error_message(response).await)),
         }
     }
+}
+
+async fn read_json<T: DeserializeOwned>(
+    response: Response,
+    bytes_max: usize,
+) -> Result<T, MoveError> {
+    let body = axum::body::to_bytes(response.into_body(), bytes_max);
+    let json = tokio::time::timeout(RESPONSE_TIMEOUT, body).await;
+    let json = json.map_err(io::Error::from)?.map_err(io::Error::other)?;
+    Ok(serde_json::from_slice(&json).map_err(io::Error::from)?)
 }
 
 #[async_trait]
@@ -123,29 +140,40 @@ impl SourceClient for TransportSources {
         snapshot: TarStream,
     ) -> Result<(), MoveError> {
         let path = format!("/shoal/moves/{ticket}/base");
-        self.send(node, path, Body::from_stream(snapshot), UPLOAD_TIMEOUT)
-            .await
-            .map(drop)
+        self.send(
+            node,
+            Method::POST,
+            path,
+            Body::from_stream(snapshot),
+            UPLOAD_TIMEOUT,
+        )
+        .await
+        .map(drop)
     }
 
     async fn identity(&self, node: NodeId, ticket: &str) -> Result<Option<Identity>, MoveError> {
-        let body = self
-            .request(node, format!("/shoal/moves/{ticket}/identity"))
-            .await?
-            .into_body();
-        let json = tokio::time::timeout(
-            RESPONSE_TIMEOUT,
-            axum::body::to_bytes(body, IDENTITY_BYTES_MAX),
-        )
-        .await;
-        let json = json.map_err(io::Error::from)?.map_err(io::Error::other)?;
-        Ok(serde_json::from_slice(&json).map_err(io::Error::from)?)
+        let path = format!("/shoal/moves/{ticket}/identity");
+        read_json(self.request(node, path).await?, IDENTITY_BYTES_MAX).await
+    }
+
+    async fn has_volume(&self, node: NodeId, name: &str) -> Result<bool, MoveError> {
+        let path = "/shoal/volumes".to_owned();
+        let response = self.send(node, Method::GET, path, Body::empty(), RESPONSE_TIMEOUT);
+        let nodes: Vec<NodeVolumes> = read_json(response.await?, LISTING_BYTES_MAX).await?;
+        let mut volumes = nodes.iter().flat_map(|node| &node.volumes);
+        Ok(volumes.any(|volume| volume.name == name))
     }
 
     async fn round(&self, node: NodeId, request: TarStream) -> Result<TarStream, MoveError> {
         let path = "/shoal/standby/round".to_owned();
         let response = self
-            .send(node, path, Body::from_stream(request), UPLOAD_TIMEOUT)
+            .send(
+                node,
+                Method::POST,
+                path,
+                Body::from_stream(request),
+                UPLOAD_TIMEOUT,
+            )
             .await?;
         Ok(response
             .into_body()

@@ -44,15 +44,36 @@ pub struct NodeVolume {
     /// For a standby copy, whose name ends with `@standby`, its age in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copy_age_seconds: Option<u64>,
+    /// True if the volume holds the data of a service, which may have no container at the moment.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_needed: bool,
 }
 
 impl NodeVolume {
-    /// Returns true if no container uses the volume, and it is neither a standby copy nor was set aside.
+    /// Returns true if no container and no service uses the volume, and it is neither a standby copy nor was set aside.
     pub fn is_dangling(&self) -> bool {
         self.users.is_empty()
+            && !self.is_needed
             && self.copy_age_seconds.is_none()
             && !self.labels.contains_key(LABEL_SET_ASIDE)
     }
+}
+
+/// A volume that the cluster knows of without asking its node: a part of the answer to `GET /shoal/data`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct KnownVolume {
+    /// Name of the volume.
+    pub name: String,
+    /// Identifier of its node, which may be down or removed.
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    /// Host name of that node.
+    pub hostname: String,
+    /// Names of the services whose data it holds, removed ones too.
+    pub services: Vec<String>,
+    /// The reason why those services cannot use it now, with the remedy; empty if they can.
+    pub outage: String,
 }
 
 /// The progress of a volume's move to another node, or of its copy for a backup.
@@ -139,4 +160,7 @@ pub struct Promotion {
     pub copied_at: String,
     /// Age of the copies.
     pub age_seconds: u64,
+    /// If volumes of that node take over instead of copies: their present names, in the order of `volumes`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub chosen: Vec<String>,
 }

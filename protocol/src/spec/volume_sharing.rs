@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{ModeKind, Mount, ServiceSpec, SpecError};
+use super::{LABEL_STACK, ModeKind, Mount, ServiceSpec, SpecError};
 use crate::labels::table;
 
 /// Label for the meaning of a service's named volumes: [`SHARED`] or [`PER_REPLICA`].
@@ -17,6 +17,54 @@ pub const SHARED: &str = "shared";
 
 /// Value of [`VOLUMES`]: replicas are spread, and each has the volumes of its node.
 pub const PER_REPLICA: &str = "per-replica";
+
+/// Two stacks that each declare a volume of one name as their own, and write to it.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "volume {volume} holds the data of service {service} in stack {stack}, and two writers can destroy it; remove the \
+     volume's 'name:' from the file to get one of your own, or declare it 'external: true' to share it"
+)]
+pub struct ForeignVolume {
+    /// Name of the volume.
+    pub volume: String,
+    /// The service that has it already.
+    pub service: String,
+    /// The stack of that service.
+    pub stack: String,
+}
+
+/// Checks that a service of a stack does not begin to write to a volume of another stack. `deployed` are the services
+/// of the cluster, and `may_meet` tells whether one of them could run on the same node.
+///
+/// A volume that the service's stack writes to already stays allowed, and so does one that is declared external.
+pub fn check_ownership(
+    spec: &ServiceSpec,
+    deployed: &[&ServiceSpec],
+    may_meet: impl Fn(&ServiceSpec) -> bool,
+) -> Result<(), ForeignVolume> {
+    for (volume, own_stack) in spec.owned_volumes() {
+        let mut own_services = deployed
+            .iter()
+            .filter(|other| other.stack() == Some(own_stack));
+        if own_services.any(|other| other.written_volumes().any(|name| name == volume)) {
+            continue;
+        }
+
+        for other in deployed {
+            let mut theirs = other.owned_volumes();
+            if let Some((_, stack)) = theirs.find(|(name, _)| *name == volume)
+                && may_meet(other)
+            {
+                return Err(ForeignVolume {
+                    volume: volume.to_owned(),
+                    service: other.name.clone(),
+                    stack: stack.to_owned(),
+                });
+            }
+        }
+    }
+    Ok(())
+}
 
 /// Checks the value of [`VOLUMES`].
 pub(super) fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
@@ -38,6 +86,27 @@ impl ServiceSpec {
     pub fn common_mounts(&self) -> impl Iterator<Item = &Mount> {
         let mounts = self.task_template.container_spec.mounts.iter();
         mounts.filter(|mount| mount.is_local_volume() && !mount.source.contains("{{"))
+    }
+
+    /// Returns the names of the [common](Self::common_mounts) volumes that tasks can write to.
+    pub fn written_volumes(&self) -> impl Iterator<Item = &str> {
+        let written = self.common_mounts().filter(|mount| !mount.read_only);
+        written.map(|mount| mount.source.as_str())
+    }
+
+    /// Returns the name of the service's stack.
+    pub fn stack(&self) -> Option<&str> {
+        self.labels.get(LABEL_STACK).map(String::as_str)
+    }
+
+    /// Returns the written volumes that the service's stack declares as its own, each with the name of that stack.
+    /// Clients of Docker and of shoal give those the stack's label, and external ones no label.
+    fn owned_volumes(&self) -> impl Iterator<Item = (&str, &str)> {
+        let written = self.common_mounts().filter(|mount| !mount.read_only);
+        written.filter_map(|mount| {
+            let stack = mount.volume_options.as_ref()?.labels.get(LABEL_STACK)?;
+            (self.stack() == Some(stack)).then_some((mount.source.as_str(), stack.as_str()))
+        })
     }
 
     /// Returns true if each volume name means a single volume in the cluster, rather than one on each node.
@@ -77,6 +146,41 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    /// Returns a service of a stack that mounts the volume `db` as its own, as an external one, or read-only.
+    fn in_stack(stack: &str, how: &str) -> ServiceSpec {
+        let labels = json!({LABEL_STACK: stack});
+        let mut mount = json!({"Type": "volume", "Source": "db", "Target": "/data", "ReadOnly": how == "reads"});
+        if how != "external" {
+            mount["VolumeOptions"] = json!({"Labels": labels});
+        }
+        let container = json!({"Mounts": [mount]});
+        let spec = json!({"Name": format!("{stack}_db"), "Labels": labels, "TaskTemplate": {"ContainerSpec": container}});
+        crate::json::read_value(spec).unwrap()
+    }
+
+    #[test]
+    fn a_stack_does_not_begin_to_write_to_the_volume_of_another() {
+        for (new, deployed, may_meet, is_allowed) in [
+            ("owns", &[("live", "owns")][..], true, false),
+            (
+                "owns",
+                &[("live", "owns"), ("staging", "reads")],
+                true,
+                false,
+            ),
+            ("owns", &[("live", "owns")], false, true),
+            ("external", &[("live", "owns")], true, true),
+            ("reads", &[("live", "owns")], true, true),
+            ("owns", &[("live", "external")], true, true),
+            ("owns", &[("live", "owns"), ("staging", "owns")], true, true),
+        ] {
+            let specs = Vec::from_iter(deployed.iter().map(|(stack, how)| in_stack(stack, how)));
+            let specs = Vec::from_iter(&specs);
+            let got = check_ownership(&in_stack("staging", new), &specs, |_| may_meet);
+            assert_eq!(got.is_ok(), is_allowed, "{new} beside {deployed:?}");
+        }
+    }
 
     #[test]
     fn replicas_share_a_volume_only_if_they_are_asked_to() {

@@ -59,7 +59,7 @@ pub struct NodeStatus {
     pub quorum_since: WallTime,
     /// The newer lineages that were started without this quorum, at most [`STRAYS_MAX`].
     pub strays: BTreeSet<u64>,
-    /// What the node has of the volumes with a standby. Empty below [`crate::Level::STANDBY`].
+    /// The identities of the node's volumes, and its standby copies. Empty below [`crate::Level::STANDBY`].
     pub standby: VolumeReports,
     /// What keeps the node's packets from faster paths. There are none below [`crate::Level::KERNEL_PATHS`].
     pub path_obstacles: Obstacles,

@@ -33,6 +33,15 @@ impl Sim {
         }
     }
 
+    /// Lets a node tell the others that it leaves the cluster, and stops its machine.
+    pub fn leave(&mut self, index: usize) {
+        let life = self.hosts[index].life;
+        let event = Box::new(Event::Leave { restarting: false });
+        self.queue(Duration::ZERO, index, MemberEvent::Event { life, event });
+        self.run_for(Duration::from_millis(100));
+        self.crash(index, true);
+    }
+
     /// Returns a copy of a machine's disk.
     pub fn copy_disk(&self, index: usize) -> DiskCopy {
         self.hosts[index].copy_disk()

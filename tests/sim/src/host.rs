@@ -53,6 +53,11 @@ impl Container {
     fn is_checked(&self) -> bool {
         self.plan.spec.healthcheck.is_some()
     }
+
+    fn keeps_data(&self) -> bool {
+        let mut mounts = self.plan.spec.mounts.iter();
+        mounts.any(|mount| mount.is_local_volume() && !mount.read_only)
+    }
 }
 
 /// A copy of a machine's disk.
@@ -413,6 +418,16 @@ impl Host {
         self.arrivals.insert(peer, at);
     }
 
+    /// Returns true if a container that has not ended mounts a volume.
+    pub(super) fn uses_volume(&self, name: &str) -> bool {
+        let live = self
+            .containers
+            .values()
+            .filter(|container| container.exited.is_none());
+        let mut mounts = live.flat_map(|container| &container.plan.spec.mounts);
+        mounts.any(|mount| mount.source == name)
+    }
+
     /// Returns the plans of all containers, whether they run or not.
     pub fn plans(&self) -> impl Iterator<Item = &ContainerPlan> {
         self.containers.values().map(|container| &*container.plan)
@@ -515,7 +530,10 @@ impl Host {
                     address: Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
                     started: WallTime(1),
                     health: None,
-                    keeps_data: false,
+                    keeps_data: self
+                        .containers
+                        .get(&task)
+                        .is_some_and(Container::keeps_data),
                 };
                 match self.containers.get_mut(&task) {
                     Some(container) if container.plan.spec.image == BROKEN_IMAGE => {

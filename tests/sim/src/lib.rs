@@ -30,6 +30,7 @@ pub mod cuts;
 mod faults;
 pub mod host;
 mod links;
+pub mod operator;
 pub mod outage;
 pub mod rivals;
 mod roles;
@@ -585,7 +586,7 @@ impl Sim {
                     ..
                 } => self.probe(index, node, request, timeout),
                 Action::MeasurePath { node, .. } => self.measure_path(index, node),
-                Action::Standby(plan) => self.hosts[index].storage.plan = Some((life, plan)),
+                Action::Volumes(plan) => self.hosts[index].storage.plan = Some((life, plan)),
                 Action::RotateKeys => self.rotate(index),
                 Action::BeginLineage => self.succeed(index),
                 Action::Removed => self.hosts[index].crash(true),

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use rand::RngExt;
 use shoal_control::core::Event;
-use shoal_control::standby::plan::{Inventory, Plan, Replication, Step};
 use shoal_control::task::ContainerPlan;
+use shoal_control::volumes::plan::{Inventory, Plan, Replication, Step};
+use shoal_protocol::NodeId;
 use shoal_protocol::value::NodeStatus;
-use shoal_protocol::volume::{Identity, StandbyCopy, VolumeReports};
+use shoal_protocol::volume::{Identity, SET_ASIDE_INFIX, StandbyCopy, VolumeReports};
 
 use super::{MemberEvent, Sim};
 
@@ -26,12 +27,16 @@ pub struct Volume {
 /// The volumes of a machine.
 #[derive(Debug, Default)]
 pub struct Storage {
-    /// The volumes by name.
+    /// The volumes by name, those that were set aside too.
     pub volumes: BTreeMap<String, Volume>,
     /// The standby copies by name, with their rows.
     pub copies: BTreeMap<String, (StandbyCopy, Vec<u64>)>,
-    /// The rows of each volume that was set aside.
-    pub aside: Vec<Vec<u64>>,
+    /// True while the disk is nearly full.
+    pub needs_room: bool,
+    /// The rows of each whole copy that a step has removed.
+    pub removed_copies: Vec<Vec<u64>>,
+    /// The volumes that are being moved away, with their destinations.
+    pub leaving: BTreeMap<String, NodeId>,
     /// The latest plan, with the life of the daemon that made it.
     pub(super) plan: Option<(u64, Box<Plan>)>,
 }
@@ -54,15 +59,35 @@ impl Storage {
             volumes: self
                 .volumes
                 .keys()
-                .map(|name| (name.clone(), None))
+                .map(|name| (name.clone(), self.leaving.get(name).copied()))
                 .collect(),
             standby,
             ..status
         }
     }
 
+    /// Keeps rows under the first free name of the form `NAME.aside-N`.
+    fn set_aside(&mut self, name: &str, rows: Option<Vec<u64>>) {
+        let Some(rows) = rows else { return };
+        let mut names = (1..).map(|number| format!("{name}{SET_ASIDE_INFIX}{number}"));
+        let aside = names.find(|aside| !self.volumes.contains_key(aside));
+        let aside = aside.expect("there are more names than volumes");
+        let identity = None;
+        self.volumes.insert(aside, Volume { identity, rows });
+    }
+
+    /// Gives a volume these rows, and sets aside those that it had.
+    fn replace(&mut self, name: &str, identity: Identity, rows: Vec<u64>) {
+        let identity = Some(identity);
+        let former = self
+            .volumes
+            .insert(name.to_owned(), Volume { identity, rows });
+        self.set_aside(name, former.map(|volume| volume.rows));
+    }
+
     fn inventory(&self) -> Inventory {
         Inventory {
+            needs_room: self.needs_room,
             unreadable: BTreeMap::new(),
             volumes: self
                 .volumes
@@ -108,11 +133,13 @@ impl Sim {
             let Some(plan) = self.standby_plan(index) else {
                 continue;
             };
-            for step in plan.steps(&self.hosts[index].storage.inventory()) {
+            let host = &self.hosts[index];
+            for step in plan.steps(&host.storage.inventory(), host.clock(self.now()).wall) {
                 if self.random.random_ratio(1, 3) {
                     self.perform_step(index, step);
                 }
             }
+            self.step_moves(index);
             let host = &self.hosts[index];
             let Some(control) = host.control() else {
                 continue;
@@ -138,7 +165,12 @@ impl Sim {
             self.standby_plan(index)
                 .is_none_or(|plan| plan.admits(container.service, name, identity(name)))
         };
-        let is_admitted = mounted(container).all(admits);
+        let id = self.hosts[index].id;
+        let is_arriving = |name: &String| {
+            let mut sources = self.hosts.iter().filter(|host| host.is_running());
+            sources.any(|host| host.storage.leaving.get(name) == Some(&id))
+        };
+        let is_admitted = mounted(container).all(|name| admits(name) && !is_arriving(name));
         for name in mounted(container).filter(|_| is_admitted) {
             self.hosts[index]
                 .storage
@@ -149,7 +181,7 @@ impl Sim {
         is_admitted
     }
 
-    fn standby_plan(&self, index: usize) -> Option<&Plan> {
+    pub(super) fn standby_plan(&self, index: usize) -> Option<&Plan> {
         let host = &self.hosts[index];
         host.storage
             .plan
@@ -158,39 +190,87 @@ impl Sim {
             .map(|(_, plan)| &**plan)
     }
 
+    /// Hands a leaving volume over once its containers have ended. A move ends if the two nodes lose each other.
+    fn step_moves(&mut self, index: usize) {
+        for (name, to) in self.hosts[index].storage.leaving.clone() {
+            let to = self.places[&to];
+            let is_possible =
+                self.answers_to(index, to) && !self.hosts[to].storage.volumes.contains_key(&name);
+            if is_possible && (self.hosts[index].uses_volume(&name) || self.random.random()) {
+                continue;
+            }
+            let source = &mut self.hosts[index].storage;
+            source.leaving.remove(&name);
+            if is_possible && let Some(mut volume) = source.volumes.remove(&name) {
+                volume.identity = volume.identity.map(Identity::next);
+                self.hosts[to].storage.volumes.insert(name, volume);
+            }
+        }
+    }
+
+    /// Returns true if the daemon of `peer` answers a request of `index`.
+    fn answers_to(&self, index: usize, peer: usize) -> bool {
+        self.standby_plan(peer).is_some() && (peer == index || self.linked(peer, index))
+    }
+
     fn perform_step(&mut self, index: usize, step: Step) {
-        let in_use = self.volumes_in_use(index);
-        let Storage {
-            volumes,
-            copies,
-            aside,
-            ..
-        } = &mut self.hosts[index].storage;
+        let is_possible = match &step {
+            Step::Adopt { name, chosen, .. } if name == chosen => true,
+            Step::SetAside(name) | Step::Promote(name, _) | Step::Adopt { name, .. } => {
+                !self.hosts[index].uses_volume(name)
+            }
+            Step::RemoveCopy(name, primary) => {
+                let primary = self.places[primary];
+                self.answers_to(index, primary)
+                    && self.hosts[primary].storage.volumes.contains_key(name)
+            }
+            Step::Identify(_)
+            | Step::RemovePartialCopy(_)
+            | Step::SetCopyAside(_)
+            | Step::Replicate(_) => true,
+        };
+        if !is_possible {
+            return;
+        }
+
+        let storage = &mut self.hosts[index].storage;
         match step {
-            Step::SetAside(name) | Step::Promote(name, _) if in_use.contains(&name) => {}
             Step::Identify(name) => {
-                volumes.entry(name).or_default().identity = Some(Identity {
+                storage.volumes.entry(name).or_default().identity = Some(Identity {
                     id: self.random.random(),
                     generation: 1,
                 });
             }
-            Step::SetAside(name) => aside.extend(volumes.remove(&name).map(|volume| volume.rows)),
-            Step::Promote(name, identity) => {
-                let (_, rows) = copies.remove(&name).expect("only a copy is promoted");
-                aside.extend(
-                    volumes
-                        .insert(
-                            name,
-                            Volume {
-                                identity: Some(identity),
-                                rows,
-                            },
-                        )
-                        .map(|old| old.rows),
-                );
+            Step::SetAside(name) => {
+                let volume = storage.volumes.remove(&name);
+                storage.set_aside(&name, volume.map(|volume| volume.rows));
             }
-            Step::RemoveCopy(name) => drop(copies.remove(&name)),
-            Step::SetCopyAside(name) => aside.extend(copies.remove(&name).map(|(_, rows)| rows)),
+            Step::Promote(name, identity) => {
+                let (_, rows) = storage
+                    .copies
+                    .remove(&name)
+                    .expect("only a copy is promoted");
+                storage.replace(&name, identity, rows);
+            }
+            Step::Adopt {
+                name,
+                chosen,
+                identity,
+            } => {
+                let volume = storage
+                    .volumes
+                    .remove(&chosen)
+                    .expect("only a volume is adopted");
+                storage.replace(&name, identity, volume.rows);
+            }
+            Step::RemovePartialCopy(name) | Step::RemoveCopy(name, _) => {
+                let copy = storage.copies.remove(&name);
+                storage.removed_copies.extend(copy.map(|(_, rows)| rows));
+            }
+            Step::SetCopyAside(name) => {
+                let copy = storage.copies.remove(&name);
+                storage.set_aside(&name, copy.map(|(_, rows)| rows));
+            }
             Step::Replicate(replication) => self.replicate(index, replication),
         }
     }

@@ -1,4 +1,5 @@
-//! Volumes that move, and PostgreSQL while machines fail.
+//! Volumes that move, PostgreSQL while machines fail, and commands that must not lose data.
 
+mod commands;
 mod postgres;
 mod volumes;

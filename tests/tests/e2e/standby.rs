@@ -1,6 +1,7 @@
 //! Standby copies of volumes: their life from the first round to a promotion, and the faults around them.
 
 use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
@@ -162,11 +163,24 @@ fn life(lab: &Lab) -> Result<()> {
 
     wait_for_copies(lab, 2, WAIT)?;
     shoal(lab, "service update -d --standby 0 --on-node-loss wait db")?;
-    wait_until("the copies are removed", WAIT, || {
-        Ok(!shoal(lab, "volume ls -q")?.contains('@'))
-    })?;
     ensure!(wait_for_text(lab, "status", "no copy on a second node: db, log")? == 0);
-    Ok(())
+    ensure!(
+        shoal(lab, "volume ls -q")?.contains("db@standby"),
+        "a retired copy is kept for a day"
+    );
+
+    // The way back: what n2 wrote while it was cut off becomes the data again.
+    let aside = fs::metadata(files_of(lab, "db.aside-1")?.join("rows"))?.ino();
+    println!("{}", shoal(lab, "volume promote -y db.aside-1")?);
+    let rows = files_of(lab, "--node n2 db")?.join("rows");
+    ensure!(fs::metadata(&rows)?.ino() == aside, "db has other files");
+    wait_for_growth(&rows)?;
+    wait_for_text(
+        lab,
+        "volume ls --format {{.Name}}:{{.Node}}",
+        "log.aside-1:n3",
+    )
+    .map(drop)
 }
 
 /// Leaves a task `reader` running that has the copies mounted.

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use shoal_protocol::docker_api::{
-    File, FileBody, KnownError, Network, Node, NodePaths, NodeVolumes, PathStatus, Service, Task,
-    Upgrade,
+    File, FileBody, KnownError, KnownVolume, Network, Node, NodePaths, NodeVolumes, PathStatus,
+    Service, Task, Upgrade,
 };
 use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::{Kind, Level};
@@ -32,8 +32,10 @@ pub(super) struct Cluster {
     pub(super) nodes: Vec<Node>,
     /// `None` if the daemon does not report it.
     pub(super) level: Option<Level>,
-    /// The IDs of the nodes that have each volume.
+    /// The IDs of the nodes that have each volume, those that are down or removed too.
     pub(super) volumes: BTreeMap<String, BTreeSet<String>>,
+    /// The volumes that the cluster remembers.
+    pub(super) known_volumes: Vec<KnownVolume>,
     /// The sources of bind mounts by node ID. A node that did not answer has no entry.
     pub(super) paths: BTreeMap<String, BTreeMap<String, PathStatus>>,
     /// The IDs of the secrets and configs that already have the data which is about to be deployed.
@@ -61,6 +63,7 @@ impl Cluster {
                 .collect(),
             nodes: client.get("/nodes").await?,
             level: Level::from_version(&upgrade.level),
+            known_volumes: or_default_if_unsupported(client.get("/shoal/data").await)?,
             ..Self::default()
         };
         for task in client.get::<Vec<Task>>(&format!("/tasks?{own}")).await? {
@@ -104,25 +107,37 @@ impl Cluster {
         Ok(())
     }
 
-    /// Asks the nodes which volumes they have, and which of these paths.
-    pub(super) async fn read_storage(
+    /// Asks the nodes which volumes they have.
+    pub(super) async fn read_volumes(&mut self, client: &Client) -> Result<(), CliError> {
+        let nodes: Vec<NodeVolumes> =
+            or_default_if_unsupported(client.get("/shoal/volumes").await)?;
+        self.set_volumes(&nodes);
+        Ok(())
+    }
+
+    /// Takes the volumes that nodes have listed. For each other node, what the cluster remembers counts.
+    pub(super) fn set_volumes(&mut self, nodes: &[NodeVolumes]) {
+        let answered = || nodes.iter().filter(|node| node.error.is_empty());
+        for node in answered() {
+            for volume in &node.volumes {
+                let holders = self.volumes.entry(volume.name.clone()).or_default();
+                holders.insert(node.id.clone());
+            }
+        }
+        for volume in &self.known_volumes {
+            if answered().all(|node| node.id != volume.node_id) {
+                let holders = self.volumes.entry(volume.name.clone()).or_default();
+                holders.insert(volume.node_id.clone());
+            }
+        }
+    }
+
+    /// Asks the nodes which of these paths they have.
+    pub(super) async fn read_paths(
         &mut self,
         client: &Client,
         paths: &[String],
     ) -> Result<(), CliError> {
-        if paths.is_empty() {
-            return Ok(());
-        }
-        for node in
-            or_default_if_unsupported::<Vec<NodeVolumes>>(client.get("/shoal/volumes").await)?
-        {
-            for volume in node.volumes {
-                self.volumes
-                    .entry(volume.name)
-                    .or_default()
-                    .insert(node.id.clone());
-            }
-        }
         for paths in paths.chunks(NodePaths::PATHS_MAX) {
             let response = client
                 .get(&format!(

@@ -8,8 +8,8 @@ use super::cluster::{self, Cluster};
 use super::files::FileArgs;
 use super::images::{self, ResolveImage};
 use super::lock::{Lock, Purpose};
-use super::plan::deployment;
 use super::plan::versions::{self, Versions};
+use super::plan::{deployment, volumes};
 use super::{anonymous_volumes, binds, build, migrations, of_stack, stack_name};
 use crate::client::Client;
 use crate::error::CliError;
@@ -76,9 +76,12 @@ async fn deploy(
     }
     let volume_warnings = anonymous_volumes::name(&mut stack, &cluster);
     let sources = binds::read_sources(&stack);
-    cluster
-        .read_storage(client, &binds::host_paths(&stack, &sources, &cluster))
-        .await?;
+    let paths = binds::host_paths(&stack, &sources, &cluster);
+    let mut specs = stack.services.iter().map(|service| &service.spec);
+    if !paths.is_empty() || specs.any(|spec| volumes::external(spec).next().is_some()) {
+        cluster.read_volumes(client).await?;
+        cluster.read_paths(client, &paths).await?;
+    }
     let mut binds = binds::translate(&mut stack, &sources, &cluster).map_err(CliError::Failed)?;
     binds.warnings.extend(volume_warnings);
     compare_files(client, &stack, &mut cluster).await?;

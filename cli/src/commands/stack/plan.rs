@@ -19,6 +19,7 @@ mod routes;
 #[cfg(test)]
 mod tests;
 pub(super) mod versions;
+pub(super) mod volumes;
 
 /// The steps of a deployment, in the order of the fields.
 #[derive(Debug, Default)]

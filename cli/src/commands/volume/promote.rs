@@ -23,7 +23,8 @@ const REPLAN_POLL: Duration = Duration::from_millis(100);
 #[command(
     after_long_help = "The service goes on without what was written after the copy was taken. Its other volumes \
                              are promoted too. When the former node returns, its task is stopped and its volume is \
-                             kept as VOLUME.aside-1. Until then a node that is only cut off may go on writing."
+                             kept as VOLUME.aside-1. Until then a node that is only cut off may go on writing.\n\n\
+                             To go back, promote VOLUME.aside-1. No promotion removes a volume."
 )]
 pub(crate) struct PromoteArgs {
     /// Exit immediately instead of waiting for the service to converge
@@ -35,6 +36,9 @@ pub(crate) struct PromoteArgs {
     /// Go back to the copy although the volume's node is up
     #[arg(long)]
     force: bool,
+    /// Promote the volume that this node has, not a standby copy
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
     /// Suppress progress output
     #[arg(short, long)]
     quiet: bool,
@@ -45,29 +49,21 @@ pub(crate) struct PromoteArgs {
     volume: String,
 }
 
-/// Shows the age of a volume's standby copy, promotes it, and waits until its services run there.
+/// Shows which copy or volume would become the data, promotes it, and waits until its services run there.
 pub(crate) async fn run(client: &Client, args: PromoteArgs) -> Result<(), CliError> {
     let name = args
         .volume
         .strip_suffix(COPY_SUFFIX)
         .unwrap_or(&args.volume);
     let path = format!("/shoal/volumes/{}/promote", escape(name));
+    let node = args.node.unwrap_or_default();
     let planned: Promotion = client
-        .post(&path, &json!({"DryRun": true, "Force": args.force}))
+        .post(
+            &path,
+            &json!({"DryRun": true, "Force": args.force, "Node": node}),
+        )
         .await?;
-    print(&printable(&format!(
-        "The copy of {} on {} is {} old ({}). It lacks what {} has written since.\n",
-        planned.volumes.join(", "),
-        planned.to,
-        age_text(planned.age_seconds),
-        planned
-            .copied_at
-            .get(..19)
-            .unwrap_or_default()
-            .replace('T', " ")
-            + " UTC",
-        planned.from,
-    )))?;
+    print(&printable(&describe(&planned)))?;
     if args.dry_run {
         return Ok(());
     }
@@ -78,7 +74,12 @@ pub(crate) async fn run(client: &Client, args: PromoteArgs) -> Result<(), CliErr
     }
     // If the copy is beside the volume, only their identifiers tell the former tasks from the new ones.
     let mut former = Vec::new();
-    for name in planned.services.iter().filter(|_| !args.detach) {
+    let replaces_files = planned.chosen != planned.volumes;
+    for name in planned
+        .services
+        .iter()
+        .filter(|_| !args.detach && replaces_files)
+    {
         former.extend(
             placed_tasks(client, name)
                 .await?
@@ -87,7 +88,10 @@ pub(crate) async fn run(client: &Client, args: PromoteArgs) -> Result<(), CliErr
         );
     }
     let promoted: Promotion = client
-        .post(&path, &json!({"Force": args.force, "ToID": planned.to_id}))
+        .post(
+            &path,
+            &json!({"Force": args.force, "Node": node, "ToID": planned.to_id}),
+        )
         .await?;
     for name in promoted.services.iter().filter(|_| !args.detach) {
         let service: Service = client.get(&format!("/services/{}", escape(name))).await?;
@@ -100,6 +104,27 @@ pub(crate) async fn run(client: &Client, args: PromoteArgs) -> Result<(), CliErr
         }
     }
     Ok(())
+}
+
+/// Says what a promotion would go on with, and what it would leave.
+fn describe(planned: &Promotion) -> String {
+    let Promotion { from, to, .. } = planned;
+    let volumes = planned.volumes.join(", ");
+    if planned.chosen.is_empty() {
+        let age = age_text(planned.age_seconds);
+        let time = planned.copied_at.get(..19).unwrap_or_default();
+        return format!(
+            "The copy of {volumes} on {to} is {age} old ({} UTC). It lacks what {from} has written since.\n",
+            time.replace('T', " ")
+        );
+    }
+
+    let chosen = planned.chosen.join(", ");
+    let former = match from.as_str() {
+        "" => String::new(),
+        from => format!(" The present data, on {from}, are kept but no longer used."),
+    };
+    format!("The files of {chosen} on {to} become the data of {volumes}.{former}\n")
 }
 
 /// Returns the tasks of a service that should run and have a node.

@@ -16,7 +16,7 @@ pub(crate) struct PruneArgs {
     force: bool,
 }
 
-/// Removes the volumes that no container uses, on all nodes.
+/// Removes the volumes that no container and no service uses, on all nodes.
 pub(crate) async fn run(client: &Client, args: PruneArgs) -> Result<(), CliError> {
     let nodes = list_on_all_nodes(client, true).await?;
     let all = nodes

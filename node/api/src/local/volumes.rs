@@ -150,7 +150,7 @@ pub(crate) async fn create(
     Ok((StatusCode::CREATED, Json(render::volume(&volume, None))))
 }
 
-/// `POST /volumes/prune`: removes the volumes that no container uses. As with Docker, named volumes need the filter
+/// `POST /volumes/prune`: removes the volumes that no container and no service uses. As with Docker, named volumes need the filter
 /// `all=true`.
 pub(crate) async fn prune(
     State(api): State<Api>,
@@ -161,13 +161,17 @@ pub(crate) async fn prune(
         !filters.values("all").is_empty() && filters.any("all", |all| is_true(Some(all)));
     let volumes = api.backend.volumes().await?;
     let is_chosen = prune::predicate(&filters, api.backend.now())?;
+    let moves = api.backend.volume_moves().await.ok();
     let mut removed = Vec::new();
     let mut bytes = 0;
     for volume in volumes.volumes(false).await? {
         let labels = &volume.settings.labels;
         let is_prunable = takes_named && !labels.contains_key(LABEL_SET_ASIDE)
             || labels.contains_key(LABEL_ANONYMOUS);
-        if !is_prunable || !is_chosen(volume.created, labels) {
+        let is_needed = moves
+            .as_ref()
+            .is_some_and(|moves| moves.is_needed(&volume.name));
+        if is_needed || !is_prunable || !is_chosen(volume.created, labels) {
             continue;
         }
         let name = volume.name.clone();

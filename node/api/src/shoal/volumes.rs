@@ -32,6 +32,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         ));
     Router::new()
         .merge(on_named_node)
+        .route("/shoal/data", get(cluster_routes::known))
         .route("/shoal/volumes", get(cluster_routes::list))
         .route("/shoal/volumes/{name}/move", post(move_plan::move_volume))
         .route("/shoal/services/{name}/move", post(move_plan::move_service))

@@ -28,10 +28,10 @@ use shoal_protocol::spec::NodeNetwork;
 use shoal_protocol::{ClusterId, TaskId, WallTime};
 
 use super::cgroup::CgroupLimits;
-use super::clock::wall_now;
 use super::prepare::settings::LogLimits;
 use super::process;
 use super::volumes::VolumeDir;
+use crate::clock::wall_now;
 use crate::driver::ExecFailure;
 use crate::driver::container_manager::StandaloneRecord;
 use crate::driver::inventory::CheckTotals;

@@ -40,9 +40,9 @@ use super::bundle::{
     Bundle, BundleDir, CONNECTED, KILLED_CODE, OUT_OF_MEMORY, ProcessState, Progress, SIGSYS_CODE,
     SIGSYS_MESSAGE,
 };
-use super::clock::wall_now;
 use super::process::sealed_exe::{self, SealedExe};
 use super::{cgroup, process};
+use crate::clock::wall_now;
 
 pub mod check;
 pub mod error;

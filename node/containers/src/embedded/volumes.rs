@@ -17,7 +17,7 @@ use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::mount::MountKind;
 
 use self::device::Device;
-use super::clock::wall_now;
+use crate::clock::wall_now;
 use crate::driver::{DriverError, create_bind_sources};
 
 pub mod device;

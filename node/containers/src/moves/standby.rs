@@ -1,4 +1,4 @@
-//! Keeps standby copies of volumes, and promotes them. [`shoal_control::standby::plan`] decides what is due.
+//! Keeps standby copies of volumes, and promotes them. [`shoal_control::volumes::plan`] decides what is due.
 //!
 //! A copy is a hidden volume of the standby node, which asks the primary for a round of changes after each interval.
 //!
@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
-use shoal_control::standby::plan::Plan;
+use shoal_control::volumes::plan::Plan;
 use shoal_protocol::spec::mount::COPY_SUFFIX;
 use shoal_protocol::volume::StandbyCopy;
 
@@ -70,6 +70,12 @@ impl Moves {
         self.standby.bases.lock().retain(|name, _| is_sent(name));
         *self.standby.plan.lock() = Some(Arc::new(plan.clone()));
         self.refresh();
+    }
+
+    /// Returns true if this node's volume holds the data of an existing service, so that no pruning removes it.
+    pub fn is_needed(&self, volume: &str) -> bool {
+        self.standby_plan()
+            .is_some_and(|plan| plan.is_needed(volume))
     }
 
     /// Waits for the end of a freeze in progress, during which no program can be started in a container.

@@ -282,6 +282,11 @@ impl SourceClient for Link {
         )
     }
 
+    async fn has_volume(&self, node: NodeId, name: &str) -> Result<bool, MoveError> {
+        let found = self.0.deliver_request(node)?.find(name).await;
+        self.0.deliver_response(found.is_ok())
+    }
+
     async fn round(&self, node: NodeId, request: TarStream) -> Result<TarStream, MoveError> {
         self.0.deliver_response(
             self.0

@@ -75,7 +75,7 @@ mod tests {
                 ..SlotTask::default()
             };
             assert_eq!(
-                last_crash(&Slot { tasks }, at(now)).is_some(),
+                last_crash(&Slot::new(tasks), at(now)).is_some(),
                 want,
                 "{name}"
             );

@@ -7,4 +7,4 @@ mod messages;
 mod queries;
 mod services;
 mod settle;
-mod standby;
+mod volumes;

@@ -265,7 +265,7 @@ pub enum Action {
     /// Set up this node's part of the overlay networks according to this plan. It replaces the previous one.
     Overlay(Box<crate::overlay::Plan>),
     /// Keep volumes and their standby copies according to this plan. It replaces the previous one.
-    Standby(Box<crate::standby::plan::Plan>),
+    Volumes(Box<crate::volumes::plan::Plan>),
     /// Prepare the engine's part of these networks, because standalone containers run in them.
     OpenNetworks(Vec<Attachment>),
     /// Begin the lineage that [`super::Control::supersede_strays`] returns, as for a recovery. Repeated until that is

@@ -169,7 +169,7 @@ mod tests {
             &mut store,
             1,
             Key::Slot(ServiceId(1), SlotName::Replica(1)),
-            Some(&Value::Slot(Slot { tasks })),
+            Some(&Value::Slot(Slot::new(tasks))),
         );
         let created = WallTime(1);
         let updated = WallTime(1);

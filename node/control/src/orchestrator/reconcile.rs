@@ -17,6 +17,7 @@ use crate::scheduler::{Cluster, Node, Placer, Refusals, Request, TaskResources};
 
 mod colocation;
 mod global;
+mod home;
 mod jobs;
 mod locality;
 mod node_loss;
@@ -292,6 +293,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
     }
 
     fn reconcile_slot(&mut self, name: SlotName, slot: &mut Slot) {
+        self.remember_home(slot);
         if let Some(position) = head(slot) {
             self.stop_predecessors(slot, position, |reconciler, task| {
                 reconciler.eviction_reason(task).is_some() && !reconciler.keeps_running(task)

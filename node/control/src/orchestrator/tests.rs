@@ -12,6 +12,7 @@ use super::*;
 use crate::scheduler::{Node, Usage};
 
 mod data_policy;
+mod homes;
 mod jobs;
 mod locality;
 mod node_loss;
@@ -140,6 +141,7 @@ impl World {
             history: self.history,
             prepares: self.prepares,
             waits_for_data: self.waits_for_data,
+            remembers_homes: true,
             sharers: &self.sharers,
             now: self.now,
         };

@@ -10,8 +10,8 @@ use shoal_protocol::spec::{OnNodeLoss, ServiceSpec};
 use shoal_protocol::{NodeId, ServiceId};
 
 use crate::scheduler::Cluster;
-use crate::standby::placement::Pin;
 use crate::store::Store;
+use crate::volumes::placement::Pin;
 
 /// The nodes of the other services that mount a volume of one service.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub struct VolumeSharers {
     pub nodes: BTreeMap<NodeId, String>,
     /// The name of an older such service whose task has not been placed yet.
     pub unplanned: Option<String>,
-    /// The node that all sharers have to use, because the volume has a standby.
+    /// The node that all sharers have to use, because the volume has a record.
     pub pin: Option<Pin>,
 }
 

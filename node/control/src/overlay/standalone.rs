@@ -445,9 +445,7 @@ mod tests {
             put(
                 store,
                 Key::Slot(WEB, slot),
-                &Value::Slot(Slot {
-                    tasks: vec![assigned],
-                }),
+                &Value::Slot(Slot::new(vec![assigned])),
             );
         }
     }
@@ -529,7 +527,7 @@ mod tests {
                     Key::Slot(WEB, slot),
                     later,
                     ME,
-                    Some(&Value::Slot(Slot { tasks })),
+                    Some(&Value::Slot(Slot::new(tasks))),
                 )
                 .unwrap();
             let mut assigned = AssignedAddresses::default();

@@ -341,12 +341,12 @@ impl Store {
         plain!(self.entries.get(&Key::Demand(node))?, Demand)
     }
 
-    /// Returns the record of a volume with a standby.
+    /// Returns the record of a volume.
     pub fn volume(&self, name: &str) -> Option<&VolumeRecord> {
         plain!(self.entries.get(&Key::volume(name))?, Volume)
     }
 
-    /// Returns the records of all volumes with a standby.
+    /// Returns the records of all volumes that have one.
     pub fn volumes(&self) -> impl Iterator<Item = &VolumeRecord> {
         let key = |about| Key::Other {
             tag: VOLUME_TAG,

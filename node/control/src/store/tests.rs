@@ -37,9 +37,7 @@ pub(super) fn slot_of(tasks: &[(u128, u128)]) -> Value {
         template: "{}".to_owned().into(),
         ..SlotTask::default()
     };
-    Value::Slot(Slot {
-        tasks: tasks.iter().map(task).collect(),
-    })
+    Value::Slot(Slot::new(tasks.iter().map(task).collect()))
 }
 
 pub(super) fn node_object(spec: &str) -> Value {

@@ -34,6 +34,10 @@ struct Entry {
     wanted: Option<Assignment>,
     /// Resources that the task takes of the node. Kept when `wanted` is gone, as the container may still exist.
     claims: Claims,
+    /// The volumes that the task writes to; `None` until its template is known.
+    volumes: Option<BTreeSet<String>>,
+    /// False while the record of the task's service is missing, as after its removal.
+    has_service: bool,
     /// Container that was found at the start, until it is known whether the task is wanted.
     found: Option<FoundContainer>,
     /// Last published report; `None` if there is none or it was withdrawn.
@@ -312,12 +316,15 @@ impl Agent {
             Some((Ok(_), Err(reason), _) | (Ok(_), Ok(_), Err(reason))) => {
                 Admission::Wait(reason.clone())
             }
-            Some((Ok(_), Ok(_), Ok(_))) => admission::admit(
-                &entry.claims,
-                &self.allocations(task),
-                &self.node.capacity,
-                &self.node.hostname,
-            ),
+            Some((Ok(_), Ok(_), Ok(_))) => match self.former_writer(entry) {
+                Some(reason) => Admission::Wait(reason),
+                None => admission::admit(
+                    &entry.claims,
+                    &self.allocations(task),
+                    &self.node.capacity,
+                    &self.node.hostname,
+                ),
+            },
         };
         let Some(entry) = self.tasks.get_mut(&task) else {
             return;
@@ -350,6 +357,27 @@ impl Agent {
                 }
             }
         }
+    }
+
+    /// Names a removed task that may still write to a volume of `entry`. No slot orders the two, as when a service is
+    /// removed and created again, and a database takes its time to stop.
+    fn former_writer(&self, entry: &Entry) -> Option<String> {
+        for volume in entry.volumes.iter().flatten() {
+            for (task, other) in self.tasks.iter().filter(|(_, other)| other.is_admitted()) {
+                let is_removed =
+                    !other.has_service || goal(other.wanted.as_ref(), true) == Goal::Discard;
+                let writes = other
+                    .volumes
+                    .as_ref()
+                    .is_none_or(|all| all.contains(volume));
+                if is_removed && writes {
+                    return Some(format!(
+                        "task {task} was removed, and may write to volume {volume} until it has stopped"
+                    ));
+                }
+            }
+        }
+        None
     }
 
     /// Returns the host-mode ports of a task that no other task of the node has now.
@@ -409,6 +437,8 @@ impl Entry {
             life,
             wanted: None,
             claims: Claims::default(),
+            volumes: None,
+            has_service: false,
             found: None,
             published: None,
             waits_since: None,
@@ -421,6 +451,7 @@ impl Entry {
         let Some(wanted) = &mut self.wanted else {
             return;
         };
+        self.has_service = wanted.annotations.is_ok();
         // The service may be removed before its task has ended, so name and labels are kept.
         if wanted.annotations.is_err()
             && let Some(Assignment {
@@ -436,6 +467,9 @@ impl Entry {
                 &wanted.ports,
                 &wanted.generic,
             );
+            let mounts = template.container_spec.mounts.iter();
+            let written = mounts.filter(|mount| mount.is_local_volume() && !mount.read_only);
+            self.volumes = Some(written.map(|mount| mount.source.clone()).collect());
         }
         let should_stop = wanted.desired > TaskState::Running;
         if let Some(found) = self.found.take()

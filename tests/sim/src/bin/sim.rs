@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
 use shoal_control::topology::MESH_LIMIT_DEFAULT;
+use shoal_protocol::Level;
 use shoal_sim::rivals::{Mix, run};
-use shoal_sim::{Counts, Options, clocks, cuts, outage, trace, upgrades, workload};
+use shoal_sim::{Counts, Options, clocks, cuts, operator, outage, trace, upgrades, workload};
 
 /// Upper bound on the seeds that are printed for each kind of violation.
 const SEEDS_NAMED_MAX: usize = 12;
@@ -51,6 +52,8 @@ enum Scenario {
     Cuts,
     /// Clocks are wrong by up to 30 years while nodes restart and keys are replaced
     Clocks,
+    /// A random operator works with a database's services, volumes and nodes while machines fail
+    Operator,
     /// A tenth of the nodes lose their power at once
     Outage,
     /// Services are created and removed while nodes and links fail
@@ -97,6 +100,7 @@ fn main() -> anyhow::Result<ExitCode> {
         seeds += 1;
         let violations = match args.scenario {
             Scenario::Cuts => cuts::run(seed),
+            Scenario::Operator => operator::run(seed, Level::CURRENT),
             Scenario::Upgrades => upgrades::run_with(args.options(seed, 3 + seed % 4)).violations,
             Scenario::Outage => outage::run(args.options(seed, 40)),
             Scenario::Clocks => {
@@ -131,6 +135,10 @@ fn main() -> anyhow::Result<ExitCode> {
     }
     match args.scenario {
         Scenario::Cuts => println!("{seeds} seeds, with a cut in each"),
+        Scenario::Operator => println!(
+            "{seeds} seeds, with {} commands in each",
+            operator::COMMANDS
+        ),
         Scenario::Outage => println!("{seeds} seeds, with an outage in each"),
         Scenario::Upgrades => println!("{seeds} seeds, with an upgrade in each"),
         Scenario::Clocks => {

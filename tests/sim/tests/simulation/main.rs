@@ -18,6 +18,7 @@ use shoal_sim::{outage, upgrades};
 mod acme;
 mod clocks;
 mod managers;
+mod operator;
 mod rebalance;
 mod recovery;
 mod schedules;

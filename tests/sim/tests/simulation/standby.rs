@@ -6,9 +6,9 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
-use shoal_control::core::standby::with_facts;
+use shoal_control::core::volumes::with_facts;
 use shoal_control::findings::Findings;
-use shoal_control::standby::{Facts, health, promotion};
+use shoal_control::volumes::{Facts, health, promotion};
 use shoal_protocol::volume::VolumeRecord;
 use shoal_protocol::write::Write;
 use shoal_protocol::{Level, ServiceId};
@@ -71,9 +71,9 @@ impl Run {
                     "an empty volume; SHOAL_SEED={}",
                     self.seed
                 );
-                volumes
-                    .values_mut()
-                    .for_each(|volume| volume.rows.push(self.rows));
+                for name in VOLUMES {
+                    volumes.get_mut(name).unwrap().rows.push(self.rows);
+                }
                 self.rows += 1;
             }
         }
@@ -120,10 +120,15 @@ impl Run {
 
     fn promote(&mut self, host: usize, force: bool) {
         let now = self.sim.now().wall;
+        let request = promotion::Request::Volume {
+            name: "db".to_owned(),
+            node: None,
+            force,
+        };
         if let Some(Ok((_, changes))) =
-            self.decide(host, |facts| promotion::by_request(facts, "db", force, now))
+            self.decide(host, |facts| promotion::by_request(facts, &request, now))
         {
-            self.sim.request(host, Write::UpdateVolumes { changes });
+            self.sim.request(host, Write::update_volumes(changes));
         }
     }
 
@@ -163,14 +168,7 @@ impl Run {
                 if index == standby { 2 } else { 0 },
                 "{context}"
             );
-            kept.extend(
-                storage
-                    .volumes
-                    .values()
-                    .map(|volume| &volume.rows)
-                    .chain(&storage.aside)
-                    .flatten(),
-            );
+            kept.extend(storage.volumes.values().flat_map(|volume| &volume.rows));
         }
         assert_eq!(
             kept.len() as u64,
@@ -311,6 +309,83 @@ fn a_service_whose_data_are_gone_waits_for_a_restore_and_takes_no_older_namesake
         (run.writers(), run.record().1[0], run.problems()),
         (vec![new], new, String::new())
     );
+}
+
+#[test]
+fn a_retired_copy_is_kept_for_a_day_and_while_its_primary_is_silent() {
+    let mut run = Run::new(4, 5, create("wait", &["node.role==worker"]));
+    let (_, [primary, standby]) = run.record();
+    let has_copy = |run: &Run| !run.sim.hosts()[standby].storage.copies.is_empty();
+
+    // The primary is suspected, but not yet down, when the service is removed.
+    run.sim.cut(primary);
+    run.sim.storage_mut(standby).needs_room = true;
+    run.sim
+        .request(0, Write::RemoveService { id: ServiceId(1) });
+    run.sim.crash(primary, true);
+    run.pass(30);
+    assert!(has_copy(&run), "the last copy was removed");
+
+    run.sim.storage_mut(standby).needs_room = false;
+    run.sim.end_faults();
+    run.sim.set_time_of_day(standby, 23);
+    run.pass(30);
+    assert!(has_copy(&run), "it was removed within a day");
+
+    run.sim.set_time_of_day(standby, 25);
+    run.pass(30);
+    assert!(!has_copy(&run), "it is kept for ever");
+}
+
+#[test]
+fn a_cluster_that_forgot_a_move_names_both_volumes_and_promotes_no_copy() {
+    let mut run = Run::new(5, 6, create("promote", &["node.role==worker"]));
+    let (_, [former, standby]) = run.record();
+    let backup = run.sim.copy_disk(0);
+    let current = (3..6)
+        .find(|host| ![former, standby].contains(host))
+        .unwrap();
+    let to = run.sim.hosts()[current].id;
+    run.sim.storage_mut(former).leaving = VOLUMES.map(|name| (name.to_owned(), to)).into();
+    for _ in 0..80 {
+        run.sim.run_for(TICK);
+        run.sim.step_volumes();
+    }
+    assert_eq!(run.writers(), [current]);
+
+    // The backup is restored in a cluster that has lost its managers and the former node.
+    for host in [0, 1, 2, former] {
+        run.sim.crash(host, true);
+    }
+    for host in [standby, current] {
+        run.sim.cut(host);
+    }
+    run.sim.put_back(0, backup);
+    run.sim.start(0);
+    run.pass(20);
+    run.sim.recover(0).unwrap();
+    for host in [standby, current] {
+        run.sim.heal(host);
+    }
+    run.pass(60);
+    let hostname = format!("host-{}", to.short());
+    let advice = format!("'shoal volume promote --node {hostname} db'");
+    assert!(run.problems().contains(&advice), "{}", run.problems());
+    assert!(!run.writers().contains(&standby));
+
+    let request = promotion::Request::Volume {
+        name: "db".to_owned(),
+        node: Some(to),
+        force: false,
+    };
+    let now = run.sim.now().wall;
+    let planned = run.decide(0, |facts| promotion::by_request(facts, &request, now));
+    let (_, changes) = planned.unwrap().unwrap();
+    run.sim.request(0, Write::update_volumes(changes));
+    run.pass(20);
+    assert_eq!(run.writers(), [current]);
+    let rows = &run.sim.hosts()[current].storage.volumes["db"].rows;
+    assert_eq!(rows.len() as u64, run.rows);
 }
 
 #[test]

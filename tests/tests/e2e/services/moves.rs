@@ -34,6 +34,8 @@ fn moved(lab: &Lab) -> Result<()> {
     let place = [
         "--constraint",
         "node.labels.disk==shared",
+        "--on-node-loss",
+        "wait",
         "--mount",
         &mount,
         "--env",

@@ -16,7 +16,7 @@ use shoal_protocol::spec::{rebalance, templates};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{Kind, Level, labels};
 
-use super::{Action, Plan, routes};
+use super::{Action, Plan, routes, volumes};
 use crate::commands::stack::belongs;
 use crate::commands::stack::cluster::Cluster;
 
@@ -73,25 +73,6 @@ pub(super) fn remove_replaced_first(plan: &mut Plan, cluster: &Cluster) {
     }
 }
 
-/// Warns of each service that loses its standby, as one that was given by `service update` is not in the file.
-pub(super) fn warn_of_ended_standbys(plan: &mut Plan, cluster: &Cluster) {
-    for name in plan
-        .services
-        .iter()
-        .filter(|step| step.spec.standby().is_none())
-        .map(|step| &step.spec.name)
-    {
-        if cluster
-            .spec(name)
-            .is_some_and(|before| before.standby().is_some())
-        {
-            plan.warnings.push(format!(
-                "{name} loses the standby copy of its volumes; to have one, deploy it with the label shoal.standby"
-            ));
-        }
-    }
-}
-
 /// Returns all reasons for which the plan would fail, one on each line.
 pub(super) fn check(plan: &Plan, cluster: &Cluster) -> Result<(), String> {
     let mut errors = missing_objects(plan, cluster);
@@ -125,6 +106,7 @@ pub(super) fn check(plan: &Plan, cluster: &Cluster) -> Result<(), String> {
         errors.extend(error.map(|error| format!("service {}: {error}", step.spec.name)));
     }
     errors.extend(port_conflicts(plan, cluster));
+    errors.extend(volumes::of_other_stacks(plan, cluster));
     errors.extend(routes::check(plan, cluster));
     if errors.is_empty() {
         Ok(())

@@ -2,7 +2,7 @@
 
 use shoal_protocol::spec::ServiceSpec;
 
-use super::{Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, versions};
+use super::{Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, versions, volumes};
 use crate::commands::stack::belongs;
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::history::{Previous, Record};
@@ -55,7 +55,7 @@ pub(crate) fn plan(stack: &str, record: Record, cluster: &Cluster) -> Result<Pla
     }
     checks::remove_replaced_first(&mut plan, cluster);
     checks::check(&plan, cluster)?;
-    checks::warn_of_ended_standbys(&mut plan, cluster);
+    volumes::warn(&mut plan, cluster);
     Ok(plan)
 }
 

@@ -15,7 +15,7 @@ use serde::Deserialize;
 use shoal_containers::driver::volumes::{VolumeInfo, VolumeSettings};
 use shoal_containers::moves::standby::copy_name;
 use shoal_protocol::NodeId;
-use shoal_protocol::docker_api::{NodeVolume, NodeVolumes};
+use shoal_protocol::docker_api::{KnownVolume, NodeVolume, NodeVolumes};
 use shoal_protocol::spec::mount::COPY_SUFFIX;
 use shoal_protocol::token::Role;
 
@@ -42,6 +42,11 @@ pub(super) async fn list(
         api.volumes_of_nodes(is_true(query.size.as_deref()), peer.is_some())
             .await?,
     ))
+}
+
+/// `GET /shoal/data`: lists the volumes that the cluster knows of without asking their nodes.
+pub(super) async fn known(State(api): State<Api>) -> Result<Json<Vec<KnownVolume>>, ApiError> {
+    Ok(Json(api.backend.known_volumes().await?))
 }
 
 #[derive(Debug, Deserialize)]
@@ -214,9 +219,13 @@ impl Api {
                 .map(|time| time.to_string())
                 .unwrap_or_default(),
             copy_age_seconds: None,
+            is_needed: false,
         };
         let mut volumes: Vec<NodeVolume> = found.into_iter().map(describe).collect();
         if let Ok(moves) = self.backend.volume_moves().await {
+            for volume in &mut volumes {
+                volume.is_needed = moves.is_needed(&volume.name);
+            }
             for (volume, copy) in moves.standby_copies(sizes).await? {
                 let copy_age_seconds = Some(self.backend.now().since(copy.taken).as_secs());
                 volumes.push(NodeVolume {

@@ -7,6 +7,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
+use shoal_control::volumes::promotion;
 use shoal_control::{orchestrator, scheduler};
 use shoal_protocol::docker_api::{NodeVolume, NodeVolumes};
 use shoal_protocol::record::SlotName;
@@ -68,26 +69,20 @@ pub(super) async fn move_service(
         let text = "a service with a standby never starts without its data: use 'shoal volume promote', or --standby 0";
         return Err(ApiError::invalid(text));
     }
-    if request.leave_data {
-        // Tasks start where their volumes are, so the destination needs volumes of these names.
-        for volume in found.into_values().flatten().collect::<BTreeSet<String>>() {
-            api.create_volume_on(view.snapshot.me, view.to.id, &volume)
-                .await?;
-        }
+    if request.leave_data || found.is_empty() {
+        let missing = found.into_values().flatten().collect();
+        api.use_volumes_of_destination(&view, service.id, missing, request.leave_data)
+            .await?;
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
-    let mut found = found.into_iter();
-    match (found.next(), found.next()) {
-        (None, _) => Ok(StatusCode::NO_CONTENT.into_response()),
-        (Some((from, volumes)), None) => {
-            let plan = view.plan(volumes, from)?;
-            api.check_name_conflicts(&view, &plan).await?;
-            Ok(api.start_move(plan))
-        }
-        (Some(_), Some(_)) => Err(ApiError::invalid(format!(
+    let Ok([(from, volumes)]) = <[_; 1]>::try_from(Vec::from_iter(found)) else {
+        return Err(ApiError::invalid(format!(
             "the volumes of {name} are on several nodes: move them one by one, with 'shoal volume move'"
-        ))),
-    }
+        )));
+    };
+    let plan = view.plan(volumes, from)?;
+    api.check_name_conflicts(&view, &plan).await?;
+    Ok(api.start_move(plan))
 }
 
 /// The state of the cluster before a move, from which the move is checked and planned.
@@ -157,7 +152,12 @@ impl MovePlanner {
                 .and_then(|status| status.standby.get(volume)?.identity)
                 .is_some()
         };
-        !self.has_volume(&self.to, volume) || has_identity(node) && !has_identity(&self.to)
+        let has_standby = self.snapshot.services.iter().any(|service| {
+            let mut mounts = service.spec.common_mounts();
+            service.spec.standby().is_some() && mounts.any(|mount| mount.source == volume)
+        });
+        !self.has_volume(&self.to, volume)
+            || has_standby && has_identity(node) && !has_identity(&self.to)
     }
 
     /// Returns the node that has a volume. Fails if there is none, if it is the destination, or if there are several
@@ -469,6 +469,32 @@ fn template_context(service: &ServiceView, slot: SlotName, node: &NodeView) -> T
 }
 
 impl Api {
+    /// Lets a service go on with the volumes of the destination. With `leave_data`, those that it lacks are created.
+    async fn use_volumes_of_destination(
+        &self,
+        view: &MovePlanner,
+        id: ServiceId,
+        mut missing: BTreeSet<String>,
+        leave_data: bool,
+    ) -> Result<(), ApiError> {
+        let node = view.to.id;
+        let wanted = promotion::Request::Service {
+            id,
+            node,
+            leave_data,
+        };
+        let (promotion, changes) = self.backend.plan_promotion(wanted.clone()).await?;
+        missing.extend(promotion.volumes);
+        for volume in missing.iter().filter(|_| leave_data) {
+            self.create_volume_on(view.snapshot.me, node, volume)
+                .await?;
+        }
+        if !changes.is_empty() {
+            self.write_promotion(wanted).await?;
+        }
+        Ok(())
+    }
+
     /// Fails if the destination has volumes of the same names. Only the user knows which copy is needed, so the error
     /// describes both.
     async fn check_name_conflicts(

@@ -9,14 +9,18 @@ use axum::{Extension, Json};
 use futures::{StreamExt, TryStreamExt};
 use serde::Deserialize;
 use shoal_containers::moves::TarStream;
+use shoal_control::volumes::promotion;
 use shoal_protocol::docker_api::Promotion;
-use shoal_protocol::volume::Identity;
+use shoal_protocol::volume::{Identity, VolumeChange};
 use shoal_protocol::write::Write;
 
 use super::peer_routes::require_peer;
 use crate::server::caller::FromPeer;
 use crate::server::query;
 use crate::{Api, ApiError};
+
+/// Upper bound on the writes for one promotion.
+const PROMOTION_ATTEMPTS: u32 = 4;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -25,12 +29,15 @@ struct PromoteRequest {
     dry_run: bool,
     /// True to promote although the volume is available.
     force: bool,
+    /// Name or identifier of the node whose volume is meant, rather than a copy; empty for none.
+    node: String,
     /// Identifier of the node whose copy the user has agreed to; empty for any.
     #[serde(rename = "ToID")]
     to_id: String,
 }
 
-/// `POST /shoal/volumes/{name}/promote`: makes the standby copy of a volume the volume. Responds once that is decided.
+/// `POST /shoal/volumes/{name}/promote`: makes the standby copy of a volume the data, or a volume that was set aside,
+/// or that of a node. Responds once that is decided.
 pub(super) async fn promote(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -38,7 +45,13 @@ pub(super) async fn promote(
 ) -> Result<Json<Promotion>, ApiError> {
     let request: PromoteRequest = query::json_body(&body)?;
     api.require_manager().await?;
-    let (promotion, changes) = api.backend.plan_promotion(name, request.force).await?;
+    let node = match request.node.as_str() {
+        "" => None,
+        node => Some(api.node(node).await?.1.id),
+    };
+    let force = request.force;
+    let wanted = promotion::Request::Volume { name, node, force };
+    let (promotion, _) = api.backend.plan_promotion(wanted.clone()).await?;
     if !request.to_id.is_empty() && request.to_id != promotion.to_id {
         let text = format!(
             "nothing was promoted: the newest copy is on node {} now; try again",
@@ -47,9 +60,39 @@ pub(super) async fn promote(
         return Err(ApiError::new(StatusCode::CONFLICT, text));
     }
     if !request.dry_run {
-        api.backend.write(Write::UpdateVolumes { changes }).await?;
+        api.write_promotion(wanted).await?;
     }
     Ok(Json(promotion))
+}
+
+impl Api {
+    /// Plans a promotion and writes it. Plans again if the managers have meanwhile noted something in the records, but
+    /// not if the data have changed their place.
+    pub(super) async fn write_promotion(&self, wanted: promotion::Request) -> Result<(), ApiError> {
+        let identities = |changes: &[VolumeChange]| -> Vec<Option<Identity>> {
+            let records = changes.iter().map(|change| change.from.as_ref());
+            records.map(|record| Some(record?.identity)).collect()
+        };
+        let (_, mut changes) = self.backend.plan_promotion(wanted.clone()).await?;
+        for _ in 1..PROMOTION_ATTEMPTS {
+            let Err(error) = self
+                .backend
+                .write(Write::update_volumes(changes.clone()))
+                .await
+            else {
+                return Ok(());
+            };
+            let (_, again) = self.backend.plan_promotion(wanted.clone()).await?;
+            let mut pairs = changes.iter().zip(&again);
+            let has_changed = pairs.any(|(before, now)| before.from != now.from);
+            if !has_changed || identities(&changes) != identities(&again) {
+                return Err(error.into());
+            }
+            changes = again;
+        }
+        self.backend.write(Write::update_volumes(changes)).await?;
+        Ok(())
+    }
 }
 
 /// `POST /shoal/standby/round`: returns the changes of volumes since the last round. Sent by their standby.

@@ -294,7 +294,11 @@ mod tests {
                 };
                 put(Key::TaskStatus(NODE, id), NODE, Value::TaskReport(report));
             }
-            put(Key::Slot(SERVICE, name), NODE, Value::Slot(Slot { tasks }));
+            put(
+                Key::Slot(SERVICE, name),
+                NODE,
+                Value::Slot(Slot::new(tasks)),
+            );
         }
         let state = |_| {
             if is_down {

@@ -46,8 +46,12 @@ impl Source<'_> {
                     .map(|nodes| nodes.insert(id, BTreeSet::new()));
             }
         }
-        // The record of a volume with a standby says which one is the data.
-        copies.retain(|name, nodes| nodes.len() > 1 && self.store.volume(name).is_none());
+        // The primary and the standby of a volume may both have one for a while, and one of them sets it aside.
+        let has_standby = |name: &str| {
+            let record = self.store.volume(name);
+            record.is_some_and(|record| record.standby.is_some())
+        };
+        copies.retain(|name, nodes| nodes.len() > 1 && !has_standby(name));
         for (id, _, spec) in self.store.services() {
             for mount in spec.common_mounts() {
                 let Some(nodes) = copies.get_mut(&*mount.source) else {

@@ -30,9 +30,7 @@ async fn tasks_are_found_by_name_slot_and_id() {
         put(
             &mut store,
             Key::Slot(ServiceId(11), name),
-            &value::Value::Slot(Slot {
-                tasks: vec![global],
-            }),
+            &value::Value::Slot(Slot::new(vec![global])),
         );
     }
     let server = Server::start(fake);

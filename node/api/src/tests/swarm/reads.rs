@@ -140,7 +140,7 @@ async fn a_job_reports_its_iteration_and_completions() {
             put(
                 &mut store,
                 Key::Slot(WEB, SlotName::Replica(number)),
-                &value::Value::Slot(Slot { tasks }),
+                &value::Value::Slot(Slot::new(tasks)),
             );
         }
     }

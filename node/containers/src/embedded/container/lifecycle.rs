@@ -11,11 +11,11 @@ use tokio::task::JoinError;
 
 use shoal_images::fs::{discard, is_corrupt};
 
+use crate::clock::wall_now;
 use crate::driver::DriverError;
 use crate::embedded::bundle::{
     self, Bundle, BundleDir, DAMAGED, ExitRecord, KILLED_CODE, ProcessState,
 };
-use crate::embedded::clock::wall_now;
 use crate::embedded::error::failed;
 use crate::embedded::network::Network;
 use crate::embedded::{cgroup, process};

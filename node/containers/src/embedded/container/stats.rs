@@ -9,10 +9,10 @@ use shoal_protocol::spec::NodeNetwork;
 
 use super::lifecycle::{RunState, read_state};
 use super::top;
+use crate::clock::wall_now;
 use crate::driver::{Capacity, DriverError, Processes};
 use crate::embedded::EmbeddedDriver;
 use crate::embedded::cgroup::{self, counters};
-use crate::embedded::clock::wall_now;
 use crate::embedded::error::failed;
 
 impl EmbeddedDriver {

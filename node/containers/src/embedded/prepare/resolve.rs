@@ -13,11 +13,11 @@ use shoal_protocol::spec::{Healthcheck, Mount, NodeNetwork};
 use shoal_protocol::subnet::Subnet;
 
 use super::settings;
+use crate::clock::wall_now;
 use crate::driver::DriverError;
 use crate::driver::path_lookup::PATH_DEFAULT;
 use crate::embedded::bundle::Bundle;
 use crate::embedded::cgroup::node_group;
-use crate::embedded::clock::wall_now;
 use crate::embedded::config::EmbeddedConfig;
 use crate::embedded::network::ipam::AddressPool;
 use crate::embedded::process::parse_signal;

@@ -11,10 +11,10 @@ use shoal_protocol::object::network::{Block, NetworkRequest, NetworkSpec};
 use shoal_protocol::subnet::Subnet;
 
 use super::endpoints::endpoints;
+use crate::clock::wall_now;
 use crate::driver::DriverError;
 use crate::driver::container_manager::{LocalEvent, LocalNetwork};
 use crate::embedded::EmbeddedDriver;
-use crate::embedded::clock::wall_now;
 use crate::embedded::error::{blocking, failed};
 use crate::embedded::network::ipam;
 

@@ -18,9 +18,9 @@ use shoal_protocol::image::Reference;
 use shoal_protocol::registry_auth::RegistryAuth;
 
 use super::Storage;
+use crate::clock::wall_now;
 use crate::driver::DriverError;
 use crate::driver::images::{Images, NewImage, Pull, PushStep};
-use crate::embedded::clock::wall_now;
 use crate::embedded::container::diff;
 use crate::embedded::error::failed;
 

@@ -14,9 +14,9 @@ use shoal_images::fs::write_json;
 use shoal_protocol::{Time, WallTime};
 
 use super::check;
+use crate::clock::wall_now;
 use crate::embedded::bundle::{BundleDir, CHECK_LOG_MAX, CheckRecord, HealthRecord};
 use crate::embedded::cgroup;
-use crate::embedded::clock::wall_now;
 use crate::embedded::process::sealed_exe::{self, SealedExe};
 
 /// Time after a check's own timeout at which its process is killed. Normally the process enforces the timeout itself.

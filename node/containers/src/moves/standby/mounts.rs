@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_control::core::AccessError;
-use shoal_control::standby::plan::Step;
+use shoal_control::volumes::plan::Step;
 use shoal_protocol::ServiceId;
 use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::mount::VolumeOptions;
 use tokio::time::{Instant, timeout_at};
 
 use super::{copy_name, journal};
+use crate::clock::wall_now;
 use crate::moves::admission::{ADMIT_TIMEOUT, Admission};
 use crate::moves::{MoveError, Moves};
 
@@ -83,7 +84,7 @@ impl Moves {
                 "this node does not have the current data of volume {name}"
             )));
         }
-        let steps = plan.steps(&inventory);
+        let steps = plan.steps(&inventory, wall_now());
         for name in copies {
             let is_leaving =
                 |step: &Step| !matches!(step, Step::Replicate(_)) && step.volumes().contains(&name);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use futures::StreamExt;
 use shoal_control::backoff;
-use shoal_control::standby::plan::Replication;
+use shoal_control::volumes::plan::Replication;
 use shoal_images::archive::{Snapshot, TarStream, blocking_reader, pack_changes};
 use shoal_protocol::WallTime;
 use shoal_protocol::volume::StandbyCopy;

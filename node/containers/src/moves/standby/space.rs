@@ -3,6 +3,7 @@
 use std::io::{self, Read, Write};
 use std::path::Path;
 
+use rustix::fs::StatVfs;
 use shoal_protocol::units::human_size;
 
 /// Bounds in bytes on the reserve, which is a twentieth of the file system.
@@ -15,12 +16,26 @@ const RESERVE_INODES: u64 = 4096;
 /// Bytes between two checks of a stream.
 const CHECK_BYTES: usize = 1 << 20;
 
+fn free_and_reserve(space: &StatVfs) -> (u64, u64) {
+    let size = space.f_blocks.saturating_mul(space.f_frsize);
+    (
+        space.f_bavail.saturating_mul(space.f_frsize),
+        (size / 20).clamp(RESERVE_MIN, RESERVE_MAX),
+    )
+}
+
+/// Returns true if less than twice the reserve is free below `path`, so that rounds and tasks may soon lack room.
+pub(super) fn is_short(path: &Path) -> bool {
+    rustix::fs::statvfs(path).is_ok_and(|space| {
+        let (free, reserve) = free_and_reserve(&space);
+        free < 2 * reserve
+    })
+}
+
 /// Fails unless the reserve stays free if `bytes` are written below `path`.
 pub(super) fn check(path: &Path, bytes: u64) -> io::Result<()> {
     let space = rustix::fs::statvfs(path)?;
-    let free = space.f_bavail.saturating_mul(space.f_frsize);
-    let reserve =
-        (space.f_blocks.saturating_mul(space.f_frsize) / 20).clamp(RESERVE_MIN, RESERVE_MAX);
+    let (free, reserve) = free_and_reserve(&space);
     let lack = if free < reserve.saturating_add(bytes) {
         let [free, bytes, reserve] = [free, bytes, reserve].map(human_size);
         format!("{free} are free, {bytes} are needed, and {reserve} are left to tasks")

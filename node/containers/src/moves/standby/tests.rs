@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::{StreamExt, TryStreamExt};
 use rand::RngExt;
-use shoal_control::standby::plan::Replication;
+use shoal_control::volumes::plan::Replication;
 use shoal_protocol::NodeId;
 use shoal_protocol::spec::standby::StandbyPolicy;
 use shoal_protocol::volume::{Identity, VolumeRecord};
@@ -49,6 +49,11 @@ impl SourceClient for Link {
             .try_collect()
             .await?;
         Ok(futures::stream::iter(frames).take(self.1).map(Ok).boxed())
+    }
+
+    async fn has_volume(&self, node: NodeId, name: &str) -> Result<bool, MoveError> {
+        let down = || MoveError::Unreachable(format!("node {node} does not answer"));
+        Ok(self.0.as_ref().ok_or_else(down)?.find(name).await.is_ok())
     }
 
     async fn files(
@@ -140,6 +145,7 @@ impl Disks {
             me,
             records,
             groups,
+            unrecorded: [].into(),
             bound: [].into(),
             released: [].into(),
         });
@@ -295,10 +301,10 @@ async fn an_unreadable_marker_holds_up_only_its_own_volume() {
     );
     let standby = disks.start(STANDBY, Link(None, 0)).await;
     assert_eq!(
-        standby
-            .standby_plan()
-            .unwrap()
-            .steps(&standby.inventory().await.unwrap()),
+        standby.standby_plan().unwrap().steps(
+            &standby.inventory().await.unwrap(),
+            crate::clock::wall_now()
+        ),
         []
     );
     standby
@@ -381,4 +387,41 @@ async fn an_interrupted_promotion_leaves_either_the_copy_or_the_volume() {
         );
         assert_eq!(read(&data), "1");
     }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_spare_copy_goes_only_when_its_primary_answers_with_the_volume() {
+    let disks = Disks::with_copy().await;
+    let cut_off = disks.start(STANDBY, Link(None, 0)).await;
+    assert!(cut_off.remove_spare_copy("db", PRIMARY).await.is_err());
+
+    let primary = disks.start(PRIMARY, Link(None, 0)).await;
+    primary.remove_volume("db").await.unwrap();
+    let standby = disks.start(STANDBY, Link(Some(primary), 0)).await;
+    assert!(standby.remove_spare_copy("db", PRIMARY).await.is_err());
+    assert_eq!(disks.copies().await, ["1", "1"]);
+
+    standby.remove_spare_copy("log", PRIMARY).await.unwrap();
+    assert!(!disks.data(STANDBY, &copy_name("log")).exists());
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_volume_that_was_set_aside_changes_places_with_the_data() {
+    let disks = Disks::with_copy().await;
+    let primary = disks.start(PRIMARY, Link(None, 0)).await;
+    let name = "db".to_owned();
+    primary.set_aside(&name).await.unwrap();
+    let settings = VolumeSettings::default();
+    primary.create_volume(&name, &settings).await.unwrap();
+    disks.write("2");
+
+    let identity = IDENTITY.next();
+    primary.adopt(&name, "db.aside-1", identity).await.unwrap();
+    assert_eq!(read(&disks.data(PRIMARY, "db")), "1");
+    assert_eq!(read(&disks.data(PRIMARY, "db.aside-2")), "2");
+    let volumes = primary.inventory().await.unwrap().volumes;
+    assert_eq!(volumes["db"], Some(identity));
+    assert!(!volumes.contains_key("db.aside-1"));
 }

@@ -7,14 +7,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use shoal_control::backoff;
-use shoal_control::standby::plan::{Inventory, Step};
 use shoal_control::task::lifecycle::ellipsize;
+use shoal_control::volumes::plan::{Inventory, Step};
 use shoal_protocol::volume::{ERROR_BYTES_MAX, STANDBY_VOLUMES_MAX, VolumeReport, VolumeReports};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::{blocking, journal, marker, original_of, promotion};
+use super::{blocking, journal, marker, original_of, promotion, space};
+use crate::clock::wall_now;
 use crate::driver::volumes::VolumeInfo;
 use crate::moves::{MoveError, Moves, REFRESH_INTERVAL};
 
@@ -23,6 +24,9 @@ const RETRY_MIN: Duration = Duration::from_millis(100);
 
 /// Interval of checks whether a step that was told to stop has ended.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Upper bound on the volumes whose identity or copy a node reports.
+const REPORTS_MAX: usize = STANDBY_VOLUMES_MAX * 3 / 2;
 
 /// A step that was started.
 struct Job {
@@ -60,12 +64,14 @@ impl Moves {
                 .extract_if(.., |job: &mut Job| job.task.is_finished())
                 .collect();
             match (self.standby_plan(), self.inventory().await) {
-                (Some(plan), Ok(inventory)) => {
+                // A node that has just joined says what its volumes are before it has a plan.
+                (plan, Ok(inventory)) => {
                     has_warned = false;
-                    let steps = plan.steps(&inventory);
-                    let current = self.reports(&reports.borrow(), &inventory, &steps, |name| {
-                        plan.records.contains_key(name) || plan.policy(name).is_some()
-                    });
+                    let plan = plan.as_deref();
+                    let steps =
+                        plan.map_or_else(Vec::new, |plan| plan.steps(&inventory, wall_now()));
+                    let is_watched = |name: &str| plan.is_some_and(|plan| plan.is_watched(name));
+                    let current = self.reports(&reports.borrow(), &inventory, &steps, is_watched);
                     reports.send_if_modified(|last| {
                         std::mem::replace(last, current.clone()) != current
                     });
@@ -73,7 +79,6 @@ impl Moves {
                         .start_jobs(steps, &mut jobs, ended)
                         .map_or(wake, |due| due.min(wake));
                 }
-                (None, Ok(_)) => {}
                 (Some(plan), Err(error)) if !has_warned && !plan.records.is_empty() => {
                     has_warned = true;
                     tracing::warn!(%error, "failed to read the volumes of this node; promotions wait for that");
@@ -142,7 +147,13 @@ impl Moves {
             Step::Identify(name) => self.identify(name).await,
             Step::SetAside(name) => self.set_aside(name).await,
             Step::Promote(name, identity) => self.promote(name, *identity).await,
-            Step::RemoveCopy(name) => self.remove_copy(name).await,
+            Step::Adopt {
+                name,
+                chosen,
+                identity,
+            } => self.adopt(name, chosen, *identity).await,
+            Step::RemovePartialCopy(name) => self.remove_copy(name).await,
+            Step::RemoveCopy(name, primary) => self.remove_spare_copy(name, *primary).await,
             Step::SetCopyAside(name) => self.set_copy_aside(name).await,
             Step::Replicate(replication) => {
                 self.replicate(replication, &stop).await;
@@ -184,7 +195,7 @@ impl Moves {
         last: &VolumeReports,
         inventory: &Inventory,
         steps: &[Step],
-        is_wanted: impl Fn(&String) -> bool,
+        is_watched: impl Fn(&str) -> bool,
     ) -> VolumeReports {
         let mut reports = VolumeReports::new();
         for (name, identity) in inventory
@@ -217,12 +228,10 @@ impl Moves {
                 },
             );
         }
-        // Records of volumes that had a standby come on top of those that have one.
-        reports
-            .into_iter()
-            .filter(|(name, _)| is_wanted(name))
-            .take(STANDBY_VOLUMES_MAX * 3 / 2)
-            .collect()
+        // Of more than a status has room for, those stay that the managers may rely on already.
+        let mut reports = Vec::from_iter(reports);
+        reports.sort_by_key(|(name, _)| (!is_watched(name), !last.contains_key(name)));
+        reports.into_iter().take(REPORTS_MAX).collect()
     }
 
     /// Completes the commits and promotions that were interrupted, and returns what the disk has then.
@@ -262,7 +271,10 @@ fn recover_and_read(all: &[VolumeInfo]) -> Inventory {
             copy.map(marker::read).transpose()?,
         ))
     };
-    let mut inventory = Inventory::default();
+    let mut inventory = Inventory {
+        needs_room: copies.values().any(|data| space::is_short(data)),
+        ..Inventory::default()
+    };
     for &name in BTreeSet::from_iter(volumes.keys().chain(copies.keys())) {
         match read(volumes.get(name).copied(), copies.get(name).copied()) {
             Ok((volume, copy)) => {

@@ -282,7 +282,7 @@ mod tests {
         };
         let slot = Key::Slot(ServiceId(7), SlotName::Replica(1));
         assert_eq!(
-            arrive(4_000, slot, ME, Value::Slot(Slot { tasks: vec![task] })),
+            arrive(4_000, slot, ME, Value::Slot(Slot::new(vec![task]))),
             1
         );
     }

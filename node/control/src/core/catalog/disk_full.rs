@@ -23,6 +23,7 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
         Write::UpdateNode { .. }
         | Write::UpdateCluster { .. }
         | Write::UpdateObject { .. }
+        | Write::UpdateStandbyVolumes { .. }
         | Write::UpdateVolumes { .. }
         | Write::ResealSecret { .. }
         | Write::UpdateTls { .. }

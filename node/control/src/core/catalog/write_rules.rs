@@ -169,7 +169,9 @@ pub fn plan_write(
         } => objects::update(*kind, *id, *version, spec, store, at),
         Write::UpdateTls { changes } => tls::update(changes, store, at),
         Write::RemoveObject { kind, id } => objects::remove(*kind, *id, store),
-        Write::UpdateVolumes { changes } => volumes::update(changes, store, at),
+        Write::UpdateStandbyVolumes { changes } | Write::UpdateVolumes { changes } => {
+            volumes::update(changes, store, at)
+        }
         Write::RaiseLevel { to } => level::raise(*to, store, at),
         Write::AdvanceSchedule { id, now } => Ok(schedules::advance(*id, *now, store, is_down, at)),
         Write::RunJob { id } => schedules::run_now(*id, store, at),

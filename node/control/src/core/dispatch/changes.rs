@@ -25,7 +25,7 @@ impl Control {
             {
                 self.traffic.mark_http_stale();
             }
-            self.standby.mark(*key);
+            self.volumes.mark(*key);
             if key.status_of().is_some_and(|node| node != self.me) {
                 self.relay.mark_status(*key);
             }

@@ -103,7 +103,7 @@ impl Control {
             has_changed = true;
         }
         has_changed |= self.reconcile(now);
-        has_changed |= self.run_standby(now);
+        has_changed |= self.run_volumes(now);
         has_changed |= self.run_agent(now);
         self.key_rotation.update(
             self.me,

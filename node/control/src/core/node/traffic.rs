@@ -201,7 +201,7 @@ mod tests {
             index: 1,
             ..SlotTask::default()
         };
-        let slot = Value::Slot(Slot { tasks: vec![task] });
+        let slot = Value::Slot(Slot::new(vec![task]));
         let stamp = Stamp {
             lineage: 0,
             epoch: 1,

@@ -211,6 +211,7 @@ impl Planner {
                 .iter()
                 .map(|task| store.with_template(service, task))
                 .collect(),
+            home: slot.home,
         };
         let slots: BTreeMap<SlotName, Slot> = store
             .slots(service)
@@ -236,6 +237,7 @@ impl Planner {
             history,
             prepares,
             waits_for_data,
+            remembers_homes: store.level() >= Level::REMEMBERED_DATA,
             sharers,
             now,
         };

@@ -1,7 +1,9 @@
 //! Data locality: places a slot's next task on the node that has its data, or on the node that the user asked for.
 //!
-//! Nodes report their named volumes. Data in host directories is only known from the reports of the tasks that wrote
-//! it. A task with several volumes starts on a node that has all those that exist, or waits: with only a part of its
+//! This is for volumes without a [record](crate::volumes), such as those of which each replica has its own. Nodes report
+//! their named volumes. Data in host directories is only known from the slot's [home](super::home).
+//!
+//! A task with several volumes starts on a node that has all those that exist, or waits: with only a part of its
 //! data, it could write changes that cannot be merged later.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -109,6 +111,7 @@ impl Reconciler<'_, '_> {
                 )),
             };
         }
+        self.check_home(name, slot, &volumes.holders)?;
         let holders = volumes.holders;
         let is_up = |id: &NodeId| self.cluster.nodes.get(id).is_some_and(|node| node.ready);
         let may_run_there = |id: &NodeId| {
@@ -117,11 +120,8 @@ impl Reconciler<'_, '_> {
                 .get(id)
                 .is_some_and(|node| self.request.matches_node(*id, node))
         };
-        let last = slot
-            .tasks
-            .iter()
-            .find(|task| self.keeps_data(task))
-            .and_then(|task| task.node);
+        let reported = slot.tasks.iter().find(|task| self.keeps_data(task));
+        let last = slot.home.or(reported.and_then(|task| task.node));
         // An update added a volume that only another node has, and that node has its own copies of the other volumes.
         let has_part = |id: &NodeId| volumes.by_node.contains_key(id) && !holders.contains(id);
         if let Some(last) =
@@ -405,7 +405,7 @@ impl Reconciler<'_, '_> {
 
     /// Returns the values for placeholders in the names of a task's volumes. The task's own ID is missing: a volume
     /// named after it cannot exist before the task does.
-    fn context(&self, slot: SlotName, id: NodeId, node: &Node) -> TaskContext {
+    pub(super) fn context(&self, slot: SlotName, id: NodeId, node: &Node) -> TaskContext {
         TaskContext {
             service_id: self.input.service.to_string(),
             service_name: self.desired.spec.name.clone(),

@@ -59,8 +59,10 @@ impl Reconciler<'_, '_> {
     /// Schedules another plan for the time at which the wait for a lost node ends.
     pub(super) fn schedule_wait_deadline(&mut self) {
         let tasks = self.input.slots.values().flat_map(|slot| slot.tasks.iter());
+        let homes = self.input.slots.values().filter_map(|slot| slot.home);
         let next = tasks
             .filter_map(|task| self.task_wait_deadline(task))
+            .chain(homes.filter_map(|home| self.node_wait_deadline(home, true)))
             .min()
             .filter(|until| *until < NEVER);
         if let Some(until) = next {

@@ -1,4 +1,4 @@
-//! Applies a service's [`Pin`](crate::standby::placement::Pin): the record of a volume with a standby overrules what
+//! Applies a service's [`Pin`](crate::volumes::placement::Pin): the record of a volume overrules what
 //! the names of the nodes' volumes suggest.
 
 use shoal_protocol::NodeId;

@@ -195,6 +195,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
     node("POST", "/shoal/volumes/{name}/promote", |_| {
         body(VOLUMES, json!({"DryRun": true, "ToID": "<node>"}))
     }),
+    node("GET", "/shoal/data", |_| plain(NO_NAMES)),
     peers("/shoal/standby/round", |_| plain(NO_NAMES)),
     peers("/shoal/moves/{ticket}/base", |_| plain(TICKETS)),
     peers("/shoal/moves/{ticket}/identity", |_| plain(TICKETS)),

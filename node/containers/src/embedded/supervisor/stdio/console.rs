@@ -14,8 +14,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use shoal_protocol::WallTime;
 
+use crate::clock::wall_now;
 use crate::driver::container_ops::AttachOptions;
-use crate::embedded::clock::wall_now;
 use crate::embedded::process::fd_passing;
 
 /// Timeout for the daemon's request, which it sends at once. The container's output is not read meanwhile.

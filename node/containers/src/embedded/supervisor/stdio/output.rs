@@ -16,8 +16,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::attached_clients::AttachedClients;
 use super::console::Console;
+use crate::clock::wall_now;
 use crate::driver::container_ops::AttachOptions;
-use crate::embedded::clock::wall_now;
 use crate::embedded::prepare::settings::LogLimits;
 use crate::embedded::supervisor::health::Monitor;
 use crate::embedded::supervisor::termination::Termination;

@@ -1,15 +1,16 @@
-//! Validates the records of volumes, and services that ask for a standby.
+//! Validates the records of volumes, and the volumes and standbys that services ask for.
 
 use std::collections::BTreeSet;
 
 use shoal_protocol::spec::standby::STANDBY;
-use shoal_protocol::spec::{OnNodeLoss, ServiceSpec};
+use shoal_protocol::spec::{OnNodeLoss, ServiceSpec, volume_sharing};
 use shoal_protocol::value::Value;
 use shoal_protocol::volume::{STANDBY_VOLUMES_MAX, VolumeChange};
 use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, Level, ServiceId};
 
 use super::{PlannedWrite, WriteVersion};
+use crate::scheduler::{Node, Request};
 use crate::store::Store;
 
 /// Changes all records or none.
@@ -34,12 +35,33 @@ pub(super) fn update(
     Ok(planned)
 }
 
-/// Checks the standby of a new or changed service.
+/// Checks the volumes of a new or changed service.
 pub(super) fn check_service(
     id: ServiceId,
     spec: &ServiceSpec,
     store: &Store,
 ) -> Result<(), WriteError> {
+    check_ownership(id, spec, store)?;
+    check_standby(id, spec, store)
+}
+
+/// Refuses a second, unrelated writer. Services whose constraints keep them apart have a volume each.
+fn check_ownership(id: ServiceId, spec: &ServiceSpec, store: &Store) -> Result<(), WriteError> {
+    let may_meet = |other: &ServiceSpec| {
+        let requests = [spec, other].map(|spec| Request::new(id, &spec.task_template, &[]));
+        store.nodes().any(|(id, _, node)| {
+            let node = Node::new(node, store.node_status(id));
+            requests
+                .iter()
+                .all(|request| request.matches_node(id, &node))
+        })
+    };
+    let deployed = Vec::from_iter(store.services().map(|(_, _, spec)| spec));
+    volume_sharing::check_ownership(spec, &deployed, may_meet)
+        .map_err(|error| WriteError::Conflict(error.to_string()))
+}
+
+fn check_standby(id: ServiceId, spec: &ServiceSpec, store: &Store) -> Result<(), WriteError> {
     // An earlier version took the label with any value. Such a service can be updated as long as the label stays.
     let is_inherited = store.service_spec(id).is_some_and(|before| {
         let is_idle = before.standby().is_none() || store.level() < Level::STANDBY;

@@ -107,9 +107,7 @@ fn a_task_that_failed_to_start_keeps_its_address_until_it_has_surely_ended() {
         template,
         ..SlotTask::default()
     };
-    let slot = Value::Slot(Slot {
-        tasks: vec![placed],
-    });
+    let slot = Value::Slot(Slot::new(vec![placed]));
     let key = Key::Slot(service, SlotName::Replica(1));
     let stamp = Stamp {
         lineage: 0,
@@ -206,7 +204,7 @@ fn a_task_is_prepared_once_the_record_of_its_service_is_here() {
         &mut control,
         1,
         Key::Slot(service, SlotName::Replica(1)),
-        Value::Slot(Slot { tasks: vec![task] }),
+        Value::Slot(Slot::new(vec![task])),
     );
     assert_eq!(
         prepared(&mut control, &mut disk, 4_000),
@@ -259,7 +257,7 @@ fn records() -> [(Key, Value); 3] {
     [
         (
             Key::Slot(service, SlotName::Replica(1)),
-            Value::Slot(Slot { tasks: vec![task] }),
+            Value::Slot(Slot::new(vec![task])),
         ),
         (Key::template(service, hash), Value::Template(json)),
         (
@@ -343,9 +341,10 @@ fn a_task_drains_only_while_other_tasks_serve() {
         desired,
         ..SlotTask::default()
     };
-    let slot = Slot {
-        tasks: vec![task(2, TaskState::Running), task(1, TaskState::Shutdown)],
-    };
+    let slot = Slot::new(vec![
+        task(2, TaskState::Running),
+        task(1, TaskState::Shutdown),
+    ]);
     let key = Key::Slot(service, SlotName::Replica(1));
     control
         .replica

@@ -267,3 +267,40 @@ fn a_task_waits_for_the_record_of_its_service() {
         "another node gets its chance"
     );
 }
+
+#[test]
+fn a_task_waits_until_one_of_a_removed_service_no_longer_writes_to_its_volume() {
+    let writing = |service: u128, volume: &str| {
+        let mut template = template(0);
+        let mount = serde_json::json!({"Type": "volume", "Source": volume, "Target": "/data"});
+        template.container_spec.mounts = vec![shoal_protocol::json::read_value(mount).unwrap()];
+        Assignment {
+            service: ServiceId(service),
+            template: Ok(Arc::new(template)),
+            ..wanted(TaskState::Running)
+        }
+    };
+    let mut agent = listed_agent();
+    set(&mut agent, &[(1, writing(1, "db"))], at(1));
+    answer_all_calls(&mut agent, at(1));
+
+    // The new service has its task before the old one's was told to end.
+    let orphaned = Assignment {
+        annotations: Err("its service is gone".to_owned()),
+        ..writing(1, "db")
+    };
+    let mut tasks = vec![
+        (1, orphaned),
+        (2, writing(2, "db")),
+        (3, writing(3, "other")),
+    ];
+    set(&mut agent, &tasks, at(2));
+    let started = states(&answer_all_calls(&mut agent, at(2)));
+    assert!(started.contains(&(3, TaskState::Running)), "{started:?}");
+    assert!(!started.contains(&(2, TaskState::Preparing)), "{started:?}");
+
+    tasks[0].1.desired = TaskState::Remove;
+    set(&mut agent, &tasks, at(3));
+    let started = states(&answer_all_calls(&mut agent, at(3)));
+    assert!(started.contains(&(2, TaskState::Running)), "{started:?}");
+}

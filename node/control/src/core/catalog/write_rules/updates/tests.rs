@@ -75,7 +75,7 @@ fn created() -> Store {
     put(
         &mut store,
         Key::Slot(WEB, SlotName::Replica(1)),
-        &Value::Slot(Slot { tasks: vec![task] }),
+        &Value::Slot(Slot::new(vec![task])),
     );
     store
 }

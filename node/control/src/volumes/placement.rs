@@ -1,4 +1,4 @@
-//! Pins the tasks that mount a volume with a standby to its primary, and those that mount a copy to the standby.
+//! Pins the tasks that mount a volume with a record to its primary, and those that mount a copy to the standby.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,8 +8,10 @@ use shoal_protocol::spec::mount::COPY_SUFFIX;
 use shoal_protocol::volume::VolumeRecord;
 use shoal_protocol::{NodeId, ServiceId};
 
+use super::outage::outage;
+use super::users::records_of;
 use super::{
-    Facts, Liveness, copy_on, holders, is_being_promoted, move_destination, outage, records_of,
+    Facts, Liveness, copy_on, generation_on, holders, is_being_promoted, move_destination,
 };
 use crate::scheduler::Cluster;
 use crate::store::Store;
@@ -37,13 +39,18 @@ impl Pin {
             liveness: &liveness,
         };
         let spec = store.service_spec(service)?;
-        let mut nodes = Vec::new();
+        let mut places = Vec::new();
         let mut allowed = BTreeMap::new();
-        for record in records_of(store, service, spec) {
+        for record in records_of(store, (service, spec)) {
             let destination =
                 move_destination(store, record).filter(|_| facts.is_up(record.primary));
-            nodes
-                .push(outage(facts, record).map_or(Ok(destination.unwrap_or(record.primary)), Err));
+            let node = outage(facts, record).map_or(Ok(destination.unwrap_or(record.primary)), Err);
+            places.push((record.name.clone(), node));
+
+            // Stopping a task on another volume of this name helps only if the data can be used instead.
+            if facts.is_down(record.primary) && record.promoted_from.is_none() {
+                continue;
+            }
             // A copy beside its volume can take over only once the tasks there have ended.
             let stay = destination.into_iter().chain(owners(store, record));
             allowed.insert(
@@ -52,7 +59,7 @@ impl Pin {
             );
         }
         for name in spec.mounted_copies() {
-            nodes.push(node_with_copy(store, name));
+            places.push((format!("{name}{COPY_SUFFIX}"), node_with_copy(store, name)));
             // A promotion waits for the readers of its copy.
             if store
                 .volume(name)
@@ -61,16 +68,7 @@ impl Pin {
                 allowed.insert(format!("{name}{COPY_SUFFIX}"), BTreeSet::new());
             }
         }
-        let node = nodes
-            .into_iter()
-            .reduce(|one, other| match (one?, other?) {
-                (one, other) if one == other => Ok(one),
-                (one, other) => Err(format!(
-                    "its volumes or their copies are on several nodes: {}, {}",
-                    store.hostname_or_id(one),
-                    store.hostname_or_id(other)
-                )),
-            })?;
+        let node = common_node(store, places).transpose()?;
         Some(Self {
             node: node.and_then(|node| check_other_volumes(store, spec, node)),
             allowed,
@@ -78,13 +76,37 @@ impl Pin {
     }
 }
 
-/// Returns the primary, and a node to which the volume was moved if the record has yet to follow.
+/// Returns the one node that has all these volumes; `None` if there are no volumes.
+fn common_node(
+    store: &Store,
+    places: Vec<(String, Result<NodeId, String>)>,
+) -> Result<Option<NodeId>, String> {
+    let mut by_node: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
+    for (volume, node) in places {
+        by_node.entry(node?).or_default().push(volume);
+    }
+    if by_node.len() <= 1 {
+        return Ok(by_node.into_keys().next());
+    }
+
+    let describe = |(node, volumes): (NodeId, Vec<String>)| {
+        format!("{} on {}", volumes.join(", "), store.hostname_or_id(node))
+    };
+    let mut places: Vec<String> = by_node.into_iter().map(describe).collect();
+    places.sort();
+    Err(format!(
+        "its volumes are on several nodes: {}; bring them together with 'shoal volume move'",
+        places.join("; ")
+    ))
+}
+
+/// Returns the primary, and the nodes to which the record may have to follow.
 fn owners<'a>(store: &'a Store, record: &'a VolumeRecord) -> impl Iterator<Item = NodeId> + 'a {
-    let identity = move |node: NodeId| super::report(store, node, &record.name)?.identity;
     store
         .listed()
-        .filter(move |node| identity(*node) == Some(record.identity.next()))
+        .filter(|node| generation_on(store, *node, record) > Some(record.identity.generation))
         .chain([record.primary])
+        .chain(record.destination)
 }
 
 fn node_with_copy(store: &Store, name: &str) -> Result<NodeId, String> {
@@ -105,7 +127,7 @@ fn node_with_copy(store: &Store, name: &str) -> Result<NodeId, String> {
     Ok(node)
 }
 
-/// Fails if a task on `node` would get an empty volume in the place of one without a standby.
+/// Fails if a task on `node` would get an empty volume in the place of one without a record.
 fn check_other_volumes(store: &Store, spec: &ServiceSpec, node: NodeId) -> Result<NodeId, String> {
     let mounts = spec
         .common_mounts()

@@ -1,13 +1,19 @@
-//! Decides about standby copies of volumes: which node keeps them, which volume of a name is the data, and when a copy
-//! takes over.
+//! Decides which volume of a name is the data, which node keeps its standby copy, and when another one takes over.
 //!
-//! The catalog has a [`VolumeRecord`] for each such volume, and nodes report what their disks have. Every decision is
-//! a function of these two and of the nodes' health. This module knows nothing of files or rounds.
+//! One rule holds for every client: unless a user has said so about that very data, nothing deletes its last good copy,
+//! starts its service on empty or older data, or gives it a second, unrelated writer.
+//!
+//! The catalog has a [`VolumeRecord`] for each such volume, which outlives its node and its services. Nodes report what
+//! their disks have. Every decision is a function of these two and of the nodes' health. This module knows nothing of
+//! files or rounds.
 //!
 //! | module | decides |
 //! | --- | --- |
+//! | [`users`] | which services a record binds |
 //! | [`records`] | the changes of records, at the holder of the catalog lease |
+//! | [`outage`] | whether the data can be used now, and what brings them back |
 //! | [`promotion`] | whether a copy can take over, and which |
+//! | [`choice`] | how a volume that a user names becomes the data |
 //! | [`plan`] | what one node does with its volumes and copies |
 //! | [`placement`] | where the tasks that mount them may run |
 //! | [`health`] | what `shoal status` says |
@@ -15,19 +21,21 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::spec::standby::StandbyPolicy;
 use shoal_protocol::volume::{StandbyCopy, VolumeRecord, VolumeReport};
-use shoal_protocol::{Level, NodeId, ServiceId};
+use shoal_protocol::{Level, NodeId};
 
-use crate::scheduler::{Node, Request};
+use self::users::User;
 use crate::store::Store;
 
+pub mod choice;
 pub mod health;
+mod outage;
 pub mod placement;
 pub mod plan;
 pub mod promotion;
 pub mod records;
+mod users;
 
 /// The health of a node, as far as it matters here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,7 +71,7 @@ impl Facts<'_> {
 /// connect them.
 struct Group<'a> {
     volumes: BTreeSet<&'a str>,
-    services: Vec<(ServiceId, &'a ServiceSpec)>,
+    services: Vec<User<'a>>,
     policy: StandbyPolicy,
 }
 
@@ -113,16 +121,7 @@ impl<'a> Group<'a> {
 
     /// Returns true if a node could run all services once it is up and has no other tasks.
     fn fits(&self, store: &Store, id: NodeId) -> bool {
-        let Some(spec) = store.node_spec(id) else {
-            return false;
-        };
-        let cluster =
-            crate::scheduler::Cluster::new([(id, Node::new(spec, store.node_status(id)))].into());
-        let mut requests = self
-            .services
-            .iter()
-            .map(|(service, spec)| Request::new(*service, &spec.task_template, &[]));
-        requests.all(|request| request.refusal(id, &cluster).is_none())
+        users::fit(store, &self.services, id)
     }
 }
 
@@ -148,8 +147,17 @@ fn is_on_primary(store: &Store, record: &VolumeRecord) -> bool {
         .is_some_and(|report| report.identity == Some(record.identity))
 }
 
-/// Returns true if the primary has yet to turn its copy into the volume.
+/// Returns the generation of a member's volume, if that is of the recorded data.
+fn generation_on(store: &Store, node: NodeId, record: &VolumeRecord) -> Option<u64> {
+    let identity = report(store, node, &record.name)?.identity?;
+    (identity.id == record.identity.id).then_some(identity.generation)
+}
+
+/// Returns true if the primary has yet to turn its copy, or a volume of another name, into the volume.
 fn is_being_promoted(store: &Store, record: &VolumeRecord) -> bool {
+    if let Some(chosen) = &record.chosen {
+        return *chosen != record.name && !is_on_primary(store, record);
+    }
     let copy = copy_on(store, record.primary, record);
     record.promoted_from.is_some()
         && !is_on_primary(store, record)
@@ -174,84 +182,20 @@ fn holders<'a>(store: &'a Store, name: &'a str) -> impl Iterator<Item = NodeId> 
     })
 }
 
-/// Returns the records that bind a service. The same name means another volume to a service that has one on each node,
-/// or whose constraints keep it away from the data.
-fn records_of<'a>(
-    store: &'a Store,
-    service: ServiceId,
-    spec: &ServiceSpec,
-) -> Vec<&'a VolumeRecord> {
-    let matches = |id: NodeId| {
-        let node = store
-            .node_spec(id)
-            .map(|node| Node::new(node, store.node_status(id)));
-        node.is_some_and(|node| {
-            Request::new(service, &spec.task_template, &[]).matches_node(id, &node)
-        })
-    };
-    let binds = |record: &&VolumeRecord| {
-        spec.standby().is_some()
-            || spec.task_template.placement.constraints.is_empty()
-            || [Some(record.primary), record.promoted_from]
-                .into_iter()
-                .flatten()
-                .any(matches)
-    };
-    let mounts = spec.common_mounts().filter(|_| spec.shares_volumes());
-    mounts
-        .filter_map(|mount| store.volume(&mount.source))
-        .filter(binds)
-        .collect()
+/// Returns a member with a later generation than the record. Only a cluster that was recovered or restored can have
+/// forgotten one, so no other believes such a report.
+fn rival(store: &Store, record: &VolumeRecord) -> Option<NodeId> {
+    store.lineage()?;
+    store
+        .listed()
+        .find(|node| generation_on(store, *node, record) > Some(record.identity.generation))
 }
 
-/// Returns the reason why no task can use a volume now, with the remedy; `None` if its primary has it.
-fn outage(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
-    let store = facts.store;
-    let name = &record.name;
-    let primary = store.hostname_or_id(record.primary);
-    let is_down = facts.is_down(record.primary);
-    if !is_down && (is_on_primary(store, record) || move_destination(store, record).is_some()) {
-        return None;
-    }
-    if !is_down && is_being_promoted(store, record) {
-        let error = report(store, record.primary, name).map_or("", |report| &report.error);
-        let colon = if error.is_empty() { "" } else { ": " };
-        return Some(format!(
-            "node {primary} is promoting its copy of volume {name}{colon}{error}"
-        ));
-    }
-    let has_copy = |node: NodeId| {
-        !(is_down && node == record.primary) && copy_on(store, node, record).is_some()
-    };
-    let has_volume = |node: &NodeId| {
-        *node != record.primary
-            && report(store, *node, name).is_some_and(|own| own.identity == Some(record.identity))
-    };
-    let remedy = if let Some(node) = store.listed().find(has_volume) {
-        format!(
-            "node {} has that volume too, which counts after 'shoal node rm {}'",
-            store.hostname_or_id(node),
-            record.primary
-        )
-    } else if store.listed().any(has_copy) {
-        format!("'shoal volume promote {name}' goes on with the standby copy")
-    } else if is_down && store.is_listed(record.primary) {
-        "there is no copy: start that node, or remove it and restore a backup".to_owned()
-    } else if let Some(node) = record.namesakes.first() {
-        format!(
-            "there is no copy, and node {} has another volume of that name: remove that and use 'shoal volume \
-             restore', or accept it with 'shoal service update --standby 0'",
-            store.hostname_or_id(*node)
-        )
+/// Returns the host name of the primary, also after its removal.
+fn primary_name(store: &Store, record: &VolumeRecord) -> String {
+    if store.is_listed(record.primary) || record.hostname.is_empty() {
+        store.hostname_or_id(record.primary)
     } else {
-        "there is no copy: use 'shoal volume restore', or 'shoal volume create' to begin with an empty one".to_owned()
-    };
-    let cause = match (store.is_listed(record.primary), is_down) {
-        (false, _) => "was removed, and had",
-        (true, true) => "is down, and has",
-        (true, false) => "no longer has",
-    };
-    Some(format!(
-        "node {primary} {cause} the data of volume {name}; {remedy}"
-    ))
+        record.hostname.clone()
+    }
 }

@@ -1,4 +1,4 @@
-//! Runs the decisions of [`crate::standby`] when their inputs have changed.
+//! Runs the decisions of [`crate::volumes`] when their inputs have changed.
 
 use std::time::Duration;
 
@@ -7,28 +7,36 @@ use shoal_protocol::write::Write;
 use shoal_protocol::{Key, NodeId, Now, Time};
 
 use super::membership::nodes::Nodes;
-use crate::standby::plan::Plan;
-use crate::standby::{Facts, Liveness, records};
 use crate::store::Store;
 use crate::view::Health;
+use crate::volumes::plan::Plan;
+use crate::volumes::{Facts, Liveness, records};
 
 /// Interval at which the holder of the catalog lease reviews the records, which also depend on time and health.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Time by which each pair of a record and a node lengthens that interval, so that a large cluster spends a small part
+/// of it on reviews.
+const REVIEW_DELAY_PER_PAIR: Duration = Duration::from_micros(10);
+
+/// Upper bound on the writes of one review, so that those of users get their turn when many volumes are registered.
+const WRITES_MAX: usize = 32;
+
 /// The plan that this node's shell has, and the time of the next review.
 #[derive(Debug, Default)]
-pub(crate) struct StandbyTracker {
+pub(crate) struct VolumeTracker {
     plan: Option<Plan>,
     is_stale: bool,
     next_review: Time,
 }
 
-impl StandbyTracker {
+impl VolumeTracker {
     /// Notes that a record has changed.
     pub(crate) fn mark(&mut self, key: Key) {
         self.is_stale |= matches!(
             key,
             Key::Service(_)
+                | Key::Cluster
                 | Key::LEVEL
                 | Key::Other {
                     tag: VOLUME_TAG,
@@ -38,9 +46,9 @@ impl StandbyTracker {
     }
 
     fn is_in_use(&self) -> bool {
-        self.plan
-            .as_ref()
-            .is_some_and(|plan| !plan.records.is_empty() || !plan.groups.is_empty())
+        self.plan.as_ref().is_some_and(|plan| {
+            !plan.records.is_empty() || !plan.groups.is_empty() || !plan.unrecorded.is_empty()
+        })
     }
 
     /// Returns the plan of node `me` if it has changed.
@@ -57,17 +65,18 @@ impl StandbyTracker {
         if !self.is_in_use() || now.time < self.next_review || !nodes.hears_majority() {
             return Vec::new();
         }
-        self.next_review = now.time + REVIEW_INTERVAL;
+        let pairs = store.volumes().count() * store.listed().count();
+        let delay = REVIEW_DELAY_PER_PAIR.saturating_mul(u32::try_from(pairs).unwrap_or(u32::MAX));
+        self.next_review = now.time + REVIEW_INTERVAL + delay;
         let due = with_facts(store, nodes, now.time, |facts| {
             records::reconcile(facts, now.wall)
         });
-        due.into_iter()
-            .map(|changes| Write::UpdateVolumes { changes })
-            .collect()
+        let due = due.into_iter().take(WRITES_MAX);
+        due.map(Write::update_volumes).collect()
     }
 }
 
-/// Makes a decision about standby copies with this node's view of the others.
+/// Makes a decision about volumes with this node's view of the others.
 pub fn with_facts<T>(
     store: &Store,
     nodes: &Nodes,

@@ -1,17 +1,22 @@
 //! Decides what one node does with its volumes and standby copies.
 //!
-//! No step removes a volume. A whole copy is removed only if another node has a current one, or none is wanted.
+//! No step removes a volume. A whole copy is removed only when its primary has just answered: at once if another node
+//! has a current copy, and else a day after the last service stopped asking for one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use shoal_protocol::spec::standby::StandbyPolicy;
 use shoal_protocol::volume::{Identity, StandbyCopy, VolumeRecord};
-use shoal_protocol::{NodeId, ServiceId};
+use shoal_protocol::{NodeId, ServiceId, WallTime};
 
-use super::{Group, copy_on, is_on_primary, records_of};
+use super::{Group, copy_on, is_on_primary, users};
 use crate::store::Store;
 
-/// What the replicated state says about volumes with a standby.
+/// Time for which a copy is kept after the last service stopped asking for it, unless the disk needs the room.
+pub const RETIRED_COPY_KEPT: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// What the replicated state says about volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
     /// This node.
@@ -20,6 +25,8 @@ pub struct Plan {
     pub records: BTreeMap<String, VolumeRecord>,
     /// The volumes that are copied together, with their policy.
     pub groups: Vec<(BTreeSet<String>, StandbyPolicy)>,
+    /// The volumes that need an identity, so that they can get a record.
+    pub unrecorded: BTreeSet<String>,
     /// By service, the volumes that it may only use as their records say.
     pub bound: BTreeMap<ServiceId, BTreeSet<String>>,
     /// The volumes of which this node need not keep a copy.
@@ -35,6 +42,8 @@ pub struct Inventory {
     pub copies: BTreeMap<String, Option<StandbyCopy>>,
     /// The volumes and copies whose state cannot be read, each with the reason. Nothing is done with those.
     pub unreadable: BTreeMap<String, String>,
+    /// True if the disk of the copies is nearly full.
+    pub needs_room: bool,
 }
 
 /// A piece of work for a node. It may be interrupted and repeated.
@@ -46,8 +55,19 @@ pub enum Step {
     SetAside(String),
     /// Turn a copy into the volume with this identity. A volume of that name is set aside first.
     Promote(String, Identity),
-    /// Remove a copy.
-    RemoveCopy(String),
+    /// Give the volume `chosen` this name and identity. Another volume of that name is set aside first.
+    Adopt {
+        /// The name of the data.
+        name: String,
+        /// The present name of the volume.
+        chosen: String,
+        /// The identity in the record.
+        identity: Identity,
+    },
+    /// Remove a copy whose first round has not ended.
+    RemovePartialCopy(String),
+    /// Ask the primary for the volume, and remove the copy only if it answers that it has it.
+    RemoveCopy(String, NodeId),
     /// Turn a copy that no record accounts for into a volume of another name: it may be the last of its data.
     SetCopyAside(String),
     /// Keep copies of a group up to date.
@@ -72,8 +92,10 @@ impl Step {
             Self::Identify(name)
             | Self::SetAside(name)
             | Self::Promote(name, _)
-            | Self::RemoveCopy(name)
+            | Self::RemovePartialCopy(name)
+            | Self::RemoveCopy(name, _)
             | Self::SetCopyAside(name) => vec![name],
+            Self::Adopt { name, .. } => vec![name],
             Self::Replicate(replication) => replication.volumes.keys().collect(),
         }
     }
@@ -93,12 +115,18 @@ impl Plan {
             )
         };
         let mut bound: BTreeMap<ServiceId, BTreeSet<String>> = BTreeMap::new();
-        for (service, _, spec) in store.services().take_while(|_| !records.is_empty()) {
-            for record in records_of(store, service, spec) {
-                bound
-                    .entry(service)
-                    .or_default()
-                    .insert(record.name.clone());
+        let mut unrecorded = BTreeSet::new();
+        for (name, users) in users::by_volume(store) {
+            for (service, spec) in users {
+                match records.get(name) {
+                    Some(record) if users::binds(store, record, (service, spec)) => {
+                        bound.entry(service).or_default().insert(name.to_owned());
+                    }
+                    None if users::keeps_data_in(store, spec, name) => {
+                        unrecorded.insert(name.to_owned());
+                    }
+                    Some(_) | None => {}
+                }
             }
         }
         let is_released = |record: &&VolumeRecord| {
@@ -119,6 +147,7 @@ impl Plan {
             me,
             records,
             groups: Group::all(store).into_iter().map(names).collect(),
+            unrecorded,
             bound,
             released,
         }
@@ -130,6 +159,20 @@ impl Plan {
             .iter()
             .find(|(volumes, _)| volumes.contains(name))
             .map(|(_, policy)| *policy)
+    }
+
+    /// Returns true if the replicated state has to know the identity of a volume.
+    pub fn is_watched(&self, name: &str) -> bool {
+        self.records.contains_key(name)
+            || self.unrecorded.contains(name)
+            || self.policy(name).is_some()
+    }
+
+    /// Returns true if this node's volume holds the data of an existing service.
+    pub fn is_needed(&self, name: &str) -> bool {
+        let is_here = |record: &VolumeRecord| record.primary == self.me;
+        self.records.get(name).is_some_and(is_here)
+            && self.bound.values().any(|volumes| volumes.contains(name))
     }
 
     /// Returns true if this node's volume with this identity is the data.
@@ -149,11 +192,12 @@ impl Plan {
     }
 
     /// Returns the steps that are due. No two of them are about the same volume.
-    pub fn steps(&self, disk: &Inventory) -> Vec<Step> {
-        let names: BTreeSet<&String> = disk.volumes.keys().chain(disk.copies.keys()).collect();
+    pub fn steps(&self, disk: &Inventory, now: WallTime) -> Vec<Step> {
+        let on_disk = disk.volumes.keys().chain(disk.copies.keys());
+        let names: BTreeSet<&String> = on_disk.chain(self.records.keys()).collect();
         let step = |name: &String| {
             self.volume_step(name, disk)
-                .or_else(|| self.copy_step(name, disk))
+                .or_else(|| self.copy_step(name, disk, now))
         };
         let mut steps: Vec<Step> = names.into_iter().filter_map(step).collect();
         for (volumes, policy) in &self.groups {
@@ -195,7 +239,7 @@ impl Plan {
     fn volume_step(&self, name: &str, disk: &Inventory) -> Option<Step> {
         let volume = disk.volumes.get(name).copied();
         let Some(record) = self.records.get(name) else {
-            return (volume == Some(None) && self.policy(name).is_some())
+            return (volume == Some(None) && self.is_watched(name))
                 .then(|| Step::Identify(name.to_owned()));
         };
         let current = record.identity;
@@ -204,6 +248,13 @@ impl Plan {
         if self.is_primary(name, own) || own.is_some_and(|own| own.generation > current.generation)
         {
             return None;
+        }
+        if let Some(chosen) = record.chosen.clone().filter(|_| record.primary == self.me) {
+            return disk.volumes.contains_key(&chosen).then(|| Step::Adopt {
+                name: name.to_owned(),
+                chosen,
+                identity: current,
+            });
         }
         let copy = disk
             .copies
@@ -220,15 +271,20 @@ impl Plan {
             .map(|_| Step::SetAside(name.to_owned()))
     }
 
-    fn copy_step(&self, name: &str, disk: &Inventory) -> Option<Step> {
+    fn copy_step(&self, name: &str, disk: &Inventory, now: WallTime) -> Option<Step> {
         let record = self.records.get(name);
-        let is_obsolete = match *disk.copies.get(name)? {
-            Some(copy) if record.is_none_or(|record| record.identity.id != copy.identity.id) => {
-                return Some(Step::SetCopyAside(name.to_owned()));
-            }
-            Some(_) => self.released.contains(name),
-            None => record.is_none_or(|record| record.standby != Some(self.me)),
+        let Some(copy) = *disk.copies.get(name)? else {
+            let is_wanted = record.is_some_and(|record| record.standby == Some(self.me));
+            return (!is_wanted).then(|| Step::RemovePartialCopy(name.to_owned()));
         };
-        is_obsolete.then(|| Step::RemoveCopy(name.to_owned()))
+        let Some(record) = record.filter(|record| record.identity.id == copy.identity.id) else {
+            return Some(Step::SetCopyAside(name.to_owned()));
+        };
+
+        let is_replaced = record.standby.is_some();
+        let has_expired = now.since(record.retired.max(copy.taken)) >= RETIRED_COPY_KEPT;
+        let is_due =
+            self.released.contains(name) && (is_replaced || has_expired || disk.needs_room);
+        is_due.then(|| Step::RemoveCopy(name.to_owned(), record.primary))
     }
 }

@@ -1,4 +1,4 @@
-//! Passes the decisions about standby copies on to the shell and to the catalog.
+//! Passes the decisions about volumes on to the shell and to the catalog.
 
 use shoal_protocol::Now;
 use shoal_protocol::lease::LeaseId;
@@ -10,14 +10,14 @@ impl Control {
     /// Updates the shell's plan, and requests the changes of records that are due. Returns whether there are any.
     ///
     /// This runs before the agent, so that the shell checks a task's volumes against the records that led to the task.
-    pub(super) fn run_standby(&mut self, now: Now) -> bool {
+    pub(super) fn run_volumes(&mut self, now: Now) -> bool {
         // The records on this node's disk may be from before a promotion.
         if !self.catch_up.is_synced() || self.strays.is_undecided() {
             return false;
         }
         let store = self.replica.store();
-        if let Some(plan) = self.standby.update_plan(store, self.me) {
-            self.outbox.push(Action::Standby(Box::new(plan)));
+        if let Some(plan) = self.volumes.update_plan(store, self.me) {
+            self.outbox.push(Action::Volumes(Box::new(plan)));
         }
         if self
             .leadership
@@ -26,7 +26,7 @@ impl Control {
         {
             return false;
         }
-        let writes = self.standby.review(store, &self.nodes, now);
+        let writes = self.volumes.review(store, &self.nodes, now);
         let has_writes = !writes.is_empty();
         writes
             .into_iter()

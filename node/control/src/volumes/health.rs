@@ -1,13 +1,14 @@
-//! Finds standby copies that are late, and data that have no second copy.
+//! Finds data that their services cannot use, standby copies that are late, and data that have no second copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_protocol::docker_api::{StandbyStatus, age_text};
+use shoal_protocol::docker_api::{KnownVolume, StandbyStatus, age_text};
 use shoal_protocol::labels::table;
 use shoal_protocol::volume::{StandbyCopy, VolumeRecord};
 use shoal_protocol::{Level, WallTime};
 
-use super::{Facts, Group, copy_on, holders, outage, report};
+use super::outage::outage;
+use super::{Facts, Group, copy_on, holders, primary_name, report, users};
 use crate::findings::Findings;
 use crate::store::Store;
 
@@ -17,6 +18,7 @@ const LISTED_MAX: usize = 20;
 /// Returns the state of each volume with a standby, and adds what is wrong to `findings`.
 pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<StandbyStatus> {
     let store = facts.store;
+    check_volumes_without_standby(facts, findings);
     let mut all = Vec::new();
     for group in Group::all(store) {
         for name in group
@@ -50,7 +52,7 @@ pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<St
                 volume: record.name.clone(),
                 services: group.service_names(),
                 generation: record.identity.generation,
-                primary: store.hostname_or_id(record.primary),
+                primary: primary_name(store, record),
                 node: node
                     .or(record.standby)
                     .map(|node| store.hostname_or_id(node))
@@ -67,6 +69,59 @@ pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<St
     all.sort_by(|one, other| one.volume.cmp(&other.volume));
     findings.notes.extend(single_copy_notes(store));
     all
+}
+
+/// Adds a problem for each volume without a standby that a service needs and cannot use.
+fn check_volumes_without_standby(facts: Facts<'_>, findings: &mut Findings) {
+    let store = facts.store;
+    for (name, users) in users::by_volume(store) {
+        let Some(record) = store.volume(name) else {
+            continue;
+        };
+        let has_standby = users.iter().any(|(_, spec)| spec.standby().is_some());
+        let is_needed = users.into_iter().any(|(service, spec)| {
+            spec.tasks_at_once() != Some(0) && users::binds(store, record, (service, spec))
+        });
+        if is_needed
+            && !has_standby
+            && let Some(problem) = outage(facts, record)
+        {
+            findings.problem(format!("volume/{name}"), problem);
+        }
+    }
+}
+
+/// Returns the volumes that have a record, and the others that members had when they last reported.
+pub fn known_volumes(facts: Facts<'_>) -> Vec<KnownVolume> {
+    let store = facts.store;
+    let mut known = Vec::new();
+    for record in store.volumes() {
+        known.push(KnownVolume {
+            name: record.name.clone(),
+            node_id: record.primary.to_string(),
+            hostname: primary_name(store, record),
+            services: record.services.iter().cloned().collect(),
+            outage: outage(facts, record).unwrap_or_default(),
+        });
+    }
+    for node in store.listed() {
+        let reported = store.node_status(node).map(|status| status.volumes.keys());
+        for name in reported.into_iter().flatten() {
+            if store
+                .volume(name)
+                .is_none_or(|record| record.primary != node)
+            {
+                known.push(KnownVolume {
+                    name: name.clone(),
+                    node_id: node.to_string(),
+                    hostname: store.hostname_or_id(node),
+                    ..KnownVolume::default()
+                });
+            }
+        }
+    }
+    known.sort_by(|one, other| (&one.name, &one.hostname).cmp(&(&other.name, &other.hostname)));
+    known
 }
 
 /// Returns the reason why a volume's copy is not being updated.
@@ -114,7 +169,7 @@ fn single_copy_notes(store: &Store) -> Vec<String> {
         return Vec::new();
     }
     let has_second = |name: &str| {
-        let Some(record) = store.volume(name) else {
+        let Some(record) = store.volume(name).filter(|record| record.standby.is_some()) else {
             return false;
         };
         store

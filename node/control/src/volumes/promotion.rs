@@ -2,19 +2,72 @@
 
 use shoal_protocol::docker_api::Promotion;
 use shoal_protocol::spec::OnNodeLoss;
-use shoal_protocol::volume::{VolumeChange, VolumeRecord};
+use shoal_protocol::volume::{VolumeChange, VolumeRecord, set_aside_from};
 use shoal_protocol::write::WriteError;
-use shoal_protocol::{NodeId, WallTime};
+use shoal_protocol::{NodeId, ServiceId, WallTime};
 
-use super::{Facts, Group, Liveness, copy_on, is_being_promoted, is_on_primary};
+use super::outage::outage;
+use super::{
+    Facts, Group, Liveness, choice, copy_on, is_being_promoted, is_on_primary, primary_name, rival,
+};
 use crate::store::Store;
 
 /// The description of a promotion for the user, and the changes that carry it out.
 pub type PlannedPromotion = (Promotion, Vec<VolumeChange>);
 
-/// Plans the promotion that a user asks for: that of the newest copy of a volume and of the others in its group. With
-/// `force`, the volume may be available.
+/// What a user wants to go on with.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Request {
+    /// `shoal volume promote`: the standby copy of a volume, a volume that was set aside, or the volume of a node.
+    Volume {
+        /// Name of the volume.
+        name: String,
+        /// The node whose volume of that name is meant, rather than a copy.
+        node: Option<NodeId>,
+        /// True to take a copy although its volume is available.
+        force: bool,
+    },
+    /// `shoal service move`: the volumes that a node has of those of a service.
+    Service {
+        /// Identifier of the service.
+        id: ServiceId,
+        /// The node to which it moves.
+        node: NodeId,
+        /// True if the volumes that the node lacks are created there, empty.
+        leave_data: bool,
+    },
+}
+
+/// Plans what a user asks for.
 pub fn by_request(
+    facts: Facts<'_>,
+    request: &Request,
+    now: WallTime,
+) -> Result<PlannedPromotion, WriteError> {
+    match *request {
+        Request::Volume {
+            ref name,
+            node,
+            force,
+        } => {
+            let record = facts.store.volume(name);
+            let has_standby = record.is_some_and(|record| record.standby.is_some());
+            if node.is_some() || set_aside_from(name).is_some() && !has_standby {
+                choice::of_volume(facts, name, node, now)
+            } else {
+                of_copy(facts, name, force, now)
+            }
+        }
+        Request::Service {
+            id,
+            node,
+            leave_data,
+        } => Ok(choice::of_service(facts, id, node, leave_data, now)),
+    }
+}
+
+/// Plans the promotion of the newest copy of a volume, and of the others in its group.
+fn of_copy(
     facts: Facts<'_>,
     name: &str,
     force: bool,
@@ -26,12 +79,19 @@ pub fn by_request(
             "failed to promote volume {name}: {reason}"
         )))
     };
-    let Some(record) = store.volume(name) else {
+    let is_copied = |record: &&VolumeRecord| {
+        let has_copy = |node| copy_on(store, node, record).is_some();
+        record.standby.is_some() || store.listed().any(has_copy)
+    };
+    let Some(record) = store.volume(name).filter(is_copied) else {
         return Err(WriteError::NotFound(format!(
             "volume {name} has no standby copy; 'shoal volume ls' lists them"
         )));
     };
-    let from = store.hostname_or_id(record.primary);
+    let from = primary_name(store, record);
+    if let Some(reason) = rival(store, record).and_then(|_| outage(facts, record)) {
+        return refuse(reason);
+    }
     if facts.is_up(record.primary) && is_being_promoted(store, record) {
         return refuse(format!("node {from} is promoting its copy already"));
     }
@@ -67,16 +127,19 @@ pub fn by_request(
             "node {to} has the copy but does not take its tasks; check availability and constraints"
         ));
     }
+    let users = group.map_or_else(|| choice::bound_users(store, name), |group| group.services);
+    let services = users.iter().map(|(_, spec)| spec.name.clone()).collect();
     let promotion = Promotion {
         volumes,
-        services: group.map(|group| group.service_names()).unwrap_or_default(),
+        services,
         from,
         to,
         to_id: node.to_string(),
         copied_at: taken.to_string(),
         age_seconds: now.since(taken).as_secs(),
+        chosen: Vec::new(),
     };
-    Ok((promotion, changes(&records, node)))
+    Ok((promotion, changes(store, &records, node)))
 }
 
 /// Plans the promotion of a group whose services all ask for one after the loss of their node, once their patience is
@@ -104,12 +167,20 @@ pub(super) fn after_node_loss(
     let is_whole = records.len() == group.volumes.len()
         && records.iter().all(|other| other.primary == first.primary);
     let was_late = now.since(taken).saturating_sub(down_for) > group.policy.late_after();
-    (is_whole && !was_late).then(|| changes(&records, node))
+    let is_disputed = records
+        .iter()
+        .any(|record| rival(facts.store, record).is_some());
+    (is_whole && !was_late && !is_disputed).then(|| changes(facts.store, &records, node))
 }
 
-/// Returns the volumes of the last round of one whose services are gone.
+/// Returns the volumes of the last round of one whose copy is retired.
 fn copied_with<'a>(store: &'a Store, record: &VolumeRecord) -> Vec<&'a VolumeRecord> {
-    let round = |record: &VolumeRecord| Some(copy_on(store, record.standby?, record)?.round);
+    let round = |record: &VolumeRecord| {
+        let copies = store
+            .listed()
+            .filter_map(|node| copy_on(store, node, record));
+        Some(copies.max_by_key(|copy| copy.taken)?.round)
+    };
     let own = round(record);
     store
         .volumes()
@@ -129,17 +200,14 @@ fn copied_at(store: &Store, node: NodeId, records: &[&VolumeRecord]) -> Option<(
         .then_some((first.identity.generation, first.taken))
 }
 
-fn changes(records: &[&VolumeRecord], primary: NodeId) -> Vec<VolumeChange> {
+fn changes(store: &Store, records: &[&VolumeRecord], primary: NodeId) -> Vec<VolumeChange> {
     let change = |&record: &&VolumeRecord| {
         let former = Some(record.primary);
-        // A move that was under way may have given the next generation to another node.
-        let identity = record.identity.next().next();
         let to = VolumeRecord {
-            identity,
-            primary,
+            identity: choice::after_all_generations(store, record),
             standby: former,
             promoted_from: former,
-            ..record.clone()
+            ..choice::with_primary(store, record, primary)
         };
         VolumeChange {
             from: Some(record.clone()),

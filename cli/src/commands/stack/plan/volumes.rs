@@ -1,0 +1,176 @@
+//! Checks what a plan means for the data in volumes. The daemon enforces the rules; this tells of them beforehand.
+
+use std::collections::BTreeSet;
+
+use shoal_protocol::spec::{LABEL_STACK, Mount, ServiceSpec, volume_sharing};
+
+use super::{Action, Plan};
+use crate::commands::stack::cluster::Cluster;
+
+/// Returns the volumes of a service that its file declares as external: they alone lack the label of the stack.
+pub(in crate::commands::stack) fn external(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    let is_own = |mount: &Mount| {
+        let options = mount.volume_options.as_ref();
+        options.is_some_and(|options| options.labels.contains_key(LABEL_STACK))
+    };
+    let mounts = spec.common_mounts().filter(move |mount| !is_own(mount));
+    mounts.map(|mount| mount.source.as_str())
+}
+
+/// Refuses external volumes that exist nowhere, as Compose does. A node would create them empty.
+pub(super) fn check_external(plan: &Plan, cluster: &Cluster) -> Result<(), String> {
+    // A daemon without a level cannot list the volumes of all nodes.
+    if cluster.level.is_none() {
+        return Ok(());
+    }
+    let planned = || plan.services.iter().map(|step| &step.spec);
+    let mut missing: BTreeSet<&str> = planned().flat_map(external).collect();
+    missing.retain(|name| !cluster.volumes.contains_key(*name));
+
+    // The first task of these services creates the volume.
+    for service in cluster.services.values() {
+        for mount in service.spec.common_mounts() {
+            missing.remove(mount.source.as_str());
+        }
+    }
+    for spec in planned() {
+        for mount in spec.common_mounts() {
+            if external(spec).all(|name| name != mount.source) {
+                missing.remove(mount.source.as_str());
+            }
+        }
+    }
+
+    let error = |name: &str| {
+        format!(
+            "volume \"{name}\" is declared as external, but could not be found in the cluster: correct its name, or \
+             create it first, with shoal volume create {name}"
+        )
+    };
+    if missing.is_empty() {
+        return Ok(());
+    }
+    Err(Vec::from_iter(missing.into_iter().map(error)).join("\n"))
+}
+
+/// Returns an error for each service that would begin to write to a volume of another stack.
+pub(super) fn of_other_stacks(plan: &Plan, cluster: &Cluster) -> Vec<String> {
+    let deployed = Vec::from_iter(cluster.services.values().map(|service| &service.spec));
+    let mut errors = Vec::new();
+    for step in plan
+        .services
+        .iter()
+        .filter(|step| step.action != Action::Keep)
+    {
+        let may_meet = |other: &ServiceSpec| {
+            let theirs = cluster.eligible_nodes(other);
+            let own = cluster.eligible_nodes(&step.spec);
+            own.iter().any(|node| theirs.contains(node))
+        };
+        if let Err(error) = volume_sharing::check_ownership(&step.spec, &deployed, may_meet) {
+            errors.push(format!("service {}: {error}", step.spec.name));
+        }
+    }
+    errors
+}
+
+/// Warns of each service that will wait for its data, and of each that loses its standby. One that was given by
+/// `service update` is not in the file.
+pub(super) fn warn(plan: &mut Plan, cluster: &Cluster) {
+    for spec in plan.services.iter().map(|step| &step.spec) {
+        let name = &spec.name;
+        for volume in &cluster.known_volumes {
+            let is_mounted = spec
+                .common_mounts()
+                .any(|mount| mount.source == volume.name);
+            if is_mounted && volume.services.contains(name) && !volume.outage.is_empty() {
+                let outage = &volume.outage;
+                plan.warnings
+                    .push(format!("{name} waits for its data: {outage}"));
+            }
+        }
+
+        let had_standby = cluster.spec(name).and_then(ServiceSpec::standby).is_some();
+        if had_standby && spec.standby().is_none() {
+            plan.warnings.push(format!(
+                "{name} loses the standby copy of its volumes, which is removed in a day; to keep it, deploy with the \
+                 label shoal.standby"
+            ));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_protocol::Level;
+    use shoal_protocol::docker_api::{KnownVolume, NodeVolumes};
+
+    use super::*;
+    use crate::commands::stack::testing::Fixture;
+
+    fn file(volume: &str) -> String {
+        format!("services: {{db: {{image: i, volumes: ['db:/data']}}}}\nvolumes: {{db: {volume}}}")
+    }
+
+    /// Lets the cluster remember a volume of `s_db` on n2, which does not answer.
+    fn lose_node(fixture: &mut Fixture, volume: &str) {
+        fixture.cluster.known_volumes = vec![KnownVolume {
+            name: volume.to_owned(),
+            node_id: "n2".to_owned(),
+            services: vec!["s_db".to_owned()],
+            outage: "node n2 is down".to_owned(),
+            ..KnownVolume::default()
+        }];
+        fixture.up = vec!["n1"];
+        let answer = NodeVolumes {
+            id: "n1".to_owned(),
+            ..NodeVolumes::default()
+        };
+        fixture.cluster.set_volumes(&[answer]);
+    }
+
+    #[test]
+    fn an_external_volume_has_to_exist_on_a_node_that_is_up_or_down() {
+        let mut fixture = Fixture::new();
+        fixture.cluster.level = Some(Level::CURRENT);
+        let file = file("{external: true}");
+        let error = fixture.plan(&file).unwrap_err();
+        assert!(error.contains("shoal volume create db"), "{error}");
+
+        lose_node(&mut fixture, "db");
+        let warnings = fixture.plan(&file).unwrap().warnings;
+        assert_eq!(warnings, ["s_db waits for its data: node n2 is down"]);
+    }
+
+    #[test]
+    fn a_directory_is_not_copied_again_while_the_node_of_its_volume_is_away() {
+        let file = "services: {db: {image: i, volumes: ['./data:/data']}}";
+        let mut fixture = Fixture::new();
+        fixture.write("data/table", "seed");
+        let first = fixture.plan(file).unwrap();
+        lose_node(&mut fixture, first.storage[0].volume.as_ref().unwrap());
+
+        let again = fixture.plan(file).unwrap();
+        assert!(again.storage.is_empty());
+        assert!(again.warnings.concat().contains("node n2 is down"));
+    }
+
+    #[test]
+    fn the_volume_of_another_stack_is_refused_unless_it_is_external() {
+        let mut fixture = Fixture::new();
+        fixture.deploy(&file("{name: db}"));
+        let mut other = fixture.cluster.services.remove("s_db").unwrap();
+        other.spec.name = "live_db".to_owned();
+        let mount = &mut other.spec.task_template.container_spec.mounts[0];
+        let volume_labels = &mut mount.volume_options.as_mut().unwrap().labels;
+        for labels in [volume_labels, &mut other.spec.labels] {
+            labels.insert(LABEL_STACK.to_owned(), "live".to_owned());
+        }
+        fixture.cluster.services.insert("live_db".to_owned(), other);
+
+        let error = fixture.plan(&file("{name: db}")).unwrap_err();
+        assert!(error.contains("service live_db in stack live"), "{error}");
+        fixture.plan(&file("{name: db, external: true}")).unwrap();
+        fixture.plan(&file("{}")).unwrap();
+    }
+}

@@ -1,0 +1,208 @@
+//! Makes a volume that a user names the data: one that was set aside, or one of several with the same name.
+//!
+//! The volume that held the data is never removed. It is set aside, or stays where it is under its name.
+
+use std::collections::BTreeSet;
+
+use shoal_protocol::docker_api::Promotion;
+use shoal_protocol::volume::{Identity, VolumeChange, VolumeRecord, set_aside_from};
+use shoal_protocol::write::WriteError;
+use shoal_protocol::{Level, NodeId, ServiceId, WallTime};
+
+use super::promotion::PlannedPromotion;
+use super::users::{self, User};
+use super::{Facts, copy_on, generation_on, holders, is_on_primary, primary_name, rival};
+use crate::store::Store;
+
+/// Plans that `volume` becomes the data, together with the like volumes of its services. `node` is needed only if
+/// several nodes have a volume of that name.
+pub(super) fn of_volume(
+    facts: Facts<'_>,
+    volume: &str,
+    node: Option<NodeId>,
+    now: WallTime,
+) -> Result<PlannedPromotion, WriteError> {
+    let store = facts.store;
+    let refuse = |reason: String| {
+        WriteError::Precondition(format!("failed to promote volume {volume}: {reason}"))
+    };
+    if store.level() < Level::REMEMBERED_DATA {
+        return Err(refuse(format!(
+            "that needs {} on all nodes, and then 'shoal upgrade finish'",
+            Level::REMEMBERED_DATA
+        )));
+    }
+    let node = find_holder(store, volume, node)?;
+    let hostname = store.hostname_or_id(node);
+    if !facts.is_up(node) {
+        return Err(refuse(format!("node {hostname} does not answer")));
+    }
+
+    let name = set_aside_from(volume).unwrap_or(volume);
+    let is_the_data = |name: &str, chosen: &str| {
+        store.volume(name).is_some_and(|record| {
+            let is_settled = is_on_primary(store, record) && rival(store, record).is_none();
+            chosen == name && record.primary == node && is_settled
+        })
+    };
+    if is_the_data(name, volume) {
+        let reason = format!("that of node {hostname} is the data already");
+        return Err(refuse(reason));
+    }
+
+    // Volumes that were set aside together have the same ending.
+    let ending = &volume[name.len()..];
+    let users = bound_users(store, name);
+    let mounts = users.iter().flat_map(|(_, spec)| spec.common_mounts());
+    let mut names: BTreeSet<&str> = mounts.map(|mount| mount.source.as_str()).collect();
+    names.insert(name);
+    let mut planned = describe(store, name, node, &users);
+    for name in names {
+        let chosen = format!("{name}{ending}");
+        if holders(store, &chosen).any(|holder| holder == node) && !is_the_data(name, &chosen) {
+            add(facts, &mut planned, name, chosen, node, now);
+        }
+    }
+    Ok(planned)
+}
+
+/// Plans that a service goes on with the volumes that `node` has, as `shoal service move` promises. With `leave_data`,
+/// it also gets those that the caller is about to create there. Volumes with a standby are left alone.
+pub(super) fn of_service(
+    facts: Facts<'_>,
+    service: ServiceId,
+    node: NodeId,
+    leave_data: bool,
+    now: WallTime,
+) -> PlannedPromotion {
+    let store = facts.store;
+    let mut planned = PlannedPromotion::default();
+    let spec = store.service_spec(service);
+    let Some(spec) = spec.filter(|_| store.level() >= Level::REMEMBERED_DATA) else {
+        return planned;
+    };
+    for record in users::records_of(store, (service, spec)) {
+        let name = &record.name;
+        let is_there = leave_data || holders(store, name).any(|holder| holder == node);
+        let is_arriving = record.destination == Some(node);
+        if record.standby.is_none() && record.primary != node && is_there && !is_arriving {
+            add(facts, &mut planned, name, name.clone(), node, now);
+        }
+    }
+    planned
+}
+
+fn find_holder(store: &Store, volume: &str, node: Option<NodeId>) -> Result<NodeId, WriteError> {
+    let found: Vec<NodeId> = holders(store, volume)
+        .filter(|holder| node.is_none_or(|node| node == *holder))
+        .collect();
+    match found[..] {
+        [node] => Ok(node),
+        [] => Err(WriteError::NotFound(format!(
+            "get {volume}: no such volume"
+        ))),
+        _ => {
+            let names = Vec::from_iter(found.iter().map(|node| store.hostname_or_id(*node)));
+            Err(WriteError::Precondition(format!(
+                "several nodes have a volume {volume}: {}; say which with --node",
+                names.join(", ")
+            )))
+        }
+    }
+}
+
+/// Returns the services that a volume's record binds, or would bind if there were one.
+pub(super) fn bound_users<'a>(store: &'a Store, name: &str) -> Vec<User<'a>> {
+    let mut users = users::by_volume(store).remove(name).unwrap_or_default();
+    users.retain(|&(service, spec)| match store.volume(name) {
+        Some(record) => users::binds(store, record, (service, spec)),
+        None => spec.shares_volumes(),
+    });
+    users
+}
+
+fn describe(store: &Store, name: &str, node: NodeId, users: &[User<'_>]) -> PlannedPromotion {
+    let record = store.volume(name);
+    let promotion = Promotion {
+        services: users.iter().map(|(_, spec)| spec.name.clone()).collect(),
+        from: record.map_or_else(String::new, |record| primary_name(store, record)),
+        to: store.hostname_or_id(node),
+        to_id: node.to_string(),
+        ..Promotion::default()
+    };
+    (promotion, Vec::new())
+}
+
+/// Adds the change by which the volume `chosen` of `node` becomes the data of `name`.
+fn add(
+    facts: Facts<'_>,
+    (promotion, changes): &mut PlannedPromotion,
+    name: &str,
+    chosen: String,
+    node: NodeId,
+    now: WallTime,
+) {
+    let store = facts.store;
+    let new_identity = Identity {
+        id: now.0,
+        generation: 1,
+    };
+    let from = store.volume(name);
+    let mut to = match from {
+        Some(record) => with_primary(store, record, node),
+        None => VolumeRecord::new(name, new_identity, node),
+    };
+
+    // A later generation sets the former volume aside and overwrites its copy, which may be all that is left of it if
+    // its node is away. A new identity leaves that volume as it is, and sets its copy aside.
+    let continues = |record: &&VolumeRecord| {
+        let is_related = chosen != name || generation_on(store, node, record).is_some();
+        is_related && facts.is_up(record.primary) && is_on_primary(store, record)
+    };
+    to.identity = match from.filter(continues) {
+        Some(record) => after_all_generations(store, record),
+        None => new_identity,
+    };
+    to.promoted_from = from.map(|record| record.primary);
+    to.chosen = Some(chosen.clone());
+
+    promotion.volumes.push(name.to_owned());
+    promotion.chosen.push(chosen);
+    changes.push(VolumeChange {
+        from: from.cloned(),
+        to: Some(to),
+    });
+}
+
+/// Returns a record with another primary. If that was the standby, the two change places.
+pub(super) fn with_primary(store: &Store, record: &VolumeRecord, primary: NodeId) -> VolumeRecord {
+    let mut next = VolumeRecord {
+        primary,
+        promoted_from: None,
+        destination: None,
+        chosen: None,
+        ..record.clone()
+    };
+    if record.standby == Some(primary) {
+        next.standby = Some(record.primary);
+    }
+    if store.level() >= Level::REMEMBERED_DATA {
+        next.hostname = store.hostname_or_id(primary);
+    }
+    next
+}
+
+/// Returns an identity that supersedes each volume and copy of the data. It skips a generation, which a move that is
+/// under way may have given to another node.
+pub(super) fn after_all_generations(store: &Store, record: &VolumeRecord) -> Identity {
+    let on = |node: NodeId| {
+        let copy = copy_on(store, node, record).map(|copy| copy.identity.generation);
+        generation_on(store, node, record).max(copy)
+    };
+    let generations = store.listed().filter_map(on);
+    let latest = Identity {
+        generation: generations.fold(record.identity.generation, u64::max),
+        ..record.identity
+    };
+    latest.next().next()
+}

@@ -1,0 +1,110 @@
+//! Says why no task can start with a volume, and which command goes on.
+
+use shoal_protocol::NodeId;
+use shoal_protocol::volume::VolumeRecord;
+
+use super::{
+    Facts, copy_on, generation_on, holders, is_being_promoted, is_on_primary, move_destination,
+    primary_name, report, rival,
+};
+
+/// Returns the reason why no task can start with a volume now, with the remedy; `None` if its primary has it.
+pub(super) fn outage(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
+    let store = facts.store;
+    let name = &record.name;
+    let primary = primary_name(store, record);
+    let is_down = facts.is_down(record.primary);
+    if !is_down && move_destination(store, record).is_some() {
+        return None;
+    }
+    if let Some(node) = rival(store, record) {
+        let node = store.hostname_or_id(node);
+        return Some(format!(
+            "node {node} has a later state of volume {name} than node {primary}, which the cluster forgot when it was \
+             recovered or restored; 'shoal volume promote --node {node} {name}' goes on with it, '--node {primary}' \
+             with the other"
+        ));
+    }
+    if !is_down && is_on_primary(store, record) {
+        return None;
+    }
+
+    if !is_down && let Some(reason) = transition(facts, record) {
+        return Some(reason);
+    }
+    let cause = match (store.is_listed(record.primary), is_down) {
+        (false, _) => "was removed, and had",
+        (true, true) => "is down, and has",
+        (true, false) => "no longer has",
+    };
+    Some(format!(
+        "node {primary} {cause} the data of volume {name}; {}",
+        remedy(facts, record)
+    ))
+}
+
+/// Describes the promotion or the move that the volume of a live primary waits for.
+fn transition(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
+    let store = facts.store;
+    let name = &record.name;
+    let primary = primary_name(store, record);
+    let error = report(store, record.primary, name).map_or("", |report| &report.error);
+    let colon = if error.is_empty() { "" } else { ": " };
+    if let Some(chosen) = &record.chosen {
+        return Some(format!(
+            "node {primary} is making its volume {chosen} the data of {name}{colon}{error}"
+        ));
+    }
+    if is_being_promoted(store, record) {
+        return Some(format!(
+            "node {primary} is promoting its copy of volume {name}{colon}{error}"
+        ));
+    }
+
+    let destination = record.destination.filter(|node| store.is_listed(*node))?;
+    Some(format!(
+        "volume {name} was moved to node {}, which has not reported it yet; see that this node runs",
+        store.hostname_or_id(destination)
+    ))
+}
+
+fn remedy(facts: Facts<'_>, record: &VolumeRecord) -> String {
+    let store = facts.store;
+    let name = &record.name;
+    let is_down = facts.is_down(record.primary);
+    let has_volume = |node: &NodeId| {
+        *node != record.primary
+            && generation_on(store, *node, record) >= Some(record.identity.generation)
+    };
+    let has_copy = |node: NodeId| {
+        !(is_down && node == record.primary) && copy_on(store, node, record).is_some()
+    };
+
+    if let Some(node) = store.listed().find(has_volume) {
+        return format!(
+            "node {} has that volume too, which counts after 'shoal node rm {}'",
+            store.hostname_or_id(node),
+            record.primary
+        );
+    }
+    if store.listed().any(has_copy) {
+        return format!("'shoal volume promote {name}' goes on with the standby copy");
+    }
+    if is_down && store.is_listed(record.primary) {
+        return "there is no copy: bring that node back, or use 'shoal volume restore' and then remove the node"
+            .to_owned();
+    }
+    match holders(store, name).find(|node| *node != record.primary) {
+        Some(node) => {
+            let node = store.hostname_or_id(node);
+            format!(
+                "there is no copy, and node {node} has another volume of that name: remove that and use 'shoal volume \
+                 restore', or go on with it by 'shoal volume promote --node {node} {name}'"
+            )
+        }
+        None => format!(
+            "there is no copy: join that machine again, use 'shoal volume restore', or begin with no data by 'shoal \
+             volume create {name}'"
+        ),
+    }
+}

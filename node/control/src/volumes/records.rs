@@ -1,0 +1,342 @@
+//! Keeps the records of volumes up to date: registers volumes, follows their moves, chooses standby nodes, and removes
+//! the records that protect nothing any more.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use shoal_protocol::lineage::Lineage;
+use shoal_protocol::volume::{VolumeChange, VolumeRecord};
+use shoal_protocol::{Level, NodeId, WallTime};
+
+use super::users::{self, User};
+use super::{
+    Facts, Group, Liveness, choice, copy_on, generation_on, holders, is_on_primary,
+    move_destination, promotion, report, rival,
+};
+use crate::store::Store;
+
+/// Time for which a standby that is down keeps its role. A reboot costs less than a new copy of everything.
+const STANDBY_PATIENCE: Duration = Duration::from_secs(10 * 60);
+
+/// The name of a volume, and what the services ask of it.
+#[derive(Clone, Copy)]
+struct Subject<'a> {
+    name: &'a str,
+    /// All services that mount a volume of this name.
+    users: &'a [User<'a>],
+    /// Its consistency group, if a service asks for a standby.
+    group: Option<&'a Group<'a>>,
+}
+
+/// Returns the changes that are due. Each inner list has to be written as a whole.
+pub fn reconcile(facts: Facts<'_>, now: WallTime) -> Vec<Vec<VolumeChange>> {
+    let store = facts.store;
+    let users = users::by_volume(store);
+    let review = |name: &str, group: Option<&Group<'_>>| {
+        let users = users.get(name).map_or(&[][..], Vec::as_slice);
+        let next = next_record(facts, Subject { name, users, group }, now);
+        change(store.volume(name), next)
+    };
+
+    let recorded = store.volumes().map(|record| record.name.as_str());
+    let mut ungrouped: BTreeSet<&str> = recorded.chain(users.keys().copied()).collect();
+    let mut due = Vec::new();
+    for group in Group::all(store) {
+        let mut changes = Vec::new();
+        for name in &group.volumes {
+            ungrouped.remove(name);
+            changes.extend(review(name, Some(&group)));
+        }
+        if changes.is_empty() {
+            changes = promotion::after_node_loss(facts, &group, now)
+                .unwrap_or_else(|| assign_standby(facts, &group));
+        }
+        due.push(changes);
+    }
+    for name in ungrouped {
+        due.push(Vec::from_iter(review(name, None)));
+    }
+
+    due.retain(|changes| !changes.is_empty());
+    due
+}
+
+fn change(from: Option<&VolumeRecord>, to: Option<VolumeRecord>) -> Option<VolumeChange> {
+    (from != to.as_ref()).then(|| VolumeChange {
+        from: from.cloned(),
+        to,
+    })
+}
+
+/// Returns the record that a volume should have now; `None` if it needs none.
+fn next_record(facts: Facts<'_>, subject: Subject<'_>, now: WallTime) -> Option<VolumeRecord> {
+    let store = facts.store;
+    let Some(record) = store.volume(subject.name) else {
+        return register(facts, subject);
+    };
+    if let Some(moved) = follow(store, record).or_else(|| overrule_stray(facts, record)) {
+        return Some(moved);
+    }
+    if is_given_up(facts, subject, record) {
+        return None;
+    }
+
+    let record = refreshed(facts, subject, record);
+    if subject.group.is_none() && is_available(facts, &record) {
+        retire(store, record, now)
+    } else {
+        Some(record)
+    }
+}
+
+fn is_available(facts: Facts<'_>, record: &VolumeRecord) -> bool {
+    facts.is_up(record.primary) && is_on_primary(facts.store, record)
+}
+
+/// Returns the first record of a volume: for the one that its services use. If they ask for a standby and have no task,
+/// the only volume of that name gets it.
+fn register(facts: Facts<'_>, subject: Subject<'_>) -> Option<VolumeRecord> {
+    let store = facts.store;
+    let name = subject.name;
+    let mut owners = subject.users.to_vec();
+    match subject.group {
+        Some(group) => owners.clone_from(&group.services),
+        None => owners.retain(|(_, spec)| users::keeps_data_in(store, spec, name)),
+    }
+    let used = users::nodes_of(store, &owners);
+    if used.is_empty() && subject.group.is_none() {
+        return None;
+    }
+
+    let candidates: Vec<NodeId> = holders(store, name)
+        .filter(|node| used.is_empty() || used.contains(node))
+        .collect();
+    let [primary] = candidates[..] else {
+        return None;
+    };
+    let identity = report(store, primary, name)?.identity?;
+    let record = refreshed(facts, subject, &VolumeRecord::new(name, identity, primary));
+    (subject.group.is_some() || !record.services.is_empty()).then_some(record)
+}
+
+/// Returns the record for a later generation that a node has: after a move, or after a promotion that a recovery of
+/// the cluster forgot. If the primary was removed, the same generation counts too, as its machine may have joined again.
+fn follow(store: &Store, record: &VolumeRecord) -> Option<VolumeRecord> {
+    let moved = record.identity.next().generation;
+    let oldest = if store.is_listed(record.primary) {
+        moved
+    } else {
+        record.identity.generation
+    };
+    let has_left = !is_on_primary(store, record);
+    let was_recovered = store
+        .lineage()
+        .is_some_and(|lineage| !lineage.is_started_by_majority());
+    // While the primary still reports the volume, only the nodes that it sends the data to are believed.
+    let is_believed = |node: NodeId, generation: u64| {
+        let is_standby = record.standby == Some(node);
+        let is_moved_there =
+            generation == moved && (is_standby || record.destination == Some(node));
+        has_left || is_moved_there || is_standby && was_recovered
+    };
+
+    let (generation, primary) = store
+        .listed()
+        .filter(|node| has_left || [record.standby, record.destination].contains(&Some(*node)))
+        .filter_map(|node| Some((generation_on(store, node, record)?, node)))
+        .filter(|(generation, node)| *generation >= oldest && is_believed(*node, *generation))
+        .max()?;
+    let mut next = choice::with_primary(store, record, primary);
+    next.identity.generation = generation;
+    Some(next)
+}
+
+/// Returns the record that puts the primary's volume ahead of one that a minority promoted, once the majority has
+/// rejected that minority's recovery. Its node then sets it aside.
+fn overrule_stray(facts: Facts<'_>, record: &VolumeRecord) -> Option<VolumeRecord> {
+    let store = facts.store;
+    let is_due = store.level() >= Level::REMEMBERED_DATA
+        && store.lineage().is_some_and(Lineage::is_started_by_majority)
+        && is_available(facts, record)
+        && record.destination.is_none()
+        && move_destination(store, record).is_none()
+        && rival(store, record).is_some();
+    is_due.then(|| VolumeRecord {
+        identity: choice::after_all_generations(store, record),
+        chosen: Some(record.name.clone()),
+        ..record.clone()
+    })
+}
+
+/// Returns the record with what the nodes and the services say now.
+fn refreshed(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) -> VolumeRecord {
+    let store = facts.store;
+    let mut next = record.clone();
+    next.namesakes = namesakes(facts, subject, record);
+    if store.level() < Level::REMEMBERED_DATA {
+        return next;
+    }
+
+    next.services = users::remembered(store, &next, subject.users);
+    if let Some(hostname) = store.hostname(record.primary) {
+        hostname.clone_into(&mut next.hostname);
+    }
+    let destination = move_destination(store, record);
+    if destination.is_some() || is_on_primary(store, record) {
+        next.destination = destination;
+    }
+    if is_on_primary(store, record) {
+        next.chosen = None;
+    }
+    next
+}
+
+/// Returns the nodes that have another volume of the record's name. One that a user creates while the data are
+/// unavailable is left out, as that is how a backup is restored. It has no task and no identity yet.
+fn namesakes(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) -> BTreeSet<NodeId> {
+    let store = facts.store;
+    let mut others: BTreeSet<NodeId> = holders(store, &record.name).collect();
+    others.remove(&record.primary);
+    if others.is_empty() || is_available(facts, record) {
+        return others;
+    }
+
+    let used = users::nodes_of(store, subject.users);
+    let has_identity =
+        |node| report(store, node, &record.name).is_some_and(|own| own.identity.is_some());
+    others.retain(|node| {
+        record.namesakes.contains(node) || used.contains(node) || has_identity(*node)
+    });
+    others
+}
+
+/// Returns true if the data are gone, and a user has said how to go on without them. Until then the record outlives
+/// them, so that no task starts with an empty volume.
+fn is_given_up(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) -> bool {
+    let store = facts.store;
+    if !is_lost(facts, record) {
+        return false;
+    }
+
+    // Only a user removes a volume from a live node. A retired copy is then set aside.
+    let is_listed = store.is_listed(record.primary);
+    let is_removed = is_listed && record.standby.is_none() && record.destination.is_none();
+    if is_removed && subject.group.is_none() {
+        return true;
+    }
+
+    let has_copy = store
+        .listed()
+        .any(|node| copy_on(store, node, record).is_some());
+    let is_unwanted = subject.group.is_none() && record.services.is_empty();
+    !has_copy && (is_unwanted || is_replaced(facts, subject, record))
+}
+
+/// Returns true if it is certain that no member has the volume, in any generation.
+fn is_lost(facts: Facts<'_>, record: &VolumeRecord) -> bool {
+    let store = facts.store;
+    let has_reported = |node: NodeId| {
+        !store.is_listed(node) || facts.is_up(node) && store.node_status(node).is_some()
+    };
+    let is_in_transit = store.is_listed(record.primary)
+        && (record.chosen.is_some() || move_destination(store, record).is_some());
+    let has_volume = |node: NodeId| generation_on(store, node, record).is_some();
+    !is_on_primary(store, record)
+        && !is_in_transit
+        && has_reported(record.primary)
+        && record.standby.is_none_or(has_reported)
+        && !store.listed().any(has_volume)
+}
+
+/// Returns true if a user has provided a new volume, and no task could take an older one of that name for it.
+fn is_replaced(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) -> bool {
+    let store = facts.store;
+    let namesakes = namesakes(facts, subject, record);
+    let mut bound = subject.users.to_vec();
+    bound.retain(|user| users::binds(store, record, *user));
+    holders(store, &record.name).any(|node| facts.is_up(node) && !namesakes.contains(&node))
+        && !namesakes
+            .iter()
+            .any(|node| users::fit(store, &bound, *node))
+}
+
+/// Returns the next record of an available volume for which no service wants a standby. It stays while it holds the
+/// data of a service, while a copy is kept, and until no other node could return with an older generation.
+fn retire(store: &Store, mut record: VolumeRecord, now: WallTime) -> Option<VolumeRecord> {
+    if record.standby.take().is_some() {
+        if store.level() >= Level::REMEMBERED_DATA {
+            record.retired = now;
+        }
+        return Some(record);
+    }
+
+    let has_more = |node: NodeId| {
+        copy_on(store, node, &record).is_some()
+            || node != record.primary && generation_on(store, node, &record).is_some()
+    };
+    let is_needed = !record.services.is_empty() || store.listed().any(has_more);
+    is_needed.then_some(record)
+}
+
+/// Returns the changes that give a group's volumes the standby that they should have.
+fn assign_standby(facts: Facts<'_>, group: &Group<'_>) -> Vec<VolumeChange> {
+    let records = group.records(facts.store);
+    let Some(standby) = choose_standby(facts, group, &records) else {
+        return Vec::new();
+    };
+    let assign = |record: &VolumeRecord| {
+        let next = VolumeRecord {
+            standby: Some(standby),
+            ..record.clone()
+        };
+        change(Some(record), Some(next))
+    };
+    records.into_iter().filter_map(assign).collect()
+}
+
+/// Chooses the node for a group's copies; `None` while there is nothing to copy from.
+fn choose_standby(
+    facts: Facts<'_>,
+    group: &Group<'_>,
+    records: &[&VolumeRecord],
+) -> Option<NodeId> {
+    let store = facts.store;
+    let primary = records.first()?.primary;
+    if !facts.is_up(primary)
+        || !records
+            .iter()
+            .all(|record| record.primary == primary && is_on_primary(store, record))
+    {
+        return None;
+    }
+    let has_copy = |node: NodeId| {
+        records
+            .iter()
+            .any(|record| copy_on(store, node, record).is_some())
+    };
+    let current = records.iter().find_map(|record| record.standby);
+    let current = current.filter(|node| *node != primary && store.is_listed(*node));
+    let stays = |node: &NodeId| match (facts.liveness)(*node) {
+        Liveness::Up | Liveness::Unknown => group.fits(store, *node),
+        Liveness::Down(down_for) => has_copy(*node) && down_for < STANDBY_PATIENCE,
+    };
+    let best = || {
+        let load = |node: NodeId| {
+            store
+                .volumes()
+                .filter(|record| record.standby == Some(node))
+                .count()
+        };
+        let candidates = store
+            .listed()
+            .filter(|node| *node != primary && facts.is_up(*node));
+        candidates
+            .filter(|node| group.fits(store, *node))
+            .min_by_key(|node| (!has_copy(*node), load(*node)))
+    };
+    current
+        .filter(stays)
+        .or_else(best)
+        .or(current)
+        .or(Some(primary))
+}

@@ -1,0 +1,137 @@
+//! Decides for which services a volume's name means the volume of its record.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_protocol::spec::{OnNodeLoss, ServiceSpec};
+use shoal_protocol::volume::VolumeRecord;
+use shoal_protocol::{Level, NodeId, ServiceId};
+
+use crate::scheduler::{Cluster, Node, Request};
+use crate::store::Store;
+
+/// Upper bound on the services that a record remembers.
+const REMEMBERED_MAX: usize = 32;
+
+/// A service that mounts a volume.
+pub(super) type User<'a> = (ServiceId, &'a ServiceSpec);
+
+/// Returns the services that mount each volume.
+pub(super) fn by_volume(store: &Store) -> BTreeMap<&str, Vec<User<'_>>> {
+    let mut users: BTreeMap<&str, Vec<User<'_>>> = BTreeMap::new();
+    for (service, _, spec) in store.services() {
+        for mount in spec.common_mounts() {
+            let of_volume = users.entry(&mount.source).or_default();
+            of_volume.push((service, spec));
+        }
+    }
+    users
+}
+
+/// Returns true if a service keeps data in a volume: it writes to it, has one such volume in the whole cluster, and has
+/// not agreed to start without it.
+pub(super) fn keeps_data_in(store: &Store, spec: &ServiceSpec, name: &str) -> bool {
+    store.level() >= Level::REMEMBERED_DATA
+        && spec.shares_volumes()
+        && writes(spec, name)
+        && !accepts_loss(store, spec)
+}
+
+fn writes(spec: &ServiceSpec, name: &str) -> bool {
+    spec.written_volumes().any(|written| written == name)
+}
+
+/// Returns true if a user has said that a service starts without its data when their node is lost.
+fn accepts_loss(store: &Store, spec: &ServiceSpec) -> bool {
+    let policy = OnNodeLoss::effective(&spec.labels, store.waits_for_data());
+    spec.standby().is_none() && policy.timeout(true).is_some()
+}
+
+/// Returns the records that bind a service.
+pub(super) fn records_of<'a>(store: &'a Store, user: User<'_>) -> Vec<&'a VolumeRecord> {
+    let (_, spec) = user;
+    spec.common_mounts()
+        .filter_map(|mount| store.volume(&mount.source))
+        .filter(|record| binds(store, record, user))
+        .collect()
+}
+
+/// Returns true if a service may use a volume only as its record says.
+pub(super) fn binds(store: &Store, record: &VolumeRecord, user: User<'_>) -> bool {
+    let (service, spec) = user;
+    if !spec.shares_volumes() {
+        return false;
+    }
+    if spec.standby().is_some() {
+        return true;
+    }
+
+    let is_plain = record.standby.is_none() && record.chosen.is_none();
+    if is_plain && accepts_loss(store, spec) {
+        return false;
+    }
+    if record.services.contains(&spec.name) {
+        return true;
+    }
+
+    // A service that never wrote to these data may mean another volume of that name.
+    let mut homes = store.slots(service).filter_map(|(_, slot)| slot.home);
+    let has_its_own = homes.any(|home| record.namesakes.contains(&home));
+    let may_read_any = !writes(spec, &record.name) && !record.namesakes.is_empty();
+    if is_plain && (has_its_own || may_read_any) {
+        return false;
+    }
+    let mut places = [record.primary].into_iter().chain(record.promoted_from);
+    spec.task_template.placement.constraints.is_empty()
+        || places.any(|node| may_run_on(store, user, node))
+}
+
+/// Returns the names of the services whose data a volume holds. A name stays when its service is removed or
+/// scaled up, and goes when the service agrees to start without the volume.
+pub(super) fn remembered(
+    store: &Store,
+    record: &VolumeRecord,
+    users: &[User<'_>],
+) -> BTreeSet<String> {
+    let mut names = record.services.clone();
+    for &user in users {
+        let (_, spec) = user;
+        if accepts_loss(store, spec) {
+            names.remove(&spec.name);
+        } else if keeps_data_in(store, spec, &record.name) && binds(store, record, user) {
+            names.insert(spec.name.clone());
+        }
+    }
+
+    if names.len() > REMEMBERED_MAX {
+        names.retain(|name| users.iter().any(|(_, spec)| spec.name == *name));
+    }
+    names.into_iter().take(REMEMBERED_MAX).collect()
+}
+
+/// Returns true if a node satisfies the constraints of a service.
+fn may_run_on(store: &Store, (service, spec): User<'_>, id: NodeId) -> bool {
+    let Some(node) = store.node_spec(id) else {
+        return false;
+    };
+    let node = Node::new(node, store.node_status(id));
+    Request::new(service, &spec.task_template, &[]).matches_node(id, &node)
+}
+
+/// Returns true if a node could run all these services once it is up and has no other tasks.
+pub(super) fn fit(store: &Store, users: &[User<'_>], id: NodeId) -> bool {
+    let Some(spec) = store.node_spec(id) else {
+        return false;
+    };
+    let cluster = Cluster::new([(id, Node::new(spec, store.node_status(id)))].into());
+    users.iter().all(|(service, spec)| {
+        let request = Request::new(*service, &spec.task_template, &[]);
+        request.refusal(id, &cluster).is_none()
+    })
+}
+
+/// Returns the nodes of the tasks of these services that are meant to run.
+pub(super) fn nodes_of(store: &Store, users: &[User<'_>]) -> BTreeSet<NodeId> {
+    let slots = users.iter().flat_map(|(service, _)| store.slots(*service));
+    let tasks = slots.flat_map(|(_, slot)| slot.current());
+    tasks.filter_map(|task| task.node).collect()
+}

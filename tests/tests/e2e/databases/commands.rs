@@ -1,0 +1,256 @@
+//! Ordinary commands, through the client, that must neither lose a database nor start it on other data.
+//!
+//! The simulator's random operator searches far more sequences. These show that client and disks do their part.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use rand::RngExt;
+use shoal_tests::always;
+use shoal_tests::lab::{Driver, Lab, Node};
+use shoal_tests::shoal::Output;
+use shoal_tests::wait::wait_until;
+
+use crate::{Cluster, START_WAIT, WAIT, check, cluster, load_busybox, seeded};
+
+/// The service of the stack `shop`, which never runs on the manager.
+struct Shop<'a> {
+    lab: &'a Lab,
+    image: String,
+    /// The rows that the service has acknowledged.
+    rows: String,
+}
+
+fn one_manager(nodes: usize) -> Result<Cluster> {
+    let cluster = cluster(nodes, Driver::Embedded, |config| config.managers = 1)?;
+    cluster.form()?;
+    Ok(cluster)
+}
+
+impl<'a> Shop<'a> {
+    /// Deploys the stack, writes a row, and waits until the cluster knows where it is.
+    fn open(lab: &'a Lab) -> Result<Self> {
+        let mut shop = Self {
+            lab,
+            image: load_busybox(lab)?,
+            rows: String::new(),
+        };
+        shop.deploy("shop", "{name: db}")?.success()?;
+        shop.write()?;
+        wait_until("the cluster remembers the volume", WAIT, || {
+            let socket = lab.node(1).socket();
+            let known = shoal_tests::http::unix(&socket, "GET", "/shoal/data", "", WAIT)?;
+            Ok(String::from_utf8_lossy(&known.body).contains("shop_db"))
+        })?;
+        Ok(shop)
+    }
+
+    /// Runs the client on the manager, with arguments that spaces separate.
+    fn run(&self, line: &str) -> Result<Output> {
+        self.lab
+            .node(1)
+            .shoal()
+            .run(&Vec::from_iter(line.split(' ')))
+    }
+
+    fn ok(&self, line: &str) -> Result<String> {
+        self.run(line)?.success()
+    }
+
+    fn deploy(&self, stack: &str, volume: &str) -> Result<Output> {
+        let file = self.lab.node(1).dir().join("compose.yml");
+        let service = format!(
+            "{{image: {}, command: sleep 999, stop_signal: KILL, volumes: ['db:/data'], deploy: {{placement: \
+             {{constraints: [node.role==worker]}}, update_config: {{monitor: 1s}}}}}}",
+            self.image
+        );
+        fs::write(
+            &file,
+            format!("services: {{db: {service}}}\nvolumes: {{db: {volume}}}"),
+        )?;
+        self.run(&format!("stack deploy -q -d -c {} {stack}", file.display()))
+    }
+
+    /// Waits until the service runs, which has to be with all its rows, and adds one.
+    fn write(&mut self) -> Result<()> {
+        let shoal = self.lab.node(1).shoal();
+        let next = format!("{}row\n", self.rows);
+        let script =
+            format!("cat /data/rows; printf '{next}' >/data/next && mv /data/next /data/rows");
+        wait_until("the service takes a row", WAIT, || {
+            let found = shoal.ok(&["exec", "shop_db", "sh", "-c", &script])?;
+            always!(
+                found.starts_with(&self.rows),
+                "it runs on {found:?}, not {:?}",
+                self.rows
+            );
+            Ok(true)
+        })?;
+        self.rows = next;
+        Ok(())
+    }
+
+    /// Returns the node that has the rows.
+    fn home(&self) -> Result<Node<'a>> {
+        let has_rows = |node: &Node<'_>| {
+            let rows = fs::read_to_string(node.data_dir().join("volumes/db/_data/rows"));
+            rows.is_ok_and(|rows| rows == self.rows)
+        };
+        self.lab
+            .nodes()
+            .find(has_rows)
+            .context("no node has the rows")
+    }
+
+    fn wait_for_text(&self, line: &str, text: &str) -> Result<()> {
+        wait_until(&format!("'{line}' prints '{text}'"), WAIT, || {
+            let output = self.run(line)?;
+            ensure!(output.stdout.contains(text), "{output:?}");
+            Ok(true)
+        })
+        .map(drop)
+    }
+
+    /// Lets a node leave, and removes it. Returns the warnings of both commands.
+    fn remove(&self, node: Node<'_>) -> Result<[String; 2]> {
+        let id = node.id()?;
+        let left = node.shoal().run(&["leave"])?;
+        let removed = self.run(&format!("node rm --force {id}"))?;
+        ensure!(left.code == 0 && removed.code == 0, "{left:?} {removed:?}");
+        Ok([left.stderr, removed.stderr])
+    }
+
+    fn join(&self, node: Node<'_>) -> Result<()> {
+        let token = self.ok("swarm join-token -q worker")?;
+        let seed = self.lab.node(1).address().to_string();
+        node.shoal().ok(&["join", "--token", token.trim(), &seed])?;
+        wait_until("all nodes are ready", WAIT, || self.lab.all_ready()).map(drop)
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn no_sequence_of_commands_starts_a_database_on_other_data() -> Result<()> {
+    let cluster = one_manager(3)?;
+    check(&cluster, operate(&cluster))
+}
+
+fn operate(lab: &Lab) -> Result<()> {
+    let mut random = seeded()?;
+    let mut shop = Shop::open(lab)?;
+    for _ in 0..16 {
+        let home = shop.home()?;
+        let (id, other) = (home.id()?, format!("n{}", 5 - home.index));
+        let commands = match random.random_range(0..9) {
+            0 => "stack rm shop".to_owned(),
+            1 => "service update -d --env-add A=b shop_db".to_owned(),
+            2 => "service rollback -d shop_db".to_owned(),
+            3 => "service update -d --standby 1s shop_db".to_owned(),
+            4 => format!("volume create --node {other} db"),
+            5 => format!("volume move --from {id} db {other}"),
+            6 => "service scale shop_db=0; volume prune -f".to_owned(),
+            7 => format!("node update --availability drain {id}"),
+            _ => String::new(),
+        };
+        if commands.is_empty() {
+            println!("n{} crashes, and the stack is deployed again", home.index);
+            home.crash()?;
+            shop.ok("stack rm shop")?;
+            shop.deploy("shop", "{name: db}")?.success()?;
+            home.start_and_wait(START_WAIT)?;
+        }
+        // A command may be refused, as long as the data stay.
+        for line in commands.split_terminator("; ") {
+            println!("{line}: {}", shop.run(line)?.code);
+        }
+
+        shop.ok(&format!("node update --availability active {id}"))?;
+        shop.deploy("shop", "{name: db}")?.success()?;
+        shop.write()?;
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_last_copy_outlives_its_node_and_its_service() -> Result<()> {
+    let cluster = one_manager(3)?;
+    let run = |lab: &Lab| {
+        let mut shop = Shop::open(lab)?;
+        shop.ok("service update -d --standby 1s shop_db")?;
+        shoal_tests::standby::wait_for_copies(lab, 1, WAIT)?;
+        let home = shop.home()?;
+        lab.cut(&[home.index])?;
+        home.crash()?;
+        shop.ok("service rm shop_db")?;
+
+        shop.deploy("shop", "{name: db}")?.success()?;
+        shop.wait_for_text("status", "'shoal volume promote db'")?;
+        shop.ok("volume promote -y db")?;
+        shop.write()
+    };
+    check(&cluster, run(&cluster))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_service_goes_on_with_the_volume_that_its_user_names() -> Result<()> {
+    let cluster = one_manager(3)?;
+    let run = |lab: &Lab| {
+        let mut shop = Shop::open(lab)?;
+        let home = shop.home()?.index;
+        shop.ok(&format!(
+            "service move -q --leave-data shop_db n{}",
+            5 - home
+        ))?;
+        ensure!(shop.ok("exec shop_db ls /data")?.is_empty());
+        shop.ok(&format!("service move -q shop_db n{home}"))?;
+        shop.write()?;
+
+        shop.ok(&format!("volume promote -q -y --node n{} db", 5 - home))?;
+        ensure!(shop.ok("exec shop_db ls /data")?.is_empty());
+        shop.ok(&format!("volume promote -q -y --node n{home} db"))?;
+        shop.write()
+    };
+    check(&cluster, run(&cluster))
+}
+
+mod central {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_database_waits_for_its_removed_node_and_gets_no_second_writer() -> Result<()> {
+        let cluster = one_manager(3)?;
+        let run = |lab: &Lab| {
+            let mut shop = Shop::open(lab)?;
+            let refused = shop.deploy("staging", "{name: db}")?;
+            ensure!(
+                refused.code == 1 && refused.stderr.contains("shop_db in stack shop"),
+                "{refused:?}"
+            );
+            let refused = shop.deploy("staging", "{name: bd, external: true}")?;
+            ensure!(
+                refused.code == 1 && refused.stderr.contains("volume create bd"),
+                "{refused:?}"
+            );
+
+            let home = shop.home()?;
+            shop.ok("stack rm --detach=false shop")?;
+            for warning in shop.remove(home)? {
+                ensure!(warning.contains("volume db stays on the disk"), "{warning}");
+            }
+            shop.deploy("shop", "{name: db}")?.success()?;
+            let why = format!(
+                "node n{} was removed, and had the data of volume db",
+                home.index
+            );
+            shop.wait_for_text("service ps --no-trunc shop_db", &why)?;
+            shop.wait_for_text("status", &format!("WARNING: {why}"))?;
+
+            shop.join(home)?;
+            shop.write()
+        };
+        check(&cluster, run(&cluster))
+    }
+}

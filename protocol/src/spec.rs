@@ -24,6 +24,7 @@ pub(crate) mod error;
 pub mod file;
 pub mod generic;
 mod health;
+pub mod image_volumes;
 mod maybe;
 mod mode;
 pub mod mount;

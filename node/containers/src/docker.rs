@@ -34,6 +34,7 @@ use shoal_protocol::{ClusterId, NodeId, TaskId};
 use tokio::io::AsyncRead;
 use tokio::sync::OnceCell;
 
+use crate::driver::image_volumes;
 use crate::driver::standalone::StandaloneContainers;
 use crate::driver::volumes::Volumes;
 use crate::driver::{
@@ -215,7 +216,15 @@ impl DockerDriver {
         let options = CreateContainerOptionsBuilder::new()
             .name(&plan.name)
             .build();
-        let mut body = create::body(plan, plan.is_isolated || egress.is_some());
+        let mut plan = plan.clone();
+        // Otherwise the engine makes anonymous volumes itself.
+        if image_volumes::are_kept(&plan) {
+            let image = self.docker.inspect_image(&plan.spec.image).await?;
+            let declared = image.config.and_then(|config| config.volumes);
+            let kept = image_volumes::mounts(&plan, declared.into_iter().flatten());
+            plan.spec.mounts.extend(kept);
+        }
+        let mut body = create::body(&plan, plan.is_isolated || egress.is_some());
         body.labels
             .get_or_insert_default()
             .extend(egress.map(egress::label));

@@ -30,6 +30,7 @@ pub mod container_manager;
 pub mod container_ops;
 pub mod exec;
 pub mod images;
+pub(crate) mod image_volumes;
 pub mod inventory;
 pub mod metrics;
 pub mod path_lookup;

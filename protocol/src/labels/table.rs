@@ -40,6 +40,13 @@ pub const VOLUMES: Label = service(
     ..feature("a volume that replicas share", Level::DATA_RULES)
 });
 
+/// See [`crate::spec::image_volumes`].
+pub const IMAGE_VOLUMES: Label = service(
+    "shoal.image-volumes",
+    Choice(&["keep", "discard"]),
+    "whether its first replica keeps the [volumes that its image declares](stacks.md#volumes-of-an-image)",
+);
+
 /// See [`crate::spec::standby`].
 pub const STANDBY: Label = service(
     "shoal.standby",
@@ -119,6 +126,7 @@ pub const ALL: &[Label] = &[
     PATIENCE,
     NODE,
     VOLUMES,
+    IMAGE_VOLUMES,
     STANDBY,
     STANDBY_MAX_PAUSE,
     STANDBY_MAX_RATE,

@@ -105,6 +105,7 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     super::port_labels::validate(spec)?;
     OnNodeLoss::from_labels(&spec.labels)?;
     super::volume_sharing::validate(spec)?;
+    crate::labels::table::IMAGE_VOLUMES.choice(&spec.labels)?;
     refuse_unsupported(&spec.task_template)?;
     let container = &spec.task_template.container_spec;
     if container.image.trim().is_empty() {

@@ -6,12 +6,12 @@
 use std::path::Path;
 
 use shoal_compose::{NAMESPACE_LABEL, Stack};
+use shoal_protocol::spec::image_volumes::{IMAGE_VOLUMES, KEEP, name_for_target};
 use shoal_protocol::spec::mount::{MountKind, clean_path};
 use shoal_protocol::spec::standby::STANDBY;
 use shoal_protocol::spec::{Mount, ServiceSpec, UpdateOrder};
 
 use super::cluster::Cluster;
-use super::short_hash;
 
 /// Names of directories with dependencies or build results. A volume there only keeps a bind mount from hiding the
 /// image's files, and would hide those of the next image if it were kept.
@@ -31,8 +31,6 @@ const IMAGE_DIRECTORIES: [&str; 12] = [
 ];
 /// Directories whose files no program expects to find again.
 const SCRATCH_DIRECTORIES: [&str; 4] = ["/run", "/tmp", "/var/run", "/var/tmp"];
-/// Upper bound on the readable part of a volume's name.
-const NAME_CHARS_MAX: usize = 64;
 /// Follows the name if each replica has a volume. The first one keeps that of a single replica.
 const SLOT_SUFFIX: &str = r#"{{if ne .Task.Slot "1"}}-{{.Task.Slot}}{{end}}"#;
 
@@ -57,8 +55,23 @@ pub(super) fn name(stack: &mut Stack, cluster: &Cluster) -> Vec<String> {
             }
         }
         spec.task_template.container_spec.mounts = mounts;
+
+        if keeps_image_volumes(spec, cluster.spec(&spec.name)) {
+            let label = spec.labels.entry(IMAGE_VOLUMES.to_owned());
+            label.or_insert_with(|| KEEP.to_owned());
+        }
     }
     warnings
+}
+
+/// Returns true if a service keeps the volumes of its image unless its file says otherwise. One that is deployed goes
+/// on as it began, since a kept volume hides the files that a new image has there.
+fn keeps_image_volumes(spec: &ServiceSpec, running: Option<&ServiceSpec>) -> bool {
+    let is_wanted = match running {
+        Some(running) => running.labels.get(IMAGE_VOLUMES).is_some_and(|value| value == KEEP),
+        None => !spec.mode.is_job() && spec.tasks_at_once().is_some_and(|tasks| tasks <= 1),
+    };
+    is_wanted && spec.update_policy().order != UpdateOrder::StartFirst
 }
 
 /// What becomes of an anonymous volume.
@@ -76,7 +89,7 @@ fn decide(spec: &ServiceSpec, mount: &Mount, running: Option<&ServiceSpec>) -> F
         .iter()
         .flat_map(|running| &running.task_template.container_spec.mounts)
         .find(|old| clean_path(&old.target) == target);
-    let single = volume_name(&spec.name, &target);
+    let single = name_for_target(&spec.name, &target);
     let per_replica = format!("{single}{SLOT_SUFFIX}");
     let has_name = |name: &str| deployed.is_some_and(|old| old.source == name);
     let has_replicas = spec.tasks_at_once().is_some_and(|tasks| tasks > 1);
@@ -114,21 +127,12 @@ fn holds_no_data(target: &str) -> bool {
         || IMAGE_DIRECTORIES.iter().any(|name| path.ends_with(name))
 }
 
-/// The hash keeps apart what the readable part does not, such as `/a/b` and `/a-b`.
-fn volume_name(service: &str, target: &str) -> String {
-    let words = target
-        .split(|char: char| !char.is_ascii_alphanumeric())
-        .filter(|word| !word.is_empty());
-    let readable = format!("{service}_{}", Vec::from_iter(words).join("-"));
-    let hash = short_hash(&format!("{service}\0{target}"));
-    format!("{readable:.NAME_CHARS_MAX$}-{hash}")
-}
-
 #[cfg(test)]
 mod tests {
     use shoal_protocol::spec::templates::{TaskContext, volume_names};
 
     use super::*;
+    use crate::commands::stack::short_hash;
     use crate::commands::stack::testing::Fixture;
 
     fn file(keys: &str) -> String {
@@ -187,6 +191,23 @@ mod tests {
             );
             fixture.apply(&plan);
             assert_eq!(volumes(&fixture, 1), [""; 0], "{keys}");
+        }
+    }
+
+    #[test]
+    fn a_new_service_with_one_task_at_a_time_keeps_the_volumes_of_its_image() {
+        for (first, then, want) in [
+            ("user: a", "user: b", Some(KEEP)),
+            ("user: a", "scale: 3", Some(KEEP)),
+            ("scale: 3", "user: a", None),
+            ("user: a", "deploy: {update_config: {order: start-first}}", None),
+            ("user: a", "labels: [shoal.image-volumes=discard]", Some("discard")),
+        ] {
+            let mut fixture = Fixture::new();
+            fixture.deploy(&file(first));
+            fixture.deploy(&file(then));
+            let label = fixture.cluster.services["s_db"].spec.labels.get(IMAGE_VOLUMES);
+            assert_eq!(label.map(String::as_str), want, "{first}, then {then}");
         }
     }
 

@@ -10,12 +10,14 @@ use std::fs;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
+use shoal_protocol::spec::image_volumes;
+
 /// Filesystems on this machine's disks that the kernel lists as having no device.
 const WITHOUT_DEVICE: [&str; 2] = ["overlay", "zfs"];
 
 /// Returns true if a container can write to a directory of this machine that outlives the container: a volume or a bind
 /// mount. `pid` is any process of the container. Volumes in a directory with a name in `ephemeral` end with the
-/// container. If the mounts cannot be read, returns false.
+/// container, and those of its image are not waited for. If the mounts cannot be read, returns false.
 pub fn keeps_data(pid: u32, ephemeral: &[String]) -> bool {
     let (Ok(mounts), Ok(kinds)) = (
         fs::read_to_string(format!("/proc/{pid}/mountinfo")),
@@ -49,9 +51,9 @@ fn writable(mounts: &str, kinds: &str, ephemeral: &[String]) -> Vec<PathBuf> {
         let is_persistent = local.contains(filesystem.first()?)
             && is_writable(mount.get(5)?)
             && is_writable(filesystem.get(2)?);
-        let is_ephemeral = ephemeral
-            .iter()
-            .any(|ephemeral| mount[3].split('/').any(|name| name == ephemeral));
+        let is_ephemeral = mount[3].split('/').any(|name| {
+            image_volumes::keeper(name).is_some() || ephemeral.iter().any(|other| other == name)
+        });
         let point = *mount.get(4)?;
         (is_persistent && !is_ephemeral && point != "/").then(|| PathBuf::from(unescape(point)))
     };
@@ -93,6 +95,10 @@ mod tests {
             ("2 1 0:6 /v /data rw - overlay overlay rw", Some("/data")),
             (
                 "2 1 254:0 /containers/task/volumes/0/_data /data rw - ext4 /dev/vda rw",
+                None,
+            ),
+            (
+                "2 1 254:0 /volumes/web_tmp-1a2b3c4d.image-0123456789ab/_data /tmp rw - ext4 /dev/vda rw",
                 None,
             ),
             ("2 1 254:0 /v /data ro,noatime - ext4 /dev/vda rw", None),

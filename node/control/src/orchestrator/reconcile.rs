@@ -482,7 +482,10 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         }
         let chosen = match name {
             SlotName::Replica(_) => match self.preferred_node(name, slot)? {
-                None => self.colocated_node(name)?,
+                None => match self.colocated_node(name)? {
+                    None => self.node_with_image_volumes(name, slot)?,
+                    node => node,
+                },
                 node => node,
             },
             SlotName::Node(id) => match self.request.refusal(id, self.cluster) {

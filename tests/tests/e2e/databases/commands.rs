@@ -6,7 +6,8 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use rand::RngExt;
-use shoal_tests::always;
+use rustix::process::{Pid, Signal, kill_process};
+use shoal_tests::{always, http};
 use shoal_tests::lab::{Driver, Lab, Node};
 use shoal_tests::shoal::Output;
 use shoal_tests::wait::wait_until;
@@ -39,7 +40,7 @@ impl<'a> Shop<'a> {
         shop.write()?;
         wait_until("the cluster remembers the volume", WAIT, || {
             let socket = lab.node(1).socket();
-            let known = shoal_tests::http::unix(&socket, "GET", "/shoal/data", "", WAIT)?;
+            let known = http::unix(&socket, "GET", "/shoal/data", "", WAIT)?;
             Ok(String::from_utf8_lossy(&known.body).contains("shop_db"))
         })?;
         Ok(shop)
@@ -58,9 +59,13 @@ impl<'a> Shop<'a> {
     }
 
     fn deploy(&self, stack: &str, volume: &str) -> Result<Output> {
+        self.deploy_with(stack, "'db:/data'", volume)
+    }
+
+    fn deploy_with(&self, stack: &str, mounts: &str, volume: &str) -> Result<Output> {
         let file = self.lab.node(1).dir().join("compose.yml");
         let service = format!(
-            "{{image: {}, command: sleep 999, stop_signal: KILL, volumes: ['db:/data'], deploy: {{placement: \
+            "{{image: {}, command: sleep 999, stop_signal: KILL, volumes: [{mounts}], deploy: {{placement: \
              {{constraints: [node.role==worker]}}, update_config: {{monitor: 1s}}}}}}",
             self.image
         );
@@ -213,6 +218,63 @@ fn a_service_goes_on_with_the_volume_that_its_user_names() -> Result<()> {
         shop.write()
     };
     check(&cluster, run(&cluster))
+}
+
+/// Deploys a service whose image declares `/data`, and lets its task be updated, crash, and lose its node.
+fn keep_image_volume(lab: &Lab) -> Result<()> {
+    let shoal = lab.node(1).shoal();
+    let base = format!(r#"{{"Image": "{}", "Cmd": ["sleep", "999"]}}"#, load_busybox(lab)?);
+    for (path, body) in [
+        ("/containers/create?name=base", base.as_str()),
+        ("/commit?container=base&repo=declares&changes=VOLUME+/data", ""),
+    ] {
+        let answer = http::unix(&lab.node(1).socket(), "POST", path, body, WAIT)?;
+        ensure!(answer.status < 300, "{path}: {answer:?}");
+    }
+    let archive = lab.node(1).dir().join("declares.tar").display().to_string();
+    shoal.ok(&["image", "save", "-o", &archive, "declares:latest"])?;
+    shoal.ok(&["image", "load", "--all", "-i", &archive])?;
+
+    let mut shop = Shop {
+        lab,
+        image: "declares".to_owned(),
+        rows: String::new(),
+    };
+    shop.deploy_with("shop", "", "{}")?.success()?;
+    shop.write()?;
+    shop.ok("service update -q --env-add A=b shop_db")?;
+    shop.write()?;
+    shop.wait_for_text("status", "only their images declare these volumes")?;
+
+    let home = lab.nodes().find(|node| node.index > 1 && !node.tasks().is_empty());
+    let home = home.context("no task runs")?;
+    for pid in home.tasks().into_values().flatten().filter_map(Pid::from_raw) {
+        let _ = kill_process(pid, Signal::KILL); // it may have ended with another one
+    }
+    shop.write()?;
+
+    home.crash()?;
+    let other = lab.node(5 - home.index);
+    wait_until("it leaves the dead node", WAIT, || Ok(!other.tasks().is_empty())).map(drop)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_volume_of_an_image_outlives_its_task_but_holds_no_service_on_a_dead_node() -> Result<()> {
+    let cluster = one_manager(3)?;
+    check(&cluster, keep_image_volume(&cluster))
+}
+
+mod docker {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root and Docker Engine"]
+    fn the_volume_of_an_image_outlives_its_task() -> Result<()> {
+        let cluster = cluster(3, Driver::Docker, |config| config.managers = 1)?;
+        cluster.form()?;
+        check(&cluster, keep_image_volume(&cluster))
+    }
 }
 
 mod central {

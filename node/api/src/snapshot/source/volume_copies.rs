@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use shoal_protocol::spec::image_volumes;
 use shoal_protocol::spec::node_loss::{TIMEOUT_WITH_DATA, has_policy};
 use shoal_protocol::spec::{ModeKind, OnNodeLoss, ServiceSpec};
 use shoal_protocol::value::SlotTask;
@@ -104,7 +105,38 @@ impl Source<'_> {
             .into_iter()
             .map(note)
             .chain(self.data_loss_note())
+            .chain(self.image_volumes_note())
             .collect()
+    }
+
+    /// Names the volumes that services keep for their image, and would leave behind with their node.
+    fn image_volumes_note(&self) -> Option<String> {
+        let services = self.store.services();
+        let services: BTreeSet<String> = services.map(|(id, ..)| id.short()).collect();
+        let mut kept = Vec::new();
+        for node in self.store.listed() {
+            let status = self.store.node_status(node);
+            for volume in status.iter().flat_map(|status| status.volumes.keys()) {
+                let is_kept = image_volumes::keeper(volume).is_some_and(|id| services.contains(id));
+                if is_kept && self.store.volume(volume).is_none() {
+                    kept.push(format!("{volume} on {}", self.hostname(node)));
+                }
+            }
+        }
+
+        kept.sort();
+        let more = match kept.len().saturating_sub(LISTED_MAX) {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        kept.truncate(LISTED_MAX);
+        (!kept.is_empty()).then(|| {
+            format!(
+                "only their images declare these volumes, so their services start without them on another node: \
+                 {}{more}; if one holds data, mount it under 'volumes:' in the stack's file, as an external volume",
+                kept.join(", ")
+            )
+        })
     }
 
     /// Names the services that would start without their data, in a cluster whose operator has chosen no rule yet.

@@ -8,12 +8,12 @@ use sha2::{Digest, Sha256};
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::health::Policy;
 use shoal_images::{Image, platform_architecture};
-use shoal_protocol::spec::mount::MountKind;
-use shoal_protocol::spec::{Healthcheck, Mount, NodeNetwork};
+use shoal_protocol::spec::{Healthcheck, NodeNetwork};
 use shoal_protocol::subnet::Subnet;
 
 use super::settings;
 use crate::clock::wall_now;
+use crate::driver::image_volumes;
 use crate::driver::DriverError;
 use crate::driver::path_lookup::PATH_DEFAULT;
 use crate::embedded::bundle::Bundle;
@@ -90,10 +90,9 @@ pub fn resolve(
         ));
     }
     let mut plan = plan.clone();
-    plan.spec.mounts.extend(image_volumes(
-        defaults.volumes.unwrap_or_default().into_keys(),
-        &plan.spec.mounts,
-    ));
+    let declared = defaults.volumes.unwrap_or_default().into_keys();
+    let image_volumes = image_volumes::mounts(&plan, declared);
+    plan.spec.mounts.extend(image_volumes);
     Ok(Bundle {
         cluster: config.cluster,
         container_id: new_id(config, &plan),
@@ -146,30 +145,6 @@ fn directory(dir: &str) -> Result<String, DriverError> {
         return Err(DriverError::Invalid(text));
     }
     Ok(clean_path(dir).to_string_lossy().into_owned())
-}
-
-/// Returns anonymous volumes for the image's `VOLUME` directories.
-///
-/// Directories below a mount of the service get none. Docker hides that part of the service's volume behind an
-/// anonymous one, so its data is lost with each update. `/dev`, `/proc` and `/sys` get none either.
-fn image_volumes(declared: impl Iterator<Item = String>, mounts: &[Mount]) -> Vec<Mount> {
-    let targets = mounts
-        .iter()
-        .map(|mount| mount.target.as_str())
-        .chain(["/dev", "/proc", "/sys"]);
-    let is_covered = |path: &Path| targets.clone().any(|target| path.starts_with(target));
-    let mut paths: Vec<PathBuf> = declared
-        .map(|path| clean_path(&path))
-        .filter(|path| !is_covered(path))
-        .collect();
-    paths.sort_unstable();
-    paths.dedup();
-    let volume = |path: PathBuf| Mount {
-        kind: MountKind::Volume,
-        target: path.to_string_lossy().into_owned(),
-        ..Mount::default()
-    };
-    paths.into_iter().map(volume).collect()
 }
 
 /// Returns a path as an absolute one, without `.`, `..` and doubled slashes.
@@ -325,24 +300,5 @@ mod tests {
                 "{requested:?} {from_image:?}"
             );
         }
-    }
-
-    #[test]
-    fn volumes_of_the_image_hide_no_mount_of_the_service() {
-        let mounts = [Mount {
-            target: "/var/lib/db".to_owned(),
-            ..Mount::default()
-        }];
-        let declared = [
-            "/var/lib/db/data",
-            "/var/lib/db",
-            "/var/lib/dbs",
-            "srv//a/../b/",
-            "/srv/b",
-            "/sys/fs/cgroup",
-        ];
-        let volumes = image_volumes(declared.map(str::to_owned).into_iter(), &mounts);
-        let targets: Vec<&str> = volumes.iter().map(|mount| mount.target.as_str()).collect();
-        assert_eq!(targets, ["/srv/b", "/var/lib/dbs"]);
     }
 }

@@ -1,14 +1,14 @@
 //! Remembers the node on which a slot keeps data, and holds the slot's next task back if it would start without them.
 //!
-//! This applies the rule of [`crate::volumes`] to data that have no record: directories of a node, and volumes that are
-//! named after their slot.
+//! This applies the rule of [`crate::volumes`] to data that have no record: directories of a node, volumes that are
+//! named after their slot, and those of an image.
 
 use std::collections::BTreeSet;
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::mount::MountKind;
 use shoal_protocol::spec::templates::volume_names;
-use shoal_protocol::spec::{ModeKind, Mount, OnNodeLoss};
+use shoal_protocol::spec::{ModeKind, Mount, OnNodeLoss, image_volumes};
 use shoal_protocol::value::Slot;
 use shoal_protocol::{NodeId, TaskState};
 
@@ -71,6 +71,35 @@ impl Reconciler<'_, '_> {
              'shoal service move'",
             directories.join(", ")
         ))
+    }
+
+    /// Returns the node that has the volumes which a slot keeps for its image, if that takes the next task. They may
+    /// hold no data, so the task waits only for a node that restarts.
+    pub(super) fn node_with_image_volumes(
+        &self,
+        name: SlotName,
+        slot: &Slot,
+    ) -> Result<Option<NodeId>, String> {
+        if !image_volumes::are_kept(&self.desired.spec.labels, name) {
+            return Ok(None);
+        }
+        let service = self.input.service.short();
+        let is_kept = |volume: &String| image_volumes::keeper(volume) == Some(&service);
+        let last = slot.tasks.iter().find_map(|task| task.node);
+        let mut nodes = self.cluster.nodes.iter();
+        let Some((&id, node)) = nodes.find(|(id, node)| {
+            last.is_none_or(|last| last == **id) && node.volumes.keys().any(is_kept)
+        }) else {
+            return Ok(None);
+        };
+
+        if !node.ready && !node.failed {
+            return Err(format!(
+                "waiting for node {}, which has the volumes of its image and is restarting",
+                node.hostname
+            ));
+        }
+        Ok(self.request.refusal(id, self.cluster).is_none().then_some(id))
     }
 
     fn written_mounts(&self) -> impl Iterator<Item = &Mount> {

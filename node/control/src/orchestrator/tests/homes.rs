@@ -103,3 +103,20 @@ fn a_replica_with_the_volume_of_any_node_is_replaced_after_its_node_was_removed(
     world.remove_node(1);
     assert_eq!(world.nodes_used(), [3, 2]);
 }
+
+#[test]
+fn a_task_goes_to_the_volumes_of_its_image_but_leaves_their_dead_node() {
+    let mut world = World::new(3, &with_label(0, "a", "shoal.image-volumes", "keep"));
+    world.waits_for_data = true;
+    let volume = shoal_protocol::spec::image_volumes::name(SERVICE, "web", "/data");
+    world.set_volumes(3, &[&volume]);
+    for image in ["a", "b"] {
+        world.set(&with_label(1, image, "shoal.image-volumes", "keep"));
+        world.settle_and_wait(3);
+        assert_eq!(world.nodes_used(), [3], "image {image}");
+    }
+
+    world.set_failed(3, true);
+    world.settle();
+    assert_eq!(world.nodes_used(), [1]);
+}

@@ -20,7 +20,7 @@ pub(crate) struct Status {
     pub(crate) routes: Vec<RouteStatus>,
     pub(crate) agree: bool,
     pub(crate) warnings: Vec<String>,
-    /// The warnings with their keys; empty before version 0.3.1.
+    /// The warnings with their keys; empty before version 0.4.
     pub(crate) problems: Vec<Problem>,
     pub(crate) notes: Vec<String>,
     pub(crate) standbys: Vec<StandbyStatus>,

@@ -16,7 +16,7 @@ use shoal_containers::driver::{
 };
 use shoal_containers::moves::Moves;
 use shoal_control::overlay::Attachment;
-use shoal_control::volumes::promotion::{self, PlannedPromotion};
+use shoal_control::volumes::{PlannedPromotion, promotion};
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::KnownVolume;
 use shoal_protocol::docker_api::{

@@ -32,7 +32,7 @@ use shoal_control::core::catalog::write_rules;
 use shoal_control::overlay::Attachment;
 use shoal_control::renewal::Validity;
 use shoal_control::store::Store;
-use shoal_control::volumes::promotion::{self, PlannedPromotion};
+use shoal_control::volumes::{PlannedPromotion, promotion};
 use shoal_identity::{Backup, ManagerKey, Purpose, UnlockKey};
 use shoal_protocol::docker_api::KnownVolume;
 use shoal_protocol::docker_api::{ContainerStats, JoinTokens, TaskReachability};

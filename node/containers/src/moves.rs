@@ -233,6 +233,8 @@ struct State {
     clearing: Option<String>,
     /// True if a task waits for that removal.
     is_clearing_awaited: bool,
+    /// Volumes that another node has taken, with the time and that node, until their records have followed.
+    departed: BTreeMap<String, (Instant, NodeId)>,
     /// Volumes that failed to arrive here, with the time and the reason. They are refused to tasks for a while.
     failed: BTreeMap<String, (Instant, String)>,
 }
@@ -395,8 +397,20 @@ impl Moves {
     }
 
     fn with_destinations(&self, mut volumes: Vec<VolumeInfo>) -> ReportedVolumes {
-        let state = self.lock();
+        let plan = self.standby_plan();
+        let mut state = self.lock();
         let now = Instant::now();
+        state.departed.retain(|name, (since, _)| {
+            let is_back = volumes.iter().any(|volume| volume.name == *name);
+            !is_back
+                && plan
+                    .as_ref()
+                    .is_some_and(|plan| plan.is_departure_news(name, now - *since))
+        });
+        let departed = state
+            .departed
+            .iter()
+            .map(|(name, (_, to))| (name.clone(), Some(*to)));
         let leaving = state
             .offers
             .values()
@@ -418,7 +432,11 @@ impl Moves {
             .into_iter()
             .map(|volume| (leaving.get(&*volume.name).copied(), volume.name))
             .map(|(to, name)| (name, to));
-        volumes.chain(given).take(VOLUMES_MAX).collect()
+        volumes
+            .chain(given)
+            .chain(departed)
+            .take(VOLUMES_MAX)
+            .collect()
     }
 
     /// Ends the moves between this node and nodes that were removed from the cluster. Volumes that were handed over to

@@ -21,8 +21,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use shoal_protocol::docker_api::Promotion;
 use shoal_protocol::spec::standby::StandbyPolicy;
-use shoal_protocol::volume::{StandbyCopy, VolumeRecord, VolumeReport};
+use shoal_protocol::volume::{StandbyCopy, VolumeChange, VolumeRecord, VolumeReport};
 use shoal_protocol::{Level, NodeId};
 
 use self::users::User;
@@ -36,6 +37,9 @@ pub mod plan;
 pub mod promotion;
 pub mod records;
 mod users;
+
+/// The description of a promotion for the user, and the changes that carry it out.
+pub type PlannedPromotion = (Promotion, Vec<VolumeChange>);
 
 /// The health of a node, as far as it matters here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -162,6 +166,13 @@ fn is_being_promoted(store: &Store, record: &VolumeRecord) -> bool {
     record.promoted_from.is_some()
         && !is_on_primary(store, record)
         && copy.is_some_and(|copy| copy.identity.generation < record.identity.generation)
+}
+
+/// Returns the volume that a user chose, while the primary has it or has just given it the name of the data.
+fn chosen_volume<'a>(store: &Store, record: &'a VolumeRecord) -> Option<&'a str> {
+    let chosen = record.chosen.as_deref()?;
+    let volumes = &store.node_status(record.primary)?.volumes;
+    (volumes.contains_key(chosen) || volumes.contains_key(&record.name)).then_some(chosen)
 }
 
 /// Returns the node to which the primary is moving the volume.

@@ -28,8 +28,7 @@ use shoal_control::findings::Findings;
 use shoal_control::http;
 use shoal_control::overlay::paths;
 use shoal_control::renewal::Validity;
-use shoal_control::volumes::promotion::PlannedPromotion;
-use shoal_control::volumes::{Facts, health, promotion};
+use shoal_control::volumes::{Facts, PlannedPromotion, health, promotion};
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{
     ContainerStats, JoinTokens, KnownVolume, PeerLink, RebalanceStatus, TaskReachability,

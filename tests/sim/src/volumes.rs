@@ -9,9 +9,9 @@ use rand::RngExt;
 use shoal_control::core::Event;
 use shoal_control::task::ContainerPlan;
 use shoal_control::volumes::plan::{Inventory, Plan, Replication, Step};
-use shoal_protocol::NodeId;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::volume::{Identity, SET_ASIDE_INFIX, StandbyCopy, VolumeReports};
+use shoal_protocol::{NodeId, Time};
 
 use super::{MemberEvent, Sim};
 
@@ -37,6 +37,8 @@ pub struct Storage {
     pub removed_copies: Vec<Vec<u64>>,
     /// The volumes that are being moved away, with their destinations.
     pub leaving: BTreeMap<String, NodeId>,
+    /// The volumes that were moved away, with the time and their destinations.
+    departed: BTreeMap<String, (Time, NodeId)>,
     /// The latest plan, with the life of the daemon that made it.
     pub(super) plan: Option<(u64, Box<Plan>)>,
 }
@@ -55,11 +57,14 @@ impl Storage {
         for (name, (copy, _)) in &self.copies {
             standby.entry(name.clone()).or_default().copy = Some(*copy);
         }
+        let departed = self.departed.iter();
+        let departed = departed.map(|(name, (_, to))| (name.clone(), Some(*to)));
         NodeStatus {
             volumes: self
                 .volumes
                 .keys()
                 .map(|name| (name.clone(), self.leaving.get(name).copied()))
+                .chain(departed)
                 .collect(),
             standby,
             ..status
@@ -192,8 +197,21 @@ impl Sim {
 
     /// Hands a leaving volume over once its containers have ended. A move ends if the two nodes lose each other.
     fn step_moves(&mut self, index: usize) {
-        for (name, to) in self.hosts[index].storage.leaving.clone() {
-            let to = self.places[&to];
+        let now = self.now;
+        let Storage {
+            volumes,
+            departed,
+            plan,
+            ..
+        } = &mut self.hosts[index].storage;
+        departed.retain(|name, (since, _)| {
+            let is_news =
+                |(_, plan): &(u64, Box<Plan>)| plan.is_departure_news(name, now.since(*since));
+            !volumes.contains_key(name) && plan.as_ref().is_some_and(is_news)
+        });
+
+        for (name, id) in self.hosts[index].storage.leaving.clone() {
+            let to = self.places[&id];
             let is_possible =
                 self.answers_to(index, to) && !self.hosts[to].storage.volumes.contains_key(&name);
             if is_possible && (self.hosts[index].uses_volume(&name) || self.random.random()) {
@@ -203,6 +221,7 @@ impl Sim {
             source.leaving.remove(&name);
             if is_possible && let Some(mut volume) = source.volumes.remove(&name) {
                 volume.identity = volume.identity.map(Identity::next);
+                source.departed.insert(name.clone(), (now, id));
                 self.hosts[to].storage.volumes.insert(name, volume);
             }
         }

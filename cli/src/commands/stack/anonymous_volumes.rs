@@ -68,7 +68,10 @@ pub(super) fn name(stack: &mut Stack, cluster: &Cluster) -> Vec<String> {
 /// on as it began, since a kept volume hides the files that a new image has there.
 fn keeps_image_volumes(spec: &ServiceSpec, running: Option<&ServiceSpec>) -> bool {
     let is_wanted = match running {
-        Some(running) => running.labels.get(IMAGE_VOLUMES).is_some_and(|value| value == KEEP),
+        Some(running) => running
+            .labels
+            .get(IMAGE_VOLUMES)
+            .is_some_and(|value| value == KEEP),
         None => !spec.mode.is_job() && spec.tasks_at_once().is_some_and(|tasks| tasks <= 1),
     };
     is_wanted && spec.update_policy().order != UpdateOrder::StartFirst
@@ -200,13 +203,24 @@ mod tests {
             ("user: a", "user: b", Some(KEEP)),
             ("user: a", "scale: 3", Some(KEEP)),
             ("scale: 3", "user: a", None),
-            ("user: a", "deploy: {update_config: {order: start-first}}", None),
-            ("user: a", "labels: [shoal.image-volumes=discard]", Some("discard")),
+            (
+                "user: a",
+                "deploy: {update_config: {order: start-first}}",
+                None,
+            ),
+            (
+                "user: a",
+                "labels: [shoal.image-volumes=discard]",
+                Some("discard"),
+            ),
         ] {
             let mut fixture = Fixture::new();
             fixture.deploy(&file(first));
             fixture.deploy(&file(then));
-            let label = fixture.cluster.services["s_db"].spec.labels.get(IMAGE_VOLUMES);
+            let label = fixture.cluster.services["s_db"]
+                .spec
+                .labels
+                .get(IMAGE_VOLUMES);
             assert_eq!(label.map(String::as_str), want, "{first}, then {then}");
         }
     }

@@ -37,7 +37,9 @@ fn uncovered(declared: impl Iterator<Item = String>, mounts: &[Mount]) -> Vec<St
         .map(|mount| mount.target.as_str())
         .chain(["/dev", "/proc", "/sys"]);
     let is_covered = |path: &String| {
-        targets.clone().any(|target| Path::new(path).starts_with(target))
+        targets
+            .clone()
+            .any(|target| Path::new(path).starts_with(target))
     };
     let mut paths: Vec<String> = declared
         .map(|path| clean_path(&path))

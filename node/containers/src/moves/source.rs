@@ -264,18 +264,16 @@ impl Moves {
             .get(ticket)
             .filter(|record| record.other == requester)
             .cloned();
-        match record {
-            Some(record) if record.stage == Stage::HandedOver => self
-                .store_record(
-                    &ticket.to_owned(),
-                    Record {
-                        stage: Stage::Obsolete,
-                        ..record
-                    },
-                )
-                .map_err(|error| record_error(&error)),
-            Some(_) | None => Ok(()),
-        }
+        let Some(mut record) = record.filter(|record| record.stage == Stage::HandedOver) else {
+            return Ok(());
+        };
+        let departure = (Instant::now(), requester);
+        self.lock()
+            .departed
+            .insert(record.volume.clone(), departure);
+        record.stage = Stage::Obsolete;
+        self.store_record(&ticket.to_owned(), record)
+            .map_err(|error| record_error(&error))
     }
 
     /// Handles the other node's refusal of a volume: the volume stays here, even if it was handed over. Fails if that

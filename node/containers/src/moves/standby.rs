@@ -72,7 +72,7 @@ impl Moves {
         self.refresh();
     }
 
-    /// Returns true if this node's volume holds the data of an existing service, so that no pruning removes it.
+    /// Returns true if a volume may hold the data of an existing service, so that no pruning removes it.
     pub fn is_needed(&self, volume: &str) -> bool {
         self.standby_plan()
             .is_some_and(|plan| plan.is_needed(volume))
@@ -105,7 +105,7 @@ impl Moves {
         blocking(move || Ok(volumes.into_iter().filter_map(describe).collect())).await
     }
 
-    fn standby_plan(&self) -> Option<Arc<Plan>> {
+    pub(super) fn standby_plan(&self) -> Option<Arc<Plan>> {
         self.standby.plan.lock().clone()
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use shoal_protocol::volume::VOLUME_TAG;
+use shoal_protocol::volume::{VOLUME_TAG, VolumeChange};
 use shoal_protocol::write::Write;
 use shoal_protocol::{Key, NodeId, Now, Time};
 
@@ -68,11 +68,14 @@ impl VolumeTracker {
         let pairs = store.volumes().count() * store.listed().count();
         let delay = REVIEW_DELAY_PER_PAIR.saturating_mul(u32::try_from(pairs).unwrap_or(u32::MAX));
         self.next_review = now.time + REVIEW_INTERVAL + delay;
-        let due = with_facts(store, nodes, now.time, |facts| {
+        let mut due = with_facts(store, nodes, now.time, |facts| {
             records::reconcile(facts, now.wall)
         });
-        let due = due.into_iter().take(WRITES_MAX);
-        due.map(Write::update_volumes).collect()
+        due.truncate(WRITES_MAX);
+        for VolumeChange { from, to } in due.iter().flatten() {
+            tracing::info!(?from, ?to, "changing the record of a volume");
+        }
+        due.into_iter().map(Write::update_volumes).collect()
     }
 }
 

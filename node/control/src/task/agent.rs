@@ -364,8 +364,9 @@ impl Agent {
     fn former_writer(&self, entry: &Entry) -> Option<String> {
         for volume in entry.volumes.iter().flatten() {
             for (task, other) in self.tasks.iter().filter(|(_, other)| other.is_admitted()) {
-                let is_removed =
-                    !other.has_service || goal(other.wanted.as_ref(), true) == Goal::Discard;
+                let is_removed = !other.has_service
+                    || goal(other.wanted.as_ref(), true) == Goal::Discard
+                    || other.is_of_namesake(entry);
                 let writes = other
                     .volumes
                     .as_ref()
@@ -485,6 +486,17 @@ impl Entry {
     /// Returns whether the task was admitted and has not ended.
     fn is_admitted(&self) -> bool {
         (TaskState::Accepted..=TaskState::Running).contains(&self.life.status.state)
+    }
+
+    /// Returns true if two tasks belong to different services of one name. One of those was removed, even if this node
+    /// has missed that so far.
+    fn is_of_namesake(&self, other: &Self) -> bool {
+        let [own, theirs] = [self, other].map(|entry| {
+            let wanted = entry.wanted.as_ref()?;
+            Some((wanted.service, &wanted.annotations.as_ref().ok()?.name))
+        });
+        own.zip(theirs)
+            .is_some_and(|(own, theirs)| own.0 != theirs.0 && own.1 == theirs.1)
     }
 
     /// Returns the slot of a task that is held back in the state `ready`.

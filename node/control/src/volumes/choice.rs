@@ -9,9 +9,10 @@ use shoal_protocol::volume::{Identity, VolumeChange, VolumeRecord, set_aside_fro
 use shoal_protocol::write::WriteError;
 use shoal_protocol::{Level, NodeId, ServiceId, WallTime};
 
-use super::promotion::PlannedPromotion;
 use super::users::{self, User};
-use super::{Facts, copy_on, generation_on, holders, is_on_primary, primary_name, rival};
+use super::{
+    Facts, PlannedPromotion, copy_on, generation_on, holders, is_on_primary, primary_name, rival,
+};
 use crate::store::Store;
 
 /// Plans that `volume` becomes the data, together with the like volumes of its services. `node` is needed only if

@@ -4,8 +4,8 @@ use shoal_protocol::NodeId;
 use shoal_protocol::volume::VolumeRecord;
 
 use super::{
-    Facts, copy_on, generation_on, holders, is_being_promoted, is_on_primary, move_destination,
-    primary_name, report, rival,
+    Facts, chosen_volume, copy_on, generation_on, holders, is_being_promoted, is_on_primary,
+    move_destination, primary_name, report, rival,
 };
 
 /// Returns the reason why no task can start with a volume now, with the remedy; `None` if its primary has it.
@@ -50,12 +50,12 @@ fn transition(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
     let primary = primary_name(store, record);
     let error = report(store, record.primary, name).map_or("", |report| &report.error);
     let colon = if error.is_empty() { "" } else { ": " };
-    if let Some(chosen) = &record.chosen {
+    if let Some(chosen) = chosen_volume(store, record) {
         return Some(format!(
             "node {primary} is making its volume {chosen} the data of {name}{colon}{error}"
         ));
     }
-    if is_being_promoted(store, record) {
+    if record.chosen.is_none() && is_being_promoted(store, record) {
         return Some(format!(
             "node {primary} is promoting its copy of volume {name}{colon}{error}"
         ));

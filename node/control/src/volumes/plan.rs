@@ -16,6 +16,9 @@ use crate::store::Store;
 /// Time for which a copy is kept after the last service stopped asking for it, unless the disk needs the room.
 pub const RETIRED_COPY_KEPT: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// Longest time for which a node reports the destination of a volume that has left it.
+const DEPARTURE_REPORTED_MAX: Duration = Duration::from_secs(60);
+
 /// What the replicated state says about volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
@@ -168,11 +171,17 @@ impl Plan {
             || self.policy(name).is_some()
     }
 
-    /// Returns true if this node's volume holds the data of an existing service.
+    /// Returns true if an existing service keeps its data in a volume of this name. That of any node may be the last of
+    /// them, as after a restore, or when a machine has joined again.
     pub fn is_needed(&self, name: &str) -> bool {
+        self.bound.values().any(|volumes| volumes.contains(name))
+    }
+
+    /// Returns true if a volume that left this node some time ago is still to be reported as leaving. A short move may
+    /// end between two reviews of the record, and the volume would count as removed until its destination reports it.
+    pub fn is_departure_news(&self, name: &str, ago: Duration) -> bool {
         let is_here = |record: &VolumeRecord| record.primary == self.me;
-        self.records.get(name).is_some_and(is_here)
-            && self.bound.values().any(|volumes| volumes.contains(name))
+        ago < DEPARTURE_REPORTED_MAX && self.records.get(name).is_some_and(is_here)
     }
 
     /// Returns true if this node's volume with this identity is the data.

@@ -8,12 +8,10 @@ use shoal_protocol::{NodeId, ServiceId, WallTime};
 
 use super::outage::outage;
 use super::{
-    Facts, Group, Liveness, choice, copy_on, is_being_promoted, is_on_primary, primary_name, rival,
+    Facts, Group, Liveness, PlannedPromotion, choice, copy_on, is_being_promoted, is_on_primary,
+    primary_name, rival,
 };
 use crate::store::Store;
-
-/// The description of a promotion for the user, and the changes that carry it out.
-pub type PlannedPromotion = (Promotion, Vec<VolumeChange>);
 
 /// What a user wants to go on with.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use shoal_protocol::{Level, NodeId, WallTime};
 
 use super::users::{self, User};
 use super::{
-    Facts, Group, Liveness, choice, copy_on, generation_on, holders, is_on_primary,
+    Facts, Group, Liveness, choice, chosen_volume, copy_on, generation_on, holders, is_on_primary,
     move_destination, promotion, report, rival,
 };
 use crate::store::Store;
@@ -220,7 +220,8 @@ fn is_given_up(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) ->
 
     // Only a user removes a volume from a live node. A retired copy is then set aside.
     let is_listed = store.is_listed(record.primary);
-    let is_removed = is_listed && record.standby.is_none() && record.destination.is_none();
+    let is_expected = record.destination.is_some() || record.chosen.is_some();
+    let is_removed = is_listed && record.standby.is_none() && !is_expected;
     if is_removed && subject.group.is_none() {
         return true;
     }
@@ -239,7 +240,7 @@ fn is_lost(facts: Facts<'_>, record: &VolumeRecord) -> bool {
         !store.is_listed(node) || facts.is_up(node) && store.node_status(node).is_some()
     };
     let is_in_transit = store.is_listed(record.primary)
-        && (record.chosen.is_some() || move_destination(store, record).is_some());
+        && (chosen_volume(store, record).is_some() || move_destination(store, record).is_some());
     let has_volume = |node: NodeId| generation_on(store, node, record).is_some();
     !is_on_primary(store, record)
         && !is_in_transit

@@ -23,7 +23,7 @@ fn a_cluster_that_remembers_no_data_is_caught() {
     let violations = (0..8).flat_map(|seed| operator::run(seed, Level::STANDBY));
     let kinds: BTreeSet<&str> = violations.map(|(kind, _)| kind).collect();
     assert!(
-        kinds.contains("empty") && kinds.contains("older"),
+        kinds.contains("empty") && kinds.contains("pruned"),
         "{kinds:?}"
     );
 }

@@ -7,10 +7,10 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use rand::RngExt;
 use rustix::process::{Pid, Signal, kill_process};
-use shoal_tests::{always, http};
 use shoal_tests::lab::{Driver, Lab, Node};
 use shoal_tests::shoal::Output;
 use shoal_tests::wait::wait_until;
+use shoal_tests::{always, http};
 
 use crate::{Cluster, START_WAIT, WAIT, check, cluster, load_busybox, seeded};
 
@@ -223,10 +223,16 @@ fn a_service_goes_on_with_the_volume_that_its_user_names() -> Result<()> {
 /// Deploys a service whose image declares `/data`, and lets its task be updated, crash, and lose its node.
 fn keep_image_volume(lab: &Lab) -> Result<()> {
     let shoal = lab.node(1).shoal();
-    let base = format!(r#"{{"Image": "{}", "Cmd": ["sleep", "999"]}}"#, load_busybox(lab)?);
+    let base = format!(
+        r#"{{"Image": "{}", "Cmd": ["sleep", "999"]}}"#,
+        load_busybox(lab)?
+    );
     for (path, body) in [
         ("/containers/create?name=base", base.as_str()),
-        ("/commit?container=base&repo=declares&changes=VOLUME+/data", ""),
+        (
+            "/commit?container=base&repo=declares&changes=VOLUME+/data",
+            "",
+        ),
     ] {
         let answer = http::unix(&lab.node(1).socket(), "POST", path, body, WAIT)?;
         ensure!(answer.status < 300, "{path}: {answer:?}");
@@ -246,16 +252,26 @@ fn keep_image_volume(lab: &Lab) -> Result<()> {
     shop.write()?;
     shop.wait_for_text("status", "only their images declare these volumes")?;
 
-    let home = lab.nodes().find(|node| node.index > 1 && !node.tasks().is_empty());
+    let home = lab
+        .nodes()
+        .find(|node| node.index > 1 && !node.tasks().is_empty());
     let home = home.context("no task runs")?;
-    for pid in home.tasks().into_values().flatten().filter_map(Pid::from_raw) {
+    for pid in home
+        .tasks()
+        .into_values()
+        .flatten()
+        .filter_map(Pid::from_raw)
+    {
         let _ = kill_process(pid, Signal::KILL); // it may have ended with another one
     }
     shop.write()?;
 
     home.crash()?;
     let other = lab.node(5 - home.index);
-    wait_until("it leaves the dead node", WAIT, || Ok(!other.tasks().is_empty())).map(drop)
+    wait_until("it leaves the dead node", WAIT, || {
+        Ok(!other.tasks().is_empty())
+    })
+    .map(drop)
 }
 
 #[test]

@@ -66,7 +66,7 @@ pub(super) async fn move_service(
     view.check_schedulable(&[&service], Some(service.id))?;
     let found = view.missing_volumes(service.id);
     if request.leave_data && service.spec.standby().is_some() {
-        let text = "a service with a standby never starts without its data: use 'shoal volume promote', or --standby 0";
+        let text = "a service with a standby never starts without its data: use 'shoal volume promote', or remove its label shoal.standby";
         return Err(ApiError::invalid(text));
     }
     if request.leave_data || found.is_empty() {

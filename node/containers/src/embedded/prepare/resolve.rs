@@ -13,8 +13,8 @@ use shoal_protocol::subnet::Subnet;
 
 use super::settings;
 use crate::clock::wall_now;
-use crate::driver::image_volumes;
 use crate::driver::DriverError;
+use crate::driver::image_volumes;
 use crate::driver::path_lookup::PATH_DEFAULT;
 use crate::embedded::bundle::Bundle;
 use crate::embedded::cgroup::node_group;

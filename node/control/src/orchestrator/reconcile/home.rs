@@ -99,7 +99,11 @@ impl Reconciler<'_, '_> {
                 node.hostname
             ));
         }
-        Ok(self.request.refusal(id, self.cluster).is_none().then_some(id))
+        Ok(self
+            .request
+            .refusal(id, self.cluster)
+            .is_none()
+            .then_some(id))
     }
 
     fn written_mounts(&self) -> impl Iterator<Item = &Mount> {

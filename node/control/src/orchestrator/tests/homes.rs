@@ -39,7 +39,8 @@ fn the_only_replica_that_writes_to_a_directory_stays_on_its_drained_node() {
     assert!(world.notes().contains(why), "{}", world.notes());
     assert_eq!(world.nodes_used(), [1]);
 
-    world.set(&with_directory(1, "shoal.node", "n3"));
+    // As 'shoal service move' does: it names the node, and replaces the task.
+    world.set(&with_directory(1, "shoal.node", "n3").replace(r#""Image":"a""#, r#""Image":"b""#));
     world.settle();
     assert_eq!(world.nodes_used(), [3]);
 }
@@ -92,7 +93,7 @@ fn a_replica_waits_for_the_volume_of_its_slot_after_its_node_was_removed() {
 
     world.set_volumes(3, &["db-1"]);
     world.settle();
-    assert_eq!(world.nodes_used(), [3, 2]);
+    assert_eq!(world.nodes_used(), [2, 3]);
 }
 
 #[test]
@@ -101,7 +102,7 @@ fn a_replica_with_the_volume_of_any_node_is_replaced_after_its_node_was_removed(
     world.set_volumes(1, &["cache"]);
     world.set_volumes(2, &["cache"]);
     world.remove_node(1);
-    assert_eq!(world.nodes_used(), [3, 2]);
+    assert_eq!(world.nodes_used(), [2, 3]);
 }
 
 #[test]

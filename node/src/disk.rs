@@ -403,9 +403,10 @@ fn open_store<T>(
     read: impl FnOnce(&Database) -> Result<T, LayoutError>,
 ) -> Result<(OpenStore, T), DiskError> {
     let (opened, content) = open_buffered(wrap, path, verify, read)?;
-    opened
-        .backend
-        .replay()
+    let backend = &opened.backend;
+    backend
+        .write_back()
+        .and_then(|()| backend.replay())
         .map_err(|source| io_error("write", path, source))?;
     Ok((opened, content))
 }

@@ -18,6 +18,9 @@ use super::file_io::FileIo;
 
 const PAGE_BYTES: u64 = 4096;
 
+/// Number of bytes that [`Backend::write_back`] reads and writes at once.
+const WRITE_BACK_BYTES: usize = 1 << 20;
+
 /// Number of bytes allocated beyond the end of the file, if the file system supports that. Other programs cannot use
 /// them, so the store can still grow a little on a full disk.
 pub(super) const RESERVE_BYTES: u64 = 4 << 20;
@@ -81,6 +84,24 @@ impl Backend {
             mode,
             may_have_lost_writes: false,
         }))))
+    }
+
+    /// Writes the file over itself and syncs it, so that the disk has all that was read from it.
+    ///
+    /// A sync may have failed before this process started. The kernel then serves pages that the disk lacks, and need
+    /// not drop them on request. Commits that built on those would leave no intact root after a power failure. A full
+    /// disk is no error, as it must not keep the node from starting.
+    pub(super) fn write_back(&self) -> io::Result<()> {
+        let inner = self.inner();
+        let mut block = vec![0; WRITE_BACK_BYTES];
+        for offset in (0..inner.file.len()?).step_by(WRITE_BACK_BYTES) {
+            let filled = fill(&*inner.file, offset, &mut block)?;
+            match inner.file.write_all_at(&block[..filled], offset) {
+                Err(error) if super::is_full(&error) => break,
+                written => written?,
+            }
+        }
+        inner.file.sync()
     }
 
     /// Writes the buffered changes to the file. Later writes go to it directly.

@@ -250,9 +250,10 @@ impl FileIo for OpenFile {
         let mut state = self.disk.state();
         let State { random, images, .. } = &mut *state;
         let image = images.get_mut(&self.inode).unwrap();
-        // The system may keep some of the pages all the same.
+        // The system may keep some of the pages all the same, or all of them.
+        let keeps_all: bool = random.random();
         for page in std::mem::take(&mut image.lost) {
-            if random.random_range(0..10) == 0 {
+            if keeps_all || random.random_range(0..10) == 0 {
                 image.lost.insert(page);
             } else {
                 let content = image

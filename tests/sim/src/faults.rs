@@ -74,6 +74,15 @@ impl Sim {
         Ok(())
     }
 
+    /// Recovers the cluster from a host whose cable is cut. Its restarted daemon finds no peer.
+    pub fn recover_alone(&mut self, index: usize) -> Result<(), WriteError> {
+        self.recover(index)?;
+        // A simulated start connects to all hosts, and only then loses the messages.
+        self.run_for(Duration::from_millis(10));
+        (0..self.len()).for_each(|peer| self.reset(index, peer));
+        Ok(())
+    }
+
     /// Lets the cluster go on in the lineage that a host's decisions ask for.
     pub(super) fn succeed(&mut self, index: usize) {
         let now = self.hosts[index].clock(self.now());

@@ -440,7 +440,7 @@ impl Operator {
         self.cut.insert(index);
         self.model.stray = Some(index);
         self.pass(20);
-        if self.sim.recover(index).is_ok() {
+        if self.sim.recover_alone(index).is_ok() {
             self.pass(20);
             self.at = index;
             let name = VOLUME.to_owned();
@@ -458,6 +458,7 @@ impl Operator {
         }
         self.model.stray_until_now(&self.sim);
         self.end_faults();
+        (0..MACHINES).for_each(|peer| self.sim.reset(index, peer));
         self.pass(45);
     }
 }

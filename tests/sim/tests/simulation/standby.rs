@@ -338,6 +338,27 @@ fn a_retired_copy_is_kept_for_a_day_and_while_its_primary_is_silent() {
 }
 
 #[test]
+fn the_majority_keeps_its_data_after_a_minority_was_recovered_and_promoted() {
+    let mut run = Run::new(6, 3, create("wait", &[]));
+    let (_, [primary, standby]) = run.record();
+    let tasks = Vec::from_iter(run.sim.hosts()[primary].running());
+    run.sim.cut(standby);
+    run.pass(20);
+    run.sim.recover_alone(standby).unwrap();
+    run.pass(20);
+    run.promote(standby, true);
+    run.pass(20);
+    assert_eq!(run.writers().len(), 2, "both sides run the database");
+
+    run.sim.end_faults();
+    (0..3).for_each(|peer| run.sim.reset(standby, peer));
+    run.settle();
+    assert_eq!(Vec::from_iter(run.sim.hosts()[primary].running()), tasks);
+    let volumes = &run.sim.hosts()[standby].storage.volumes;
+    assert!(volumes.contains_key("db.aside-1"), "{:?}", volumes.keys());
+}
+
+#[test]
 fn a_cluster_that_forgot_a_move_names_both_volumes_and_promotes_no_copy() {
     let mut run = Run::new(5, 6, create("promote", &["node.role==worker"]));
     let (_, [former, standby]) = run.record();

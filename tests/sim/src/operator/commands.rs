@@ -4,6 +4,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use serde_json::{Value, json};
+use shoal_control::core::RequestId;
 use shoal_control::volumes::promotion::{self, Request};
 use shoal_protocol::ServiceId;
 use shoal_protocol::spec::{Availability, LABEL_STACK};
@@ -150,10 +151,15 @@ impl Operator {
                 let number: u32 = self.random.random();
                 self.update(|spec| spec["TaskTemplate"]["ForceUpdate"] = number.into());
             }
-            Command::Rollback => self.roll_back(),
+            Command::Rollback => {
+                self.roll_back();
+                self.pass(1); // as after scaling
+            }
             Command::Scale => {
                 let replicas = [0, 1, 1, 2][self.random.random_range(0..4)];
                 self.update(|spec| spec["Mode"]["Replicated"]["Replicas"] = replicas.into());
+                // The model has to see two replicas before the service is removed, or it would judge them as one.
+                self.pass(u64::from(replicas > 1));
             }
             Command::Constrain => {
                 let is_wanted = self.model.is_established() && self.random.random();
@@ -293,15 +299,15 @@ impl Operator {
     }
 
     /// Sends the promotion that a request leads to, which is the user's word about those data.
-    fn promote(&mut self, request: &Request) {
+    fn promote(&mut self, request: &Request) -> Option<RequestId> {
         let now = self.sim.now().wall;
         let planned = self.decide(|facts| promotion::by_request(facts, request, now));
-        if let Some(Ok((_, changes))) = planned {
-            let records = changes.iter().filter_map(|change| change.to.as_ref());
-            let identities = Vec::from_iter(records.map(|record| record.identity));
-            let sent = self.send(Write::update_volumes(changes));
-            self.model.note_promotion(sent, &identities);
-        }
+        let (_, changes) = planned?.ok()?;
+        let records = changes.iter().filter_map(|change| change.to.as_ref());
+        let identities = Vec::from_iter(records.map(|record| record.identity));
+        let sent = self.send(Write::update_volumes(changes));
+        self.model.note_promotion(sent, &identities);
+        Some(sent)
     }
 
     pub(super) fn choose(&mut self, name: String, index: usize) {
@@ -425,7 +431,7 @@ impl Operator {
         }
     }
 
-    /// The majority wins, so nothing that is said or written on the other side counts.
+    /// The majority wins, so the promotion on the other side counts only if the machine of the data is gone.
     fn recover_minority(&mut self) {
         self.end_faults();
         self.pass(20);
@@ -449,10 +455,10 @@ impl Operator {
                 node: None,
                 force: true,
             };
-            let now = self.sim.now().wall;
-            let planned = self.decide(|facts| promotion::by_request(facts, &request, now));
-            if let Some(Ok((_, changes))) = planned {
-                self.send(Write::update_volumes(changes));
+            let has_data = |index: usize| self.model.is_on(&self.sim, index);
+            let is_overruled = self.members().any(has_data);
+            if let Some(sent) = self.promote(&request).filter(|_| is_overruled) {
+                self.model.forget_promotion(sent);
             }
             self.pass(15);
         }

@@ -98,6 +98,12 @@ impl Model {
         volumes.any(|volume| self.head.is_none() || self.has_head(volume))
     }
 
+    /// Returns true if the volume of a machine holds the data.
+    pub(super) fn is_on(&self, sim: &Sim, index: usize) -> bool {
+        let volume = sim.hosts[index].storage.volumes.get(VOLUME);
+        volume.is_some_and(|volume| self.has_head(volume))
+    }
+
     fn has_head(&self, volume: &Volume) -> bool {
         self.head.is_some_and(|head| volume.rows.contains(&head))
     }
@@ -111,6 +117,10 @@ impl Model {
         let promotions = identities.iter().map(|identity| (request, *identity));
         self.promotions.extend(promotions);
         self.calm_ticks = 0;
+    }
+
+    pub(super) fn forget_promotion(&mut self, request: RequestId) {
+        self.promotions.retain(|(sent, _)| *sent != request);
     }
 
     /// Returns the first row of a volume that a user creates.

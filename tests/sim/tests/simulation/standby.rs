@@ -72,7 +72,11 @@ impl Run {
                     self.seed
                 );
                 for name in VOLUMES {
-                    volumes.get_mut(name).unwrap().rows.push(self.rows);
+                    volumes
+                        .get_mut(name)
+                        .expect("it is in use")
+                        .rows
+                        .push(self.rows);
                 }
                 self.rows += 1;
             }

@@ -273,7 +273,10 @@ impl Site<'_> {
         }
         shoal.ok(&["node", "update", "--availability", "pause", "n2"])?;
         let port = format!("mode=host,published={PORT},target=80");
-        let bind = format!("type=bind,source={},target=/files", self.mount.display());
+        let bind = format!(
+            "type=bind,source={},target=/files,readonly",
+            self.mount.display()
+        );
         let mut flags = vec!["-q", "--name", "web", "--with-registry-auth"];
         if matches!(
             (operation, obstacle),

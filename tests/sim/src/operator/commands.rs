@@ -462,9 +462,9 @@ impl Operator {
             }
             self.pass(15);
         }
-        self.model.stray_until_now(&self.sim);
         self.end_faults();
         (0..MACHINES).for_each(|peer| self.sim.reset(index, peer));
         self.pass(45);
+        self.model.stray_until_now(&self.sim);
     }
 }

@@ -90,10 +90,23 @@ pub(super) fn standby_table(copies: &[StandbyStatus]) -> String {
     }
 }
 
-/// Returns a warning for each volume of a node that holds the data of a service, for when that node goes. Returns none
-/// if the daemon cannot tell.
+/// Returns a warning for each volume of a node that holds the data of a service, for when that node goes.
 pub(super) async fn left_behind(client: &Client, node_id: &str) -> Vec<String> {
-    let known: Vec<KnownVolume> = client.get("/shoal/data").await.unwrap_or_default();
+    let known: Vec<KnownVolume> = match client.get("/shoal/data").await {
+        Ok(known) => known,
+        // An older daemon lacks the route, and one that is in no cluster or locked has nothing to tell.
+        Err(CliError::Daemon {
+            status: 404 | 501 | 503,
+            ..
+        }) => return Vec::new(),
+        Err(error) => {
+            return vec![format!(
+                "WARNING: failed to ask which volumes stay on that node: {error}; 'shoal status' names those that \
+                 services wait for"
+            )];
+        }
+    };
+
     let is_data = |volume: &&KnownVolume| volume.node_id == node_id && !volume.services.is_empty();
     let warning = |volume: &KnownVolume| {
         let KnownVolume { name, hostname, .. } = volume;

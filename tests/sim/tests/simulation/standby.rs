@@ -342,6 +342,20 @@ fn a_retired_copy_is_kept_for_a_day_and_while_its_primary_is_silent() {
 }
 
 #[test]
+fn a_retired_copy_makes_room_on_a_full_disk_when_its_primary_answers() {
+    let mut run = Run::new(4, 5, create("wait", &["node.role==worker"]));
+    let (_, [_, standby]) = run.record();
+    run.sim
+        .request(0, Write::RemoveService { id: ServiceId(1) });
+    run.pass(30);
+    assert_eq!(run.sim.storage_mut(standby).copies.len(), 2);
+
+    run.sim.storage_mut(standby).needs_room = true;
+    run.pass(30);
+    assert!(run.sim.storage_mut(standby).copies.is_empty());
+}
+
+#[test]
 fn the_majority_keeps_its_data_after_a_minority_was_recovered_and_promoted() {
     let mut run = Run::new(6, 3, create("wait", &[]));
     let (_, [primary, standby]) = run.record();

@@ -1,20 +1,14 @@
 //! Converts a project into the objects of a stack, with the names and labels of `docker stack`.
 //!
-//! Services are built as the JSON that Docker's client sends, and then parsed as the daemon parses it. So a spec is the
-//! same whichever client sent it, and what the daemon would refuse is refused before anything is created. Source:
-//! docker/cli, `compose/convert`.
+//! A spec is the same as Docker's client sends, and is checked as the daemon checks it. So what the daemon would refuse
+//! is refused before anything is created. Source: docker/cli, `compose/convert`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value as Json, json};
-use shoal_protocol::Kind;
-use shoal_protocol::units::Nanos;
-
 use crate::error::Fault;
-use crate::project::Project;
+use crate::model::{Labels, Project, Unsupported};
 use crate::reader::Reader;
 use crate::stack::{Inactive, NAMESPACE_LABEL, Stack};
-use crate::tree::{entries, strings, text};
 
 mod build;
 mod container;
@@ -23,20 +17,19 @@ mod labels;
 mod mounts;
 mod networks;
 mod ports;
+mod resources;
 mod secrets;
 mod service;
-mod unsupported;
+
+use secrets::Section;
 
 /// What the conversion of one object needs to know about the project.
 struct Context<'a> {
     reader: &'a Reader<'a>,
     project: &'a Project,
-    /// The project's tree.
-    tree: &'a Json,
     /// The services whose completion another one waits for.
     one_shots: BTreeSet<&'a str>,
-    /// The names that `links` give a service, by the keys of the service and the network.
-    link_aliases: BTreeMap<(&'a str, &'a str), BTreeSet<&'a str>>,
+    link_aliases: networks::LinkAliases<'a>,
 }
 
 pub(crate) fn convert(reader: &Reader<'_>, project: &Project) -> Result<Stack, Fault> {
@@ -45,18 +38,17 @@ pub(crate) fn convert(reader: &Reader<'_>, project: &Project) -> Result<Stack, F
             "failed to name the stack after its directory; give it a name",
         ));
     }
-    let tree = &project.tree;
     let context = Context {
         reader,
         project,
-        tree,
         one_shots: depends_on::one_shots(project),
-        link_aliases: networks::link_aliases(reader, tree)?,
+        link_aliases: networks::link_aliases(reader, &project.services)?,
     };
     let mut services = Vec::new();
     let mut keys = BTreeMap::new();
-    for key in depends_on::sorted(tree)? {
-        let service = service::convert(&context, key).map_err(|fault| fault.in_service(key))?;
+    for key in depends_on::sorted(&project.services)? {
+        let service = service::convert(&context, key, &project.services[key])
+            .map_err(|fault| fault.in_service(key))?;
         if let Some(other) = keys.insert(service.spec.name.clone(), key) {
             return Err(same_name(other, &service.spec.name).in_service(key));
         }
@@ -68,8 +60,8 @@ pub(crate) fn convert(reader: &Reader<'_>, project: &Project) -> Result<Stack, F
         directory: project.directory.clone(),
         networks,
         external_networks,
-        secrets: secrets::convert(&context, Kind::Secret)?,
-        configs: secrets::convert(&context, Kind::Config)?,
+        secrets: secrets::convert(&context, Section::Secrets)?,
+        configs: secrets::convert(&context, Section::Configs)?,
         services,
         inactive: inactive(&context),
     })
@@ -80,55 +72,51 @@ fn inactive(context: &Context<'_>) -> Inactive {
     let used = |section| {
         secrets::used_by(services, section)
             .into_iter()
-            .map(|key| context.name(section, key))
+            .map(|key| context.file_name(section, key))
             .collect()
     };
     Inactive {
-        services: entries(services)
-            .map(|(key, _)| context.name("services", key))
+        services: services
+            .keys()
+            .map(|key| context.service_name(key))
             .collect(),
         networks: networks::used_by(services)
             .into_iter()
-            .map(|key| context.name("networks", key))
+            .map(|key| context.network_name(key))
             .collect(),
-        secrets: used("secrets"),
-        configs: used("configs"),
+        secrets: used(Section::Secrets),
+        configs: used(Section::Configs),
     }
 }
 
 impl Context<'_> {
-    /// Returns the name of an object in the cluster: its own, or its key after the stack's name.
-    fn name(&self, section: &str, key: &str) -> String {
-        let name = self.tree[section][key]["name"].as_str();
-        let name = name.map_or_else(|| format!("{}_{key}", self.project.name), str::to_owned);
-        // Compose allows dots, but in a cluster these names are DNS labels.
-        if ["services", "networks"].contains(&section) {
-            name.replace('.', "-")
-        } else {
-            name
-        }
+    /// Returns the name of a service in the cluster. Compose allows dots, but here the name is a DNS label.
+    fn service_name(&self, key: &str) -> String {
+        self.scoped(key).replace('.', "-")
     }
 
-    /// Returns the top-level definition of an object that a service refers to, and charges its use.
-    fn definition(&self, section: &str, key: &str) -> Result<&Json, Fault> {
-        let Some(object) = self.tree[section].get(key) else {
-            let kind = section.trim_end_matches('s');
-            return Err(Fault::new(format!(
-                "undefined {kind} '{key}': define it under the top-level {section}"
-            )));
-        };
-        let copied = if section == "volumes" {
-            object
-        } else {
-            &object["name"]
-        };
-        self.reader.budget.charge(crate::budget::size(copied))?;
-        Ok(object)
+    /// Returns the name of a network in the cluster, which is a DNS label too.
+    fn network_name(&self, key: &str) -> String {
+        let network = self.project.networks.get(key);
+        let own = network.and_then(|network| network.name.clone());
+        own.unwrap_or_else(|| self.scoped(key)).replace('.', "-")
+    }
+
+    /// Returns the name of a secret or config in the cluster.
+    fn file_name(&self, section: Section, key: &str) -> String {
+        let object = section.objects(self.project).get(key);
+        let own = object.and_then(|object| object.name.clone());
+        own.unwrap_or_else(|| self.scoped(key))
+    }
+
+    /// Returns the name of an object that has none of its own.
+    fn scoped(&self, key: &str) -> String {
+        format!("{}_{key}", self.project.name)
     }
 
     /// Returns these labels and that of the stack.
-    fn labels(&self, labels: &Json) -> BTreeMap<String, String> {
-        let mut labels = strings(labels);
+    fn labels(&self, labels: &Labels) -> Labels {
+        let mut labels = labels.clone();
         labels.insert(NAMESPACE_LABEL.to_owned(), self.project.name.clone());
         labels
     }
@@ -137,15 +125,30 @@ impl Context<'_> {
     fn warn(&self, key: &str, warning: &str) {
         self.reader.warn(format!("{key}: {warning}"));
     }
+
+    /// Refuses, or warns of, the unsupported keys of the object with the key `owner`.
+    fn check_support(&self, owner: &str, unsupported: &[Unsupported]) -> Result<(), Fault> {
+        for entry in unsupported {
+            match entry {
+                Unsupported::Ignored { key, remedy } => {
+                    self.warn(owner, &format!("ignoring {key}: {remedy}"));
+                }
+                Unsupported::Refused(fault) => return Err(fault.clone()),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the error for a service that refers to an object which the files do not define.
+fn undefined(kind: &str, key: &str) -> Fault {
+    Fault::new(format!(
+        "undefined {kind} '{key}': define it under the top-level {kind}s"
+    ))
 }
 
 fn same_name(other: &str, name: &str) -> Fault {
     Fault::new(format!(
         "{other} is also named {name} in the cluster; rename one of them"
     ))
-}
-
-/// Returns the nanoseconds of a normalized duration; `null` if there is none.
-fn nanos(duration: &Json) -> Json {
-    json!(text(duration).parse::<Nanos>().ok().map(|nanos| nanos.0))
 }

@@ -4,18 +4,17 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::json;
-use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::spec::{NodeNetwork, ServiceSpec};
 
-/// Keys that the legacy reading ignores, each with the part of the task template that it sets.
-pub(crate) const IGNORED_KEYS: [(&str, &str); 7] = [
-    ("devices", "/ContainerSpec/Devices"),
-    ("oom_score_adj", "/ContainerSpec/OomScoreAdj"),
-    ("privileged", "/ContainerSpec/Privileged"),
-    ("security_opt", "/ContainerSpec/Privileges/AppArmor"),
-    ("security_opt", "/ContainerSpec/Privileges/NoNewPrivileges"),
-    ("security_opt", "/ContainerSpec/Privileges/SELinuxContext"),
-    ("security_opt", "/ContainerSpec/Privileges/Seccomp"),
+/// Keys that the legacy reading ignores, and that alone can have their effect.
+static IGNORED_KEYS: [(&str, Effect); 7] = [
+    ("devices", Effect::Devices),
+    ("oom_score_adj", Effect::OomScore),
+    ("privileged", Effect::Privileged),
+    ("security_opt", Effect::AppArmor),
+    ("security_opt", Effect::NoNewPrivileges),
+    ("security_opt", Effect::Selinux),
+    ("security_opt", Effect::Seccomp),
 ];
 
 /// The legacy reading of one service.
@@ -29,7 +28,7 @@ pub struct Legacy {
     pub(crate) entrypoint: Option<Vec<String>>,
     /// The words of a `command` that is written as one text.
     pub(crate) command: Option<Vec<String>>,
-    /// The keys that it ignores, with what each does now.
+    /// Further keys that it ignores, with what each does now.
     pub(crate) ignored: Vec<(&'static str, Effect)>,
     /// True if the restart policy stands for a missing `restart`.
     pub(crate) has_implied_restart: bool,
@@ -69,8 +68,14 @@ impl Rule {
 /// What a key adds to a spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// The part of the task template at this JSON pointer.
-    Setting(&'static str),
+    Devices,
+    OomScore,
+    Privileged,
+    AppArmor,
+    NoNewPrivileges,
+    Selinux,
+    Seccomp,
+    RestartPolicy,
     /// A mount at this target.
     Mount(String),
     /// This name in a network.
@@ -151,9 +156,9 @@ impl Legacy {
                 report(key, dollars);
             }
         }
-        for (key, _) in self
-            .ignored
+        for (key, _) in IGNORED_KEYS
             .iter()
+            .chain(&self.ignored)
             .filter(|(_, effect)| effect.is_in(spec) && !effect.is_in(running))
         {
             changes.push(format!(
@@ -169,22 +174,23 @@ impl Legacy {
 impl Effect {
     fn is_in(&self, spec: &ServiceSpec) -> bool {
         let template = &spec.task_template;
+        let container = &template.container_spec;
+        let privileges = container.privileges.unwrap_or_default();
         match self {
-            Self::Setting(pointer) => json!(template)
-                .pointer(pointer)
-                .is_some_and(|value| !value.is_null() && value != false && value != 0),
-            Self::Mount(target) => template
-                .container_spec
-                .mounts
-                .iter()
-                .any(|mount| mount.target == *target),
+            Self::Devices => !container.devices.is_empty(),
+            Self::OomScore => container.oom_score_adj != 0,
+            Self::Privileged => container.privileged,
+            Self::AppArmor => privileges.app_armor.is_some(),
+            Self::NoNewPrivileges => privileges.no_new_privileges,
+            Self::Selinux => privileges.selinux_context.is_some(),
+            Self::Seccomp => privileges.seccomp.is_some(),
+            Self::RestartPolicy => !template.restart_policy.is_absent(),
+            Self::Mount(target) => container.mounts.iter().any(|mount| mount.target == *target),
             Self::Alias(alias) => spec
                 .networks()
                 .iter()
                 .any(|network| network.aliases.contains(alias)),
-            Self::NodeNetwork => {
-                template.node_network() != shoal_protocol::spec::NodeNetwork::Bridge
-            }
+            Self::NodeNetwork => template.node_network() != NodeNetwork::Bridge,
         }
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! Each file is parsed (`yaml`), gets its variables (`interpolate`), and is checked and rewritten in the long syntax
 //! (`schema`, `normalize`). `load` follows `include` and `extends` and merges the files (`merge`). `project` finds the
-//! files and applies profiles and `env_file`. The result is printed (`output`) or becomes specs (`convert`).
+//! files and applies profiles and `env_file`. The result is printed (`output`), or read into types (`model`)
+//! that become specs (`convert`).
 //!
 //! A file means what it means to `docker compose`; the source for that is compose-go. Names, labels and the form of
 //! specs are those of `docker stack`, so that either client can update a stack of the other.
@@ -17,6 +18,7 @@ mod legacy;
 mod load;
 mod locate;
 mod merge;
+mod model;
 mod normalize;
 mod output;
 mod paths;
@@ -36,27 +38,28 @@ pub use stack::{
     Stack, StackService,
 };
 
-use crate::project::Project;
+use crate::model::Project;
+use crate::project::Merged;
 use crate::reader::Reader;
 
 /// Returns the merged files as one document in the layout of `docker stack config`, and warnings for the user.
 pub fn config(request: &Request<'_>) -> Result<(String, Vec<String>), ComposeError> {
-    with_project(request, |_, project| Ok(output::print(project.tree)))
+    with_project(request, |_, merged| Ok(output::print(merged.tree)))
 }
 
 /// Returns the objects of the stack that the files describe, and warnings for the user.
 pub fn stack(request: &Request<'_>) -> Result<(Stack, Vec<String>), ComposeError> {
-    with_project(request, |reader, project| {
-        convert::convert(reader, &project)
+    with_project(request, |reader, merged| {
+        convert::convert(reader, &Project::read(merged)?)
     })
 }
 
 fn with_project<T>(
     request: &Request<'_>,
-    finish: impl FnOnce(&Reader<'_>, Project) -> Result<T, Fault>,
+    finish: impl FnOnce(&Reader<'_>, Merged) -> Result<T, Fault>,
 ) -> Result<(T, Vec<String>), ComposeError> {
     let reader = Reader::new(request.read_file);
-    match project::load(&reader, request).and_then(|project| Ok(finish(&reader, project)?)) {
+    match project::load(&reader, request).and_then(|merged| Ok(finish(&reader, merged)?)) {
         Ok(result) => Ok((result, reader.into_warnings())),
         Err(ComposeError::Invalid(fault)) => Err(locate::locate(&reader, fault).into()),
         Err(error @ ComposeError::NoFile) => Err(error),

@@ -55,7 +55,7 @@ pub struct Request<'a> {
 }
 
 /// The merged files.
-pub(crate) struct Project {
+pub(crate) struct Merged {
     pub(crate) name: String,
     pub(crate) directory: String,
     /// The normalized tree, with the services of active profiles only.
@@ -67,7 +67,7 @@ pub(crate) struct Project {
 }
 
 /// Reads the project of a request.
-pub(crate) fn load(reader: &Reader<'_>, request: &Request<'_>) -> Result<Project, ComposeError> {
+pub(crate) fn load(reader: &Reader<'_>, request: &Request<'_>) -> Result<Merged, ComposeError> {
     // `.env` may name the Compose files, and their directory may have another `.env`.
     let mut variables = request.environment.clone();
     let start = project_directory(request, request.files);
@@ -126,7 +126,7 @@ pub(crate) fn load(reader: &Reader<'_>, request: &Request<'_>) -> Result<Project
             },
         );
     }
-    Ok(Project {
+    Ok(Merged {
         name,
         directory,
         tree,

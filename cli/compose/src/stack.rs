@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::Deserialize;
 use shoal_protocol::docker_api::FileBody;
 use shoal_protocol::object::network::NetworkRequest;
 use shoal_protocol::spec::{Maybe, ServiceSpec, volume_sharing};
@@ -118,13 +119,17 @@ pub struct Dependency {
 }
 
 /// The states of a service that others may wait for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 pub enum Condition {
     /// Its tasks have started.
+    #[default]
+    #[serde(rename = "service_started")]
     Started,
     /// Its tasks run, and their health checks succeed.
+    #[serde(rename = "service_healthy")]
     Healthy,
     /// A task has exited with success.
+    #[serde(rename = "service_completed_successfully")]
     Completed,
 }
 

@@ -408,6 +408,14 @@ fn errors_say_where_and_what_to_do() {
             &web("deploy: {update_config: {order: start_first}}"),
             "deploy.update_config.order: expected one of start-first, stop-first, not 'start_first'",
         ),
+        (
+            &web("deploy: {replicas: -1}"),
+            "services.web: deploy.replicas: invalid value: integer `-1`",
+        ),
+        (
+            &web("ulimits: {nofile: {soft: 1}}"),
+            "services.web: ulimits: expected a number, or both soft and hard",
+        ),
         (&web("image: b"), "a.yml:4: the key image is there twice"),
         (
             &web("environment:\n  A: ${NO:?set it}"),

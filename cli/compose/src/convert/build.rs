@@ -1,76 +1,78 @@
 //! The `build` section of a service. Source: compose-spec, `build.md`.
 
-use serde_json::Value as Json;
-
-use super::Context;
+use super::{Context, undefined};
 use crate::error::Fault;
+use crate::model::Service;
 use crate::paths;
-use crate::schema::{BUILD, find};
 use crate::stack::Build;
-use crate::tree::{VARIABLE_VALUE, entries, items, strings, text, texts};
 
-pub(super) fn convert(context: &Context<'_>, service: &Json) -> Result<Option<Build>, Fault> {
-    let Some(section) = service.get("build") else {
+pub(super) fn convert(context: &Context<'_>, service: &Service) -> Result<Option<Build>, Fault> {
+    let Some(section) = &service.build else {
         return Ok(None);
     };
-    let optional = |key: &str| section[key].as_str().map(str::to_owned);
-    let list = |key: &str| texts(&section[key]).map(str::to_owned).collect();
-    let absolute = |path: &Json| match text(path) {
-        remote if paths::is_remote(remote) => remote.to_owned(),
-        path => paths::join(&context.project.directory, path),
+    let absolute = |path: &str| {
+        if paths::is_remote(path) {
+            path.to_owned()
+        } else {
+            paths::join(&context.project.directory, path)
+        }
     };
-    let ssh = |(id, path): (&str, &Json)| {
-        if path == "" {
-            id.to_owned()
+    let ssh = |(id, path): (&String, &String)| {
+        if path.is_empty() {
+            id.clone()
         } else {
             format!("{id}={}", absolute(path))
         }
     };
-    let is_unsupported = |key: &&str| !key.starts_with("x-") && find(BUILD, key).is_none();
     let mut build = Build {
-        context: absolute(&section["context"]),
-        dockerfile: optional("dockerfile"),
-        dockerfile_inline: optional("dockerfile_inline"),
-        args: strings(&section["args"]),
-        labels: strings(&section["labels"]),
-        additional_contexts: entries(&section["additional_contexts"])
-            .map(|(name, path)| (name.to_owned(), absolute(path)))
+        context: absolute(&section.context),
+        dockerfile: section.dockerfile.clone(),
+        dockerfile_inline: section.dockerfile_inline.clone(),
+        args: section
+            .args
+            .iter()
+            .filter_map(|(name, value)| Some((name.clone(), value.clone()?)))
             .collect(),
-        target: optional("target"),
-        network: optional("network"),
-        platforms: service["platform"]
-            .as_str()
-            .map_or_else(|| list("platforms"), |platform| vec![platform.to_owned()]),
-        cache_from: list("cache_from"),
-        extra_hosts: list("extra_hosts"),
-        ssh: entries(&section["ssh"]).map(ssh).collect(),
-        tags: list("tags"),
-        no_cache: section["no_cache"] == true,
-        pull: section["pull"] == true,
-        has_image: !service["image"].is_null(),
-        is_forced: service["pull_policy"] == "build",
-        unsupported: entries(section)
-            .map(|(key, _)| key)
-            .filter(is_unsupported)
-            .map(str::to_owned)
+        labels: section.labels.clone(),
+        additional_contexts: section
+            .additional_contexts
+            .iter()
+            .map(|(name, path)| (name.clone(), absolute(path)))
             .collect(),
+        target: section.target.clone(),
+        network: section.network.clone(),
+        platforms: match &service.platform {
+            Some(platform) => vec![platform.clone()],
+            None => section.platforms.clone(),
+        },
+        cache_from: section.cache_from.clone(),
+        extra_hosts: section.extra_hosts.clone(),
+        ssh: section.ssh.iter().map(ssh).collect(),
+        tags: section.tags.clone(),
+        no_cache: section.no_cache,
+        pull: section.pull,
+        has_image: service.image.is_some(),
+        is_forced: service.pull_policy == "build",
+        unsupported: section.unknown_keys.clone(),
         ..Build::default()
     };
-    for (index, reference) in items(&section["secrets"]).enumerate() {
-        let key = text(&reference["source"]);
-        let id = reference["target"].as_str().unwrap_or(key);
-        let secret = context
-            .definition("secrets", key)
-            .map_err(|fault| fault.at(index).within("secrets"))?;
-        match (secret["file"].as_str(), secret["environment"].as_str()) {
-            (Some(path), _) => build.secrets.push(format!("id={id},src={path}")),
+
+    for (index, reference) in section.secrets.iter().enumerate() {
+        let key = &reference.source;
+        let id = reference.target.as_ref().unwrap_or(key);
+        let Some(secret) = context.project.secrets.get(key) else {
+            return Err(undefined("secret", key).at(index).within("secrets"));
+        };
+        match (&secret.file, &secret.environment) {
+            (Some(path), _) => {
+                context.reader.budget.charge(path.len())?;
+                build.secrets.push(format!("id={id},src={path}"));
+            }
             (None, Some(variable)) => {
-                let value = text(&secret[VARIABLE_VALUE]);
-                context.reader.budget.charge(value.len())?;
+                let value = secret.variable_value.clone().unwrap_or_default();
+                context.reader.budget.charge(variable.len() + value.len())?;
                 build.secrets.push(format!("id={id},env={variable}"));
-                build
-                    .secret_variables
-                    .insert(variable.to_owned(), value.to_owned());
+                build.secret_variables.insert(variable.clone(), value);
             }
             (None, None) => build.unsupported.push(format!("secrets.{key}")),
         }

@@ -2,14 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::{Value as Json, json};
-use shoal_protocol::spec::ContainerSpec;
+use shoal_protocol::spec::container::{
+    AppArmor, AppArmorMode, Dns, Privileges, Seccomp, SeccompMode, SelinuxContext, Ulimit,
+};
 use shoal_protocol::spec::templates::{self, TaskContext};
+use shoal_protocol::spec::{ContainerSpec, DeviceMapping, Healthcheck, Maybe};
 
-use super::{Context, mounts, nanos, secrets};
+use super::{Context, mounts, secrets};
 use crate::error::Fault;
 use crate::legacy::Legacy;
-use crate::tree::{entries, items, strings, text, texts};
+use crate::model::{self, Service};
 
 /// A template that expands to `{{`.
 const ESCAPED_BRACES: &str = r#"{{"{{"}}"#;
@@ -17,69 +19,73 @@ const ESCAPED_BRACES: &str = r#"{{"{{"}}"#;
 pub(super) fn convert(
     context: &Context<'_>,
     key: &str,
-    service: &Json,
+    service: &Service,
     image: &str,
     legacy: &mut Legacy,
-) -> Result<Json, Fault> {
-    let (add, drop) = capabilities(&service["cap_add"], &service["cap_drop"]);
-    let environment: BTreeSet<String> = entries(&service["environment"])
-        .map(|(name, value)| {
-            variable(name, value).map_err(|fault| fault.within(name).within("environment"))
-        })
-        .collect::<Result<_, _>>()?;
+) -> Result<ContainerSpec, Fault> {
+    let (capability_add, capability_drop) = capabilities(&service.cap_add, &service.cap_drop);
+
+    let mut environment = BTreeSet::new();
+    for (name, value) in &service.environment {
+        let variable = variable(name, value.as_deref());
+        environment.insert(variable.map_err(|fault| fault.within(name).within("environment"))?);
+    }
+
     // In a spec an empty list means the image's entrypoint, and one empty word means none.
-    let entrypoint = if service["entrypoint"] == json!([]) {
-        &json!([""])
-    } else {
-        &service["entrypoint"]
+    let command = match service.entrypoint.as_deref() {
+        None => Vec::new(),
+        Some([]) => vec![String::new()],
+        Some(words) => words.to_vec(),
     };
-    let hosts = texts(&service["extra_hosts"]);
-    let hosts = hosts
+
+    let hosts = service
+        .extra_hosts
+        .iter()
         .filter_map(|host| host.split_once(':'))
         .map(|(name, address)| format!("{address} {name}"));
-    let ulimits = entries(&service["ulimits"]).map(|(name, limit)| {
-        let part = |part: &str| limit.get(part).unwrap_or(limit).clone();
-        json!({"Name": name, "Soft": part("soft"), "Hard": part("hard")})
-    });
-    let dns = ["dns", "dns_search", "dns_opt"].map(|key| &service[key]);
-    let has_dns = dns.iter().any(|list| !list.is_null());
-    Ok(json!({
-        "Image": image,
-        "Command": entrypoint,
-        "Args": service["command"],
-        "Hostname": service["hostname"],
-        "Hosts": hosts.collect::<Vec<_>>(),
-        "DNSConfig": has_dns.then(|| json!({"Nameservers": dns[0], "Search": dns[1], "Options": dns[2]})),
-        "Healthcheck": healthcheck(service.get("healthcheck"))?,
-        "Env": environment,
-        "Labels": context.labels(&service["labels"]),
-        "Dir": service["working_dir"],
-        "User": service["user"],
-        "Groups": service["group_add"],
-        "Mounts": mounts::convert(context, service, legacy)?,
-        "StopGracePeriod": nanos(&service["stop_grace_period"]),
-        "StopSignal": service["stop_signal"],
-        "TTY": service["tty"],
-        "OpenStdin": service["stdin_open"],
-        "Secrets": secrets::references(context, service, "secrets")?,
-        "Configs": secrets::references(context, service, "configs")?,
-        "ReadOnly": service["read_only"],
-        "Privileges": privileges(context, key, service),
-        "Privileged": service["privileged"],
-        "Devices": items(&service["devices"]).map(device).collect::<Result<Vec<_>, _>>()?,
-        "OomScoreAdj": service["oom_score_adj"],
-        "Isolation": service["isolation"],
-        "Init": service["init"],
-        "Sysctls": strings(&service["sysctls"]),
-        "CapabilityAdd": add,
-        "CapabilityDrop": drop,
-        "Ulimits": ulimits.collect::<Vec<_>>(),
-    }))
+
+    Ok(ContainerSpec {
+        image: image.to_owned(),
+        resolved_images: Vec::new(),
+        command,
+        args: service.command.clone().unwrap_or_default(),
+        hostname: service.hostname.clone(),
+        hosts: hosts.collect(),
+        dns: dns(service),
+        healthcheck: service.healthcheck.as_ref().map(healthcheck).transpose()?,
+        env: environment.into_iter().collect(),
+        labels: context.labels(&service.labels),
+        dir: service.working_dir.clone(),
+        user: service.user.clone(),
+        groups: service.group_add.clone(),
+        mounts: mounts::convert(context, service, legacy)?,
+        stop_grace_period: service.stop_grace_period.map(|period| period.nanos),
+        stop_signal: service.stop_signal.clone(),
+        tty: service.tty,
+        open_stdin: service.stdin_open,
+        secrets: secrets::secret_references(context, service)?,
+        configs: secrets::config_references(context, service)?,
+        read_only: service.read_only,
+        privileges: Some(privileges(context, key, service)),
+        privileged: service.privileged,
+        devices: service
+            .devices
+            .iter()
+            .map(device)
+            .collect::<Result<_, _>>()?,
+        oom_score_adj: service.oom_score_adj,
+        isolation: service.isolation,
+        init: service.init,
+        sysctls: service.sysctls.clone(),
+        capability_add,
+        capability_drop,
+        ulimits: service.ulimits.iter().map(ulimit).collect(),
+    })
 }
 
 /// Returns a variable as `NAME=VALUE`. Nodes expand Swarm's templates in values, so the application's are escaped.
-fn variable(name: &str, value: &Json) -> Result<String, Fault> {
-    let Some(value) = value.as_str() else {
+fn variable(name: &str, value: Option<&str>) -> Result<String, Fault> {
+    let Some(value) = value else {
         return Ok(name.to_owned());
     };
     let variable = format!("{name}={value}");
@@ -109,15 +115,32 @@ fn variable(name: &str, value: &Json) -> Result<String, Fault> {
 }
 
 /// Converts `security_opt`. Source: moby, `parseSecurityOpt`.
-fn privileges(context: &Context<'_>, key: &str, service: &Json) -> Json {
-    let mut privileges = json!({"CredentialSpec": service["credential_spec"]});
-    for option in texts(&service["security_opt"]) {
+fn privileges(context: &Context<'_>, key: &str, service: &Service) -> Privileges {
+    let mut privileges = Privileges {
+        credential_spec: service.credential_spec,
+        ..Privileges::default()
+    };
+    for option in &service.security_opt {
         match option.split_once(['=', ':']).unwrap_or((option, "true")) {
-            ("no-new-privileges", "true" | "True" | "1") => privileges["NoNewPrivileges"] = true.into(),
-            ("no-new-privileges", "false" | "False" | "0") => privileges["NoNewPrivileges"] = false.into(),
-            ("seccomp", "unconfined") => privileges["Seccomp"] = json!({"Mode": "unconfined"}),
-            ("apparmor", "unconfined") => privileges["AppArmor"] = json!({"Mode": "disabled"}),
-            ("label", "disable") => privileges["SELinuxContext"] = json!({"Disable": true}),
+            ("no-new-privileges", "true" | "True" | "1") => privileges.no_new_privileges = true,
+            ("no-new-privileges", "false" | "False" | "0") => privileges.no_new_privileges = false,
+            ("seccomp", "unconfined") => {
+                privileges.seccomp = Some(Seccomp {
+                    mode: SeccompMode::Unconfined,
+                    ..Seccomp::default()
+                });
+            }
+            ("apparmor", "unconfined") => {
+                privileges.app_armor = Some(AppArmor {
+                    mode: AppArmorMode::Disabled,
+                });
+            }
+            ("label", "disable") => {
+                privileges.selinux_context = Some(SelinuxContext {
+                    disable: true,
+                    ..SelinuxContext::default()
+                });
+            }
             ("seccomp", "builtin") | ("apparmor", "docker-default") => {}
             _ => context.warn(
                 key,
@@ -131,23 +154,50 @@ fn privileges(context: &Context<'_>, key: &str, service: &Json) -> Json {
     privileges
 }
 
-fn device(device: &Json) -> Result<Json, Fault> {
-    let source = text(&device["source"]);
+fn dns(service: &Service) -> Maybe<Dns> {
+    let dns = Dns {
+        nameservers: service.dns.clone(),
+        search: service.dns_search.clone(),
+        options: service.dns_opt.clone(),
+    };
+    if dns == Dns::default() {
+        Maybe::default()
+    } else {
+        dns.into()
+    }
+}
+
+fn ulimit((name, limit): (&String, &model::Ulimit)) -> Ulimit {
+    let (soft, hard) = match *limit {
+        model::Ulimit::Both(limit) => (limit, limit),
+        model::Ulimit::Each { soft, hard } => (soft, hard),
+    };
+    Ulimit {
+        name: name.clone(),
+        soft,
+        hard,
+    }
+}
+
+fn device(device: &model::Device) -> Result<DeviceMapping, Fault> {
+    let source = &device.source;
     if !source.starts_with('/') {
         return Err(Fault::new(format!(
             "'{source}' is not a path; name the device's file in /dev"
         ))
         .within("devices"));
     }
-    Ok(
-        json!({"PathOnHost": source, "PathInContainer": device["target"], "CgroupPermissions": device["permissions"]}),
-    )
+    Ok(DeviceMapping {
+        path_on_host: source.clone(),
+        path_in_container: device.target.clone(),
+        cgroup_permissions: device.permissions.clone(),
+    })
 }
 
 /// Normalizes capabilities. What is added is not dropped. Source: docker/cli, `opts.EffectiveCapAddCapDrop`.
-fn capabilities(add: &Json, drop: &Json) -> (BTreeSet<String>, BTreeSet<String>) {
-    let read = |list: &Json| -> BTreeSet<String> {
-        let names = texts(list).map(|name| {
+fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
+    let read = |list: &[String]| -> BTreeSet<String> {
+        let names = list.iter().map(|name| {
             let name = name.trim().to_uppercase();
             if name == "ALL" || name.starts_with("CAP_") {
                 name
@@ -165,25 +215,28 @@ fn capabilities(add: &Json, drop: &Json) -> (BTreeSet<String>, BTreeSet<String>)
     let add = read(add);
     let drop = read(drop);
     let drop = drop.difference(&add).cloned().collect();
-    (add, drop)
+    (add.into_iter().collect(), drop)
 }
 
-fn healthcheck(check: Option<&Json>) -> Result<Json, Fault> {
-    let Some(check) = check else {
-        return Ok(Json::Null);
-    };
-    if check["disable"] == true {
-        return Ok(json!({"Test": ["NONE"]}));
+fn healthcheck(check: &model::Healthcheck) -> Result<Healthcheck, Fault> {
+    if check.disable {
+        return Ok(Healthcheck {
+            test: vec!["NONE".to_owned()],
+            ..Healthcheck::default()
+        });
     }
-    let kind = check["test"][0].as_str().unwrap_or("CMD");
+    let kind = check.test.first().map_or("CMD", String::as_str);
     if !["NONE", "CMD", "CMD-SHELL"].contains(&kind) {
         let reason =
             format!("a list begins with CMD or CMD-SHELL, not '{kind}'; a text needs neither");
         return Err(Fault::new(reason).within("test").within("healthcheck"));
     }
-    Ok(
-        json!({"Test": check["test"], "Timeout": nanos(&check["timeout"]), "Interval": nanos(&check["interval"]),
-        "StartPeriod": nanos(&check["start_period"]), "StartInterval": nanos(&check["start_interval"]),
-        "Retries": check["retries"]}),
-    )
+    Ok(Healthcheck {
+        test: check.test.clone(),
+        interval: check.interval.nanos,
+        timeout: check.timeout.nanos,
+        retries: check.retries,
+        start_period: check.start_period.nanos,
+        start_interval: check.start_interval.nanos,
+    })
 }

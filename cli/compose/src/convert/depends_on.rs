@@ -2,21 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value as Json;
-
 use super::Context;
 use crate::error::Fault;
-use crate::project::Project;
+use crate::model::{Project, Service, Services};
 use crate::stack::{Condition, Dependency};
-use crate::tree::{entries, text, texts};
-
-const COMPLETED: &str = "service_completed_successfully";
 
 /// Returns the keys of all services, each after those that it depends on or links to, and otherwise by name.
-pub(super) fn sorted(tree: &Json) -> Result<Vec<&str>, Fault> {
+pub(super) fn sorted(services: &Services) -> Result<Vec<&str>, Fault> {
     // `docker stack` allows services to link to each other.
-    let sorted = topological_sort(&tree["services"], true)
-        .or_else(|_| topological_sort(&tree["services"], false));
+    let sorted = topological_sort(services, true).or_else(|_| topological_sort(services, false));
     sorted.map_err(|cycle| {
         Fault::new(format!(
             "these depend on each other in a circle: {}",
@@ -27,12 +21,11 @@ pub(super) fn sorted(tree: &Json) -> Result<Vec<&str>, Fault> {
 }
 
 /// Returns the conditions that a service waits for. The short syntax has none, and only orders services.
-pub(super) fn conditions(context: &Context<'_>, key: &str, service: &Json) -> Vec<Dependency> {
+pub(super) fn conditions(context: &Context<'_>, key: &str, service: &Service) -> Vec<Dependency> {
     let mut conditions = Vec::new();
-    for other in dependencies(service) {
-        let settings = &service["depends_on"][other];
-        let is_required = settings["required"] != false;
-        if context.tree["services"].get(other).is_none() {
+    for (other, settings) in service.depends_on.entries() {
+        let is_required = settings.is_none_or(|settings| settings.required != Some(false));
+        if !context.project.services.contains_key(other) {
             let problem = match context.project.inactive.get(other) {
                 Some(_) if !is_required => continue,
                 Some(_) => "whose profile is not active; add --profile, or 'required: false'",
@@ -41,15 +34,10 @@ pub(super) fn conditions(context: &Context<'_>, key: &str, service: &Json) -> Ve
             context
                 .reader
                 .warn(format!("{key} depends on {other}, {problem}"));
-        } else if !settings.is_null() {
-            let condition = match text(&settings["condition"]) {
-                "service_healthy" => Condition::Healthy,
-                COMPLETED => Condition::Completed,
-                _ => Condition::Started,
-            };
+        } else if let Some(settings) = settings {
             conditions.push(Dependency {
-                service: context.name("services", other),
-                condition,
+                service: context.service_name(other),
+                condition: settings.condition,
                 is_required,
             });
         }
@@ -59,36 +47,38 @@ pub(super) fn conditions(context: &Context<'_>, key: &str, service: &Json) -> Ve
 
 /// Returns the services whose completion another one waits for, in any profile.
 pub(super) fn one_shots(project: &Project) -> BTreeSet<&str> {
-    let services = entries(&project.tree["services"]).chain(entries(&project.inactive));
-    let dependencies = services.flat_map(|(_, service)| entries(&service["depends_on"]));
-    dependencies
-        .filter(|(_, settings)| settings["condition"] == COMPLETED)
+    project
+        .all_services()
+        .flat_map(|service| service.depends_on.entries())
+        .filter(|(_, settings)| {
+            settings.is_some_and(|settings| settings.condition == Condition::Completed)
+        })
         .map(|(key, _)| key)
         .collect()
 }
 
-fn dependencies(service: &Json) -> impl Iterator<Item = &str> {
-    texts(&service["depends_on"]).chain(entries(&service["depends_on"]).map(|(key, _)| key))
-}
-
 /// Sorts by Kahn's algorithm. The error lists the services in and after a cycle.
-fn topological_sort(services: &Json, follows_links: bool) -> Result<Vec<&str>, Vec<&str>> {
+fn topological_sort(services: &Services, follows_links: bool) -> Result<Vec<&str>, Vec<&str>> {
     let mut waiting: BTreeMap<&str, usize> = BTreeMap::new();
     let mut dependents: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (key, service) in entries(services) {
-        let links = texts(&service["links"])
+    for (key, service) in services {
+        let dependencies = service.depends_on.entries().into_iter().map(|(key, _)| key);
+        let links = service
+            .links
+            .iter()
             .filter(|_| follows_links)
             .filter_map(|link| link.split(':').next());
-        for other in dependencies(service)
+        for other in dependencies
             .chain(links)
-            .filter(|other| services.get(other).is_some())
+            .filter(|other| services.contains_key(*other))
         {
             *waiting.entry(key).or_default() += 1;
             dependents.entry(other).or_default().push(key);
         }
     }
-    let mut ready: BTreeSet<&str> = entries(services)
-        .map(|(key, _)| key)
+    let mut ready: BTreeSet<&str> = services
+        .keys()
+        .map(String::as_str)
         .filter(|key| !waiting.contains_key(key))
         .collect();
     let mut sorted = Vec::new();

@@ -1,27 +1,20 @@
 //! The labels of a service itself, as opposed to those of its containers.
 
-use std::collections::BTreeMap;
-
-use serde_json::Value as Json;
 use shoal_protocol::http::labels::rename_secrets;
 use shoal_protocol::labels::{self, Place, ValueType};
 
-use super::Context;
-use crate::tree::strings;
+use super::{Context, Section};
+use crate::model::{Labels, Service};
 
 /// Returns `deploy.labels`, and those of shoal's labels under `labels` that only a service can have: Compose has one
 /// place for labels, so its users write them there.
-pub(super) fn convert(
-    context: &Context<'_>,
-    key: &str,
-    service: &Json,
-) -> BTreeMap<String, String> {
-    let mut all = context.labels(&service["deploy"]["labels"]);
-    for (name, value) in strings(&service["labels"]) {
-        let is_of_service = labels::find(&name).is_some_and(|label| {
+pub(super) fn convert(context: &Context<'_>, key: &str, service: &Service) -> Labels {
+    let mut all = context.labels(&service.deploy().labels);
+    for (name, value) in &service.labels {
+        let is_of_service = labels::find(name).is_some_and(|label| {
             label.place == Place::Service && label.value != ValueType::Internal
         });
-        if is_of_service && *all.entry(name.clone()).or_insert_with(|| value.clone()) != value {
+        if is_of_service && all.entry(name.clone()).or_insert_with(|| value.clone()) != value {
             context.warn(
                 key,
                 &format!(
@@ -31,9 +24,8 @@ pub(super) fn convert(
         }
     }
     rename_secrets(&mut all, |secret| {
-        context.tree["secrets"]
-            .get(secret)
-            .map(|_| context.name("secrets", secret))
+        let is_defined = context.project.secrets.contains_key(secret);
+        is_defined.then(|| context.file_name(Section::Secrets, secret))
     });
     all
 }

@@ -2,47 +2,46 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::{Value as Json, json};
-use shoal_protocol::spec::mount::clean_path;
+use shoal_protocol::spec::Mount;
+use shoal_protocol::spec::mount::{
+    BindOptions, MountKind, TmpfsOptions, VolumeDriver, VolumeOptions, clean_path,
+};
 use shoal_protocol::units::Bytes;
 
-use super::Context;
+use super::{Context, undefined};
+use crate::budget::VALUE_BYTES;
 use crate::error::Fault;
 use crate::legacy::{Effect, Legacy};
+use crate::model::{self, Service, Volume};
 use crate::stack::Bind;
-use crate::tree::{INHERITS_NAME, SHORT_SYNTAX, WRITTEN_SOURCE, items, strings, text, texts};
-
-/// The keys with the options of one type of mount each.
-const OPTIONS: [&str; 5] = ["bind", "cluster", "image", "tmpfs", "volume"];
 
 pub(super) fn convert(
     context: &Context<'_>,
-    service: &Json,
+    service: &Service,
     legacy: &mut Legacy,
-) -> Result<Vec<Json>, Fault> {
+) -> Result<Vec<Mount>, Fault> {
     let mut mounts = Vec::new();
-    for (index, entry) in items(&service["volumes"]).enumerate() {
-        mounts.push(mount(context, entry).map_err(|fault| fault.at(index).within("volumes"))?);
-        let key = text(&entry["source"]);
-        let scoped = format!("{}_{key}", context.project.name);
-        if context.tree["volumes"][key][INHERITS_NAME] == true
-            && context.name("volumes", key) != scoped
-        {
-            legacy
-                .volumes
-                .insert(text(&entry["target"]).to_owned(), scoped);
+    for (index, entry) in service.volumes.iter().enumerate() {
+        let mount = mount(context, entry).map_err(|fault| fault.at(index).within("volumes"))?;
+        let volume = context.project.volumes.get(&entry.source);
+        let scoped = context.scoped(&entry.source);
+        if volume.is_some_and(|volume| volume.inherits_name) && mount.source != scoped {
+            legacy.volumes.insert(entry.target.clone(), scoped);
         }
+        mounts.push(mount);
     }
+
     let mut targets: BTreeSet<String> = mounts
         .iter()
-        .map(|mount| clean_path(text(&mount["Target"])))
+        .map(|mount| clean_path(&mount.target))
         .collect();
-    let shm = service["shm_size"]
-        .as_str()
+    let shm = service
+        .shm_size
+        .as_ref()
         .filter(|size| *size != "0")
         .map(|size| format!("/dev/shm:size={size},mode=1777"));
-    let entries = texts(&service["tmpfs"]).map(|entry| ("tmpfs", entry));
-    for (key, entry) in entries.chain(shm.as_deref().map(|entry| ("shm_size", entry))) {
+    let entries = service.tmpfs.iter().map(|entry| ("tmpfs", entry));
+    for (key, entry) in entries.chain(shm.as_ref().map(|entry| ("shm_size", entry))) {
         let (target, options) = entry.split_once(':').unwrap_or((entry, ""));
         // Files for Swarm repeat such a mount under `volumes`, because `docker stack` ignores these keys.
         if targets.insert(clean_path(target)) {
@@ -54,83 +53,128 @@ pub(super) fn convert(
 }
 
 /// Returns the bind mounts of a service.
-pub(super) fn binds(service: &Json) -> Vec<Bind> {
-    let bind = |mount: &Json| Bind {
-        source: text(&mount["source"]).to_owned(),
-        written: text(&mount[WRITTEN_SOURCE]).to_owned(),
-        target: text(&mount["target"]).to_owned(),
-        is_relative: mount[WRITTEN_SOURCE] != mount["source"],
-        create_host_path: mount[SHORT_SYNTAX] == true
-            || mount
-                .get("bind")
-                .is_some_and(|bind| bind["create_host_path"] != false),
-        read_only: mount["read_only"] == true,
+pub(super) fn binds(service: &Service) -> Vec<Bind> {
+    let bind = |mount: &model::Mount| {
+        let options = mount.bind.as_ref();
+        Bind {
+            source: mount.source.clone(),
+            written: mount.written_source.clone(),
+            target: mount.target.clone(),
+            is_relative: mount.written_source != mount.source,
+            create_host_path: mount.is_short_syntax
+                || options.is_some_and(|options| options.create_host_path != Some(false)),
+            read_only: mount.read_only,
+        }
     };
-    items(&service["volumes"])
-        .filter(|mount| mount["type"] == "bind")
+    let mounts = service.volumes.iter();
+    mounts
+        .filter(|mount| mount.kind == "bind")
         .map(bind)
         .collect()
 }
 
-fn mount(context: &Context<'_>, mount: &Json) -> Result<Json, Fault> {
-    let kind = mount["type"].as_str().unwrap_or("volume");
-    let source = text(&mount["source"]);
-    if !["bind", "volume", "tmpfs"].contains(&kind) {
-        return Err(Fault::new(format!(
-            "mounts of type {kind} are not supported: use volume, bind or tmpfs"
-        )));
+fn mount(context: &Context<'_>, entry: &model::Mount) -> Result<Mount, Fault> {
+    let mut mount = Mount {
+        kind: kind(entry)?,
+        source: entry.source.clone(),
+        target: entry.target.clone(),
+        read_only: entry.read_only,
+        consistency: entry.consistency.clone(),
+        ..Mount::default()
+    };
+    if mount.is_named_volume() {
+        let key = &entry.source;
+        let Some(volume) = context.project.volumes.get(key) else {
+            return Err(undefined("volume", key));
+        };
+        context.reader.budget.charge(copied_bytes(volume))?;
+        mount.source = volume.name.clone().unwrap_or_else(|| context.scoped(key));
+        mount.volume_options = Some(volume_options(context, volume, entry));
     }
-    if let Some(other) = OPTIONS
-        .iter()
-        .find(|other| **other != kind && !mount[**other].is_null())
-    {
-        return Err(Fault::new(format!(
-            "{other} options are incompatible with type {kind}; remove them"
-        )));
+    if let Some(options) = &entry.tmpfs {
+        mount.tmpfs_options = Some(TmpfsOptions {
+            size_bytes: options.size,
+            mode: options.mode,
+            options: Vec::new(),
+        });
     }
-    let mut converted = json!({"Type": kind, "Source": source, "Target": mount["target"],
-        "ReadOnly": mount["read_only"], "Consistency": mount["consistency"]});
-    let options = &mount[kind];
-    match kind {
-        "volume" if !source.is_empty() => {
-            let volume = context.definition("volumes", source)?;
-            converted["Source"] = context.name("volumes", source).into();
-            converted["VolumeOptions"] = volume_options(context, volume, options);
+    if let Some(options) = &entry.bind {
+        if options.recursive == "writable" {
+            return Err(Fault::new(
+                "'recursive: writable' is not supported; mount the writable directories separately",
+            ));
         }
-        "tmpfs" if !options.is_null() => {
-            converted["TmpfsOptions"] =
-                json!({"SizeBytes": options["size"], "Mode": options["mode"]});
-        }
-        "bind" if !options.is_null() => {
-            converted["BindOptions"] = json!({"Propagation": options["propagation"],
-                "NonRecursive": options["recursive"] == "disabled"});
-            if options["recursive"] == "writable" {
-                return Err(Fault::new(
-                    "'recursive: writable' is not supported; mount the writable directories separately",
-                ));
-            }
-        }
-        _ => {}
+        mount.bind_options = Some(BindOptions {
+            propagation: options.propagation,
+            non_recursive: options.recursive == "disabled",
+            ..BindOptions::default()
+        });
     }
-    Ok(converted)
+    Ok(mount)
 }
 
-fn volume_options(context: &Context<'_>, volume: &Json, options: &Json) -> Json {
-    let mut converted = json!({"NoCopy": options["nocopy"], "Subpath": options["subpath"]});
-    if volume["external"] != true {
-        converted["Labels"] = json!(context.labels(&volume["labels"]));
-        if !volume["driver"].is_null() || !volume["driver_opts"].is_null() {
-            converted["DriverConfig"] =
-                json!({"Name": volume["driver"], "Options": strings(&volume["driver_opts"])});
+/// Returns the kind of a mount. Fails if it has the options of another kind.
+fn kind(entry: &model::Mount) -> Result<MountKind, Fault> {
+    let kind = match entry.kind.as_str() {
+        "bind" => MountKind::Bind,
+        "volume" => MountKind::Volume,
+        "tmpfs" => MountKind::Tmpfs,
+        other => {
+            return Err(Fault::new(format!(
+                "mounts of type {other} are not supported: use volume, bind or tmpfs"
+            )));
+        }
+    };
+    for (other, has_options) in [
+        (MountKind::Bind, entry.bind.is_some()),
+        (MountKind::Cluster, entry.cluster.is_some()),
+        (MountKind::Image, entry.image.is_some()),
+        (MountKind::Tmpfs, entry.tmpfs.is_some()),
+        (MountKind::Volume, entry.volume.is_some()),
+    ] {
+        if has_options && other != kind {
+            return Err(Fault::new(format!(
+                "{} options are incompatible with type {}; remove them",
+                other.name(),
+                kind.name()
+            )));
         }
     }
-    converted
+    Ok(kind)
+}
+
+/// Returns the charge for one use of a volume, whose definition each mount repeats.
+fn copied_bytes(volume: &Volume) -> usize {
+    let pairs = volume.labels.iter().chain(&volume.driver_opts);
+    let pairs = pairs.map(|(name, value)| VALUE_BYTES + name.len() + value.len());
+    pairs.sum::<usize>() + volume.name.as_ref().map_or(0, String::len) + volume.driver.len()
+}
+
+fn volume_options(context: &Context<'_>, volume: &Volume, entry: &model::Mount) -> VolumeOptions {
+    let own = entry.volume.clone().unwrap_or_default();
+    let mut options = VolumeOptions {
+        no_copy: own.nocopy,
+        subpath: own.subpath,
+        ..VolumeOptions::default()
+    };
+    if !volume.external {
+        let driver = VolumeDriver {
+            name: volume.driver.clone(),
+            options: volume.driver_opts.clone(),
+        };
+        options.labels = context.labels(&volume.labels);
+        options.driver_config = (driver != VolumeDriver::default()).then_some(driver);
+    }
+    options
 }
 
 /// Converts a tmpfs with the options of `docker run --tmpfs`.
-fn tmpfs(target: &str, options: &str) -> Result<Json, Fault> {
-    let mut mount = json!({"Type": "tmpfs", "Target": target});
-    let mut others = Vec::new();
+fn tmpfs(target: &str, options: &str) -> Result<Mount, Fault> {
+    let mut mount = Mount {
+        kind: MountKind::Tmpfs,
+        target: target.to_owned(),
+        ..Mount::default()
+    };
     for option in options.split(',') {
         let invalid = |example: &str| {
             Fault::new(format!(
@@ -139,24 +183,20 @@ fn tmpfs(target: &str, options: &str) -> Result<Json, Fault> {
         };
         match option.splitn(2, '=').collect::<Vec<_>>()[..] {
             ["" | "defaults" | "rw" | "noexec" | "nosuid" | "nodev"] => {}
-            ["ro"] => mount["ReadOnly"] = true.into(),
+            ["ro"] => mount.read_only = true,
             ["size", size] if !size.ends_with('%') => {
-                mount["TmpfsOptions"]["SizeBytes"] = size
-                    .parse::<Bytes>()
-                    .map_err(|_| invalid("size=64m"))?
-                    .0
-                    .into();
+                let Bytes(bytes) = size.parse().map_err(|_| invalid("size=64m"))?;
+                mount.tmpfs_options.get_or_insert_default().size_bytes = bytes;
             }
             ["mode", mode] => {
-                mount["TmpfsOptions"]["Mode"] = u32::from_str_radix(mode, 8)
-                    .map_err(|_| invalid("mode=1777"))?
-                    .into();
+                let mode = u32::from_str_radix(mode, 8).map_err(|_| invalid("mode=1777"))?;
+                mount.tmpfs_options.get_or_insert_default().mode = mode;
             }
-            ref other => others.push(json!(other)),
+            ref words => {
+                let others = &mut mount.tmpfs_options.get_or_insert_default().options;
+                others.push(words.iter().map(|word| (*word).to_owned()).collect());
+            }
         }
-    }
-    if !others.is_empty() {
-        mount["TmpfsOptions"]["Options"] = others.into();
     }
     Ok(mount)
 }

@@ -2,17 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value as Json, json};
-use shoal_protocol::object::network::{NetworkRequest, NetworkSpec};
-use shoal_protocol::spec::NodeNetwork;
+use shoal_protocol::object::network::{Ipam, IpamConfig, NetworkRequest, NetworkSpec};
+use shoal_protocol::spec::{NetworkAttachment, NodeNetwork};
 
-use super::{Context, same_name, unsupported};
+use super::{Context, same_name, undefined};
 use crate::budget::VALUE_BYTES;
 use crate::error::Fault;
 use crate::legacy::{Effect, Legacy};
+use crate::model::{Network, Service, Services};
 use crate::reader::Reader;
-use crate::schema::NETWORK;
-use crate::tree::{entries, items, strings, text, texts};
+
+/// The names that `links` give a service, by the keys of the service and the network.
+pub(super) type LinkAliases<'a> = BTreeMap<(&'a str, &'a str), BTreeSet<&'a str>>;
 
 const DEFAULT: &str = "default";
 /// Options of a bridge that restrict it, each with its default and with what restricts an overlay network instead.
@@ -38,38 +39,34 @@ const BRIDGE_RESTRICTIONS: [(&str, &str, &str); 3] = [
 pub(super) fn convert(context: &Context<'_>) -> Result<(Vec<NetworkRequest>, Vec<String>), Fault> {
     let mut requests = Vec::new();
     let mut external = Vec::new();
-    let mut keys = BTreeMap::new();
-    for key in used_by(&context.tree["services"]) {
+    let mut created = BTreeMap::new();
+    let implicit = Network::default();
+    for key in used_by(&context.project.services) {
         let in_network = |fault: Fault| fault.within(key).within("networks");
-        let network = &context.tree["networks"][key];
-        let name = context.name("networks", key);
-        if network["external"] == true || NodeNetwork::named(&name).is_some() {
+        let network = context.project.networks.get(key).unwrap_or(&implicit);
+        let name = context.network_name(key);
+        if network.external || NodeNetwork::named(&name).is_some() {
             external.push(name);
             continue;
         }
-        match keys.insert(name.clone(), key) {
+        match created.insert(name.clone(), (key, network)) {
             None => requests.push(request(context, key, network).map_err(in_network)?),
-            Some(other)
-                if !network["name"].is_null()
-                    && network["name"] == context.tree["networks"][other]["name"] => {}
-            Some(other) => return Err(in_network(same_name(other, &name))),
+            Some((_, other)) if network.name.is_some() && network.name == other.name => {}
+            Some((other, _)) => return Err(in_network(same_name(other, &name))),
         }
     }
     Ok((requests, external))
 }
 
 /// Returns the keys of the networks that these services are attached to.
-pub(super) fn used_by(services: &Json) -> BTreeSet<&str> {
-    entries(services)
-        .flat_map(|(_, service)| attached(service))
-        .collect()
+pub(super) fn used_by(services: &Services) -> BTreeSet<&str> {
+    services.values().flat_map(attached).collect()
 }
 
 /// Returns `host` or `none` if `network_mode` takes a service out of the stack's networks.
-pub(super) fn node_network(service: &Json) -> Option<&str> {
-    service["network_mode"]
-        .as_str()
-        .filter(|mode| ["host", "none"].contains(mode) && service["networks"].is_null())
+pub(super) fn node_network(service: &Service) -> Option<&str> {
+    let mode = service.network_mode.as_str();
+    (["host", "none"].contains(&mode) && service.networks.is_empty()).then_some(mode)
 }
 
 /// Returns the names that `links` give a service, by the keys of the service and the network.
@@ -77,18 +74,18 @@ pub(super) fn node_network(service: &Json) -> Option<&str> {
 /// With Compose only the linking container knows such a name. Here the whole network does, so it must be unique.
 pub(super) fn link_aliases<'a>(
     reader: &Reader<'_>,
-    tree: &'a Json,
-) -> Result<BTreeMap<(&'a str, &'a str), BTreeSet<&'a str>>, Fault> {
-    let services = &tree["services"];
-    let mut aliases: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    services: &'a Services,
+) -> Result<LinkAliases<'a>, Fault> {
+    let mut aliases = LinkAliases::new();
     let mut owners = BTreeMap::new();
-    for (key, service) in entries(services) {
+    for (key, service) in services {
+        let key = key.as_str();
         owners.extend(attached(service).map(|network| ((network, key), key)));
     }
-    for (key, service) in entries(services) {
-        for link in texts(&service["links"]) {
+    for (key, service) in services {
+        for link in &service.links {
             let (target, alias) = link.split_once(':').unwrap_or((link, link));
-            if services.get(target).is_none() {
+            if !services.contains_key(target) {
                 reader
                     .warn(format!("{key} links to {target}, which is no service of this stack; remove it from links"));
             }
@@ -115,74 +112,83 @@ pub(super) fn link_aliases<'a>(
 pub(super) fn attachments(
     context: &Context<'_>,
     key: &str,
-    service: &Json,
+    service: &Service,
     legacy: &mut Legacy,
-) -> Result<Vec<Json>, Fault> {
+) -> Result<Vec<NetworkAttachment>, Fault> {
     if let Some(network) = node_network(service) {
         legacy.ignored.push(("network_mode", Effect::NodeNetwork));
-        return Ok(vec![json!({"Target": network})]);
+        return Ok(vec![NetworkAttachment {
+            target: network.to_owned(),
+            ..NetworkAttachment::default()
+        }]);
     }
     check_network_mode(context, key, service).map_err(|fault| fault.within("network_mode"))?;
+
     let mut attachments = Vec::new();
     for network in attached(service) {
-        if network != DEFAULT {
-            context
-                .definition("networks", network)
-                .map_err(|fault| fault.within("networks"))?;
+        if network != DEFAULT && !context.project.networks.contains_key(network) {
+            return Err(undefined("network", network).within("networks"));
         }
-        let settings = &service["networks"][network];
-        let target = context.name("networks", network);
-        let mut aliases: Vec<&str> = texts(&settings["aliases"]).collect();
+        let settings = service.networks.get(network).cloned().unwrap_or_default();
+        let target = context.network_name(network);
+        context.reader.budget.charge(target.len())?;
+
+        let mut aliases = settings.aliases;
         if NodeNetwork::named(&target).is_none() {
-            aliases.push(key);
-            // A name that resolves already is not added, since any change of the aliases replaces the tasks.
-            let name = context.name("services", key);
-            let mut resolving: BTreeSet<&str> = aliases
-                .iter()
-                .copied()
-                .chain([&name, text(&service["hostname"])])
-                .collect();
-            let links = context
-                .link_aliases
-                .get(&(key, network))
-                .into_iter()
-                .flatten()
-                .map(|alias| ("links", *alias));
-            let container_name = service["container_name"]
-                .as_str()
-                .map(|name| ("container_name", name));
-            for (source, alias) in container_name
-                .into_iter()
-                .chain(links)
-                .filter(|(_, alias)| resolving.insert(alias))
-            {
+            aliases.push(key.to_owned());
+            for (source, alias) in further_aliases(context, key, service, network, &aliases) {
                 context.reader.budget.charge(alias.len())?;
-                aliases.push(alias);
-                legacy
-                    .ignored
-                    .push((source, Effect::Alias(alias.to_owned())));
+                aliases.push(alias.clone());
+                legacy.ignored.push((source, Effect::Alias(alias)));
             }
         }
-        attachments
-            .push(json!({"Target": target, "Aliases": aliases, "DriverOpts": strings(&settings["driver_opts"])}));
+        attachments.push(NetworkAttachment {
+            target,
+            aliases,
+            driver_opts: settings.driver_opts,
+        });
     }
-    attachments.sort_by(|one, other| text(&one["Target"]).cmp(text(&other["Target"])));
+    attachments.sort_by(|one, other| one.target.cmp(&other.target));
     Ok(attachments)
 }
 
-fn attached(service: &Json) -> impl Iterator<Item = &str> {
-    let has_default = service["networks"].is_null() && node_network(service).is_none();
-    entries(&service["networks"])
-        .map(|(key, _)| key)
-        .chain(has_default.then_some(DEFAULT))
+/// Returns the names that `container_name` and `links` give a service in a network, each after the key that gives it.
+/// A name that resolves already is left out, since any change of the aliases replaces the tasks.
+fn further_aliases(
+    context: &Context<'_>,
+    key: &str,
+    service: &Service,
+    network: &str,
+    aliases: &[String],
+) -> Vec<(&'static str, String)> {
+    let name = context.service_name(key);
+    let known = aliases.iter().chain([&name, &service.hostname]);
+    let mut resolving: BTreeSet<&str> = known.map(String::as_str).collect();
+
+    let container_name = service.container_name.as_deref();
+    let links = context.link_aliases.get(&(key, network));
+    container_name
+        .map(|name| ("container_name", name))
+        .into_iter()
+        .chain(links.into_iter().flatten().map(|alias| ("links", *alias)))
+        .filter(|(_, alias)| resolving.insert(alias))
+        .map(|(source, alias)| (source, alias.to_owned()))
+        .collect()
 }
 
-fn check_network_mode(context: &Context<'_>, key: &str, service: &Json) -> Result<(), Fault> {
-    match text(&service["network_mode"]) {
+/// Returns the keys of the networks that a service is attached to.
+fn attached(service: &Service) -> impl Iterator<Item = &str> {
+    let has_default = service.networks.is_empty() && node_network(service).is_none();
+    let named = service.networks.keys().map(String::as_str);
+    named.chain(has_default.then_some(DEFAULT))
+}
+
+fn check_network_mode(context: &Context<'_>, key: &str, service: &Service) -> Result<(), Fault> {
+    match service.network_mode.as_str() {
         // The stack's default network takes the place of the engine's.
         "" | "bridge" | DEFAULT => Ok(()),
         // Compose refuses the two keys together, so the file was written for Swarm.
-        _ if !service["networks"].is_null() => {
+        _ if !service.networks.is_empty() => {
             context.warn(
                 key,
                 "ignoring network_mode, as the service has networks; remove one of the two",
@@ -200,9 +206,9 @@ fn check_network_mode(context: &Context<'_>, key: &str, service: &Json) -> Resul
 }
 
 /// Returns the request that creates a network, checked as the daemon checks it.
-fn request(context: &Context<'_>, key: &str, network: &Json) -> Result<NetworkRequest, Fault> {
-    unsupported::check(context, key, network, NETWORK)?;
-    let driver = text(&network["driver"]);
+fn request(context: &Context<'_>, key: &str, network: &Network) -> Result<NetworkRequest, Fault> {
+    context.check_support(key, &network.unsupported)?;
+    let driver = network.driver.as_str();
     if !["", "bridge", "overlay"].contains(&driver) {
         let reason = format!(
             "a network across nodes cannot have the driver {driver}; remove the key, or use network_mode: host"
@@ -213,7 +219,8 @@ fn request(context: &Context<'_>, key: &str, network: &Json) -> Result<NetworkRe
         .into_iter()
         .filter(|_| driver != "overlay")
     {
-        if network["driver_opts"]
+        if network
+            .driver_opts
             .get(option)
             .is_some_and(|value| value != default && value != "1")
         {
@@ -222,17 +229,37 @@ fn request(context: &Context<'_>, key: &str, network: &Json) -> Result<NetworkRe
             );
         }
     }
+
     // Docker Engine ignores IPv6 subnets in a network without IPv6.
-    let pools: Vec<Json> = items(&network["ipam"]["config"])
-        .filter(|pool| network["enable_ipv6"] == true || !text(&pool["subnet"]).contains(':'))
-        .map(|pool| json!({"Subnet": pool["subnet"], "IPRange": pool["ip_range"], "Gateway": pool["gateway"]}))
-        .collect();
-    let request = json!({"Name": context.name("networks", key), "Driver": "overlay",
-        "Labels": context.labels(&network["labels"]), "Options": strings(&network["driver_opts"]),
-        "Internal": network["internal"], "Attachable": network["attachable"], "EnableIPv4": network["enable_ipv4"],
-        "EnableIPv6": network["enable_ipv6"], "IPAM": {"Driver": network["ipam"]["driver"], "Config": pools}});
-    let request = request.to_string();
-    NetworkSpec::parse(&request)
-        .and_then(|_| NetworkRequest::read(&request))
-        .map_err(|error| Fault::new(error.to_string()))
+    let pools = network
+        .ipam
+        .config
+        .iter()
+        .filter(|pool| network.enable_ipv6 || !pool.subnet.contains(':'))
+        .map(|pool| IpamConfig {
+            subnet: pool.subnet.clone(),
+            ip_range: pool.ip_range.clone(),
+            gateway: pool.gateway.clone(),
+            ..IpamConfig::default()
+        });
+    let request = NetworkRequest {
+        name: context.network_name(key),
+        driver: "overlay".to_owned(),
+        labels: context.labels(&network.labels),
+        options: network.driver_opts.clone(),
+        internal: network.internal,
+        attachable: network.attachable,
+        enable_ipv4: network.enable_ipv4,
+        enable_ipv6: network.enable_ipv6,
+        ipam: Ipam {
+            driver: network.ipam.driver.clone(),
+            options: None,
+            config: pools.collect(),
+        },
+        ..NetworkRequest::default()
+    };
+    match NetworkSpec::parse(&request.to_json()) {
+        Ok(_) => Ok(request),
+        Err(error) => Err(Fault::new(error.to_string())),
+    }
 }

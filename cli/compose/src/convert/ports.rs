@@ -3,24 +3,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use serde_json::{Value as Json, json};
-use shoal_protocol::spec::{PortSettings, PublishedPort};
+use shoal_protocol::spec::{PortConfig, PortSettings, PublishMode, PublishedPort};
 
 use super::{Context, networks};
 use crate::error::Fault;
-use crate::tree::{items, text};
+use crate::model::{Labels, Port, Service};
 
 /// Returns the ports of a service's spec, and adds their labels. A label of the file itself wins.
 pub(super) fn convert(
     context: &Context<'_>,
     key: &str,
-    service: &Json,
-    labels: &mut BTreeMap<String, String>,
-) -> Result<Vec<Json>, Fault> {
+    service: &Service,
+    labels: &mut Labels,
+) -> Result<Vec<PortConfig>, Fault> {
     if let Some(network) = networks::node_network(service) {
-        if items(&service["ports"])
-            .any(|port| port["published"] != port["target"] || address(port).is_some())
-        {
+        let is_mapped = |port: &Port| port.published != Some(port.target) || port.host_ip.is_some();
+        if service.ports.iter().any(is_mapped) {
             context.warn(
                 key,
                 &format!(
@@ -30,12 +28,14 @@ pub(super) fn convert(
         }
         return Ok(Vec::new());
     }
+
     let mut ports = Vec::new();
-    let mut by_number: BTreeMap<PublishedPort, Vec<&Json>> = BTreeMap::new();
-    for port in items(&service["ports"]) {
+    let mut by_number: BTreeMap<PublishedPort, Vec<&Port>> = BTreeMap::new();
+    for port in &service.ports {
         let published = published(port);
-        if let Some(address) =
-            address(port).filter(|_| published.is_none() || port["mode"] == "host")
+        if let Some(address) = port
+            .host_ip
+            .filter(|_| published.is_none() || port.mode == PublishMode::Host)
         {
             let remedy =
                 "name a published port and leave out 'mode: host', or leave out the address";
@@ -48,6 +48,7 @@ pub(super) fn convert(
             None => ports.push(port),
         }
     }
+
     let address_labels = labels
         .keys()
         .filter(|name| name.starts_with("shoal.publish."));
@@ -55,10 +56,7 @@ pub(super) fn convert(
         .filter_map(|name| PortSettings::port_of(name))
         .collect();
     for (published, entries) in by_number {
-        if entries
-            .iter()
-            .any(|port| port["target"] != entries[0]["target"])
-        {
+        if entries.iter().any(|port| port.target != entries[0].target) {
             return Err(Fault::new(format!(
                 "port {published} is published for two targets; give each a port of its own"
             )));
@@ -75,17 +73,21 @@ pub(super) fn convert(
             );
         }
     }
+
     ports.sort_by_key(|port| {
         (
-            port["published"].as_u64(),
-            port["target"].as_u64(),
-            text(&port["protocol"]),
-            text(&port["mode"]),
+            port.published,
+            port.target,
+            port.protocol.name(),
+            port.mode.name(),
         )
     });
-    let config = |port: &Json| {
-        json!({"Protocol": port["protocol"], "TargetPort": port["target"], "PublishedPort": port["published"],
-            "PublishMode": port["mode"]})
+    let config = |port: &Port| PortConfig {
+        name: String::new(),
+        protocol: port.protocol,
+        target_port: port.target,
+        published_port: port.published.unwrap_or(0),
+        publish_mode: port.mode,
     };
     Ok(ports.into_iter().map(config).collect())
 }
@@ -95,9 +97,9 @@ fn common_address(
     context: &Context<'_>,
     key: &str,
     port: PublishedPort,
-    entries: &[&Json],
+    entries: &[&Port],
 ) -> Result<Option<IpAddr>, Fault> {
-    let addresses: BTreeSet<Option<IpAddr>> = entries.iter().map(|port| address(port)).collect();
+    let addresses: BTreeSet<Option<IpAddr>> = entries.iter().map(|port| port.host_ip).collect();
     match Vec::from_iter(addresses)[..] {
         [address] => Ok(address),
         [Some(v4 @ IpAddr::V4(_)), Some(v6 @ IpAddr::V6(_))] => {
@@ -113,16 +115,9 @@ fn common_address(
     }
 }
 
-fn published(port: &Json) -> Option<PublishedPort> {
-    let number = u16::try_from(port["published"].as_u64()?).ok()?;
-    let is_udp = text(&port["protocol"]).eq_ignore_ascii_case("udp");
-    Some(if is_udp {
-        PublishedPort::udp(number)
-    } else {
-        PublishedPort::tcp(number)
+fn published(port: &Port) -> Option<PublishedPort> {
+    Some(PublishedPort {
+        transport: port.protocol,
+        number: port.published?,
     })
-}
-
-fn address(port: &Json) -> Option<IpAddr> {
-    text(&port["host_ip"]).parse().ok()
 }

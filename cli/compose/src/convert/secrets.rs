@@ -1,51 +1,93 @@
 //! Secrets and configs: their data, and the references of services to them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::{Value as Json, json};
 use shoal_protocol::Kind;
 use shoal_protocol::docker_api::FileBody;
 use shoal_protocol::object::{Templating, check_data};
 use shoal_protocol::spec::file::MODE_DEFAULT;
+use shoal_protocol::spec::{ConfigReference, FileTarget, SecretReference};
 
-use super::Context;
+use super::{Context, undefined};
 use crate::error::Fault;
-use crate::tree::{VARIABLE_VALUE, entries, items, text};
+use crate::model::{FileObject, Project, Reference, Service, Services};
 
 /// Stands for an identifier until the cluster has assigned one.
 const PLACEHOLDER_ID: &str = "0";
+
+/// One of the two sections, which have the same form.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Section {
+    Secrets,
+    Configs,
+}
+
+impl Section {
+    pub(super) fn objects(self, project: &Project) -> &BTreeMap<String, FileObject> {
+        match self {
+            Self::Secrets => &project.secrets,
+            Self::Configs => &project.configs,
+        }
+    }
+
+    fn references(self, service: &Service) -> &[Reference] {
+        match self {
+            Self::Secrets => &service.secrets,
+            Self::Configs => &service.configs,
+        }
+    }
+
+    fn key(self) -> &'static str {
+        match self {
+            Self::Secrets => "secrets",
+            Self::Configs => "configs",
+        }
+    }
+
+    fn kind(self) -> Kind {
+        match self {
+            Self::Secrets => Kind::Secret,
+            Self::Configs => Kind::Config,
+        }
+    }
+}
 
 /// Returns the secrets or the configs to create.
 ///
 /// Those that only builds or inactive services use stay on the client. One that nothing uses is created if it is valid,
 /// as by `docker stack`, since another stack may use it. Otherwise it is skipped, as by Compose.
-pub(super) fn convert(context: &Context<'_>, kind: Kind) -> Result<Vec<FileBody>, Fault> {
-    let section = &format!("{}s", kind.name());
-    let services = &context.tree["services"];
-    let used = used_by(services, section);
-    let mut local = used_by(&context.project.inactive, section);
-    let all_services = entries(services).chain(entries(&context.project.inactive));
-    local.extend(all_services.flat_map(|(_, service)| sources(&service["build"][section])));
+pub(super) fn convert(context: &Context<'_>, section: Section) -> Result<Vec<FileBody>, Fault> {
+    let project = context.project;
+    let used = used_by(&project.services, section);
+    let mut local = used_by(&project.inactive, section);
+    if section == Section::Secrets {
+        let builds = project
+            .all_services()
+            .filter_map(|service| service.build.as_ref());
+        local.extend(builds.flat_map(|build| sources(&build.secrets)));
+    }
+
     let mut bodies = Vec::new();
-    for (key, object) in entries(&context.tree[section]) {
-        if object["external"] == true || local.contains(key) && !used.contains(key) {
+    for (key, object) in section.objects(project) {
+        let key = key.as_str();
+        if object.external || local.contains(key) && !used.contains(key) {
             continue;
         }
-        let data =
-            match data(context, object, kind).map_err(|fault| fault.within(key).within(section)) {
-                Ok(data) => data,
-                Err(fault) if used.contains(key) => return Err(fault),
-                Err(fault) => {
-                    context.reader.warn(format!(
-                        "{fault}; no service uses it, so it is skipped; correct or remove it"
-                    ));
-                    continue;
-                }
-            };
+        let data = data(context, object, section.kind());
+        let data = match data.map_err(|fault| fault.within(key).within(section.key())) {
+            Ok(data) => data,
+            Err(fault) if used.contains(key) => return Err(fault),
+            Err(fault) => {
+                context.reader.warn(format!(
+                    "{fault}; no service uses it, so it is skipped; correct or remove it"
+                ));
+                continue;
+            }
+        };
         let is_one_line = data.iter().filter(|byte| **byte == b'\n').count() <= 1;
-        if kind == Kind::Secret
+        if section == Section::Secrets
             && is_one_line
             && (data.starts_with("\u{feff}".as_bytes()) || data.ends_with(b"\r\n"))
         {
@@ -55,10 +97,10 @@ pub(super) fn convert(context: &Context<'_>, kind: Kind) -> Result<Vec<FileBody>
             );
         }
         bodies.push(FileBody {
-            name: context.name(section, key),
-            labels: context.labels(&object["labels"]),
-            templating: object["template_driver"].as_str().map(|name| Templating {
-                name: name.to_owned(),
+            name: context.file_name(section, key),
+            labels: context.labels(&object.labels),
+            templating: object.template_driver.clone().map(|name| Templating {
+                name,
                 ..Templating::default()
             }),
             data: Some(STANDARD.encode(data)),
@@ -69,50 +111,88 @@ pub(super) fn convert(context: &Context<'_>, kind: Kind) -> Result<Vec<FileBody>
 }
 
 /// Returns the keys of the secrets or configs that these services mount.
-pub(super) fn used_by<'a>(services: &'a Json, section: &str) -> BTreeSet<&'a str> {
-    entries(services)
-        .flat_map(|(_, service)| sources(&service[section]))
+pub(super) fn used_by(services: &Services, section: Section) -> BTreeSet<&str> {
+    services
+        .values()
+        .flat_map(|service| sources(section.references(service)))
         .collect()
 }
 
-/// Returns the references of a service to secrets or configs, sorted by their names in the cluster.
-pub(super) fn references(
+pub(super) fn secret_references(
     context: &Context<'_>,
-    service: &Json,
-    section: &str,
-) -> Result<Vec<Json>, Fault> {
-    let (id, name) = if section == "secrets" {
-        ("SecretID", "SecretName")
-    } else {
-        ("ConfigID", "ConfigName")
+    service: &Service,
+) -> Result<Vec<SecretReference>, Fault> {
+    let reference = |(secret_name, file)| SecretReference {
+        file: Some(file),
+        secret_id: PLACEHOLDER_ID.to_owned(),
+        secret_name,
     };
-    let mut references = Vec::new();
-    for (index, reference) in items(&service[section]).enumerate() {
-        let source = text(&reference["source"]);
-        context
-            .definition(section, source)
-            .map_err(|fault| fault.at(index).within(section))?;
-        let or = |key: &str, default| reference[key].as_str().unwrap_or(default);
-        let file = json!({"Name": or("target", source), "UID": or("uid", "0"), "GID": or("gid", "0"),
-            "Mode": reference["mode"].as_u64().unwrap_or(MODE_DEFAULT.into())});
-        references
-            .push(json!({"File": file, id: PLACEHOLDER_ID, name: context.name(section, source)}));
-    }
-    references.sort_by(|one, other| text(&one[name]).cmp(text(&other[name])));
-    Ok(references)
+    let files = files(context, service, Section::Secrets)?;
+    Ok(files.into_iter().map(reference).collect())
 }
 
-fn sources(references: &Json) -> impl Iterator<Item = &str> {
-    items(references).map(|reference| text(&reference["source"]))
+pub(super) fn config_references(
+    context: &Context<'_>,
+    service: &Service,
+) -> Result<Vec<ConfigReference>, Fault> {
+    let reference = |(config_name, file)| ConfigReference {
+        file: Some(file),
+        config_id: PLACEHOLDER_ID.to_owned(),
+        config_name,
+        ..ConfigReference::default()
+    };
+    let files = files(context, service, Section::Configs)?;
+    Ok(files.into_iter().map(reference).collect())
+}
+
+/// Returns the files that a service has of secrets or configs, each after the object's name in the cluster, and sorted
+/// by it.
+fn files(
+    context: &Context<'_>,
+    service: &Service,
+    section: Section,
+) -> Result<Vec<(String, FileTarget)>, Fault> {
+    let mut files = Vec::new();
+    for (index, reference) in section.references(service).iter().enumerate() {
+        let source = &reference.source;
+        if !section.objects(context.project).contains_key(source) {
+            let fault = undefined(section.kind().name(), source);
+            return Err(fault.at(index).within(section.key()));
+        }
+        let name = context.file_name(section, source);
+        context.reader.budget.charge(name.len())?;
+
+        let owner = |id: &Option<String>| id.as_deref().unwrap_or("0").to_owned();
+        let mode = reference.mode.and_then(|mode| mode.try_into().ok());
+        let file = FileTarget {
+            name: reference.target.as_ref().unwrap_or(source).clone(),
+            uid: owner(&reference.uid),
+            gid: owner(&reference.gid),
+            mode: Some(mode.unwrap_or(MODE_DEFAULT)),
+        };
+        files.push((name, file));
+    }
+    files.sort_by(|(one, _), (other, _)| one.cmp(other));
+    Ok(files)
+}
+
+fn sources(references: &[Reference]) -> impl Iterator<Item = &str> {
+    references.iter().map(|reference| reference.source.as_str())
 }
 
 /// Returns the data of a secret or config: from a file, from the Compose file itself, or from a variable.
-fn data(context: &Context<'_>, object: &Json, kind: Kind) -> Result<Vec<u8>, Fault> {
-    let data = match ["file", "content", "environment", "driver"].map(|key| object[key].as_str()) {
+fn data(context: &Context<'_>, object: &FileObject, kind: Kind) -> Result<Vec<u8>, Fault> {
+    let data = match [
+        &object.file,
+        &object.content,
+        &object.environment,
+        &object.driver,
+    ] {
         [Some(path), None, None, None] => context.reader.bytes(path)?.to_vec(),
-        [None, Some(content), None, None] => content.into(),
-        [None, None, Some(name), None] => object[VARIABLE_VALUE]
-            .as_str()
+        [None, Some(content), None, None] => content.as_str().into(),
+        [None, None, Some(name), None] => object
+            .variable_value
+            .as_deref()
             .ok_or_else(|| Fault::new(format!("the variable {name} is not set")))?
             .into(),
         [.., Some(_)] => {

@@ -1,0 +1,32 @@
+//! Values that the merged tree has as texts, since `stack config` prints them so.
+
+use serde::Deserialize;
+use shoal_protocol::units::Nanos;
+
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(try_from = "String")]
+pub(crate) struct Duration {
+    pub(crate) nanos: u64,
+}
+
+impl TryFrom<String> for Duration {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse().map(|Nanos(nanos)| Self { nanos })
+    }
+}
+
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(try_from = "String")]
+pub(crate) struct Size {
+    pub(crate) bytes: u64,
+}
+
+impl TryFrom<String> for Size {
+    type Error = std::num::ParseIntError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        text.parse().map(|bytes| Self { bytes })
+    }
+}

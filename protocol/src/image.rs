@@ -139,14 +139,15 @@ pub fn is_built(image: &str) -> bool {
     })
 }
 
-/// Maps the kernel's name of an architecture to the one in images.
+/// Maps the kernel's name of an architecture, or another spelling, to the name in images. Source: containerd,
+/// `platforms.Normalize`.
 pub fn oci_architecture(architecture: &str) -> &str {
-    match architecture {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        "armv6l" | "armv7l" => "arm",
-        "i686" => "386",
-        other => other,
+    match architecture.to_ascii_lowercase().as_str() {
+        "amd64" | "x86_64" | "x86-64" => "amd64",
+        "arm64" | "aarch64" => "arm64",
+        "arm" | "armel" | "armhf" | "armv6l" | "armv7l" => "arm",
+        "i386" | "i686" => "386",
+        _ => architecture,
     }
 }
 

@@ -1,8 +1,8 @@
 //! Manifests and indexes of images, as registries and archives have them. Sources: OCI image specification 1.1; Docker,
 //! "Image Manifest Version 2, Schema 2". Pure.
 
-use serde::{Deserialize, Serialize};
-use shoal_protocol::image::is_digest;
+use serde::{Deserialize, Deserializer, Serialize};
+use shoal_protocol::image::{is_digest, oci_architecture};
 
 /// Media types of the manifests and indexes that this client reads.
 pub(crate) const ACCEPT_HEADER: &str = "application/vnd.oci.image.index.v1+json, \
@@ -40,18 +40,41 @@ pub struct Descriptor {
     pub platform: Option<PlatformName>,
 }
 
-/// An operating system and processor architecture.
+/// An operating system and processor architecture. Their names are normalised as they are read. Source: containerd,
+/// `platforms.Normalize`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlatformName {
     /// Architecture in Docker's words, such as `amd64`.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "architecture")]
     pub architecture: String,
     /// Operating system, such as `linux`.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "lower_case")]
     pub os: String,
     /// Variant of the architecture, such as `v7`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub variant: Option<String>,
+}
+
+impl PlatformName {
+    /// Returns the level of the variant; 0 for the one that every machine of the architecture has.
+    fn level(&self) -> u32 {
+        let variant = self.variant.as_deref().unwrap_or_default();
+        let version = variant.trim_start_matches(['v', 'V']);
+        match (self.architecture.as_str(), version) {
+            (_, "") | ("amd64", "1") | ("arm64", "8" | "8.0") => 0,
+            _ => version
+                .parse::<f32>()
+                .map_or(u32::MAX, |version| (version * 10.0).round() as u32),
+        }
+    }
+}
+
+fn lower_case<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    String::deserialize(deserializer).map(|name| name.to_ascii_lowercase())
+}
+
+fn architecture<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    lower_case(deserializer).map(|name| oci_architecture(&name).to_owned())
 }
 
 /// A document that a tag or digest can name.
@@ -80,18 +103,15 @@ pub struct Manifest {
 
 /// Returns this machine's architecture as the OCI names it, such as `amd64`.
 pub fn platform_architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
+    oci_architecture(std::env::consts::ARCH)
 }
 
 impl Descriptor {
     /// Returns true if the image is for this machine's platform.
     pub(crate) fn matches_this_platform(&self) -> bool {
         let fits = |platform: &PlatformName| {
-            platform.os == "linux" && platform.architecture == platform_architecture()
+            ["", "linux"].contains(&platform.os.as_str())
+                && platform.architecture == platform_architecture()
         };
         self.platform.as_ref().is_some_and(fits)
     }
@@ -105,14 +125,8 @@ impl Index {
             .manifests
             .iter()
             .filter(|entry| entry.matches_this_platform());
-        let variant = |entry: &&Descriptor| {
-            entry
-                .platform
-                .as_ref()
-                .and_then(|platform| platform.variant.clone())
-        };
         named
-            .min_by_key(variant)
+            .min_by_key(|entry| entry.platform.as_ref().map(PlatformName::level))
             .or_else(|| self.manifests.iter().find(|entry| entry.platform.is_none()))
     }
 }
@@ -310,6 +324,11 @@ mod tests {
         assert_eq!(
             index(&[&variant('5', "v3"), &native]),
             Some(format!("sha256:{}", "3".repeat(64)))
+        );
+        let misspelt = descriptor('7', &platform("Linux", std::env::consts::ARCH));
+        assert_eq!(
+            index(&[&others[1], &variant('5', "9"), &misspelt]),
+            Some(format!("sha256:{}", "7".repeat(64)))
         );
         assert_eq!(index(&[&others[0], &others[1]]), None);
         assert_eq!(

@@ -14,6 +14,7 @@ use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderName, TRANSFER_ENCODING};
+use hyper::http::uri::Scheme;
 use hyper::{HeaderMap, Request, StatusCode};
 use hyper_util::client::legacy;
 use hyper_util::client::legacy::connect::capture_connection;
@@ -116,6 +117,7 @@ impl Client {
         };
         Ok(Response {
             status: parts.status,
+            scheme: parts.extensions.get().cloned().unwrap_or(Scheme::HTTPS),
             headers: parts.headers,
             body,
             _tasks: self.tasks.clone(),
@@ -137,6 +139,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Cancell
 /// A response whose headers have arrived.
 pub(super) struct Response {
     pub(super) status: StatusCode,
+    pub(super) scheme: Scheme,
     headers: HeaderMap,
     body: Incoming,
     _tasks: Arc<DropGuard>,

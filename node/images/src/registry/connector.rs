@@ -1,5 +1,6 @@
 //! Opens connections to a registry: TCP with Happy Eyeballs, a proxy tunnel, TLS, and the fallback to plain HTTP.
 
+use std::any::Any;
 use std::error::Error;
 use std::io;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, poll_fn};
 use hyper::Uri;
+use hyper::http::uri::Scheme;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::rt::TokioIo;
@@ -33,12 +35,18 @@ const KEEPALIVE: Duration = Duration::from_secs(15);
 const KEEPALIVE_PROBES_MAX: u32 = 4;
 
 /// A connection with or without TLS.
-pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+pub(super) trait Stream: Any + AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: Any + AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 impl Connection for Box<dyn Stream> {
+    /// Gives each response the scheme of its connection, which for an insecure endpoint is not known beforehand.
     fn connected(&self) -> Connected {
-        Connected::new()
+        let is_plain = (&**self as &dyn Any).is::<TcpStream>();
+        Connected::new().extra(if is_plain {
+            Scheme::HTTP
+        } else {
+            Scheme::HTTPS
+        })
     }
 }
 

@@ -26,6 +26,8 @@ use super::endpoint::Endpoint;
 use super::retry::RetryPolicy;
 use super::{RegistryError, Repository, auth, challenge, retry, tls};
 
+pub(super) mod location;
+
 /// Upper bound on an error message from a registry in characters; the rest is cut off.
 const ERROR_CHARS_MAX: usize = 300;
 /// Upper bound on an error message from a registry in bytes; longer texts are ignored.
@@ -262,6 +264,7 @@ impl Repository<'_> {
                 return Ok((response, (endpoint, path)));
             }
             let location = response.header(LOCATION).unwrap_or_default();
+            let location = location::resolve(response.scheme.as_str(), &path, &location);
             (endpoint, path) = endpoint
                 .resolve(&location)
                 .map_err(|reason| self.invalid(reason))?;

@@ -394,6 +394,24 @@ async fn credentials_do_not_follow_a_redirect() {
 }
 
 #[tokio::test]
+async fn a_redirect_is_resolved_against_the_request() {
+    let manifest = manifest(CONFIG, CONFIG.len());
+    let path = config_path();
+    for location in ["../../../../moved/m", "//HOST/moved/m", "/moved/x/../m"] {
+        let to = Reply::Plain(307, format!("location: {location}\r\n"), Vec::new());
+        let replies = [
+            (MANIFEST_PATH, to),
+            ("/moved/m", ok(&manifest)),
+            (&*path, ok(CONFIG)),
+        ];
+        let fake = FakeRegistry::start(replies).await;
+        if let Err(error) = fake.resolve(None).await {
+            panic!("{location}: {error}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_challenge_after_a_redirect_gets_no_credentials() {
     let thief = FakeRegistry::start([("/token", ok(br#"{"token":"t"}"#))]).await;
     let challenge = format!(

@@ -12,6 +12,7 @@ use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
 use hyper::{Method, Request, StatusCode};
 
 use super::client::Response;
+use super::request::location;
 use super::retry::Retries;
 use super::{Descriptor, RegistryError, Repository};
 use crate::archive::stream::TarStream;
@@ -60,6 +61,7 @@ impl Repository<'_> {
         else {
             return Err(self.status_error(&path, session).await);
         };
+        let location = location::resolve(session.scheme.as_str(), &path, &location);
         let (endpoint, target) = self
             .endpoint
             .resolve(&location)

@@ -59,9 +59,14 @@ impl CreateQuery {
     /// Rejects foreign platforms, as a node stores images for its own platform only.
     pub(crate) fn check_platform(&self) -> Result<(), ApiError> {
         let native = platform_architecture();
-        let mut parts = self.platform.split('/');
-        let is_native = matches!(parts.next(), Some("" | "linux"))
-            && parts.next().is_none_or(|wanted| wanted == native);
+        let platform = self.platform.to_ascii_lowercase();
+        let is_native = match platform.split('/').collect::<Vec<_>>()[..] {
+            ["" | "linux"] => true,
+            [architecture] | ["" | "linux", architecture, ..] => {
+                shoal_protocol::image::oci_architecture(architecture) == native
+            }
+            _ => false,
+        };
         let why = format!(
             "platform '{}' does not match this node, which stores images for linux/{native}",
             self.platform
@@ -261,6 +266,8 @@ mod tests {
             ("linux", true),
             (&*format!("linux/{native}"), true),
             (&*format!("linux/{native}/v8"), true),
+            (&*format!("Linux/{}", std::env::consts::ARCH), true),
+            (native, true),
             ("windows/amd64", false),
             ("linux/s390x", false),
         ] {

@@ -50,6 +50,7 @@ pub mod exec;
 mod executor;
 mod health;
 pub mod host_check;
+mod init;
 pub mod network;
 mod nsenter;
 pub mod preflight;
@@ -58,6 +59,7 @@ mod runtime_spec;
 pub mod security;
 pub mod stdio;
 mod termination;
+mod ulimits;
 
 /// The hidden subcommand of `shoald`.
 pub const SUBCOMMAND: &str = "supervise";
@@ -201,6 +203,7 @@ fn start(directory: &BundleDir, bundle: &Bundle) -> Result<(Pid, output::Streams
     rootfs::detach_mounts()
         .map_err(|error| SuperviseError::io("failed to detach the host's mounts", error))?;
     send_progress(&Progress::Waiting);
+    ulimits::check(&bundle.plan.spec.ulimits)?;
     let prepared = prepare(directory, bundle)?;
     let what = format!("exec {}", prepared.program);
     let Created {
@@ -368,6 +371,7 @@ fn create(directory: &BundleDir, prepared: Prepared) -> Result<Created, Supervis
         program: prepared.program,
         args: bundle.args.clone(),
         env: bundle.env.clone(),
+        is_init: bundle.plan.spec.init == Some(true) && bundle.init.is_none(),
         filters,
         capabilities,
         error_pipe: Arc::new(File::from(OwnedFd::from(error_writer))),

@@ -8,6 +8,7 @@ use sha2::{Digest, Sha256};
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::health::Policy;
 use shoal_images::{Image, platform_architecture};
+use shoal_protocol::image::oci_architecture;
 use shoal_protocol::spec::{Healthcheck, NodeNetwork};
 use shoal_protocol::subnet::Subnet;
 
@@ -34,8 +35,8 @@ pub fn resolve(
     config: &EmbeddedConfig,
     subnet: Subnet,
 ) -> Result<Bundle, DriverError> {
-    let os = image.config.os.as_str();
-    let architecture = image.config.architecture.as_str();
+    let os = &*image.config.os.to_ascii_lowercase();
+    let architecture = oci_architecture(&image.config.architecture);
     // Tools that build images from archives leave both empty.
     if !["", "linux"].contains(&os) || !["", platform_architecture()].contains(&architecture) {
         let native = platform_architecture();
@@ -113,7 +114,7 @@ pub fn resolve(
         hostname,
         exposed: exposed(defaults.exposed_ports.as_ref()),
         health,
-        init: settings::init(&plan)?,
+        init: settings::init(&plan),
         log: settings::log_limits(plan.log_driver.as_ref())?,
         stop_signal: stop_signal(&plan.spec.stop_signal, defaults.stop_signal.as_deref())?,
         is_behind_router: !plan.attachments.is_empty() && config.overlay.has_router_egress(),

@@ -87,21 +87,14 @@ fn is_namespaced(name: &str) -> bool {
         || name == "kernel.domainname"
 }
 
-/// Returns the path of the init process, if the container asks for one.
-pub fn init(plan: &ContainerPlan) -> Result<Option<PathBuf>, DriverError> {
+/// Returns the path of the init process, if the container asks for one and the node has one. Without it, the supervisor
+/// provides its own.
+pub fn init(plan: &ContainerPlan) -> Option<PathBuf> {
     if plan.spec.init != Some(true) {
-        return Ok(None);
+        return None;
     }
-    let found = INIT_PATHS
-        .iter()
-        .map(Path::new)
-        .find(|path| is_static(path));
-    match found.and_then(|path| path.canonicalize().ok()) {
-        Some(path) => Ok(Some(path)),
-        None => Err(DriverError::Refused(
-            "there is no init process (docker-init or tini-static) on this node: install Debian's tini".to_owned(),
-        )),
-    }
+    let mut paths = INIT_PATHS.iter().map(Path::new);
+    paths.find(|path| is_static(path))?.canonicalize().ok()
 }
 
 /// Returns true for a statically linked program. A container may have no dynamic loader. Source: elf(5).

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -13,6 +14,7 @@ use libcontainer::workload::{
     Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError,
 };
 
+use super::init;
 use super::nsenter::{reset_signals, restrict};
 use super::security::seccomp::Filters;
 use super::stdio::pty::set_up_terminal;
@@ -27,6 +29,8 @@ pub struct FilteringExecutor {
     pub args: Vec<String>,
     /// The whole environment, as `NAME=VALUE`.
     pub env: Vec<String>,
+    /// True if this process stays as the container's init process, and the program becomes its child.
+    pub is_init: bool,
     pub filters: Filters,
     pub capabilities: LinuxCapabilities,
     /// Receives the errno if the program cannot be executed; close-on-exec.
@@ -59,9 +63,18 @@ impl Executor for FilteringExecutor {
             .env_clear()
             .envs(pairs);
         reset_signals();
-        let error = command.exec();
+        let forked = if self.is_init {
+            init::fork_program(self.error_pipe.as_fd())
+        } else {
+            Ok(())
+        };
+        let error = forked.err().unwrap_or_else(|| command.exec());
         let _ = (&*self.error_pipe)
             .write_all(&error.raw_os_error().unwrap_or(libc::EINVAL).to_ne_bytes());
+        if self.is_init {
+            // SAFETY: this only ends the process. The runtime must not go on, as its descriptors are closed.
+            unsafe { libc::_exit(libc::EXIT_FAILURE) };
+        }
         Err(ExecutorError::Other(format!(
             "exec {}: {error}",
             self.program

@@ -1,0 +1,109 @@
+//! The init process of a container on a node that has neither `docker-init` nor `tini-static`. Like those, it forwards
+//! signals to the program, reaps orphans, and exits with the program's status.
+//!
+//! It is the container's first process itself, which forks instead of executing the program. By then it has the
+//! container's namespaces, user, capabilities and filters, and it runs a sealed copy of the daemon.
+
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+use rustix::process::{DumpableBehavior, geteuid, getpid, set_dumpable_behavior, setpgid};
+use rustix::termios::tcsetpgrp;
+use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities, set_name};
+
+/// The first descriptor after the standard streams.
+const FIRST_OTHER_FD: u32 = 3;
+
+/// Starts the process that is to execute the program, and returns in that process only. All descriptors but the
+/// standard streams and `error_pipe` are closed, so the caller must end by exec or `_exit`, and drop nothing.
+pub(super) fn fork_program(error_pipe: BorrowedFd<'_>) -> io::Result<()> {
+    // The program can see the descriptors of its init process, and these lead to the node's files.
+    let kept = error_pipe.as_raw_fd().unsigned_abs();
+    if kept > FIRST_OTHER_FD {
+        close_range(FIRST_OTHER_FD, kept - 1)?;
+    }
+    close_range(kept + 1, u32::MAX)?;
+
+    let signals = all_signals();
+    set_signal_mask(libc::SIG_BLOCK, &signals);
+    // SAFETY: this process has one thread.
+    match unsafe { libc::fork() } {
+        -1 => Err(io::Error::last_os_error()),
+        0 => {
+            // Keys such as Ctrl-C reach the program once, and not also through its init process.
+            setpgid(None, None)?;
+            let _ = tcsetpgrp(io::stdin(), getpid()); // this fails without a terminal
+            set_signal_mask(libc::SIG_UNBLOCK, &signals);
+            Ok(())
+        }
+        program => {
+            become_init()?;
+            close_range(kept, kept)?;
+            let status = supervise(program, &signals);
+            // SAFETY: this ends the process without running any code of the supervisor.
+            unsafe { libc::_exit(status) }
+        }
+    }
+}
+
+/// Does what an exec would do to this process.
+fn become_init() -> io::Result<()> {
+    if !geteuid().is_root() {
+        let none = CapabilitySets {
+            effective: CapabilitySet::empty(),
+            permitted: CapabilitySet::empty(),
+            inheritable: CapabilitySet::empty(),
+        };
+        set_capabilities(None, none)?;
+    }
+    set_name(c"docker-init")?;
+    // Scripts write to the container's log by `/proc/1/fd/1`.
+    Ok(set_dumpable_behavior(DumpableBehavior::Dumpable)?)
+}
+
+/// Returns the exit code of the program, or 128 and the number of the signal that has ended it.
+fn supervise(program: libc::pid_t, signals: &libc::sigset_t) -> i32 {
+    loop {
+        // SAFETY: the set is initialised, and no details are asked for.
+        let signal = unsafe { libc::sigwaitinfo(signals, std::ptr::null_mut()) };
+        if signal > 0 && signal != libc::SIGCHLD {
+            // SAFETY: this takes no pointer. The program is not reaped yet, so the ID is still its own.
+            unsafe { libc::kill(program, signal) };
+            continue;
+        }
+
+        let mut status = 0;
+        // SAFETY: the status outlives the call.
+        while let ended @ 1.. = unsafe { libc::waitpid(-1, &raw mut status, libc::WNOHANG) } {
+            if ended == program && libc::WIFSIGNALED(status) {
+                return 128 + libc::WTERMSIG(status);
+            }
+            if ended == program {
+                return libc::WEXITSTATUS(status);
+            }
+        }
+    }
+}
+
+fn close_range(first: u32, last: u32) -> io::Result<()> {
+    // SAFETY: this takes no pointer, and the owners of these descriptors are never used or dropped afterwards.
+    match unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+fn all_signals() -> libc::sigset_t {
+    let mut signals = MaybeUninit::uninit();
+    // SAFETY: sigfillset(3) initialises the set, and cannot fail for a valid pointer.
+    unsafe {
+        libc::sigfillset(signals.as_mut_ptr());
+        signals.assume_init()
+    }
+}
+
+fn set_signal_mask(how: libc::c_int, signals: &libc::sigset_t) {
+    // SAFETY: the set is initialised, and the old mask is not asked for.
+    unsafe { libc::sigprocmask(how, signals, std::ptr::null_mut()) };
+}

@@ -87,6 +87,9 @@ impl Level {
     /// and [`crate::value::Slot::home`].
     pub const REMEMBERED_DATA: Level = Level(5);
 
+    /// From this level on, nodes unpack the files of a mount from an archive ([`crate::spec::sent_files`]).
+    pub const SENT_FILES: Level = Level(5);
+
     /// Returns the level of a version such as `0.2.0`; `None` if this version does not know it.
     pub fn from_version(version: &str) -> Option<Level> {
         let mut numbers = version.split('.').map(str::parse::<u16>);

@@ -47,6 +47,13 @@ pub const IMAGE_VOLUMES: Label = service(
     "whether its first replica keeps the [volumes that its image declares](stacks.md#volumes-of-an-image)",
 );
 
+/// See [`crate::spec::discovery`].
+pub const DISCOVERY: Label = service(
+    "shoal.discovery",
+    Choice(&["compose", "swarm"]),
+    "whether its [names behave as with Compose](stacks.md#how-services-find-each-other)",
+);
+
 /// See [`crate::spec::standby`].
 pub const STANDBY: Label = service(
     "shoal.standby",
@@ -127,6 +134,7 @@ pub const ALL: &[Label] = &[
     NODE,
     VOLUMES,
     IMAGE_VOLUMES,
+    DISCOVERY,
     STANDBY,
     STANDBY_MAX_PAUSE,
     STANDBY_MAX_RATE,
@@ -207,7 +215,7 @@ pub const ALL: &[Label] = &[
     internal(
         "shoal.stack.node",
         Place::Service,
-        "the node that has its directories",
+        "the node that has its directories, or whose network it shares",
     ),
     internal("shoal.cluster.id", Place::Container, "its cluster"),
     internal("shoal.node.id", Place::Container, "its node"),
@@ -246,6 +254,11 @@ pub const ALL: &[Label] = &[
         "shoal.stack.source",
         Place::File,
         "the path in a Compose file that it stands for; volumes have it too",
+    ),
+    internal(
+        "shoal.stack.files",
+        Place::File,
+        "the archive of which it is a part; the volumes that get its files have it too",
     ),
     internal(
         "shoal.stack.version-of",

@@ -36,6 +36,7 @@ pub mod metrics;
 pub mod path_lookup;
 pub mod persistent_data;
 pub mod secrets;
+pub mod sent_files;
 pub mod standalone;
 pub mod volumes;
 

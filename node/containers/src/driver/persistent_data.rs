@@ -12,12 +12,15 @@ use std::path::PathBuf;
 
 use shoal_protocol::spec::image_volumes;
 
+use super::sent_files::COPIES_DIRECTORY;
+
 /// Filesystems on this machine's disks that the kernel lists as having no device.
 const WITHOUT_DEVICE: [&str; 2] = ["overlay", "zfs"];
 
 /// Returns true if a container can write to a directory of this machine that outlives the container: a volume or a bind
 /// mount. `pid` is any process of the container. Volumes in a directory with a name in `ephemeral` end with the
-/// container, and those of its image are not waited for. If the mounts cannot be read, returns false.
+/// container, as its copies of sent files do, and those of its image are not waited for. If the mounts cannot be read,
+/// returns false.
 pub fn keeps_data(pid: u32, ephemeral: &[String]) -> bool {
     let (Ok(mounts), Ok(kinds)) = (
         fs::read_to_string(format!("/proc/{pid}/mountinfo")),
@@ -52,7 +55,9 @@ fn writable(mounts: &str, kinds: &str, ephemeral: &[String]) -> Vec<PathBuf> {
             && is_writable(mount.get(5)?)
             && is_writable(filesystem.get(2)?);
         let is_ephemeral = mount[3].split('/').any(|name| {
-            image_volumes::keeper(name).is_some() || ephemeral.iter().any(|other| other == name)
+            name == COPIES_DIRECTORY
+                || image_volumes::keeper(name).is_some()
+                || ephemeral.iter().any(|other| other == name)
         });
         let point = *mount.get(4)?;
         (is_persistent && !is_ephemeral && point != "/").then(|| PathBuf::from(unescape(point)))
@@ -99,6 +104,10 @@ mod tests {
             ),
             (
                 "2 1 254:0 /volumes/web_tmp-1a2b3c4d.image-0123456789ab/_data /tmp rw - ext4 /dev/vda rw",
+                None,
+            ),
+            (
+                "2 1 254:0 /task-copies/1/0 /etc/app rw - ext4 /dev/vda rw",
                 None,
             ),
             ("2 1 254:0 /v /data ro,noatime - ext4 /dev/vda rw", None),

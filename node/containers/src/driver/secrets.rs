@@ -4,6 +4,8 @@
 //! started. Then they can be removed: the container's mounts keep the content, which disappears with the container.
 //! With a Docker Engine they stay until it has exited. Nothing is ever written to a disk. The directory has a new name
 //! with each daemon, so that other users, who may write there too, cannot create it first.
+//!
+//! Secrets that are parts of an archive are not mounted, but handed to [`super::sent_files`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions};
@@ -23,12 +25,15 @@ use shoal_network::kernel::{RUNTIME_DIR, create_runtime_dir};
 use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::mount::MountKind;
+use shoal_protocol::spec::sent_files::archive_of_part;
 use shoal_protocol::spec::templates::{self, PayloadContext};
 use shoal_protocol::{Kind, NodeId, ObjectId, TaskId};
 use tokio::sync::Semaphore;
 use zeroize::Zeroizing;
 
 use super::DriverError;
+use super::sent_files::{Archives, SentFiles};
+use super::volumes::Volumes;
 
 /// Directories where a file system in memory is expected, in the order of preference. A Docker Engine has to see the
 /// same one.
@@ -104,6 +109,7 @@ pub struct TaskFiles {
     directory: Mutex<Option<PathBuf>>,
     /// The node's own API socket. Tasks that mount an engine's socket get this one.
     socket: Option<PathBuf>,
+    sent: Option<SentFiles>,
 }
 
 /// Paths at which programs expect Docker's API.
@@ -166,6 +172,7 @@ impl TaskFiles {
             fetches,
             directory: Mutex::default(),
             socket: None,
+            sent: None,
         }
     }
 
@@ -176,23 +183,25 @@ impl TaskFiles {
         self
     }
 
+    /// Sets where the files that clients have sent for mounts are unpacked.
+    pub fn with_storage(mut self, data_dir: &Path, volumes: Option<Arc<dyn Volumes>>) -> Self {
+        self.sent = Some(SentFiles::new(data_dir, volumes));
+        self
+    }
+
     /// Fetches the files of a plan, stores them in memory and returns the plan with mounts of them. Replaces files of
     /// an earlier call.
     pub async fn provide(&self, plan: &ContainerPlan) -> Result<ContainerPlan, FileError> {
         let mut plan = plan.clone();
         replace_docker_socket(self.socket.as_deref(), &mut plan.spec.mounts);
+        self.unpack_archives(&mut plan).await?;
         if plan.files.is_empty() {
             return Ok(plan);
         }
         let _permit = self.fetches.acquire().await; // the semaphore is never closed
         let mut contents = Vec::new();
         for file in &plan.files {
-            let content = self
-                .source
-                .content(plan.task, file)
-                .await
-                .map_err(|error| with_file_name(file, error))?;
-            contents.push(content);
+            contents.push(self.fetch(plan.task, file).await?);
         }
         let mounts = self.write(&plan, &expand_templates(&plan, contents)?)?;
         plan.spec.mounts.extend(mounts);
@@ -213,6 +222,14 @@ impl TaskFiles {
 
     /// Removes the files of a task, also those that an earlier daemon has made.
     pub fn remove(&self, task: TaskId) {
+        self.remove_from_memory(task);
+        if let Some(sent) = &self.sent {
+            sent.remove(task);
+        }
+    }
+
+    /// Removes only the secrets and configs of a task, which may go on running.
+    pub fn remove_from_memory(&self, task: TaskId) {
         let mut path = self.directory.lock();
         for directory in directories(&self.node.to_string()) {
             discard(&directory.join(task.to_string()));
@@ -221,6 +238,40 @@ impl TaskFiles {
                 path.take_if(|own| *own == directory);
             }
         }
+    }
+
+    async fn fetch(&self, task: TaskId, file: &PlannedFile) -> Result<FileContent, AccessError> {
+        let content = self.source.content(task, file).await;
+        content.map_err(|error| with_file_name(file, error))
+    }
+
+    /// Takes the parts of archives out of a plan's files, and unpacks those archives that its mounts name.
+    async fn unpack_archives(&self, plan: &mut ContainerPlan) -> Result<(), FileError> {
+        let is_part = |file: &mut PlannedFile| archive_of_part(&file.path).is_some();
+        let parts: Vec<PlannedFile> = plan.files.extract_if(.., is_part).collect();
+        let names: BTreeSet<&str> = plan.spec.mounts.iter().filter_map(Mount::archive).collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        let sent = self.sent.as_ref().ok_or_else(|| {
+            DriverError::Refused("this node has no place for the files of mounts".to_owned())
+        })?;
+
+        let _permit = self.fetches.acquire().await;
+        let mut archives = Archives::new();
+        for name in names {
+            let mut archive = Zeroizing::new(Vec::new());
+            for part in parts
+                .iter()
+                .filter(|part| archive_of_part(&part.path) == Some(name))
+            {
+                archive.extend_from_slice(&self.fetch(plan.task, part).await?.bytes);
+            }
+            if !archive.is_empty() {
+                archives.insert(name.to_owned(), Arc::new(archive));
+            }
+        }
+        Ok(sent.provide(plan, &archives).await?)
     }
 
     fn write(

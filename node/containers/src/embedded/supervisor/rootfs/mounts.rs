@@ -119,6 +119,8 @@ pub fn mount_existing(
                 &error,
             )
         };
+        // The files of this version are merged into the volume only before the task starts.
+        is_complete &= mount.archive().is_none();
         let tree = match mount.kind {
             MountKind::Bind => bind(mount, false)?,
             MountKind::Volume => match volume_of(bundle, mount)?.content().map_err(mount_failed)? {

@@ -1,0 +1,323 @@
+//! Merges an archive into a directory that programs write to, as if the user had made the same edits there.
+//!
+//! A record in the directory lists what the last archive held. Only the differences between the two archives are
+//! applied, so what a program has changed stays until the user edits the same file. Even then it is set aside, and never
+//! overwritten or removed. The record is written last, so an interrupted merge is completed by the next one.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use flate2::read::GzDecoder;
+use rustix::fs::{FileType, Stat};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use shoal_protocol::spec::sent_files::{ENTRIES_MAX, MOUNT_POINT_MODE, UNPACKED_BYTES_MAX};
+use tar::EntryType;
+
+use super::directory::{Access, Directory};
+
+/// Name of the record. It is in the volume, so that it goes wherever the volume is moved, copied or restored.
+const RECORD: &str = ".shoal-sent";
+/// Upper bound on a record, which containers can replace. A larger one counts as none.
+const RECORD_BYTES_MAX: u64 = 16 << 20;
+/// Upper bound on the headers of an archive, in addition to the bound on its files.
+const HEADER_BYTES_MAX: u64 = 64 << 20;
+/// The entry of the directory itself.
+const ROOT: &str = ".";
+
+/// The entries of an archive by path.
+type Listing = BTreeMap<String, Entry>;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum Entry {
+    Directory,
+    File {
+        bytes: u64,
+        sha256: String,
+        /// The permissions to read and execute. Those to write differ from checkout to checkout.
+        mode: u32,
+    },
+    Link {
+        target: Vec<u8>,
+    },
+    MountPoint,
+}
+
+/// Unpacks an archive into an empty directory. Returns the path of what was sent: the directory, or its only file.
+pub(super) fn into_empty(archive: &[u8], path: &Path) -> io::Result<PathBuf> {
+    let new = list(archive)?;
+    write_changes(archive, &Directory::open(path)?, &Listing::new(), &new)?;
+    match new.keys().next() {
+        Some(file) if !new.contains_key(ROOT) => Ok(path.join(file)),
+        Some(_) | None => Ok(path.to_owned()),
+    }
+}
+
+/// Applies the differences between an archive and the last one to the directory of a volume.
+pub(super) fn into_volume(archive: &[u8], path: &Path) -> io::Result<()> {
+    let root = Directory::open(path)?;
+    let old = read_record(&root)?;
+    let new = list(archive)?;
+    if old == new {
+        return Ok(());
+    }
+
+    remove_deleted(&root, &old, &new)?;
+    write_changes(archive, &root, &old, &new)?;
+
+    root.sync()?;
+    // Programs that copy or back up their directory have to be able to read all of it.
+    let access = Access {
+        mode: 0o644,
+        ..root.access()?
+    };
+    root.write_file(RECORD, &serde_json::to_vec(&new)?[..], access)
+}
+
+fn read_record(root: &Directory) -> io::Result<Listing> {
+    let mut record = Vec::new();
+    if let Some(file) = root.file(RECORD)? {
+        file.take(RECORD_BYTES_MAX).read_to_end(&mut record)?;
+    }
+    // Without a record, every file that differs from the archive's is set aside, so nothing is lost.
+    let mut listing: Listing = serde_json::from_slice(&record).unwrap_or_default();
+    listing.retain(|path, _| is_inside(path));
+    Ok(listing)
+}
+
+fn open(archive: &[u8]) -> tar::Archive<impl Read> {
+    tar::Archive::new(GzDecoder::new(archive).take(UNPACKED_BYTES_MAX + HEADER_BYTES_MAX))
+}
+
+/// Checks an archive and lists its entries.
+fn list(archive: &[u8]) -> io::Result<Listing> {
+    let mut listing = Listing::new();
+    for item in open(archive).entries()? {
+        let mut item = item?;
+        let path = path_of(&item)?;
+        let mode = item.header().mode()?;
+        let entry = match item.header().entry_type() {
+            EntryType::Directory | EntryType::Regular if mode == MOUNT_POINT_MODE => {
+                Entry::MountPoint
+            }
+            EntryType::Directory => Entry::Directory,
+            EntryType::Regular if path != ROOT => Entry::File {
+                bytes: item.size(),
+                sha256: sha256(&mut item)?,
+                mode: mode & 0o555,
+            },
+            // A link by itself would be followed when it is mounted.
+            EntryType::Symlink if path != ROOT && listing.contains_key(ROOT) => Entry::Link {
+                target: item.link_name_bytes().unwrap_or_default().into_owned(),
+            },
+            _ => return Err(invalid(format!("{path} is of a type that is never sent"))),
+        };
+        if listing.len() > ENTRIES_MAX || listing.insert(path, entry).is_some() {
+            return Err(invalid(format!(
+                "it has a path twice, or more than {ENTRIES_MAX} entries"
+            )));
+        }
+    }
+    Ok(listing)
+}
+
+/// Removes what only the old archive has, unless a program has changed it.
+fn remove_deleted(root: &Directory, old: &Listing, new: &Listing) -> io::Result<()> {
+    let is_below_mount_point = |path: &str| {
+        let mut parents = path.match_indices('/').map(|(end, _)| &path[..end]);
+        parents.any(|parent| new.get(parent) == Some(&Entry::MountPoint))
+    };
+    // In this order the entries of a directory come before it.
+    for (path, entry) in old.iter().rev() {
+        if path == ROOT || new.contains_key(path) || is_below_mount_point(path) {
+            continue;
+        }
+        let Some((parent, name)) = find_parent(root, path)? else {
+            continue;
+        };
+        if *entry == Entry::Directory {
+            parent.remove_if_empty(name)?;
+        } else if has_content(&parent, name, entry)? {
+            parent.remove_file(name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes the entries that are new, or that differ from those of the old archive.
+fn write_changes(archive: &[u8], root: &Directory, old: &Listing, new: &Listing) -> io::Result<()> {
+    let is_first = root.is_empty()?;
+    for item in open(archive).entries()? {
+        let item = item?;
+        let path = path_of(&item)?;
+        let header = item.header();
+        let access = Access {
+            uid: header.uid()?.try_into().map_err(io::Error::other)?,
+            gid: header.gid()?.try_into().map_err(io::Error::other)?,
+            mode: header.mode()? & 0o777,
+        };
+        if path == ROOT {
+            if is_first {
+                root.set_access(access)?;
+            }
+            continue;
+        }
+        let (before, entry) = (old.get(&path), &new[&path]);
+        if before == Some(entry) {
+            continue;
+        }
+
+        let (parent, name) = provide_parent(root, &path)?;
+        match entry {
+            Entry::MountPoint if parent.status(name)?.is_some() => {}
+            Entry::MountPoint => {
+                let access = Access {
+                    mode: 0o755,
+                    ..parent.access()?
+                };
+                if header.entry_type() == EntryType::Directory {
+                    parent.create_directory(name, access)?;
+                } else {
+                    parent.write_file(name, io::empty(), access)?;
+                }
+            }
+            Entry::Directory if parent.directory(name)?.is_some() => {}
+            Entry::Directory => {
+                make_room(&parent, name, before, entry)?;
+                parent.remove_file(name)?;
+                parent.create_directory(name, access)?;
+            }
+            Entry::File { mode, .. } => {
+                let replaced = make_room(&parent, name, before, entry)?;
+                let access = match (before, replaced) {
+                    (Some(Entry::File { mode: old_mode, .. }), Some(status)) => {
+                        after_edit(&status, access, old_mode != mode)
+                    }
+                    _ => access,
+                };
+                parent.write_file(name, item, access)?;
+            }
+            Entry::Link { target } => {
+                make_room(&parent, name, before, entry)?;
+                parent.write_link(name, target, access)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the access to an edited file. An edit keeps the owner and the mode, which a program may have set.
+fn after_edit(replaced: &Stat, sent: Access, has_new_mode: bool) -> Access {
+    let present = Access::from(replaced);
+    if FileType::from_raw_mode(replaced.st_mode) != FileType::RegularFile {
+        sent
+    } else if has_new_mode {
+        Access {
+            mode: sent.mode,
+            ..present
+        }
+    } else {
+        present
+    }
+}
+
+/// Sets aside what has a name now, unless it is empty or one of the archives has its content. Returns its status.
+fn make_room(
+    parent: &Directory,
+    name: &str,
+    old: Option<&Entry>,
+    new: &Entry,
+) -> io::Result<Option<Stat>> {
+    parent.remove_if_empty(name)?;
+    let Some(status) = parent.status(name)? else {
+        return Ok(None);
+    };
+    let is_file = FileType::from_raw_mode(status.st_mode) == FileType::RegularFile;
+    let mut is_expendable = is_file && status.st_size == 0;
+    for entry in old.into_iter().chain([new]) {
+        is_expendable = is_expendable || has_content(parent, name, entry)?;
+    }
+    if !is_expendable {
+        parent.set_aside(name)?;
+    }
+    Ok(Some(status))
+}
+
+/// Returns true if a name is the file or link of an entry.
+fn has_content(parent: &Directory, name: &str, entry: &Entry) -> io::Result<bool> {
+    match entry {
+        Entry::File {
+            bytes, sha256: sum, ..
+        } => match parent.file(name)? {
+            Some(file) => Ok(sha256(file.take(bytes.saturating_add(1)))? == *sum),
+            None => Ok(false),
+        },
+        Entry::Link { target } => Ok(parent.link_target(name).is_ok_and(|own| own == *target)),
+        Entry::Directory | Entry::MountPoint => Ok(false),
+    }
+}
+
+/// Returns the directory of a path and the name in it; `None` if there is no such directory.
+fn find_parent<'a>(root: &Directory, path: &'a str) -> io::Result<Option<(Directory, &'a str)>> {
+    let mut names = path.split('/');
+    let last = names.next_back().unwrap_or_default();
+    let mut directory = root.try_clone()?;
+    for name in names {
+        match directory.directory(name)? {
+            Some(inner) => directory = inner,
+            None => return Ok(None),
+        }
+    }
+    Ok(Some((directory, last)))
+}
+
+/// Returns the directory of a path and the name in it. A program may have removed or replaced that directory.
+fn provide_parent<'a>(root: &Directory, path: &'a str) -> io::Result<(Directory, &'a str)> {
+    let mut names = path.split('/');
+    let last = names.next_back().unwrap_or_default();
+    let mut directory = root.try_clone()?;
+    for name in names {
+        directory = match directory.directory(name)? {
+            Some(inner) => inner,
+            None => {
+                directory.set_aside(name)?;
+                directory.create_directory(name, directory.access()?)?
+            }
+        };
+    }
+    Ok((directory, last))
+}
+
+fn path_of(item: &tar::Entry<'_, impl Read>) -> io::Result<String> {
+    let path = String::from_utf8(item.path_bytes().into_owned());
+    let path = path.map_err(|_| invalid("a path is not UTF-8".to_owned()))?;
+    let path = path.trim_end_matches('/');
+    if !is_inside(path) {
+        return Err(invalid(format!("{path} is not a path within it")));
+    }
+    Ok(path.to_owned())
+}
+
+fn is_inside(path: &str) -> bool {
+    path == ROOT || path.split('/').all(|name| !["", ".", ".."].contains(&name))
+}
+
+fn sha256(mut content: impl Read) -> io::Result<String> {
+    let mut hash = Sha256::new();
+    let mut buffer = [0; 16 << 10];
+    loop {
+        match content.read(&mut buffer)? {
+            0 => return Ok(hex::encode(hash.finalize())),
+            bytes => hash.update(&buffer[..bytes]),
+        }
+    }
+}
+
+fn invalid(reason: String) -> io::Error {
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("the archive is invalid: {reason}"),
+    )
+}

@@ -277,8 +277,10 @@ impl Shared {
             },
             DriverCall::Start(task) => {
                 let started = self.start(task).await;
-                if started.is_err() || !self.driver.needs_mount_sources() {
+                if started.is_err() {
                     self.files.remove(task);
+                } else if !self.driver.needs_mount_sources() {
+                    self.files.remove_from_memory(task);
                 }
                 match started {
                     Ok(running) => {

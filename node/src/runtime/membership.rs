@@ -165,7 +165,7 @@ impl Daemon {
         let status = self
             .node_status(driver.as_ref(), reported_status(&start.records, node))
             .await?;
-        let found = standalone::startup_events(node, &driver).await?;
+        let found = standalone::startup_events(node, &driver, &self.config.data_dir).await?;
 
         let expires = expiry(&start.membership, &start.key.public_key())?;
         let opened = self
@@ -334,7 +334,7 @@ impl Daemon {
         Ok((
             Agent::spawn(
                 driver.clone(),
-                files,
+                files.with_storage(&self.config.data_dir, driver.volumes()),
                 moves.clone(),
                 Some(built_images),
                 tracker,

@@ -12,7 +12,7 @@ use shoal_api::events::{self, Scope};
 use shoal_api::{AddressReservation, ApiError, EventBus};
 use shoal_containers::driver::container_manager::{DaemonHooks, LocalEvent};
 use shoal_containers::driver::standalone::StandaloneContainers;
-use shoal_containers::driver::{Driver, secrets};
+use shoal_containers::driver::{Driver, secrets, sent_files};
 use shoal_containers::moves::Moves;
 use shoal_control::core::Event;
 use shoal_control::overlay::Attachment;
@@ -46,6 +46,7 @@ const RESERVE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn startup_events(
     node: NodeId,
     driver: &Arc<dyn Driver>,
+    data_dir: &std::path::Path,
 ) -> anyhow::Result<[Event; 2]> {
     let tasks = driver
         .list()
@@ -54,6 +55,7 @@ pub(super) async fn startup_events(
     let running = tasks
         .iter()
         .filter(|found| matches!(found.state, FoundState::Running(_)));
+    sent_files::clear(data_dir, &running.clone().map(|found| found.task).collect());
     secrets::clear(
         node,
         &running

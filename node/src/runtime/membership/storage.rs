@@ -154,6 +154,7 @@ impl Daemon {
         };
         self.disk.write(batch).await?;
         let _ = std::fs::remove_file(self.config.data_dir.join("node-id"));
+        shoal_containers::driver::sent_files::clear(&self.config.data_dir, &Default::default());
         if let Err(error) = crate::certificates::key_cache::clear(&self.config.data_dir) {
             tracing::error!(%error, "failed to remove the keys for HTTPS; delete site-keys in the data directory");
         }

@@ -96,9 +96,9 @@ pub struct PlannedNetwork {
     /// Addresses of this node's tasks with the virtual address of their service. While that has no healthy task, it
     /// leads each task back to itself, so that a health check which calls the service can succeed.
     pub hairpins: BTreeMap<Ipv4Addr, Ipv4Addr>,
-    /// For tasks of this node, the names of their own service that their health check calls, in lower case. They
-    /// resolve to the task's own address, so that no other replica answers its check.
-    pub checked_names: BTreeMap<TaskId, BTreeMap<String, BTreeSet<Ipv4Addr>>>,
+    /// For tasks of this node, the names of their own service that resolve to the task's own address, in lower case:
+    /// those that its health check calls, so that no other replica answers, and those on which it may listen.
+    pub own_names: BTreeMap<TaskId, BTreeMap<String, BTreeSet<Ipv4Addr>>>,
     /// Names in lower case with the addresses that they resolve to: one virtual address, or those of tasks.
     pub names: BTreeMap<String, BTreeSet<Ipv4Addr>>,
     /// Host names of containers in lower case with their addresses. A service of the same name takes precedence.
@@ -145,7 +145,7 @@ impl PlannedNetwork {
             local_containers: BTreeMap::new(),
             services: BTreeMap::new(),
             hairpins: BTreeMap::new(),
-            checked_names: BTreeMap::new(),
+            own_names: BTreeMap::new(),
             names: BTreeMap::new(),
             hosts: BTreeMap::new(),
             tasks: BTreeMap::new(),
@@ -306,11 +306,11 @@ impl Plan {
         let mut networks: Vec<&PlannedNetwork> = self.networks_of(client).collect();
         networks.sort_by_key(|network| (stack != Some(&network.stack), &network.name));
         let services = networks.iter().find_map(|network| {
-            let checked = network
-                .checked_names
+            let own = network
+                .own_names
                 .get(&client)
                 .and_then(|names| network.find(names, &name));
-            checked.or_else(|| network.find(&network.names, &name))
+            own.or_else(|| network.find(&network.names, &name))
         });
         let found = services.or_else(|| {
             networks

@@ -238,11 +238,12 @@ pub(crate) fn container_networks(container: &ContainerInfo) -> Map<String, Value
         container.prefix,
         None,
     );
-    let has_predefined = network != NodeNetwork::Bridge
-        || container
-            .standalone
-            .as_ref()
-            .is_none_or(|record| record.settings.has_bridge);
+    // A task in networks has an address on the bridge only to reach the outside, and its neighbours cannot use it.
+    let has_bridge = match &container.standalone {
+        Some(record) => record.settings.has_bridge,
+        None => container.plan.attachments.is_empty(),
+    };
+    let has_predefined = network != NodeNetwork::Bridge || has_bridge;
     let mut networks: Map<_, _> = has_predefined
         .then(|| (network.name().to_owned(), predefined))
         .into_iter()

@@ -610,8 +610,9 @@ async fn containers_are_listed_as_docker_lists_them() {
         ])
     );
     assert_eq!(
-        one["NetworkSettings"]["Networks"]["bridge"]["IPAddress"],
-        "10.212.1.2"
+        one["NetworkSettings"]["Networks"]["bridge"],
+        Value::Null,
+        "its neighbours cannot reach that address"
     );
     let place = &one["NetworkSettings"]["Networks"]["skynet"];
     assert_eq!(
@@ -750,13 +751,8 @@ async fn a_container_is_found_by_name_and_by_identifier() {
         );
     }
     let running = server.get("/containers/222/json").await;
-    let bridge = running["NetworkSettings"]["Networks"]["bridge"]["NetworkID"]
-        .as_str()
-        .unwrap();
-    assert_eq!(
-        server.get(&format!("/networks/{bridge}")).await["Name"],
-        "bridge"
-    );
+    let networks = running["NetworkSettings"]["Networks"].as_object().unwrap();
+    assert_eq!(Vec::from_iter(networks.keys()), ["skynet"]);
     let check = json!({"Start": at(4).to_string(), "End": at(3).to_string(), "ExitCode": 0, "Output": "fine"});
     assert_eq!(
         running["State"]["Health"],

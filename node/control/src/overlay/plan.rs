@@ -165,6 +165,9 @@ fn add_routes_to_self(
     store: &Store,
 ) {
     let check = template.container_spec.healthcheck.as_ref();
+    let spec = store.service_spec(service);
+    let may_listen =
+        spec.is_some_and(|spec| spec.has_compose_discovery() && spec.tasks_at_once() == Some(1));
     for attachment in &template.networks {
         let Ok(id) = attachment.target.parse() else {
             continue;
@@ -179,22 +182,23 @@ fn add_routes_to_self(
         else {
             continue;
         };
-        if let Some(virtual_address) = store
+        let virtual_address = store
             .shares(id)
-            .and_then(|shares| shares.services.get(&service))
-        {
+            .and_then(|shares| shares.services.get(&service));
+        if let Some(virtual_address) = virtual_address {
             network.hairpins.insert(address, *virtual_address);
         }
-        let names = attachment
-            .aliases
-            .iter()
-            .chain(store.service_spec(service).map(|spec| &spec.name));
-        for name in names.filter(|name| check.is_some_and(|check| check.calls_host(name))) {
-            network
-                .checked_names
-                .entry(task)
-                .or_default()
-                .insert(name.to_ascii_lowercase(), [address].into());
+
+        let names = attachment.aliases.iter().chain(spec.map(|spec| &spec.name));
+        for name in names.map(|name| name.to_ascii_lowercase()) {
+            // An alias that other services have too keeps leading to all of them.
+            let mut addresses = network.names.get(&name).into_iter().flatten();
+            let is_alone =
+                addresses.all(|other| *other == address || Some(other) == virtual_address);
+            if may_listen && is_alone || check.is_some_and(|check| check.calls_host(&name)) {
+                let own = network.own_names.entry(task).or_default();
+                own.insert(name, [address].into());
+            }
         }
     }
 }
@@ -243,6 +247,16 @@ fn is_newest_replica(store: &Store, id: TaskId, report: &TaskReport) -> bool {
         && newest.is_some_and(|task| task.id == id && task.desired <= TaskState::Running)
 }
 
+/// How well a task can serve. The names of a service lead only to the tasks with the best value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Readiness {
+    Healthy,
+    /// It was healthy, but its node is suspect.
+    Suspect,
+    /// Its container runs, and has not passed its health check yet.
+    Starting,
+}
+
 fn add_service(
     network: &mut PlannedNetwork,
     service: ServiceId,
@@ -252,20 +266,28 @@ fn add_service(
     store: &Store,
     health: &impl Fn(NodeId) -> Health,
 ) {
-    let mut healthy = BTreeSet::new();
-    let mut suspect = BTreeSet::new();
+    let container_prefix = compose_container_prefix(spec, attachment);
+    let mut by_readiness: BTreeMap<Readiness, BTreeSet<Ipv4Addr>> = BTreeMap::new();
     for (slot, content) in store.slots(service) {
         for task in content
             .tasks
             .iter()
             .filter(|task| task.desired == TaskState::Running)
         {
-            let Some((address, container, is_suspect)) = address(task, id, store, health) else {
+            let Some((address, container, readiness)) = address(task, id, store, health) else {
                 continue;
             };
+            if readiness == Readiness::Starting && !spec.has_compose_discovery() {
+                continue;
+            }
             let name = format!("{}.{slot}.{}", spec.name, task.id);
             add_name(network, &name, [address]);
-            for host in host_names(service, spec, slot, task, store).chain(short_id(container)) {
+            let of_compose = match (&container_prefix, slot) {
+                (Some(prefix), SlotName::Replica(number)) => Some(format!("{prefix}-{number}")),
+                _ => None,
+            };
+            let hosts = host_names(service, spec, slot, task, store);
+            for host in hosts.chain(short_id(container)).chain(of_compose) {
                 network
                     .hosts
                     .entry(host.to_ascii_lowercase())
@@ -273,15 +295,10 @@ fn add_service(
                     .insert(address);
             }
             network.tasks.insert(address, name);
-            if is_suspect {
-                &mut suspect
-            } else {
-                &mut healthy
-            }
-            .insert(address);
+            by_readiness.entry(readiness).or_default().insert(address);
         }
     }
-    let tasks = if healthy.is_empty() { suspect } else { healthy };
+    let tasks = by_readiness.into_values().next().unwrap_or_default();
     let virtual_address = store
         .shares(id)
         .and_then(|shares| shares.services.get(&service))
@@ -300,6 +317,15 @@ fn add_service(
     if let Some(address) = virtual_address {
         network.services.insert(address, tasks);
     }
+}
+
+/// Returns `PROJECT-SERVICE` for a service of a stack. With a replica's number, that is the name which Compose gives
+/// the container. The service's key in its file is among its aliases.
+fn compose_container_prefix(spec: &ServiceSpec, attachment: &NetworkAttachment) -> Option<String> {
+    let stack = spec.stack()?;
+    let is_key = |alias: &&String| format!("{stack}_{alias}").replace('.', "-") == spec.name;
+    let key = attachment.aliases.iter().find(is_key)?;
+    Some(format!("{stack}-{key}"))
 }
 
 /// Returns the name of the stack in these labels; empty if there is none.
@@ -370,16 +396,29 @@ fn add_name(
         .extend(addresses);
 }
 
-/// Returns the address of a task that serves, the ID of its container, and whether its node is suspect.
+/// Returns the address of a task that serves or is starting, the ID of its container, and its readiness.
 fn address<'a>(
     task: &SlotTask,
     network: ObjectId,
     store: &'a Store,
     health: impl Fn(NodeId) -> Health,
-) -> Option<(Ipv4Addr, &'a str, bool)> {
-    let (node, report, is_suspect) = reachable(task, store, health)?;
+) -> Option<(Ipv4Addr, &'a str, Readiness)> {
+    let node = task.node?;
+    let (report, readiness) = match reachable(task, store, &health) {
+        Some((_, report, false)) => (report, Readiness::Healthy),
+        Some((_, report, true)) => (report, Readiness::Suspect),
+        None => {
+            // A task has an address from the start of its container until that is unhealthy or has ended.
+            let report = store.report(node, task.id)?;
+            let is_starting = report.state == TaskState::Starting && report.address.is_some();
+            if !is_starting || health(node).is_gone() {
+                return None;
+            }
+            (report, Readiness::Starting)
+        }
+    };
     let address = *report.networks.get(&network)?;
-    node_owns(store, node, network, address).then_some((address, &*report.container_id, is_suspect))
+    node_owns(store, node, network, address).then_some((address, &*report.container_id, readiness))
 }
 
 /// Returns the networks in which a service has a virtual address: its own, and `ingress` if it publishes ports there.

@@ -5,6 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sha2::{Digest, Sha256};
+use shoal_protocol::object;
+use shoal_protocol::spec::validate::NAME_CHARS_MAX;
+
 use crate::error::Fault;
 use crate::model::{Labels, Project, Unsupported};
 use crate::reader::Reader;
@@ -13,6 +17,7 @@ use crate::stack::{Inactive, NAMESPACE_LABEL, Stack};
 mod build;
 mod container;
 mod depends_on;
+mod differences;
 mod labels;
 mod mounts;
 mod networks;
@@ -92,21 +97,23 @@ fn inactive(context: &Context<'_>) -> Inactive {
 impl Context<'_> {
     /// Returns the name of a service in the cluster. Compose allows dots, but here the name is a DNS label.
     fn service_name(&self, key: &str) -> String {
-        self.scoped(key).replace('.', "-")
+        shortened(self.scoped(key).replace('.', "-"), NAME_CHARS_MAX)
     }
 
     /// Returns the name of a network in the cluster, which is a DNS label too.
     fn network_name(&self, key: &str) -> String {
         let network = self.project.networks.get(key);
-        let own = network.and_then(|network| network.name.clone());
-        own.unwrap_or_else(|| self.scoped(key)).replace('.', "-")
+        match network.and_then(|network| network.name.as_ref()) {
+            Some(own) => own.replace('.', "-"),
+            None => self.service_name(key),
+        }
     }
 
     /// Returns the name of a secret or config in the cluster.
     fn file_name(&self, section: Section, key: &str) -> String {
-        let object = section.objects(self.project).get(key);
-        let own = object.and_then(|object| object.name.clone());
-        own.unwrap_or_else(|| self.scoped(key))
+        let file = section.objects(self.project).get(key);
+        let own = file.and_then(|file| file.name.clone());
+        own.unwrap_or_else(|| shortened(self.scoped(key), object::NAME_CHARS_MAX))
     }
 
     /// Returns the name of an object that has none of its own.
@@ -126,6 +133,17 @@ impl Context<'_> {
         self.reader.warn(format!("{key}: {warning}"));
     }
 
+    /// Warns if the name of an object, which has none of its own, lacks a part of its key.
+    fn warn_if_shortened(&self, key: &str, name: &str) {
+        if name.len() < self.scoped(key).len() {
+            let warning = format!(
+                "its name is too long for the cluster, where it is called {name}; to avoid that, give the stack a \
+                 shorter name"
+            );
+            self.warn(key, &warning);
+        }
+    }
+
     /// Refuses, or warns of, the unsupported keys of the object with the key `owner`.
     fn check_support(&self, owner: &str, unsupported: &[Unsupported]) -> Result<(), Fault> {
         for entry in unsupported {
@@ -138,6 +156,17 @@ impl Context<'_> {
         }
         Ok(())
     }
+}
+
+/// Cuts a name that is too long, and keeps it unique by its hash. Objects are found by the result, so it must never
+/// change.
+fn shortened(name: String, chars_max: usize) -> String {
+    if name.len() <= chars_max {
+        return name;
+    }
+    let hash = hex::encode(&Sha256::digest(&name)[..4]);
+    let start: String = name.chars().take(chars_max - hash.len() - 1).collect();
+    format!("{start}-{hash}")
 }
 
 /// Returns the error for a service that refers to an object which the files do not define.

@@ -443,7 +443,7 @@ const PLACEMENT: &[Field] = &[
 const ATTACHMENT: &[Field] = &[
     field("aliases", Texts),
     field("driver_opts", Options),
-    ignored("ipv4_address", Text, ADDRESSES),
+    field("ipv4_address", Text),
     ignored("ipv6_address", Text, ADDRESSES),
     ignored("gw_priority", Any, INTERFACES),
     ignored("interface_name", Any, INTERFACES),

@@ -59,6 +59,8 @@ pub struct StackService {
     pub after: Vec<Dependency>,
     /// True if another service waits for this one to complete.
     pub is_one_shot: bool,
+    /// True for `network_mode: host`, by which services reach each other on Compose's one host.
+    pub has_host_network: bool,
     /// What the file expects of the named volumes of its replicas.
     pub replica_volumes: ReplicaVolumes,
     /// How its image is built.
@@ -148,6 +150,8 @@ pub struct Bind {
     pub create_host_path: bool,
     /// True if the container cannot write to it.
     pub read_only: bool,
+    /// True if the file says that the container writes to it, by `:rw` or `read_only: false`.
+    pub is_read_write: bool,
 }
 
 /// The `build` section of a service.

@@ -8,6 +8,7 @@ use super::*;
 use crate::schema::Kind;
 
 mod compose_keys;
+mod differences;
 mod mutated_files;
 mod reading;
 

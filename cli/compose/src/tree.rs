@@ -10,6 +10,8 @@ pub(crate) const INTERNAL_PREFIX: char = '#';
 pub(crate) const WRITTEN_SOURCE: &str = "#source";
 /// In a mount: true if it was written in the short syntax.
 pub(crate) const SHORT_SYNTAX: &str = "#short";
+/// In a mount: true if it has the option `rw`, or `read_only: false`.
+pub(crate) const READ_WRITE: &str = "#rw";
 /// In a service: true if it was merged from several definitions.
 pub(crate) const MERGED: &str = "#merged";
 /// In a merged service: the variables that a later definition emptied, with their earlier values.

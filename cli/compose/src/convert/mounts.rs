@@ -64,6 +64,7 @@ pub(super) fn binds(service: &Service) -> Vec<Bind> {
             create_host_path: mount.is_short_syntax
                 || options.is_some_and(|options| options.create_host_path != Some(false)),
             read_only: mount.read_only,
+            is_read_write: mount.is_read_write && !mount.read_only,
         }
     };
     let mounts = service.volumes.iter();

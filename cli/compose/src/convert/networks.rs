@@ -49,6 +49,9 @@ pub(super) fn convert(context: &Context<'_>) -> Result<(Vec<NetworkRequest>, Vec
             external.push(name);
             continue;
         }
+        if network.name.is_none() {
+            context.warn_if_shortened(key, &name);
+        }
         match created.insert(name.clone(), (key, network)) {
             None => requests.push(request(context, key, network).map_err(in_network)?),
             Some((_, other)) if network.name.is_some() && network.name == other.name => {}
@@ -195,9 +198,10 @@ fn check_network_mode(context: &Context<'_>, key: &str, service: &Service) -> Re
             );
             Ok(())
         }
+        // The other container is often a VPN, and without the key this one's traffic would go past it.
         mode if mode.contains(':') => Err(Fault::new(
-            "a task cannot share the network of another container; remove the key and call the other service by its \
-             name, or run both programs in one container",
+            "a task cannot share the network of another container, and without it this one would connect directly; \
+             run both programs in one container, or run these two with 'docker compose' on a machine with Docker Engine",
         )),
         mode => Err(Fault::new(format!(
             "expected host, none or bridge; to join the network {mode}, list it under networks"

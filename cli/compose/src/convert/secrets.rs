@@ -96,8 +96,12 @@ pub(super) fn convert(context: &Context<'_>, section: Section) -> Result<Vec<Fil
                 "the secret has a byte order mark or CRLF, which become part of a password; save it without",
             );
         }
+        let name = context.file_name(section, key);
+        if object.name.is_none() {
+            context.warn_if_shortened(key, &name);
+        }
         bodies.push(FileBody {
-            name: context.file_name(section, key),
+            name,
             labels: context.labels(&object.labels),
             templating: object.template_driver.clone().map(|name| Templating {
                 name,

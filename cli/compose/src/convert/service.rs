@@ -1,13 +1,14 @@
 //! Converts a service of a Compose file into its spec. Source: docker/cli, `convert/service.go`.
 
-use shoal_protocol::spec::validate::NAME_CHARS_MAX;
 use shoal_protocol::spec::{
     EndpointSpec, FailureAction, Global, GlobalJob, LogDriver, Maybe, Mode, Placement, Preference,
     Replicated, ReplicatedJob, RestartCondition, RestartPolicy, SPEC_BYTES_MAX, ServiceSpec,
     Spread, TaskTemplate, UpdateConfig,
 };
 
-use super::{Context, build, container, depends_on, labels, mounts, networks, ports, resources};
+use super::{
+    Context, build, container, depends_on, differences, labels, mounts, networks, ports, resources,
+};
 use crate::error::Fault;
 use crate::legacy::{Effect, Legacy};
 use crate::model::{self, Service};
@@ -22,6 +23,7 @@ pub(super) fn convert(
     context.check_support(key, &service.unsupported)?;
     let mut legacy = service.legacy.clone();
     let spec = spec(context, key, service, &mut legacy)?;
+    differences::warn(context, key, service, &spec)?;
 
     let bytes = spec.to_json().len();
     context.reader.budget.charge(bytes)?;
@@ -38,6 +40,7 @@ pub(super) fn convert(
             .map_err(|error| Fault::new(error.to_string()))?,
         after: depends_on::conditions(context, key, service),
         is_one_shot: context.one_shots.contains(key),
+        has_host_network: networks::node_network(service) == Some("host"),
         replica_volumes: replica_volumes(context, service),
         build: build::convert(context, service).map_err(|fault| fault.within("build"))?,
         binds: mounts::binds(service),
@@ -64,12 +67,7 @@ fn spec(
     legacy: &mut Legacy,
 ) -> Result<ServiceSpec, Fault> {
     let name = context.service_name(key);
-    if name.len() > NAME_CHARS_MAX {
-        let remedy = "shorten the name of the stack or of the service";
-        return Err(Fault::new(format!(
-            "{name}: name must be {NAME_CHARS_MAX} characters or fewer; {remedy}"
-        )));
-    }
+    context.warn_if_shortened(key, &name);
     let image = match (&service.image, &service.build) {
         (Some(image), _) => image.clone(),
         (None, Some(_)) => format!("{}-{key}", context.project.name).to_lowercase(),

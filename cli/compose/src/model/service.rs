@@ -164,6 +164,9 @@ pub(crate) struct Mount {
     /// See [`crate::tree::SHORT_SYNTAX`].
     #[serde(rename = "#short")]
     pub(crate) is_short_syntax: bool,
+    /// See [`crate::tree::READ_WRITE`].
+    #[serde(rename = "#rw")]
+    pub(crate) is_read_write: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -205,6 +208,7 @@ pub(crate) struct Reference {
 #[serde(default)]
 pub(crate) struct Attachment {
     pub(crate) aliases: Vec<String>,
+    pub(crate) ipv4_address: Option<String>,
     pub(crate) driver_opts: Labels,
 }
 

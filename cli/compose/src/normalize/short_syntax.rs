@@ -9,7 +9,7 @@ use super::{Normalizer, flatten, list, scalar, type_error};
 use crate::error::Fault;
 use crate::paths;
 use crate::schema::{DEVICE, Kind, MOUNT, PORT};
-use crate::tree::{SHORT_SYNTAX, remove, text, texts};
+use crate::tree::{READ_WRITE, SHORT_SYNTAX, remove, text, texts};
 use crate::yaml::{Node, Value, as_text};
 
 /// Upper bound on the ports that one entry publishes.
@@ -73,12 +73,15 @@ impl Normalizer<'_> {
                 .0
                 .copy(&short_mount(text).map_err(|reason| Fault::on_line(node.line, reason))?);
         }
-        let mount = self.object(node, MOUNT)?;
+        let mut mount = self.object(node, MOUNT)?;
         if text(&mount["type"]).is_empty() {
             return Err(Fault::on_line(
                 node.line,
                 "the mount has no type: volume, bind or tmpfs",
             ));
+        }
+        if mount["read_only"] == false {
+            mount[READ_WRITE] = json!(true);
         }
         Ok(mount)
     }
@@ -230,7 +233,10 @@ fn short_mount(text: &str) -> Result<Json, String> {
     for option in options.split(',') {
         match option {
             "ro" => _ = mount.insert("read_only".to_owned(), json!(true)),
-            "rw" => _ = mount.remove("read_only"),
+            "rw" => {
+                mount.remove("read_only");
+                mount.insert(READ_WRITE.to_owned(), json!(true));
+            }
             "nocopy" => _ = mount.insert("volume".to_owned(), json!({"nocopy": true})),
             "private" | "rprivate" | "shared" | "rshared" | "slave" | "rslave" => {
                 mount.insert("bind".to_owned(), json!({"propagation": option}));

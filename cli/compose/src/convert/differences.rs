@@ -1,0 +1,132 @@
+//! Warns of what a service does differently on a cluster than on Compose's one host, although its spec is valid.
+
+use std::collections::BTreeSet;
+
+use shoal_protocol::spec::{PortSettings, PublishMode, ServiceSpec};
+
+use super::Context;
+use crate::budget::VALUE_BYTES;
+use crate::error::Fault;
+use crate::model::Service;
+
+mod traefik;
+
+/// The ports of SMTP, POP3, IMAP and DNS. Their servers decide by a client's address whom they serve.
+const MAIL_AND_DNS_PORTS: [u16; 9] = [25, 53, 110, 143, 465, 587, 853, 993, 995];
+
+pub(super) fn warn(
+    context: &Context<'_>,
+    key: &str,
+    service: &Service,
+    spec: &ServiceSpec,
+) -> Result<(), Fault> {
+    let mut warnings = Vec::new();
+    warnings.extend(traefik::warning(service, spec));
+    warnings.extend(docker_socket(service));
+    warnings.extend(hidden_clients(spec));
+    for attachment in service.networks.values() {
+        if let Some(address) = &attachment.ipv4_address {
+            warnings.push(fixed_address(context, key, address)?);
+        }
+    }
+
+    for warning in warnings {
+        context.warn(key, &warning);
+    }
+    Ok(())
+}
+
+/// A file that says where the service runs was written for a cluster, and gets no warning.
+fn docker_socket(service: &Service) -> Option<String> {
+    let mut mounts = service.volumes.iter();
+    let socket = mounts.find(|mount| mount.source.ends_with("/docker.sock"))?;
+    let deploy = service.deploy();
+    let is_global = deploy
+        .mode
+        .as_deref()
+        .is_some_and(|mode| mode.starts_with("global"));
+    if is_global || deploy.placement.is_some() {
+        return None;
+    }
+    Some(format!(
+        "{} shows only the containers of the task's own node; run the service on every node, with 'deploy: {{mode: \
+         global}}', or let it read the cluster's services, with the constraint node.role==manager",
+        socket.source
+    ))
+}
+
+fn hidden_clients(spec: &ServiceSpec) -> Option<String> {
+    let settings = PortSettings::from_labels(&spec.labels);
+    let mut hiding = Vec::new();
+    for port in &spec.endpoint_spec.ports {
+        let settings = settings.get(&port.published()).copied().unwrap_or_default();
+        let is_local = settings
+            .address
+            .is_some_and(|address| address.is_loopback());
+        if MAIL_AND_DNS_PORTS.contains(&port.published_port)
+            && port.publish_mode == PublishMode::Ingress
+            && settings.proxy.is_none()
+            && !is_local
+        {
+            hiding.push(port);
+        }
+    }
+
+    let first = hiding.first()?;
+    let numbers: BTreeSet<u16> = hiding.iter().map(|port| port.published_port).collect();
+    let numbers = Vec::from_iter(numbers.iter().map(u16::to_string)).join(", ");
+    Some(format!(
+        "on port {numbers} every client seems to have a private address of the cluster, so rules that trust or block \
+         addresses fail; publish it like {{target: {}, published: {}, protocol: {}, mode: host}}, and constrain the \
+         service to the node that clients call",
+        first.target_port,
+        first.published_port,
+        first.protocol.name()
+    ))
+}
+
+/// Returns the warning for `ipv4_address`, with a remedy for each place in the files that has the address.
+fn fixed_address(context: &Context<'_>, key: &str, address: &str) -> Result<String, Fault> {
+    let mut remedies = Vec::new();
+    for (user, service) in &context.project.services {
+        let variables = service.environment.values().flatten();
+        let words = service.command.iter().chain(&service.entrypoint).flatten();
+        let mut is_in_settings = false;
+        context.reader.budget.charge(1)?;
+        for text in variables.chain(words) {
+            context.reader.budget.charge(1 + text.len() / VALUE_BYTES)?;
+            is_in_settings |= has_address(text, address);
+        }
+
+        if is_in_settings {
+            remedies.push(format!("write {key} for it in the settings of {user}"));
+        }
+        if service
+            .extra_hosts
+            .iter()
+            .any(|host| has_address(host, address))
+        {
+            remedies.push(format!(
+                "make its name in the extra_hosts of {user} an alias of {key}"
+            ));
+        }
+        if service.dns.iter().any(|server| server == address) {
+            remedies.push(format!(
+                "publish port 53 of {key}, and give {user} a node's address as its dns"
+            ));
+        }
+    }
+    if remedies.is_empty() {
+        remedies.push(format!("write {key} for it in any mounted file"));
+    }
+    Ok(format!(
+        "ignoring ipv4_address: the cluster assigns addresses, so {address} does not lead to this service; {}; then \
+         remove the key",
+        remedies.join("; ")
+    ))
+}
+
+fn has_address(text: &str, address: &str) -> bool {
+    text.split(|char: char| !char.is_ascii_digit() && char != '.')
+        .any(|word| word == address)
+}

@@ -1,0 +1,165 @@
+//! Tests of what is said about services that cannot run as with Compose.
+
+use super::{Case, web};
+
+#[test]
+fn traefiks_labels_get_the_label_that_replaces_them() {
+    let rule = |rule: &str, more: &str| {
+        format!("labels: {{traefik.http.routers.r.rule: '{rule}', {more}}}")
+    };
+    let port = "traefik.http.services.s.loadbalancer.server.port: 8080";
+    for (keys, want) in [
+        (
+            rule("Host(`a.example`) || Host(`b.example`)", port),
+            "replace Traefik by the label shoal.http.8080=a.example,b.example, or",
+        ),
+        (
+            rule("Host(`a.example`) && PathPrefix(`/api/`)", "") + "\nexpose: [81]",
+            "replace Traefik by the label shoal.http.81=a.example/api, or",
+        ),
+        (
+            rule(
+                "Host(`a.example`)",
+                "traefik.http.routers.r.middlewares: login",
+            ),
+            "The label shoal.http.PORT=a.example needs no Traefik, but has none of its middlewares",
+        ),
+        (
+            rule("Host(`a.example`) && ClientIP(`10.0.0.0/8`)", port),
+            "Swarm provider. The label shoal.http.8080=a.example needs",
+        ),
+        (
+            rule(
+                "Host(`a.example`)",
+                "traefik.http.routers.r.service: api@internal",
+            ),
+            "shoal.http.PORT=HOST",
+        ),
+        (
+            "labels: [traefik.enable=true]".to_owned(),
+            "shoal.http.PORT=HOST",
+        ),
+        ("labels: [traefik.enable=false]".to_owned(), ""),
+        ("deploy: {labels: [traefik.enable=true]}".to_owned(), ""),
+        (rule("Host(`a.example`)", "shoal.http.80: a.example"), ""),
+    ] {
+        Case::of(&[&web(&keys)]).assert_warning(want);
+    }
+}
+
+#[test]
+fn a_socket_or_port_that_hides_something_is_named_until_the_remedy_is_taken() {
+    let socket = "volumes: ['/var/run/docker.sock:/var/run/docker.sock:ro']";
+    for (keys, want) in [
+        (
+            socket,
+            "docker.sock shows only the containers of the task's own node",
+        ),
+        (&format!("{socket}\ndeploy: {{mode: global}}"), ""),
+        (
+            &format!("{socket}\ndeploy: {{placement: {{constraints: [node.role==manager]}}}}"),
+            "",
+        ),
+        (
+            "ports: ['25:2525', '587:587', '80:80']",
+            "on port 25, 587 every client",
+        ),
+        (
+            "ports: ['53:53/udp']",
+            "{target: 53, published: 53, protocol: udp, mode: host}",
+        ),
+        (
+            "ports: [{target: 53, published: 53, protocol: udp, mode: host}]",
+            "",
+        ),
+        ("ports: ['25:25']\nlabels: {shoal.proxy.25: v2}", ""),
+        ("ports: ['127.0.0.1:25:25', '1025:25', '80:80']", ""),
+    ] {
+        Case::of(&[&web(keys)]).assert_warning(want);
+    }
+}
+
+#[test]
+fn the_remedy_for_a_fixed_address_fits_its_use() {
+    for (keys, want) in [
+        (
+            "environment: ['DB=tcp://10.0.0.9:5432']",
+            "write web for it in the settings of app",
+        ),
+        (
+            "environment: [DB=10.0.0.90]",
+            "write web for it in any mounted file",
+        ),
+        (
+            "extra_hosts: ['db:10.0.0.9']",
+            "in the extra_hosts of app an alias of web",
+        ),
+        (
+            "dns: 10.0.0.9",
+            "publish port 53 of web, and give app a node's address",
+        ),
+    ] {
+        let file = web("networks: {default: {ipv4_address: 10.0.0.9}}");
+        Case::of(&[&format!("{file}  app: {{image: a, {keys}}}")]).assert_warning(want);
+    }
+}
+
+#[test]
+fn no_advice_takes_a_program_out_of_its_vpn() {
+    let file = web("network_mode: service:vpn") + "  vpn: {image: a}";
+    let refusal = Case::of(&[&file]).refusal();
+    assert!(
+        refusal.contains("run both programs in one container") && !refusal.contains("remove"),
+        "{refusal}"
+    );
+}
+
+#[test]
+fn long_names_are_shortened_and_stay_apart() {
+    let long = "a".repeat(70);
+    let file = format!(
+        "services:
+  {long}1: {{image: a, networks: [{long}], secrets: [{long}]}}
+  {long}2: {{image: a, depends_on: {{{long}1: {{condition: service_healthy}}}}}}
+networks: {{{long}: }}
+secrets: {{{long}: {{environment: SET}}}}"
+    );
+    let (stack, warnings) = Case::of(&[&file]).stack().unwrap();
+    let [first, second] = [0, 1].map(|index| &stack.services[index].spec);
+    // A deployed service is found by this name, so it must never change.
+    assert_eq!(first.name, format!("st_{}-2bdc0846", &long[..51]));
+    assert_ne!(first.name, second.name);
+    assert_eq!(stack.services[1].after[0].service, first.name);
+
+    let template = &first.task_template;
+    assert_eq!(template.networks[0].target, stack.networks[0].name);
+    assert_eq!(
+        template.container_spec.secrets[0].secret_name,
+        stack.secrets[0].name
+    );
+    for name in [&first.name, &stack.networks[0].name, &stack.secrets[0].name] {
+        assert!(
+            warnings.concat().contains(&format!("it is called {name};")),
+            "{warnings:?}"
+        );
+    }
+}
+
+#[test]
+fn a_mount_knows_whether_the_file_asks_to_write() {
+    for (mount, want) in [
+        ("./a:/a", false),
+        ("./a:/a:rw,z", true),
+        ("./a:/a:rw,ro", false),
+        ("{type: bind, source: ./a, target: /a}", false),
+        (
+            "{type: bind, source: ./a, target: /a, read_only: false}",
+            true,
+        ),
+    ] {
+        let case = Case::of(&[&web(&format!("volumes:\n- {mount}"))]);
+        let (stack, _) = case.stack().unwrap();
+        assert_eq!(stack.services[0].binds[0].is_read_write, want, "{mount}");
+        assert!(!case.config().contains("#rw"), "{mount}");
+    }
+}

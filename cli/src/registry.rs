@@ -80,6 +80,8 @@ struct StoredImage {
 pub(crate) struct Unpinned {
     image: String,
     pub(crate) cause: String,
+    /// True if the registry wants a login, or another one.
+    pub(crate) is_denied: bool,
 }
 
 /// Adds the tag `latest` to a spec's image if it has none, and pins it by digest and platforms unless flags disable
@@ -110,6 +112,13 @@ pub(crate) async fn pin(
         Err(error) => Ok(Some(Unpinned {
             image: reference.to_string(),
             cause: error.to_string(),
+            is_denied: matches!(
+                error,
+                CliError::Daemon {
+                    status: 401 | 403,
+                    ..
+                }
+            ),
         })),
     }
 }
@@ -169,16 +178,27 @@ pub(crate) async fn header(image: &str, args: RegistryArgs) -> Result<Option<Str
     }
     let reference = Reference::parse(image)
         .ok_or_else(|| CliError::Misused(format!("invalid reference format: '{image}'")))?;
-    let registry = reference.registry();
-    let auth = match std::env::var(AUTH_CONFIG_VARIABLE)
-        .ok()
-        .and_then(|text| from_variable(&text, registry))
-    {
-        Some(auth) => auth,
-        None => credentials(&DockerConfig::read()?, registry).await?,
-    };
+    let auth = login(reference.registry()).await?;
     let json = serde_json::to_vec(&auth).map_err(|error| CliError::Failed(error.to_string()))?;
     Ok(Some(URL_SAFE.encode(json)))
+}
+
+/// Returns true if the user has a login for the registry of an image, and it can be read.
+pub(crate) async fn has_login(image: &str) -> bool {
+    match Reference::parse(image) {
+        Some(reference) => login(reference.registry())
+            .await
+            .is_ok_and(|auth| !auth.is_empty()),
+        None => false,
+    }
+}
+
+async fn login(registry: &str) -> Result<RegistryAuth, CliError> {
+    let variable = std::env::var(AUTH_CONFIG_VARIABLE).unwrap_or_default();
+    match from_variable(&variable, registry) {
+        Some(auth) => Ok(auth),
+        None => stored(registry).await,
+    }
 }
 
 /// The credentials that `docker login` stores. Source: Docker CLI, `config.json`.

@@ -12,6 +12,7 @@ use shoal_protocol::spec::standby::STANDBY;
 use shoal_protocol::spec::{Mount, ServiceSpec, UpdateOrder};
 
 use super::cluster::Cluster;
+use super::remarks::Remarks;
 
 /// Names of directories with dependencies or build results. A volume there only keeps a bind mount from hiding the
 /// image's files, and would hide those of the next image if it were kept.
@@ -34,20 +35,33 @@ const SCRATCH_DIRECTORIES: [&str; 4] = ["/run", "/tmp", "/var/run", "/var/tmp"];
 /// Follows the name if each replica has a volume. The first one keeps that of a single replica.
 const SLOT_SUFFIX: &str = r#"{{if ne .Task.Slot "1"}}-{{.Task.Slot}}{{end}}"#;
 
-/// Names the anonymous volumes that may hold data. Returns a warning for each of those that cannot be kept.
-pub(super) fn name(stack: &mut Stack, cluster: &Cluster) -> Vec<String> {
-    let mut warnings = Vec::new();
+/// Names the anonymous volumes that may hold data. Warns of each of those that cannot be kept.
+pub(super) fn name(stack: &mut Stack, cluster: &Cluster) -> Remarks {
+    let mut remarks = Remarks::default();
     for spec in stack.services.iter_mut().map(|service| &mut service.spec) {
+        let running = cluster.spec(&spec.name);
         let mut mounts = spec.task_template.container_spec.mounts.clone();
         for mount in mounts.iter_mut().filter(|mount| is_anonymous(mount)) {
-            match decide(spec, mount, cluster.spec(&spec.name)) {
+            match decide(spec, mount, running) {
                 Fate::Named(name) => {
+                    let mut deployed = running.iter().flat_map(|old| &old.task_template.container_spec.mounts);
+                    if deployed.all(|old| old.source != name) {
+                        remarks.notes.push(format!(
+                            "{} keeps {} in a volume, also after 'stack rm'",
+                            spec.name, mount.target
+                        ));
+                    }
                     mount.source = name;
                     let labels = &mut mount.volume_options.get_or_insert_default().labels;
                     labels.insert(NAMESPACE_LABEL.to_owned(), stack.name.clone());
                 }
                 Fate::Disposable => {}
-                Fate::Lost(cause) => warnings.push(format!(
+                Fate::DisposableByName => remarks.notes.push(format!(
+                    "each task of {} starts with a new {}, which by its name holds no data; to keep it, mount a named \
+                     volume",
+                    spec.name, mount.target
+                )),
+                Fate::Lost(cause) => remarks.warnings.push(format!(
                     "{}: each new task starts with an empty {}, as {cause}; to keep its data, copy them into a named \
                      volume and mount that",
                     spec.name, mount.target
@@ -56,12 +70,12 @@ pub(super) fn name(stack: &mut Stack, cluster: &Cluster) -> Vec<String> {
         }
         spec.task_template.container_spec.mounts = mounts;
 
-        if keeps_image_volumes(spec, cluster.spec(&spec.name)) {
+        if keeps_image_volumes(spec, running) {
             let label = spec.labels.entry(IMAGE_VOLUMES.to_owned());
             label.or_insert_with(|| KEEP.to_owned());
         }
     }
-    warnings
+    remarks
 }
 
 /// Returns true if a service keeps the volumes of its image unless its file says otherwise. One that is deployed goes
@@ -82,6 +96,8 @@ enum Fate {
     Named(String),
     /// It holds no data, so each task gets a new one, and the service is tied to no node.
     Disposable,
+    /// The same, but only its target says so, and it is not deployed yet.
+    DisposableByName,
     /// Each task gets a new one for this reason, although it may hold data.
     Lost(&'static str),
 }
@@ -104,8 +120,14 @@ fn decide(spec: &ServiceSpec, mount: &Mount, running: Option<&ServiceSpec>) -> F
         return Fate::Named(per_replica);
     }
     if !has_name(&single) {
-        if mount.read_only || spec.mode.is_job() || holds_no_data(&target) {
+        if mount.read_only || spec.mode.is_job() {
             return Fate::Disposable;
+        }
+        if holds_no_data(&target) {
+            return match deployed {
+                Some(old) if is_anonymous(old) => Fate::Disposable,
+                Some(_) | None => Fate::DisposableByName,
+            };
         }
         if deployed.is_some_and(is_anonymous) {
             return Fate::Lost("it was deployed with a volume for each task");
@@ -121,7 +143,7 @@ fn decide(spec: &ServiceSpec, mount: &Mount, running: Option<&ServiceSpec>) -> F
 }
 
 fn is_anonymous(mount: &Mount) -> bool {
-    mount.kind == MountKind::Volume && mount.source.is_empty()
+    mount.kind == MountKind::Volume && mount.source.is_empty() && mount.archive().is_none()
 }
 
 fn holds_no_data(target: &str) -> bool {
@@ -195,6 +217,18 @@ mod tests {
             fixture.apply(&plan);
             assert_eq!(volumes(&fixture, 1), [""; 0], "{keys}");
         }
+    }
+
+    #[test]
+    fn a_guess_by_name_is_told_once() {
+        let mut fixture = Fixture::new();
+        let file = file("volumes: [/app/node_modules]");
+        let lines = fixture.deploy(&file).concat();
+        assert!(
+            lines.contains("/app/node_modules, which by its name"),
+            "{lines}"
+        );
+        assert_eq!(fixture.deploy(&file), [""; 0]);
     }
 
     #[test]

@@ -98,6 +98,9 @@ impl Executor<'_> {
         if self.args.dry_run {
             return lines.iter().try_for_each(|line| say(line));
         }
+        for note in self.plan.describe_notes() {
+            say(&note)?;
+        }
         images.send(self.client).await?;
         self.lock.confirm().await?;
         if let RecordChange::Replace(record) = &self.plan.record {

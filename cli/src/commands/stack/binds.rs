@@ -1,7 +1,8 @@
 //! Translates the bind mounts of a Compose file, which assume one machine, into what a cluster has.
 //!
-//! Settings become secrets, since any file may hold a password or a key. Data become volumes, or directories on one
-//! node. Paths that the nodes have stay bind mounts. Only [`read_sources`] and [`local`] do I/O.
+//! Settings become secrets, since any file may hold a password or a key: one for each file, or the parts of an archive
+//! if they are large or writable. Data become volumes, or directories on one node. Paths that the nodes have stay bind
+//! mounts. Only [`read_sources`], [`local`] and [`archive`] do I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -11,14 +12,19 @@ use base64::engine::general_purpose::STANDARD;
 use shoal_compose::{NAMESPACE_LABEL, Stack};
 use shoal_protocol::Level;
 use shoal_protocol::docker_api::FileBody;
-use shoal_protocol::object::{TEMPLATE_DRIVER, Templating};
+use shoal_protocol::object::{DATA_BYTES_LIMIT, TEMPLATE_DRIVER, Templating};
 use shoal_protocol::spec::mount::{MountKind, TmpfsOptions, VolumeOptions, clean_path};
 use shoal_protocol::spec::{
-    FileTarget, Mount, SecretReference, ServiceSpec, node_loss, volume_sharing,
+    FileTarget, Mount, SecretReference, ServiceSpec, node_loss, sent_files, volume_sharing,
 };
 
 use super::cluster::Cluster;
+use super::remarks::Remarks;
+use super::suffixed_name;
 
+mod archive;
+mod explain;
+mod host_network;
 pub(super) mod local;
 mod placement;
 mod source;
@@ -27,9 +33,9 @@ mod storage;
 mod tests;
 
 use local::{Entry, EntryKind, join};
-use source::{Source, Sources, nested, object_name};
+use source::{Source, Sources, mount_points, nested, object_name};
 pub(super) use storage::SOURCE_LABEL;
-use storage::{Storage, Volume, creates_source, running_mount};
+use storage::{Edits, Storage, Volume, creates_source, running_mount};
 
 /// Directories of the operating system. A file that mounts one means the node's, so the client's is never sent.
 const SYSTEM_DIRECTORIES: [&str; 5] = ["/boot", "/etc", "/lib", "/usr", "/var"];
@@ -40,7 +46,7 @@ const EMPTY_TEMPLATE: &[u8] = br#"{{""}}"#;
 #[derive(Debug, Default)]
 pub(super) struct Translation {
     pub(super) created: Vec<NewStorage>,
-    pub(super) warnings: Vec<String>,
+    pub(super) remarks: Remarks,
 }
 
 /// A volume or host directory that does not exist yet.
@@ -54,10 +60,12 @@ pub(super) struct NewStorage {
     pub(super) nodes: BTreeMap<String, String>,
     /// The first content of a volume. Without any, the first task creates the storage.
     pub(super) entries: Vec<Entry>,
+    /// True if the node of each task merges the client's files into the volume.
+    pub(super) is_merged: bool,
 }
 
 /// Collects the sources of a stack's bind mounts, with what this machine has there.
-pub(super) fn read_sources(stack: &Stack) -> Sources {
+pub(super) fn read_sources(stack: &Stack, cluster: &Cluster) -> Sources {
     let mut sources = source::sources(stack);
     let paths: Vec<String> = sources.keys().cloned().collect();
     let excluded = paths.iter().map(String::as_str).collect();
@@ -68,6 +76,21 @@ pub(super) fn read_sources(stack: &Stack) -> Sources {
             .any(|directory| path.starts_with(directory));
         if source.is_in_project() || path.is_file() || path.is_dir() && !is_system {
             source.local = local::scan(&source.path, &excluded).map_err(|error| error.to_string());
+        }
+    }
+
+    if cluster
+        .level
+        .is_some_and(|level| level >= Level::SENT_FILES)
+    {
+        for path in &paths {
+            if sources[path].has_files_to_send() {
+                let packed =
+                    archive::pack(&sources[path], &sources).map_err(|error| error.to_string());
+                sources
+                    .entry(path.clone())
+                    .and_modify(|source| source.archive = Some(packed));
+            }
         }
     }
     sources
@@ -88,8 +111,11 @@ pub(super) fn host_paths(stack: &Stack, sources: &Sources, cluster: &Cluster) ->
         .flat_map(|service| &service.binds)
         .map(|bind| clean_path(&bind.source));
     let written = written.filter(|path| !path.ends_with("/docker.sock") && !path.contains("{{"));
+    // Only a node that answers is chosen for the services in the host's network.
+    let any = (host_network::users(stack).len() > 1).then(|| "/".to_owned());
     running
         .chain(written)
+        .chain(any)
         .chain(sources.keys().cloned())
         .collect::<BTreeSet<_>>()
         .into_iter()
@@ -115,6 +141,11 @@ pub(super) fn translate(
         rewriter.rewrite(&mut service.spec);
     }
     stack.secrets.extend(rewriter.secrets.into_values());
+    let mut remarks = Remarks {
+        warnings,
+        ..Remarks::default()
+    };
+    remarks.extend(explain::explain(stack, sources, &chosen, cluster));
 
     let mut created: BTreeMap<&str, NewStorage> = BTreeMap::new();
     for (path, source) in sources {
@@ -134,16 +165,22 @@ pub(super) fn translate(
                     volume: Some(volume.name.clone()),
                     nodes: BTreeMap::new(),
                     entries: first_content(source, volume, sources),
+                    is_merged: volume.edits == Edits::Merged,
                 };
                 created.insert(&volume.name, new);
             }
-            Storage::Host(_) | Storage::Secrets | Storage::Volume(_) => {}
+            Storage::Host(_) | Storage::Secrets | Storage::Copy | Storage::Volume(_) => {}
         }
     }
     let needs_node = created
         .iter()
         .filter(|(_, new)| new.volume.is_none() || !new.entries.is_empty());
-    let placed = placement::place(stack, &needs_node.map(|(name, _)| *name).collect(), cluster)?;
+    let needs_node = needs_node.map(|(name, _)| *name).collect();
+    let together = host_network::sharers(stack, cluster, &mut remarks);
+    let placed = placement::place(stack, &needs_node, &together, cluster)?;
+    remarks
+        .notes
+        .extend(host_network::note(stack, &together, cluster));
     for (name, new) in &mut created {
         let nodes = placed.get(*name).into_iter().flatten();
         new.nodes = nodes
@@ -152,33 +189,23 @@ pub(super) fn translate(
     }
     Ok(Translation {
         created: created.into_values().collect(),
-        warnings,
+        remarks,
     })
 }
 
-/// Returns what a new volume begins with. That includes the mount points of nested sources, which a task cannot create
-/// in a volume that it only reads.
+/// Returns what the client copies into a new volume.
 fn first_content(source: &Source, volume: &Volume, sources: &Sources) -> Vec<Entry> {
+    if volume.edits == Edits::Merged {
+        return Vec::new();
+    }
     let mut entries = source.entries().to_vec();
     for entry in &mut entries {
         entry.name = join(&volume.subpath, &entry.name);
-        if volume.has_overlay && entry.kind != EntryKind::Directory {
+        if volume.edits == Edits::Overlaid && entry.kind != EntryKind::Directory {
             entry.kind = EntryKind::Loaded(Vec::new());
         }
     }
-    entries.extend(nested(sources, &source.path).map(|(name, inner)| {
-        let kind = if inner.is_file() {
-            EntryKind::Loaded(Vec::new())
-        } else {
-            EntryKind::Directory
-        };
-        Entry {
-            name: name.to_owned(),
-            kind,
-            mode: 0o755,
-            ..Entry::default()
-        }
-    }));
+    entries.extend(mount_points(sources, source));
     entries
 }
 
@@ -219,7 +246,7 @@ impl Rewriter<'_> {
             self.add(spec, source, mount.clone(), &is_visible);
             if matches!(
                 self.chosen[&source.path],
-                Storage::Secrets | Storage::Volume(_)
+                Storage::Secrets | Storage::Copy | Storage::Volume(_)
             ) {
                 for (name, source) in nested(self.sources, &source.path) {
                     let mount = Mount {
@@ -285,25 +312,67 @@ impl Rewriter<'_> {
                 );
                 self.add_secrets(spec, source, &mount.target, is_visible);
             }
+            Storage::Copy => {
+                mounts.push(volume_mount(mount, "", "", self.archive_labels(source)));
+                self.add_archive(spec, source);
+            }
             Storage::Volume(volume) => {
-                let options = VolumeOptions {
-                    no_copy: true,
-                    labels: self.labels(source),
-                    subpath: volume.subpath.clone(),
-                    ..VolumeOptions::default()
+                let labels = match volume.edits {
+                    Edits::Merged => self.archive_labels(source),
+                    Edits::Never | Edits::Overlaid => self.labels(source),
                 };
-                mounts.push(Mount {
-                    kind: MountKind::Volume,
-                    source: volume.name.clone(),
-                    bind_options: None,
-                    volume_options: Some(options),
-                    ..mount.clone()
-                });
+                mounts.push(volume_mount(
+                    mount.clone(),
+                    &volume.name,
+                    &volume.subpath,
+                    labels,
+                ));
                 stay_with_volumes(spec);
-                if volume.has_overlay {
-                    self.add_secrets(spec, source, &mount.target, is_visible);
+                match volume.edits {
+                    Edits::Never => {}
+                    Edits::Overlaid => self.add_secrets(spec, source, &mount.target, is_visible),
+                    Edits::Merged => self.add_archive(spec, source),
                 }
             }
+        }
+    }
+
+    /// Adds the parts of a source's archive, unless the service has them for another mount.
+    fn add_archive(&mut self, spec: &mut ServiceSpec, source: &Source) {
+        let archive = object_name(self.stack, &source.key);
+        let references = &mut spec.task_template.container_spec.secrets;
+        let parts = source
+            .packed()
+            .unwrap_or_default()
+            .chunks(DATA_BYTES_LIMIT - 1);
+        for (number, part) in (1..).zip(parts) {
+            let name = suffixed_name(&archive, &format!(".part{number}"));
+            if references
+                .iter()
+                .any(|reference| reference.secret_name == name)
+            {
+                continue;
+            }
+            let labels = self.archive_labels(source);
+            self.secrets
+                .entry(name.clone())
+                .or_insert_with(|| FileBody {
+                    name: name.clone(),
+                    labels,
+                    data: Some(STANDARD.encode(part)),
+                    ..FileBody::default()
+                });
+            let file = FileTarget {
+                name: sent_files::part_target(&archive, number),
+                uid: "0".to_owned(),
+                gid: "0".to_owned(),
+                mode: Some(0o400),
+            };
+            references.push(SecretReference {
+                file: Some(file),
+                secret_id: String::new(),
+                secret_name: name,
+            });
         }
     }
 
@@ -360,6 +429,32 @@ impl Rewriter<'_> {
             (SOURCE_LABEL.to_owned(), source.key.clone()),
         ]
         .into()
+    }
+
+    fn archive_labels(&self, source: &Source) -> BTreeMap<String, String> {
+        let mut labels = self.labels(source);
+        labels.insert(
+            sent_files::LABEL.to_owned(),
+            object_name(self.stack, &source.key),
+        );
+        labels
+    }
+}
+
+/// Returns the mount of a volume in the place of a bind mount.
+fn volume_mount(bind: Mount, name: &str, subpath: &str, labels: BTreeMap<String, String>) -> Mount {
+    let options = VolumeOptions {
+        no_copy: true,
+        labels,
+        subpath: subpath.to_owned(),
+        ..VolumeOptions::default()
+    };
+    Mount {
+        kind: MountKind::Volume,
+        source: name.to_owned(),
+        bind_options: None,
+        volume_options: Some(options),
+        ..bind
     }
 }
 

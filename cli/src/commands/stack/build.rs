@@ -11,6 +11,7 @@ use shoal_protocol::docker_api::{Node, Service};
 use shoal_protocol::image::{Reference, oci_architecture};
 use shoal_protocol::spec::{Platform, ServiceSpec};
 
+pub(crate) use self::lookup::is_on_a_node;
 pub(crate) use self::upload::Images;
 pub(crate) use shoal_protocol::image::is_built;
 

@@ -10,7 +10,7 @@ use super::images::{self, ResolveImage};
 use super::lock::{Lock, Purpose};
 use super::plan::versions::{self, Versions};
 use super::plan::{deployment, volumes};
-use super::{anonymous_volumes, binds, build, migrations, of_stack, stack_name};
+use super::{anonymous_volumes, binds, build, discovery, migrations, of_stack, stack_name};
 use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::query;
@@ -74,8 +74,9 @@ async fn deploy(
         migrations::wait(client, &under_way, &cluster, args.apply.wait_limit()).await?;
         cluster = Cluster::read(client, &stack.name).await?;
     }
-    let volume_warnings = anonymous_volumes::name(&mut stack, &cluster);
-    let sources = binds::read_sources(&stack);
+    discovery::label(&mut stack, &cluster);
+    let volume_remarks = anonymous_volumes::name(&mut stack, &cluster);
+    let sources = binds::read_sources(&stack, &cluster);
     let paths = binds::host_paths(&stack, &sources, &cluster);
     let mut specs = stack.services.iter().map(|service| &service.spec);
     if !paths.is_empty() || specs.any(|spec| volumes::external(spec).next().is_some()) {
@@ -83,7 +84,7 @@ async fn deploy(
         cluster.read_paths(client, &paths).await?;
     }
     let mut binds = binds::translate(&mut stack, &sources, &cluster).map_err(CliError::Failed)?;
-    binds.warnings.extend(volume_warnings);
+    binds.remarks.extend(volume_remarks);
     compare_files(client, &stack, &mut cluster).await?;
     for spec in stack.services.iter_mut().map(|service| &mut service.spec) {
         let running = cluster.services.get(&spec.name);

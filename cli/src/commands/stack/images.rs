@@ -5,7 +5,7 @@ use shoal_compose::IMAGE_LABEL;
 use shoal_protocol::docker_api::Service;
 use shoal_protocol::spec::ServiceSpec;
 
-use super::build::is_built;
+use super::build::{is_built, is_on_a_node};
 use crate::client::Client;
 use crate::commands::service::warn;
 use crate::error::CliError;
@@ -44,6 +44,11 @@ pub(super) async fn pin(
     if kept.is_none() || when == ResolveImage::Always {
         let unpinned =
             registry::pin(client, &mut spec.task_template, flags, auth.as_deref()).await?;
+        let is_denied = unpinned.as_ref().is_some_and(|unpinned| unpinned.is_denied);
+        if is_denied && !with_registry_auth && registry::has_login(&named).await {
+            ask_for_login(client, spec, running).await?;
+        }
+
         // A registry that does not answer is no reason to replace tasks.
         let pinned = format!("{}@", spec.task_template.container_spec.image);
         kept =
@@ -76,4 +81,25 @@ pub(super) async fn pin(
         }
         Some(_) | None => Ok(false),
     }
+}
+
+/// Tells of the flag that sends the user's login, which stays on the client by default, since the cluster stores it.
+/// Fails if a new service could not start without it. A deployed one may have a login already.
+async fn ask_for_login(
+    client: &Client,
+    spec: &ServiceSpec,
+    running: Option<&Service>,
+) -> Result<(), CliError> {
+    let image = &spec.task_template.container_spec.image;
+    let message = format!(
+        "service {}: the registry refuses {image} without a login; to give the nodes yours, deploy with \
+         --with-registry-auth",
+        spec.name
+    );
+    let starts_tasks = running.is_none() && spec.tasks_at_once() != Some(0);
+    if starts_tasks && !is_on_a_node(client, image).await? {
+        return Err(CliError::Failed(message));
+    }
+    warn(&[message]);
+    Ok(())
 }

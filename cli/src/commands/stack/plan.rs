@@ -6,7 +6,7 @@ use shoal_compose::Dependency;
 use shoal_protocol::Kind;
 use shoal_protocol::docker_api::{File, FileBody};
 use shoal_protocol::object::network::NetworkRequest;
-use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::spec::{ServiceSpec, sent_files};
 
 use super::binds::local::EntryKind;
 use super::binds::{NewStorage, SOURCE_LABEL};
@@ -27,6 +27,8 @@ pub(super) struct Plan {
     pub(super) stack: String,
     /// What the user has to know before anything is changed.
     pub(super) warnings: Vec<String>,
+    /// How the file was understood, where that leads to a change.
+    pub(super) notes: Vec<String>,
     pub(super) record: RecordChange,
     pub(super) networks: Vec<NetworkRequest>,
     pub(super) new_files: Vec<(Kind, FileBody)>,
@@ -86,14 +88,20 @@ pub(super) struct Removal {
 }
 
 impl Plan {
-    /// Returns a line for each change.
+    pub(super) fn describe_notes(&self) -> Vec<String> {
+        self.notes
+            .iter()
+            .map(|note| format!("note: {note}"))
+            .collect()
+    }
+
+    /// Returns a line for each note and each change.
     pub(super) fn describe(&self) -> Vec<String> {
         let remove = |removal: &Removal| format!("remove {} {}", removal.kind, removal.name);
-        let mut lines: Vec<String> = self
-            .networks
-            .iter()
-            .map(|new| format!("create network {}", new.name))
-            .collect();
+        let mut lines = self.describe_notes();
+        for new in &self.networks {
+            lines.push(format!("create network {}", new.name));
+        }
         lines.extend(
             self.new_files
                 .iter()
@@ -132,16 +140,14 @@ impl Plan {
 }
 
 pub(super) fn describe_file(kind: Kind, body: &FileBody) -> String {
-    let origin = body
-        .labels
-        .get(SOURCE_LABEL)
-        .map(|source| format!(" from {source} (read-only)"));
-    format!(
-        "{} {}{}",
-        kind.name(),
-        body.name,
-        origin.unwrap_or_default()
-    )
+    let file = format!("{} {}", kind.name(), body.name);
+    match body.labels.get(SOURCE_LABEL) {
+        Some(source) if body.labels.contains_key(sent_files::LABEL) => {
+            format!("{file} from {source}")
+        }
+        Some(source) => format!("{file} from {source} (read-only)"),
+        None => file,
+    }
 }
 
 pub(super) fn describe_storage(new: &NewStorage) -> String {
@@ -155,7 +161,9 @@ pub(super) fn describe_storage(new: &NewStorage) -> String {
         return format!("directory {}{nodes} (empty)", new.source);
     };
     let empty = [EntryKind::Directory, EntryKind::Loaded(Vec::new())];
-    let content = if new.entries.iter().all(|entry| empty.contains(&entry.kind)) {
+    let content = if new.is_merged {
+        "with your files"
+    } else if new.entries.iter().all(|entry| empty.contains(&entry.kind)) {
         "empty"
     } else {
         "copied once"

@@ -5,15 +5,15 @@ use std::fs;
 use clap::Parser;
 use serde_json::json;
 use shoal_compose::Stack;
-use shoal_protocol::Kind;
 use shoal_protocol::docker_api::{File, FileBody, Network, PathStatus};
 use shoal_protocol::json::read_value;
+use shoal_protocol::{Kind, Level};
 
 use super::cluster::Cluster;
 use super::files::FileArgs;
 use super::plan::versions::{self, Versions};
 use super::plan::{Action, Plan, RecordChange, deployment};
-use super::{anonymous_volumes, binds, history};
+use super::{anonymous_volumes, binds, discovery, history};
 
 #[derive(Parser)]
 struct Flags {
@@ -50,6 +50,13 @@ impl Fixture {
         }
     }
 
+    /// Returns a fixture whose nodes all have this version.
+    pub(super) fn upgraded() -> Self {
+        let mut fixture = Self::new();
+        fixture.cluster.level = Some(Level::CURRENT);
+        fixture
+    }
+
     pub(super) fn path(&self, name: &str) -> String {
         self.project.path().join(name).to_str().unwrap().to_owned()
     }
@@ -72,8 +79,9 @@ impl Fixture {
     /// Plans a deployment with `--prune`.
     pub(super) fn plan(&mut self, file: &str) -> Result<Plan, String> {
         let mut stack = self.load(file);
-        let volume_warnings = anonymous_volumes::name(&mut stack, &self.cluster);
-        let sources = binds::read_sources(&stack);
+        discovery::label(&mut stack, &self.cluster);
+        let volume_remarks = anonymous_volumes::name(&mut stack, &self.cluster);
+        let sources = binds::read_sources(&stack, &self.cluster);
         self.cluster.paths.clear();
         for path in binds::host_paths(&stack, &sources, &self.cluster) {
             for node in self.up.iter().map(ToString::to_string) {
@@ -90,7 +98,7 @@ impl Fixture {
             }
         }
         let mut binds = binds::translate(&mut stack, &sources, &self.cluster)?;
-        binds.warnings.extend(volume_warnings);
+        binds.remarks.extend(volume_remarks);
         let stored = Versions::new(&self.cluster);
         let same = versions::defined(&stack).flat_map(|(kind, body)| {
             stored

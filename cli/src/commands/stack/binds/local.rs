@@ -2,19 +2,17 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, Read, Seek};
+use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use shoal_protocol::object::DATA_BYTES_LIMIT;
+use shoal_protocol::spec::sent_files::{ENTRIES_MAX, UNPACKED_BYTES_MAX};
 use shoal_protocol::units::bytes_size;
 
-/// Upper bounds on a source that is sent as secrets, which every manager keeps in memory.
+/// Upper bounds on a source that is sent as a secret for each file.
 pub(super) const SETTINGS_FILES_MAX: usize = 100;
 pub(super) const SETTINGS_BYTES_MAX: u64 = 2 << 20;
-/// Upper bounds on a source that is copied into a volume. A larger one is refused.
-const ENTRIES_MAX: usize = 10_000;
-const BYTES_MAX: u64 = 256 << 20;
 /// Entries that only version control and file managers need.
 const IGNORED: [&str; 5] = [".git", ".gitignore", ".gitkeep", ".keep", ".DS_Store"];
 
@@ -53,7 +51,7 @@ pub(super) fn scan(source: &str, excluded: &BTreeSet<&str>) -> io::Result<Vec<En
     let too_large = || {
         io::Error::other(format!(
             "it has more than {ENTRIES_MAX} files or {}",
-            bytes_size(BYTES_MAX)
+            bytes_size(UNPACKED_BYTES_MAX)
         ))
     };
     let mut entries = Vec::new();
@@ -93,7 +91,7 @@ pub(super) fn scan(source: &str, excluded: &BTreeSet<&str>) -> io::Result<Vec<En
     let total = sizes
         .iter()
         .fold(0, |sum: u64, bytes| sum.saturating_add(*bytes));
-    if total > BYTES_MAX {
+    if total > UNPACKED_BYTES_MAX {
         return Err(too_large());
     }
     let is_small = sizes.len() <= SETTINGS_FILES_MAX && total <= SETTINGS_BYTES_MAX;
@@ -152,7 +150,14 @@ pub(super) fn join(directory: &str, name: &str) -> String {
 
 /// Writes entries as a tar archive to an unnamed temporary file, and returns it for reading.
 pub(crate) fn archive(entries: &[Entry]) -> io::Result<fs::File> {
-    let mut builder = tar::Builder::new(tempfile::tempfile()?);
+    let mut file = write_tar(entries, tempfile::tempfile()?)?;
+    file.rewind()?;
+    Ok(file)
+}
+
+/// Writes entries as a tar archive, and returns the writer.
+pub(super) fn write_tar<W: Write>(entries: &[Entry], writer: W) -> io::Result<W> {
+    let mut builder = tar::Builder::new(writer);
     for entry in entries {
         let name = if entry.name.is_empty() {
             "."
@@ -189,9 +194,7 @@ pub(crate) fn archive(entries: &[Entry]) -> io::Result<fs::File> {
             }
         }
     }
-    let mut file = builder.into_inner()?;
-    file.rewind()?;
-    Ok(file)
+    builder.into_inner()
 }
 
 #[cfg(test)]
@@ -251,6 +254,6 @@ mod tests {
             scan_with(DATA_BYTES_LIMIT as u64).unwrap()[0].kind,
             EntryKind::OnDisk(..)
         ));
-        assert!(scan_with(BYTES_MAX + 1).is_err());
+        assert!(scan_with(UNPACKED_BYTES_MAX + 1).is_err());
     }
 }

@@ -1,11 +1,12 @@
 //! Chooses the node for a new host directory or a pre-filled volume, and pins services to their directories. Pure.
 //!
 //! The scheduler keeps tasks with their volumes, but does not know which node has a directory. So a service with a
-//! directory on one node gets a constraint, and so do the services that share storage with it.
+//! directory on one node gets a constraint, and so do the services that share storage or the host's network with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_compose::Stack;
+use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{Node, NodeState};
 use shoal_protocol::spec::mount::{MountKind, clean_path};
 use shoal_protocol::spec::node_loss::NODE;
@@ -17,12 +18,15 @@ use super::storage::{SOURCE_LABEL, creates_source, running_mount};
 use crate::commands::stack::cluster::Cluster;
 
 /// The label of a service that is pinned to the node of its directories. Its value is the ID of that node.
-const PINNED_LABEL: &str = "shoal.stack.node";
+pub(super) const PINNED_LABEL: &str = "shoal.stack.node";
+/// Stands for the host's network among the names of what services share. No volume or path has this name.
+const HOST_NETWORK: &str = "host network";
 
-/// Pins the services that need it. Returns the nodes for each of the `new` directories and volumes.
+/// Pins the services that need it, and those in `together`. Returns the nodes for each of the `new` directories and volumes.
 pub(super) fn place<'a>(
     stack: &mut Stack,
     new: &BTreeSet<&str>,
+    together: &BTreeSet<String>,
     cluster: &'a Cluster,
 ) -> Result<BTreeMap<String, Vec<&'a Node>>, String> {
     let specs = || stack.services.iter().map(|service| &service.spec);
@@ -31,11 +35,16 @@ pub(super) fn place<'a>(
         .flat_map(|spec| pinned_paths(spec, cluster))
         .collect();
     let mut placed: BTreeMap<String, Vec<&Node>> = BTreeMap::new();
-    for group in groups(
-        specs()
-            .map(|spec| shared_storage(spec, &directories))
-            .collect(),
-    ) {
+    let shared = specs().map(|spec| {
+        let mut shared = shared_storage(spec, &directories);
+        shared.extend(
+            together
+                .contains(&spec.name)
+                .then(|| HOST_NETWORK.to_owned()),
+        );
+        shared
+    });
+    for group in groups(shared.collect()) {
         let specs: Vec<&ServiceSpec> = group
             .iter()
             .map(|index| &stack.services[*index].spec)
@@ -50,7 +59,8 @@ pub(super) fn place<'a>(
             .filter(|source| new.contains(source.as_str()))
             .collect();
         let is_spread = specs[0].tasks_at_once().is_none();
-        let needs_pin = !is_spread && !used.is_disjoint(&directories);
+        let has_directory = !is_spread && !used.is_disjoint(&directories);
+        let needs_pin = has_directory || specs.iter().any(|spec| together.contains(&spec.name));
         if created.is_empty() && !needs_pin {
             if specs
                 .iter()
@@ -65,7 +75,7 @@ pub(super) fn place<'a>(
         }
         let is_on_one_node = needs_pin || specs[0].shares_volumes();
         let nodes = match is_on_one_node {
-            true => vec![choose_node(&specs, new, cluster)?],
+            true => vec![choose_node(&specs, new, has_directory, cluster)?],
             false => cluster
                 .eligible_nodes(specs[0])
                 .into_iter()
@@ -254,6 +264,7 @@ fn groups(storage: Vec<Vec<String>>) -> Vec<Vec<usize>> {
 fn choose_node<'a>(
     specs: &[&ServiceSpec],
     new: &BTreeSet<&str>,
+    has_directory: bool,
     cluster: &'a Cluster,
 ) -> Result<&'a Node, String> {
     let names = specs
@@ -295,7 +306,13 @@ fn choose_node<'a>(
             lost = Some(path);
         }
     }
-    if let Some(node) = candidates.iter().find(|node| Some(&node.id) == previous) {
+    let has_data = has_directory
+        || specs
+            .iter()
+            .any(|spec| spec.common_mounts().next().is_some());
+    if let Some(node) = candidates.iter().find(|node| Some(&node.id) == previous)
+        && (has_data || is_available(node))
+    {
         return Ok(node);
     }
     if let Some(path) = lost {
@@ -322,6 +339,7 @@ fn choose_node<'a>(
             !is_available(node),
             !is_chosen,
             missing,
+            !specs.iter().any(|spec| runs_on(spec, node, cluster)),
             pinned.count(),
             node.description.hostname.clone(),
         )
@@ -333,6 +351,13 @@ fn choose_node<'a>(
              bring those together, or create the directories on each node that needs its own"
         )
     })
+}
+
+fn runs_on(spec: &ServiceSpec, node: &Node, cluster: &Cluster) -> bool {
+    let service = cluster.services.get(&spec.name);
+    let tasks = service.and_then(|service| cluster.tasks.get(&service.id));
+    let mut tasks = tasks.into_iter().flatten();
+    tasks.any(|task| task.node_id == node.id && task.desired_state == TaskState::Running)
 }
 
 fn is_available(node: &Node) -> bool {

@@ -1,7 +1,7 @@
 //! The sources of a stack's bind mounts, and whether each holds settings or data.
 //!
-//! A Compose file does not say which it is, and most files leave out `:ro`, so names have to tell. A wrong guess loses
-//! nothing: settings are mounted read-only, and data are never overwritten.
+//! A Compose file does not say which it is, and most files leave out `:ro`, so names have to tell. Data are copied
+//! once and never overwritten, while settings are sent with each deployment. The plan tells of each such guess.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -64,6 +64,9 @@ pub(crate) struct Source {
     pub(crate) is_writable: bool,
     /// What the client has at the path, or the reason why that cannot be sent.
     pub(crate) local: Result<Vec<Entry>, String>,
+    /// The same as an archive, or the reason why it is too large for one. `None` for data, and while there are nodes
+    /// that cannot unpack one.
+    pub(crate) archive: Option<Result<Vec<u8>, String>>,
 }
 
 /// What the client has at a source.
@@ -72,9 +75,9 @@ pub(super) enum Content {
     Missing,
     /// A directory without files.
     Empty,
-    /// A few small files that services only read.
+    /// Files that are sent with each deployment, and to which services are not expected to add any.
     Settings,
-    /// A few small files, beside which services may write others.
+    /// Files that are sent with each deployment, and beside which services may write others.
     Mixed,
     /// Files that services write.
     Data,
@@ -98,6 +101,7 @@ pub(crate) fn sources(stack: &Stack) -> Sources {
                 mounts: Vec::new(),
                 is_writable: false,
                 local: Ok(Vec::new()),
+                archive: None,
             };
             let source = sources.entry(path).or_insert(new);
             source.is_writable |= !bind.read_only;
@@ -155,6 +159,26 @@ pub(super) fn nested<'a>(
         .map_while(move |(path, source)| Some((path.strip_prefix(&prefix)?, source)))
 }
 
+/// Returns an empty file or directory for each source below another. A task cannot create these in what it only reads.
+pub(super) fn mount_points<'a>(
+    sources: &'a Sources,
+    source: &Source,
+) -> impl Iterator<Item = Entry> + use<'a> {
+    nested(sources, &source.path).map(|(name, inner)| {
+        let kind = if inner.is_file() {
+            EntryKind::Loaded(Vec::new())
+        } else {
+            EntryKind::Directory
+        };
+        Entry {
+            name: name.to_owned(),
+            kind,
+            mode: 0o755,
+            ..Entry::default()
+        }
+    })
+}
+
 /// Returns the name of the volume or secret for a key. Later deployments find their data by it, so it must never
 /// change. The hash tells `./a/b` from `./a-b`, and `./data` from a volume called `data`.
 pub(super) fn object_name(stack: &str, key: &str) -> String {
@@ -187,27 +211,43 @@ impl Source {
             .is_some_and(|entry| entry.kind != EntryKind::Directory)
     }
 
-    pub(super) fn content(&self) -> Content {
-        let Ok(entries) = &self.local else {
-            return Content::Unsendable;
-        };
-        let files: Vec<&Entry> = entries
-            .iter()
-            .filter(|entry| entry.kind != EntryKind::Directory)
-            .collect();
-        if files.is_empty() {
-            return if entries.is_empty() {
-                Content::Missing
-            } else {
-                Content::Empty
-            };
-        }
-        if self.is_writable && self.looks_like_data(&files) {
-            Content::Data
-        } else if !files
-            .iter()
+    /// Returns the entries that are no directories.
+    pub(super) fn files(&self) -> impl Iterator<Item = &Entry> {
+        let entries = self.entries().iter();
+        entries.filter(|entry| entry.kind != EntryKind::Directory)
+    }
+
+    /// Returns true if each file can be a secret of its own.
+    pub(super) fn fits_secrets(&self) -> bool {
+        self.files()
             .all(|file| matches!(file.kind, EntryKind::Loaded(_)))
-        {
+    }
+
+    /// Returns the archive, if the source can be sent as one.
+    pub(super) fn packed(&self) -> Option<&[u8]> {
+        self.archive.as_ref()?.as_deref().ok()
+    }
+
+    /// Returns true if each of the source's own mounts has `:ro`.
+    pub(super) fn is_declared_read_only(&self) -> bool {
+        self.mounts.iter().all(|(_, bind)| bind.read_only)
+    }
+
+    /// Returns true if the source has files, and they are not taken for data.
+    pub(super) fn has_files_to_send(&self) -> bool {
+        self.files().next().is_some() && !(self.is_writable && self.looks_like_data())
+    }
+
+    pub(super) fn content(&self) -> Content {
+        if self.local.is_err() {
+            Content::Unsendable
+        } else if self.entries().is_empty() {
+            Content::Missing
+        } else if self.files().next().is_none() {
+            Content::Empty
+        } else if !self.has_files_to_send() {
+            Content::Data
+        } else if !self.fits_secrets() && self.packed().is_none() {
             Content::Unsendable
         } else if !self.is_writable || self.is_file() || self.looks_like_settings() {
             Content::Settings
@@ -216,18 +256,33 @@ impl Source {
         }
     }
 
-    fn looks_like_data(&self, files: &[&Entry]) -> bool {
+    /// Returns true if the source is so surely settings that what the cluster has in its place counts for nothing.
+    pub(super) fn is_plain_settings(&self) -> bool {
+        self.content() == Content::Settings && (self.fits_secrets() || !self.is_writable)
+    }
+
+    /// Returns true if all mounts are in directories that programs seldom write to.
+    pub(super) fn has_system_targets(&self) -> bool {
+        self.targets().all(|target| {
+            SETTINGS_TARGETS
+                .iter()
+                .any(|start| target.starts_with(start))
+        })
+    }
+
+    fn looks_like_data(&self) -> bool {
         let is_data_file = |name: &str| DATA_FILES.iter().any(|ending| name.ends_with(ending));
         if self.is_file() {
             // People create an empty file so that Docker does not make a directory of it.
-            return is_data_file(&self.path) || files[0].kind == EntryKind::Loaded(Vec::new());
+            let is_empty = self.entries()[0].kind == EntryKind::Loaded(Vec::new());
+            return is_empty || is_data_file(&self.path);
         }
         let has_data_word = |path| {
             base_name(path)
                 .split(['-', '_', '.'])
                 .any(|word| DATA_WORDS.contains(&word))
         };
-        files.iter().any(|file| is_data_file(&file.name))
+        self.files().any(|file| is_data_file(&file.name))
             || self.targets().any(has_data_word)
             || has_data_word(&self.key) && !self.looks_like_settings()
     }
@@ -236,11 +291,7 @@ impl Source {
         self.targets()
             .chain([&*self.key])
             .any(|path| SETTINGS_NAMES.contains(&base_name(path)))
-            || self.targets().all(|target| {
-                SETTINGS_TARGETS
-                    .iter()
-                    .any(|start| target.starts_with(start))
-            })
+            || self.has_system_targets()
     }
 
     fn targets(&self) -> impl Iterator<Item = &str> {

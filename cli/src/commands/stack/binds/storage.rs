@@ -7,14 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use shoal_compose::Stack;
+use shoal_protocol::Level;
 use shoal_protocol::docker_api::Node;
 use shoal_protocol::object::DATA_BYTES_LIMIT;
+use shoal_protocol::spec::file::FILES_MAX;
 use shoal_protocol::spec::mount::{MountKind, clean_path};
-use shoal_protocol::spec::{Mount, ServiceSpec};
+use shoal_protocol::spec::{Mount, ServiceSpec, sent_files};
 use shoal_protocol::units::bytes_size;
 
 use super::local::{SETTINGS_BYTES_MAX, SETTINGS_FILES_MAX};
-use super::source::{Content, Source, Sources, base_name, object_name, parents};
+use super::source::{Content, Source, Sources, base_name, nested, object_name, parents};
 use crate::commands::stack::cluster::Cluster;
 
 /// The label of a secret that was made from a mounted file. Its value is the key of the source.
@@ -27,8 +29,10 @@ pub(super) enum Storage {
     Host(String),
     /// In a directory that a node creates at the path of the source.
     NewDirectory,
-    /// In a secret for each file.
+    /// In a read-only secret for each file.
     Secrets,
+    /// In an archive, of which each task gets a copy.
+    Copy,
     Volume(Volume),
 }
 
@@ -37,9 +41,30 @@ pub(super) struct Volume {
     pub(super) name: String,
     /// The path of the source in the volume; empty for all of it.
     pub(super) subpath: String,
-    /// True if the client's files are mounted over the volume, as secrets.
-    pub(super) has_overlay: bool,
+    pub(super) edits: Edits,
     pub(super) is_new: bool,
+}
+
+/// How the edits of the client's files reach a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Edits {
+    /// They do not: the files were copied once.
+    Never,
+    /// Each file is mounted over the volume, as a read-only secret.
+    Overlaid,
+    /// The node merges an archive into the volume.
+    Merged,
+}
+
+impl Storage {
+    /// Returns true if each file of the source is a secret.
+    pub(super) fn has_secret_per_file(&self) -> bool {
+        match self {
+            Self::Secrets => true,
+            Self::Volume(volume) => volume.edits == Edits::Overlaid,
+            Self::Host(_) | Self::NewDirectory | Self::Copy => false,
+        }
+    }
 }
 
 /// Returns the storage of each source by path, and warnings.
@@ -59,13 +84,26 @@ pub(super) fn choose(
     let files = running()
         .flat_map(|container| container.files())
         .filter_map(|file| cluster.file(file.kind, file.name));
+    let mut sent = BTreeMap::new();
+    for labels in files.map(|file| &file.spec.labels) {
+        if let Some(key) = labels.get(SOURCE_LABEL) {
+            let is_archive = labels.contains_key(sent_files::LABEL);
+            sent.insert(
+                key,
+                if is_archive {
+                    Sent::AsArchive
+                } else {
+                    Sent::FileByFile
+                },
+            );
+        }
+    }
     let mut chooser = Chooser {
         stack,
+        sources,
         cluster,
         volumes: cluster.volumes.keys().chain(mounted).collect(),
-        sent: files
-            .filter_map(|file| file.spec.labels.get(SOURCE_LABEL))
-            .collect(),
+        sent,
         predecessors: predecessors(stack, sources, cluster),
         warnings: Vec::new(),
     };
@@ -74,7 +112,7 @@ pub(super) fn choose(
         let is_in_host_directory = parents(path).any(|parent| match chosen.get(parent) {
             Some(Storage::Host(host)) => host == parent && sources[parent].is_in_project(),
             Some(Storage::NewDirectory) => true,
-            Some(Storage::Secrets | Storage::Volume(_)) | None => false,
+            Some(Storage::Secrets | Storage::Copy | Storage::Volume(_)) | None => false,
         });
         let storage = chooser.choose(source, is_in_host_directory);
         chosen.insert(
@@ -82,7 +120,40 @@ pub(super) fn choose(
             storage.map_err(|reason| format!("failed to mount {}: {reason}", source.key))?,
         );
     }
+    limit_secrets(stack, sources, &mut chosen);
     Ok((chosen, chooser.warnings))
+}
+
+/// Sends the sources of a service as archives if it would otherwise have more secrets than it may.
+fn limit_secrets(stack: &Stack, sources: &Sources, chosen: &mut BTreeMap<String, Storage>) {
+    for service in &stack.services {
+        let mut mounted = Vec::new();
+        for path in service.binds.iter().map(|bind| clean_path(&bind.source)) {
+            mounted.extend(sources.get(&path));
+            if !matches!(
+                chosen.get(&path),
+                None | Some(Storage::Host(_) | Storage::NewDirectory)
+            ) {
+                mounted.extend(nested(sources, &path).map(|(_, inner)| inner));
+            }
+        }
+        mounted.retain(|source| chosen[&source.path].has_secret_per_file());
+
+        let files: usize = mounted.iter().map(|source| source.files().count()).sum();
+        if files + service.spec.task_template.container_spec.secrets.len() <= FILES_MAX {
+            continue;
+        }
+        for source in mounted
+            .into_iter()
+            .filter(|source| source.packed().is_some())
+        {
+            match chosen.get_mut(&source.path) {
+                Some(Storage::Volume(volume)) => volume.edits = Edits::Merged,
+                Some(storage) => *storage = Storage::Copy,
+                None => {}
+            }
+        }
+    }
 }
 
 /// Returns the mount that a deployed service has at a target.
@@ -166,13 +237,21 @@ pub(super) fn creates_source(mount: &Mount) -> bool {
         .is_some_and(|options| options.create_mountpoint)
 }
 
+/// The form in which the deployed services get the files of a source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Sent {
+    FileByFile,
+    AsArchive,
+}
+
 struct Chooser<'a> {
     stack: &'a Stack,
+    sources: &'a Sources,
     cluster: &'a Cluster,
     /// Volumes that a node has or the stack mounts. The latter may be on a node that is down.
     volumes: BTreeSet<&'a String>,
-    /// The keys of the sources that the stack now gets as secrets.
-    sent: BTreeSet<&'a String>,
+    /// The sources that the stack now gets as secrets, by their keys.
+    sent: BTreeMap<&'a String, Sent>,
     predecessors: BTreeMap<&'a str, Vec<&'a Mount>>,
     warnings: Vec<String>,
 }
@@ -180,7 +259,7 @@ struct Chooser<'a> {
 impl Chooser<'_> {
     fn choose(&mut self, source: &Source, is_in_host_directory: bool) -> Result<Storage, String> {
         let content = source.content();
-        let was_sent = self.sent.contains(&source.key);
+        let was_sent = self.sent.contains_key(&source.key);
         if was_sent && content == Content::Missing {
             return Err(format!(
                 "the stack has files from it, but {} does not exist; restore it, or remove the mount",
@@ -205,12 +284,11 @@ impl Chooser<'_> {
                         .to_owned(),
                 );
             }
-            Content::Settings => Storage::Secrets,
+            Content::Settings | Content::Mixed => self.storage_for_files(source),
             Content::Missing | Content::Empty if !is_relative || is_in_host_directory => {
                 Storage::NewDirectory
             }
             Content::Missing | Content::Empty if !source.is_writable => Storage::Secrets,
-            Content::Mixed => Storage::Volume(self.volume(source, Layout::Overlay)),
             Content::Data if source.is_file() => Storage::Volume(self.volume(source, Layout::File)),
             Content::Missing | Content::Empty | Content::Data => {
                 Storage::Volume(self.volume(source, Layout::Directory))
@@ -218,6 +296,53 @@ impl Chooser<'_> {
         };
         self.warn_of_abandoned_data(source);
         Ok(storage)
+    }
+
+    /// Chooses the storage for files that are sent with each deployment.
+    fn storage_for_files(&self, source: &Source) -> Storage {
+        let layout = if source.is_file() {
+            Layout::SentFile
+        } else {
+            Layout::SentDirectory
+        };
+        let is_archive = self.is_sent_as_archive(source);
+        if source.content() == Content::Mixed || is_archive && self.keeps_writes(source) {
+            Storage::Volume(self.volume(source, layout))
+        } else if is_archive {
+            Storage::Copy
+        } else {
+            Storage::Secrets
+        }
+    }
+
+    /// Only an archive can be large or writable. Files that are deployed one by one stay so, and thus read-only, until
+    /// the Compose file asks for writes, as the change replaces tasks.
+    fn is_sent_as_archive(&self, source: &Source) -> bool {
+        if source.packed().is_none() {
+            return false;
+        }
+        let is_deployed_read_only = self.sent.get(&source.key) == Some(&Sent::FileByFile);
+        !source.fits_secrets()
+            || self.is_read_write(source)
+            || source.is_writable && !is_deployed_read_only
+    }
+
+    /// Returns true if what services write to a source is to outlast their tasks. That ties them to a node, which a
+    /// file or directory of settings should not do only because its mount lacks `:ro`.
+    fn keeps_writes(&self, source: &Source) -> bool {
+        let is_shared = source
+            .mounts
+            .iter()
+            .any(|(index, _)| *index != source.mounts[0].0);
+        let may_get_new_files = !source.is_file() && (is_shared || !source.has_system_targets());
+        self.is_read_write(source) || may_get_new_files && !source.is_declared_read_only()
+    }
+
+    /// Returns true if a source, or a directory above it, is mounted with `:rw`.
+    fn is_read_write(&self, source: &Source) -> bool {
+        let above = parents(&source.path).filter_map(|path| self.sources.get(path));
+        let mut mounts = above.chain([source]).flat_map(|source| &source.mounts);
+        mounts.any(|(_, bind)| bind.is_read_write)
     }
 
     /// Returns false if a mount has never worked, because no node has its source.
@@ -242,7 +367,7 @@ impl Chooser<'_> {
         {
             return Some(source.path.clone());
         }
-        if !source.is_in_project() || source.content() == Content::Settings {
+        if !source.is_in_project() || source.is_plain_settings() {
             return None;
         }
         let tail: Vec<&str> = source
@@ -273,63 +398,85 @@ impl Chooser<'_> {
     /// Returns the volume that an earlier deployment made for a source or for a directory above it.
     fn existing_volume(&mut self, source: &Source) -> Result<Option<Volume>, String> {
         let content = source.content();
-        let own = [Layout::Directory, Layout::File, Layout::Overlay]
-            .map(|layout| self.volume(source, layout));
-        let is_declared_read_only = source.mounts.iter().all(|(_, bind)| bind.read_only);
-        if content == Content::Settings && is_declared_read_only {
+        if content == Content::Settings && source.is_declared_read_only() {
             return Ok(None);
         }
-        if let Some(volume) = own.into_iter().find(|volume| !volume.is_new) {
-            match (content, volume.has_overlay) {
-                (Content::Data | Content::Unsendable, true) => {
-                    return Err("its files are sent with each deployment, but it now has data or large files too; \
-                                move those out of it"
-                        .to_owned());
-                }
-                (Content::Missing | Content::Empty, _)
-                | (Content::Settings | Content::Mixed, true) => {}
-                (
-                    Content::Settings | Content::Mixed | Content::Data | Content::Unsendable,
-                    false,
-                ) => {
-                    self.warnings.push(format!(
-                        "{} is not sent, as its data are in volume {}; if it holds settings, mount it with :ro",
-                        source.key, volume.name
-                    ));
+        // A file that was missing at first got the volume of a directory, which cannot stand for it.
+        let layouts: &[Layout] = if source.is_file() {
+            &[Layout::File, Layout::SentFile]
+        } else if content == Content::Missing {
+            &[
+                Layout::File,
+                Layout::SentFile,
+                Layout::Directory,
+                Layout::SentDirectory,
+            ]
+        } else {
+            &[Layout::Directory, Layout::SentDirectory, Layout::File]
+        };
+        let mut own = layouts.iter().map(|layout| self.volume(source, *layout));
+        let volume = match own.find(|volume| !volume.is_new) {
+            Some(volume) => volume,
+            None if source.is_plain_settings() => return Ok(None),
+            None => match self.volume_above(source) {
+                Some(volume) if content == Content::Data => return Ok(Some(volume)),
+                Some(volume) => volume,
+                None => return Ok(None),
+            },
+        };
+
+        match (content, volume.edits) {
+            (Content::Missing | Content::Empty, _)
+            | (Content::Settings | Content::Mixed, Edits::Overlaid | Edits::Merged) => {}
+            (Content::Data | Content::Unsendable, Edits::Overlaid | Edits::Merged) => {
+                return Err("its files are sent with each deployment, but it now has data or large files too; move \
+                            those out of it"
+                    .to_owned());
+            }
+            (_, Edits::Never) => self.warnings.push(format!(
+                "{} is not sent, as its data are in volume {}; if it holds settings, mount it with :ro",
+                source.key, volume.name
+            )),
+        }
+        Ok(Some(volume))
+    }
+
+    fn volume_above(&self, source: &Source) -> Option<Volume> {
+        for key in parents(&source.key) {
+            for layout in [Layout::Directory, Layout::SentDirectory] {
+                let name = layout.volume_name(&self.stack.name, key);
+                if self.volumes.contains(&name) {
+                    return Some(Volume {
+                        name,
+                        subpath: source.key[key.len() + 1..].to_owned(),
+                        edits: Edits::Never,
+                        is_new: false,
+                    });
                 }
             }
-            return Ok(Some(volume));
         }
-        if content == Content::Settings {
-            return Ok(None);
-        }
-        let mut above =
-            parents(&source.key).flat_map(|key| [(key, Layout::Directory), (key, Layout::Overlay)]);
-        Ok(above.find_map(|(key, layout)| {
-            let name = layout.volume_name(&self.stack.name, key);
-            let subpath = source.key[key.len() + 1..].to_owned();
-            self.volumes.contains(&name).then_some(Volume {
-                name,
-                subpath,
-                has_overlay: false,
-                is_new: false,
-            })
-        }))
+        None
     }
 
     fn volume(&self, source: &Source, layout: Layout) -> Volume {
         let name = layout.volume_name(&self.stack.name, &source.key);
-        let subpath = if layout == Layout::File {
+        let subpath = if layout.is_of_file() {
             base_name(&source.key)
         } else {
             ""
-        }
-        .to_owned();
+        };
+        let edits = match layout {
+            Layout::Directory | Layout::File => Edits::Never,
+            Layout::SentDirectory | Layout::SentFile if self.is_sent_as_archive(source) => {
+                Edits::Merged
+            }
+            Layout::SentDirectory | Layout::SentFile => Edits::Overlaid,
+        };
         Volume {
             is_new: !self.volumes.contains(&name),
             name,
-            subpath,
-            has_overlay: layout == Layout::Overlay,
+            subpath: subpath.to_owned(),
+            edits,
         }
     }
 
@@ -372,14 +519,16 @@ impl Chooser<'_> {
     }
 
     fn explain_unsendable(&self, source: &Source) -> String {
-        let cause = source.local.as_ref().err().cloned().unwrap_or_else(|| {
-            format!(
-                "settings may have {SETTINGS_FILES_MAX} files of less than {} each and {} in all, and links only to \
-                 their own files",
+        let cause = match (&source.local, &source.archive) {
+            (Err(cause), _) | (_, Some(Err(cause))) => cause.clone(),
+            (Ok(_), Some(Ok(_)) | None) => format!(
+                "until all nodes have shoal {}, settings may have {SETTINGS_FILES_MAX} files of less than {} each and \
+                 {} in all, and links only to their own files",
+                Level::SENT_FILES,
                 bytes_size(DATA_BYTES_LIMIT as u64),
                 bytes_size(SETTINGS_BYTES_MAX)
-            )
-        });
+            ),
+        };
         let (layout, packed) = match source.path.rsplit_once('/').filter(|_| source.is_file()) {
             Some((directory, name)) => (Layout::File, format!("'{directory}/' '{name}'")),
             None => (Layout::Directory, format!("'{}' .", source.path)),
@@ -398,16 +547,23 @@ enum Layout {
     Directory,
     /// The source is the only file of the volume.
     File,
-    /// The volume holds what services write beside the client's files.
-    Overlay,
+    /// The volume holds what services write beside the files that are sent.
+    SentDirectory,
+    /// The only file of the volume is sent, and services write to it.
+    SentFile,
 }
 
 impl Layout {
+    fn is_of_file(self) -> bool {
+        matches!(self, Self::File | Self::SentFile)
+    }
+
     fn volume_name(self, stack: &str, key: &str) -> String {
         let suffix = match self {
             Self::Directory => "",
             Self::File => "-file",
-            Self::Overlay => "-rw",
+            Self::SentDirectory => "-rw",
+            Self::SentFile => "-file-rw",
         };
         object_name(stack, key) + suffix
     }

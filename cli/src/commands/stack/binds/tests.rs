@@ -1,5 +1,13 @@
 //! Tests of the translation of bind mounts.
 
+use std::io::Read;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use shoal_protocol::docker_api::NodeState;
+use shoal_protocol::spec::sent_files::ARCHIVE_BYTES_MAX;
+use shoal_protocol::{Kind, Level};
+
 use super::source::object_name;
 use crate::commands::stack::testing::Fixture;
 
@@ -34,7 +42,7 @@ fn summary(fixture: &Fixture, service: &str) -> String {
 }
 
 #[test]
-fn a_mount_becomes_what_its_source_needs() {
+fn before_the_upgrade_a_mount_becomes_what_its_source_needs() {
     // The mount, a file of the client, and the nodes that have the source.
     for (mount, local, nodes, want) in [
         ("./site.key:/key", "site.key", "", "secret /key"),
@@ -288,4 +296,284 @@ fn files_that_cannot_be_sent_are_refused_and_data_left_behind_are_named() {
             .unwrap_err()
             .contains("does not exist")
     );
+}
+
+/// Returns what stands for each mount of `s_a`.
+fn storage(fixture: &Fixture) -> String {
+    let container = &fixture.cluster.services["s_a"]
+        .spec
+        .task_template
+        .container_spec;
+    let mut kinds = Vec::new();
+    for mount in &container.mounts {
+        kinds.push(match mount.archive() {
+            Some(_) if mount.is_named_volume() => "merged",
+            Some(_) => "copy",
+            None => mount.kind.name(),
+        });
+    }
+    if container
+        .secrets
+        .iter()
+        .any(|secret| !secret.secret_name.contains(".part"))
+    {
+        kinds.push("secrets");
+    }
+    kinds.join(" ")
+}
+
+/// Returns the names and sizes in the only archive of `s_a`.
+fn sent(fixture: &Fixture) -> Vec<(String, u64)> {
+    let container = &fixture.cluster.services["s_a"]
+        .spec
+        .task_template
+        .container_spec;
+    let mut bytes = Vec::new();
+    for part in &container.secrets {
+        let secret = fixture
+            .cluster
+            .file(Kind::Secret, &part.secret_name)
+            .unwrap();
+        bytes.extend(STANDARD.decode(secret.spec.data.as_ref().unwrap()).unwrap());
+    }
+    let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(&bytes[..]));
+    let entries = archive.entries().unwrap().map(Result::unwrap);
+    entries
+        .map(|entry| (entry.path().unwrap().display().to_string(), entry.size()))
+        .collect()
+}
+
+/// Writes a file that cannot be compressed.
+fn write_random(fixture: &Fixture, name: &str, bytes: usize) {
+    let mut random = std::fs::File::open("/dev/urandom")
+        .unwrap()
+        .take(bytes as u64);
+    std::io::copy(
+        &mut random,
+        &mut std::fs::File::create(fixture.path(name)).unwrap(),
+    )
+    .unwrap();
+}
+
+#[test]
+fn a_mount_without_ro_is_writable_and_the_plan_says_whether_writes_last() {
+    for (mounts, local, want, note) in [
+        (
+            &["./a.conf:/a"][..],
+            "a.conf",
+            "copy",
+            "do not last: it counts as a single file",
+        ),
+        (
+            &["./a.conf:/a:rw"],
+            "a.conf",
+            "merged",
+            "writes to ./a.conf last",
+        ),
+        (
+            &["./a.conf:/a", "./a.conf:/a"],
+            "a.conf",
+            "copy",
+            "do not last",
+        ),
+        (&["./a.conf:/a:ro"], "a.conf", "secrets", ""),
+        (
+            &["./x:/etc/x"],
+            "x/a",
+            "copy",
+            "do not last: it counts as settings by its target",
+        ),
+        (&["./x:/etc/x:rw"], "x/a", "merged", "writes to ./x last"),
+        (
+            &["./x:/etc/x:ro", "./x:/etc/x"],
+            "x/a",
+            "merged",
+            "writes to ./x last",
+        ),
+        (
+            &["./data:/var/www/html"],
+            "data/a.php",
+            "merged",
+            "your edits are merged",
+        ),
+        (
+            &["./config:/config"],
+            "config/a",
+            "merged",
+            "your edits are merged",
+        ),
+        (
+            &["./data:/x"],
+            "data/a",
+            "volume",
+            "your edits are not sent: it counts as data",
+        ),
+        (&["./x:/x"], "other", "volume", ""),
+    ] {
+        let mut fixture = Fixture::upgraded();
+        fixture.write(local, "text");
+        let plan = fixture.plan(&file(mounts)).unwrap();
+        let notes = plan.notes.concat();
+        assert!(
+            notes.contains(note) && notes.is_empty() == note.is_empty(),
+            "{mounts:?}: {notes}"
+        );
+        assert_eq!(plan.warnings, [""; 0], "{mounts:?}");
+        fixture.apply(&plan);
+        assert_eq!(storage(&fixture), want, "{mounts:?}");
+
+        // Another checkout has other times.
+        fixture.project = tempfile::tempdir().unwrap();
+        fixture.write(local, "text");
+        let copy = std::fs::File::open(fixture.path(local)).unwrap();
+        copy.set_modified(std::time::UNIX_EPOCH).unwrap();
+        assert_eq!(fixture.deploy(&file(mounts)), [""; 0], "{mounts:?}");
+    }
+}
+
+#[test]
+fn a_large_source_and_its_edits_are_sent_in_parts() {
+    let mut fixture = Fixture::upgraded();
+    let file = file(&["./a.jar:/a.jar:ro, ./a.jar:/b.jar:ro"]);
+    write_random(&fixture, "a.jar", 2_000_000);
+    fixture.deploy(&file);
+    assert_eq!(sent(&fixture), [("a.jar".to_owned(), 2_000_000)]);
+
+    write_random(&fixture, "a.jar", 600_000);
+    let lines = fixture.deploy(&file);
+    assert_eq!(
+        lines.last().unwrap(),
+        "update service s_a: content of /a.jar changes"
+    );
+    assert_eq!(sent(&fixture), [("a.jar".to_owned(), 600_000)]);
+
+    write_random(&fixture, "a.jar", ARCHIVE_BYTES_MAX);
+    let refusal = fixture.plan(&file).unwrap_err();
+    assert!(
+        refusal.contains("when compressed; build it into the image"),
+        "{refusal}"
+    );
+}
+
+#[test]
+fn many_files_are_sent_as_archives() {
+    for (files_each, want) in [
+        (60, "tmpfs tmpfs secrets"),
+        (70, "copy copy"),
+        (500, "copy copy"),
+    ] {
+        let mut fixture = Fixture::upgraded();
+        for number in 0..files_each {
+            fixture.write(&format!("x/{number}"), "text");
+            fixture.write(&format!("y/{number}"), "text");
+        }
+        let file = file(&["./x:/x:ro, ./y:/y:ro"]);
+        fixture.deploy(&file);
+        assert_eq!(storage(&fixture), want, "{files_each}");
+        assert_eq!(fixture.deploy(&file), [""; 0]);
+    }
+}
+
+#[test]
+fn files_that_were_deployed_read_only_stay_so_until_the_file_asks_for_writes() {
+    for (mount, local, volumes) in [
+        ("./a:/a", "a", 0),
+        ("./x:/etc/x", "x/a", 0),
+        ("./x:/x", "x/a", 1),
+    ] {
+        let mut fixture = Fixture::new();
+        fixture.write(local, "text");
+        let plan = fixture.plan(&file(&[mount])).unwrap();
+        assert!(
+            plan.warnings.concat().contains("writing needs shoal"),
+            "{plan:?}"
+        );
+        fixture.apply(&plan);
+        assert_eq!(fixture.cluster.volumes.len(), volumes);
+
+        fixture.cluster.level = Some(Level::CURRENT);
+        let plan = fixture.plan(&file(&[mount])).unwrap();
+        assert_eq!(plan.describe(), [""; 0], "{mount}");
+        assert!(
+            plan.warnings.concat().contains("mount it with :rw"),
+            "{plan:?}"
+        );
+
+        let lines = fixture.deploy(&file(&[&format!("{mount}:rw")]));
+        assert!(lines[0].starts_with("note: writes to"), "{lines:?}");
+        assert_eq!(storage(&fixture), "merged");
+        assert_eq!(fixture.cluster.volumes.len(), 1, "{mount}");
+    }
+}
+
+#[test]
+fn a_file_that_was_missing_at_first_arrives_later() {
+    for (mut fixture, want) in [(Fixture::new(), "secrets"), (Fixture::upgraded(), "copy")] {
+        let file = file(&["./app.conf:/etc/app.conf"]);
+        fixture.deploy(&file);
+        fixture.write("app.conf", "text");
+        fixture.deploy(&file);
+        assert_eq!(storage(&fixture), want);
+    }
+}
+
+#[test]
+fn an_archive_has_only_the_mount_point_of_a_source_within_it() {
+    let mut fixture = Fixture::upgraded();
+    fixture.write("app/a", "text");
+    fixture.write("app/uploads/b", "data");
+    fixture.deploy(&file(&["./app:/app", "./app/uploads:/uploads"]));
+    assert_eq!(storage(&fixture), "merged volume");
+    let names = Vec::from_iter(sent(&fixture).into_iter().map(|(name, _)| name));
+    assert_eq!(names, [".", "a", "uploads"]);
+}
+
+const IN_HOST_NETWORK: &str = "services:
+  a: {image: i, network_mode: host}
+  b: {image: i, network_mode: host}
+  c: {image: i, network_mode: host, deploy: {mode: global}}
+  d: {image: i}";
+
+#[test]
+fn services_in_the_hosts_network_share_a_node_and_move_together() {
+    let nodes = |fixture: &Fixture| ["s_a", "s_b", "s_c", "s_d"].map(|name| summary(fixture, name));
+    let mut fixture = Fixture::upgraded();
+    let lines = fixture.deploy(IN_HOST_NETWORK);
+    assert!(lines[0].contains("s_a, s_b stay on node n1"), "{lines:?}");
+    assert_eq!(nodes(&fixture), ["node.id==n1", "node.id==n1", "", ""]);
+    assert_eq!(fixture.deploy(IN_HOST_NETWORK), [""; 0]);
+
+    fixture.cluster.nodes[0].status.state = NodeState::Down;
+    fixture.up = vec!["n2"];
+    fixture.deploy(IN_HOST_NETWORK);
+    assert_eq!(nodes(&fixture), ["node.id==n2", "node.id==n2", "", ""]);
+}
+
+#[test]
+fn services_in_the_hosts_network_obey_constraints_and_stay_apart_once_deployed_so() {
+    let constrained = |a: &str, b: &str| {
+        let service = |node| {
+            format!(
+                "{{image: i, network_mode: host, deploy: {{placement: {{constraints: [{node}]}}}}}}"
+            )
+        };
+        format!("services: {{a: {}, b: {}}}", service(a), service(b))
+    };
+    let mut fixture = Fixture::upgraded();
+    fixture.deploy(&constrained("", "node.hostname==n2"));
+    assert_eq!(summary(&fixture, "s_a"), "node.id==n2");
+
+    let mut fixture = Fixture::upgraded();
+    fixture.deploy(&constrained("node.hostname==n1", "node.hostname==n2"));
+    assert_eq!(summary(&fixture, "s_a"), "node.hostname==n1");
+    let plan = fixture.plan(&constrained("", "")).unwrap();
+    assert!(
+        plan.warnings
+            .concat()
+            .contains("give them the same constraint")
+    );
+    fixture.apply(&plan);
+    assert_eq!(summary(&fixture, "s_a"), "");
+    let plan = fixture.plan(&constrained("node.hostname==n1", "node.hostname==n1"));
+    assert_eq!(plan.unwrap().warnings, [""; 0]);
 }

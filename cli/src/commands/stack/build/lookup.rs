@@ -29,20 +29,30 @@ pub(super) async fn why_missing(
     let Some(unpinned) = registry::pin(client, &mut template, flags, auth.as_deref()).await? else {
         return Ok(None);
     };
-    let mut nodes: Vec<Node> = client.get("/nodes").await?;
-    nodes.retain(|node| node.status.state == NodeState::Ready);
-    let is_on_a_node = stream::iter(&nodes)
-        .map(|node| has_image(client, node, &tag))
-        .buffer_unordered(CONCURRENT_NODES_MAX)
-        .any(ready)
-        .await;
-    Ok((!is_on_a_node).then_some(unpinned.cause))
+    Ok((!is_on_a_node(client, &tag).await?).then_some(unpinned.cause))
 }
 
-/// A node that does not answer counts as one without the image.
-async fn has_image(client: &Client, node: &Node, tag: &str) -> bool {
+/// Returns true if a node has an image. A node that does not answer counts as one without it.
+pub(crate) async fn is_on_a_node(client: &Client, image: &str) -> Result<bool, CliError> {
+    let mut nodes: Vec<Node> = client.get("/nodes").await?;
+    nodes.retain(|node| node.status.state == NodeState::Ready);
+    Ok(stream::iter(&nodes)
+        .map(|node| has_image(client, node, image))
+        .buffer_unordered(CONCURRENT_NODES_MAX)
+        .any(ready)
+        .await)
+}
+
+async fn has_image(client: &Client, node: &Node, image: &str) -> bool {
     let path = format!("/shoal/images?node={}", escape(&node.id));
     let images: Vec<Image> = client.get(&path).await.unwrap_or_default();
+    if let Some((_, digest)) = image.split_once('@') {
+        let mut names = images
+            .iter()
+            .flat_map(|image| image.repo_digests.iter().flatten());
+        return names.any(|name| name.ends_with(digest));
+    }
+    let tag = source::tag(image);
     let mut names = images.iter().flat_map(|image| &image.repo_tags);
-    names.any(|name| source::tag(name).as_deref() == Some(tag))
+    names.any(|name| source::tag(name) == tag)
 }

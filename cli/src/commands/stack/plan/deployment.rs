@@ -27,6 +27,7 @@ pub(crate) fn plan(
 ) -> Result<Plan, String> {
     let mut plan = Plan {
         stack: stack.name.clone(),
+        notes: binds.remarks.notes,
         storage: binds.created,
         ..Plan::default()
     };
@@ -38,7 +39,7 @@ pub(crate) fn plan(
                 .flat_map(|old| service.reinterpreted(old)),
         );
     }
-    plan.warnings.extend(binds.warnings);
+    plan.warnings.extend(binds.remarks.warnings);
     plan_networks(&stack, cluster, &mut plan);
     let chosen = versions::choose(&stack, cluster, &mut plan);
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use shoal_protocol::spec::{ContainerSpec, ServiceSpec};
+use shoal_protocol::spec::{ContainerSpec, ServiceSpec, sent_files};
 
 /// Returns a line for each setting that differs. Variables come first, and without their values, since plans end up in
 /// the logs of pipelines.
@@ -52,11 +52,22 @@ fn variables(container: &ContainerSpec) -> BTreeMap<String, &String> {
         .collect()
 }
 
-fn files(container: &ContainerSpec) -> BTreeMap<String, impl PartialEq> {
-    container
-        .files()
-        .map(|file| (format!("file {}", file.path().unwrap_or_default()), file))
-        .collect()
+/// Returns the secrets and configs by what they provide. The parts of an archive count as one.
+fn files(container: &ContainerSpec) -> BTreeMap<String, Vec<impl PartialEq>> {
+    let mut files: BTreeMap<String, Vec<_>> = BTreeMap::new();
+    for file in container.files() {
+        let path = file.path().unwrap_or_default();
+        let mount = sent_files::archive_of_part(&path).and_then(|archive| {
+            let mut mounts = container.mounts.iter();
+            mounts.find(|mount| mount.archive() == Some(archive))
+        });
+        let name = match mount {
+            Some(mount) => format!("content of {}", mount.target),
+            None => format!("file {path}"),
+        };
+        files.entry(name).or_default().push(file);
+    }
+    files
 }
 
 fn compare_entries<T: PartialEq>(

@@ -458,7 +458,8 @@ impl Client {
                 Some("the answer is not HTTP; if the daemon uses TLS, add --tlsverify".to_owned())
             }
             Target::Ssh(_) | Target::Context(_) => Some(format!(
-                "{error}; does the daemon run there, and may this user open its socket?"
+                "{error}; does the daemon run there, and may this user open its socket? Over ssh, the machine's \
+                 sshd_config must also have AllowTcpForwarding and AllowStreamLocalForwarding on"
             )),
             Target::Tcp(_, None) | Target::Unix(_) => None,
         };

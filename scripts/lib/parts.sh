@@ -150,6 +150,8 @@ subject images 'registries, shared layers, pruning, and starts that fail'
 subject page 'the web page in a browser'
 part programs 'a dozen well-known programs outlive updates, reboots and drains' "$(e2e '^programs::[a-z_]+$')"
 part program-clusters 'etcd, Galera and Alertmanager form clusters' "$(e2e ^programs::clusters::)"
+part applications 'WordPress, Radicale and Prometheus keep their data through updates of their stacks' \
+  "$(e2e ^programs::applications::)"
 part upgrade 'upgrades from released versions, in clusters and in an emulated machine' \
   "$(e2e '^upgrade::|^machine::the_package_upgrades')"
 part docker 'the docker driver, and the embedded one beside Docker Engine' \

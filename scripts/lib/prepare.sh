@@ -105,6 +105,7 @@ prepare_compat() {
   need_python_module yaml python3-yaml
   need_compat_clients
   need_compat_suites
+  build_image busybox
 }
 
 prepare_databases() {
@@ -153,6 +154,7 @@ prepare_paths() {
 
 prepare_programs() {
   local recipe
+  need curl curl
   need docker-registry docker-registry
   for recipe in tests/images/*; do
     build_image "${recipe##*/}"

@@ -8,6 +8,8 @@ use shoal_tests::lab::bin_dir;
 use crate::scripts::{command, run};
 use crate::seed;
 
+mod compose_up;
+
 fn compare(arguments: &[&str]) -> Result<()> {
     stand_apart()?;
     let dir = tempfile::Builder::new().prefix("shoal-compat").tempdir()?;

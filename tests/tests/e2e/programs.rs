@@ -20,6 +20,7 @@ use crate::intrusion_checks::MARKER;
 use crate::{CREATE, PUBLISHED, START_WAIT, ballast, check, cluster};
 use table::{PROGRAMS, Program};
 
+mod applications;
 mod clusters;
 mod table;
 

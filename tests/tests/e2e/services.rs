@@ -1,6 +1,6 @@
 //! Deployments, updates, drains, jobs and secrets.
 
-mod deploy;
+pub(crate) mod deploy;
 mod drains;
 mod health;
 mod import;

@@ -15,6 +15,8 @@ use shoal_tests::wait::{wait_for, wait_until};
 
 use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, cluster, seeded};
 
+mod stacks;
+
 /// The releases that share a cluster with this version.
 const V0_1: &str = "147022e";
 const V0_2: &str = "e5d2c459";

@@ -129,7 +129,7 @@ fn private_image(lab: &Lab) -> Result<()> {
     check_wire(lab, capture, &[1, 2, 3])
 }
 
-/// A stack that lacks a secret creates nothing, and one whose registry refuses keeps its digest.
+/// A stack that lacks a secret or a login creates nothing, and one whose registry refuses keeps its digest.
 fn stack(lab: &Lab, registry: &Registry, pinned: &str) -> Result<()> {
     let node = lab.node(2);
     let file = lab.node(2).dir().join("stack.yml");
@@ -144,6 +144,16 @@ fn stack(lab: &Lab, registry: &Registry, pinned: &str) -> Result<()> {
     let refused = node.shoal().run(&deploy)?;
     ensure!(
         refused.stderr.contains("secret not found: s") && refused.stdout.is_empty(),
+        "{refused:?}"
+    );
+
+    let absent = registry.image("on-no-node");
+    fs::write(&file, format!("services: {{a: {{image: '{absent}'}}}}"))?;
+    let refused = registry.shoal(node, MARKER, &deploy)?;
+    ensure!(
+        refused.code == 1
+            && refused.stderr.contains("--with-registry-auth")
+            && refused.stdout.is_empty(),
         "{refused:?}"
     );
 

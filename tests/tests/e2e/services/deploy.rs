@@ -14,8 +14,9 @@ use crate::{PUBLISHED, WAIT, check, formed};
 
 mod anonymous_volumes;
 mod failures;
+mod init;
 mod labels;
-mod laptop;
+pub(crate) mod laptop;
 mod mounts;
 mod overlap;
 

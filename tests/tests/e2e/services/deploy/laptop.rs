@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use shoal_tests::lab::Lab;
@@ -12,15 +13,15 @@ use crate::WAIT;
 
 /// Runs `shoal stack` in the project `app`. The files are mounted at the project's path in a namespace of the client
 /// alone, since the nodes of a test cluster share the machine's file system.
-pub(super) struct Laptop {
-    shoal: Shoal,
+pub(crate) struct Laptop {
+    pub(crate) shoal: Shoal,
     image: String,
     files: tempfile::TempDir,
     mount_point: tempfile::TempDir,
 }
 
 impl Laptop {
-    pub(super) fn new(lab: &Lab, image: &str) -> Result<Self> {
+    pub(crate) fn new(lab: &Lab, image: &str) -> Result<Self> {
         let shoal = lab.node(1).shoal();
         Ok(Self {
             shoal,
@@ -30,18 +31,18 @@ impl Laptop {
         })
     }
 
-    pub(super) fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.files.path().join("app").join(name)
     }
 
-    pub(super) fn write(&self, name: &str, content: &str) -> Result<()> {
+    pub(crate) fn write(&self, name: &str, content: &str) -> Result<()> {
         let path = self.path(name);
         path.parent().map(fs::create_dir_all).transpose()?;
         Ok(fs::write(path, content)?)
     }
 
     /// Writes `compose.yml`, in which `<<: *idle` is a service that sleeps.
-    pub(super) fn compose(&self, text: &str) -> Result<()> {
+    pub(crate) fn compose(&self, text: &str) -> Result<()> {
         let deploy = "{update_config: {monitor: 1s}, rollback_config: {monitor: 1s}}";
         let idle = format!(
             "{{image: '{}', command: sleep 999, stop_signal: KILL, deploy: {deploy}}}",
@@ -50,7 +51,11 @@ impl Laptop {
         self.write("compose.yml", &format!("x-idle: &idle {idle}\n{text}"))
     }
 
-    pub(super) fn stack(&self, args: &[&str]) -> Result<Output> {
+    pub(crate) fn stack(&self, args: &[&str]) -> Result<Output> {
+        self.stack_within(args, WAIT)
+    }
+
+    pub(crate) fn stack_within(&self, args: &[&str], limit: Duration) -> Result<Output> {
         let client = self.shoal.command(&[&["stack"], args].concat());
         let mut command = Command::new("unshare");
         command.args([
@@ -64,17 +69,17 @@ impl Laptop {
             .arg(self.mount_point.path())
             .arg(client.get_program())
             .args(client.get_args());
-        run(command, WAIT)
+        run(command, limit)
     }
 
     /// Deploys the stack, and returns standard output.
-    pub(super) fn deploy(&self, flags: &[&str]) -> Result<String> {
+    pub(crate) fn deploy(&self, flags: &[&str]) -> Result<String> {
         self.stack(&[&["deploy", "-q", "-c", "compose.yml", "app"], flags].concat())?
             .success()
     }
 
     /// Runs a deployment that has to fail, with all these texts on standard error.
-    pub(super) fn fail(&self, flags: &[&str], texts: &[&str]) -> Result<Output> {
+    pub(crate) fn fail(&self, flags: &[&str], texts: &[&str]) -> Result<Output> {
         let output =
             self.stack(&[&["deploy", "-q", "-c", "compose.yml", "app"], flags].concat())?;
         ensure!(
@@ -85,7 +90,7 @@ impl Laptop {
     }
 
     /// Runs a script in a task of the stack, and compares its output.
-    pub(super) fn expect(&self, task: &str, script: &str, want: &str) -> Result<()> {
+    pub(crate) fn expect(&self, task: &str, script: &str, want: &str) -> Result<()> {
         let output = self
             .shoal
             .ok(&["exec", &format!("app_{task}"), "sh", "-ec", script])?;

@@ -1,0 +1,74 @@
+//! A stack that a released version has deployed, and that this one deploys again.
+
+use anyhow::{Result, ensure};
+use shoal_tests::lab::{Driver, Lab, bin_dir, released_programs};
+use shoal_tests::wait::wait_until;
+
+use super::{V0_3, containers, replace};
+use crate::services::deploy::laptop::Laptop;
+use crate::{WAIT, check, cluster, load_busybox};
+
+const FILE: &str = "services:
+  web: {<<: *idle, volumes: ['./app.conf:/app.conf', './site:/www:ro', './config:/config', './data:/data']}
+  a: {<<: *idle, network_mode: host}
+  b: {<<: *idle, network_mode: host}";
+
+#[test]
+#[ignore = "needs root"]
+fn a_stack_of_the_last_release_keeps_its_tasks_and_its_data() -> Result<()> {
+    let old = released_programs(V0_3)?;
+    let cluster = cluster(2, Driver::Embedded, |config| {
+        config.bin_dir = old;
+        config.managers = 1;
+    })?;
+    cluster.form()?;
+    check(&cluster, deploy_again(&cluster))
+}
+
+fn deploy_again(lab: &Lab) -> Result<()> {
+    let mut laptop = Laptop::new(lab, &load_busybox(lab)?)?;
+    laptop.compose(FILE)?;
+    for name in ["app.conf", "site/a", "config/a", "data/a"] {
+        laptop.write(name, "sent ")?;
+    }
+    laptop.deploy(&[])?;
+    laptop.expect(
+        "web",
+        "echo -n 'kept ' | tee /config/b /data/b >/dev/null",
+        "",
+    )?;
+    let before = containers(lab);
+
+    for node in [1, 2] {
+        replace(lab, node, &bin_dir()?)?;
+    }
+    laptop.shoal = lab.node(1).shoal();
+    for is_finished in [false, true] {
+        if is_finished {
+            wait_until("the upgrade is finished", WAIT, || {
+                Ok(laptop.shoal.run(&["upgrade", "finish"])?.code == 0)
+            })?;
+        }
+        let again = laptop.stack(&["deploy", "-q"])?;
+        ensure!(
+            again.code == 0 && again.stdout == "nothing to change\n",
+            "{again:?}"
+        );
+        for text in [
+            "the files of ./app.conf",
+            "the files of ./config",
+            "use the host's network",
+        ] {
+            ensure!(again.stderr.contains(text), "{text}: {again:?}");
+        }
+    }
+    ensure!(containers(lab) == before, "tasks were replaced");
+
+    laptop.compose(&FILE.replace(":/config'", ":/config:rw'"))?;
+    laptop.deploy(&[])?;
+    laptop.expect(
+        "web",
+        "echo -n 'written ' >>/config/a; cat /config/* /data/*",
+        "sent written kept sent kept",
+    )
+}

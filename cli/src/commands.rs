@@ -3,6 +3,7 @@
 mod attach;
 mod backup;
 mod ca;
+mod cluster_secret;
 mod completion;
 mod context;
 mod cp;
@@ -20,6 +21,7 @@ mod machine;
 mod man;
 mod network;
 pub(crate) mod node;
+mod node_loss;
 mod object;
 mod ps;
 mod recover;
@@ -164,6 +166,8 @@ pub(crate) enum MembershipCommand {
     Unlock(unlock::UnlockArgs),
     /// Manage the unlock key
     UnlockKey(unlock_key::UnlockKeyArgs),
+    /// Display and rotate the secret by which peers join
+    ClusterSecret(cluster_secret::ClusterSecretArgs),
 }
 
 impl MembershipCommand {
@@ -176,6 +180,7 @@ impl MembershipCommand {
             Self::Ca(args) => ca::run(client, args).await,
             Self::Unlock(args) => unlock::run(client, args).await,
             Self::UnlockKey(args) => unlock_key::run(client, args).await,
+            Self::ClusterSecret(args) => cluster_secret::run(client, args).await,
         }
     }
 }

@@ -16,6 +16,7 @@ use shoal_containers::driver::{Driver, DriverError, Exit, HealthReport, shortene
 use shoal_containers::moves::Moves;
 use shoal_control::backoff;
 use shoal_control::core::AccessError;
+use shoal_control::images::spares::Spare;
 use shoal_control::task::{ContainerPlan, DriverCall, DriverReport, PreStop, Running};
 use shoal_protocol::TaskId;
 use shoal_protocol::spec::Mount;
@@ -227,6 +228,14 @@ impl AgentHandle {
         }
     }
 
+    /// Pulls an image for which this node has no task, unless it has the image.
+    pub async fn keep_image(&self, spare: &Spare) -> Result<(), FileError> {
+        self.shared
+            .ensure_image(spare.task, &spare.container)
+            .await
+            .map(drop)
+    }
+
     /// Watches a container that runs already.
     pub fn adopt(&self, task: TaskId) {
         self.shared.watch(task);
@@ -354,7 +363,7 @@ impl Shared {
             ..
         } = plan;
         tracing::debug!(%task, %service, name, image = plan.spec.image, "preparing a task");
-        let image = self.ensure_image(plan).await?;
+        let image = self.ensure_image(plan.task, &plan.spec).await?;
         let volumes = volume_names(&plan.spec.mounts, &plan.context);
         let mut plan = plan.clone();
         let _admission = match self

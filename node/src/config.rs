@@ -7,7 +7,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{ArgAction, Parser, ValueEnum};
-use shoal_containers::driver::images::InsecureRegistry;
+use shoal_containers::driver::images::{InsecureRegistry, Mirror, RegistrySettings};
+use shoal_control::founding::FOUNDERS_MIN;
 use shoal_control::images::GcPolicy;
 use shoal_control::topology::MESH_LIMIT_DEFAULT;
 use shoal_protocol::endpoint::Endpoint;
@@ -86,7 +87,7 @@ pub struct Config {
         value_parser = clap::builder::BoolishValueParser::new())]
     pub workers_read_all_logs: bool,
 
-    /// Take the layers of images from other nodes before asking the registry, and give them this node's
+    /// Take images from other nodes before asking the registry, give them this node's, and keep spare ones
     #[arg(long, env = "SHOALD_IMAGE_SHARING", value_name = "BOOL", default_value_t = true,
         action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true",
         value_parser = clap::builder::BoolishValueParser::new())]
@@ -181,6 +182,15 @@ pub struct Config {
     )]
     pub insecure_registries: Vec<InsecureRegistry>,
 
+    /// Registry that the embedded driver asks for the images of Docker Hub first (may be repeated)
+    #[arg(
+        long = "registry-mirror",
+        env = "SHOALD_REGISTRY_MIRROR",
+        value_name = "URL",
+        value_delimiter = ','
+    )]
+    pub registry_mirrors: Vec<Mirror>,
+
     /// Limit on the processes of a container whose service has none, with the embedded driver [default: half of the
     /// machine's]
     #[arg(
@@ -272,6 +282,14 @@ pub struct Config {
     /// File with the join token
     #[arg(long, env = "SHOALD_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
+
+    /// File with the cluster secret, 64 random hexadecimal digits: with it this node joins as a peer, without a token
+    #[arg(long, env = "SHOALD_CLUSTER_SECRET_FILE", value_name = "FILE", conflicts_with_all = ["token", "token_file"])]
+    pub cluster_secret_file: Option<PathBuf>,
+
+    /// Found a cluster once the addresses of --join lead to at least this many peers, and none of them is in one
+    #[arg(long, env = "SHOALD_BOOTSTRAP_EXPECT", value_name = "NODES")]
+    pub bootstrap_expect: Option<usize>,
 
     /// Drain this node on SIGTERM before the daemon exits; the next start makes it active again
     #[arg(long, env = "SHOALD_DRAIN_ON_EXIT", value_name = "BOOL", default_value_t = false, action = ArgAction::Set,
@@ -426,9 +444,14 @@ impl Config {
                 "--token and --token-file need --join with the address of a member".to_owned(),
             );
         }
-        if !self.join.is_empty() && self.token.is_none() && self.token_file.is_none() {
-            return Err("--join needs --token or --token-file".to_owned());
+        let has_credential =
+            self.token.is_some() || self.token_file.is_some() || self.cluster_secret_file.is_some();
+        if !self.join.is_empty() && !has_credential {
+            return Err(
+                "--join needs --token or --token-file, or --cluster-secret-file".to_owned(),
+            );
         }
+        self.validate_founding()?;
         self.generic_resources()
             .map_err(|error| format!("--generic-resource: {error}"))?;
         if self.driver == DriverChoice::Docker && self.serves_docker_socket() {
@@ -436,6 +459,35 @@ impl Config {
             return Err(text.to_owned());
         }
         self.validate_tls()
+    }
+
+    /// Refuses a configuration of peers that could never found a cluster, or could found a second one.
+    fn validate_founding(&self) -> Result<(), String> {
+        if self.cluster_secret_file.is_some() && self.join.is_empty() {
+            return Err(
+                "--cluster-secret-file needs --join with the addresses of seeds".to_owned(),
+            );
+        }
+        let Some(expected) = self.bootstrap_expect else {
+            return Ok(());
+        };
+        if self.cluster_secret_file.is_none() {
+            return Err("--bootstrap-expect needs --cluster-secret-file and --join".to_owned());
+        }
+        if expected < FOUNDERS_MIN {
+            return Err(format!(
+                "--bootstrap-expect has to be at least {FOUNDERS_MIN}; for one machine, run 'shoal init' and 'shoal cluster-secret --rotate'"
+            ));
+        }
+
+        // A name may have any number of addresses.
+        let is_address = |seed: &String| seed.parse::<Address>().is_ok();
+        if self.join.len() < expected && self.join.iter().all(is_address) {
+            return Err(format!(
+                "--bootstrap-expect {expected} needs the addresses of {expected} machines in --join, as the founders are the seeds"
+            ));
+        }
+        Ok(())
     }
 
     /// Refuses TLS flags that would have no effect: an operator who sets one expects it to protect something.
@@ -505,6 +557,14 @@ impl Config {
             .iter()
             .map(|label| (label.key.clone(), label.value.clone()))
             .collect()
+    }
+
+    /// Returns the settings for registries.
+    pub fn registries(&self) -> RegistrySettings {
+        RegistrySettings {
+            insecure: self.insecure_registries.clone(),
+            mirrors: self.registry_mirrors.clone(),
+        }
     }
 
     /// Returns the rules for garbage collection of unused images.
@@ -702,6 +762,26 @@ mod tests {
             &["--metrics-addr", "9323"][..],
             &["--join", "10.0.0.1"],
             &["--token", "x"],
+            &["--cluster-secret-file", "x"],
+            &["--join", "a", "--cluster-secret-file", "x", "--token", "x"],
+            &["--join", "a", "--token", "x", "--bootstrap-expect", "3"],
+            &[
+                "--join",
+                "a",
+                "--cluster-secret-file",
+                "x",
+                "--bootstrap-expect",
+                "1",
+            ],
+            &[
+                "--join",
+                "10.0.0.1,10.0.0.2",
+                "--cluster-secret-file",
+                "x",
+                "--bootstrap-expect",
+                "3",
+            ],
+            &["--registry-mirror", "mirror.example"],
             &["--init", "--join", "10.0.0.1", "--token", "x"],
             &["-H", "http://127.0.0.1:2375"],
             &["-H", "unix://relative"],

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -15,6 +16,7 @@ use shoal_api::server::listen::Tls;
 use shoal_api::{self, DockerProxy, EventBus, InitOptions, Metrics};
 use shoal_containers::driver::Capacity;
 use shoal_containers::embedded::LazyStorage;
+use shoal_identity::PeerSecret;
 use shoal_protocol::Time;
 use shoal_protocol::value::NodeStatus;
 use tokio::sync::{mpsc, watch};
@@ -49,6 +51,7 @@ mod peer_api;
 mod readiness;
 mod shells;
 mod shutdown;
+mod spare_images;
 mod standalone;
 mod volume_sources;
 
@@ -138,6 +141,9 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         is_output_open,
     };
     image_gc::spawn(api_loop.clone(), config.image_rules());
+    if config.image_sharing {
+        spare_images::spawn(api_loop.clone());
+    }
     let backend = Arc::new(backend::NodeBackend::new(
         api_loop.clone(),
         own,
@@ -195,16 +201,25 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Reads a token or a secret from a file, as any editor saves it.
+fn read_text(file: &Path) -> anyhow::Result<String> {
+    let failed = || format!("failed to read {}", file.display());
+    let bytes = std::fs::read(file).with_context(failed)?;
+    Ok(shoal_protocol::text::decode(&bytes)
+        .with_context(failed)?
+        .trim()
+        .to_owned())
+}
+
 /// Returns the store of images and volumes, which is opened on first use.
 fn open_storage(config: &Config, hostname: &str, event_loop: &LoopHandle) -> Arc<LazyStorage> {
-    let insecure = config.insecure_registries.clone();
     let sources = config
         .image_sharing
         .then(|| Arc::new(layer_sources::LayerSources(event_loop.clone())) as _);
     Arc::new(LazyStorage::new(
         &config.data_dir,
         hostname,
-        insecure,
+        config.registries(),
         sources,
     ))
 }
@@ -292,9 +307,14 @@ impl Daemon {
             self.resume_or_rejoin(StoredState::read(loaded, None)?)
                 .await
         } else if self.config.init {
-            self.init(InitOptions::default())
+            self.init(InitOptions::default(), None)
                 .await
                 .map_err(|error| anyhow::anyhow!("{error}"))
+        } else if let Some(file) = &self.config.cluster_secret_file {
+            let secret = PeerSecret::from_text(&read_text(file)?)
+                .with_context(|| format!("failed to read {}", file.display()))?;
+            self.join_as_peer(secret);
+            Ok(())
         } else {
             let token = self.token()?;
             Ok(self.join(&token, None)?)
@@ -315,14 +335,7 @@ impl Daemon {
     fn token(&self) -> anyhow::Result<String> {
         match (&self.config.token, &self.config.token_file) {
             (Some(token), _) => Ok(token.clone()),
-            (None, Some(file)) => {
-                let failed = || format!("failed to read {}", file.display());
-                let bytes = std::fs::read(file).with_context(failed)?;
-                Ok(shoal_protocol::text::decode(&bytes)
-                    .with_context(failed)?
-                    .trim()
-                    .to_owned())
-            }
+            (None, Some(file)) => read_text(file),
             (None, None) => anyhow::bail!("--join needs --token or --token-file"),
         }
     }
@@ -395,7 +408,7 @@ impl Daemon {
             }
             Command::WithMember(update) => update(self.member.as_mut()),
             Command::Init { founding, reply } => {
-                let result = self.init(founding).await;
+                let result = self.init(founding, None).await;
                 let _ = reply.send(result);
             }
             Command::Join { joining, reply } => {

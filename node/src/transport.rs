@@ -47,6 +47,7 @@ mod join_messages;
 mod link;
 mod mtu;
 mod multiaddr;
+mod peer;
 mod protocols;
 mod rate_limiter;
 mod secret;
@@ -60,7 +61,8 @@ pub(crate) mod wire;
 
 pub use self::join_messages::{JOIN_PEERS_MAX, JoinRefusal, JoinReply, JoinRequest, Renewed};
 pub(crate) use event_loop::outdated_message;
-pub use join::{DECISION_TIMEOUT, JoinError, RenewError};
+pub use join::{DECISION_TIMEOUT, JoinError, RenewError, resolve};
+pub use peer::{PeerRequest, PeerResponse, Seed, Standing};
 pub use secret::{SecretError, SecretKind};
 pub use silence::Patience;
 pub use stream::PeerStream;
@@ -145,6 +147,13 @@ pub enum TransportEvent {
         request: JoinRequest,
         /// Receives the decision, within [`DECISION_TIMEOUT`].
         reply: oneshot::Sender<Result<JoinReply, JoinRefusal>>,
+    },
+    /// A node that claims to have the cluster secret asks whether this one is in a cluster. Not reported on workers.
+    Peer {
+        /// Its proof.
+        request: PeerRequest,
+        /// Receives the answer.
+        reply: oneshot::Sender<PeerResponse>,
     },
     /// A linked node wants a new certificate. Reported only on managers.
     Renew {

@@ -13,6 +13,7 @@ mod host_paths;
 mod links;
 mod network;
 mod node;
+mod node_loss;
 mod object;
 mod reachability;
 mod service;
@@ -31,6 +32,7 @@ pub use node::{
     Description, EngineDescription, ManagerStatus, Node, NodeState, NodeStatus, Plugin,
     Reachability,
 };
+pub use node_loss::{LossOutcome, LossReason, NodeLoss, ServiceLoss};
 pub use object::{File, FileBody};
 pub use reachability::{NodeReachability, TaskReachability};
 pub use service::{

@@ -87,6 +87,10 @@ impl Level {
     /// and [`crate::value::Slot::home`].
     pub const REMEMBERED_DATA: Level = Level(5);
 
+    /// From this level on, nodes run tasks without a quorum ([`crate::value::ProvisionalTasks`]), a cluster can have a
+    /// secret by which peers join, only voters are the hubs among many managers, and nodes keep spare images.
+    pub const PEERS: Level = Level(5);
+
     /// From this level on, nodes unpack the files of a mount from an archive ([`crate::spec::sent_files`]).
     pub const SENT_FILES: Level = Level(5);
 

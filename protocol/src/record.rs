@@ -91,6 +91,9 @@ pub const STATUS_TAGS: u8 = 128;
 
 const TEMPLATE_TAG: u8 = 2;
 
+/// The tag of [`Key::provisional`].
+pub const PROVISIONAL_TAG: u8 = STATUS_TAGS;
+
 impl Key {
     /// The level of the cluster ([`crate::Level`]); absent while that is [`crate::Level::FIRST`].
     pub const LEVEL: Key = Key::Other {
@@ -128,6 +131,21 @@ impl Key {
         } else {
             None
         }
+    }
+
+    /// Returns the key of a node's provisional tasks ([`crate::value::ProvisionalTasks`]).
+    pub const fn provisional(node: NodeId) -> Key {
+        Key::Other {
+            tag: PROVISIONAL_TAG,
+            about: node.0,
+            part: 0,
+        }
+    }
+
+    /// Returns the node whose provisional tasks the record has; `None` for keys of other kinds.
+    pub fn provisional_of(&self) -> Option<NodeId> {
+        self.status_of()
+            .filter(|node| *self == Self::provisional(*node))
     }
 
     /// Returns the lowest level at which a version can read this key.

@@ -13,7 +13,7 @@ use crate::lease::{LeaseId, VoterSet};
 use crate::level::Level;
 use crate::lineage::Lineage;
 use crate::object::{Object, Sealed};
-use crate::record::{Key, Record, SlotName};
+use crate::record::{Key, PROVISIONAL_TAG, Record, SlotName};
 use crate::spec::{GenericResources, PortConfig};
 use crate::task::TaskState;
 use crate::time::WallTime;
@@ -24,6 +24,7 @@ use crate::write::outcome::Written;
 mod alerts;
 mod cluster;
 mod node_status;
+mod provisional;
 mod rebalance;
 mod runs;
 mod template_ref;
@@ -32,6 +33,9 @@ pub use alerts::Alerts;
 pub use cluster::{ClusterObject, FORMER_ROOTS_MAX};
 pub(crate) use node_status::EMBEDDED;
 pub use node_status::{NodeStatus, RANGES_MAX, STRAYS_MAX, VOLUMES_MAX};
+pub use provisional::{
+    PROVISIONAL_PER_SLOT_MAX, PROVISIONAL_TASKS_MAX, ProvisionalTask, ProvisionalTasks,
+};
 pub use rebalance::{Rebalance, RebalanceState, TaskMove};
 pub use runs::{Rewind, Run, RunFailure, Runs};
 pub use template_ref::TemplateRef;
@@ -83,6 +87,8 @@ pub enum Value {
     Tls(TlsRecord),
     /// The volume that holds the data of a name, for [`Key::volume`].
     Volume(VolumeRecord),
+    /// What a node runs without a quorum, for [`Key::provisional`].
+    Provisional(ProvisionalTasks),
 }
 
 /// The reasons why a record's body cannot be used. The record itself is kept as it is.
@@ -142,6 +148,11 @@ impl Value {
             Key::Other {
                 tag: VOLUME_TAG, ..
             } => Self::Volume(codec::decode(body)?),
+            Key::Other {
+                tag: PROVISIONAL_TAG,
+                part: 0,
+                ..
+            } => Self::Provisional(codec::decode_lenient(body)?),
             Key::Other { tag, .. } => return Err(ValueError::Kind(*tag)),
         };
         value.check(key)?;
@@ -178,6 +189,10 @@ impl Value {
                 let tasks: BTreeSet<_> = slot.tasks.iter().map(|task| task.id).collect();
                 rule(tasks.len() == slot.tasks.len(), "slot names a task twice")
             }
+            (Self::Provisional(report), _) => rule(
+                report.is_valid(),
+                "report of provisional tasks exceeds a limit",
+            ),
             (Self::Template(json), Key::Other { part, .. }) => rule(
                 TemplateRef::hash_of(json) == *part,
                 "template does not match the hash in its key",
@@ -213,6 +228,7 @@ impl Value {
                     }
                 )
         ) || matches!(self, Self::Template(_)) && key.template_of().is_some()
+            || matches!(self, Self::Provisional(_)) && key.provisional_of().is_some()
             || matches!(self, Self::Tls(record) if record.key() == *key)
     }
 
@@ -240,6 +256,7 @@ impl Value {
             Self::Level(value) => codec::encode(value),
             Self::Template(value) => codec::encode(value),
             Self::Tls(value) => codec::encode(value),
+            Self::Provisional(value) => codec::encode(value),
             Self::Volume(value) => codec::encode_truncated(value.trailing_zero_fields(), value),
         }
     }

@@ -20,7 +20,7 @@ use crate::error::CliError;
 /// The subcommands of `shoal machine`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum MachineCommand {
-    /// Install shoal on a machine, start a cluster there, and remember it as the current context
+    /// Install shoal on machines, start a cluster of them, and remember it as the current context
     Init(init::InitArgs),
     /// Install shoal on machines and join them to the cluster
     Add(add::AddArgs),

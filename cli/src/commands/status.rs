@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use shoal_protocol::natural_sort::sort_by_name;
 
+use super::node_loss;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::inspect;
@@ -30,6 +31,10 @@ pub(crate) struct StatusArgs {
     /// Exit with status 3 if a service lacks tasks, or runs on one of two volumes of a name
     #[arg(long)]
     services: bool,
+    /// Say what the loss of a node would do to each service, or of every node in turn; exit with status 3 if one would
+    /// stop
+    #[arg(long, value_name = "NODE", num_args = 0..=1, default_missing_value = "", conflicts_with = "services")]
+    if_lost: Option<String>,
     /// Format output: 'table', 'json', or a Go template
     #[arg(long, default_value = TABLE, value_name = "FORMAT")]
     format: String,
@@ -37,6 +42,9 @@ pub(crate) struct StatusArgs {
 
 /// Prints the state of the cluster. Fails if there is a problem.
 pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<(), CliError> {
+    if let Some(node) = &args.if_lost {
+        return node_loss::run(client, node, &args.format).await;
+    }
     let value = settled_status(client).await?;
     let text = match args.format.as_str() {
         TABLE => String::new(),
@@ -46,7 +54,8 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<(), CliErro
         CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
     })?;
     if text.is_empty() {
-        print(&render(&status))?
+        print(&render(&status))?;
+        node_loss::mention(client, |_| true).await?
     } else {
         print(&text)?
     }

@@ -26,6 +26,11 @@ pub(crate) struct SettingsArgs {
     /// removed, or reschedule it without its data after 30s (default wait; reschedule in clusters from before 0.3)
     #[arg(long, value_parser = [WAIT, RESCHEDULE], value_name = "POLICY")]
     on_node_loss: Option<String>,
+    /// Let nodes that have lost the quorum run the replicas of lost nodes, if they are at least half of the cluster
+    /// (default true; false in clusters from before 0.4)
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true",
+        value_parser = clap::builder::BoolishValueParser::new())]
+    provisional_tasks: Option<bool>,
     /// Task history retention limit, 0 to 20 (default 5)
     #[arg(long, value_name = "NUMBER")]
     task_history_limit: Option<i64>,
@@ -44,6 +49,7 @@ impl SettingsArgs {
                 .map(|period| Dispatcher::choose(period.0)),
         );
         set(&mut spec.on_node_loss, self.on_node_loss.clone());
+        spec.provisional_tasks = self.provisional_tasks;
         let limit = &mut spec.orchestration.task_history_retention_limit;
         *limit = self.task_history_limit.or(*limit);
     }
@@ -77,6 +83,9 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
     if args.alert_delay.is_some() || args.alert_heartbeat.is_some() || args.alert_webhook.is_some()
     {
         upgrade::require_level(client, Level::ALERTS, "sending alerts").await?;
+    }
+    if args.settings.provisional_tasks.is_some() {
+        upgrade::require_level(client, Level::PEERS, "running provisional tasks").await?;
     }
     // The API takes 0 for "as before", and refuses 1 ns with the range.
     swarm.spec.alert_delay = args.alert_delay.map_or(0, |delay| delay.0.max(1));

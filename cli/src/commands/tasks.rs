@@ -153,6 +153,11 @@ fn current_state(task: &Task, now: i128) -> String {
     let state = capital(task.status.state.name());
     if task.status.state == TaskState::Orphaned {
         state
+    } else if task.provisional {
+        format!(
+            "{state} {} (provisional)",
+            time::ago(&task.status.timestamp, now)
+        )
     } else {
         format!("{state} {}", time::ago(&task.status.timestamp, now))
     }

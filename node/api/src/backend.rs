@@ -15,6 +15,7 @@ use shoal_containers::driver::{
     DriverError, ImageInfo, LogLine, LogQuery, Processes, RemovedImage,
 };
 use shoal_containers::moves::Moves;
+use shoal_control::forecast::Scene;
 use shoal_control::overlay::Attachment;
 use shoal_control::volumes::{PlannedPromotion, promotion};
 use shoal_identity::{Backup, Purpose, UnlockKey};
@@ -249,6 +250,15 @@ pub trait ShoalBackend {
     /// Returns the volumes that the replicated state knows of, also those of nodes that are down or removed.
     async fn known_volumes(&self) -> Result<Vec<KnownVolume>, ApiError>;
 
+    /// Returns a copy of all that a forecast needs from this node's decisions.
+    async fn scene(&self) -> Result<Scene, ApiError>;
+
+    /// Returns whether a node may have the image with this digest or ID.
+    async fn may_fetch_image(&self, node: NodeId, digest: String) -> Result<bool, ApiError>;
+
+    /// Returns the secret by which peers join; `None` if the cluster has none.
+    async fn cluster_secret(&self) -> Result<Option<Zeroizing<String>>, ApiError>;
+
     /// Checks how this node's containers reach the tasks of a service, or of all services for `None`, through their
     /// shared networks.
     async fn check_networks(
@@ -269,6 +279,8 @@ pub struct ClusterUpdate {
     pub keys: bool,
     /// True to replace the unlock key.
     pub unlock_key: bool,
+    /// True to give the cluster a new secret by which peers join.
+    pub cluster_secret: bool,
     /// The new settings; `None` leaves them as they are.
     pub settings: Option<ClusterSettings>,
     /// New settings that are only displayed, as in [`shoal_protocol::value::ClusterObject::shown`]; `None` leaves them

@@ -10,11 +10,13 @@ use crate::swarm::nodes;
 use crate::swarm::services::resolve_image;
 
 pub(crate) mod built_images;
+mod cluster_secret;
 mod host_paths;
 mod http_routes;
 mod layers;
 mod links;
 pub(crate) mod network_check;
+mod node_loss;
 pub(crate) mod page;
 mod recovery;
 mod services;
@@ -34,6 +36,13 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/shoal/routes/ca", get(http_routes::private_root))
         .route("/shoal/routes/renew", post(http_routes::renew))
         .route("/shoal/status", get(status::status))
+        .route("/shoal/status/if-lost", get(node_loss::if_lost))
+        .route("/shoal/inventory", get(node_loss::inventory))
+        .route(
+            "/shoal/cluster-secret",
+            get(cluster_secret::show).post(cluster_secret::rotate),
+        )
+        .route("/shoal/manifests/{digest}", get(layers::manifests))
         .route("/shoal/links", get(links::list))
         .route("/shoal/networks/check", get(network_check::check))
         .route("/shoal/stats", get(stats::list))

@@ -233,6 +233,8 @@ pub struct ServiceHealth {
 /// A task, as a request sees it.
 #[derive(Debug, Clone)]
 pub struct TaskView {
+    /// True if its node started it without a quorum, and no manager has adopted it yet.
+    pub is_provisional: bool,
     /// The service that the task belongs to.
     pub service: ServiceId,
     /// The slot that the task belongs to.

@@ -738,6 +738,18 @@ impl ShoalBackend for FakeBackend {
         Ok(())
     }
 
+    async fn scene(&self) -> Result<shoal_control::forecast::Scene, ApiError> {
+        Err(ApiError::unsupported("a forecast"))
+    }
+
+    async fn may_fetch_image(&self, _: NodeId, _: String) -> Result<bool, ApiError> {
+        Ok(false)
+    }
+
+    async fn cluster_secret(&self) -> Result<Option<Zeroizing<String>>, ApiError> {
+        Ok(None)
+    }
+
     async fn known_volumes(&self) -> Result<Vec<KnownVolume>, ApiError> {
         Ok(Vec::new())
     }

@@ -350,6 +350,17 @@ pub trait Driver: Send + Sync + 'static {
         arrived: &PullProgress,
     ) -> Result<(), DriverError>;
 
+    /// Pulls an image from other nodes, if the driver can. Returns whether that worked. `pin` is a reference with a
+    /// digest, or the ID of an image, which then gets the `tag`.
+    async fn pull_from_peers(
+        &self,
+        _pin: &str,
+        _tag: Option<&str>,
+        _arrived: &PullProgress,
+    ) -> bool {
+        false
+    }
+
     /// Checks image and settings and creates the container without starting it. Returns the container's identifier. A
     /// repeated call for the same task returns the same container.
     async fn prepare(&self, plan: &ContainerPlan) -> Result<String, DriverError>;

@@ -88,7 +88,7 @@ impl EmbeddedDriver {
         let storage = Storage::open(
             &config.data_dir,
             &config.hostname,
-            config.insecure_registries.clone(),
+            config.registries.clone(),
         )?;
         Self::open(config, Arc::new(storage)).await
     }
@@ -282,6 +282,10 @@ impl Driver for EmbeddedDriver {
         arrived: &PullProgress,
     ) -> Result<(), DriverError> {
         self.storage.pull_image(image, auth, arrived).await
+    }
+
+    async fn pull_from_peers(&self, pin: &str, tag: Option<&str>, arrived: &PullProgress) -> bool {
+        self.storage.pull_from_peers(pin, tag, arrived).await
     }
 
     async fn prepare(&self, plan: &ContainerPlan) -> Result<String, DriverError> {

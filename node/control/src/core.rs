@@ -35,6 +35,7 @@ use crate::view::{self, Health};
 use catalog::proposer::Proposer;
 use catalog::requests::Requests;
 use catalog::timed_writes::TimedWrites;
+use dispatch::provisional::Provisional;
 use keys::KeyRotation;
 use leadership::Leadership;
 use membership::topology::TopologyTracker;
@@ -121,6 +122,7 @@ pub struct Control {
     tasks: Tasks,
     traffic: Traffic,
     volumes: volumes::VolumeTracker,
+    provisional: Provisional,
     /// Throttles updates of routes and links. The flag is set while an update waits for it.
     throttle: Throttle,
     is_update_deferred: bool,
@@ -170,6 +172,7 @@ impl Control {
             requests: Requests::new(boot.me, boot.incarnation),
             traffic: Traffic::new(boot.me, boot.serves_host_ports, now.time),
             volumes: Default::default(),
+            provisional: Provisional::new(boot.incarnation, now.time),
             throttle: Throttle::default(),
             is_update_deferred: false,
             outbox: Outbox::default(),
@@ -348,6 +351,8 @@ impl Control {
         self.requests
             .set_quorum(self.has_quorum(now.time), now.time);
         self.relay.expire(now.time);
+        self.provisional.mark_stale();
+        self.topology.watch_hubs(&self.nodes, now.time);
         self.track_majority(now);
         self.review_stray_lineages(now);
         self.start_sync_sessions(now);
@@ -397,7 +402,7 @@ impl Control {
     fn track_majority(&mut self, now: Now) {
         let before = self.strays.quorum_since();
         let leases = self.leadership.leases();
-        if self.role() == Role::Worker {
+        if !self.contacts_voters() {
             self.strays.track_as_worker(
                 leases.voters(),
                 |node| self.nodes.health(node) == Health::Alive,

@@ -17,11 +17,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use shoal_protocol::WallTime;
-use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::spec::{ContainerSpec, ServiceSpec};
 
 use crate::store::Store;
 
 pub mod peers;
+pub mod spares;
 
 /// The policy for image garbage collection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -129,6 +130,23 @@ impl ServiceImages {
         references.extend(previous.flat_map(|spec| images_of(&spec)));
         references
     }
+}
+
+/// Returns the names of a container's image that fix its content, so that any node can be asked for it: a reference
+/// with a digest, or the IDs of a loaded image. Empty if it is named only by a tag.
+pub fn pins(container: &ContainerSpec) -> Vec<&str> {
+    let ids = container.image_ids();
+    let image = container.image_to_pull();
+    if ids.is_empty() && image.contains('@') {
+        vec![image]
+    } else {
+        ids
+    }
+}
+
+/// Returns the digest in one of the [`pins`].
+pub fn digest_of(pin: &str) -> &str {
+    pin.rsplit_once('@').map_or(pin, |(_, digest)| digest)
 }
 
 fn images_of(spec: &ServiceSpec) -> Vec<String> {

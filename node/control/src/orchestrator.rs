@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::schedule::TIME_VARIABLE;
+use shoal_protocol::spec::templates::TaskContext;
 use shoal_protocol::spec::{
     ModeKind, RestartCondition, ServiceSpec, SpecError, TaskTemplate, validate,
 };
@@ -26,16 +27,19 @@ use shoal_protocol::value::{
 use shoal_protocol::{NodeId, Now, ServiceId, TaskId, TaskState, Time, WallTime};
 
 use crate::allocator;
-use crate::scheduler::{Cluster, Request};
+use crate::scheduler::{Cluster, Node, Request};
 
 mod observations;
 mod reconcile;
+pub mod restart_policy;
 mod slot;
+mod stored;
 mod task_state;
 mod usage;
 mod volume_sharers;
 
 pub use observations::Observations;
+pub use stored::Stored;
 pub use task_state::{TaskView, effective, is_complete, occupies};
 pub use usage::occupy;
 pub use volume_sharers::VolumeSharers;
@@ -242,6 +246,28 @@ pub fn desired_tasks(spec: &ServiceSpec, cluster: &Cluster) -> u64 {
             });
             eligible.count() as u64
         }
+    }
+}
+
+/// Returns the values for placeholders in the names of a task's volumes on the node `id`. The task's own ID is missing:
+/// a volume named after it cannot exist before the task does.
+pub fn task_context(
+    service: ServiceId,
+    spec: &ServiceSpec,
+    slot: SlotName,
+    id: NodeId,
+    node: &Node,
+) -> TaskContext {
+    TaskContext {
+        service_id: service.to_string(),
+        service_name: spec.name.clone(),
+        service_labels: spec.labels.clone(),
+        node_id: id.to_string(),
+        hostname: node.hostname.clone(),
+        architecture: node.architecture.clone(),
+        os: node.os.clone(),
+        slot: slot.to_string(),
+        ..TaskContext::default()
     }
 }
 

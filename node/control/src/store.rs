@@ -26,6 +26,7 @@ use shoal_protocol::{NodeId, ServiceId, TaskId};
 mod acceptance;
 mod entry;
 pub(crate) mod key_kinds;
+mod provisional;
 mod read;
 mod sync;
 #[cfg(test)]
@@ -34,6 +35,7 @@ mod tls;
 mod tombstones;
 
 pub use acceptance::{RecordError, authorize, check};
+pub use provisional::{StandIn, StandIns};
 pub(crate) use sync::SUMMARIES_MAX;
 pub use tombstones::Tombstones;
 
@@ -99,6 +101,7 @@ pub struct Store {
     root: u128,
     /// The tasks that readable slots assign to nodes.
     assigned: BTreeSet<(NodeId, TaskId, ServiceId, SlotName)>,
+    provisional: provisional::Provisional,
     quarantined: BTreeSet<Key>,
     /// Stored keys that do not count as a part of the replicated state. The value is true if the last sweep has already
     /// seen the key.
@@ -125,6 +128,7 @@ impl Store {
             digests: vec![0; BUCKETS],
             root: 0,
             assigned: BTreeSet::new(),
+            provisional: provisional::Provisional::default(),
             quarantined: BTreeSet::new(),
             uncounted: BTreeMap::new(),
             dirty: BTreeSet::new(),
@@ -321,7 +325,8 @@ impl Store {
         {
             return Err(RecordError::BodyTooLarge { bytes });
         }
-        if !is_ahead || self.entries.contains_key(&record.key) {
+        let is_known = !is_ahead || self.provisional.is_reported(node, task);
+        if is_known || self.entries.contains_key(&record.key) {
             return Ok(());
         }
         let reports = Key::TaskStatus(node, TaskId(0))..=Key::TaskStatus(node, TaskId(u128::MAX));
@@ -351,6 +356,7 @@ impl Store {
         if let Key::Node(node) = key {
             self.update_digests(Key::NodeStatus(node));
             self.update_digests(Key::Demand(node));
+            self.reindex_stand_ins(node);
             let first = Key::Other {
                 tag: STATUS_TAGS,
                 about: 0,
@@ -363,6 +369,12 @@ impl Store {
             others
                 .into_iter()
                 .for_each(|other| self.update_digests(other));
+        }
+        if let Key::Slot(service, name) = key {
+            self.show_stand_ins(service, name);
+        }
+        if let Some(node) = key.provisional_of() {
+            self.reindex_stand_ins(node);
         }
         if key == Key::Lineage {
             self.lineage = self.lineage().map_or(0, |lineage| lineage.id);
@@ -404,8 +416,13 @@ impl Store {
     /// alone.
     fn is_in_digest(&self, key: &Key) -> bool {
         match *key {
-            Key::TaskStatus(node, task) => self.is_assigned(node, task),
-            Key::NodeStatus(node) => self.is_listed(node) || self.slots_on(node).next().is_some(),
+            Key::TaskStatus(node, task) => {
+                self.is_assigned(node, task)
+                    || self.provisional.is_reported(node, task) && self.is_listed(node)
+            }
+            Key::NodeStatus(node) => {
+                self.is_listed(node) || self.written_tasks_on(node).next().is_some()
+            }
             Key::Demand(node) => self.is_listed(node),
             Key::Other {
                 tag: STATUS_TAGS..,
@@ -448,6 +465,9 @@ impl Store {
             self.bucket_keys[usize::from(key.bucket())].remove(key);
             self.quarantined.remove(key);
             self.dirty.insert(*key);
+            if let Some(node) = key.provisional_of() {
+                self.reindex_stand_ins(node);
+            }
         }
         dropped
     }

@@ -5,6 +5,8 @@
 //! and a worker only to the managers and to its neighbours on a ring. Such a worker is a *spoke*. It hears of the other
 //! nodes from a manager, and is linked to them only while it has traffic for them.
 //!
+//! Among many managers only the voters are hubs, and the others are spokes like workers.
+//!
 //! During an upgrade from 0.1, the cluster becomes a star once all managers have the new version. Older workers keep
 //! links to all nodes.
 
@@ -14,6 +16,9 @@ use shoal_protocol::NodeId;
 
 /// Default for the number of nodes up to which a cluster is a mesh.
 pub const MESH_LIMIT_DEFAULT: usize = 32;
+
+/// Number of nodes up to which spokes that have lost all hubs link to each other, so that they can cover for them.
+pub const FALLBACK_MESH_MAX: usize = 128;
 
 /// Cluster size up to which a node watches all of its links closely.
 const FULL_WATCH_MAX: usize = 10;
@@ -45,11 +50,11 @@ impl FromIterator<NodeId> for Topology {
 
 impl Topology {
     /// Returns the topology of a cluster. It is a star if it has more than `mesh_limit` members and the versions of all
-    /// managers support stars.
+    /// hubs support stars.
     pub fn new(
         members: BTreeSet<NodeId>,
         mesh_limit: usize,
-        is_manager: impl Fn(NodeId) -> bool,
+        is_hub: impl Fn(NodeId) -> bool,
         is_legacy: impl Fn(NodeId) -> bool,
     ) -> Self {
         if members.len() <= mesh_limit {
@@ -58,7 +63,7 @@ impl Topology {
         let hubs: BTreeSet<NodeId> = members
             .iter()
             .copied()
-            .filter(|node| is_manager(*node))
+            .filter(|node| is_hub(*node))
             .collect();
         let legacy: BTreeSet<NodeId> = members
             .iter()
@@ -95,7 +100,12 @@ impl Topology {
         !self.hubs.is_empty()
     }
 
-    /// Returns whether a node is a manager of a star.
+    /// Returns the managers to which all nodes of a star are linked.
+    pub fn hubs(&self) -> &BTreeSet<NodeId> {
+        &self.hubs
+    }
+
+    /// Returns whether a node is one of those managers.
     pub fn is_hub(&self, node: NodeId) -> bool {
         self.hubs.contains(&node)
     }

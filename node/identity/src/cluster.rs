@@ -11,7 +11,9 @@ use shoal_protocol::value::ClusterObject;
 use shoal_protocol::{ClusterId, NodeId, WallTime, codec};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
-use super::{IdentityError, Lock, ManagerKey, Membership, NodeKey, Root, UnlockKey, random, seal};
+use super::{
+    IdentityError, Lock, ManagerKey, Membership, NodeKey, PeerSecret, Root, UnlockKey, random, seal,
+};
 
 /// The content of `ClusterObject::sealed`. Dropping it erases the keys.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Zeroize, ZeroizeOnDrop)]
@@ -28,6 +30,8 @@ pub struct ClusterSecrets {
     unlock_key: Option<UnlockKey>,
     /// Managers' keys of earlier generations, newest first, for secrets that are not sealed with the present key yet.
     former: Vec<(u64, ManagerKey)>,
+    /// The secret by which peers join; `None` if the cluster has none.
+    pub peer_secret: Option<PeerSecret>,
 }
 
 /// Upper bound on earlier keys that are kept. Sealing all secrets again takes seconds, so more than one is rarely
@@ -47,7 +51,9 @@ impl ClusterSecrets {
 
     /// Seals the secrets with `key`, for this cluster only.
     pub fn seal(&self, key: &ManagerKey, cluster: ClusterId) -> Result<Vec<u8>, IdentityError> {
-        let plain = Zeroizing::new(codec::encode(self).map_err(|_| IdentityError::Sealed)?);
+        // Versions before 0.4 refuse the last field.
+        let plain = codec::encode_truncated(usize::from(self.peer_secret.is_none()), self);
+        let plain = Zeroizing::new(plain.map_err(|_| IdentityError::Sealed)?);
         seal::seal(&key.0, &associated_data(cluster), &plain)
     }
 
@@ -133,6 +139,16 @@ pub fn create_cluster(
     settings: &ClusterSettings,
     now: WallTime,
 ) -> Result<(Membership, ClusterObject), IdentityError> {
+    found_cluster(key, settings, None, now)
+}
+
+/// Like [`create_cluster`], for a cluster that peers can join by a secret.
+pub fn found_cluster(
+    key: &NodeKey,
+    settings: &ClusterSettings,
+    peer_secret: Option<PeerSecret>,
+    now: WallTime,
+) -> Result<(Membership, ClusterObject), IdentityError> {
     let (root, ca_key) = Root::generate(now)?;
     let manager_key = ManagerKey::generate()?;
     let secrets = ClusterSecrets {
@@ -141,6 +157,7 @@ pub fn create_cluster(
         manager: JoinSecret::from_random(random()?),
         unlock_key: settings.auto_lock.then(UnlockKey::generate).transpose()?,
         former: Vec::new(),
+        peer_secret,
     };
     let sealed = secrets.seal(&manager_key, root.cluster())?;
     let first = ClusterObject::first(
@@ -185,12 +202,14 @@ pub fn rotate_keys(
     let mut next = cluster.next_key_generation();
     let mut former = Vec::new();
     let mut unlock_key = None;
+    let mut peer_secret = None;
     if let Some(key) = key {
         let mut present = ClusterSecrets::open(&cluster.sealed, key, cluster.id)?;
         former.push((cluster.key_generation, key.clone()));
         former.append(&mut present.former);
         former.truncate(FORMER_KEYS_MAX);
         unlock_key = present.unlock_key.take();
+        peer_secret = present.peer_secret.take();
     }
     if unlock_key.is_none() && next.settings.auto_lock {
         unlock_key = Some(UnlockKey::generate()?);
@@ -204,6 +223,7 @@ pub fn rotate_keys(
         manager: JoinSecret::from_random(random()?),
         unlock_key,
         former,
+        peer_secret,
     };
     next.root_pem = root.pem().to_owned();
     next.sealed = secrets.seal(&manager_key, cluster.id)?;

@@ -16,14 +16,16 @@ mod certificate;
 mod cluster;
 mod key_wrap;
 mod membership;
+mod peer_secret;
 mod seal;
 mod trust;
 
 pub use autolock::{InvalidUnlockKey, KeysAtRest, Lock, UnlockKey};
 pub use backup::{BACKUP_BYTES_MAX, Backup, BackupError};
 pub use certificate::{Certificate, CertificateError, Root};
-pub use cluster::{ClusterSecrets, create_cluster, rotate_keys};
+pub use cluster::{ClusterSecrets, create_cluster, found_cluster, rotate_keys};
 pub use membership::{ManagerKey, Membership};
+pub use peer_secret::{InvalidPeerSecret, PeerProof, PeerSecret};
 pub use seal::{Purpose, open_secret, seal_secret};
 pub use trust::Trust;
 

@@ -1,4 +1,5 @@
-//! Pulls images from registries. A pulled image becomes an archive first, and is then stored like any other archive.
+//! Pulls images from registries and from peers. A pulled image becomes an archive first, and is then stored like any
+//! other archive.
 //!
 //! The archive has the registry's manifests, so that the image is found by their digests, and only the layers that this
 //! node lacks. Concurrent pulls of an image with the same credentials are merged into one, which is cancelled when its
@@ -6,21 +7,18 @@
 //! allows.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
 use parking_lot::Mutex;
-use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use shoal_control::quota::Limits;
 use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::NodeId;
-use shoal_protocol::image::Reference;
+use shoal_protocol::image::{Reference, is_digest};
 use shoal_protocol::registry_auth::RegistryAuth;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -31,16 +29,16 @@ pub use self::peers::LayerPeers;
 use self::peers::PeerExchange;
 use self::progress::Progress;
 pub use self::progress::{LayerStage, LayerState, PullState, sum_progress};
+use self::remote_image::{Documents, RemoteImage, blob_path, digest_of};
 use crate::error::ImageError;
-use crate::registry::{
-    Descriptor, Document, InsecureRegistry, Registries, RegistryError, Repository,
-};
-use crate::store::{ARCHIVE_BYTES_MAX, Config, ImageStore};
+use crate::registry::{Registries, RegistryError, RegistrySettings, Repository};
+use crate::store::ImageStore;
 
 mod download_cache;
 mod negative_cache;
 mod peers;
 mod progress;
+mod remote_image;
 
 /// Timeout for pulling an image. When it passes, the task is rejected and tried on another node.
 pub const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -48,8 +46,6 @@ pub const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Upper bounds on concurrent pulls, in total and for one registry; further ones wait. Docker downloads three layers at
 /// a time.
 const PULL_LIMITS: Limits = Limits::new(12, 3);
-/// Upper bound on the depth of nested indexes; deeper images are refused. The store has the same limit.
-const INDEX_DEPTH_MAX: usize = 3;
 
 /// Typical disk space for downloading and unpacking a layer, as a multiple of its compressed size.
 const DISK_SPACE_FACTOR: u64 = 5;
@@ -63,6 +59,9 @@ pub enum PullError {
     /// The image could not be stored.
     #[error(transparent)]
     Store(Arc<ImageError>),
+    /// No other node delivered the image.
+    #[error("no other node sent the image")]
+    NoPeer,
     /// The pull exceeded its time limit.
     #[error("the pull timed out after {} minutes", PULL_TIMEOUT.as_secs() / 60)]
     TimedOut,
@@ -80,8 +79,8 @@ impl From<ImageError> for PullError {
     }
 }
 
-/// A reference, and a fingerprint of the credentials for it.
-type PullKey = (String, [u8; 32]);
+/// A reference, and a fingerprint of the credentials for it; `None` for a pull from peers.
+type PullKey = (String, Option<[u8; 32]>);
 type PullFuture = BoxFuture<'static, Result<(), PullError>>;
 
 /// The progress and the result of a running pull.
@@ -102,10 +101,10 @@ pub struct Puller {
 }
 
 impl Puller {
-    /// Creates a puller. Registries in `insecure` need neither a valid certificate nor TLS.
-    pub fn new(images: Arc<ImageStore>, insecure: Vec<InsecureRegistry>) -> Arc<Self> {
+    /// Creates a puller.
+    pub fn new(images: Arc<ImageStore>, settings: RegistrySettings) -> Arc<Self> {
         Arc::new(Self {
-            registries: Arc::new(Registries::new(insecure)),
+            registries: Arc::new(Registries::new(settings)),
             downloads: DownloadCache::new(images.clone()),
             peer_exchange: PeerExchange::new(images.clone()),
             images,
@@ -143,7 +142,34 @@ impl Puller {
         let reference =
             Reference::parse(image).ok_or_else(|| RegistryError::Name(image.to_owned()))?;
         let reference = reference.with_default_tag();
-        let key = (reference.to_string(), fingerprint(auth));
+        let key = (reference.to_string(), Some(fingerprint(auth)));
+        let (this, auth) = (Arc::clone(self), auth.cloned());
+        Ok(self.share(key, |progress| async move {
+            this.run(&reference, auth.as_ref(), &progress).await
+        }))
+    }
+
+    /// Like [`Puller::start`], but asks only other nodes. `pin` fixes the content: it is a reference with a digest, or
+    /// the ID of an image, which then gets the `tag`.
+    pub fn start_from_peers(self: &Arc<Self>, pin: &str, tag: Option<&str>) -> PullHandle {
+        let (this, image, tag) = (
+            Arc::clone(self),
+            pin.to_owned(),
+            tag.and_then(Reference::parse),
+        );
+        self.share((pin.to_owned(), None), |progress| async move {
+            let pull = this.pull_from_peers(&image, tag.as_ref(), &progress);
+            tokio::time::timeout(PULL_TIMEOUT, pull)
+                .await
+                .unwrap_or(Err(PullError::TimedOut))
+        })
+    }
+
+    /// Returns the pull with this key that is in progress, or starts `pull`.
+    fn share<F>(&self, key: PullKey, pull: impl FnOnce(Progress) -> F) -> PullHandle
+    where
+        F: Future<Output = Result<(), PullError>> + Send + 'static,
+    {
         let mut running = self.running.lock();
         running.retain(|_, (_, future)| {
             future
@@ -153,21 +179,18 @@ impl Puller {
         if let Some((state, future)) = running.get(&key)
             && let Some(future) = future.upgrade()
         {
-            return Ok((state.clone(), future));
+            return (state.clone(), future);
         }
-        let this = Arc::clone(self);
-        let auth = auth.cloned();
         let progress = Progress::default();
         let state = progress.watch();
         // Spawned, so that the pull continues while its caller is not polling it.
-        let work =
-            tokio::spawn(async move { this.run(&reference, auth.as_ref(), &progress).await });
+        let work = tokio::spawn(pull(progress));
         let future = AbortOnDropHandle::new(work).map(|result| {
             result.unwrap_or_else(|error| Err(failed(io::Error::other(error)).into()))
         });
         let future = future.boxed().shared();
         running.extend(future.downgrade().map(|weak| (key, (state.clone(), weak))));
-        Ok((state, future))
+        (state, future)
     }
 
     async fn run(
@@ -179,14 +202,20 @@ impl Puller {
         let _permit = self.permits.acquire(reference.registry().to_owned()).await;
         self.downloads.enforce_limits(); // here too, because a cancelled pull never reaches its end
         let pull = async {
-            let mut repository = self.registries.repository(reference, auth);
-            let image = RemoteImage::fetch(&mut repository, reference).await?;
-            if let Some(error) = self.failures.get(&image.manifest_digest, Instant::now()) {
-                return Err(PullError::Store(error));
+            for mirror in self.registries.mirrors(reference) {
+                match self.pull_from(mirror, reference, progress).await {
+                    Err(PullError::Registry(error)) => {
+                        tracing::info!(image = %reference, %error, "failed to pull from a mirror; trying the next source");
+                    }
+                    pulled => return pulled,
+                }
             }
-            let nodes = self.peer_exchange.peers_for(&reference.to_string()).await;
-            self.download_and_store(image, nodes, &mut repository, progress)
-                .await
+            self.pull_from(
+                self.registries.repository(reference, auth),
+                reference,
+                progress,
+            )
+            .await
         };
         let pulled = tokio::time::timeout(PULL_TIMEOUT, pull)
             .await
@@ -201,26 +230,104 @@ impl Puller {
         pulled
     }
 
-    /// Downloads the layers that this node lacks, from other nodes or else from the registry, and stores the image.
+    async fn pull_from(
+        &self,
+        mut repository: Repository<'_>,
+        reference: &Reference,
+        progress: &Progress,
+    ) -> Result<(), PullError> {
+        let image =
+            RemoteImage::fetch(Documents::Registry(&mut repository), reference.version()).await?;
+        let nodes = self.peer_exchange.peers_for(&reference.to_string()).await;
+        self.download_and_store(
+            image,
+            Names::of(reference),
+            nodes,
+            Some(&mut repository),
+            progress,
+        )
+        .await
+    }
+
+    /// Nothing that a peer sends is trusted: each document and each layer has to match a digest that leads back to
+    /// `pin`.
+    async fn pull_from_peers(
+        &self,
+        pin: &str,
+        tag: Option<&Reference>,
+        progress: &Progress,
+    ) -> Result<(), PullError> {
+        let reference = Reference::parse(pin).filter(|_| !is_digest(pin));
+        let digest = shoal_control::images::digest_of(pin);
+        let nodes = self.peer_exchange.holders(digest).await;
+
+        for &node in &nodes {
+            let Some(documents) = self.peer_exchange.documents(node, digest).await else {
+                continue;
+            };
+            // An image without a registry has no manifest, so the peer makes one up.
+            let root = match (&reference, documents.first()) {
+                (None, Some(manifest)) => digest_of(manifest.as_bytes()),
+                (Some(_), _) | (None, None) => digest.to_owned(),
+            };
+            let image = match RemoteImage::fetch(Documents::sent(documents), &root).await {
+                Ok(image) if reference.is_some() || image.id == digest => image,
+                Ok(_) | Err(_) => {
+                    tracing::info!(%node, image = pin, "a peer did not send the documents of an image for this machine");
+                    continue;
+                }
+            };
+
+            let _permit = self.permits.acquire(String::new()).await;
+            let names = reference.as_ref().map_or(
+                Names {
+                    tag,
+                    repository: None,
+                },
+                Names::of,
+            );
+            let sources = [node]
+                .into_iter()
+                .chain(nodes.iter().copied().filter(|other| *other != node));
+            self.download_and_store(image, names, sources.collect(), None, progress)
+                .await?;
+            tracing::info!(image = pin, %node, "pulled an image from a peer");
+            return Ok(());
+        }
+        Err(PullError::NoPeer)
+    }
+
+    /// Downloads the layers that this node lacks, from other `nodes` or else from the `repository`, and stores the
+    /// image.
     async fn download_and_store(
         &self,
         image: RemoteImage,
+        names: Names<'_>,
         mut nodes: Vec<NodeId>,
-        repository: &mut Repository<'_>,
+        mut repository: Option<&mut Repository<'_>>,
         progress: &Progress,
     ) -> Result<(), PullError> {
+        if let Some(error) = self.failures.get(&image.manifest_digest, Instant::now()) {
+            return Err(PullError::Store(error));
+        }
+        let archive = self.images.temp_file()?;
+        image
+            .write_layout(names.tag, &archive.file)
+            .map_err(failed)?;
         let RemoteImage {
             manifest_digest,
-            digest,
-            source,
+            root,
+            id,
             layers,
             diff_ids,
-            layout,
+            mut documents,
         } = image;
-        let archive = self.images.temp_file()?;
+        let source = names
+            .repository
+            .map(|reference| reference.pinned_by(&root.digest));
+        documents.retain(|digest, _| *digest != id && source.is_some());
 
-        layout.write(&archive.file).map_err(failed)?;
-        progress.start(&digest, &layers);
+        progress.start(&root.digest, &layers);
         let mut pending = Vec::new();
         let mut present = Vec::new();
         // A user who pulls an image again gets the tar-split data that version 0.1 did not write, if there is room.
@@ -244,26 +351,33 @@ impl Puller {
         }
         let mut blobs = BTreeMap::new();
         for layer in &pending {
-            let file = self.downloads.get(layer, &mut nodes, repository).await?;
+            let file = match &mut repository {
+                Some(repository) => self.downloads.get(layer, &mut nodes, repository).await?,
+                None => layer.receive(&mut nodes).await.ok_or(PullError::NoPeer)?,
+            };
             layer.mark_complete(&file).map_err(failed)?;
             blobs.insert(blob_path(&layer.blob.digest), file);
         }
         let images = Arc::clone(&self.images);
         let loaded = tokio::task::spawn_blocking(move || {
-            images.load_with_blobs(archive, &blobs, Some(&source))
+            images.load_with_blobs(archive, &blobs, source.as_deref())?;
+            images.keep_manifests(&documents);
+            Ok(())
         })
         .await;
         match loaded.map_err(|error| failed(io::Error::other(error)))? {
-            Ok(_) => {
+            Ok(()) => {
                 progress.finish();
-                self.downloads.forget(
-                    repository.registry(),
-                    pending.iter().map(|layer| layer.blob),
-                );
+                if let Some(repository) = repository {
+                    self.downloads.forget(
+                        repository.registry(),
+                        pending.iter().map(|layer| layer.blob),
+                    );
+                }
                 Ok(())
             }
             Err(error) => {
-                let error = Arc::new(error);
+                let error: Arc<ImageError> = Arc::new(error);
                 // The content is at fault, unless a layer that was there has been removed in the meantime.
                 let is_complete = present
                     .iter()
@@ -278,91 +392,21 @@ impl Puller {
     }
 }
 
-/// An image in a registry, without its layers.
-struct RemoteImage {
-    manifest_digest: String,
-    /// The digest that the registry gave for the reference: that of an index, or the same.
-    digest: String,
-    /// Its name with that digest.
-    source: String,
-    layers: Vec<Descriptor>,
-    diff_ids: Vec<String>,
-    layout: Layout,
+/// What a pull stores an image under.
+#[derive(Clone, Copy)]
+struct Names<'a> {
+    tag: Option<&'a Reference>,
+    /// Its repository at a registry; `None` for an image that was loaded from an archive on another node.
+    repository: Option<&'a Reference>,
 }
 
-impl RemoteImage {
-    /// Fetches the manifest and the configuration of the image for this machine.
-    async fn fetch(
-        repository: &mut Repository<'_>,
-        reference: &Reference,
-    ) -> Result<Self, PullError> {
-        let invalid = |reason: String| RegistryError::Invalid {
-            registry: reference.registry().to_owned(),
-            reason,
-        };
-        let mut layout = Layout::default();
-        let (root, mut document, bytes) = repository.manifest(reference.version()).await?;
-        layout.add(&root.digest, bytes);
-        let mut manifest_digest = root.digest.clone();
-        let mut indexes = 0;
-        let manifest = loop {
-            let index = match document {
-                Document::Manifest(manifest) => break manifest,
-                Document::Index(_) if indexes == INDEX_DEPTH_MAX => {
-                    return Err(invalid(format!(
-                        "image index is nested deeper than {INDEX_DEPTH_MAX} levels"
-                    ))
-                    .into());
-                }
-                Document::Index(index) => index,
-            };
-            indexes += 1;
-            let entry = index.for_this_platform().ok_or_else(|| {
-                let architecture = crate::manifest::platform_architecture();
-                RegistryError::Missing(format!(
-                    "no matching manifest for linux/{architecture} in the manifest list entries"
-                ))
-            })?;
-            let (descriptor, inner, bytes) = repository.manifest(&entry.digest).await?;
-            layout.add(&descriptor.digest, bytes);
-            (manifest_digest, document) = (descriptor.digest, inner);
-        };
-        manifest.check().map_err(invalid)?;
-        let bytes = manifest
-            .layers
-            .iter()
-            .fold(0u64, |sum, layer| sum.saturating_add(layer.size));
-        if bytes > ARCHIVE_BYTES_MAX {
-            return Err(invalid(format!(
-                "the image of {bytes} bytes exceeds {ARCHIVE_BYTES_MAX} bytes"
-            ))
-            .into());
+impl<'a> Names<'a> {
+    fn of(reference: &'a Reference) -> Self {
+        // An image that was requested by digest gets no tag, as with Docker.
+        Self {
+            tag: reference.digest.is_none().then_some(reference),
+            repository: Some(reference),
         }
-        let config = repository.document(&manifest.config).await?;
-        let parsed: Config = serde_json::from_slice(&config).map_err(|error| {
-            invalid(format!("failed to parse the image configuration: {error}"))
-        })?;
-        layout.add(&manifest.config.digest, config);
-        let diff_ids = parsed.diff_ids().to_vec();
-        if diff_ids.len() != manifest.layers.len() {
-            let named = diff_ids.len();
-            let present = manifest.layers.len();
-            return Err(invalid(format!(
-                "the image names {named} layers, its manifest {present}"
-            ))
-            .into());
-        }
-        layout.name(&root, reference);
-        let source = reference.pinned_by(&root.digest);
-        let digest = root.digest;
-        Ok(Self {
-            manifest_digest,
-            digest,
-            source,
-            layers: manifest.layers,
-            diff_ids,
-            layout,
-        })
     }
 }
 
@@ -376,44 +420,6 @@ fn fingerprint(auth: Option<&RegistryAuth>) -> [u8; 32] {
 
 fn failed(error: io::Error) -> ImageError {
     ImageError::io("failed to store the archive", error)
-}
-
-/// The documents of an image layout with one image. Source: OCI image specification 1.1, "Image Layout".
-#[derive(Default)]
-struct Layout(BTreeMap<String, Bytes>);
-
-impl Layout {
-    fn add(&mut self, digest: &str, bytes: Bytes) {
-        self.0.insert(blob_path(digest), bytes);
-    }
-
-    /// Adds the index, which has the image under its reference.
-    fn name(&mut self, root: &Descriptor, reference: &Reference) {
-        let mut entry = json!(root);
-        // An image that was requested by digest gets no tag, as with Docker.
-        if reference.digest.is_none() {
-            entry["annotations"] = json!({"io.containerd.image.name": reference.to_string()});
-        }
-        let index: Value = json!({"schemaVersion": 2, "manifests": [entry]});
-        self.0
-            .insert("index.json".to_owned(), index.to_string().into());
-    }
-
-    fn write(&self, file: &File) -> io::Result<()> {
-        let mut archive = tar::Builder::new(file);
-        for (path, bytes) in &self.0 {
-            let mut header = tar::Header::new_gnu();
-            header.set_size(bytes.len() as u64);
-            header.set_mode(0o600);
-            archive.append_data(&mut header, path, &bytes[..])?;
-        }
-        archive.finish()
-    }
-}
-
-/// Returns the path of a blob in an image layout.
-fn blob_path(digest: &str) -> String {
-    format!("blobs/sha256/{}", digest.trim_start_matches("sha256:"))
 }
 
 #[cfg(test)]

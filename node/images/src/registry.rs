@@ -22,6 +22,7 @@ use self::client::{Pool, Response};
 pub(crate) use self::download::{Download, DownloadState};
 use self::endpoint::Endpoint;
 pub use self::endpoint::InsecureRegistry;
+pub use self::mirror::{Mirror, RegistrySettings};
 use self::proxy::Proxies;
 use self::retry::{DOCUMENT, LAYER, Retries, RetryPolicy};
 use self::tls::TlsConfigs;
@@ -38,6 +39,7 @@ mod download;
 mod endpoint;
 pub mod http;
 mod login;
+mod mirror;
 mod proxy;
 mod request;
 mod retry;
@@ -84,7 +86,7 @@ pub enum RegistryError {
 
 /// The client for all registries.
 pub struct Registries {
-    insecure: Vec<InsecureRegistry>,
+    settings: RegistrySettings,
     /// Directory with a directory of certificates for each registry that has its own.
     certificates: PathBuf,
     proxies: Proxies,
@@ -105,12 +107,12 @@ pub struct Resolved {
 }
 
 impl Registries {
-    /// Creates a client. Registries in `insecure` need neither a valid certificate nor TLS.
-    pub fn new(insecure: Vec<InsecureRegistry>) -> Self {
+    /// Creates a client.
+    pub fn new(settings: RegistrySettings) -> Self {
         let certificates = tls::DOCKER_CERTIFICATES.into();
         let breaker = CircuitBreaker::default();
         Self {
-            insecure,
+            settings,
             certificates,
             proxies: Proxies::from_environment(),
             breaker,
@@ -128,13 +130,27 @@ impl Registries {
         self.open(reference.registry(), reference.repository(), auth)
     }
 
+    /// Opens the repositories that mirror the one of a reference. They get no credentials, which are Docker Hub's.
+    pub(crate) fn mirrors(&self, reference: &Reference) -> Vec<Repository<'_>> {
+        let mirrors = self
+            .settings
+            .mirrors
+            .iter()
+            .filter(|_| reference.registry() == HUB);
+        let open = |mirror: &Mirror| Repository {
+            endpoint: mirror.endpoint(&self.settings.insecure),
+            ..self.open(&mirror.host, reference.repository(), None)
+        };
+        mirrors.map(open).collect()
+    }
+
     fn open(&self, registry: &str, name: String, auth: Option<&RegistryAuth>) -> Repository<'_> {
         let host = if registry == HUB { HUB_HOST } else { registry };
         Repository {
             registries: self,
             registry: registry.to_owned(),
             name,
-            endpoint: Endpoint::for_registry(host, &self.insecure),
+            endpoint: Endpoint::for_registry(host, &self.settings.insecure),
             auth: auth
                 .filter(|auth| !auth.is_empty() && auth.is_for(registry))
                 .cloned(),
@@ -153,37 +169,17 @@ impl Registries {
     ) -> Result<Resolved, RegistryError> {
         let reference =
             Reference::parse(image).ok_or_else(|| RegistryError::Name(image.to_owned()))?;
-        let mut repository = self.repository(&reference, auth);
-        let resolve = async {
-            let (descriptor, document, _) = repository.manifest(reference.version()).await?;
-            let platforms = match document {
-                Document::Index(index) => index
-                    .manifests
-                    .into_iter()
-                    .filter_map(|entry| entry.platform)
-                    .collect(),
-                Document::Manifest(manifest) => {
-                    let config = repository.document(&manifest.config).await?;
-                    serde_json::from_slice::<PlatformName>(&config)
-                        .ok()
-                        .into_iter()
-                        .collect()
+        for mut mirror in self.mirrors(&reference) {
+            match mirror.resolve(reference.version()).await {
+                Ok(resolved) => return Ok(resolved),
+                Err(error) => {
+                    tracing::info!(%image, %error, "failed to resolve an image at a mirror; trying the next source")
                 }
-            };
-            let known =
-                |platform: &PlatformName| platform.os != "unknown" && !platform.os.is_empty();
-            Ok(Resolved {
-                descriptor,
-                platforms: Vec::into_iter(platforms).filter(known).collect(),
-            })
-        };
-        tokio::time::timeout(RESOLVE_TIMEOUT, resolve)
+            }
+        }
+        self.repository(&reference, auth)
+            .resolve(reference.version())
             .await
-            .unwrap_or_else(|_| {
-                let registry = reference.registry().to_owned();
-                let source = io::ErrorKind::TimedOut.into();
-                Err(RegistryError::Unreachable { registry, source })
-            })
     }
 }
 
@@ -209,6 +205,38 @@ impl<'a> Repository<'a> {
     /// Returns the name of the registry, as in references.
     pub fn registry(&self) -> &str {
         &self.registry
+    }
+
+    async fn resolve(&mut self, version: &str) -> Result<Resolved, RegistryError> {
+        let resolve = async {
+            let (descriptor, document, _) = self.manifest(version).await?;
+            let platforms = match document {
+                Document::Index(index) => index
+                    .manifests
+                    .into_iter()
+                    .filter_map(|entry| entry.platform)
+                    .collect(),
+                Document::Manifest(manifest) => {
+                    let config = self.document(&manifest.config).await?;
+                    serde_json::from_slice::<PlatformName>(&config)
+                        .ok()
+                        .into_iter()
+                        .collect()
+                }
+            };
+            let known =
+                |platform: &PlatformName| platform.os != "unknown" && !platform.os.is_empty();
+            Ok(Resolved {
+                descriptor,
+                platforms: Vec::into_iter(platforms).filter(known).collect(),
+            })
+        };
+        let resolved = tokio::time::timeout(RESOLVE_TIMEOUT, resolve).await;
+        resolved.unwrap_or_else(|_| {
+            let registry = self.registry.clone();
+            let source = io::ErrorKind::TimedOut.into();
+            Err(RegistryError::Unreachable { registry, source })
+        })
     }
 
     /// Fetches the manifest or index that a tag or digest names. Also returns its bytes.

@@ -31,6 +31,7 @@ mod commit;
 mod config;
 mod export;
 mod gc;
+mod manifests;
 mod remove;
 mod tag;
 
@@ -97,6 +98,7 @@ impl ImageStore {
         discard(&images.join("tmp"));
         for directory in [
             &images.join("blobs/sha256"),
+            &images.join("manifests"),
             &images.join("recipes"),
             &images.join("tmp"),
             &layers,

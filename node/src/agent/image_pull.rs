@@ -7,7 +7,8 @@ use async_trait::async_trait;
 use shoal_containers::driver::secrets::FileError;
 use shoal_containers::driver::{DriverError, PullProgress};
 use shoal_containers::moves::TarStream;
-use shoal_control::task::{ContainerPlan, DriverReport};
+use shoal_control::images::pins;
+use shoal_control::task::DriverReport;
 use shoal_protocol::TaskId;
 use shoal_protocol::image::{Reference, is_built};
 use shoal_protocol::spec::ContainerSpec;
@@ -27,22 +28,28 @@ pub trait BuiltImages: Send + Sync {
 
 impl Shared {
     /// Pulls the image of a task unless the node has it. Returns the name by which the driver finds it.
-    pub(super) async fn ensure_image(&self, plan: &ContainerPlan) -> Result<String, FileError> {
-        if let Some(name) = self.find_pinned_image(&plan.spec).await? {
+    pub(super) async fn ensure_image(
+        &self,
+        task: TaskId,
+        spec: &ContainerSpec,
+    ) -> Result<String, FileError> {
+        if let Some(name) = self.find_pinned_image(spec).await? {
             return Ok(name);
         }
-        let image = plan.spec.image_to_pull();
-        if !with_timeout(
+        let image = spec.image_to_pull();
+        let has_image = with_timeout(
             self.timeouts.start,
             "look for the image",
             self.driver.has_image(image),
         )
-        .await?
-        {
-            self.pull(plan.task, image).await?;
+        .await?;
+        // If the service is pinned to an ID, the image that this node has under the tag is another one.
+        let is_other = !spec.image_ids().is_empty() && !is_built(image);
+        if !has_image || is_other {
+            self.pull(task, spec, has_image).await?;
         }
         // The tag of a built image pins it, also on a node whose engine computes IDs differently.
-        if plan.spec.image_ids().is_empty() || is_built(image) {
+        if spec.image_ids().is_empty() || is_built(image) {
             return Ok(image.to_owned());
         }
         let mismatch = format!(
@@ -50,7 +57,7 @@ impl Shared {
              --all', or deploy again"
         );
         Ok(self
-            .find_pinned_image(&plan.spec)
+            .find_pinned_image(spec)
             .await?
             .ok_or(DriverError::Refused(mismatch))?)
     }
@@ -103,26 +110,22 @@ impl Shared {
 
     /// The driver limits the time of a pull. No permit is held meanwhile, so that a slow pull does not delay tasks
     /// whose images are there.
-    async fn pull(&self, task: TaskId, image: &str) -> Result<(), FileError> {
+    async fn pull(
+        &self,
+        task: TaskId,
+        spec: &ContainerSpec,
+        only_from_peers: bool,
+    ) -> Result<(), FileError> {
         let unwanted = self
             .lock()
             .workers
             .get(&task)
             .map(|worker| worker.unwanted.clone())
             .unwrap_or_default();
+        let progress = PullProgress::default();
         let pull = async {
-            if is_built(image) {
-                return Ok(with_timeout(
-                    DOWNLOAD_TIMEOUT,
-                    "download the image",
-                    self.download_built(task, image),
-                )
-                .await?);
-            }
-            let auth = self.files.credentials(task).await?;
-            let progress = PullProgress::default();
             tokio::select! {
-                pulled = self.driver.pull(image, auth.as_ref(), &progress) => Ok::<_, FileError>(pulled?),
+                pulled = self.download(task, spec, only_from_peers, &progress) => pulled,
                 never = self.report_pull_progress(task, &progress) => match never {},
             }
         };
@@ -135,6 +138,37 @@ impl Shared {
             .run_until_cancelled(pull)
             .await
             .unwrap_or_else(|| Err(cancelled().into()))
+    }
+
+    /// Asks other nodes first, which needs neither the registry nor a manager for the credentials.
+    async fn download(
+        &self,
+        task: TaskId,
+        spec: &ContainerSpec,
+        only_from_peers: bool,
+        progress: &PullProgress,
+    ) -> Result<(), FileError> {
+        let image = spec.image_to_pull();
+        let tag = Some(image).filter(|image| is_built(image));
+        for pin in pins(spec) {
+            if self.driver.pull_from_peers(pin, tag, progress).await {
+                return Ok(());
+            }
+        }
+
+        if only_from_peers {
+            Ok(())
+        } else if is_built(image) {
+            Ok(with_timeout(
+                DOWNLOAD_TIMEOUT,
+                "download the image",
+                self.download_built(task, image),
+            )
+            .await?)
+        } else {
+            let auth = self.files.credentials(task).await?;
+            Ok(self.driver.pull(image, auth.as_ref(), progress).await?)
+        }
     }
 
     /// Reports progress in steps of 10%, because every report is replicated to all nodes. Never returns.

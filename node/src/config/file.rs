@@ -512,7 +512,7 @@ mod tests {
     #[test]
     fn a_secret_is_not_printed() {
         let loaded = loaded("token = 'SWMTKN-1-secret'\njoin = 'a'", &[], &[]).unwrap();
-        assert!(!loaded.effective().contains("secret"));
+        assert!(!loaded.effective().contains("SWMTKN"));
         assert!(loaded.effective().contains("# token is set and not shown"));
     }
 

@@ -25,7 +25,9 @@ use shoal_containers::moves::Moves;
 use shoal_control::core::volumes::with_facts;
 use shoal_control::core::{Control, Event};
 use shoal_control::findings::Findings;
+use shoal_control::forecast::Scene;
 use shoal_control::http;
+use shoal_control::images::spares::Keepers;
 use shoal_control::overlay::paths;
 use shoal_control::renewal::Validity;
 use shoal_control::volumes::{Facts, PlannedPromotion, health, promotion};
@@ -559,6 +561,22 @@ impl ShoalBackend for NodeBackend {
             with_facts(control.store(), control.nodes(), now.time, plan)
         });
         Ok(planned.await??)
+    }
+
+    async fn scene(&self) -> Result<Scene, ApiError> {
+        self.read_control(Control::scene).await
+    }
+
+    async fn may_fetch_image(&self, node: NodeId, digest: String) -> Result<bool, ApiError> {
+        self.read_control(move |control, _| {
+            Keepers::new(control.store(), |node| control.nodes().health(node))
+                .may_fetch(node, &digest)
+        })
+        .await
+    }
+
+    async fn cluster_secret(&self) -> Result<Option<Zeroizing<String>>, ApiError> {
+        Ok(self.event_loop.read_member(Member::cluster_secret).await?)
     }
 
     async fn known_volumes(&self) -> Result<Vec<KnownVolume>, ApiError> {

@@ -77,7 +77,7 @@ pub async fn open(
             cluster,
             hostname: hostname.to_owned(),
             container_pool: config.container_pool,
-            insecure_registries: config.insecure_registries.clone(),
+            registries: config.registries(),
             overlay: overlay.clone(),
             supervisor_exe: "/proc/self/exe".into(), // works even after an upgrade has replaced the file
             processes: config.default_pids_limit,

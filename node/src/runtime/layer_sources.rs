@@ -1,4 +1,4 @@
-//! Peer-to-peer image sharing: finds the nodes that may have a layer, and downloads it from them.
+//! Peer-to-peer image sharing: finds the nodes that may have an image, and downloads its parts from them.
 
 use std::io;
 
@@ -10,10 +10,18 @@ use futures::{StreamExt, TryStreamExt};
 use shoal_containers::driver::images::LayerPeers;
 use shoal_containers::moves::TarStream;
 use shoal_control::images::peers;
+use shoal_control::images::spares::Keepers;
+use shoal_control::view::Health;
 use shoal_protocol::NodeId;
 
 use super::command::LoopHandle;
 use super::peer_api::call_peer;
+
+/// Upper bound on the nodes that are asked for an image before its registry is.
+const HOLDERS_MAX: usize = 4;
+
+/// Upper bound on the manifests and the configuration of an image together, in bytes.
+const DOCUMENTS_BYTES_MAX: usize = 16 << 20;
 
 pub(super) struct LayerSources(pub(super) LoopHandle);
 
@@ -31,25 +39,44 @@ impl LayerPeers for LayerSources {
         candidates.await.ok().flatten().unwrap_or_default()
     }
 
+    async fn holders(&self, digest: &str) -> Vec<NodeId> {
+        let digest = digest.to_owned();
+        let holders = self.0.read_member(move |member| {
+            let control = member.control();
+            let health = |node| control.nodes().health(node);
+            let mut holders = Keepers::new(control.store(), health).holders(&digest, control.me());
+            holders.retain(|node| health(*node) == Health::Alive);
+            holders.truncate(HOLDERS_MAX);
+            Ok(holders)
+        });
+        holders.await.unwrap_or_default()
+    }
+
+    async fn documents(&self, node: NodeId, digest: &str) -> Option<Vec<String>> {
+        let body = self
+            .get(node, &format!("/shoal/manifests/{digest}"))
+            .await?;
+        let bytes = axum::body::to_bytes(body, DOCUMENTS_BYTES_MAX).await.ok()?;
+        serde_json::from_slice(&bytes).ok()
+    }
+
     async fn layer(&self, node: NodeId, diff_id: &str) -> Option<TarStream> {
+        let body = self.get(node, &format!("/shoal/layers/{diff_id}")).await?;
+        Some(body.into_data_stream().map_err(io::Error::other).boxed())
+    }
+}
+
+impl LayerSources {
+    async fn get(&self, node: NodeId, path: &str) -> Option<Body> {
         let transport = self
             .0
             .read_member(|member| Ok(member.shells().transport))
             .await
             .ok()?;
-        let request = Request::get(format!("/shoal/layers/{diff_id}"))
+        let request = Request::get(path)
             .header(header::HOST, "shoal")
             .body(Body::empty());
-        let response = call_peer(&transport, node, request.ok()?)
-            .await
-            .ok()
-            .filter(|response| response.status().is_success())?;
-        Some(
-            response
-                .into_body()
-                .into_data_stream()
-                .map_err(io::Error::other)
-                .boxed(),
-        )
+        let response = call_peer(&transport, node, request.ok()?).await.ok()?;
+        response.status().is_success().then(|| response.into_body())
     }
 }

@@ -16,7 +16,7 @@ use shoal_control::core::{Boot, Control, Event, Faults, LostChanges, bootstrap};
 use shoal_control::lease;
 use shoal_control::overlay::plan;
 use shoal_control::task::DriverReport;
-use shoal_identity::{IdentityError, Membership, NodeKey, create_cluster};
+use shoal_identity::{IdentityError, Membership, NodeKey, PeerSecret, found_cluster};
 use shoal_network::overlay::{Overlay, PathSettings};
 use shoal_protocol::catalog::HistoryReport;
 use shoal_protocol::record::{Key, Record};
@@ -46,6 +46,7 @@ use crate::ingress::{self, CONNECTIONS_MAX, Ingress, IngressConfig, IngressHandl
 use crate::transport::{self, TransportConfig, TransportEvent, TransportHandle};
 
 mod autolock;
+mod founding;
 mod join;
 mod leave;
 mod recovery;
@@ -82,8 +83,12 @@ fn reported_status(records: &[Record], node: NodeId) -> NodeStatus {
 }
 
 impl Daemon {
-    /// Creates a new cluster with this node as its first manager.
-    pub(super) async fn init(&mut self, founding: InitOptions) -> Result<(), MembershipError> {
+    /// Creates a new cluster with this node as its first manager. With a `secret`, peers can join it.
+    pub(super) async fn init(
+        &mut self,
+        founding: InitOptions,
+        secret: Option<PeerSecret>,
+    ) -> Result<(), MembershipError> {
         self.ensure_no_membership()?;
         let InitOptions {
             settings,
@@ -95,9 +100,14 @@ impl Daemon {
         let failed = |error: anyhow::Error| MembershipError::Failed(format!("{error:#}"));
         let wall = clock::now().wall;
         let key = NodeKey::generate();
-        let (membership, cluster) = create_cluster(&key, &settings, wall)
+        let seeds = if secret.is_some() {
+            self.config.join.clone()
+        } else {
+            Vec::new()
+        };
+        let (membership, cluster) = found_cluster(&key, &settings, secret, wall)
             .map_err(|error| MembershipError::Failed(error.to_string()))?;
-        let cluster = ClusterObject { shown, ..cluster }.with_default_node_loss_policy();
+        let cluster = ClusterObject { shown, ..cluster }.with_defaults();
         let (records, leases) =
             bootstrap::first_records(key.node_id(), availability, cluster, wall)
                 .map_err(|error| MembershipError::Failed(error.to_string()))?;
@@ -111,7 +121,7 @@ impl Daemon {
             restarted: false,
             addresses: BTreeMap::new(),
             transport: None,
-            seeds: Vec::new(),
+            seeds,
         };
         if let Err(error) = self.start_member(start, true).await {
             // Otherwise the next start would fail in the same way, and the user could not leave the cluster.

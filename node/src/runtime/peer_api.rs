@@ -41,7 +41,7 @@ pub(super) async fn call_peer(
 
 /// Returns true if a peer may send this request. Everything else goes through the replicated state or a lease holder.
 ///
-/// Any node may drain or resume itself. It may read links, usage, network checks, layers by digest, the built images of
+/// Any node may drain or resume itself. It may read links, usage, network checks, layers by digest, the manifests that it needs, the built images of
 /// its tasks, the list of volumes, volumes that are offered to it or of which it is the standby, and task logs (a
 /// worker only those of its own services).
 ///
@@ -72,10 +72,21 @@ fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
         {
             true
         }
-        Method::GET if matches!(path, "/shoal/paths" | "/shoal/problems" | "/shoal/tagged") => {
+        Method::GET
+            if matches!(
+                path,
+                "/shoal/inventory" | "/shoal/paths" | "/shoal/problems" | "/shoal/tagged"
+            ) =>
+        {
             is_manager
         }
-        Method::GET if path.starts_with("/shoal/layers/") || task_route == Some("image") => true,
+        Method::GET
+            if path.starts_with("/shoal/layers/")
+                || path.starts_with("/shoal/manifests/")
+                || task_route == Some("image") =>
+        {
+            true
+        }
         Method::GET => {
             task_route == Some("logs")
                 || is_manager && (is_volume || is_exec || path == "/shoal/images")
@@ -130,6 +141,9 @@ mod tests {
             (Method::GET, "/shoal/paths", true, true),
             (Method::GET, "/shoal/paths", false, false),
             (Method::GET, "/shoal/layers/sha256:aa", false, true),
+            (Method::GET, "/shoal/manifests/sha256:aa", false, true),
+            (Method::GET, "/shoal/inventory", false, false),
+            (Method::GET, "/shoal/cluster-secret", true, false),
             (Method::GET, "/tasks/abc/image", false, true),
             (Method::POST, "/shoal/images/distribute", true, false),
             (Method::GET, "/images/get", true, false),

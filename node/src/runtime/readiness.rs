@@ -34,7 +34,7 @@ impl NotReadyReason {
         self.0.lock().clone()
     }
 
-    fn set(&self, reason: Option<String>) {
+    pub(super) fn set(&self, reason: Option<String>) {
         *self.0.lock() = reason;
     }
 }

@@ -53,6 +53,9 @@ const ADMISSION_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
 /// Limits on concurrent joins, in total and per IPv4 address or IPv6 /64. Further nodes are told to retry.
 pub(super) const JOINS: Limits = Limits::new(16, 8);
 
+/// The kind of error with which a dial fails that has reached this node itself.
+pub(super) const OWN_ADDRESS: io::ErrorKind = io::ErrorKind::AlreadyExists;
+
 /// Limits on concurrent secret requests, in total and per node. Further ones wait briefly and are then told to retry.
 const SECRETS: Limits = Limits::new(8, 2);
 

@@ -416,7 +416,7 @@ pub(super) async fn serve_renewal(
 }
 
 /// Returns this node's first answer to a joining node, and its own role.
-fn root_response(shared: &SharedState) -> (JoinResponse, Option<Role>) {
+pub(super) fn root_response(shared: &SharedState) -> (JoinResponse, Option<Role>) {
     let links = shared.links();
     let admission = shared.admission();
     let Some((membership, trust)) = admission.credentials() else {
@@ -466,7 +466,7 @@ async fn with_timeout<T>(
 }
 
 /// Resolves `host[:port]`; the port defaults to [`PORT_DEFAULT`].
-async fn resolve(seed: &str) -> io::Result<Vec<SocketAddr>> {
+pub async fn resolve(seed: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = seed.parse::<SocketAddr>() {
         return Ok(vec![address]);
     }

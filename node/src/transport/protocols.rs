@@ -12,6 +12,8 @@ pub(super) const JOIN: [(StreamProtocol, Level); 4] = [
     (StreamProtocol::new("/shoal/join/3"), Level(3)),
     (StreamProtocol::new("/shoal/join/1"), Level::FIRST),
 ];
+/// Asks a seed whether it is in a cluster, with a proof of the cluster secret.
+pub(super) const PEER: StreamProtocol = StreamProtocol::new("/shoal/peer/1");
 /// The protocols of the control stream in order of preference, each with its level. The last is no longer supported:
 /// negotiating it reveals a peer that is too old or has no protocol in common.
 pub(super) const CONTROL: [(StreamProtocol, Level); 5] = [

@@ -20,8 +20,8 @@ use super::behaviour::Streams;
 use super::circuits::Circuits;
 use super::handshake_limits::HandshakeLimits;
 use super::protocols::{
-    API, CONTROL, DATAGRAMS, FRAMED, HELLO, JOIN, LEASES, PACKETS, RELAY_HOP, RELAY_STOP, RENEW,
-    SECRET, TUNNEL, names,
+    API, CONTROL, DATAGRAMS, FRAMED, HELLO, JOIN, LEASES, PACKETS, PEER, RELAY_HOP, RELAY_STOP,
+    RENEW, SECRET, TUNNEL, names,
 };
 use super::socket::Sockets;
 
@@ -94,6 +94,7 @@ pub(super) fn build_swarm(
         streams: Streams::new(
             others
                 .into_iter()
+                .chain([PEER])
                 .chain(names(&JOIN))
                 .chain(names(&CONTROL))
                 .collect(),

@@ -104,7 +104,7 @@ impl Node {
             cluster: self.identity.cluster,
             hostname: self.identity.hostname.clone(),
             container_pool: "10.212.0.0/16".parse().expect("a range of addresses"),
-            insecure_registries: Vec::new(),
+            registries: Default::default(),
             overlay: self.overlay.clone(),
             supervisor_exe: env!("CARGO_BIN_EXE_shoald").into(),
             processes: 0,
@@ -759,7 +759,7 @@ fn without_root_it_names_the_other_driver() {
                 cluster: shoal_protocol::ClusterId(1),
                 hostname: "node".to_owned(),
                 container_pool: "10.212.0.0/16".parse().expect("a range of addresses"),
-                insecure_registries: Vec::new(),
+                registries: Default::default(),
                 overlay: Overlay::start(NodeId(1), Handle::current(), OverlayMetrics::default())
                     .unwrap(),
                 supervisor_exe: Path::new("/nonexistent").to_owned(),

@@ -75,7 +75,7 @@ impl Drivers {
             cluster: node.cluster,
             hostname,
             container_pool: "10.213.0.0/16".parse()?,
-            insecure_registries: Vec::new(),
+            registries: Default::default(),
             overlay,
             supervisor_exe: env!("CARGO_BIN_EXE_shoald").into(),
             processes: 0,

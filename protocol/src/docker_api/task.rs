@@ -53,6 +53,9 @@ pub struct Task {
     /// Same as `generic_resources`; Docker's engine uses this name.
     #[serde(skip_serializing_if = "is_zero")]
     pub assigned_generic_resources: Vec<GenericResource>,
+    /// True if its node started it without a quorum, and no manager has adopted it yet. Docker's API lacks this field.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub provisional: bool,
 }
 
 impl Task {

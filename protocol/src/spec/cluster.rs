@@ -53,6 +53,10 @@ pub struct ClusterSpec {
     /// before 0.3, which reschedule. Docker's API lacks this field, so it is not shown there.
     #[serde(skip_serializing_if = "is_zero")]
     pub on_node_loss: String,
+    /// True if nodes without a quorum run provisional tasks for the replicas of lost nodes. `None` in clusters from
+    /// before 0.4, which run none. Docker's API lacks this field, so it is not shown there.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub provisional_tasks: Option<bool>,
     /// Name of the secret with the URL that is told of problems. In an update, an empty name removes the setting.
     /// Docker's API lacks this field and the next two.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -260,6 +264,7 @@ impl ClusterSpec {
         if !sent.on_node_loss.is_empty() {
             self.on_node_loss.clone_from(&sent.on_node_loss);
         }
+        self.provisional_tasks = sent.provisional_tasks.or(self.provisional_tasks);
         let name = |new: &Option<String>, old: Option<String>| {
             new.clone().or(old).filter(|name| !name.is_empty())
         };

@@ -203,6 +203,13 @@ impl Mount {
         driver.is_some_and(|driver| !["", "local"].contains(&driver.name.as_str()))
     }
 
+    /// Returns true for a bind mount whose source is created if the node lacks it.
+    pub fn creates_source(&self) -> bool {
+        self.bind_options
+            .as_ref()
+            .is_some_and(|options| options.create_mountpoint)
+    }
+
     /// Returns true for a named volume, which outlives the container.
     pub fn is_named_volume(&self) -> bool {
         self.kind == MountKind::Volume && !self.source.is_empty()

@@ -70,13 +70,20 @@ impl ClusterObject {
         self.shown().on_node_loss == WAIT
     }
 
-    /// Sets the node loss policy to [`WAIT`] unless one is set.
+    /// Returns true if nodes without a quorum run provisional tasks for the replicas of lost nodes.
+    pub fn covers_lost_nodes(&self) -> bool {
+        self.shown().provisional_tasks == Some(true)
+    }
+
+    /// Fills in the settings in which a new cluster differs from one of an earlier version: tasks wait for their data,
+    /// and survivors run provisional tasks.
     #[must_use]
-    pub fn with_default_node_loss_policy(self) -> Self {
+    pub fn with_defaults(self) -> Self {
         let mut spec = self.shown();
         if spec.on_node_loss.is_empty() {
             WAIT.clone_into(&mut spec.on_node_loss);
         }
+        spec.provisional_tasks.get_or_insert(true);
         Self {
             shown: crate::spec::encoding::to_json(&spec),
             ..self

@@ -4,6 +4,7 @@ use shoal_control::core::bootstrap;
 use shoal_control::lease::Durable;
 use shoal_control::store::Store;
 use shoal_protocol::record::Record;
+use shoal_protocol::spec::cluster::ClusterSpec;
 use shoal_protocol::spec::{Availability, NodeSpec};
 use shoal_protocol::token::Role;
 use shoal_protocol::value::{ClusterObject, NodeObject, Value};
@@ -25,6 +26,12 @@ pub fn records(
         Vec::new(),
         now,
     );
+    let shown = ClusterSpec {
+        provisional_tasks: Some(true),
+        ..cluster.shown()
+    };
+    let shown = serde_json::to_string(&shown).expect("settings can be encoded");
+    let cluster = ClusterObject { shown, ..cluster };
     let (mut records, leases) =
         bootstrap::first_records(founder, Availability::Active, cluster, now)
             .expect("a small state can be encoded");

@@ -30,6 +30,8 @@ pub struct History {
     lost_until: BTreeMap<NodeId, Time>,
     /// Creation time of each started task, and the epoch of its slot's record at the start.
     planned: BTreeMap<TaskId, (Time, u64)>,
+    /// The tasks that were started as provisional ones.
+    provisional: BTreeSet<TaskId>,
     violations: Vec<String>,
 }
 
@@ -126,7 +128,7 @@ impl History {
     }
 
     /// Checks a container that was just started. No other task may have its address. No other task of its slot may run,
-    /// unless the service starts new tasks first or a node was lost.
+    /// unless the service starts new tasks first, a node was lost, or one is provisional and has no data.
     pub(super) fn started(
         &mut self,
         hosts: &[Host],
@@ -161,6 +163,20 @@ impl History {
                 ));
             }
         }
+        if store.is_provisional(slot.0, slot.1, task) {
+            self.provisional.insert(task);
+            if store
+                .service_spec(slot.0)
+                .is_some_and(|spec| spec.mode.is_job())
+            {
+                self.violation(format!(
+                    "{task} of a job is provisional at {now:?}; replay: SHOAL_SEED={seed}"
+                ));
+            }
+        }
+        let has_volumes = store
+            .service_spec(slot.0)
+            .is_some_and(|spec| spec.written_volumes().next().is_some());
         if store
             .service_spec(slot.0)
             .is_some_and(|spec| spec.update_policy().order == UpdateOrder::StartFirst)
@@ -182,6 +198,12 @@ impl History {
             else {
                 continue;
             };
+            // A node without a quorum cannot know what runs elsewhere.
+            let is_provisional =
+                self.provisional.contains(&task) || self.provisional.contains(&other);
+            if is_provisional && host.id != hosts[at].id && !has_volumes {
+                continue;
+            }
             let (before, under) = self.planned.get(&other).copied().unwrap_or_default();
             let (early, late) = if before <= planned {
                 (host.id, planned)
@@ -269,6 +291,12 @@ impl Sim {
         let control = running.first()?.control()?;
         if let Some(unsettled) = unsettled_keys(control, &running, self.hosts()) {
             return Some(unsettled);
+        }
+        let mut stand_ins = control.store().reported_stand_ins();
+        if let Some(stand_in) =
+            stand_ins.find(|stand_in| running.iter().any(|host| host.id == stand_in.node))
+        {
+            return Some(format!("a provisional task is left: {stand_in:?}"));
         }
         let mut expected: BTreeMap<TaskId, NodeId> = BTreeMap::new();
         let services: BTreeSet<ServiceId> =

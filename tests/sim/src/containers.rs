@@ -13,6 +13,20 @@ use super::{MemberEvent, Sim};
 const STOP_MAX_MS: u64 = 1_500;
 
 impl Sim {
+    /// Kills the container of a task.
+    pub fn kill_container(&mut self, index: usize, task: TaskId) {
+        let number = self.hosts[index].number(task);
+        self.queue(
+            Duration::ZERO,
+            index,
+            MemberEvent::Ends {
+                task,
+                number,
+                code: 137,
+            },
+        );
+    }
+
     pub(super) fn drive(&mut self, index: usize, task: TaskId, call: DriverCall) {
         let life = self.hosts[index].life;
         let starts = matches!(call, DriverCall::Start(_));

@@ -447,9 +447,7 @@ impl Host {
     }
 
     /// Returns the running tasks with their slots.
-    pub(super) fn running_slots(
-        &self,
-    ) -> impl Iterator<Item = (TaskId, (ServiceId, SlotName))> + '_ {
+    pub fn running_slots(&self) -> impl Iterator<Item = (TaskId, (ServiceId, SlotName))> + '_ {
         let running = self
             .containers
             .iter()

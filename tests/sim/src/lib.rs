@@ -13,6 +13,7 @@ use shoal_control::core::{Action, Event, Faults, Notice, RequestId};
 use shoal_control::renewal::Source;
 use shoal_control::task::DriverReport;
 use shoal_control::topology::MESH_LIMIT_DEFAULT;
+use shoal_protocol::lease::{LeaseId, VOTERS_MAX};
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::spec::Availability;
 use shoal_protocol::token::Role;
@@ -32,6 +33,7 @@ pub mod host;
 mod links;
 pub mod operator;
 pub mod outage;
+pub mod peers;
 pub mod rivals;
 mod roles;
 mod specs;
@@ -54,8 +56,10 @@ use host::Host;
 pub struct Options {
     /// Seed of everything that is random in the run.
     pub seed: u64,
-    /// Number of nodes. The first three are managers, or all if there are fewer.
+    /// Number of nodes.
     pub nodes: usize,
+    /// Number of nodes, from the first on, that are managers. Three by default.
+    pub managers: usize,
     /// Safety rules to switch off, for tests that check whether the simulator notices.
     pub faults: Faults,
     /// Percentage of messages that are lost.
@@ -74,6 +78,7 @@ impl Options {
         Self {
             seed,
             nodes,
+            managers: 3,
             faults: Faults::default(),
             loss_percent: 0,
             delay_max: Duration::from_millis(20),
@@ -85,7 +90,7 @@ impl Options {
     /// Returns the number of nodes that join one by one. A large cluster lists its workers from the start.
     fn joining(&self) -> usize {
         if self.nodes > MESH_LIMIT_DEFAULT {
-            3
+            self.managers.min(self.nodes)
         } else {
             self.nodes
         }
@@ -210,6 +215,15 @@ impl Sim {
         for index in 1..options.joining() {
             sim.join(index);
         }
+        // A real node is admitted by a write, so it never hears of the first one before it has the first records.
+        let is_ordering = |sim: &Self| {
+            sim.hosts
+                .iter()
+                .any(|host| host.uses(LeaseId::CATALOG, sim.now()).is_some())
+        };
+        if options.joining() < options.nodes {
+            sim.run_until(Duration::from_secs(30), is_ordering);
+        }
         for index in options.joining()..options.nodes {
             sim.start(index);
         }
@@ -249,7 +263,7 @@ impl Sim {
             counts: Counts::default(),
         };
         for index in 0..options.nodes {
-            let role = if index < 3 {
+            let role = if index < options.managers {
                 Role::Manager
             } else {
                 Role::Worker
@@ -293,7 +307,8 @@ impl Sim {
 
     /// Returns true if every node knows all others, and as many managers as possible are voters.
     pub fn is_formed(&self) -> bool {
-        let voters = if self.hosts.len() < 3 { 1 } else { 3 };
+        let managers = self.options.managers.min(self.hosts.len());
+        let voters = (managers - (1 - managers % 2)).min(VOTERS_MAX);
         self.hosts.iter().filter_map(Host::control).all(|control| {
             let store = control.store();
             let known = self

@@ -108,7 +108,7 @@ impl Operator {
     fn wait_for_lost_nodes(&mut self) {
         let cluster = self.manager().and_then(|control| control.store().cluster());
         let cluster = cluster.expect("the first node runs").clone();
-        let cluster = Box::new(cluster.with_default_node_loss_policy());
+        let cluster = Box::new(cluster.with_defaults());
         self.send(Write::UpdateCluster { cluster });
         self.pass(1);
     }

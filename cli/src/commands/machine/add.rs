@@ -14,6 +14,7 @@ use super::host::{Host, read_facts};
 use super::package::PackageArgs;
 use super::shell::Shell;
 use crate::client::{Client, Remote, SOCKET_DEFAULT, escape};
+use crate::commands::{cluster_secret, node_loss};
 use crate::error::CliError;
 use crate::output::print;
 use crate::table::printable;
@@ -27,9 +28,12 @@ pub(crate) struct AddArgs {
     /// Address at which other nodes reach the machine [default: that of its default route]
     #[arg(long, value_name = "IP|INTERFACE[:PORT]")]
     advertise_addr: Option<String>,
-    /// Join as a manager instead of a worker
+    /// Join as a manager, which is the default in a cluster of peers
     #[arg(long)]
     manager: bool,
+    /// Join as a worker, which is the default in other clusters
+    #[arg(long, conflicts_with = "manager")]
+    worker: bool,
     /// Accept a machine that other nodes cannot connect to, as behind NAT
     #[arg(long)]
     outbound_only: bool,
@@ -42,16 +46,43 @@ pub(crate) struct AddArgs {
 
 /// Joins machines to the cluster. Stops at the first failure.
 pub(super) async fn run(client: &Client, args: AddArgs) -> Result<(), CliError> {
+    check_addresses(&args.machines, args.advertise_addr.as_deref())?;
+    for remote in &args.machines {
+        add(client, remote, &args).await?;
+    }
+    node_loss::mention(client, |_| true).await
+}
+
+/// Joins the other founders of a cluster of peers.
+pub(super) async fn add_peers(
+    client: &Client,
+    machines: Vec<Remote>,
+    advertise_addr: Option<String>,
+    packages: PackageArgs,
+) -> Result<(), CliError> {
+    let args = AddArgs {
+        advertise_addr,
+        manager: false,
+        worker: false,
+        outbound_only: false,
+        packages,
+        machines,
+    };
+    run(client, args).await
+}
+
+/// Fails if several machines would advertise the same address.
+pub(super) fn check_addresses(
+    machines: &[Remote],
+    advertise_addr: Option<&str>,
+) -> Result<(), CliError> {
     let is_address =
         |text: &str| text.parse::<IpAddr>().is_ok() || text.parse::<SocketAddr>().is_ok();
-    if args.machines.len() > 1 && args.advertise_addr.as_deref().is_some_and(is_address) {
+    if machines.len() > 1 && advertise_addr.is_some_and(is_address) {
         return Err(CliError::Misused(
             "machines cannot share an --advertise-addr; name an interface, or add them one by one"
                 .to_owned(),
         ));
-    }
-    for remote in &args.machines {
-        add(client, remote, &args).await?;
     }
     Ok(())
 }
@@ -69,11 +100,13 @@ async fn add(client: &Client, remote: &Remote, args: &AddArgs) -> Result<(), Cli
     host.mention_kept_address(args.advertise_addr.as_deref());
     host.provision(&args.packages, cluster.level).await?;
     if !host.facts.is_member() {
+        let is_manager =
+            args.manager || !args.worker && cluster_secret::read(client).await?.is_some();
         let tokens = cluster.swarm.join_tokens.clone().unwrap_or_default();
         let request = JoinRequest {
             advertise_addr: args.advertise_addr.clone().unwrap_or_default(),
             remote_addrs: managers,
-            join_token: if args.manager {
+            join_token: if is_manager {
                 tokens.manager
             } else {
                 tokens.worker

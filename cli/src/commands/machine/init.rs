@@ -3,9 +3,11 @@
 use shoal_protocol::docker_api::{Info, LocalNodeState, Swarm};
 use shoal_protocol::spec::cluster::InitRequest;
 
+use super::add;
 use super::host::Host;
 use super::package::PackageArgs;
-use crate::client::Remote;
+use crate::client::{Client, Remote, Target};
+use crate::commands::cluster_secret;
 use crate::commands::context::select;
 use crate::context::{ContextStore, KnownMachine, name_taken, parse_name};
 use crate::error::CliError;
@@ -14,7 +16,8 @@ use crate::output::print;
 /// Flags of `machine init`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_long_help = "If the machine is a manager already, it keeps its version and its cluster is remembered."
+    after_long_help = "Several machines make a cluster of peers, in which all are managers. If the first machine is a \
+        manager already, it keeps its version and its cluster is remembered."
 )]
 pub(crate) struct InitArgs {
     /// Address at which other nodes reach the machine [default: that of its default route]
@@ -25,15 +28,32 @@ pub(crate) struct InitArgs {
     name: String,
     #[command(flatten)]
     packages: PackageArgs,
-    /// The machine, as ssh reaches it; the user is root or may use sudo
-    #[arg(value_name = "[USER@]HOST[:PORT]")]
-    machine: Remote,
+    /// The machines, as ssh reaches them; the user is root or may use sudo
+    #[arg(required = true, value_name = "[USER@]HOST[:PORT]")]
+    machines: Vec<Remote>,
 }
 
-/// Makes a machine the first manager of a cluster.
+/// Makes the first machine a manager of a cluster, and the others its peers.
 pub(super) async fn run(args: InitArgs) -> Result<(), CliError> {
+    add::check_addresses(&args.machines, args.advertise_addr.as_deref())?;
+    let Some((first, others)) = args.machines.split_first() else {
+        return Ok(());
+    };
+    init_first(first, &args).await?;
+    if others.is_empty() {
+        return Ok(());
+    }
+
+    let client = Client::new(Target::Context(args.name));
+    if cluster_secret::read(&client).await?.is_none() {
+        cluster_secret::rotate(&client).await?;
+    }
+    add::add_peers(&client, others.to_vec(), args.advertise_addr, args.packages).await
+}
+
+async fn init_first(machine: &Remote, args: &InitArgs) -> Result<(), CliError> {
     let store = ContextStore::locate()?;
-    let mut host = Host::open(Some(&args.machine)).await?;
+    let mut host = Host::open(Some(machine)).await?;
     if !host.facts.is_member() && store.is_taken(&args.name) {
         return Err(name_taken(&args.name));
     }
@@ -48,7 +68,7 @@ pub(super) async fn run(args: InitArgs) -> Result<(), CliError> {
         == LocalNodeState::Inactive;
     if is_new {
         let request = InitRequest {
-            advertise_addr: args.advertise_addr.unwrap_or_default(),
+            advertise_addr: args.advertise_addr.clone().unwrap_or_default(),
             ..InitRequest::default()
         };
         host.daemon
@@ -70,7 +90,7 @@ pub(super) async fn run(args: InitArgs) -> Result<(), CliError> {
         .map_err(|error| host.shell.error(error))?;
     let machine = KnownMachine {
         node: info.node_id,
-        host: args.machine.to_string(),
+        host: machine.to_string(),
         manager: true,
     };
     store.update(&args.name, &swarm.id, |context| context.remember(machine))?;

@@ -16,8 +16,8 @@ use super::lock::{self, Lock, Purpose};
 use super::plan::{self, Action, Plan, RecordChange, Removal, ServiceStep, diff, versions};
 use super::{failure, history, rm, wait};
 use crate::client::{Client, escape};
-use crate::commands::route;
 use crate::commands::service::warn;
+use crate::commands::{node_loss, route};
 use crate::error::CliError;
 use crate::output::print;
 use crate::progress::{self, Changed, Intent, Watchdog};
@@ -144,6 +144,9 @@ impl Executor<'_> {
                     self.plan.services.iter().map(|step| &step.spec),
                 )
                 .await;
+                let is_of_stack =
+                    |name: &str| self.plan.services.iter().any(|step| step.spec.name == name);
+                node_loss::mention(self.client, is_of_stack).await?;
             }
         }
         self.lock.confirm().await?;

@@ -17,6 +17,7 @@ pub(crate) fn swarm_spec(cluster: &ClusterObject) -> ClusterSpec {
     spec.name = NAME.to_owned();
     spec.data_path_port = 0; // the API has it beside the spec
     spec.on_node_loss.clear();
+    spec.provisional_tasks = None;
     spec.labels.get_or_insert_default();
     spec.dispatcher.is_chosen = None;
     let history = &mut spec.orchestration.task_history_retention_limit;

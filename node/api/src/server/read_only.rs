@@ -11,7 +11,7 @@ use crate::ApiError;
 /// segments.
 ///
 /// Secrets have names and labels here, and never data, as in the whole API. The tokens in `/swarm` are left out.
-const ALLOWED_PATHS: [&str; 42] = [
+const ALLOWED_PATHS: [&str; 43] = [
     "/",
     "/shoal/images",
     "/shoal/page",
@@ -20,6 +20,7 @@ const ALLOWED_PATHS: [&str; 42] = [
     "/shoal/routes/ca",
     "/shoal/stats",
     "/shoal/status",
+    "/shoal/status/if-lost",
     "/shoal/upgrade",
     "/shoal/volumes",
     "/_ping",

@@ -74,7 +74,7 @@ fn parse(json: &str) -> Result<Vec<String>, ApiError> {
         })
 }
 
-async fn look_up(paths: Vec<String>) -> Result<NodePaths, ApiError> {
+pub(super) async fn look_up(paths: Vec<String>) -> Result<NodePaths, ApiError> {
     let lookup = async {
         let permit = LOOKUPS.acquire().await;
         let statuses = move || -> BTreeMap<_, _> {

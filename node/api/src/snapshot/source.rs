@@ -169,6 +169,7 @@ impl Source<'_> {
         down: &mut BTreeMap<NodeId, bool>,
     ) -> TaskView {
         TaskView {
+            is_provisional: self.store.is_provisional(service, slot, task.id),
             is_job: self
                 .store
                 .service_spec(service)

@@ -238,6 +238,9 @@ pub(crate) async fn update(
             "the cluster's rule for lost nodes",
         )?;
     }
+    if spec.provisional_tasks.is_some() {
+        require_level(snapshot.level, Level::PEERS, "running provisional tasks")?;
+    }
     if spec.alert_webhook.is_some() || spec.alert_heartbeat.is_some() || spec.alert_delay != 0 {
         require_level(snapshot.level, Level::ALERTS, "sending alerts")?;
     }
@@ -257,6 +260,7 @@ pub(crate) async fn update(
             .map(|(role, _)| role)
             .collect(),
         keys: requested.rotates_root,
+        cluster_secret: false,
         unlock_key: query::is_true(query.rotate_manager_unlock_key.as_deref()),
         settings: (requested.settings != cluster.settings).then_some(requested.settings),
         shown: (requested.shown != cluster.shown()).then(|| settings::to_json(&requested.shown)),

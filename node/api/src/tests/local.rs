@@ -252,6 +252,10 @@ impl Images for FakeInventory {
         Err(DriverError::Refused(format!("import {:?}", image.name)))
     }
 
+    async fn documents(&self, _: &str) -> Option<Vec<String>> {
+        None
+    }
+
     async fn layer(&self, _: &str, _: shoal_protocol::NodeId) -> Option<TarStream> {
         None
     }

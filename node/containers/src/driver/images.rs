@@ -8,7 +8,7 @@ use futures::stream::BoxStream;
 use shoal_control::images::GcPolicy;
 pub use shoal_images::archive::TarStream;
 pub use shoal_images::registry::{
-    Descriptor, InsecureRegistry, PlatformName, RegistryError, Resolved,
+    Descriptor, InsecureRegistry, Mirror, PlatformName, RegistryError, RegistrySettings, Resolved,
 };
 pub use shoal_images::{
     LayerPeers, LayerStage, LayerState, NewImage, PullState, PushStep, platform_architecture,
@@ -61,6 +61,10 @@ pub trait Images: Send + Sync {
 
     /// Returns images as an archive, as `docker save` does.
     async fn save(&self, images: Vec<String>) -> Result<TarStream, DriverError>;
+
+    /// Returns the manifests and the configuration of the image with this digest or ID, for another node. `None` if
+    /// this node lacks them, or shares nothing.
+    async fn documents(&self, digest: &str) -> Option<Vec<String>>;
 
     /// Streams a layer to another node, in any compression, even while it is still being downloaded. `None` if this
     /// node lacks it, or is at its limit of uploads.

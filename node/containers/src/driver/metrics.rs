@@ -252,6 +252,10 @@ impl Driver for InstrumentedDriver {
         .await
     }
 
+    async fn pull_from_peers(&self, pin: &str, tag: Option<&str>, arrived: &PullProgress) -> bool {
+        self.driver.pull_from_peers(pin, tag, arrived).await
+    }
+
     async fn pull(
         &self,
         image: &str,

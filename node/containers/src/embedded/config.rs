@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use shoal_images::registry::InsecureRegistry;
+use shoal_images::registry::RegistrySettings;
 use shoal_network::overlay::Overlay;
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{ClusterId, NodeId};
@@ -21,8 +21,8 @@ pub struct EmbeddedConfig {
     pub hostname: String,
     /// The range of the containers' addresses; the node takes one /24 of it.
     pub container_pool: Subnet,
-    /// Registries that need neither a valid certificate nor TLS.
-    pub insecure_registries: Vec<InsecureRegistry>,
+    /// Insecure registries and mirrors.
+    pub registries: RegistrySettings,
     /// The node's part of the cluster's networks.
     pub overlay: Overlay,
     /// The program with the subcommand `supervise`: `shoald` itself. Supervisors run from a copy of it.

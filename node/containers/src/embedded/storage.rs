@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_images::registry::InsecureRegistry;
+use shoal_images::registry::RegistrySettings;
 use shoal_images::{ARCHIVE_BYTES_MAX, ContainerUsage, ImageError, ImageStore, PullError, Puller};
 use shoal_protocol::TaskId;
 use shoal_protocol::registry_auth::RegistryAuth;
@@ -53,7 +53,7 @@ pub struct Storage {
 pub struct LazyStorage {
     data_dir: PathBuf,
     hostname: String,
-    insecure: Vec<InsecureRegistry>,
+    registries: RegistrySettings,
     neighbours: Option<Arc<dyn LayerPeers>>,
     opened: OnceCell<Arc<Storage>>,
 }
@@ -63,13 +63,13 @@ impl LazyStorage {
     pub fn new(
         data_dir: &Path,
         hostname: &str,
-        insecure: Vec<InsecureRegistry>,
+        registries: RegistrySettings,
         neighbours: Option<Arc<dyn LayerPeers>>,
     ) -> Self {
         Self {
             data_dir: data_dir.to_owned(),
             hostname: hostname.to_owned(),
-            insecure,
+            registries,
             neighbours,
             opened: OnceCell::new(),
         }
@@ -78,7 +78,7 @@ impl LazyStorage {
     /// Returns the storage. The first call opens it.
     pub async fn get(&self) -> Result<Arc<Storage>, DriverError> {
         let open = async || {
-            let storage = Storage::open(&self.data_dir, &self.hostname, self.insecure.clone())?;
+            let storage = Storage::open(&self.data_dir, &self.hostname, self.registries.clone())?;
             self.neighbours.iter().for_each(|neighbours| {
                 storage.puller.peer_exchange().set_peers(neighbours.clone())
             });
@@ -89,12 +89,12 @@ impl LazyStorage {
 }
 
 impl Storage {
-    /// Opens the storage in the data directory, and removes what a crash left incomplete. Registries in `insecure` need
+    /// Opens the storage in the data directory, and removes what a crash left incomplete. Registries in `registries` need
     /// neither a valid certificate nor TLS.
     pub fn open(
         data_dir: &Path,
         hostname: &str,
-        insecure: Vec<InsecureRegistry>,
+        registries: RegistrySettings,
     ) -> Result<Self, DriverError> {
         if !rustix::process::geteuid().is_root() {
             return Err(DriverError::Refused(
@@ -123,7 +123,7 @@ impl Storage {
         let images = ImageStore::open(&data_dir, &used)
             .map_err(|error| DriverError::from_image(error, hostname))?;
         let images = Arc::new(images);
-        let puller = Puller::new(images.clone(), insecure);
+        let puller = Puller::new(images.clone(), registries);
         Ok(Self {
             data_dir,
             containers,
@@ -244,16 +244,13 @@ impl Storage {
         arrived: &PullProgress,
     ) -> Result<(), DriverError> {
         let pull = async || {
-            let (mut state, mut end) = self
+            let (state, end) = self
                 .puller
                 .start(image, auth)
                 .map_err(self.pull_errors(image))?;
-            loop {
-                tokio::select! {
-                    ended = &mut end => return ended.map_err(self.pull_errors(image)),
-                    Ok(()) = state.changed() => drop(arrived.send_replace(state.borrow_and_update().progress())),
-                }
-            }
+            follow(state, end, arrived)
+                .await
+                .map_err(self.pull_errors(image))
         };
         let mut pulled = pull().await;
         if let Err(DriverError::Full { .. }) = pulled {
@@ -272,17 +269,37 @@ impl Storage {
         pulled
     }
 
+    /// Pulls an image from other nodes. Returns whether that worked.
+    pub(super) async fn pull_from_peers(
+        &self,
+        pin: &str,
+        tag: Option<&str>,
+        arrived: &PullProgress,
+    ) -> bool {
+        let (state, end) = self.puller.start_from_peers(pin, tag);
+        let pulled = follow(state, end, arrived).await;
+        if let Err(error) = &pulled {
+            tracing::debug!(image = pin, %error, "failed to pull an image from other nodes");
+            return false;
+        }
+        self.mark_requested(pin);
+        self.needs_space.send_modify(|_| ());
+        true
+    }
+
     /// Returns a function that converts pull errors to driver errors.
     fn pull_errors(&self, image: &str) -> impl Fn(PullError) -> DriverError + Send + 'static {
         let image = image.to_owned();
         let node = self.hostname.clone();
         let data_dir = self.data_dir.clone();
         move |error| match error {
-            PullError::Registry(_) | PullError::TimedOut => DriverError::NotPulled {
-                image: image.clone(),
-                node: node.clone(),
-                reason: error.to_string(),
-            },
+            PullError::Registry(_) | PullError::TimedOut | PullError::NoPeer => {
+                DriverError::NotPulled {
+                    image: image.clone(),
+                    node: node.clone(),
+                    reason: error.to_string(),
+                }
+            }
             PullError::Store(error) => match &*error {
                 ImageError::Invalid(text) => DriverError::Invalid(format!("{image}: {text}")),
                 ImageError::Missing(_) | ImageError::InUse(_) | ImageError::Io { .. } => {
@@ -300,5 +317,19 @@ impl Storage {
     /// Converts an error for callers of the driver.
     pub(super) fn image_error(&self, error: ImageError) -> DriverError {
         DriverError::from_image(error, &self.hostname)
+    }
+}
+
+/// Waits for the end of a pull, and passes on its progress meanwhile.
+async fn follow<T>(
+    mut state: watch::Receiver<shoal_images::PullState>,
+    mut end: impl Future<Output = T> + Unpin,
+    arrived: &PullProgress,
+) -> T {
+    loop {
+        tokio::select! {
+            ended = &mut end => return ended,
+            Ok(()) = state.changed() => drop(arrived.send_replace(state.borrow_and_update().progress())),
+        }
     }
 }

@@ -81,6 +81,40 @@ pub fn allocate(
     next
 }
 
+/// Gives nodes more addresses than they need, because none can be allocated without a quorum: so many that any half of
+/// the nodes could run all `replicas`. Half of the network always stays free for what is really needed.
+pub fn add_spares(
+    block: &Block,
+    shares: &mut Shares,
+    nodes: &BTreeMap<NodeId, Need>,
+    replicas: u64,
+) {
+    if nodes.len() < 2 {
+        return;
+    }
+    let spare = replicas.div_ceil(nodes.len().div_ceil(2) as u64);
+    let (left, all) = count_free(block, shares);
+    let mut budget = left.saturating_sub(all / 2);
+    let mut free = FreeRanges::new(block, shares);
+
+    for (node, need) in nodes {
+        let has: u64 = shares
+            .of_node(*node)
+            .iter()
+            .map(|share| share.count())
+            .sum();
+        let mut missing = need.addresses.saturating_add(spare).saturating_sub(has);
+        while missing > 0
+            && missing.max(free.share_size_min) <= budget
+            && let Some(share) = free.allocate(missing)
+        {
+            missing = missing.saturating_sub(share.count());
+            budget -= share.count();
+            shares.nodes.entry(*node).or_default().push(share);
+        }
+    }
+}
+
 /// Returns whether less than 1/[`LOW_WATERMARK_DIVISOR`] of the addresses in a block are free. Nodes then return unused
 /// shares, and no address is quarantined.
 pub fn is_nearly_full(block: &Block, shares: &Shares) -> bool {
@@ -230,6 +264,28 @@ mod tests {
                     .join(" ")
             })
             .collect()
+    }
+
+    #[test]
+    fn spares_let_half_of_the_nodes_run_all_replicas_but_leave_half_of_the_network() {
+        let block = network("10.0.1.0/24");
+        for (each, has_all) in [(2, true), (25, false)] {
+            let needs = needs(&[each; 4]);
+            let mut shares = allocate(&block, &Shares::default(), &needs, &BTreeSet::new());
+
+            add_spares(&block, &mut shares, &needs, 4 * each);
+
+            let count = |node: &NodeId| {
+                shares
+                    .of_node(*node)
+                    .iter()
+                    .map(|share| share.count())
+                    .sum::<u64>()
+            };
+            assert_eq!(needs.keys().all(|node| count(node) >= 3 * each), has_all);
+            let (left, all) = count_free(&block, &shares);
+            assert!(left >= all / 2, "{left} of {all}");
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@
 
 mod changes;
 mod messages;
+pub(super) mod provisional;
 mod queries;
 mod services;
 mod settle;

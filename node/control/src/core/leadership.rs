@@ -129,6 +129,7 @@ impl Leadership {
             roles.is_manager(*node)
                 && roles.is_wanted_as_manager(*node)
                 && nodes.health(*node) == Health::Alive
+                && !nodes.topology().is_spoke(*node)
                 && !(*node == self.me && self.is_leaving)
         };
         let known: BTreeSet<NodeId> = nodes.managers().chain([self.me]).collect();

@@ -5,9 +5,10 @@
 
 use shoal_protocol::object::Sealed;
 use shoal_protocol::record::{Key, SlotName};
-use shoal_protocol::value::SlotTask;
+use shoal_protocol::value::{Slot, SlotTask};
 use shoal_protocol::{Kind, NodeId, ObjectId, ServiceId, TaskId, TaskState};
 
+use crate::images::spares::Keepers;
 use crate::store::Store;
 use crate::task::plan;
 
@@ -83,6 +84,34 @@ pub fn credentials_for(
         .map(|sealed| (service, sealed.clone())))
 }
 
+/// Returns the encrypted registry credentials with which `node` may pull a spare image, or `None` if its service has
+/// none. `task` is a task of that service on another node. The caller has to know `node` from an authenticated
+/// connection.
+pub fn credentials_for_spare(
+    store: &Store,
+    keepers: &Keepers<'_>,
+    node: NodeId,
+    task: TaskId,
+) -> Result<Option<(ServiceId, Sealed)>, AccessError> {
+    let has_task = |slot: &Slot| {
+        slot.tasks
+            .iter()
+            .any(|other| other.id == task && other.node != Some(node))
+    };
+    let found = store.all_slots().find(|(_, _, slot)| has_task(slot));
+    let kept = found
+        .map(|(service, ..)| service)
+        .filter(|service| keepers.of(*service).contains(&node));
+    let service = kept.ok_or_else(|| {
+        AccessError::NotYet(format!("node {node} keeps no spare image for task {task}"))
+    })?;
+
+    let sealed = store
+        .service(service)
+        .and_then(|object| object.credentials.clone());
+    Ok(sealed.map(|sealed| (service, sealed)))
+}
+
 /// Returns a task that should run on a node, with its service.
 fn wanted(
     store: &Store,
@@ -111,7 +140,7 @@ fn find(store: &Store, node: NodeId, task: TaskId) -> Option<(ServiceId, SlotNam
 #[cfg(test)]
 mod tests {
     use shoal_protocol::object::{Object, ObjectHead};
-    use shoal_protocol::value::{Slot, Value};
+    use shoal_protocol::value::Value;
     use shoal_protocol::{Stamp, WallTime};
 
     use super::*;

@@ -201,6 +201,7 @@ impl Content {
             | Value::Template(_)
             | Value::Tls(_)
             | Value::Volume(_)
+            | Value::Provisional(_)
             | Value::NodeStatus(_)
             | Value::TaskReport(_)) => Self::Plain(Box::new(value)),
         })

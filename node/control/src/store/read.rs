@@ -15,8 +15,8 @@ use shoal_protocol::object::{Kind, Object, ObjectHead};
 use shoal_protocol::record::{Key, Record, SlotName, Stamp};
 use shoal_protocol::spec::{NodeSpec, PortConfig, ServiceSpec};
 use shoal_protocol::value::{
-    Alerts, Claim, ClusterObject, NodeObject, NodeStatus, Progress, RequestLog, ServiceObject,
-    Slot, SlotTask, TaskReport, TemplateRef, Value, ValueError,
+    Alerts, Claim, ClusterObject, NodeObject, NodeStatus, Progress, ProvisionalTasks, RequestLog,
+    ServiceObject, Slot, SlotTask, TaskReport, TemplateRef, Value, ValueError,
 };
 use shoal_protocol::volume::{VOLUME_TAG, VolumeRecord};
 use shoal_protocol::{Level, NodeId, ObjectId, ServiceId, TaskId};
@@ -121,6 +121,11 @@ impl Store {
     /// Returns the cluster's rule for tasks with data on a lost node. While that is not known, they wait.
     pub fn waits_for_data(&self) -> bool {
         self.cluster().is_none_or(ClusterObject::waits_for_data)
+    }
+
+    /// Returns whether nodes without a quorum run provisional tasks for the replicas of lost nodes.
+    pub fn covers_lost_nodes(&self) -> bool {
+        self.level() >= Level::PEERS && self.cluster().is_some_and(ClusterObject::covers_lost_nodes)
     }
 
     /// Returns the level of the cluster: what all members can read.
@@ -370,13 +375,31 @@ impl Store {
         plain!(self.entries.get(&Key::Progress(service))?, Progress)
     }
 
-    /// Returns one slot of a service.
+    /// Returns what a node reports that it runs without a quorum.
+    pub fn provisional_tasks(&self, node: NodeId) -> Option<&ProvisionalTasks> {
+        plain!(self.entries.get(&Key::provisional(node))?, Provisional)
+    }
+
+    /// Returns one slot of a service, with the provisional tasks that count.
     pub fn slot(&self, service: ServiceId, name: SlotName) -> Option<&Slot> {
+        self.provisional
+            .slot(service, name)
+            .or_else(|| self.written_slot(service, name))
+    }
+
+    /// Returns the slots of one service, with the provisional tasks that count.
+    pub fn slots(&self, service: ServiceId) -> impl Iterator<Item = (SlotName, &Slot)> {
+        self.written_slots(service)
+            .map(move |(name, slot)| (name, self.provisional.slot(service, name).unwrap_or(slot)))
+    }
+
+    /// Returns one slot of a service as its lease holder wrote it. Whatever is written back has to come from here.
+    pub fn written_slot(&self, service: ServiceId, name: SlotName) -> Option<&Slot> {
         content(self.entries.get(&Key::Slot(service, name))?)?.slot()
     }
 
-    /// Returns the slots of one service.
-    pub fn slots(&self, service: ServiceId) -> impl Iterator<Item = (SlotName, &Slot)> {
+    /// Returns the slots of one service as its lease holder wrote them.
+    pub fn written_slots(&self, service: ServiceId) -> impl Iterator<Item = (SlotName, &Slot)> {
         let last = SlotName::Node(NodeId(u128::MAX));
         let all = Key::Slot(service, SlotName::Replica(0))..=Key::Slot(service, last);
         self.entries.range(all).filter_map(|(key, entry)| {
@@ -393,12 +416,25 @@ impl Store {
             let Key::Slot(service, name) = key else {
                 return None;
             };
-            Some((*service, *name, content(entry)?.slot()?))
+            let written = content(entry)?.slot()?;
+            Some((
+                *service,
+                *name,
+                self.provisional.slot(*service, *name).unwrap_or(written),
+            ))
         })
     }
 
-    /// Returns every present and past task that a slot assigns to `node`, in the order of task IDs.
+    /// Returns every present and past task of `node`, with the provisional ones that count.
     pub fn slots_on(&self, node: NodeId) -> impl Iterator<Item = (ServiceId, SlotName, &SlotTask)> {
+        self.written_tasks_on(node).chain(self.stand_ins_on(node))
+    }
+
+    /// Returns the tasks that lease holders have assigned to `node`.
+    pub(super) fn written_tasks_on(
+        &self,
+        node: NodeId,
+    ) -> impl Iterator<Item = (ServiceId, SlotName, &SlotTask)> {
         let first = (node, TaskId(0), ServiceId(0), SlotName::Replica(0));
         let assigned = self
             .assigned

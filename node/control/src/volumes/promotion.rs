@@ -1,7 +1,9 @@
 //! Chooses the copy that takes over from a volume.
 
+use std::time::Duration;
+
 use shoal_protocol::docker_api::Promotion;
-use shoal_protocol::spec::OnNodeLoss;
+use shoal_protocol::spec::{OnNodeLoss, ServiceSpec};
 use shoal_protocol::volume::{VolumeChange, VolumeRecord, set_aside_from};
 use shoal_protocol::write::WriteError;
 use shoal_protocol::{NodeId, ServiceId, WallTime};
@@ -169,6 +171,62 @@ pub(super) fn after_node_loss(
         .iter()
         .any(|record| rival(facts.store, record).is_some());
     (is_whole && !was_late && !is_disputed).then(|| changes(facts.store, &records, node))
+}
+
+/// A copy that could take over from a lost node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Takeover {
+    /// The name of one of the volumes.
+    pub volume: String,
+    /// The node that has the copy.
+    pub node: NodeId,
+    /// The age of the copy.
+    pub age: Duration,
+    /// True if it is promoted without an operator.
+    pub is_automatic: bool,
+}
+
+/// Returns the copy that could take over for a service whose node has just been lost, according to `facts`.
+pub fn forecast(facts: Facts<'_>, service: ServiceId, now: WallTime) -> Option<Takeover> {
+    let groups = Group::all(facts.store);
+    let group = groups
+        .iter()
+        .find(|group| group.services.iter().any(|(id, _)| *id == service))?;
+    let volume = (*group.volumes.first()?).to_owned();
+    let (promotion, changes) = of_copy(facts, &volume, false, now).ok()?;
+
+    let patience =
+        |(_, spec): &(ServiceId, &ServiceSpec)| match OnNodeLoss::effective(&spec.labels, true) {
+            OnNodeLoss::Promote(patience) => patience,
+            OnNodeLoss::Reschedule(_) | OnNodeLoss::Wait | OnNodeLoss::WaitForData => {
+                Duration::ZERO
+            }
+        };
+    let patience = group.services.iter().map(patience).max()?;
+    let liveness = |node| match (facts.liveness)(node) {
+        Liveness::Down(_) => Liveness::Down(patience),
+        other => other,
+    };
+    let then = WallTime(
+        now.0
+            .saturating_add(u64::try_from(patience.as_nanos()).unwrap_or(u64::MAX)),
+    );
+    let is_automatic = after_node_loss(
+        Facts {
+            liveness: &liveness,
+            ..facts
+        },
+        group,
+        then,
+    )
+    .is_some();
+
+    Some(Takeover {
+        volume,
+        node: changes.first()?.to.as_ref()?.primary,
+        age: Duration::from_secs(promotion.age_seconds),
+        is_automatic,
+    })
 }
 
 /// Returns the volumes of the last round of one whose copy is retired.

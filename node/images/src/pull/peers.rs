@@ -1,7 +1,8 @@
 //! Peer-to-peer exchange of layers, so that a cluster downloads each layer from its registry once.
 //!
-//! A node requests a layer by its diff ID, which it takes from the image's configuration. That always comes from the
-//! registry, so a node that may not pull an image gets none of its layers, and a peer cannot substitute other content.
+//! A node requests a layer by its diff ID, which it takes from the image's configuration. That comes from the registry,
+//! or from a peer that knows the node to need the image. So no other node gets its layers, and a peer cannot substitute
+//! other content.
 //! A layer that is still downloading is forwarded as it arrives.
 
 use std::collections::BTreeMap;
@@ -52,6 +53,12 @@ const CHUNK_BYTES: u64 = 256 << 10;
 pub trait LayerPeers: Send + Sync {
     /// Returns the nodes to ask for the layers of an image, the best one first.
     async fn peers_for(&self, image: &str) -> Vec<NodeId>;
+
+    /// Returns the nodes that probably have the whole image with this digest or ID, the best one first.
+    async fn holders(&self, digest: &str) -> Vec<NodeId>;
+
+    /// Asks a node for the [documents](ImageStore::documents) of an image; `None` if it does not send them.
+    async fn documents(&self, node: NodeId, digest: &str) -> Option<Vec<String>>;
 
     /// Asks a node for a layer; `None` if it does not send it.
     async fn layer(&self, node: NodeId, diff_id: &str) -> Option<TarStream>;
@@ -217,6 +224,28 @@ impl PeerExchange {
             return Vec::new();
         };
         peers.peers_for(image).await
+    }
+
+    pub(super) async fn holders(&self, digest: &str) -> Vec<NodeId> {
+        match self.peers.get() {
+            Some(peers) => peers.holders(digest).await,
+            None => Vec::new(),
+        }
+    }
+
+    pub(super) async fn documents(&self, node: NodeId, digest: &str) -> Option<Vec<String>> {
+        timeout(STALL_TIMEOUT, self.peers.get()?.documents(node, digest))
+            .await
+            .ok()?
+    }
+
+    /// Returns the documents of an image for another node; `None` if this one lacks them, or shares nothing.
+    pub async fn send_documents(&self, digest: &str) -> Option<Vec<String>> {
+        self.peers.get().filter(|_| is_digest(digest))?;
+        let (images, digest) = (self.images.clone(), digest.to_owned());
+        spawn_blocking(move || images.documents(&digest))
+            .await
+            .ok()?
     }
 
     /// Returns a layer for another node; `None` if this one neither has it nor is about to, or shares nothing.

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::fs;
 
+use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
+use serde_json::{Value, json};
 
 use super::*;
 use crate::archive::stream::TarStream;
@@ -22,7 +24,7 @@ impl Fixture {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let images = Arc::new(ImageStore::open(directory.path(), &BTreeSet::new()).unwrap());
-        let mut puller = Arc::into_inner(Puller::new(images.clone(), Vec::new())).unwrap();
+        let mut puller = Arc::into_inner(Puller::new(images.clone(), Default::default())).unwrap();
         puller.registries = Arc::new(fast_retries());
         let puller = Arc::new(puller);
         Self {
@@ -452,10 +454,103 @@ impl LayerPeers for FakePeers {
         vec![NodeId(1), NodeId(2)]
     }
 
+    async fn holders(&self, _: &str) -> Vec<NodeId> {
+        Vec::new()
+    }
+
+    async fn documents(&self, _: NodeId, _: &str) -> Option<Vec<String>> {
+        None
+    }
+
     async fn layer(&self, node: NodeId, _: &str) -> Option<TarStream> {
         let bytes = Some(self.0[node.0 as usize - 1].clone()).filter(|bytes| !bytes.is_empty())?;
         Some(futures::stream::iter([Ok(bytes.into())]).boxed())
     }
+}
+
+/// One other node, which sends the image with the digest `sent` whichever it is asked for.
+struct OnePeer {
+    puller: Arc<Puller>,
+    sent: String,
+}
+
+#[async_trait::async_trait]
+impl LayerPeers for OnePeer {
+    async fn peers_for(&self, _: &str) -> Vec<NodeId> {
+        Vec::new()
+    }
+
+    async fn holders(&self, _: &str) -> Vec<NodeId> {
+        vec![NodeId(1)]
+    }
+
+    async fn documents(&self, _: NodeId, _: &str) -> Option<Vec<String>> {
+        self.puller.peer_exchange().send_documents(&self.sent).await
+    }
+
+    async fn layer(&self, _: NodeId, diff_id: &str) -> Option<TarStream> {
+        self.puller.peer_exchange().send(diff_id, NodeId(2)).await
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_peer_sends_a_whole_image_but_cannot_substitute_another() {
+    let (right, wrong) = (
+        image(&[&layer("one")], "V=1"),
+        image(&[&layer("two")], "V=2"),
+    );
+    let fake = serve(&[("1", &right), ("2", &wrong)], Vec::new()).await;
+    let pin = |image: &Image| format!("{}@{}", fake.image(), digest(&image.manifest));
+    let holder = Fixture::new();
+    holder
+        .puller
+        .peer_exchange()
+        .set_peers(Arc::new(FakePeers(Default::default())));
+    for image in [&right, &wrong] {
+        holder.puller.pull(&pin(image), None).await.unwrap();
+    }
+    let requests = count(&fake, "");
+
+    for (sent, is_taken) in [(&right, true), (&wrong, false)] {
+        let fixture = Fixture::new();
+        let peer = OnePeer {
+            puller: holder.puller.clone(),
+            sent: digest(&sent.manifest),
+        };
+        fixture.puller.peer_exchange().set_peers(Arc::new(peer));
+        let pulled = fixture.puller.start_from_peers(&pin(&right), None).1.await;
+        assert_eq!(pulled.is_ok(), is_taken, "{pulled:?}");
+        assert_eq!(fixture.images.find(&pin(&right)).is_ok(), is_taken);
+        assert_eq!(fixture.is_empty(), !is_taken);
+    }
+    assert_eq!(count(&fake, ""), requests);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn an_image_of_docker_hub_comes_from_the_first_mirror_that_has_it() {
+    let empty = serve(&[], Vec::new()).await;
+    let full = serve(&[("1", &image(&[&layer("one")], "V=1"))], Vec::new()).await;
+    let url = |fake: &FakeRegistry| {
+        format!(
+            "http://{}",
+            Reference::parse(&fake.image()).unwrap().registry()
+        )
+    };
+    let settings = RegistrySettings {
+        mirrors: vec![url(&empty).parse().unwrap(), url(&full).parse().unwrap()],
+        ..RegistrySettings::default()
+    };
+    let fixture = Fixture::new();
+
+    Puller::new(fixture.images.clone(), settings)
+        .pull("a/b:1", None)
+        .await
+        .unwrap();
+
+    assert_eq!(count(&empty, "/v2/a/b/manifests/1 "), 1);
+    assert!(fixture.images.find("a/b:1").is_ok());
 }
 
 #[tokio::test]

@@ -111,7 +111,7 @@ impl FakeRegistry {
 
 /// Returns a client that retries almost at once.
 pub fn fast_retries() -> Registries {
-    let mut registries = Registries::new(Vec::new());
+    let mut registries = Registries::new(Default::default());
     for policy in [&mut registries.document, &mut registries.layer] {
         policy.initial_backoff = Duration::from_millis(1);
     }

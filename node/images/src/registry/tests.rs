@@ -146,7 +146,7 @@ async fn a_manifest_must_match_the_requested_digest() {
     let path = format!("/v2/a/b/manifests/{}", digest(&good));
     let fake = FakeRegistry::start([(&*path, ok(&[&good[..], b" "].concat()))]).await;
     let image = format!("{}/a/b@{}", fake.host, digest(&good));
-    let error = Registries::new(Vec::new())
+    let error = Registries::new(Default::default())
         .resolve(&image, None)
         .await
         .unwrap_err()
@@ -377,7 +377,7 @@ async fn credentials_do_not_follow_a_redirect() {
         Vec::new(),
     );
     let fake = FakeRegistry::start([(MANIFEST_PATH, ok(&manifest)), (&*path, to)]).await;
-    let registries = Registries::new(Vec::new());
+    let registries = Registries::new(Default::default());
     let reference = Reference::parse(&fake.image()).unwrap();
     let mut repository = registries.repository(&reference, Some(&user()));
     repository.authorization = Some(auth::basic(&user()));
@@ -502,7 +502,7 @@ async fn a_registry_that_does_not_answer_is_named() {
         .unwrap()
         .local_addr()
         .unwrap();
-    let error = Registries::new(Vec::new())
+    let error = Registries::new(Default::default())
         .resolve(&format!("{gone}/a"), None)
         .await
         .unwrap_err()
@@ -514,7 +514,9 @@ async fn a_registry_that_does_not_answer_is_named() {
     for name in ["", "A b", "a@sha256:1"] {
         assert!(
             matches!(
-                Registries::new(Vec::new()).resolve(name, None).await,
+                Registries::new(Default::default())
+                    .resolve(name, None)
+                    .await,
                 Err(RegistryError::Name(_))
             ),
             "{name}"

@@ -116,27 +116,13 @@ impl ImageStore {
         let mut documents = BTreeMap::new();
         let mut listed = Vec::new();
         let mut indexed = Vec::new();
-        for ExportedImage {
-            details:
-                ImageDetails {
-                    info,
-                    config,
-                    layers,
-                },
-            tags,
-            ..
-        } in images
-        {
-            let layer = |(digest, size): &(String, u64)| {
-                descriptor("application/vnd.oci.image.layer.v1.tar", digest, *size)
-            };
-            let manifest = json!({
-                "schemaVersion": 2,
-                "mediaType": MANIFEST_TYPE,
-                "config": descriptor("application/vnd.oci.image.config.v1+json", &info.id, config.len() as u64),
-                "layers": layers.iter().map(layer).collect::<Vec<_>>(),
-            })
-            .to_string();
+        for ExportedImage { details, tags, .. } in images {
+            let ImageDetails {
+                info,
+                config,
+                layers,
+            } = details;
+            let manifest = make_manifest(details);
             let digest = format!("sha256:{}", hex::encode(Sha256::digest(&manifest)));
             let entry = descriptor(MANIFEST_TYPE, &digest, manifest.len() as u64);
             indexed.extend(tags.is_empty().then(|| entry.clone()));
@@ -186,6 +172,25 @@ impl ImageStore {
         record.sources.insert(source.to_owned());
         self.replace_index(index)
     }
+}
+
+/// Returns a manifest that names an image's configuration and its uncompressed layers.
+pub(super) fn make_manifest(details: &ImageDetails) -> String {
+    let ImageDetails {
+        info,
+        config,
+        layers,
+    } = details;
+    let layer = |(digest, size): &(String, u64)| {
+        descriptor("application/vnd.oci.image.layer.v1.tar", digest, *size)
+    };
+    let manifest = json!({
+        "schemaVersion": 2,
+        "mediaType": MANIFEST_TYPE,
+        "config": descriptor("application/vnd.oci.image.config.v1+json", &info.id, config.len() as u64),
+        "layers": layers.iter().map(layer).collect::<Vec<_>>(),
+    });
+    manifest.to_string()
 }
 
 fn descriptor(media_type: &str, digest: &str, size: u64) -> Value {

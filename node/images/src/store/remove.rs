@@ -207,6 +207,7 @@ impl ImageStore {
                 discard(&entry.path());
             }
         }
+        self.remove_unused_manifests(&index)?;
         Ok(UnusedLayers(trash))
     }
 

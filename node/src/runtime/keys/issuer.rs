@@ -13,7 +13,10 @@ use tokio::sync::oneshot;
 use super::renewal::{Issuer, Requirements};
 use crate::runtime::clock;
 use crate::runtime::member::{Member, WriteWaiter};
-use crate::transport::{self, JOIN_PEERS_MAX, JoinRefusal, JoinReply, JoinRequest, Renewed};
+use crate::transport::{
+    self, JOIN_PEERS_MAX, JoinRefusal, JoinReply, JoinRequest, PeerRequest, PeerResponse, Renewed,
+    Standing,
+};
 
 impl Member {
     /// Applies a change of the replicated state to the nodes that the transport admits.
@@ -66,6 +69,23 @@ impl Member {
         }
     }
 
+    /// Gives a node that proves the cluster secret the managers' join token.
+    pub(in crate::runtime) fn answer_peer(&self, request: &PeerRequest) -> PeerResponse {
+        let (secrets, root) = match self.secrets() {
+            Ok(opened) => opened,
+            Err(error) => return PeerResponse::Refused(error.to_string()),
+        };
+        let Some(secret) = &secrets.peer_secret else {
+            let reason =
+                "its cluster has no cluster secret; run 'shoal cluster-secret --rotate' there";
+            return PeerResponse::Refused(reason.to_owned());
+        };
+        request.answer(
+            secret,
+            Standing::Member(secrets.token(&root, Role::Manager).to_string()),
+        )
+    }
+
     pub(in crate::runtime) fn join_reply(
         &self,
         request: &JoinRequest,
@@ -107,12 +127,12 @@ impl Member {
             .unwrap_or_else(|| self.transport.advertise_address());
         let own = (self.control.me(), own);
         // The node dials all of them until it has the replicated state.
-        let is_star = self.control.nodes().topology().is_star();
+        let topology = self.control.nodes().topology();
         let others = self
             .transport
             .peers()
             .into_iter()
-            .filter(|peer| !is_star || peer.granted.role == Role::Manager);
+            .filter(|peer| !topology.is_star() || topology.is_hub(peer.node));
         let others = others.map(|peer| (peer.node, peer.address));
         let peers = std::iter::once(own)
             .chain(others)

@@ -2,7 +2,7 @@
 
 use shoal_api::ClusterUpdate;
 use shoal_control::core::keys::{self, UnlockKeyChange};
-use shoal_identity::{ClusterSecrets, IdentityError, ManagerKey, Root, rotate_keys};
+use shoal_identity::{ClusterSecrets, IdentityError, ManagerKey, PeerSecret, Root, rotate_keys};
 use shoal_protocol::docker_api::JoinTokens;
 use shoal_protocol::token::Role;
 use shoal_protocol::value::ClusterObject;
@@ -64,6 +64,18 @@ impl Member {
         })
     }
 
+    /// Returns the secret by which peers join; `None` if the cluster has none.
+    pub(in crate::runtime) fn cluster_secret(
+        &self,
+    ) -> Result<Option<Zeroizing<String>>, WriteError> {
+        Ok(self
+            .secrets()?
+            .0
+            .peer_secret
+            .as_ref()
+            .map(PeerSecret::to_text))
+    }
+
     /// Returns the unlock key; `None` if autolock is off.
     pub(in crate::runtime) fn unlock_key(&self) -> Result<Option<Zeroizing<String>>, WriteError> {
         let (secrets, _) = self.secrets()?;
@@ -112,13 +124,16 @@ impl Member {
             ..cluster.clone()
         };
         self.check_alert_urls(&changed)?;
-        if what.tokens.is_empty() && relocking == UnlockKeyChange::Keep {
+        if what.tokens.is_empty() && !what.cluster_secret && relocking == UnlockKeyChange::Keep {
             return Ok(changed);
         }
         let (mut secrets, _) = self.secrets()?;
         let failed = |error: IdentityError| WriteError::Storage(error.to_string());
         for role in &what.tokens {
             secrets.rotate(*role).map_err(failed)?;
+        }
+        if what.cluster_secret {
+            secrets.peer_secret = Some(PeerSecret::generate().map_err(failed)?);
         }
         match relocking {
             UnlockKeyChange::Keep => {}

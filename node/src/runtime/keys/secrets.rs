@@ -4,6 +4,7 @@
 //! too.
 
 use shoal_control::core::{AccessError, secret_access};
+use shoal_control::images::spares::Keepers;
 use shoal_identity::{Purpose, open_secret, seal_secret};
 use shoal_protocol::object::{FileSpec, Sealed};
 use shoal_protocol::token::Role;
@@ -28,7 +29,7 @@ impl Member {
 
     fn authorize_credentials(&self, task: TaskId) -> Result<Authorized, AccessError> {
         let me = self.control.me();
-        let location = match secret_access::credentials_for(self.control.store(), me, task)? {
+        let location = match self.sealed_credentials(me, task)? {
             None => Location::Local(Content::default()),
             Some(_) if !self.can_decrypt() => Location::Managers(self.linked_managers()),
             Some(_) => Location::Local(self.credentials_for(me, task)?),
@@ -53,13 +54,26 @@ impl Member {
         }
     }
 
+    /// Returns the credentials that a node may have for a task of its own, or for a spare image.
+    fn sealed_credentials(
+        &self,
+        node: NodeId,
+        task: TaskId,
+    ) -> Result<Option<(ServiceId, Sealed)>, AccessError> {
+        let store = self.control.store();
+        secret_access::credentials_for(store, node, task).or_else(|error| {
+            let keepers = Keepers::new(store, |node| self.control.nodes().health(node));
+            secret_access::credentials_for_spare(store, &keepers, node, task).map_err(|_| error)
+        })
+    }
+
     fn credentials_for(&self, node: NodeId, task: TaskId) -> Result<Content, AccessError> {
         if !self.can_decrypt() {
             return Err(AccessError::NotYet(
                 "the contacted node is not a manager".to_owned(),
             ));
         }
-        match secret_access::credentials_for(self.control.store(), node, task)? {
+        match self.sealed_credentials(node, task)? {
             None => Ok(Content::default()),
             Some((service, sealed)) => {
                 let decrypted = self.decrypt(

@@ -189,7 +189,9 @@ impl Member {
             .filter(|node| !self.links.far.contains(node) && !links.contains_key(node));
         let sample = |node: NodeId| PeerSample {
             is_alive: self.control.nodes().health(node) == Health::Alive,
-            is_manager: self.control.roles().is_manager(node),
+            // A manager that is a spoke has too few links to relay, or to collect reports.
+            is_manager: self.control.roles().is_manager(node)
+                && !self.control.nodes().topology().is_spoke(node),
             link: links.get(&node).copied(),
         };
         near.chain(links.keys())

@@ -48,6 +48,9 @@ impl Member {
                 self.update_patience(node);
             }
             TransportEvent::Join { request, reply } => self.handle_join_request(request, reply),
+            TransportEvent::Peer { request, reply } => {
+                let _ = reply.send(self.answer_peer(&request));
+            }
             TransportEvent::Renew {
                 from,
                 public_key,

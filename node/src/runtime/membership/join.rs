@@ -1,18 +1,20 @@
-//! Joins a cluster with a token, for new nodes and for members whose certificate has expired.
+//! Joins a cluster: new nodes with a token or the cluster secret, and members whose certificate has expired.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_identity::{Membership, NodeKey};
+use shoal_identity::{Membership, NodeKey, PeerSecret};
 use shoal_protocol::spec::Availability;
 use shoal_protocol::token::{InvalidToken, JoinToken};
 use tokio::sync::{mpsc, oneshot};
 
+use super::founding::{Found, Peer, Search};
 use super::{InitialState, StoredState, wall_clock};
 use crate::runtime::Daemon;
 use crate::runtime::command::{MembershipError, Reply};
 use crate::runtime::member::EVENTS_MAX;
+use crate::runtime::readiness::NotReadyReason;
 use crate::transport::{
     self, JoinError, JoinRefusal, JoinReply, TransportConfig, TransportEvent, TransportHandle,
 };
@@ -32,7 +34,7 @@ struct Attempt {
     /// Kept for all attempts: an earlier attempt may have been admitted though its response came too late.
     key: NodeKey,
     seeds: Vec<String>,
-    token: JoinToken,
+    credential: Credential,
     /// Tells if the node takes tasks. Has no effect on a node that is already a member.
     availability: Availability,
     /// The stored membership whose certificate has expired; `None` for a new node.
@@ -41,10 +43,29 @@ struct Attempt {
     retries: bool,
 }
 
+/// What admits a node.
+#[derive(Clone)]
+enum Credential {
+    Token(JoinToken),
+    /// The cluster secret, for which a manager gives the node a token.
+    Secret(Peer),
+}
+
+/// How an attempt has succeeded.
+enum Entry {
+    Admitted(
+        TransportHandle,
+        mpsc::Receiver<TransportEvent>,
+        Box<JoinReply>,
+    ),
+    /// There is no cluster yet, and this node founds it with this secret.
+    Founds(PeerSecret),
+}
+
 /// The result of an attempt to join.
 pub(in crate::runtime) struct JoinResult {
     attempt: Attempt,
-    outcome: Result<(TransportHandle, mpsc::Receiver<TransportEvent>, JoinReply), Failure>,
+    outcome: Result<Entry, Failure>,
     reply: Option<Reply>,
 }
 
@@ -56,6 +77,48 @@ struct Failure {
     is_banned: bool,
     /// True if a retry with the same token cannot succeed.
     is_final: bool,
+}
+
+impl Attempt {
+    async fn run(
+        &mut self,
+        config: TransportConfig,
+        reason: &NotReadyReason,
+    ) -> Result<Entry, Failure> {
+        let (events, mut receiver) = mpsc::channel(EVENTS_MAX);
+        let transport = transport::spawn(config, events)
+            .await
+            .map_err(|error| Failure::new(&error))?;
+
+        let (seeds, token) = match &mut self.credential {
+            Credential::Token(token) => (self.seeds.clone(), token.clone()),
+            Credential::Secret(peer) => {
+                let search = Search {
+                    peer,
+                    seeds: &self.seeds,
+                    transport: &transport,
+                    reason,
+                };
+                let Found::Cluster(address, token) =
+                    search.run(self.key.node_id(), &mut receiver).await
+                else {
+                    transport.shutdown().await;
+                    return Ok(Entry::Founds(peer.secret.clone()));
+                };
+                // A node that has seen a cluster never founds another.
+                peer.expected = None;
+                (vec![address.to_string()], token)
+            }
+        };
+
+        match transport.join(&seeds, &token, self.availability).await {
+            Ok(joined) => Ok(Entry::Admitted(transport, receiver, Box::new(joined))),
+            Err(error) => {
+                transport.shutdown().await;
+                Err(Failure::new(&error))
+            }
+        }
+    }
 }
 
 impl Failure {
@@ -122,7 +185,7 @@ impl Daemon {
                 let attempt = Attempt {
                     key,
                     seeds,
-                    token,
+                    credential: Credential::Token(token),
                     availability,
                     stored: None,
                     retries: false,
@@ -152,7 +215,7 @@ impl Daemon {
             Attempt {
                 key,
                 seeds,
-                token,
+                credential: Credential::Token(token),
                 availability,
                 stored,
                 retries: true,
@@ -163,33 +226,36 @@ impl Daemon {
         Ok(())
     }
 
-    fn spawn_join(&mut self, attempt: Attempt, reply: Option<Reply>, delay: Duration) {
+    /// Starts to look for the cluster that has this secret, and joins or founds it.
+    pub(in crate::runtime) fn join_as_peer(&mut self, secret: PeerSecret) {
+        let expected = self.config.bootstrap_expect;
+        let attempt = Attempt {
+            key: NodeKey::generate(),
+            seeds: self.config.join.clone(),
+            credential: Credential::Secret(Peer { secret, expected }),
+            availability: Availability::Active,
+            stored: None,
+            retries: true,
+        };
+        self.pending_start
+            .missing()
+            .set(Some("looking for its seeds".to_owned()));
+        self.spawn_join(attempt, None, Duration::ZERO);
+    }
+
+    fn spawn_join(&mut self, mut attempt: Attempt, reply: Option<Reply>, delay: Duration) {
         let (sender, result) = oneshot::channel();
-        let listen = self.addresses.listen;
-        let advertise = self.addresses.advertised;
+        let config = TransportConfig {
+            key: attempt.key.clone(),
+            listen: self.addresses.listen,
+            advertise: self.addresses.advertised,
+            membership: None,
+            clock: wall_clock,
+        };
+        let reason = self.pending_start.missing();
         self.links.runtime().spawn(async move {
             tokio::time::sleep(delay).await;
-            let (events, receiver) = mpsc::channel(EVENTS_MAX);
-            let config = TransportConfig {
-                key: attempt.key.clone(),
-                listen,
-                advertise,
-                membership: None,
-                clock: wall_clock,
-            };
-            let outcome = match transport::spawn(config, events).await {
-                Ok(handle) => match handle
-                    .join(&attempt.seeds, &attempt.token, attempt.availability)
-                    .await
-                {
-                    Ok(joined) => Ok((handle, receiver, joined)),
-                    Err(error) => {
-                        handle.shutdown().await;
-                        Err(Failure::new(&error))
-                    }
-                },
-                Err(error) => Err(Failure::new(&error)),
-            };
+            let outcome = attempt.run(config, &reason).await;
             // The daemon may have ended meanwhile.
             let _ = sender.send(JoinResult {
                 attempt,
@@ -207,12 +273,23 @@ impl Daemon {
             outcome,
             reply,
         } = joined;
+        if matches!(attempt.credential, Credential::Secret(_)) {
+            let failure = outcome
+                .as_ref()
+                .err()
+                .map(|failure| format!("failed to join: {}", failure.reason));
+            self.pending_start.missing().set(failure);
+        }
         let result = match outcome {
-            Ok((handle, receiver, answer)) => {
+            Ok(Entry::Founds(secret)) => {
+                self.init(shoal_api::InitOptions::default(), Some(secret))
+                    .await
+            }
+            Ok(Entry::Admitted(handle, receiver, answer)) => {
                 let Attempt {
                     key, seeds, stored, ..
                 } = attempt;
-                match initial_state(key, answer, stored, seeds, (handle, receiver)) {
+                match initial_state(key, *answer, stored, seeds, (handle, receiver)) {
                     Ok(start) => self
                         .start_member(start, true)
                         .await

@@ -20,11 +20,11 @@ use crate::transport::behaviour::Inbound;
 use crate::transport::handshake::{self, Outcome};
 use crate::transport::handshake_limits::{self, Unadmitted};
 use crate::transport::link::{Link, Peer, Watch};
-use crate::transport::protocols::{CONTROL, HELLO, JOIN, LEASES, level_of, names};
+use crate::transport::protocols::{CONTROL, HELLO, JOIN, LEASES, PEER, level_of, names};
 use crate::transport::state::SharedState;
 use crate::transport::stream::PeerStream;
 use crate::transport::wire::Purpose;
-use crate::transport::{Refusal, TransportEvent, join, mtu};
+use crate::transport::{Refusal, TransportEvent, join, mtu, peer};
 
 /// Time that a refused node has to read the reason.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -205,7 +205,8 @@ impl EventLoop {
                 );
             }
             (State::New, protocol) if !connection.dialled && connection.relay.is_none() => {
-                if let Some(level) = level_of(&protocol, &JOIN) {
+                let level = level_of(&protocol, &JOIN);
+                if level.is_some() || protocol == PEER {
                     self.serve_join(id, public_key, remote, level, PeerStream::new(stream));
                 }
             }
@@ -232,27 +233,37 @@ impl EventLoop {
         }
     }
 
+    /// Serves a node that joins at a `level`, or without one asks as a peer. Both count against the same limits.
     fn serve_join(
         &mut self,
         id: ConnectionId,
         public_key: [u8; 32],
         remote: SocketAddr,
-        level: Level,
+        level: Option<Level>,
         mut stream: PeerStream,
     ) {
         self.set_state(id, State::Joining, JOIN_TIMEOUT);
         let permit = self.joins.try_acquire(client_key(remote.ip()));
         let allowed = self.limiter.allow(remote.ip(), Instant::now());
         let (Some(permit), true) = (permit, allowed) else {
-            tokio::spawn(async move { join::refuse_busy(&mut stream).await });
+            tokio::spawn(async move {
+                match level {
+                    Some(_) => join::refuse_busy(&mut stream).await,
+                    None => peer::refuse_busy(&mut stream).await,
+                }
+            });
             return;
         };
         let shared = self.shared.clone();
         let events = self.events.clone();
         let task_events = self.task_events.clone();
         tokio::spawn(async move {
-            let served =
-                join::serve(&shared, public_key, remote, level, &events, &mut stream).await;
+            let served = match level {
+                Some(level) => {
+                    join::serve(&shared, public_key, remote, level, &events, &mut stream).await
+                }
+                None => peer::serve(&shared, public_key, &events, &mut stream).await,
+            };
             drop(permit);
             let admitted = served.unwrap_or_else(|error| {
                 tracing::debug!(source = %remote, %error, "failed to serve a joining node");

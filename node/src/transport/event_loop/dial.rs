@@ -194,8 +194,10 @@ impl EventLoop {
 
 /// Returns the kind of the innermost I/O error that libp2p has wrapped.
 pub(super) fn error_kind(error: &DialError) -> io::ErrorKind {
-    let DialError::Transport(errors) = error else {
-        return io::ErrorKind::Other;
+    let errors = match error {
+        DialError::Transport(errors) => errors,
+        DialError::LocalPeerId { .. } => return super::OWN_ADDRESS,
+        _ => return io::ErrorKind::Other,
     };
     let first = errors
         .first()

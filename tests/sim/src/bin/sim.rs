@@ -8,7 +8,9 @@ use clap::{Parser, ValueEnum};
 use shoal_control::topology::MESH_LIMIT_DEFAULT;
 use shoal_protocol::Level;
 use shoal_sim::rivals::{Mix, run};
-use shoal_sim::{Counts, Options, clocks, cuts, operator, outage, trace, upgrades, workload};
+use shoal_sim::{
+    Counts, Options, clocks, cuts, operator, outage, peers, trace, upgrades, workload,
+};
 
 /// Upper bound on the seeds that are printed for each kind of violation.
 const SEEDS_NAMED_MAX: usize = 12;
@@ -56,6 +58,8 @@ enum Scenario {
     Operator,
     /// A tenth of the nodes lose their power at once
     Outage,
+    /// Peers, or one manager and its workers, lose any node and then their quorum
+    Peers,
     /// Services are created and removed while nodes and links fail
     Storm,
     /// Nodes are upgraded and set back in any order, without any other fault
@@ -103,6 +107,7 @@ fn main() -> anyhow::Result<ExitCode> {
             Scenario::Operator => operator::run(seed, Level::CURRENT),
             Scenario::Upgrades => upgrades::run_with(args.options(seed, 3 + seed % 4)).violations,
             Scenario::Outage => outage::run(args.options(seed, 40)),
+            Scenario::Peers => peers::run(args.options(seed, 2 + seed / 2 % 7)),
             Scenario::Clocks => {
                 let outcome = clocks::run(seed);
                 counts += outcome.counts;
@@ -140,6 +145,7 @@ fn main() -> anyhow::Result<ExitCode> {
             operator::COMMANDS
         ),
         Scenario::Outage => println!("{seeds} seeds, with an outage in each"),
+        Scenario::Peers => println!("{seeds} seeds, with losses and partitions in each"),
         Scenario::Upgrades => println!("{seeds} seeds, with an upgrade in each"),
         Scenario::Clocks => {
             println!("{seeds} seeds, whole after {simulated:?} at most, {counts:?}")

@@ -107,6 +107,10 @@ impl Images for Storage {
         }))
     }
 
+    async fn documents(&self, digest: &str) -> Option<Vec<String>> {
+        self.puller.peer_exchange().send_documents(digest).await
+    }
+
     async fn layer(&self, diff_id: &str, to: shoal_protocol::NodeId) -> Option<TarStream> {
         self.puller.peer_exchange().send(diff_id, to).await
     }

@@ -97,8 +97,9 @@ impl Disks {
     /// Returns disks with a copy of volumes whose file says `1`.
     async fn with_copy() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let storage =
-            |name: &str| LazyStorage::new(&directory.path().join(name), name, Vec::new(), None);
+        let storage = |name: &str| {
+            LazyStorage::new(&directory.path().join(name), name, Default::default(), None)
+        };
         let disks = Self {
             storages: ["1", "2"].map(storage),
             directory,

@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::address::{QUARANTINED_MAX, Shares};
 use shoal_protocol::object::network::NetworkState;
+use shoal_protocol::spec::ModeKind;
 use shoal_protocol::value::Value;
 use shoal_protocol::{Key, Kind, NodeId, ObjectId, ServiceId};
 
-use crate::allocator::shares::{Need, allocate, is_nearly_full};
+use crate::allocator::shares::{Need, add_spares, allocate, is_nearly_full};
 use crate::overlay::plan::virtual_networks;
 use crate::overlay::standalone::address_limit;
 use crate::store::Store;
@@ -32,6 +33,7 @@ pub(crate) fn changes(store: &Store) -> Changes {
             services.entry(network).or_default().insert(service);
         }
     }
+    let replicas = replicas_to_cover(store);
     let mut changes = Changes::default();
     for network in store
         .objects(Kind::Network)
@@ -66,6 +68,9 @@ pub(crate) fn changes(store: &Store) -> Changes {
         if is_nearly_full(&block, &next) {
             next = allocate(&block, &current, &nodes, &users);
         }
+        if let Some(replicas) = replicas.get(&network) {
+            add_spares(&block, &mut next, &nodes, *replicas);
+        }
         if next != current {
             changes.records.push((key, Some(Value::Shares(next))));
         }
@@ -76,6 +81,28 @@ pub(crate) fn changes(store: &Store) -> Changes {
     });
     changes.records.extend(gone.map(|key| (*key, None)));
     changes
+}
+
+/// Returns the number of replicas in each network that nodes may have to run without a quorum.
+fn replicas_to_cover(store: &Store) -> BTreeMap<ObjectId, u64> {
+    let mut replicas: BTreeMap<ObjectId, u64> = BTreeMap::new();
+    if !store.covers_lost_nodes() {
+        return replicas;
+    }
+    for (_, _, spec) in store.services() {
+        let ModeKind::Replicated { replicas: count } = spec.mode.kind() else {
+            continue;
+        };
+        for network in spec
+            .networks()
+            .iter()
+            .filter_map(|network| network.target.parse().ok())
+        {
+            let sum = replicas.entry(network).or_default();
+            *sum = sum.saturating_add(count);
+        }
+    }
+    replicas
 }
 
 /// Returns the services that most recently left a network or were removed. Their virtual addresses cool down before

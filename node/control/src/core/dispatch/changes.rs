@@ -26,6 +26,7 @@ impl Control {
                 self.traffic.mark_http_stale();
             }
             self.volumes.mark(*key);
+            self.provisional.mark_stale();
             if key.status_of().is_some_and(|node| node != self.me) {
                 self.relay.mark_status(*key);
             }
@@ -61,6 +62,8 @@ impl Control {
             Key::Other {
                 tag: VOLUME_TAG, ..
             } => self.planner.mark_all(),
+            // Its slots change if the tasks count.
+            Key::Other { .. } if key.provisional_of().is_some() => {}
             // The nodes to admit depend on the cluster's level.
             Key::Other { .. } => self.topology.mark_links(),
             // Claims of this lineage may have been ignored until now.
@@ -90,11 +93,9 @@ impl Control {
                 self.planner.mark_all();
                 self.key_rotation.mark_stale();
                 self.topology.mark_links();
+                self.topology.mark_members();
                 self.leadership.mark_candidates();
-                if key != Key::Cluster {
-                    self.topology.mark_members();
-                    self.proposer.mark_shares();
-                }
+                self.proposer.mark_shares();
             }
             Key::Service(service) => {
                 // Its credentials may be encrypted with an earlier managers' key.
@@ -165,5 +166,6 @@ impl Control {
         if let Some(demand) = self.replica.store().demand(self.me).cloned() {
             self.write_local_record(Key::Demand(self.me), Value::Demand(demand));
         }
+        self.provisional.publish_again();
     }
 }

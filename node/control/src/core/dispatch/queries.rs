@@ -1,6 +1,6 @@
 //! The public queries of [`Control`], each answered by the part that owns the data.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_protocol::catalog::Position;
@@ -14,10 +14,12 @@ use crate::core::membership::nodes::Nodes;
 use crate::core::membership::roles::Roles;
 use crate::core::node::drain_status;
 use crate::core::recovery::{self, Recovered};
+use crate::core::shard::planner;
 use crate::core::telemetry::TelemetryBatch;
 use crate::core::{Control, diagnostics, keys};
 use crate::drain::DrainStatus;
 use crate::findings::Findings;
+use crate::forecast::Scene;
 use crate::lease::Leases;
 use crate::overlay::Attachment;
 use crate::stale_state::lineage_switch::LostChanges;
@@ -74,13 +76,30 @@ impl Control {
         self.unsettled
     }
 
-    /// Returns whether a majority of the voters was reachable recently. Workers do not contact the voters, so they
-    /// decide by which nodes are alive.
+    /// Returns whether a majority of the voters was reachable recently. A node that does not contact the voters
+    /// decides by which of them are alive.
     pub fn has_quorum(&self, now: Time) -> bool {
-        if self.role() == Role::Manager {
+        if self.contacts_voters() {
             return self.leases().has_quorum(now);
         }
         !self.leases().voters().members.is_empty() && self.nodes.hears_majority()
+    }
+
+    /// Returns whether this node asks the voters for leases. Workers do not, nor do the spokes of a star.
+    pub(in crate::core) fn contacts_voters(&self) -> bool {
+        self.role() == Role::Manager && !self.nodes.is_spoke()
+    }
+
+    /// Returns a copy of all that a forecast needs, which takes too long for the event loop.
+    pub fn scene(&self, now: Now) -> Scene {
+        Scene {
+            store: self.store().clone(),
+            cluster: planner::cluster(self.store(), &self.nodes),
+            voters: self.leases().voters().clone(),
+            topology: self.nodes.topology().clone(),
+            inventories: BTreeMap::new(),
+            now,
+        }
     }
 
     /// Returns the epoch of a lease if this node holds it and has caught up, so that it may write under the lease.

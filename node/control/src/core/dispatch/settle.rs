@@ -79,6 +79,8 @@ impl Control {
             has_changed = true;
         }
         has_changed |= self.mark_dependents(now);
+        self.run_provisional(now);
+        has_changed |= self.mark_dependents(now);
         has_changed |= self
             .leadership
             .update_voters(self.replica.store(), now.time);
@@ -97,6 +99,7 @@ impl Control {
             now.time,
         ) {
             self.relay.mark_health();
+            self.leadership.mark_candidates();
             if self.replica.store().is_banned(self.me) {
                 self.handle_removal();
             }
@@ -207,6 +210,7 @@ impl Control {
         self.leadership.mark_candidates();
         self.traffic.mark_stale();
         self.relay.mark_health();
+        self.provisional.mark_stale();
         // A suspected node keeps its tasks, and gets new ones only if no other node fits, so no service has to be
         // planned.
         if !matches!(health, Health::Suspect) {

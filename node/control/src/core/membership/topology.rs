@@ -1,21 +1,33 @@
 //! Derives the topology from the replicated state: which members this node monitors, connects to and admits.
 
-use shoal_protocol::lease::VoterSet;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use shoal_protocol::lease::{VOTERS_MAX, VoterSet};
 use shoal_protocol::token::Role;
-use shoal_protocol::{Level, Time};
+use shoal_protocol::{Level, NodeId, Time};
 
 use super::nodes::Nodes;
 use super::roles::Roles;
 use crate::core::event::{Action, Trust};
 use crate::core::outbox::Outbox;
 use crate::store::Store;
-use crate::topology::Topology;
-use crate::view;
+use crate::topology::{FALLBACK_MESH_MAX, Topology};
+use crate::view::{self, Health};
+
+/// Time without any hub after which a spoke links to all nodes. They need the links before they cover for the hubs.
+const FALLBACK_AFTER: Duration = Duration::from_secs(10);
 
 /// Tracks whether the view and the transport have the current topology.
 #[derive(Debug)]
 pub(crate) struct TopologyTracker {
     mesh_limit: usize,
+    /// The hubs of the star; empty if the cluster is small enough for a mesh.
+    hubs: BTreeSet<NodeId>,
+    /// The time since which this node has heard none of them.
+    hubs_lost_at: Option<Time>,
+    /// True while this node links to all others for that reason.
+    is_falling_back: bool,
     /// The last [`Trust`] that the shells got.
     trust: Trust,
     /// True if the view may have to learn of other members.
@@ -28,6 +40,9 @@ impl TopologyTracker {
     pub(crate) fn new(mesh_limit: usize) -> Self {
         Self {
             mesh_limit,
+            hubs: BTreeSet::new(),
+            hubs_lost_at: None,
+            is_falling_back: false,
             trust: Trust::default(),
             are_members_stale: true,
             are_links_stale: true,
@@ -42,6 +57,25 @@ impl TopologyTracker {
     /// Schedules an update of the links, because records or voters have changed.
     pub(crate) fn mark_links(&mut self) {
         self.are_links_stale = true;
+    }
+
+    /// Notes whether this node hears a hub, and schedules the change between star and mesh that follows from it.
+    pub(crate) fn watch_hubs(&mut self, nodes: &Nodes, now: Time) {
+        let is_heard = |hub: &NodeId| nodes.health(*hub) == Health::Alive;
+        let are_lost = !self.hubs.is_empty() && !self.hubs.iter().any(is_heard);
+        self.hubs_lost_at = are_lost.then(|| self.hubs_lost_at.unwrap_or(now));
+
+        let is_falling_back = self
+            .hubs_lost_at
+            .is_some_and(|at| now.since(at) >= FALLBACK_AFTER);
+        if is_falling_back != self.is_falling_back {
+            tracing::info!(
+                are_lost = is_falling_back,
+                "the hubs of the cluster were lost or found again"
+            );
+            self.is_falling_back = is_falling_back;
+            self.mark_members();
+        }
     }
 
     /// Returns whether [`TopologyTracker::update_links`] has something to do.
@@ -76,12 +110,23 @@ impl TopologyTracker {
                 .unwrap_or(level)
         };
         let is_older = |node| level < Level::STAR && reads(node) < Level::STAR;
-        let topology = Topology::new(
-            store.listed().chain([nodes.me()]).collect(),
-            self.mesh_limit,
-            is_manager,
-            is_older,
-        );
+        let members: BTreeSet<NodeId> = store.listed().chain([nodes.me()]).collect();
+        let has_many_managers = level >= Level::PEERS
+            && members.iter().filter(|node| is_manager(**node)).count() > VOTERS_MAX;
+        let is_hub = |node| {
+            if has_many_managers {
+                roles.is_voter(node)
+            } else {
+                is_manager(node)
+            }
+        };
+
+        let mut topology = Topology::new(members, self.mesh_limit, is_hub, is_older);
+        self.hubs.clone_from(topology.hubs());
+        if self.is_falling_back && topology.size() <= FALLBACK_MESH_MAX && store.covers_lost_nodes()
+        {
+            topology = topology.members().collect();
+        }
         if topology != *nodes.topology() {
             self.are_links_stale = true;
             nodes.handle_view_event(view::Event::Members(topology), now);

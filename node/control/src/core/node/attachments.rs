@@ -190,9 +190,17 @@ impl Attachments {
             .demand(self.me)
             .into_iter()
             .flat_map(|demand| demand.networks.keys());
+        // A node may have spare addresses in a network in which it runs nothing.
+        let all = store.objects(Kind::Network).map(|(network, ..)| network);
+        let with_shares = all.filter(|network| {
+            store
+                .shares(*network)
+                .is_some_and(|shares| !shares.of_node(self.me).is_empty())
+        });
         let networks: BTreeSet<ObjectId> = self
             .assigned
             .networks()
+            .chain(with_shares)
             .chain(missing.keys().chain(reported).copied())
             .collect();
         let demand = |network| {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::TaskTemplate;
 use shoal_protocol::{Key, NodeId, Now, ObjectId, ServiceId, TaskId, TaskState, Time};
 
@@ -31,6 +32,10 @@ pub(crate) struct Tasks {
     /// True if the agent's list of desired tasks may be out of date.
     is_stale: bool,
     is_synced: bool,
+    /// The tasks that wait for word from the managers before they start: see [`Assignment::fenced`].
+    fenced: BTreeSet<TaskId>,
+    /// The provisional tasks that this daemon has decided on, which need no such word.
+    released: BTreeSet<TaskId>,
     /// Starts tasks even if their records may be out of date: see [`crate::core::Faults`].
     is_fencing_disabled: bool,
 }
@@ -50,6 +55,8 @@ impl Tasks {
             templates: BTreeMap::new(),
             is_stale: true,
             is_synced: false,
+            fenced: BTreeSet::new(),
+            released: BTreeSet::new(),
             is_fencing_disabled: boot.faults.no_fencing,
         }
     }
@@ -120,6 +127,16 @@ impl Tasks {
         self.agent.is_listed()
     }
 
+    /// Returns the tasks that wait for word from the managers before they start.
+    pub(crate) fn fenced(&self) -> &BTreeSet<TaskId> {
+        &self.fenced
+    }
+
+    /// Lets new provisional tasks start. Those of an earlier daemon may be out of date like any other task.
+    pub(crate) fn release(&mut self, tasks: impl Iterator<Item = TaskId>) {
+        self.released.extend(tasks);
+    }
+
     /// Returns the plan for this node's part of the overlay networks.
     pub(crate) fn plan_networks(
         &self,
@@ -176,18 +193,7 @@ impl Tasks {
             let template: Option<Result<Arc<TaskTemplate>, String>> =
                 self.templates.remove(&task.id).or_else(read);
             templates.extend(template.clone().map(|template| (task.id, template)));
-            let key = Key::Slot(service, slot);
-            let claim = lease_of(&key).and_then(|lease| store.claim(lease));
-            let fenced = match (claim, store.stamp(&key)) {
-                (Some((claim, _)), Some(stamp)) => {
-                    (stamp.lineage, stamp.epoch) < (claim.lineage, claim.epoch)
-                }
-                (None, _) | (_, None) => false,
-            };
-            // After a reboot, the disk may have old tasks that were replaced or are complete by now. So the node starts
-            // no task before it has heard from the managers. Containers that still run keep running.
-            let fenced =
-                (fenced || !self.is_synced) && !self.is_fencing_disabled || template.is_none();
+            let fenced = self.is_fenced(store, service, slot, task.id) || template.is_none();
             let template = template
                 .unwrap_or_else(|| Err("the task's template has not arrived yet".to_owned()));
             let ports = task.ports.clone();
@@ -209,7 +215,36 @@ impl Tasks {
             wanted.insert(task.id, place);
         }
         self.templates = templates;
+        self.released.retain(|task| wanted.contains_key(task));
+        let fenced = wanted.iter().filter(|(_, wanted)| wanted.fenced);
+        self.fenced = fenced.map(|(task, _)| *task).collect();
         wanted
+    }
+
+    /// Returns whether a task must not be started yet. A container that runs already keeps running.
+    fn is_fenced(&self, store: &Store, service: ServiceId, slot: SlotName, task: TaskId) -> bool {
+        if store.is_provisional(service, slot, task) {
+            return !self.released.contains(&task);
+        }
+        // The two could share a volume or a port, and no lease holder orders them.
+        if store
+            .stand_ins(service, slot)
+            .iter()
+            .any(|other| other.node == self.me && other.task.desired != TaskState::Shutdown)
+        {
+            return true;
+        }
+
+        let key = Key::Slot(service, slot);
+        let claim = lease_of(&key).and_then(|lease| store.claim(lease));
+        let is_of_earlier_holder = match (claim, store.stamp(&key)) {
+            (Some((claim, _)), Some(stamp)) => {
+                (stamp.lineage, stamp.epoch) < (claim.lineage, claim.epoch)
+            }
+            (None, _) | (_, None) => false,
+        };
+        // After a reboot, the disk may have old tasks that were replaced or are complete by now.
+        (is_of_earlier_holder || !self.is_synced) && !self.is_fencing_disabled
     }
 }
 

@@ -200,7 +200,7 @@ fn replace_fenced(
         return; // this node's record is newer and replaces theirs anyway
     }
     let value = match key {
-        Key::Slot(service, name) => store.slot(service, name).cloned().map(Value::Slot),
+        Key::Slot(service, name) => store.written_slot(service, name).cloned().map(Value::Slot),
         Key::Progress(service) => store.progress(service).cloned().map(Value::Progress),
         _ => return,
     };

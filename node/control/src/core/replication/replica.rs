@@ -19,7 +19,7 @@ use crate::stale_state::collected_records;
 use crate::stale_state::lineage_switch::{self, LineageCheck, LineageSwitch};
 use crate::stale_state::rejected_records::RejectedRecords;
 use crate::store::key_kinds::lease_of;
-use crate::store::{Merged, PutError, Store, authorize};
+use crate::store::{Merged, PutError, StandIns, Store, authorize};
 
 /// The replicated state, with this node's position in the history of the catalog.
 #[derive(Debug)]
@@ -77,6 +77,11 @@ impl Replica {
     /// Returns the position up to which this node has every write of the catalog.
     pub(crate) fn applied(&self) -> Position {
         self.history.applied()
+    }
+
+    /// Replaces the provisional tasks that count.
+    pub(crate) fn set_stand_ins(&mut self, counted: StandIns) {
+        self.store.set_stand_ins(counted);
     }
 
     /// Returns the keys of records that have changed since the last call.
@@ -350,9 +355,13 @@ impl Replica {
             .store
             .reports_of(self.me)
             .map(|(task, _)| Key::TaskStatus(self.me, task));
-        let keys = [Key::NodeStatus(self.me), Key::Demand(self.me)]
-            .into_iter()
-            .chain(own);
+        let keys = [
+            Key::NodeStatus(self.me),
+            Key::Demand(self.me),
+            Key::provisional(self.me),
+        ]
+        .into_iter()
+        .chain(own);
         outbox.send_records(
             node,
             keys.filter_map(|key| self.store.record(&key)).collect(),

@@ -125,7 +125,7 @@ fn is_complete(store: &Store, key: &Key) -> bool {
         return true;
     };
     let mut tasks = store
-        .slot(service, name)
+        .written_slot(service, name)
         .into_iter()
         .flat_map(|slot| &slot.tasks);
     tasks.all(|task| matches!(task.template, TemplateRef::Hash(hash) if store.shared_template(service, hash).is_some()))

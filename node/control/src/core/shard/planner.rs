@@ -7,12 +7,10 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use shoal_protocol::lease::LeaseId;
-use shoal_protocol::record::SlotName;
-use shoal_protocol::settings::TASK_HISTORY_MAX;
 use shoal_protocol::spec::{Reservations, validate};
-use shoal_protocol::value::{Slot, TemplateRef};
+use shoal_protocol::value::{TemplateRef, Value};
 use shoal_protocol::write::{CredentialsChange, Write};
-use shoal_protocol::{Level, NodeId, Now, ServiceId, TaskId, Time};
+use shoal_protocol::{Key, NodeId, Now, ServiceId, TaskId, Time};
 
 use super::writer::ShardWriter;
 use crate::core::leadership::Leadership;
@@ -21,7 +19,8 @@ use crate::core::outbox::Outbox;
 use crate::core::replication::replica::Replica;
 use crate::core::telemetry::Notice;
 use crate::core::throttle::Throttle;
-use crate::orchestrator::{self, Desired, Input, Plan, VolumeSharers};
+use crate::orchestrator::{self, Stored};
+use crate::provisional::adoption;
 use crate::scheduler::{Cluster, Node};
 use crate::store::Store;
 use crate::updater;
@@ -39,8 +38,6 @@ pub(crate) struct Planner {
     deadlines: BTreeMap<ServiceId, Time>,
     memory: BTreeMap<ServiceId, orchestrator::Observations>,
     throttle: Throttle,
-    /// The cluster's rule for tasks with data, which is parsed once for all services that are due.
-    waits_for_data: bool,
 }
 
 /// The result of [`Planner::reconcile`].
@@ -61,7 +58,6 @@ impl Planner {
             deadlines: BTreeMap::new(),
             memory: BTreeMap::new(),
             throttle: Throttle::default(),
-            waits_for_data: true,
         }
     }
 
@@ -111,20 +107,28 @@ impl Planner {
             return reconciled;
         }
         self.throttle.delay_after_scan(store.len(), now.time);
-        self.waits_for_data = store.waits_for_data();
+        let waits_for_data = store.waits_for_data();
         let mut cluster = cluster(store, nodes);
         for (service, epoch) in services {
-            let plan = self.plan(
+            let lease = LeaseId::of_service(service);
+            for (name, slot) in adoption::adopt(replica.store(), service, &cluster) {
+                let mut writer = ShardWriter::new(lease, epoch, leadership, replica);
+                writer.write(Key::Slot(service, name), Some(Value::Slot(slot)), outbox);
+                reconciled.has_written = true;
+            }
+
+            let stored = Stored {
+                store: replica.store(),
                 service,
-                replica.is_service_gone(service),
-                replica.store(),
-                &mut cluster,
-                random,
-                now,
-            );
+                is_gone: replica.is_service_gone(service),
+                waits_for_data,
+            };
+            let memory = self.memory.entry(service).or_default();
+            let plan = stored.plan(&mut cluster, memory, &mut || TaskId(random.random()), now);
+            self.deadlines.extend(plan.wake.map(|wake| (service, wake)));
             outbox.telemetry.counts.services_planned += 1;
-            let mut writer =
-                ShardWriter::new(LeaseId::of_service(service), epoch, leadership, replica);
+
+            let mut writer = ShardWriter::new(lease, epoch, leadership, replica);
             let writes = writer.write_plan(service, plan, outbox);
             if writes > 0 {
                 reconciled.has_written = true;
@@ -179,72 +183,6 @@ impl Planner {
             .retain(|service, _| held.contains_key(&LeaseId::of_service(*service)));
         let mine = |service: ServiceId| Some((service, *held.get(&LeaseId::of_service(service))?));
         services.into_iter().filter_map(mine).collect()
-    }
-
-    /// Decides what has to change for a service, which may be gone with some tasks left. `random` gives the IDs of new
-    /// tasks.
-    fn plan(
-        &mut self,
-        service: ServiceId,
-        is_gone: bool,
-        store: &Store,
-        cluster: &mut Cluster,
-        random: &mut StdRng,
-        now: Now,
-    ) -> Plan {
-        let progress = store.progress(service);
-        let desired = match store
-            .service(service)
-            .map(|object| Desired::parse(object, progress))
-        {
-            Some(Ok(desired)) => Some(desired),
-            // The spec of this service cannot be read, so its tasks stay as they are. Other services are not affected.
-            Some(Err(_)) => return Plan::default(),
-            None if is_gone => None,
-            // The service's record has not arrived yet, or was written by another version.
-            None => return Plan::default(),
-        };
-        // Templates are compared by their content, so each task has its own here.
-        let with_templates = |slot: &Slot| Slot {
-            tasks: slot
-                .tasks
-                .iter()
-                .map(|task| store.with_template(service, task))
-                .collect(),
-            home: slot.home,
-        };
-        let slots: BTreeMap<SlotName, Slot> = store
-            .slots(service)
-            .map(|(name, slot)| (name, with_templates(slot)))
-            .collect();
-        let report = |node, task| store.report(node, task);
-        // Without the cluster's settings, the history keeps as many tasks as any setting allows.
-        let history = store
-            .cluster()
-            .map_or(TASK_HISTORY_MAX, |cluster| cluster.settings.task_history);
-        let desired = desired.as_ref();
-        let prepares = store.level() >= Level::PREPARED_SUCCESSORS;
-        let slots = &slots;
-        let report = &report;
-        let waits_for_data = self.waits_for_data;
-        let sharers = &VolumeSharers::find(service, store, cluster);
-        let input = Input {
-            service,
-            desired,
-            slots,
-            report,
-            progress,
-            history,
-            prepares,
-            waits_for_data,
-            remembers_homes: store.level() >= Level::REMEMBERED_DATA,
-            sharers,
-            now,
-        };
-        let memory = self.memory.entry(service).or_default();
-        let plan = orchestrator::reconcile(input, cluster, memory, &mut || TaskId(random.random()));
-        self.deadlines.extend(plan.wake.map(|wake| (service, wake)));
-        plan
     }
 }
 
@@ -332,9 +270,9 @@ fn rollback_request(store: &Store, service: ServiceId) -> Option<Write> {
 
 #[cfg(test)]
 mod tests {
+    use shoal_protocol::TaskState;
     use shoal_protocol::value::{NodeStatus, SCHEMA};
     use shoal_protocol::write::WriteError;
-    use shoal_protocol::{Key, TaskState};
 
     use super::*;
     use crate::core::testing::{Answers, Disk, at, run, single_manager};

@@ -117,7 +117,7 @@ impl<'a> ShardWriter<'a> {
 fn inherited(store: &Store, service: ServiceId, epoch: u64) -> Vec<(Key, Value)> {
     let is_older = |key: &Key| store.stamp(key).is_some_and(|stamp| stamp.epoch < epoch);
     let slots = store
-        .slots(service)
+        .written_slots(service)
         .map(|(name, slot)| (Key::Slot(service, name), slot));
     let slots = slots
         .filter(|(key, _)| is_older(key))

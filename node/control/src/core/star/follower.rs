@@ -45,7 +45,11 @@ impl Follower {
             *self = Self::default();
             return;
         }
-        let is_eligible = |node: &NodeId| is_trusted(*node) && nodes.health(*node) == Health::Alive;
+        let is_eligible = |node: &NodeId| {
+            is_trusted(*node)
+                && nodes.topology().is_hub(*node)
+                && nodes.health(*node) == Health::Alive
+        };
         if !self.upstream.as_ref().is_some_and(is_eligible) {
             let eligible: Vec<NodeId> = nodes.managers().filter(is_eligible).collect();
             *self = Self {

@@ -16,7 +16,7 @@ use shoal_protocol::spec::templates::{TaskContext, volume_names};
 use shoal_protocol::value::{Slot, SlotTask};
 
 use super::Reconciler;
-use crate::orchestrator::{occupies, template_of};
+use crate::orchestrator::{occupies, task_context, template_of};
 use crate::scheduler::{Cluster, Node};
 
 /// The locations of the named volumes of a slot's next task.
@@ -403,19 +403,7 @@ impl Reconciler<'_, '_> {
         names.iter().find_map(|name| *node.volumes.get(name)?)
     }
 
-    /// Returns the values for placeholders in the names of a task's volumes. The task's own ID is missing: a volume
-    /// named after it cannot exist before the task does.
     pub(super) fn context(&self, slot: SlotName, id: NodeId, node: &Node) -> TaskContext {
-        TaskContext {
-            service_id: self.input.service.to_string(),
-            service_name: self.desired.spec.name.clone(),
-            service_labels: self.desired.spec.labels.clone(),
-            node_id: id.to_string(),
-            hostname: node.hostname.clone(),
-            architecture: node.architecture.clone(),
-            os: node.os.clone(),
-            slot: slot.to_string(),
-            ..TaskContext::default()
-        }
+        task_context(self.input.service, &self.desired.spec, slot, id, node)
     }
 }

@@ -4,14 +4,12 @@ use std::time::Duration;
 
 use shoal_protocol::TaskState;
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::{RESTART_DELAY_NANOS_DEFAULT, RestartCondition};
 use shoal_protocol::value::{Slot, SlotTask};
 
 use super::Reconciler;
 use crate::backoff;
-use crate::orchestrator::slot::{
-    KeepUntil, follows_an_ended_task, has_ended_by_itself, is_held_back, should_run,
-};
+use crate::orchestrator::restart_policy::{self, Attempts};
+use crate::orchestrator::slot::{KeepUntil, follows_an_ended_task, is_held_back, should_run};
 
 /// Time for which a slot waits after a node rejected its task. It doubles with each rejection in a row, up to
 /// [`REJECTED_DELAY_MAX`].
@@ -47,11 +45,7 @@ impl Reconciler<'_, '_> {
                 .unwrap_or(0);
             backoff::exponential(REJECTED_DELAY, REJECTED_DELAY_MAX, rounds)
         } else {
-            Duration::from_nanos(
-                self.restart_policy()
-                    .delay
-                    .unwrap_or(RESTART_DELAY_NANOS_DEFAULT),
-            )
+            restart_policy::delay(self.restart_policy())
         };
         let has_older_task = slot.tasks[position + 1..]
             .iter()
@@ -107,33 +101,16 @@ impl Reconciler<'_, '_> {
     }
 
     fn may_restart(&self, name: SlotName, slot: &Slot, position: usize, state: TaskState) -> bool {
-        let policy = self.restart_policy();
-        let by_condition = match policy.condition {
-            RestartCondition::None => false,
-            RestartCondition::OnFailure => state != TaskState::Complete,
-            RestartCondition::Any => !self.mode.is_job() || state != TaskState::Complete,
-        };
-        let max = match policy.max_attempts {
-            0 => return by_condition,
-            max => usize::try_from(max).unwrap_or(usize::MAX),
-        };
+        if self.mode.is_job() && state == TaskState::Complete {
+            return false;
+        }
+
+        // The slot's history also counts, so that a new holder knows of restarts that it has not seen.
         let index = slot.tasks[position].index;
-        let seen = self.observations.restarts(name, index);
-        let attempts = match policy.window.unwrap_or(0) {
-            // Without a window, the slot's history also counts, so that a new holder knows of restarts that it has not
-            // seen.
-            0 => {
-                let ended = |task: &&SlotTask| task.index == index && has_ended_by_itself(task);
-                seen.len()
-                    .max(slot.tasks[position + 1..].iter().filter(ended).count())
-            }
-            window => {
-                let window = Duration::from_nanos(window);
-                seen.iter()
-                    .filter(|time| self.input.now.time.since(**time) < window)
-                    .count()
-            }
+        let attempts = Attempts {
+            seen: self.observations.restarts(name, index),
+            recorded: restart_policy::recorded_attempts(&slot.tasks[position + 1..], index),
         };
-        by_condition && attempts < max
+        restart_policy::allows(self.restart_policy(), state, attempts, self.input.now.time)
     }
 }

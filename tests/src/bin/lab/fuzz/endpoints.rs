@@ -115,6 +115,10 @@ pub const ENDPOINTS: &[Endpoint] = &[
     node("GET", "/events", events),
     node("GET", "/metrics", |_| plain(NO_NAMES)),
     node("GET", "/shoal/status", |_| plain(NO_NAMES)),
+    node("GET", "/shoal/status/if-lost", |_| plain(NO_NAMES)),
+    node("GET", "/shoal/inventory", |_| plain(NO_NAMES)),
+    node("GET", "/shoal/cluster-secret", |_| plain(NO_NAMES)),
+    node("POST", "/shoal/cluster-secret", |_| plain(NO_NAMES)),
     node("GET", "/shoal/links", |_| plain(NO_NAMES)),
     node("GET", "/shoal/networks/check", |_| plain(NO_NAMES)),
     node("GET", "/shoal/images", |_| {
@@ -551,6 +555,12 @@ pub const ENDPOINTS: &[Endpoint] = &[
     Endpoint {
         method: "GET",
         ..peers("/shoal/layers/{digest}", |_| {
+            plain(&["sha256:00", "..", "a"])
+        })
+    },
+    Endpoint {
+        method: "GET",
+        ..peers("/shoal/manifests/{digest}", |_| {
             plain(&["sha256:00", "..", "a"])
         })
     },

@@ -1,0 +1,60 @@
+//! The command `shoal cluster-secret`.
+
+use serde::Deserialize;
+use serde_json::json;
+use shoal_protocol::Level;
+
+use super::upgrade;
+use crate::client::Client;
+use crate::error::CliError;
+use crate::output::print;
+
+const PATH: &str = "/shoal/cluster-secret";
+
+/// Flags of `cluster-secret`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_long_help = "A daemon with this secret in its --cluster-secret-file joins as a peer, which is a manager. \
+    Members do not need it."
+)]
+pub(crate) struct ClusterSecretArgs {
+    /// Replace the secret and the managers' join token, or give the cluster its first secret
+    #[arg(long)]
+    rotate: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Answer {
+    secret: String,
+}
+
+/// Prints the secret and nothing else, so that it can be redirected into a file.
+pub(crate) async fn run(client: &Client, args: ClusterSecretArgs) -> Result<(), CliError> {
+    let secret = if args.rotate {
+        Some(rotate(client).await?)
+    } else {
+        read(client).await?
+    };
+    let secret = secret.ok_or_else(|| {
+        CliError::Failed(
+            "this cluster has no cluster secret; 'shoal cluster-secret --rotate' gives it one"
+                .to_owned(),
+        )
+    })?;
+    print(&format!("{secret}\n"))
+}
+
+/// Returns the secret; `None` unless this is a cluster of peers.
+pub(super) async fn read(client: &Client) -> Result<Option<String>, CliError> {
+    match client.get::<Answer>(PATH).await {
+        Err(error) if error.is_not_found() => Ok(None),
+        answer => Ok(Some(answer?.secret).filter(|secret| !secret.is_empty())),
+    }
+}
+
+/// Gives the cluster a new secret, and returns it.
+pub(super) async fn rotate(client: &Client) -> Result<String, CliError> {
+    upgrade::require_level(client, Level::PEERS, "a cluster secret").await?;
+    Ok(client.post::<_, Answer>(PATH, &json!({})).await?.secret)
+}

@@ -1,0 +1,171 @@
+//! `shoal status --if-lost`, and the line in which other commands warn of a single point of failure.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use shoal_protocol::docker_api::{Info, NodeLoss};
+
+use crate::client::{Client, escape};
+use crate::error::CliError;
+use crate::inspect;
+use crate::output::{TABLE, print};
+use crate::table::{self, printable};
+
+const PATH: &str = "/shoal/status/if-lost";
+
+/// Exit status if a loss would leave a service without a task.
+const EXIT_WOULD_STOP: u8 = 3;
+
+/// Upper bound on the nodes of a cluster for which the line is made, as the forecast asks every node.
+const SUMMARY_NODES_MAX: usize = 64;
+
+/// Time after which a command does without the line.
+const SUMMARY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Upper bound on the services that the line names.
+const NAMED_MAX: usize = 3;
+
+/// Prints what the loss of a node would do, or of each node if `node` is empty.
+pub(super) async fn run(client: &Client, node: &str, format: &str) -> Result<(), CliError> {
+    let query = if node.is_empty() {
+        String::new()
+    } else {
+        format!("?node={}", escape(node))
+    };
+    let values: Vec<Value> = match client.get(&format!("{PATH}{query}")).await {
+        Err(error) if error.is_not_found() && node.is_empty() => {
+            return Err(CliError::Failed(
+                "the daemon makes no forecasts: upgrade it".to_owned(),
+            ));
+        }
+        answer => answer?,
+    };
+    let losses: Vec<NodeLoss> =
+        serde_json::from_value(Value::from(values.clone())).map_err(|error| {
+            CliError::Failed(format!("failed to decode the daemon's answer: {error}"))
+        })?;
+
+    if format == TABLE {
+        print(&losses.iter().map(render).collect::<Vec<_>>().join("\n"))?;
+    } else {
+        print(&inspect::render::<NodeLoss>(&values, Some(format))?)?;
+    }
+    if losses.iter().any(|loss| loss.stopped().next().is_some()) {
+        Err(CliError::Exited(EXIT_WOULD_STOP))
+    } else {
+        Ok(())
+    }
+}
+
+/// Prints one line if the loss of one machine would stop a service for which `is_meant` holds. It prints nothing for a
+/// single machine, where that is plain, nor if the daemon cannot tell.
+pub(super) async fn mention(
+    client: &Client,
+    is_meant: impl Fn(&str) -> bool,
+) -> Result<(), CliError> {
+    let forecast = async {
+        let nodes = client.get::<Info>("/info").await.ok()?.swarm.nodes;
+        (2..=SUMMARY_NODES_MAX).contains(&nodes).then_some(())?;
+        client.get::<Vec<NodeLoss>>(PATH).await.ok()
+    };
+    let losses = tokio::time::timeout(SUMMARY_TIMEOUT, forecast)
+        .await
+        .ok()
+        .flatten();
+    summary(&losses.unwrap_or_default(), is_meant).map_or(Ok(()), |line| print(&printable(&line)))
+}
+
+fn summary(losses: &[NodeLoss], is_meant: impl Fn(&str) -> bool) -> Option<String> {
+    let stopped = losses.iter().flat_map(|loss| {
+        loss.stopped()
+            .map(move |service| (&service.service, &loss.node))
+    });
+    let mut named: Vec<String> = stopped
+        .filter(|(service, _)| is_meant(service))
+        .map(|(service, node)| format!("{service} (on {node})"))
+        .collect();
+    named.sort();
+    if named.len() > NAMED_MAX {
+        let more = named.len() - NAMED_MAX;
+        named.truncate(NAMED_MAX);
+        named.push(format!("{more} more"));
+    }
+    (!named.is_empty()).then(|| {
+        format!(
+            "The loss of one machine would stop {}; 'shoal status --if-lost' says why.\n",
+            named.join(", ")
+        )
+    })
+}
+
+fn render(loss: &NodeLoss) -> String {
+    let quorum = if loss.keeps_quorum {
+        "the others keep a quorum"
+    } else {
+        "there is no quorum, so nothing can be changed and no job runs"
+    };
+    let mut text = format!("If {} is lost, {quorum}.\n", loss.node);
+    if loss.services.is_empty() {
+        return printable(&(text + "It runs no task.\n"));
+    }
+
+    let rows: Vec<[String; 3]> = loss
+        .services
+        .iter()
+        .map(|service| {
+            [
+                service.service.clone(),
+                format!("{}/{}", service.tasks_left, service.tasks),
+                service.message.clone(),
+            ]
+        })
+        .collect();
+    text += &table::render(["SERVICE", "TASKS LEFT", "OUTCOME"], &rows);
+    for service in loss
+        .services
+        .iter()
+        .filter(|service| !service.remedy.is_empty())
+    {
+        text += &format!("For {}: {}.\n", service.service, service.remedy);
+    }
+    printable(&text)
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_protocol::docker_api::ServiceLoss;
+
+    use super::*;
+
+    fn loss(node: &str, services: &[(&str, u64)]) -> NodeLoss {
+        let service = |&(name, tasks_left): &(&str, u64)| ServiceLoss {
+            service: name.to_owned(),
+            tasks_left,
+            ..ServiceLoss::default()
+        };
+        NodeLoss {
+            node: node.to_owned(),
+            services: services.iter().map(service).collect(),
+            ..NodeLoss::default()
+        }
+    }
+
+    #[test]
+    fn the_line_names_the_services_that_would_have_no_task() {
+        let losses = [
+            loss("n1", &[("web", 2), ("db", 0)]),
+            loss("n2", &[("a", 0), ("b", 0), ("c", 0)]),
+        ];
+        let want = |names| {
+            Some(format!(
+                "The loss of one machine would stop {names}; 'shoal status --if-lost' says why.\n"
+            ))
+        };
+        assert_eq!(summary(&losses, |name| name.len() > 1), want("db (on n1)"));
+        assert_eq!(
+            summary(&losses, |_| true),
+            want("a (on n2), b (on n2), c (on n2), 1 more")
+        );
+        assert_eq!(summary(&losses, |name| name == "web"), None);
+    }
+}

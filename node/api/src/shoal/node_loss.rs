@@ -1,0 +1,104 @@
+//! `GET /shoal/status/if-lost`: what the loss of a node would do. It collects what only the nodes themselves know, and
+//! leaves the rest to [`shoal_control::forecast`].
+
+use std::collections::BTreeSet;
+
+use axum::Json;
+use axum::extract::{Query, State};
+use futures::{StreamExt, stream};
+use serde::Deserialize;
+use shoal_control::forecast::{Inventory, bind_sources};
+use shoal_control::images::digest_of;
+use shoal_protocol::NodeId;
+use shoal_protocol::docker_api::NodeLoss;
+use tokio::sync::Semaphore;
+
+use super::host_paths;
+use crate::server::fan_out::{CONCURRENT_NODES_MAX, query_node, target_nodes};
+use crate::snapshot::{NodeState, NodeView, Selector, SnapshotQuery};
+use crate::{Api, ApiError};
+
+/// Limits the forecasts that are computed at once, as each has a copy of the replicated state. Further ones wait.
+static FORECASTS: Semaphore = Semaphore::const_new(2);
+
+#[derive(Debug, Deserialize)]
+pub(super) struct LossQuery {
+    node: Option<String>,
+}
+
+/// Responds for the given node, or for each one that is ready.
+pub(super) async fn if_lost(
+    State(api): State<Api>,
+    Query(query): Query<LossQuery>,
+) -> Result<Json<Vec<NodeLoss>>, ApiError> {
+    let mut ready = target_nodes(&api, false).await?;
+    ready.retain(|(node, _)| node.state == NodeState::Ready);
+    let lost: Vec<NodeId> = match &query.node {
+        Some(name) => vec![api.node(name).await?.1.id],
+        None => ready.iter().map(|(node, _)| node.id).collect(),
+    };
+
+    let ask = |(node, is_me): (NodeView, bool)| {
+        let api = api.clone();
+        async move {
+            let inventory = if is_me {
+                take_inventory(&api).await
+            } else {
+                query_node(&api, &node, "/shoal/inventory").await
+            };
+            Some((node.id, inventory.ok()?))
+        }
+    };
+    let answers = stream::iter(ready)
+        .map(ask)
+        .buffer_unordered(CONCURRENT_NODES_MAX);
+    let inventories = answers.filter_map(std::future::ready).collect().await;
+
+    let permit = FORECASTS.acquire().await;
+    let mut scene = api.backend.scene().await?;
+    scene.inventories = inventories;
+    let forecast = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        lost.into_iter().map(|node| scene.if_lost(node)).collect()
+    });
+    forecast
+        .await
+        .map(Json)
+        .map_err(|error| ApiError::internal(error.to_string()))
+}
+
+/// `GET /shoal/inventory`: this node's images, and the sources of the services' bind mounts that it lacks.
+pub(super) async fn inventory(State(api): State<Api>) -> Result<Json<Inventory>, ApiError> {
+    take_inventory(&api).await.map(Json)
+}
+
+async fn take_inventory(api: &Api) -> Result<Inventory, ApiError> {
+    let mut images = BTreeSet::new();
+    for image in api.backend.images().await? {
+        images.extend(image.digests.iter().map(|name| digest_of(name).to_owned()));
+        images.extend(image.tags.into_iter().chain([image.id]));
+    }
+
+    let snapshot = api
+        .backend
+        .snapshot(SnapshotQuery {
+            services: Selector::All,
+            ..SnapshotQuery::default()
+        })
+        .await?;
+    let containers = snapshot
+        .services
+        .iter()
+        .map(|service| &service.spec.task_template.container_spec);
+    let sources: BTreeSet<String> = containers.flat_map(bind_sources).cloned().collect();
+    let found = host_paths::look_up(sources.into_iter().collect()).await?;
+    let missing = found
+        .paths
+        .into_iter()
+        .filter(|(_, status)| status.missing_components > 0);
+
+    Ok(Inventory {
+        images,
+        missing_paths: missing.map(|(path, _)| path).collect(),
+    })
+}

@@ -1,0 +1,409 @@
+//! Predicts what the loss of a node would do to each service. It asks the code that would decide: the planner if the
+//! other nodes keep a quorum, and else the placement of provisional tasks.
+//!
+//! It looks past all waits that end by themselves, and so tells the final outcome and not its time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use shoal_protocol::docker_api::{LossReason, NodeLoss, ServiceLoss};
+use shoal_protocol::lease::VoterSet;
+use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::{OnNodeLoss, ServiceSpec};
+use shoal_protocol::value::{Slot, SlotTask};
+use shoal_protocol::{Level, NodeId, Now, ServiceId, TaskId, TaskState};
+
+use crate::orchestrator::{Observations, Stored};
+use crate::provisional::eligibility::{Excluded, Original};
+use crate::provisional::placement::{self, Survivors};
+use crate::scheduler::{self, Cluster, Request};
+use crate::store::Store;
+use crate::topology::{FALLBACK_MESH_MAX, Topology};
+use crate::volumes::{Facts, Liveness, promotion};
+use fate::Fate;
+use needs::Needs;
+pub use needs::{Inventory, bind_sources};
+
+mod fate;
+mod needs;
+
+/// A time after which every wait for a lost node has ended, unless it has no limit.
+const LONG_AFTER: Duration = Duration::from_secs(100 * 365 * 86_400);
+
+/// A cluster at one moment.
+#[derive(Debug, Clone)]
+pub struct Scene {
+    /// The replicated state.
+    pub store: Store,
+    /// The nodes, with their health and what tasks take of them.
+    pub cluster: Cluster,
+    /// The voters.
+    pub voters: VoterSet,
+    /// The links between the nodes.
+    pub topology: Topology,
+    /// What the nodes have on their disks. One that is missing here is taken to have everything.
+    pub inventories: BTreeMap<NodeId, Inventory>,
+    /// The moment.
+    pub now: Now,
+}
+
+/// The cluster after the loss of one node.
+struct Loss<'a> {
+    scene: &'a Scene,
+    lost: NodeId,
+    survivors: BTreeSet<NodeId>,
+    keeps_quorum: bool,
+    /// The nodes, with the tasks that were placed so far.
+    cluster: Cluster,
+}
+
+/// A service that has tasks on the lost node.
+#[derive(Clone, Copy)]
+struct Affected<'a> {
+    id: ServiceId,
+    spec: &'a ServiceSpec,
+    /// Those tasks, by slot.
+    tasks: &'a BTreeMap<SlotName, TaskId>,
+}
+
+impl Scene {
+    /// Predicts what would happen if a node were lost now.
+    pub fn if_lost(&self, lost: NodeId) -> NodeLoss {
+        let mut cluster = self.cluster.clone();
+        if let Some(node) = cluster.nodes.get_mut(&lost) {
+            (node.ready, node.failed, node.failed_since) = (false, true, Some(self.now.time));
+        }
+        // Without a quorum a node that is gone stays suspect.
+        let survives = |node: &scheduler::Node| node.ready && !node.suspect;
+        let survivors: BTreeSet<NodeId> = cluster
+            .nodes
+            .iter()
+            .filter(|(_, node)| survives(node))
+            .map(|(id, _)| *id)
+            .collect();
+        let voters = self
+            .voters
+            .members
+            .iter()
+            .filter(|voter| survivors.contains(voter))
+            .count();
+        let keeps_quorum = voters >= self.voters.majority();
+        let mut loss = Loss {
+            scene: self,
+            lost,
+            survivors,
+            keeps_quorum,
+            cluster,
+        };
+
+        let mut affected: BTreeMap<ServiceId, BTreeMap<SlotName, TaskId>> = BTreeMap::new();
+        for (service, name, task) in self
+            .store
+            .slots_on(lost)
+            .filter(|(_, _, task)| self.runs(task))
+        {
+            affected.entry(service).or_default().insert(name, task.id);
+        }
+        let mut services = Vec::new();
+        for (&id, tasks) in &affected {
+            if let Some(spec) = self.store.service_spec(id) {
+                services.push(loss.of_service(Affected { id, spec, tasks }));
+            }
+        }
+        services.sort_by(|one, other| one.service.cmp(&other.service));
+
+        NodeLoss {
+            node: self.store.hostname_or_id(lost),
+            node_id: lost.to_string(),
+            keeps_quorum,
+            services,
+        }
+    }
+
+    /// Returns whether a task should run on its node, and has not ended.
+    fn runs(&self, task: &SlotTask) -> bool {
+        let report = task.node.and_then(|node| self.store.report(node, task.id));
+        task.desired == TaskState::Running
+            && report.is_none_or(|report| !report.state.is_terminal())
+    }
+}
+
+impl Loss<'_> {
+    fn of_service(&mut self, service: Affected<'_>) -> ServiceLoss {
+        let store = &self.scene.store;
+        let needs = Needs::find(self.scene, service.spec, &self.survivors);
+
+        // A node that lacks what the tasks need rejects them, and they are tried elsewhere.
+        let mut cluster = std::mem::take(&mut self.cluster);
+        set_ready(&mut cluster, needs.unfit(), false);
+        let (fates, mut cluster) = if service
+            .tasks
+            .keys()
+            .any(|name| matches!(name, SlotName::Node(_)))
+        {
+            (vec![Fate::Continues], cluster)
+        } else if self.keeps_quorum {
+            (self.plan(service, &needs, &mut cluster), cluster)
+        } else {
+            self.cover(service, &needs, cluster)
+        };
+        set_ready(&mut cluster, needs.unfit(), true);
+        self.cluster = cluster;
+
+        let runs_on = |slot: &Slot, is_counted: &dyn Fn(NodeId) -> bool| {
+            slot.tasks
+                .iter()
+                .any(|task| self.scene.runs(task) && task.node.is_some_and(is_counted))
+        };
+        let is_untouched = |(name, slot): &(SlotName, &Slot)| {
+            !service.tasks.contains_key(name)
+                && runs_on(slot, &|node| self.survivors.contains(&node))
+        };
+        let untouched = store.slots(service.id).filter(is_untouched).count() as u64;
+        fate::summarize(
+            store,
+            service.spec,
+            self.lost,
+            untouched,
+            fates,
+            &needs.pulling,
+        )
+    }
+
+    /// Runs the planner, and reads from its plan what becomes of each task.
+    fn plan(&self, service: Affected<'_>, needs: &Needs, cluster: &mut Cluster) -> Vec<Fate> {
+        let Scene { store, now, .. } = self.scene;
+        let stored = Stored {
+            store,
+            service: service.id,
+            is_gone: false,
+            waits_for_data: store.waits_for_data(),
+        };
+        let later = Now {
+            time: now.time + LONG_AFTER,
+            ..*now
+        };
+        let mut ids = (1..).map(TaskId);
+        let plan = stored.plan(
+            cluster,
+            &mut Observations::default(),
+            &mut || ids.next().unwrap_or_default(),
+            later,
+        );
+        let planned: BTreeMap<SlotName, Option<Slot>> = plan.slots.into_iter().collect();
+
+        let mut fates = Vec::new();
+        for (&name, &task) in service.tasks {
+            let slot = planned
+                .get(&name)
+                .map_or(store.written_slot(service.id, name), Option::as_ref);
+            let next = slot
+                .and_then(|slot| slot.current().next())
+                .map(|task| task.node);
+            let has_data = store
+                .report(self.lost, task)
+                .is_some_and(|report| report.keeps_data);
+            fates.push(match next {
+                Some(Some(node)) if node == self.lost => self.wait(service, has_data, cluster),
+                Some(Some(node)) => Fate::Moves {
+                    node,
+                    leaves_data: has_data,
+                    is_provisional: false,
+                },
+                Some(None) | None => {
+                    let request = Request::new(
+                        service.id,
+                        &service.spec.task_template,
+                        ports(store, service.id),
+                    );
+                    match scheduler::place(&request, cluster) {
+                        Err(refusals) => needs.explain(&refusals),
+                        Ok(_) => Fate::Waits {
+                            has_data: true,
+                            copy: None,
+                        },
+                    }
+                }
+            });
+        }
+        fates
+    }
+
+    /// Returns the fate of a task for which the planner waits: its copy may take over.
+    fn wait(&self, service: Affected<'_>, has_data: bool, cluster: &mut Cluster) -> Fate {
+        let Scene { store, now, .. } = self.scene;
+        let liveness = |node| {
+            if self.survivors.contains(&node) {
+                Liveness::Up
+            } else {
+                Liveness::Down(Duration::ZERO)
+            }
+        };
+        let facts = Facts {
+            store,
+            liveness: &liveness,
+        };
+        let Some(copy) = promotion::forecast(facts, service.id, now.wall) else {
+            return Fate::Waits {
+                has_data,
+                copy: None,
+            };
+        };
+        if !copy.is_automatic {
+            return Fate::Waits {
+                has_data,
+                copy: Some(copy),
+            };
+        }
+
+        let request = Request::new(
+            service.id,
+            &service.spec.task_template,
+            ports(store, service.id),
+        );
+        match request.refusal(copy.node, cluster) {
+            Some(filter) => Fate::down(
+                LossReason::Room,
+                format!(
+                    "{}, which has its copy, does not take it: {}",
+                    store.hostname_or_id(copy.node),
+                    scheduler::Refusals::from(filter)
+                ),
+                "make room there, and give it the image and the sources of bind mounts",
+            ),
+            None => {
+                scheduler::assign(&request, copy.node, cluster);
+                Fate::Promoted(copy)
+            }
+        }
+    }
+
+    /// Places provisional tasks as the survivors would.
+    fn cover(
+        &self,
+        service: Affected<'_>,
+        needs: &Needs,
+        cluster: Cluster,
+    ) -> (Vec<Fate>, Cluster) {
+        let store = &self.scene.store;
+        let group = &self.survivors - &needs.unfit().collect();
+        let mut survivors = Survivors::new(store, cluster, &group);
+
+        let mut fates = Vec::new();
+        for (&name, &task) in service.tasks {
+            let stand_in = store
+                .stand_ins(service.id, name)
+                .iter()
+                .find(|stand_in| stand_in.id == task);
+            let original = Original::find(
+                store,
+                service.id,
+                name,
+                stand_in.map_or(task, |stand_in| stand_in.task.replaces),
+            );
+            fates
+                .extend(original.map(|original| self.cover_task(&original, needs, &mut survivors)));
+        }
+        (fates, survivors.cluster)
+    }
+
+    fn cover_task(
+        &self,
+        original: &Original<'_>,
+        needs: &Needs,
+        survivors: &mut Survivors<'_>,
+    ) -> Fate {
+        let without_quorum = |why: &str, remedy: &str| {
+            Fate::down(
+                LossReason::Quorum,
+                format!("there is no quorum, and {why}"),
+                remedy,
+            )
+        };
+        let more_managers = "have three managers or more: 'shoal node promote'";
+        let policy =
+            OnNodeLoss::effective(&original.spec.labels, self.scene.store.waits_for_data());
+        let waits = !matches!(policy, OnNodeLoss::Promote(_)) && policy.timeout(true).is_none();
+        match original.patience() {
+            Ok(_) => {}
+            Err(Excluded::Policy) => {
+                return Fate::Waits {
+                    has_data: false,
+                    copy: None,
+                };
+            }
+            Err(Excluded::Data) if waits => {
+                return Fate::Waits {
+                    has_data: true,
+                    copy: None,
+                };
+            }
+            Err(Excluded::Data) => {
+                return without_quorum("a task with data moves only with one", more_managers);
+            }
+            Err(Excluded::Job | Excluded::Global) => {
+                return without_quorum("a job needs one", more_managers);
+            }
+        }
+
+        let Scene {
+            store, topology, ..
+        } = self.scene;
+        let has_hub = !topology.is_star()
+            || topology
+                .hubs()
+                .iter()
+                .any(|hub| self.survivors.contains(hub));
+        if !store.covers_lost_nodes() {
+            let remedy = if store.level() < Level::PEERS {
+                "finish the upgrade, then run 'shoal swarm update --provisional-tasks'"
+            } else {
+                "run 'shoal swarm update --provisional-tasks'"
+            };
+            return without_quorum("provisional tasks are off", remedy);
+        }
+        if !placement::is_enough(self.survivors.len(), store.listed().count()) {
+            return without_quorum(
+                "less than half of the nodes are left",
+                "add nodes, and remove those that are gone for good",
+            );
+        }
+        if !has_hub && topology.size() > FALLBACK_MESH_MAX {
+            return without_quorum(
+                "so many nodes do not hear each other without a manager",
+                more_managers,
+            );
+        }
+
+        match survivors.place(original, BTreeSet::new(), 0) {
+            Err(refusals) => needs.explain(&refusals),
+            Ok(cover) if !cover.has_addresses => Fate::down(
+                LossReason::Room,
+                "without a quorum, no node has an address for it in its networks".to_owned(),
+                "give the network a larger subnet",
+            ),
+            Ok(_) if needs.lacks_secrets => Fate::down(
+                LossReason::Secret,
+                "no manager is left to decrypt its secrets".to_owned(),
+                more_managers,
+            ),
+            Ok(cover) => Fate::Moves {
+                node: cover.placed.node,
+                leaves_data: false,
+                is_provisional: true,
+            },
+        }
+    }
+}
+
+fn set_ready(cluster: &mut Cluster, nodes: impl Iterator<Item = NodeId>, is_ready: bool) {
+    for id in nodes {
+        if let Some(node) = cluster.nodes.get_mut(&id) {
+            node.ready = is_ready;
+        }
+    }
+}
+
+fn ports(store: &Store, service: ServiceId) -> &[shoal_protocol::spec::PortConfig] {
+    store.service(service).map_or(&[], |object| &object.ports)
+}

@@ -1,0 +1,104 @@
+//! Decides which of the provisional tasks that nodes report count here. One that counts gets traffic and secrets, and
+//! may be adopted, so a node's word is not enough.
+//!
+//! A node may always replace a task of its own, which gives it nothing new. It may cover for another node only if the
+//! scheduler could have chosen it, and if this node has itself seen both the quorum and the task go.
+
+use std::time::Duration;
+
+use shoal_protocol::TaskState;
+use shoal_protocol::spec::Availability;
+use shoal_protocol::value::SlotTask;
+
+use super::eligibility::Original;
+use super::{RESTART_AFTER, Situation};
+use crate::scheduler::{Node, Request};
+use crate::store::{StandIn, StandIns};
+use crate::view::Health;
+
+/// Time after the return of the quorum, or after this daemon's start, in which it still accepts tasks that it had not
+/// seen. A manager that was the lost node learns of them only then.
+const LATE_ACCEPTANCE: Duration = Duration::from_secs(60);
+
+/// Returns the provisional tasks that count.
+pub fn counted(situation: Situation<'_>) -> StandIns {
+    let mut counted = StandIns::new();
+    for stand_in in situation.store.reported_stand_ins() {
+        if counts(situation, &stand_in) {
+            counted
+                .entry(stand_in.task.place())
+                .or_default()
+                .push(stand_in);
+        }
+    }
+    counted
+}
+
+fn counts(situation: Situation<'_>, stand_in: &StandIn) -> bool {
+    let store = situation.store;
+    let (service, name) = stand_in.task.place();
+    let Some(slot) = store.written_slot(service, name) else {
+        return false;
+    };
+    let is_written = |id| slot.tasks.iter().any(|task| task.id == id);
+    if is_written(stand_in.id) || !is_written(stand_in.task.replaces) {
+        return false;
+    }
+    if stand_in.node == situation.me {
+        return true;
+    }
+    if situation.is_satisfied(slot) {
+        return false;
+    }
+    if store.is_provisional(service, name, stand_in.id) {
+        return true;
+    }
+
+    let original = Original::find(store, service, name, stand_in.task.replaces);
+    match original.filter(Original::is_current) {
+        None => false,
+        Some(original) if original.node == stand_in.node => !original.spec.mode.is_job(),
+        Some(original) => {
+            is_missed(situation, &original) && may_cover(situation, stand_in, &original)
+        }
+    }
+}
+
+/// Returns whether this node has seen for itself that a slot lost its task while there was no quorum.
+fn is_missed(situation: Situation<'_>, original: &Original<'_>) -> bool {
+    let presence = situation.presence;
+    let health = |task: &SlotTask| task.node.map_or(Health::Left, |node| presence.health(node));
+    let mut tasks = original
+        .slot
+        .current()
+        .filter(|task| task.desired == TaskState::Running);
+
+    match presence.with_quorum_for() {
+        Some(time) => {
+            let has_ended = |task| situation.state(task).is_some_and(TaskState::is_terminal);
+            time < LATE_ACCEPTANCE && tasks.all(|task| health(task).is_gone() || has_ended(task))
+        }
+        None => {
+            let does_not_run = |task| {
+                situation
+                    .state(task)
+                    .is_some_and(|state| state != TaskState::Running)
+            };
+            presence.without_quorum_for() >= RESTART_AFTER
+                && tasks.all(|task| health(task) != Health::Alive || does_not_run(task))
+        }
+    }
+}
+
+fn may_cover(situation: Situation<'_>, stand_in: &StandIn, original: &Original<'_>) -> bool {
+    let store = situation.store;
+    let Some(spec) = store.node_spec(stand_in.node) else {
+        return false;
+    };
+    let node = Node::new(spec, store.node_status(stand_in.node));
+    let request = Request::new(original.service, &original.template, &[]);
+    original.patience().is_ok()
+        && node.availability == Availability::Active
+        && request.matches_node(stand_in.node, &node)
+        && store.covers_lost_nodes()
+}

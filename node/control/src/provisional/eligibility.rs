@@ -1,0 +1,168 @@
+//! Decides which tasks may run provisionally. The other side of a partition may have a quorum and act on it, so the
+//! question is always whether a second instance could do harm.
+
+use std::time::Duration;
+
+use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::mount::MountKind;
+use shoal_protocol::spec::templates::volume_names;
+use shoal_protocol::spec::{Mount, OnNodeLoss, ServiceSpec, TaskTemplate, image_volumes, validate};
+use shoal_protocol::value::{Slot, SlotTask};
+use shoal_protocol::{NodeId, ServiceId, TaskId};
+
+use crate::orchestrator::task_context;
+use crate::scheduler::Node;
+use crate::store::Store;
+
+/// A task that a lease holder has written, and that a provisional task would replace.
+#[derive(Debug, Clone)]
+pub struct Original<'a> {
+    store: &'a Store,
+    /// ID of its service.
+    pub service: ServiceId,
+    /// Present spec of the service.
+    pub spec: &'a ServiceSpec,
+    /// Name of its slot.
+    pub name: SlotName,
+    /// Its slot as it was written.
+    pub slot: &'a Slot,
+    /// The task.
+    pub task: &'a SlotTask,
+    /// Its node.
+    pub node: NodeId,
+    /// The template that it runs.
+    pub template: TaskTemplate,
+}
+
+/// The reason why no other node may run a task without a quorum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Excluded {
+    /// It belongs to a job, whose work must not be done twice.
+    Job,
+    /// It belongs to a global service, and so to its node.
+    Global,
+    /// It has data.
+    Data,
+    /// Its service waits for a lost node.
+    Policy,
+}
+
+impl<'a> Original<'a> {
+    /// Finds a task; `None` unless it has a node, and its service and its template are known.
+    pub fn find(store: &'a Store, service: ServiceId, name: SlotName, id: TaskId) -> Option<Self> {
+        let slot = store.written_slot(service, name)?;
+        let task = slot.tasks.iter().find(|task| task.id == id)?;
+        Some(Self {
+            store,
+            service,
+            spec: store.service_spec(service)?,
+            name,
+            slot,
+            task,
+            node: task.node?,
+            template: validate::read_template(store.template(service, task)?).ok()?,
+        })
+    }
+
+    /// Returns whether the task still should run, as far as this node knows.
+    pub fn is_current(&self) -> bool {
+        self.slot.current().any(|task| task.id == self.task.id)
+    }
+
+    /// Returns the time for which its node has to be silent, by the service's own policy, before another one covers for
+    /// the task.
+    pub fn patience(&self) -> Result<Duration, Excluded> {
+        if self.spec.mode.is_job() {
+            return Err(Excluded::Job);
+        }
+        if matches!(self.name, SlotName::Node(_)) {
+            return Err(Excluded::Global);
+        }
+        if self.writes_data() || self.has_image_volumes() {
+            return Err(Excluded::Data);
+        }
+        OnNodeLoss::effective(&self.spec.labels, true)
+            .timeout(false)
+            .ok_or(Excluded::Policy)
+    }
+
+    /// Returns whether the task's own node may start it again. `is_after_boot` is true if the node has not heard from a
+    /// majority since its daemon started, so that anything may have happened while it was off.
+    pub fn may_restart(&self, is_after_boot: bool) -> bool {
+        if self.spec.mode.is_job() {
+            return false;
+        }
+        if !self.writes_data() {
+            return true;
+        }
+        if !self.has_its_volumes() {
+            return false;
+        }
+        if matches!(self.name, SlotName::Node(_)) {
+            return true;
+        }
+
+        let policy = OnNodeLoss::effective(&self.spec.labels, self.store.waits_for_data());
+        let is_waited_for = !matches!(policy, OnNodeLoss::Promote(_))
+            && policy.timeout(self.keeps_data()).is_none();
+        // An operator may have promoted the copy, or given shared storage to another node.
+        let may_be_taken_over = self.spec.standby().is_some() || !self.keeps_data();
+        is_waited_for && !(is_after_boot && may_be_taken_over)
+    }
+
+    /// Returns whether the task writes to something that outlives it, on its node or on a server.
+    pub fn writes_data(&self) -> bool {
+        let is_data = |mount: &Mount| {
+            mount.is_named_volume()
+                || mount.kind == MountKind::Bind && !mount.source.ends_with(".sock")
+        };
+        let mut mounts = self.template.container_spec.mounts.iter();
+        self.keeps_data()
+            || mounts.any(|mount| !mount.read_only && is_data(mount))
+            || self.reads_recorded_volume()
+    }
+
+    /// Returns whether the task is known to have written to the disks of its node.
+    fn keeps_data(&self) -> bool {
+        self.slot.home == Some(self.node)
+            || self
+                .store
+                .report(self.node, self.task.id)
+                .is_some_and(|report| report.keeps_data)
+    }
+
+    /// Returns whether the task mounts the data of another service, or their copy. Elsewhere it would find none.
+    fn reads_recorded_volume(&self) -> bool {
+        let is_recorded = |mount: &Mount| {
+            mount.copy_of().is_some()
+                || mount.is_local_volume() && self.store.volume(&mount.source).is_some()
+        };
+        self.template.container_spec.mounts.iter().any(is_recorded)
+    }
+
+    fn has_image_volumes(&self) -> bool {
+        let service = self.service.short();
+        let status = self.store.node_status(self.node);
+        let mut volumes = status.into_iter().flat_map(|status| status.volumes.keys());
+        volumes.any(|volume| image_volumes::keeper(volume) == Some(&service))
+    }
+
+    /// Returns whether the node has each of the task's volumes, as the data and at rest.
+    fn has_its_volumes(&self) -> bool {
+        let Some(spec) = self.store.node_spec(self.node) else {
+            return false;
+        };
+        let node = Node::new(spec, self.store.node_status(self.node));
+        let context = task_context(self.service, self.spec, self.name, self.node, &node);
+        let is_here = |name: &String| {
+            let is_primary = self
+                .store
+                .volume(name)
+                .is_none_or(|record| record.primary == self.node);
+            node.volumes.get(name) == Some(&None) && (is_primary || !self.spec.shares_volumes())
+        };
+        volume_names(&self.template.container_spec.mounts, &context)
+            .iter()
+            .all(is_here)
+    }
+}

@@ -1,0 +1,352 @@
+//! Decides which provisional tasks a node without a quorum starts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rand::RngExt;
+use rand::rngs::StdRng;
+use shoal_protocol::record::SlotName;
+use shoal_protocol::spec::GenericResources;
+use shoal_protocol::value::{
+    PROVISIONAL_PER_SLOT_MAX, PROVISIONAL_TASKS_MAX, ProvisionalTask, Slot, SlotTask,
+};
+use shoal_protocol::{NodeId, ServiceId, TaskId, TaskState, Time};
+
+use super::eligibility::Original;
+use super::placement::{self, Survivors};
+use super::{COVER_AFTER, Situation};
+use crate::orchestrator::restart_policy::{self, Attempts};
+use crate::scheduler::Cluster;
+use crate::view::Health;
+
+/// Time that the chosen node has to start a task before the next best one does. It may see the cluster differently.
+const TURN: Duration = Duration::from_secs(20);
+
+/// Time after which a node tries a task again that it had to reject.
+const REJECTED_DELAY: Duration = Duration::from_secs(30);
+
+/// Upper bound on the restarts that are remembered for each slot.
+const RESTARTS_MAX: usize = 1_000;
+
+type Place = (ServiceId, SlotName);
+
+/// What a node remembers during one loss of the quorum.
+#[derive(Debug, Default)]
+pub struct Starter {
+    /// The time at which each of this node's tasks was first seen to have ended.
+    ended: BTreeMap<TaskId, Time>,
+    /// The times at which this node restarted the task of each slot.
+    restarts: BTreeMap<Place, Vec<Time>>,
+    /// The time since which each slot has waited for a survivor.
+    uncovered: BTreeMap<Place, Time>,
+}
+
+/// What a slot needs from this node.
+enum Need<'a> {
+    /// Nothing: a task runs or starts, or another node looks after it.
+    Nothing,
+    /// This task of this node does not run.
+    Restart(&'a SlotTask),
+    /// No node that could run this task is left.
+    Cover(&'a SlotTask),
+}
+
+impl Starter {
+    /// Adds the tasks that are due to this node's provisional `tasks`.
+    ///
+    /// `fenced` are its tasks that wait for word from the managers before they start. `is_after_boot` is true if it has
+    /// had none since the daemon started. `cluster` is called only if a task has to be placed.
+    pub fn start_due(
+        &mut self,
+        situation: Situation<'_>,
+        tasks: &mut Vec<ProvisionalTask>,
+        fenced: &BTreeSet<TaskId>,
+        is_after_boot: bool,
+        cluster: impl FnOnce() -> Cluster,
+        random: &mut StdRng,
+    ) {
+        let store = situation.store;
+        let now = situation.now.time;
+        let own = store.slots_on(situation.me).map(|(_, _, task)| task);
+        let ended = own.filter(|task| situation.state(task).is_some_and(TaskState::is_terminal));
+        self.ended = ended
+            .map(|task| (task.id, self.ended.get(&task.id).copied().unwrap_or(now)))
+            .collect();
+
+        let mut missing = Vec::new();
+        for (service, name, slot) in store.all_slots() {
+            match need(situation, slot, fenced) {
+                Need::Nothing => {}
+                Need::Restart(task) => {
+                    let original = original_of(situation, (service, name), task);
+                    let Some(original) = original.filter(|original| {
+                        self.is_restart_due(situation, original, task, is_after_boot)
+                    }) else {
+                        continue;
+                    };
+                    let has_run = situation
+                        .state(task)
+                        .is_some_and(|state| state.is_terminal() && state != TaskState::Rejected);
+                    if add(situation, tasks, &original, task.generic.clone(), random) && has_run {
+                        self.note_restart((service, name), now);
+                    }
+                }
+                Need::Cover(task) => missing.extend(original_of(situation, (service, name), task)),
+            }
+        }
+
+        missing.retain(|original| is_cover_due(situation, original));
+        let group = group(situation).filter(|_| !missing.is_empty());
+        let Some(group) = group else {
+            return self.uncovered.clear();
+        };
+        let mut survivors = Survivors::new(store, cluster(), &group);
+        let before = std::mem::take(&mut self.uncovered);
+        for original in missing {
+            let place = (original.service, original.name);
+            let since = before.get(&place).copied().unwrap_or(now);
+            self.uncovered.insert(place, since);
+
+            let rejected = rejections(situation, place);
+            let turns = (now.since(since).as_secs() / TURN.as_secs()) as usize;
+            let Ok(cover) = survivors.place(
+                &original,
+                rejected.keys().copied().collect(),
+                turns % group.len(),
+            ) else {
+                continue;
+            };
+            let may_try = rejected
+                .get(&situation.me)
+                .is_none_or(|task| self.has_ended_for(*task, REJECTED_DELAY, now));
+            if cover.placed.node == situation.me && may_try {
+                add(situation, tasks, &original, cover.placed.generic, random);
+            }
+        }
+    }
+
+    /// Returns whether a task of this node that does not run has to be replaced now.
+    fn is_restart_due(
+        &self,
+        situation: Situation<'_>,
+        original: &Original<'_>,
+        task: &SlotTask,
+        is_after_boot: bool,
+    ) -> bool {
+        let now = situation.now.time;
+        let waits_for_voters =
+            is_after_boot && situation.presence.without_quorum_for() < COVER_AFTER;
+        if waits_for_voters || !original.is_current() || !original.may_restart(is_after_boot) {
+            return false;
+        }
+
+        match situation.state(task).filter(|state| state.is_terminal()) {
+            None => true,
+            Some(TaskState::Rejected) => self.has_ended_for(task.id, REJECTED_DELAY, now),
+            Some(state) => {
+                let policy = &original.template.restart_policy;
+                let seen = self
+                    .restarts
+                    .get(&(original.service, original.name))
+                    .map_or(&[][..], Vec::as_slice);
+                let recorded =
+                    restart_policy::recorded_attempts(&original.slot.tasks, original.task.index)
+                        + seen.len();
+                restart_policy::allows(policy, state, Attempts { seen, recorded }, now)
+                    && self.has_ended_for(task.id, restart_policy::delay(policy), now)
+            }
+        }
+    }
+
+    fn has_ended_for(&self, task: TaskId, time: Duration, now: Time) -> bool {
+        self.ended
+            .get(&task)
+            .is_some_and(|ended| now.since(*ended) >= time)
+    }
+
+    fn note_restart(&mut self, place: Place, now: Time) {
+        let restarts = self.restarts.entry(place).or_default();
+        restarts.push(now);
+        if restarts.len() > RESTARTS_MAX {
+            restarts.remove(0);
+        }
+    }
+}
+
+/// Finds what a slot needs. It has the provisional tasks that count.
+fn need<'a>(situation: Situation<'_>, slot: &'a Slot, fenced: &BTreeSet<TaskId>) -> Need<'a> {
+    let is_near = |task: &SlotTask| {
+        task.node
+            .is_some_and(|node| !situation.presence.is_lost(node))
+    };
+    let is_under_way = |task: &SlotTask| match situation.state(task) {
+        _ if task.desired == TaskState::Ready => false,
+        Some(state) if state >= TaskState::Starting => !state.is_terminal(),
+        Some(_) | None => task.desired == TaskState::Running && !fenced.contains(&task.id),
+    };
+    if slot
+        .tasks
+        .iter()
+        .any(|task| is_near(task) && is_under_way(task))
+    {
+        return Need::Nothing;
+    }
+
+    let wanted = || {
+        slot.current()
+            .filter(|task| task.desired == TaskState::Running)
+    };
+    if let Some(task) = wanted().find(|task| task.node == Some(situation.me)) {
+        return Need::Restart(task);
+    }
+    if wanted().any(is_near) {
+        return Need::Nothing;
+    }
+
+    // A successor that was held back will never be told to start, so it is as good as lost.
+    let is_placed = |task: &&SlotTask| task.node.is_some();
+    match wanted()
+        .find(is_placed)
+        .or_else(|| slot.current().find(is_placed))
+    {
+        Some(task) => Need::Cover(task),
+        None => Need::Nothing,
+    }
+}
+
+/// Returns a task itself if a lease holder wrote it, or else the one that it replaces.
+fn original_of<'a>(
+    situation: Situation<'a>,
+    (service, name): Place,
+    task: &SlotTask,
+) -> Option<Original<'a>> {
+    let stand_in = situation
+        .store
+        .stand_ins(service, name)
+        .iter()
+        .find(|stand_in| stand_in.id == task.id);
+    Original::find(
+        situation.store,
+        service,
+        name,
+        stand_in.map_or(task.id, |stand_in| stand_in.task.replaces),
+    )
+}
+
+/// Returns whether the service of a task that runs nowhere wants another node to run it by now.
+fn is_cover_due(situation: Situation<'_>, original: &Original<'_>) -> bool {
+    let is_finished = match situation.state(original.task) {
+        Some(state @ (TaskState::Complete | TaskState::Failed)) => {
+            let attempts = Attempts {
+                seen: &[],
+                recorded: restart_policy::recorded_attempts(
+                    &original.slot.tasks,
+                    original.task.index,
+                ),
+            };
+            !restart_policy::allows(
+                &original.template.restart_policy,
+                state,
+                attempts,
+                situation.now.time,
+            )
+        }
+        Some(_) | None => false,
+    };
+    let is_patience_over = original
+        .patience()
+        .is_ok_and(|patience| situation.presence.silent_for(original.node) >= patience);
+    original.is_current() && is_patience_over && !is_finished
+}
+
+/// Returns the nodes that cover for the lost ones: this one, and those that it hears and that have no quorum either.
+/// `None` if it is too early, if they are too few, or if the cluster does not want it.
+fn group(situation: Situation<'_>) -> Option<BTreeSet<NodeId>> {
+    let Situation {
+        store,
+        me,
+        presence,
+        ..
+    } = situation;
+    let takes_part = |node: &NodeId| {
+        let lacks_quorum = store
+            .provisional_tasks(*node)
+            .is_some_and(|report| report.lacks_quorum);
+        *node == me || presence.health(*node) == Health::Alive && lacks_quorum
+    };
+    let group: BTreeSet<NodeId> = store.listed().filter(takes_part).collect();
+    let members = store
+        .listed()
+        .filter(|node| presence.health(*node) != Health::Left)
+        .count();
+
+    let is_due = presence.without_quorum_for() >= COVER_AFTER;
+    (is_due && placement::is_enough(group.len(), members) && store.covers_lost_nodes())
+        .then_some(group)
+}
+
+/// Returns the nodes that have rejected a provisional task of a slot, each with its last one.
+fn rejections(situation: Situation<'_>, (service, name): Place) -> BTreeMap<NodeId, TaskId> {
+    let store = situation.store;
+    let stand_ins = store
+        .stand_ins(service, name)
+        .iter()
+        .map(|stand_in| (stand_in.node, stand_in.id));
+    stand_ins
+        .filter(|(node, task)| {
+            store
+                .report(*node, *task)
+                .is_some_and(|report| report.state == TaskState::Rejected)
+        })
+        .collect()
+}
+
+/// Adds a provisional task, unless this node has too many. Of its earlier ones in the slot, the last is kept for its
+/// log.
+fn add(
+    situation: Situation<'_>,
+    tasks: &mut Vec<ProvisionalTask>,
+    original: &Original<'_>,
+    generic: GenericResources,
+    random: &mut StdRng,
+) -> bool {
+    let place = (original.service, original.name);
+    let is_earlier = |task: &ProvisionalTask| task.place() == place;
+    if tasks.len() >= PROVISIONAL_TASKS_MAX
+        || tasks.iter().filter(|task| is_earlier(task)).count() >= PROVISIONAL_PER_SLOT_MAX
+    {
+        return false;
+    }
+
+    for (age, earlier) in tasks
+        .iter_mut()
+        .filter(|task| is_earlier(task))
+        .rev()
+        .enumerate()
+    {
+        let next = if age == 0 {
+            TaskState::Shutdown
+        } else {
+            TaskState::Remove
+        };
+        earlier.desired = earlier.desired.max(next);
+    }
+    let task = ProvisionalTask {
+        service: original.service,
+        slot: original.name,
+        replaces: original.task.id,
+        nonce: random.random(),
+        desired: TaskState::Running,
+        created: situation.now.wall,
+        generic,
+    };
+    tracing::info!(
+        service = original.spec.name,
+        slot = %original.name,
+        task = %task.id(situation.me).short(),
+        replaces = %original.task.id.short(),
+        "starting a provisional task, as there is no quorum"
+    );
+    tasks.push(task);
+    true
+}

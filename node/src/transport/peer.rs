@@ -1,0 +1,171 @@
+//! `/shoal/peer/1`: how a node that has the cluster secret finds out what is at the address of a seed.
+//!
+//! It proves the secret, and the seed does the same. A manager then gives it the managers' join token, with which it
+//! joins like any other node. A seed that is in no cluster tells which nodes it has found: see
+//! [`shoal_control::founding`].
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::{fmt, io};
+
+use serde::{Deserialize, Serialize};
+use shoal_identity::{PeerProof, PeerSecret};
+use shoal_protocol::NodeId;
+use shoal_protocol::token::Role;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use super::event_loop::{Command, OWN_ADDRESS};
+use super::multiaddr::public_key;
+use super::state::SharedState;
+use super::stream::PeerStream;
+use super::wire::{self, HELLO_TIMEOUT, JoinResponse};
+use super::{TransportEvent, TransportHandle, join, protocols, request_decision};
+
+/// What a seed tells a node that has proved the secret. Its `Debug` form hides the token.
+#[derive(Serialize, Deserialize)]
+pub enum Standing {
+    /// It is in no cluster, and has found these nodes at its own seeds.
+    Waiting(BTreeSet<NodeId>),
+    /// It is a manager, and this is the managers' join token.
+    Member(String),
+}
+
+impl fmt::Debug for Standing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Waiting(found) => f.debug_tuple("Waiting").field(found).finish(),
+            Self::Member(_) => f.write_str("Member(…)"),
+        }
+    }
+}
+
+/// The answer of a seed.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum PeerResponse {
+    /// It has the same secret.
+    Proved(PeerProof, Standing),
+    /// It is a worker, which cannot check the secret. These are managers.
+    Managers(Vec<SocketAddr>),
+    /// It does not accept the proof, and says why.
+    Refused(String),
+}
+
+/// A node's proof of the secret, with the keys that it is about.
+#[derive(Debug)]
+pub struct PeerRequest {
+    proof: PeerProof,
+    from: [u8; 32],
+    to: [u8; 32],
+}
+
+impl PeerRequest {
+    /// Returns the answer of a node with this `secret`.
+    pub fn answer(&self, secret: &PeerSecret, standing: Standing) -> PeerResponse {
+        if secret.verify(&self.proof, &self.from, &self.to) {
+            PeerResponse::Proved(secret.prove(&self.to, &self.from), standing)
+        } else {
+            PeerResponse::Refused("it has another cluster secret".to_owned())
+        }
+    }
+}
+
+/// What was found at an address.
+pub enum Seed {
+    /// This node itself.
+    Me,
+    /// A node that has the same secret.
+    Peer(NodeId, Standing),
+    /// A worker, which names these managers.
+    Worker(Vec<SocketAddr>),
+}
+
+impl TransportHandle {
+    /// Asks the node at an address. The error says why nothing is known of it.
+    pub async fn ask_seed(&self, address: SocketAddr, secret: &PeerSecret) -> io::Result<Seed> {
+        // A machine behind NAT may not reach itself by its public address.
+        if address == self.advertise_address() {
+            return Ok(Seed::Me);
+        }
+        let (peer, connection) = match self.connect(address).await {
+            Err(error) if error.kind() == OWN_ADDRESS => return Ok(Seed::Me),
+            Err(error) => {
+                return Err(io::Error::new(
+                    error.kind(),
+                    format!("no daemon answers there ({})", error.kind()),
+                ));
+            }
+            Ok(connected) => connected,
+        };
+
+        let own = self.shared.public_key;
+        let exchange = async {
+            let theirs =
+                public_key(&peer).ok_or_else(|| wire::invalid("its key is not Ed25519"))?;
+            let mut stream = PeerStream::new(
+                self.open_on(peer, connection, vec![protocols::PEER])
+                    .await?,
+            );
+            wire::write(&mut stream, &secret.prove(&own, &theirs)).await?;
+            match wire::read(&mut stream).await? {
+                PeerResponse::Proved(proof, standing) if secret.verify(&proof, &theirs, &own) => {
+                    Ok(Seed::Peer(NodeId::from_public_key(&theirs), standing))
+                }
+                PeerResponse::Proved(..) => {
+                    Err(wire::invalid("it failed to prove the cluster secret"))
+                }
+                PeerResponse::Managers(managers) => Ok(Seed::Worker(managers)),
+                // Anybody may have sent this text.
+                PeerResponse::Refused(reason) => Err(wire::invalid(
+                    reason
+                        .chars()
+                        .filter(|c| !c.is_control())
+                        .take(200)
+                        .collect::<String>(),
+                )),
+            }
+        };
+        let answer = timeout(HELLO_TIMEOUT * 2, exchange).await;
+        let _ = self.commands.send(Command::Close { connection }).await;
+        answer?
+    }
+}
+
+/// Serves a node that asks. Returns true if it has proved the secret.
+pub(super) async fn serve(
+    shared: &SharedState,
+    from: [u8; 32],
+    events: &mpsc::Sender<TransportEvent>,
+    stream: &mut PeerStream,
+) -> io::Result<bool> {
+    let proof = timeout(HELLO_TIMEOUT, wire::read(stream)).await??;
+    let response = match join::root_response(shared) {
+        (JoinResponse::Root { managers, .. }, Some(Role::Worker)) => {
+            PeerResponse::Managers(managers)
+        }
+        _ => {
+            let request = PeerRequest {
+                proof,
+                from,
+                to: shared.public_key,
+            };
+            let decision = request_decision(events, HELLO_TIMEOUT, |reply| TransportEvent::Peer {
+                request,
+                reply,
+            });
+            decision
+                .await
+                .unwrap_or_else(|| PeerResponse::Refused("it is joining a cluster".to_owned()))
+        }
+    };
+
+    timeout(HELLO_TIMEOUT, wire::write(stream, &response)).await??;
+    Ok(matches!(response, PeerResponse::Proved(..)))
+}
+
+/// Tells a node that too many others ask.
+pub(super) async fn refuse_busy(stream: &mut PeerStream) -> io::Result<()> {
+    timeout(HELLO_TIMEOUT, wire::read::<PeerProof>(stream)).await??;
+    let response = PeerResponse::Refused("too many nodes ask it at once".to_owned());
+    timeout(HELLO_TIMEOUT, wire::write(stream, &response)).await?
+}

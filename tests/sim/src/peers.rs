@@ -1,0 +1,388 @@
+//! No machine is special: clusters of peers, or of one manager with workers, lose any node and then their quorum.
+//!
+//! Each loss is forecast first, and the forecast has to come true.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{RngExt, SeedableRng};
+use serde_json::{Value, json};
+use shoal_control::core::Control;
+use shoal_protocol::docker_api::NodeLoss;
+use shoal_protocol::record::SlotName;
+use shoal_protocol::write::Write;
+use shoal_protocol::{Kind, ObjectId, ServiceId};
+
+use super::{Options, Sim, spec};
+
+/// Time after which a cluster has done all that it will do about a fault: it has covered for a node, or replaced a
+/// voter.
+const REACTION: u64 = 50;
+
+/// Longest time until a cluster without faults has settled.
+const CALM: u64 = 120;
+
+/// Upper bound on the nodes that are killed in each of the two ways, as a large cluster takes long to simulate.
+const VICTIMS_MAX: usize = 8;
+
+const NETWORK: ObjectId = ObjectId(1);
+
+/// The service that has a volume, and the one that waits for its node. Neither may ever run twice.
+const DATABASE: ServiceId = ServiceId(5);
+const SINGLETON: ServiceId = ServiceId(6);
+
+/// Runs one seed: of peers if it is even, else of one manager. Returns the kind and the description of each failure.
+pub fn run(options: Options) -> Vec<(&'static str, String)> {
+    let managers = if options.seed.is_multiple_of(2) {
+        options.nodes
+    } else {
+        1
+    };
+    let mut run = Run {
+        sim: Sim::new(Options {
+            managers,
+            ..options
+        }),
+        random: StdRng::seed_from_u64(options.seed ^ 0x67),
+        wanted: BTreeMap::new(),
+        violations: Vec::new(),
+    };
+    run.create_services();
+
+    let mut victims: Vec<usize> = (0..options.nodes).collect();
+    victims[1..].shuffle(&mut run.random);
+    victims.truncate(if options.nodes > VICTIMS_MAX {
+        2
+    } else {
+        VICTIMS_MAX
+    });
+    for victim in victims {
+        run.kill(victim);
+        run.calm("the loss of one node");
+    }
+    run.kill_one_after_another();
+    run.calm("the loss of most nodes");
+    for _ in 0..2 {
+        run.split();
+        run.calm("a partition");
+    }
+
+    let unsafe_steps = run
+        .sim
+        .violations()
+        .iter()
+        .map(|text| ("safety", text.clone()));
+    run.violations.extend(unsafe_steps);
+    run.violations
+}
+
+struct Run {
+    sim: Sim,
+    random: StdRng,
+    /// The number of tasks of each service while all nodes are up.
+    wanted: BTreeMap<ServiceId, u64>,
+    violations: Vec<(&'static str, String)>,
+}
+
+impl Run {
+    fn create_services(&mut self) {
+        let cluster = self
+            .observer(usize::MAX)
+            .store()
+            .cluster()
+            .expect("the cluster is formed")
+            .clone();
+        self.sim.request(
+            0,
+            Write::UpdateCluster {
+                cluster: Box::new(cluster.with_defaults()),
+            },
+        );
+        let spec_of_network = r#"{"Name":"net","Driver":"overlay"}"#.to_owned();
+        self.sim.request(
+            0,
+            Write::CreateObject {
+                kind: Kind::Network,
+                id: NETWORK,
+                spec: spec_of_network,
+                data: Vec::new(),
+                key_generation: 0,
+            },
+        );
+        self.pass(1);
+
+        let nodes = self.sim.len() as u64;
+        let some = self.random.random_range(1..=nodes.min(8) + 2);
+        let pinned = self
+            .sim
+            .hosts()
+            .choose(&mut self.random)
+            .expect("there are nodes")
+            .id;
+        let large = self.random.random_range(1..=nodes.min(4));
+        self.create(1, some, |spec| {
+            spec["TaskTemplate"]["Networks"] = json!([{"Target": NETWORK.to_string()}])
+        });
+        self.create(2, 1, |_| {});
+        self.create(3, 1, |spec| {
+            spec["TaskTemplate"]["Placement"] =
+                json!({"Constraints": [format!("node.id=={pinned}")]})
+        });
+        self.create(4, large, |spec| {
+            spec["TaskTemplate"]["Resources"] = json!({"Reservations": {"MemoryBytes": 5u64 << 30}})
+        });
+        self.create(DATABASE.0, 1, |spec| {
+            spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+                json!([{"Type": "volume", "Source": "db", "Target": "/data"}]);
+        });
+        self.create(SINGLETON.0, 1, |spec| {
+            spec["Labels"] = json!({"shoal.on-node-loss": "wait"})
+        });
+        self.create(7, nodes, |spec| spec["Mode"] = json!({"Global": {}}));
+        self.calm("the start");
+    }
+
+    fn create(&mut self, id: u128, tasks: u64, change: impl FnOnce(&mut Value)) {
+        let mut spec = spec(&format!("s{id}"), tasks, 0);
+        change(&mut spec);
+        self.wanted.insert(ServiceId(id), tasks);
+        self.sim.request(
+            0,
+            Write::CreateService {
+                id: ServiceId(id),
+                spec: spec.to_string(),
+                credentials: None,
+            },
+        );
+    }
+
+    /// Returns the decisions of the first node that runs, other than `except`.
+    fn observer(&self, except: usize) -> &Control {
+        let others = self
+            .sim
+            .hosts()
+            .iter()
+            .enumerate()
+            .filter(|(at, _)| *at != except);
+        others
+            .filter_map(|(_, host)| host.control())
+            .next()
+            .expect("a node is left")
+    }
+
+    /// Kills a machine, and compares what happens with the forecast.
+    fn kill(&mut self, victim: usize) {
+        let id = self.sim.hosts()[victim].id;
+        let forecast = self.observer(victim).scene(self.sim.now()).if_lost(id);
+        let mut expected = self.tasks_by_service();
+        for service in &forecast.services {
+            let id = ServiceId(
+                service.service[1..]
+                    .parse()
+                    .expect("a service is named after its ID"),
+            );
+            expected.insert(id, service.tasks_left);
+        }
+        expected.retain(|_, tasks| *tasks > 0);
+
+        // Its address refuses, or is silent.
+        if self.random.random() {
+            self.sim.cut(victim);
+        }
+        self.sim.crash(victim, true);
+        self.pass(4);
+        self.notice_dead_links();
+        self.pass(REACTION);
+
+        self.check_forecast(&forecast, &expected, victim);
+        self.check_converged(&BTreeSet::from_iter(0..self.sim.len()));
+    }
+
+    fn check_forecast(
+        &mut self,
+        forecast: &NodeLoss,
+        expected: &BTreeMap<ServiceId, u64>,
+        victim: usize,
+    ) {
+        let actual = self.tasks_by_service();
+        let has_quorum = self.observer(victim).has_quorum(self.sim.now().time);
+        if actual != *expected || has_quorum != forecast.keeps_quorum {
+            let numbers = |tasks: &BTreeMap<ServiceId, u64>| {
+                Vec::from_iter(tasks.iter().map(|(id, tasks)| (id.0, *tasks)))
+            };
+            let text = format!(
+                "without n{victim}: {:?} and quorum {has_quorum}, not {:?}: {forecast:?}",
+                numbers(&actual),
+                numbers(expected)
+            );
+            self.violate("forecast", text);
+        }
+    }
+
+    /// Kills machines until one is left, and then a container of that one, which has to come back.
+    fn kill_one_after_another(&mut self) {
+        let mut order: Vec<usize> = (0..self.sim.len()).collect();
+        order.shuffle(&mut self.random);
+        let last = order.pop().expect("there are nodes");
+        let is_large = order.len() > VICTIMS_MAX;
+        for victim in order.drain(..if is_large { 2 } else { order.len() }) {
+            self.kill(victim);
+        }
+        order
+            .into_iter()
+            .for_each(|victim| self.sim.crash(victim, true));
+        self.pass(REACTION);
+
+        let before = self.tasks_by_service();
+        if self.random.random() {
+            let tasks: Vec<_> = self.sim.hosts()[last].running().collect();
+            tasks
+                .into_iter()
+                .for_each(|task| self.sim.kill_container(last, task));
+        } else {
+            self.sim.crash(last, true);
+            self.sim.start(last);
+        }
+        self.pass(REACTION);
+        if self.tasks_by_service() != before {
+            self.violate(
+                "alone",
+                format!("n{last} runs {:?}, not {before:?}", self.tasks_by_service()),
+            );
+        }
+    }
+
+    /// Splits the cluster in two, in one direction or in both. The cut flaps at first, and containers crash meanwhile.
+    fn split(&mut self) {
+        let nodes = self.sim.len();
+        let (one, other): (BTreeSet<usize>, BTreeSet<usize>) =
+            (0..nodes).partition(|_| self.random.random());
+        let is_one_way = self.random.random_ratio(1, 3);
+        for round in (0..=self.random.random_range(0..3)).rev() {
+            for (&from, &to) in one
+                .iter()
+                .flat_map(|from| other.iter().map(move |to| (from, to)))
+            {
+                self.sim.mute(from, to);
+                if !is_one_way {
+                    self.sim.mute(to, from);
+                }
+            }
+            self.pass(4);
+            if !is_one_way {
+                self.notice_dead_links();
+            }
+
+            let at = self.random.random_range(0..nodes);
+            let tasks: Vec<_> = self.sim.hosts()[at].running().collect();
+            tasks
+                .choose(&mut self.random)
+                .into_iter()
+                .for_each(|task| self.sim.kill_container(at, *task));
+            if round > 0 {
+                let (cut, whole) = (
+                    self.random.random_range(0..45),
+                    self.random.random_range(1..8),
+                );
+                self.pass(cut);
+                self.sim.unmute();
+                self.pass(whole);
+            }
+        }
+
+        self.pass(REACTION);
+        self.check_converged(&one);
+        self.check_converged(&other);
+    }
+
+    fn notice_dead_links(&mut self) {
+        for one in 0..self.sim.len() {
+            (0..one).for_each(|other| self.sim.notice(one, other));
+        }
+    }
+
+    /// Ends all faults, and waits until each task runs once and none is provisional.
+    fn calm(&mut self, after: &str) {
+        let cut: Vec<usize> = self.sim.cut.iter().copied().collect();
+        self.sim.end_faults();
+        for at in cut {
+            (0..self.sim.len()).for_each(|peer| self.sim.reset(at, peer));
+        }
+
+        for _ in 0..CALM {
+            self.pass(1);
+            if self.sim.unsettled(&self.wanted).is_none() && self.sim.is_formed() {
+                return;
+            }
+        }
+        let why = self.sim.unsettled(&self.wanted);
+        self.violate("unsettled", format!("after {after}: {why:?}"));
+    }
+
+    /// Lets time pass, and checks what has to hold at every moment.
+    fn pass(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.sim.run_for(Duration::from_secs(1));
+            self.sim.step_volumes();
+
+            let tasks = self.tasks_by_service();
+            for service in [DATABASE, SINGLETON] {
+                if tasks.get(&service) > Some(&1) {
+                    self.violate("twice", format!("service {} runs twice", service.0));
+                }
+            }
+            let hosts = self.sim.hosts().iter();
+            if hosts
+                .filter(|host| host.storage.volumes.contains_key("db"))
+                .count()
+                > 1
+            {
+                self.violate(
+                    "empty",
+                    "the database was started without its data".to_owned(),
+                );
+            }
+        }
+    }
+
+    /// Checks that no slot has two tasks among nodes that hear each other.
+    fn check_converged(&mut self, side: &BTreeSet<usize>) {
+        let mut slots: Vec<(ServiceId, SlotName)> = side
+            .iter()
+            .flat_map(|at| self.sim.hosts()[*at].running_slots())
+            .map(|(_, slot)| slot)
+            .collect();
+        slots.sort();
+        if let Some(pair) = slots.windows(2).find(|pair| pair[0] == pair[1]) {
+            let (service, slot) = pair[0];
+            self.violate(
+                "duplicate",
+                format!("s{}.{slot} runs twice among {side:?}", service.0),
+            );
+        }
+    }
+
+    /// Counts the containers that run.
+    fn tasks_by_service(&self) -> BTreeMap<ServiceId, u64> {
+        let mut tasks = BTreeMap::new();
+        for (_, (service, _)) in self
+            .sim
+            .hosts()
+            .iter()
+            .flat_map(|host| host.running_slots())
+        {
+            *tasks.entry(service).or_default() += 1;
+        }
+        tasks
+    }
+
+    fn violate(&mut self, kind: &'static str, text: String) {
+        tracing::error!("{text}");
+        if self.violations.iter().all(|(seen, _)| *seen != kind) {
+            self.violations
+                .push((kind, format!("at {:?}: {text}", self.sim.now().time)));
+        }
+    }
+}

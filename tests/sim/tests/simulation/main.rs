@@ -19,6 +19,7 @@ mod acme;
 mod clocks;
 mod managers;
 mod operator;
+mod peers;
 mod rebalance;
 mod recovery;
 mod schedules;

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use shoal_control::core::volumes::with_facts;
 use shoal_control::findings::Findings;
 use shoal_control::volumes::{Facts, health, promotion};
+use shoal_protocol::docker_api::LossOutcome;
 use shoal_protocol::volume::VolumeRecord;
 use shoal_protocol::write::Write;
 use shoal_protocol::{Level, ServiceId};
@@ -236,6 +237,26 @@ fn promotions_and_returns_leave_no_task_on_an_older_generation_and_remove_no_vol
     }
     println!("{promotions} promotions");
     assert!(promotions > 0);
+}
+
+#[test]
+fn the_forecast_knows_whether_a_copy_will_be_promoted() {
+    for (policy, outcome) in [
+        ("promote", LossOutcome::Promoted),
+        ("wait", LossOutcome::Waits),
+    ] {
+        let mut run = Run::new(1, 5, create(policy, &["node.role==worker"]));
+        let (_, [primary, standby]) = run.record();
+        let scene = run.sim.hosts()[0].control().unwrap().scene(run.sim.now());
+        let forecast = scene.if_lost(run.sim.hosts()[primary].id);
+        assert_eq!(forecast.services[0].outcome, outcome, "{forecast:?}");
+
+        run.sim.crash(primary, true);
+        run.pass(60);
+
+        let promoted = Vec::from_iter((outcome == LossOutcome::Promoted).then_some(standby));
+        assert_eq!(run.writers(), promoted, "{policy}");
+    }
 }
 
 #[test]

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -123,6 +124,12 @@ pub struct LabConfig {
     /// The nodes that are behind a router, each with the way in which that translates at first.
     #[serde(default)]
     pub nat: BTreeMap<usize, Nat>,
+    /// If set, all nodes are peers with one configuration, and this many of the first ones are its seeds and founders.
+    #[serde(default)]
+    pub founders: Option<usize>,
+    /// Further flags of every daemon.
+    #[serde(default)]
+    pub flags: Vec<String>,
 }
 
 impl LabConfig {
@@ -139,7 +146,15 @@ impl LabConfig {
             bare: false,
             mesh_limit: None,
             nat: BTreeMap::new(),
+            founders: None,
+            flags: Vec::new(),
         })
+    }
+
+    /// Makes all nodes peers, of which up to three found the cluster.
+    pub fn make_peers(&mut self) {
+        self.managers = self.nodes;
+        self.founders = Some(self.nodes.min(3));
     }
 
     fn validate(&self) -> Result<()> {
@@ -248,6 +263,9 @@ impl Lab {
         for node in lab.nodes() {
             fs::create_dir_all(node.data_dir())?;
         }
+        if lab.config.founders.is_some() {
+            write_new_secret(&lab.secret_file())?;
+        }
         if lab.config.layout.has_namespaces() {
             network::SHOAL.up(lab.config.nodes)?;
         }
@@ -294,8 +312,12 @@ impl Lab {
         .map(drop)
     }
 
-    /// Starts the first daemon, and then all others, which join it. Does not wait for them.
+    /// Starts the first daemon, and then all others, which join it; peers start all at once. Does not wait for them.
     pub fn start_all(&self) -> Result<()> {
+        if self.config.founders.is_some() {
+            return self.nodes().try_for_each(Node::start);
+        }
+
         let first = self.node(1);
         first.start()?;
         first.wait_answers(START_WAIT)?;
@@ -451,6 +473,11 @@ impl Lab {
         }
     }
 
+    /// Returns the file with the cluster secret that all peers are given.
+    pub fn secret_file(&self) -> PathBuf {
+        self.config.dir.join("cluster-secret")
+    }
+
     pub(crate) fn token_file(&self, role: &str) -> PathBuf {
         self.config.dir.join(format!("token-{role}"))
     }
@@ -504,6 +531,20 @@ impl Lab {
             );
         }
     }
+}
+
+/// Writes a random cluster secret to a file that only its owner can read.
+pub fn write_new_secret(path: &Path) -> Result<()> {
+    let digits = format!(
+        "{:032x}{:032x}\n",
+        rand::random::<u128>(),
+        rand::random::<u128>()
+    );
+    fs::write(path, digits)?;
+    Ok(fs::set_permissions(
+        path,
+        fs::Permissions::from_mode(0o600),
+    )?)
 }
 
 /// Returns the address of node `index` in a layout.

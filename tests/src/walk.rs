@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::always;
 use crate::evidence;
 use crate::http::{TlsClient, in_namespace};
-use crate::lab::{IMAGE, Lab, PORT};
+use crate::lab::{IMAGE, Lab};
 use crate::load::{Load, Tally};
 use crate::shoal::text;
 use crate::wait::{wait_for, wait_until};
@@ -99,12 +99,12 @@ fn show(lab: &Lab, index: usize, args: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Runs all steps in a bare test cluster of three nodes. `archive` is the path of the demo image. Returns the names
+/// Runs all steps in a test cluster of three peers that have not started. `archive` is the path of the demo image. Returns the names
 /// of the steps that this machine could not run.
 pub fn walk(lab: &Lab, archive: &Path, is_verbose: bool) -> Result<Vec<&'static str>> {
     ensure!(
-        lab.config.nodes == 3 && lab.config.bare,
-        "the walk needs three nodes that have not joined"
+        lab.config.nodes == 3 && lab.config.founders.is_some(),
+        "the walk needs three peers"
     );
     let report = &mut Report {
         is_verbose,
@@ -130,25 +130,14 @@ pub fn walk(lab: &Lab, archive: &Path, is_verbose: bool) -> Result<Vec<&'static 
 
 fn form(lab: &Lab, report: &mut Report) -> Result<()> {
     for node in lab.nodes() {
-        let took = node.start_and_wait(START_WAIT)?;
-        report.measured(
-            &format!("n{} answers at {}", node.index, node.socket().display()),
-            took,
-        );
+        report.detail(&format!(
+            "n{}$ shoald {}",
+            node.index,
+            node.cluster_flags().join(" ")
+        ));
+        node.start()?;
     }
-    report.run(lab, 1, &["init"])?;
-    let token = lab.node(1).shoal().ok(&["join-token", "-q", "manager"])?;
-    let seed = format!("{}:{PORT}", lab.node(1).address());
-    for index in [2, 3] {
-        report.detail(&format!("n{index}$ shoal join --token SWMTKN-1-... {seed}"));
-        let output = lab
-            .node(index)
-            .shoal()
-            .run(&["join", "--token", token.trim(), &seed])?;
-        report.measured("joined", output.took);
-        output.success().context("shoal join")?;
-    }
-    let took = wait_until("three ready nodes on each node", SEE_WAIT, || {
+    let took = wait_until("three ready nodes on each node", MOVE_WAIT, || {
         lab.all_ready()
     })?;
     report.measured("every node sees three ready nodes", took);
@@ -156,7 +145,7 @@ fn form(lab: &Lab, report: &mut Report) -> Result<()> {
         report.run(lab, index, &["node", "ls"])?;
     }
     report.step(
-        "n1 makes a cluster, and n2 and n3 join with a token: each node sees three ready nodes.",
+        "Three daemons with the same flags find each other: each node sees three ready nodes.",
     );
     show(lab, 1, &["node", "ls"])
 }

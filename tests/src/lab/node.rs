@@ -304,23 +304,49 @@ impl Node<'_> {
                 .mesh_limit
                 .map(|nodes| format!("--mesh-limit={nodes}")),
         );
-        if !config.bare && self.index == 1 {
-            arguments.push("--init".to_owned());
-        } else if !config.bare {
-            let role = if self.is_manager() {
-                "manager"
-            } else {
-                "worker"
-            };
-            let seed = SocketAddr::new(self.lab.node(1).address(), PORT).to_string();
-            arguments.extend([
-                "--join".to_owned(),
-                seed,
-                "--token-file".to_owned(),
-                text(self.lab.token_file(role)),
-            ]);
-        }
+        arguments.extend(self.cluster_flags());
+        arguments.extend(config.flags.iter().cloned());
         Ok(arguments)
+    }
+
+    /// Returns the flags with which the daemon gets into the cluster.
+    pub fn cluster_flags(self) -> Vec<String> {
+        let config = &self.lab.config;
+        let seed = |index| SocketAddr::new(self.lab.node(index).address(), PORT).to_string();
+        if config.bare {
+            return Vec::new();
+        }
+        if let Some(founders) = config.founders {
+            let seeds: Vec<String> = (1..=founders).map(seed).collect();
+            return vec![
+                format!("--join={}", seeds.join(",")),
+                format!("--bootstrap-expect={founders}"),
+                format!("--cluster-secret-file={}", self.lab.secret_file().display()),
+            ];
+        }
+        if self.index == 1 {
+            return vec!["--init".to_owned()];
+        }
+
+        let role = if self.is_manager() {
+            "manager"
+        } else {
+            "worker"
+        };
+        vec![
+            format!("--join={}", seed(1)),
+            format!("--token-file={}", self.lab.token_file(role).display()),
+        ]
+    }
+
+    /// Kills the containers of all the node's tasks, as if they had crashed, and returns these tasks.
+    pub fn kill_tasks(self) -> BTreeSet<String> {
+        let tasks = self.tasks();
+        process::signal(
+            &process::hold(tasks.values().flatten().copied()),
+            Signal::KILL,
+        );
+        tasks.into_keys().collect()
     }
 
     /// Kills the daemon alone, like a crash. Its tasks keep running.

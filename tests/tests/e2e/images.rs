@@ -4,5 +4,6 @@ mod build;
 mod built_code;
 mod pruning;
 pub(crate) mod registry;
+mod spares;
 mod start_failures;
 pub(crate) mod transfer;

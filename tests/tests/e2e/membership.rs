@@ -10,6 +10,7 @@ mod failover;
 mod keys;
 mod leave;
 mod pauses;
+mod peers;
 mod readmission;
 mod recovery;
 mod rejoin;

@@ -1,4 +1,4 @@
-//! Measures a hundred real daemons on one machine: joining, links, idle cost, names and failover.
+//! Measures many real daemons on one machine: joining, links, idle cost, names and failover.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -14,6 +14,9 @@ use super::idle::{Cost, SETTLE};
 use super::{LabArgs, Printer};
 
 const NODES: usize = 100;
+
+/// Number of nodes in the comparison of peers with managers and workers.
+const PEERS: usize = 50;
 
 /// Time over which the idle cost is averaged.
 const WINDOW: Duration = Duration::from_secs(30);
@@ -54,14 +57,55 @@ pub(crate) fn crowd(printer: &Printer, args: &LabArgs) -> Result<()> {
     Ok(())
 }
 
+/// Measures the same number of nodes as three managers with workers, and as peers.
+pub(crate) fn peers(printer: &Printer, args: &LabArgs) -> Result<()> {
+    for (name, are_peers) in [("roles", false), ("peers", true)] {
+        let mut config = LabConfig::new(&args.dir, PEERS, args.driver)?;
+        if are_peers {
+            config.make_peers();
+        }
+        let lab = Guard(Lab::create(config)?);
+        network::SHOAL.introduce(PEERS)?;
+        printer.figure(
+            &format!("{name}-join"),
+            join(&lab)?.as_secs_f64(),
+            "s",
+            1,
+            None,
+        );
+        lab.load_image()?;
+        serve(&lab)?;
+
+        wait_until("only the hubs have many links", WAIT, || {
+            std::thread::sleep(SETTLE);
+            let counts = lab.nodes().map(links).collect::<Result<Vec<_>>>()?;
+            Ok(counts.iter().filter(|links| **links >= 25.0).count() <= 7)
+        })?;
+        Cost::of(&lab, WINDOW)?.print(printer, name);
+
+        let with_tasks: Vec<usize> = lab
+            .nodes()
+            .filter(|node| !node.tasks().is_empty())
+            .map(|node| node.index)
+            .collect();
+        let victims = with_tasks.iter().rev().take(3);
+        let seconds = victims
+            .map(|victim| lab.lose(Loss::Crash, *victim))
+            .collect::<Result<Vec<_>>>()?;
+        printer.spread(&format!("{name}-failover-crash"), &seconds, "s", &[]);
+    }
+    Ok(())
+}
+
 /// Starts all daemons, and returns the time until the first and the last one list all as ready.
 fn join(lab: &Lab) -> Result<Duration> {
     let start = Instant::now();
     lab.start_all()?;
-    for node in [lab.node(1), lab.node(NODES)] {
+    let nodes = lab.config.nodes;
+    for node in [lab.node(1), lab.node(nodes)] {
         wait_until("all nodes are ready", WAIT, || {
             std::thread::sleep(Duration::from_millis(250)); // asking more often would take the joiners' processor
-            Ok(node.shoal().ok(&["node", "ls"])?.matches(" Ready ").count() == NODES)
+            Ok(node.shoal().ok(&["node", "ls"])?.matches(" Ready ").count() == nodes)
         })?;
     }
     Ok(start.elapsed())

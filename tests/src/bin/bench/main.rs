@@ -90,6 +90,8 @@ enum Name {
     Thousand,
     /// 100 real daemons: joining, links, idle cost, failover, names
     Crowd,
+    /// 50 peers beside 50 nodes with three managers: idle cost, failover
+    Peers,
     /// Time of a rolling update of ten replicas, one at a time
     Update,
     /// Failed requests during a rolling update under 500 requests per second
@@ -275,6 +277,7 @@ fn run(args: &Args) -> Result<()> {
             Name::Growth => growth::growth(&printer, &lab)?,
             Name::Thousand => thousand::thousand(&printer)?,
             Name::Crowd => crowd::crowd(&printer, &lab)?,
+            Name::Peers => crowd::peers(&printer, &lab)?,
             Name::Update => rollout::update(&printer, &lab, args.swarm)?,
             Name::LoadUpdate => rollout::load_update(&printer, &lab)?,
             Name::Scale => rollout::scale(&printer, &lab, args.swarm)?,

@@ -1,8 +1,9 @@
 //! `scripts/chaos`: causes faults in a test cluster and checks from outside that it keeps its guarantees.
 //!
-//! Every fault hits one node, so a cluster of three managers always keeps its quorum. After each fault: requests that
+//! Most faults hit one node, so a cluster of three managers keeps its quorum. After each of these: requests that
 //! start later on other nodes never fail; the containers and answers converge; and a restarted daemon keeps its
-//! containers. At the end: no lease has a lower epoch than before, and every acknowledged object exists.
+//! containers. Past the quorum the site has to answer on every node that is left. At the end: no lease has a lower
+//! epoch than before, and every acknowledged object exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
 use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use shoal_tests::evidence;
@@ -27,6 +29,9 @@ const SERVICE: &str = "chaos";
 
 /// Timeout until the cluster has converged after a fault or its end. Exceeding it is a violation.
 const CONVERGE_WAIT: Duration = Duration::from_secs(30);
+
+/// Timeout of what needs no quorum. The nodes first wait half a minute for one.
+const NO_QUORUM_WAIT: Duration = Duration::from_secs(90);
 
 /// Requests per second through the nodes that the fault does not hit.
 const LOAD_PER_SECOND: u32 = 40;
@@ -54,6 +59,8 @@ enum Kind {
     Cut,
     /// Restart or kill daemons alone, or scale the service
     Churn,
+    /// Kill most managers at once, and then the containers of a survivor
+    Majority,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -149,6 +156,7 @@ impl Run {
                 self.converge_back("resume", victim)?;
             }
             Kind::Churn => self.churn(victim)?,
+            Kind::Majority => self.kill_majority()?,
         }
         self.write(victim)?;
         self.record_epochs(victim)
@@ -176,6 +184,61 @@ impl Run {
             }
         }
         Ok(())
+    }
+
+    /// Takes the quorum away. One node with tasks is spared, since a minority starts nothing for the others.
+    fn kill_majority(&mut self) -> Result<()> {
+        let lab = self.lab.clone();
+        ensure!(
+            lab.config.managers >= 3,
+            "killing most managers needs at least three"
+        );
+        let with_tasks = lab.nodes().filter(|node| !node.tasks().is_empty());
+        let spared = with_tasks
+            .choose(&mut self.rng)
+            .context("no node runs a task")?;
+        let others = (1..=lab.config.managers).filter(|index| *index != spared.index);
+        let victims =
+            BTreeSet::from_iter(others.sample(&mut self.rng, lab.config.managers / 2 + 1));
+
+        for victim in &victims {
+            lab.node(*victim).crash()?;
+            self.report("kill", *victim, None);
+        }
+        let took = if 2 * victims.len() <= lab.config.nodes {
+            self.converge_within(NO_QUORUM_WAIT, "the survivors run all replicas", &victims)?
+        } else {
+            self.wait_answers()?
+        };
+        self.report("no-quorum", spared.index, Some(took));
+
+        let killed = spared.kill_tasks();
+        let took = wait_until("the killed containers are replaced", NO_QUORUM_WAIT, || {
+            Ok(spared.tasks().keys().any(|task| !killed.contains(task)))
+        })?;
+        self.report(
+            "kill-tasks",
+            spared.index,
+            Some(took + self.wait_answers()?),
+        );
+
+        victims
+            .iter()
+            .try_for_each(|victim| lab.node(*victim).start())?;
+        let took = self.converge_within(NO_QUORUM_WAIT, "the quorum is back", &BTreeSet::new())?;
+        wait_until("all nodes are ready", CONVERGE_WAIT, || lab.all_ready())?;
+        self.report("start", 0, Some(took));
+        Ok(())
+    }
+
+    /// Waits until the site answers through every node that runs.
+    fn wait_answers(&self) -> Result<Duration> {
+        wait_until("the site answers on every survivor", NO_QUORUM_WAIT, || {
+            for node in self.lab.running() {
+                evidence::whoami(&self.lab, node.index, PORT)?;
+            }
+            Ok(true)
+        })
     }
 
     /// Causes a fault at `victim` while requests go through the other nodes, and checks that no request failed that
@@ -216,7 +279,16 @@ impl Run {
 
     /// Waits until containers and answers are as wanted on all nodes except `excused`.
     fn converge(&self, what: &str, excused: &BTreeSet<usize>) -> Result<Duration> {
-        wait_until(what, CONVERGE_WAIT, || {
+        self.converge_within(CONVERGE_WAIT, what, excused)
+    }
+
+    fn converge_within(
+        &self,
+        limit: Duration,
+        what: &str,
+        excused: &BTreeSet<usize>,
+    ) -> Result<Duration> {
+        wait_until(what, limit, || {
             let faults = evidence::faults_of(&self.lab, PORT, self.replicas, excused);
             if faults.is_empty() {
                 Ok(true)

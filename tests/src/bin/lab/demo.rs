@@ -40,7 +40,7 @@ pub(crate) fn run(dir: &Path, args: &Args) -> Result<()> {
     );
     let mut config = LabConfig::new(dir, 3, args.driver)?;
     config.layout = Layout::Loopback;
-    config.bare = true;
+    config.make_peers();
     config.docker_host = (args.driver == Driver::Docker).then(|| args.docker_host.clone());
     let lab = Guard(Lab::create(config)?);
     let result = walk::walk(&lab, &args.image, args.verbose);

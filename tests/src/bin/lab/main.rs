@@ -41,6 +41,9 @@ enum Command {
         /// Number of managers; the first nodes become managers (default: 3, or all if fewer)
         #[arg(long)]
         managers: Option<usize>,
+        /// Start equal peers from one configuration, instead of managers and workers with tokens
+        #[arg(long, conflicts_with_all = ["managers", "bare"])]
+        peers: bool,
         /// Container driver of the nodes
         #[arg(long, value_enum, default_value_t = Driver::Embedded)]
         driver: Driver,
@@ -154,6 +157,7 @@ fn run(args: Args) -> Result<ExitCode> {
         Command::Up {
             n,
             managers,
+            peers,
             driver,
             bare,
             mesh_limit,
@@ -161,6 +165,9 @@ fn run(args: Args) -> Result<ExitCode> {
         } => {
             let mut config = LabConfig::new(&args.dir, n, driver)?;
             config.managers = managers.unwrap_or(config.managers);
+            if peers {
+                config.make_peers();
+            }
             (config.bare, config.mesh_limit) = (bare, mesh_limit);
             config.nat = nat.into_iter().collect();
             up(Lab::create(config)?)?;

@@ -110,7 +110,11 @@ fn every_obstacle_leaves_the_running_task_alone() -> Result<()> {
 }
 
 fn meet_all(driver: Driver) -> Result<()> {
-    let cluster = cluster(2, driver, |config| config.managers = 1)?;
+    let cluster = cluster(2, driver, |config| {
+        config.managers = 1;
+        // Otherwise the other node would not need the registry.
+        config.flags.push("--image-sharing=false".to_owned());
+    })?;
     let small = cluster.node(2);
     if driver == Driver::Docker {
         small.stop_engine()?;

@@ -3,10 +3,10 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use shoal_tests::lab::{IMAGE, Lab};
+use shoal_tests::lab::{Driver, IMAGE, Lab};
 use shoal_tests::wait::wait_until;
 
-use crate::{CREATE, WAIT, check, formed};
+use crate::{CREATE, WAIT, check, cluster};
 
 /// A planned operation, what keeps the next task from starting, the command, its exit status, and what the user reads.
 type Case = (
@@ -108,7 +108,12 @@ const CASES: [Case; 9] = [
 #[test]
 #[ignore = "needs root"]
 fn a_task_goes_on_when_its_successor_cannot_start() -> Result<()> {
-    let cluster = formed(2)?;
+    // Otherwise a node would get the missing image from the other one.
+    let cluster = cluster(2, Driver::Embedded, |config| {
+        config.flags.push("--image-sharing=false".to_owned())
+    })?;
+    cluster.form()?;
+    cluster.load_image()?;
     check(&cluster, go_on(&cluster))
 }
 

@@ -1,0 +1,81 @@
+//! A failover needs no registry: a second node keeps each service's image, and hands it on.
+
+use anyhow::{Context, Result, ensure};
+use shoal_tests::lab::{Driver, IMAGE, Lab, LabConfig, Node, repository};
+use shoal_tests::wait::wait_until;
+
+use super::registry::Registry;
+use crate::intrusion_checks::MARKER;
+use crate::{CREATE, PUBLISHED, WAIT, check, cluster, wait_well};
+
+#[test]
+#[ignore = "needs root"]
+fn a_service_outlives_its_registry_and_then_its_nodes() -> Result<()> {
+    let cluster = cluster(5, Driver::Embedded, LabConfig::make_peers)?;
+    cluster.form()?;
+    check(&cluster, without_registry(&cluster))
+}
+
+fn without_registry(lab: &Lab) -> Result<()> {
+    let mut registry = Registry::of_cluster(lab)?;
+    registry.push("1", 1)?;
+    let (image, ports) = (registry.image("1"), format!("{PUBLISHED}:80"));
+    let http = [
+        "--with-registry-auth",
+        "--name",
+        "http",
+        "-p",
+        &ports,
+        &image,
+    ];
+    registry
+        .shoal(lab.node(1), MARKER, &[&CREATE[..], &http].concat())?
+        .success()?;
+    wait_for_two_copies(lab)?;
+    registry.stop()?;
+
+    for _ in 0..2 {
+        crash_the_tasks_node(lab)?;
+        wait_for_two_copies(lab)?;
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_image_that_was_loaded_on_one_node_outlives_it() -> Result<()> {
+    let cluster = cluster(3, Driver::Embedded, LabConfig::make_peers)?;
+    cluster.form()?;
+    check(&cluster, loaded_once(&cluster))
+}
+
+fn loaded_once(lab: &Lab) -> Result<()> {
+    let shoal = lab.node(1).shoal();
+    let archive = repository().join("target/demo/whoami.tar");
+    shoal.ok(&["image", "load", "-i", &archive.to_string_lossy()])?;
+    let ports = format!("{PUBLISHED}:80");
+    shoal.ok(&[&CREATE[..], &["--name", "http", "-p", &ports, IMAGE]].concat())?;
+    wait_for_two_copies(lab)?;
+
+    crash_the_tasks_node(lab)
+}
+
+fn crash_the_tasks_node(lab: &Lab) -> Result<()> {
+    let home = lab.running().find(|node| !node.tasks().is_empty());
+    home.context("no node runs the task")?.crash()?;
+    wait_well(lab, 1, &[])
+}
+
+fn wait_for_two_copies(lab: &Lab) -> Result<()> {
+    let has_image = |node: &Node<'_>| {
+        node.shoal()
+            .json(&["image", "ls"])
+            .is_ok_and(|images| !images.is_empty())
+    };
+    wait_until("two nodes have the image", WAIT, || {
+        let copies = lab.running().filter(has_image).count();
+        ensure!(copies >= 2, "{copies} have it");
+        Ok(true)
+    })?;
+    Ok(())
+}

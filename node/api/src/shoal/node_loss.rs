@@ -46,7 +46,13 @@ pub(super) async fn if_lost(
             } else {
                 query_node(&api, &node, "/shoal/inventory").await
             };
-            Some((node.id, inventory.ok()?))
+            match inventory {
+                Ok(inventory) => Some((node.id, inventory)),
+                Err(error) => {
+                    tracing::info!(node = %node.id, ?error, "a node sent no inventory; assuming it lacks nothing");
+                    None
+                }
+            }
         }
     };
     let answers = stream::iter(ready)
@@ -67,9 +73,10 @@ pub(super) async fn if_lost(
         .map_err(|error| ApiError::internal(error.to_string()))
 }
 
-/// `GET /shoal/inventory`: this node's images, and the sources of the services' bind mounts that it lacks.
-pub(super) async fn inventory(State(api): State<Api>) -> Result<Json<Inventory>, ApiError> {
-    take_inventory(&api).await.map(Json)
+/// `GET /shoal/inventory`: this node's images, and the sources of the services' bind mounts that it lacks. It
+/// is a list of one, as [`query_node`] expects.
+pub(super) async fn inventory(State(api): State<Api>) -> Result<Json<[Inventory; 1]>, ApiError> {
+    Ok(Json([take_inventory(&api).await?]))
 }
 
 async fn take_inventory(api: &Api) -> Result<Inventory, ApiError> {

@@ -188,6 +188,40 @@ fn one_by_one(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
+#[test]
+#[ignore = "needs root"]
+fn the_forecast_knows_what_the_other_node_lacks() -> Result<()> {
+    let cluster = cluster(2, Driver::Embedded, |config| {
+        config.managers = 1;
+        config.flags.push("--image-sharing=false".to_owned());
+    })?;
+    cluster.form()?;
+    cluster.load_image()?;
+    check(&cluster, name_what_lacks(&cluster))
+}
+
+fn name_what_lacks(lab: &Lab) -> Result<()> {
+    let shoal = lab.node(1).shoal();
+    let source = lab.config.dir.join("source");
+    fs::create_dir(&source)?;
+    let mount = format!("type=bind,source={},target=/x,readonly", source.display());
+    shoal.ok(&["node", "update", "--availability", "pause", "n2"])?;
+    shoal.ok(&[&CREATE[..], &["--name", "web", "--mount", &mount, IMAGE]].concat())?;
+    shoal.ok(&["node", "update", "--availability", "active", "n2"])?;
+    let expect = |reason: &str| {
+        let (_, loss) = forecast(lab.node(1), 1)?;
+        ensure!(text(&loss["Services"][0], "Reason") == reason, "{loss}");
+        Ok(())
+    };
+    expect("")?;
+
+    lab.node(2).shoal().ok(&["image", "rm", IMAGE])?;
+    expect("image")?;
+
+    fs::remove_dir(&source)?;
+    expect("bind-source")
+}
+
 fn forecast(asked: Node<'_>, lost: usize) -> Result<(i32, Value)> {
     let output = asked.shoal().run(&[
         "status",

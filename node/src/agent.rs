@@ -13,7 +13,6 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use shoal_containers::driver::secrets::{FileError, TaskFiles};
 use shoal_containers::driver::{Driver, DriverError, Exit, HealthReport, shortened};
-use shoal_containers::moves::Moves;
 use shoal_control::backoff;
 use shoal_control::core::AccessError;
 use shoal_control::images::spares::Spare;
@@ -21,6 +20,7 @@ use shoal_control::task::{ContainerPlan, DriverCall, DriverReport, PreStop, Runn
 use shoal_protocol::TaskId;
 use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::templates::volume_names;
+use shoal_volumes::moves::Moves;
 use tokio::sync::{AcquireError, Semaphore, mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 

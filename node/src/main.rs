@@ -7,10 +7,10 @@ use std::process::ExitCode;
 use clap::CommandFactory;
 use shoal_api::server::listen::Tls;
 use shoal_containers::embedded::shutdown::stop_all;
-use shoal_containers::moves::standby::freezer;
 use shoal_node::config::file::{LoadError, Loaded, load};
 use shoal_node::config::{Config, LogFormat, ShowConfig};
 use shoal_node::{log_targets, main_thread};
+use shoal_volumes::moves::standby::freezer;
 use tracing_subscriber::EnvFilter;
 
 /// Worker threads of the runtime. The daemon waits more than it computes, and each thread costs memory.

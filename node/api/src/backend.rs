@@ -14,7 +14,6 @@ use shoal_containers::driver::volumes::Volumes;
 use shoal_containers::driver::{
     DriverError, ImageInfo, LogLine, LogQuery, Processes, RemovedImage,
 };
-use shoal_containers::moves::Moves;
 use shoal_control::forecast::Scene;
 use shoal_control::overlay::Attachment;
 use shoal_control::volumes::{PlannedPromotion, promotion};
@@ -31,6 +30,7 @@ use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, ObjectId, ServiceId, TaskId, WallTime};
+use shoal_volumes::moves::Moves;
 use tokio::io::AsyncRead;
 use tokio::sync::watch;
 use zeroize::Zeroizing;

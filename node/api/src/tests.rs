@@ -27,7 +27,6 @@ use shoal_containers::driver::volumes::Volumes;
 use shoal_containers::driver::{
     DriverError, ImageInfo, LogLine, LogQuery, LogStream, Processes, RemovedImage,
 };
-use shoal_containers::moves::Moves;
 use shoal_control::core::catalog::write_rules;
 use shoal_control::overlay::Attachment;
 use shoal_control::renewal::Validity;
@@ -51,6 +50,7 @@ use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{
     ClusterId, Key, Kind, Level, NodeId, ObjectId, ServiceId, Stamp, TaskId, TaskState, WallTime,
 };
+use shoal_volumes::moves::Moves;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::UnixStream;
 use tokio::sync::watch;

@@ -1,7 +1,7 @@
 //! Runs the containers of a node: with a Docker Engine ([`docker`]) or by itself ([`embedded`]). Both are a
-//! [`driver::Driver`]. Volumes move between nodes through [`moves`].
+//! [`driver::Driver`].
 
-mod clock;
+pub mod clock;
 #[cfg(any(test, feature = "testing"))]
 pub mod conformance;
 pub mod docker;
@@ -10,4 +10,3 @@ pub mod embedded;
 pub mod fake;
 #[cfg(any(test, feature = "testing"))]
 pub mod log_capture;
-pub mod moves;

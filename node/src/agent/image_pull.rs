@@ -6,12 +6,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use shoal_containers::driver::secrets::FileError;
 use shoal_containers::driver::{DriverError, PullProgress};
-use shoal_containers::moves::TarStream;
 use shoal_control::images::pins;
 use shoal_control::task::DriverReport;
 use shoal_protocol::TaskId;
 use shoal_protocol::image::{Reference, is_built};
 use shoal_protocol::spec::ContainerSpec;
+use shoal_volumes::moves::TarStream;
 use tokio_util::io::StreamReader;
 
 use super::{PULL_POLL_INTERVAL, Shared, with_timeout};

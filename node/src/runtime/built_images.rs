@@ -10,10 +10,10 @@ use axum::extract::Request;
 use axum::http::header;
 use futures::{StreamExt, TryStreamExt};
 use shoal_api::{ApiError, read_error_message};
-use shoal_containers::moves::TarStream;
 use shoal_control::view::Health;
 use shoal_protocol::token::Role;
 use shoal_protocol::{NodeId, TaskId};
+use shoal_volumes::moves::TarStream;
 
 use super::command::LoopHandle;
 use super::peer_api::call_peer;

@@ -8,11 +8,11 @@ use axum::extract::Request;
 use axum::http::header;
 use futures::{StreamExt, TryStreamExt};
 use shoal_containers::driver::images::LayerPeers;
-use shoal_containers::moves::TarStream;
 use shoal_control::images::peers;
 use shoal_control::images::spares::Keepers;
 use shoal_control::view::Health;
 use shoal_protocol::NodeId;
+use shoal_volumes::moves::TarStream;
 
 use super::command::LoopHandle;
 use super::peer_api::call_peer;

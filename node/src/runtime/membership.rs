@@ -11,7 +11,6 @@ use shoal_api::{DockerProxy, InitOptions};
 use shoal_containers::driver;
 use shoal_containers::driver::metrics::InstrumentedDriver;
 use shoal_containers::driver::secrets::TaskFiles;
-use shoal_containers::moves::Moves;
 use shoal_control::core::{Boot, Control, Event, Faults, LostChanges, bootstrap};
 use shoal_control::lease;
 use shoal_control::overlay::plan;
@@ -23,6 +22,7 @@ use shoal_protocol::record::{Key, Record};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::value::{ClusterObject, NodeStatus, Value};
 use shoal_protocol::{ClusterId, NodeId, TaskId, WallTime};
+use shoal_volumes::moves::Moves;
 use tokio::sync::mpsc;
 
 use super::built_images::FromManagers;

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use shoal_containers::driver::Driver;
-use shoal_containers::moves::Moves;
 use shoal_control::core::Event;
 use shoal_network::overlay::{Links, Outgoing, Overlay};
 use shoal_protocol::{NodeId, WallTime};
+use shoal_volumes::moves::Moves;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 

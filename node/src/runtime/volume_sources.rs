@@ -11,10 +11,10 @@ use axum::response::Response;
 use futures::{StreamExt, TryStreamExt};
 use serde::de::DeserializeOwned;
 use shoal_api::{COPY_HEADER, read_error_message};
-use shoal_containers::moves::{MoveError, SourceClient, TarStream};
 use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::NodeVolumes;
 use shoal_protocol::volume::Identity;
+use shoal_volumes::moves::{MoveError, SourceClient, TarStream};
 
 use super::peer_api::call_peer;
 use crate::transport::TransportHandle;

@@ -16,7 +16,6 @@ use shoal_containers::driver::inventory::{
 use shoal_containers::driver::volumes::{
     VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes,
 };
-use shoal_containers::moves::TarStream;
 use shoal_control::images::GcPolicy;
 use shoal_control::task::ContainerPlan;
 use shoal_control::task::health::HealthStatus;
@@ -25,6 +24,7 @@ use shoal_protocol::registry_auth::RegistryAuth;
 use shoal_protocol::spec::mount::MountKind;
 use shoal_protocol::spec::templates::TaskContext;
 use shoal_protocol::spec::{ContainerSpec, Limits, Mount, NodeNetwork, PublishMode};
+use shoal_volumes::moves::TarStream;
 
 use super::*;
 

@@ -13,11 +13,11 @@ use axum::{Extension, Json};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use shoal_containers::driver::volumes::{VolumeInfo, VolumeSettings};
-use shoal_containers::moves::standby::copy_name;
 use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::{KnownVolume, NodeVolume, NodeVolumes};
 use shoal_protocol::spec::mount::COPY_SUFFIX;
 use shoal_protocol::token::Role;
+use shoal_volumes::moves::standby::copy_name;
 
 use super::peer_routes::progress_response;
 use crate::local::volumes::remove_local;

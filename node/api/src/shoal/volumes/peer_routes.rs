@@ -2,7 +2,7 @@
 //!
 //! A manager starts the move: it has the source offer the volume, and brings the ticket of the offer to the
 //! destination. The destination then requests the files from the source and presents the ticket. See
-//! [`shoal_containers::moves`] for the steps.
+//! [`shoal_volumes::moves`] for the steps.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,9 +15,9 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use futures::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
-use shoal_containers::moves::MoveError;
 use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::MoveProgress;
+use shoal_volumes::moves::MoveError;
 use tokio::sync::watch;
 
 use crate::server::caller::FromPeer;
@@ -28,7 +28,7 @@ use crate::{Api, ApiError};
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Header of the response with a volume's files: the number of the copy, as
-/// [`shoal_containers::moves::SourceClient::files`] returns it.
+/// [`shoal_volumes::moves::SourceClient::files`] returns it.
 pub const COPY_HEADER: &str = "x-shoal-copy";
 
 impl From<MoveError> for ApiError {

@@ -8,11 +8,11 @@ use axum::http::StatusCode;
 use axum::{Extension, Json};
 use futures::{StreamExt, TryStreamExt};
 use serde::Deserialize;
-use shoal_containers::moves::TarStream;
 use shoal_control::volumes::promotion;
 use shoal_protocol::docker_api::Promotion;
 use shoal_protocol::volume::{Identity, VolumeChange};
 use shoal_protocol::write::Write;
+use shoal_volumes::moves::TarStream;
 
 use super::peer_routes::require_peer;
 use crate::server::caller::FromPeer;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-use crate::embedded::cgroup;
+use shoal_containers::embedded::cgroup;
 
 /// The daemon's subcommand for the helper. Its arguments are the limit in milliseconds, and the cgroups.
 pub const SUBCOMMAND: &str = "freeze";

@@ -17,8 +17,8 @@ use tokio::sync::MutexGuard;
 
 use super::marker::{self, Marker, home};
 use super::{blocking, copy_name, journal};
-use crate::driver::volumes::{VolumeRemoval, VolumeSettings};
 use crate::moves::{MoveError, Moves, NO_PEER, Record, Stage, block_in_place};
+use shoal_containers::driver::volumes::{VolumeRemoval, VolumeSettings};
 
 impl Moves {
     /// Gives a volume an identity, unless it has one.

@@ -17,7 +17,7 @@ use tokio::sync::{Notify, watch};
 use super::copy::{Copier, POLL_INTERVAL};
 use super::source::{LEAVING_TIMEOUT, record_error};
 use super::{MoveError, Moves, Record, Stage, Ticket, progress};
-use crate::driver::volumes::{VolumeSettings, Volumes};
+use shoal_containers::driver::volumes::{VolumeSettings, Volumes};
 
 /// Longest time that a finished copy waits until a task or [`Moves::finish`] asks for the volume here.
 const DEMAND_TIMEOUT: Duration = Duration::from_secs(60);

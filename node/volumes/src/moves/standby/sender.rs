@@ -22,8 +22,8 @@ use super::freezer::Frozen;
 use super::marker::{self, Marker, home};
 use super::space::Guarded;
 use super::{blocking, journal};
-use crate::driver::volumes::tree_bytes;
 use crate::moves::{MoveError, Moves};
+use shoal_containers::driver::volumes::tree_bytes;
 
 /// Changes are sent while the writers run until a pass takes less than `CONVERGED_TIME`, or saves little against the
 /// one before, at most `LIVE_PASSES_MAX` times. What is written during the last pass has to fit into the pause.

@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 use super::frames::{self, Commit, FrameReader, Message, Wanted, malformed};
 use super::marker::{self, Marker};
 use super::{LABEL_COPY, blocking, copy_name, journal, space};
-use crate::driver::volumes::{VolumeSettings, tree_bytes};
 use crate::moves::{MoveError, Moves};
+use shoal_containers::driver::volumes::{VolumeSettings, tree_bytes};
 
 /// Backoff after a failed round. It doubles up to the interval, as each attempt may freeze the writers.
 const RETRY_MIN: Duration = Duration::from_secs(2);

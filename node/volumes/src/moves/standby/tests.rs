@@ -17,9 +17,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::marker::Marker;
 use super::*;
-use crate::driver::volumes::{VolumeSettings, Volumes};
-use crate::embedded::LazyStorage;
 use crate::moves::{SourceClient, TarStream};
+use shoal_containers::driver::volumes::{VolumeSettings, Volumes};
+use shoal_containers::embedded::LazyStorage;
 
 const PRIMARY: NodeId = NodeId(1);
 const STANDBY: NodeId = NodeId(2);
@@ -304,7 +304,7 @@ async fn an_unreadable_marker_holds_up_only_its_own_volume() {
     assert_eq!(
         standby.standby_plan().unwrap().steps(
             &standby.inventory().await.unwrap(),
-            crate::clock::wall_now()
+            shoal_containers::clock::wall_now()
         ),
         []
     );

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use super::copy::{Copier, unpack};
 use super::destination::sync;
 use super::{MoveError, Moves, NO_PEER, Record, Stage, TarStream, Ticket, progress};
-use crate::driver::volumes::{VolumeSettings, tree_bytes};
+use shoal_containers::driver::volumes::{VolumeSettings, tree_bytes};
 
 /// Name prefix of copies. The ticket of the offer follows.
 const COPY_PREFIX: &str = "backup-";

@@ -11,7 +11,7 @@ use shoal_images::fs::remove_tree;
 
 use super::standby::marker;
 use super::{MoveError, Moves, Record, Stage, State, Ticket};
-use crate::driver::volumes::VolumeRemoval;
+use shoal_containers::driver::volumes::VolumeRemoval;
 
 impl Moves {
     /// Makes the empty volumes that remained here after a move usable again, except one that is being removed at this

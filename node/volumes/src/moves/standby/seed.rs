@@ -16,9 +16,9 @@ use shoal_protocol::volume::{Identity, LABEL_SET_ASIDE};
 
 use super::marker::{self, Marker};
 use super::{blocking, copy_name, space};
-use crate::driver::volumes::tree_bytes;
 use crate::moves::copy::{Copier, unpack};
 use crate::moves::{MoveError, Moves};
+use shoal_containers::driver::volumes::tree_bytes;
 
 impl Moves {
     /// Fills an empty copy from the volume that this node set aside last, if there is one.

@@ -15,9 +15,9 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::{blocking, journal, marker, original_of, promotion, space};
-use crate::clock::wall_now;
-use crate::driver::volumes::VolumeInfo;
 use crate::moves::{MoveError, Moves, REFRESH_INTERVAL};
+use shoal_containers::clock::wall_now;
+use shoal_containers::driver::volumes::VolumeInfo;
 
 /// Backoff for a step that is still due after it has run. It doubles up to [`REFRESH_INTERVAL`].
 const RETRY_MIN: Duration = Duration::from_millis(100);

@@ -25,7 +25,7 @@ use shoal_protocol::spec::mount::COPY_SUFFIX;
 use shoal_protocol::volume::StandbyCopy;
 
 use super::{MoveError, Moves};
-use crate::driver::volumes::VolumeInfo;
+use shoal_containers::driver::volumes::VolumeInfo;
 
 mod frames;
 pub mod freezer;

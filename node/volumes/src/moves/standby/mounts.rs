@@ -11,9 +11,9 @@ use shoal_protocol::spec::mount::VolumeOptions;
 use tokio::time::{Instant, timeout_at};
 
 use super::{copy_name, journal};
-use crate::clock::wall_now;
 use crate::moves::admission::{ADMIT_TIMEOUT, Admission};
 use crate::moves::{MoveError, Moves};
+use shoal_containers::clock::wall_now;
 
 impl Moves {
     /// Like [`Moves::admit`], and waits until this node's `volumes` are those that their records name, and the copies

@@ -38,8 +38,8 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::driver::DriverError;
-use crate::driver::volumes::{
+use shoal_containers::driver::DriverError;
+use shoal_containers::driver::volumes::{
     LABEL_ANONYMOUS, VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes,
 };
 

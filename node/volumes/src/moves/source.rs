@@ -8,7 +8,7 @@ use shoal_images::archive::{Snapshot, pack_changes_unbounded, stream_from_writer
 use shoal_protocol::NodeId;
 
 use super::{MoveError, Moves, Record, Stage, TarStream, Ticket};
-use crate::driver::volumes::{VolumeInfo, Volumes};
+use shoal_containers::driver::volumes::{VolumeInfo, Volumes};
 
 /// Upper bound on the volumes that a node offers at a time. A new offer beyond it replaces an idle one.
 const OFFERS_MAX: usize = 16;

@@ -1,0 +1,3 @@
+//! Named volumes between nodes: moves, backups and standby copies.
+
+pub mod moves;

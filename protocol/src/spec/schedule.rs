@@ -172,6 +172,7 @@ fn parse_expression(text: &str) -> Result<Cron, SpecError> {
     let parser = CronParser::builder().fixed_time_rule(FixedTimeRule::NoWildcard);
     parser
         .seconds(Seconds::Optional)
+        .dom_and_dow(needs_both_days(text))
         .year(Year::Disallowed)
         .build()
         .parse(text)
@@ -185,6 +186,16 @@ fn parse_expression(text: &str) -> Result<Cron, SpecError> {
                 ),
             )
         })
+}
+
+/// Returns true if a date has to match both the day and the weekday. One is enough only if neither field begins with
+/// `*`. Source: Debian, crontab(5).
+fn needs_both_days(expression: &str) -> bool {
+    let fields: Vec<&str> = expression.split_whitespace().collect();
+    match fields[..] {
+        [.., day, _month, weekday] => day.starts_with('*') || weekday.starts_with('*'),
+        _ => false,
+    }
 }
 
 fn parse_zone(name: &str) -> Result<TimeZone, SpecError> {
@@ -284,6 +295,28 @@ mod tests {
                     "{expression} at {between}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn a_day_field_that_begins_with_a_star_makes_both_count() {
+        let friday = WallTime::parse("2027-01-01T12:00:00Z").unwrap();
+        for (expression, want) in [
+            ("0 3 1-7 * */7", ["01-03", "02-07"]),
+            ("0 0 3 */2 * MON", ["01-11", "01-25"]),
+            ("0 3 2 * MON", ["01-02", "01-04"]),
+            ("0 3 * * MON", ["01-04", "01-11"]),
+        ] {
+            let schedule = Schedule::of(&job(&[(SCHEDULE, expression)]))
+                .unwrap()
+                .unwrap();
+            let first = schedule.next_after(friday).unwrap();
+            let second = schedule.next_after(first).unwrap();
+            assert_eq!(
+                [first, second].map(|time| schedule.format(time)),
+                want.map(|day| format!("2027-{day} 03:00:00 UTC")),
+                "{expression}"
+            );
         }
     }
 

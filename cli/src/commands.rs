@@ -1,5 +1,6 @@
 //! The commands. Each module has the flags of one command and the function that executes it.
 
+mod alert;
 mod attach;
 mod backup;
 mod ca;
@@ -86,6 +87,9 @@ pub(crate) enum Command {
     /// Manage images
     #[command(subcommand)]
     Image(image::ImageCommand),
+    /// Try the alerts of the cluster
+    #[command(subcommand)]
+    Alert(alert::AlertCommand),
     /// Manage the disk of this node
     #[command(subcommand)]
     System(system::SystemCommand),
@@ -231,6 +235,7 @@ impl Command {
             Self::Config(command) => command.run(client).await,
             Self::Image(command) => command.run(client).await,
             Self::Volume(command) => command.run(client).await,
+            Self::Alert(command) => command.run(client).await,
             Self::Login(args) => login::run(client, args).await,
             Self::Logout(args) => logout::run(args).await,
             Self::Images(args) => image::ls::run_on_all_nodes(client, args).await,

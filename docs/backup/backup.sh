@@ -17,7 +17,9 @@ case $1 in
     restic backup --host shoal --tag cluster /cluster.backup
     ;;
   volumes)
-    restic backup --host shoal --tag "$2" /volumes/*
+    # The snapshot gets the time of the standby copy, which restic reads as local time.
+    copied=$(printf %s "${SHOAL_STANDBY_TIME:-}" | tr T ' ' | tr -d Z)
+    TZ=UTC restic backup --host shoal --time "$copied" --tag "$2" /volumes/*
     ;;
   prune)
     restic forget --host shoal --group-by tags --keep-within 14d --keep-weekly 8 --keep-monthly 12 --prune

@@ -18,9 +18,9 @@ use shoal_control::core::AccessError;
 use shoal_control::images::spares::Spare;
 use shoal_control::task::{ContainerPlan, DriverCall, DriverReport, PreStop, Running};
 use shoal_protocol::TaskId;
-use shoal_protocol::spec::Mount;
 use shoal_protocol::spec::templates::volume_names;
-use shoal_volumes::moves::Moves;
+use shoal_protocol::spec::{Mount, ServiceSpec};
+use shoal_volumes::standby::Standby;
 use tokio::sync::{AcquireError, Semaphore, mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -79,12 +79,12 @@ pub struct Agent;
 
 impl Agent {
     /// Starts the agent and returns its handle. A task's connections in `tracker` are drained before it is stopped, and
-    /// `moves` fetches its volumes before it is prepared. Workers wait while `reports` is full. Dropping the last
+    /// `volumes` admits it to its data before it is prepared. Workers wait while `reports` is full. Dropping the last
     /// handle cancels all work and leaves the containers running.
     pub fn spawn(
         driver: Arc<dyn Driver>,
         files: TaskFiles,
-        moves: Option<Arc<Moves>>,
+        volumes: Option<Arc<Standby>>,
         built_images: Option<Arc<dyn BuiltImages>>,
         tracker: Arc<ConnectionTracker>,
         reports: mpsc::Sender<(TaskId, DriverReport)>,
@@ -92,7 +92,7 @@ impl Agent {
         Self::spawn_with(
             driver,
             files,
-            moves,
+            volumes,
             built_images,
             tracker,
             reports,
@@ -103,7 +103,7 @@ impl Agent {
     fn spawn_with(
         driver: Arc<dyn Driver>,
         files: TaskFiles,
-        moves: Option<Arc<Moves>>,
+        volumes: Option<Arc<Standby>>,
         built_images: Option<Arc<dyn BuiltImages>>,
         tracker: Arc<ConnectionTracker>,
         reports: mpsc::Sender<(TaskId, DriverReport)>,
@@ -113,7 +113,7 @@ impl Agent {
         let shared = Arc::new(Shared {
             driver,
             files,
-            moves,
+            volumes,
             built_images: built_images.map(tokio::sync::Mutex::new),
             tracker,
             timeouts,
@@ -140,8 +140,8 @@ pub struct AgentHandle {
 struct Shared {
     driver: Arc<dyn Driver>,
     files: TaskFiles,
-    /// Volume migration, if the driver supports volumes. A task waits for volumes that are still being transferred.
-    moves: Option<Arc<Moves>>,
+    /// `None` if the driver supports no volumes. A task waits for those that are being moved or promoted.
+    volumes: Option<Arc<Standby>>,
     /// Locked during a download, so that the replicas of a service download their image once.
     built_images: Option<tokio::sync::Mutex<Arc<dyn BuiltImages>>>,
     tracker: Arc<ConnectionTracker>,
@@ -236,6 +236,20 @@ impl AgentHandle {
             .map(drop)
     }
 
+    /// Ends all work and all reports for good. The next daemon finds out what has become of the containers.
+    pub fn abandon(&self) {
+        self.shared.cancelled.cancel();
+    }
+
+    /// Returns why a task of a service could not start here. `pull_error` is why its spare image has not arrived.
+    pub async fn find_obstacle(
+        &self,
+        spec: &ServiceSpec,
+        pull_error: Option<&str>,
+    ) -> Option<String> {
+        self.shared.find_obstacle(spec, pull_error).await
+    }
+
     /// Watches a container that runs already.
     pub fn adopt(&self, task: TaskId) {
         self.shared.watch(task);
@@ -293,7 +307,9 @@ impl Shared {
                 }
                 match started {
                     Ok(running) => {
-                        self.moves.iter().for_each(|moves| moves.refresh());
+                        if let Some(volumes) = &self.volumes {
+                            volumes.moves().refresh();
+                        }
                         DriverReport::Started(running)
                     }
                     Err(error) => failure_report(task, "start", &error),
@@ -364,19 +380,17 @@ impl Shared {
         } = plan;
         tracing::debug!(%task, %service, name, image = plan.spec.image, "preparing a task");
         let image = self.ensure_image(plan.task, &plan.spec).await?;
-        let volumes = volume_names(&plan.spec.mounts, &plan.context);
+        let names = volume_names(&plan.spec.mounts, &plan.context);
         let mut plan = plan.clone();
-        let _admission = match self
-            .moves
-            .as_ref()
-            .filter(|_| plan.spec.mounts.iter().any(Mount::is_named_volume))
-        {
-            Some(moves) => Some(
-                moves
-                    .admit_task(*service, volumes, &mut plan.spec.mounts)
-                    .await?,
-            ),
-            None => None,
+        let _admission = match &self.volumes {
+            Some(volumes) if plan.spec.mounts.iter().any(Mount::is_named_volume) => {
+                // A rejected task would be tried again for ever, and its run would never fail.
+                if let Some(reason) = volumes.refuses_backup(*service, &plan.spec).await {
+                    return Err(DriverError::Invalid(reason).into());
+                }
+                Some(volumes.admit_task(*service, names, &mut plan.spec).await?)
+            }
+            Some(_) | None => None,
         };
         let mut plan = self.files.provide(&plan).await?;
         plan.spec.image = image;
@@ -386,6 +400,13 @@ impl Shared {
 
     async fn start(&self, task: TaskId) -> Result<Running, DriverError> {
         let _permit = self.starts.acquire().await.map_err(closed_error)?;
+        if let Some(volumes) = &self.volumes {
+            let admit = async {
+                let admitted = volumes.admit_start(task).await;
+                admitted.map_err(|error| DriverError::Refused(error.to_string()))
+            };
+            with_timeout(self.timeouts.start, "start", admit).await?;
+        }
         with_timeout(self.timeouts.start, "start", self.driver.start(task)).await
     }
 

@@ -10,7 +10,7 @@ use shoal_containers::embedded::shutdown::stop_all;
 use shoal_node::config::file::{LoadError, Loaded, load};
 use shoal_node::config::{Config, LogFormat, ShowConfig};
 use shoal_node::{log_targets, main_thread};
-use shoal_volumes::moves::standby::freezer;
+use shoal_volumes::standby::{freezer, watchdog};
 use tracing_subscriber::EnvFilter;
 
 /// Worker threads of the runtime. The daemon waits more than it computes, and each thread costs memory.
@@ -33,6 +33,7 @@ fn main() -> ExitCode {
             return shoal_containers::embedded::supervisor::exec::main(arguments);
         }
         Some(freezer::SUBCOMMAND) => return freezer::main(arguments),
+        Some(watchdog::SUBCOMMAND) => return watchdog::main(),
         Some("man") => return write_man(arguments.next()),
         Some(_) | None => {}
     }

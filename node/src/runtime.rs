@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use futures::future::OptionFuture;
 use prometheus_client::registry::Registry;
 use shoal_api::server::listen::Tls;
 use shoal_api::{self, DockerProxy, EventBus, InitOptions, Metrics};
@@ -20,6 +21,7 @@ use shoal_identity::PeerSecret;
 use shoal_protocol::Time;
 use shoal_protocol::value::NodeStatus;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
@@ -41,6 +43,7 @@ mod driver_choice;
 mod https;
 mod image_gc;
 mod keys;
+mod last_round;
 mod layer_sources;
 pub mod machine;
 mod member;
@@ -53,6 +56,7 @@ mod shells;
 mod shutdown;
 mod spare_images;
 mod standalone;
+mod standby_checks;
 mod volume_sources;
 
 use command::{Command, LoopHandle, TracedCommand};
@@ -96,6 +100,8 @@ struct Daemon {
     pending_start: PendingStart,
     /// True after SIGTERM, while the daemon waits for a drain or for containers to stop.
     is_shutting_down: bool,
+    /// The last standby rounds, while the daemon waits for them.
+    last_round: Option<JoinHandle<()>>,
 }
 
 /// The inputs that the event loop waits for.
@@ -110,6 +116,7 @@ enum Input {
     Timer,
     /// The machine's addresses or routes have changed.
     NetworkChanged,
+    LastRoundEnded,
     Terminate,
 }
 
@@ -141,9 +148,11 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         is_output_open,
     };
     image_gc::spawn(api_loop.clone(), config.image_rules());
-    if config.image_sharing {
-        spare_images::spawn(api_loop.clone());
+    let spares = config.image_sharing.then(spare_images::PullErrors::default);
+    if let Some(errors) = &spares {
+        spare_images::spawn(api_loop.clone(), errors.clone());
     }
+    standby_checks::spawn(api_loop.clone(), spares);
     let backend = Arc::new(backend::NodeBackend::new(
         api_loop.clone(),
         own,
@@ -185,6 +194,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         locked,
         pending_start,
         is_shutting_down: false,
+        last_round: None,
     };
     daemon.start(loaded).await?;
     let outcome = daemon.serve(&mut commands, &mut signals).await;
@@ -362,9 +372,9 @@ impl Daemon {
                 }
             }
             Input::NetworkChanged => self.handle_network_change().await,
-            Input::Terminate if self.is_shutting_down || !self.start_shutdown() => {
-                return Ok(false);
-            }
+            Input::LastRoundEnded => return Ok(false),
+            Input::Terminate if self.is_shutting_down => return Ok(false),
+            Input::Terminate if !self.start_shutdown() => return Ok(self.start_last_round()),
             Input::Terminate => {}
         }
         let stop_reason = match &mut self.member {
@@ -380,7 +390,11 @@ impl Daemon {
             }
         }
         self.leave_if_drained().await;
-        Ok(!self.is_shutting_down || !self.is_ready_to_exit())
+
+        if self.is_shutting_down && self.last_round.is_none() && self.is_ready_to_exit() {
+            return Ok(self.start_last_round());
+        }
+        Ok(true)
     }
 
     async fn next_input(
@@ -397,6 +411,7 @@ impl Daemon {
             loaded = self.pending_start.ready() => Input::MachineReady(Box::new(loaded)),
             Some(command) = commands.recv() => Input::Command(command),
             Ok(()) = self.machine.changed() => Input::NetworkChanged,
+            Some(_) = OptionFuture::from(self.last_round.as_mut()) => Input::LastRoundEnded,
             () = sleep_until(deadline) => Input::Timer,
         }
     }

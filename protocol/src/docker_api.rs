@@ -51,7 +51,8 @@ pub use task::{
 pub use upgrade::{NodeVersion, Upgrade};
 pub use usage::{NodeUsage, TaskUsage};
 pub use volume::{
-    KnownVolume, MoveProgress, NodeVolume, NodeVolumes, Promotion, StandbyStatus, age_text,
+    KnownVolume, MoveProgress, MoveStage, NodeVolume, NodeVolumes, PauseEstimate, Promotion,
+    StandbyStatus, age_text,
 };
 
 /// A header of `exec` and `attach`. In a request it asks for an empty frame after the last output, and in the response

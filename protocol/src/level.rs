@@ -87,6 +87,10 @@ impl Level {
     /// and [`crate::value::Slot::home`].
     pub const REMEMBERED_DATA: Level = Level(5);
 
+    /// From this level on, a primary holds a lease ([`crate::fence`]), a standby reports whether it could take over
+    /// ([`crate::volume::VolumeCheck`]), and the volumes of a stack are copied together.
+    pub const CHECKED_STANDBY: Level = Level(5);
+
     /// From this level on, nodes run tasks without a quorum ([`crate::value::ProvisionalTasks`]), a cluster can have a
     /// secret by which peers join, only voters are the hubs among many managers, and nodes keep spare images.
     pub const PEERS: Level = Level(5);

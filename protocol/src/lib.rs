@@ -13,6 +13,7 @@ pub mod detach_keys;
 pub mod discovery;
 pub mod docker_api;
 pub mod endpoint;
+pub mod fence;
 pub mod http;
 pub mod id;
 pub mod image;

@@ -10,6 +10,7 @@ use sha2::{Digest, Sha256};
 
 use crate::catalog::{Ballot, HistoryReport, Position, Proposal, RequestNumber};
 use crate::codec::{self, CodecError};
+use crate::fence::FenceMessage;
 use crate::id::NodeId;
 use crate::lease::{LeaseId, LeaseMessage, SetVersion};
 use crate::level::Level;
@@ -166,6 +167,8 @@ pub enum PeerMessage {
     },
     /// The sender's links, where gossip does not carry them: a JSON list of [`crate::docker_api::PeerLink`].
     LinkReport(String),
+    /// Requests and grants of the leases of volumes.
+    Fence(FenceMessage),
 }
 
 /// The health of a member that is not alive, as a manager reports it.
@@ -247,6 +250,7 @@ impl PeerMessage {
             | Self::Silent { .. } => Level(3),
             Self::Follow { .. } | Self::Absent { .. } | Self::Inherited { .. } => Level::STAR,
             Self::LinkReport(_) => Level::RELAYS,
+            Self::Fence(_) => Level::CHECKED_STANDBY,
             Self::Write { .. }
             | Self::WriteReply { .. }
             | Self::Ping { .. }

@@ -650,17 +650,10 @@ mod round_trip {
             Value::decode(&key, SCHEMA, &body)
         };
         // The last field is there only if it says something.
-        let path_obstacles = [(
-            (
-                crate::overlay_path::PathKind::Vxlan,
-                crate::overlay_path::Obstacle::Failed,
-            ),
-            None,
-        )]
-        .into();
+        let volume_checks = [("db".to_owned(), Default::default())].into();
         let status = NodeStatus {
             hostname: "n1".to_owned(),
-            path_obstacles,
+            volume_checks,
             ..NodeStatus::default()
         };
         let status = Value::NodeStatus(status);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::fence::Fence;
 use crate::id::NodeId;
 use crate::record::Key;
 use crate::time::WallTime;
@@ -92,6 +93,44 @@ pub struct VolumeRecord {
     pub chosen: Option<String>,
     /// The time at which the last service stopped asking for a copy; 0 if none ever did.
     pub retired: WallTime,
+    /// The lease that the primary needs; `None` if only an operator promotes the copy.
+    pub fence: Option<Fence>,
+    /// The last promotion; `None` if there was none.
+    pub promoted: Option<Promoted>,
+}
+
+/// What the record of a volume remembers of a promotion.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Promoted {
+    /// The time at which it was decided.
+    pub at: WallTime,
+    /// What became the data and what was lost, for `status` and the webhook.
+    pub summary: String,
+    /// True if a user has agreed to go on with a damaged copy.
+    pub accepts_damage: bool,
+    /// `None` once the promotion is final.
+    pub probation: Option<Probation>,
+}
+
+impl Promoted {
+    /// Returns a promotion that is final.
+    pub fn new(at: WallTime, summary: String) -> Self {
+        Self {
+            at,
+            summary,
+            accepts_damage: false,
+            probation: None,
+        }
+    }
+}
+
+/// The state of a promotion that is undone if the former volume returns before anything was written to the new one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Probation {
+    /// The identity of the former volume.
+    pub former: Identity,
+    /// The time at which that volume returned. From then on the new primary starts no task, and reports a [`Recall`].
+    pub recalled: Option<WallTime>,
 }
 
 impl VolumeRecord {
@@ -109,12 +148,28 @@ impl VolumeRecord {
             destination: None,
             chosen: None,
             retired: WallTime(0),
+            fence: None,
+            promoted: None,
+        }
+    }
+
+    /// Returns the probation of the last promotion, while that may be undone.
+    pub fn probation(&self) -> Option<Probation> {
+        self.promoted.as_ref()?.probation
+    }
+
+    /// Makes the last promotion final.
+    pub fn end_probation(&mut self) {
+        if let Some(promoted) = &mut self.promoted {
+            promoted.probation = None;
         }
     }
 
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     pub(crate) fn trailing_zero_fields(&self) -> usize {
         let unset = [
+            self.promoted.is_none(),
+            self.fence.is_none(),
             self.retired == WallTime(0),
             self.chosen.is_none(),
             self.destination.is_none(),
@@ -222,6 +277,33 @@ pub struct VolumeReport {
     pub copy: Option<StandbyCopy>,
     /// The reason why the node's last attempt to copy, promote or set aside the volume failed; empty if it did not.
     pub error: String,
+}
+
+/// A node's checks, by the name of the volume. Those that found nothing are left out.
+pub type VolumeChecks = BTreeMap<String, VolumeCheck>;
+
+/// What a node knows about the failover of a volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeCheck {
+    /// On the primary: the terms on which its watchdog stops the writers.
+    pub fence: Option<Fence>,
+    /// The reason why the node's copy is not what the primary sent; empty if it is.
+    pub damage: String,
+    /// The reason why the node could not start a service of the volume; empty if it could.
+    pub obstacle: String,
+    /// True if the machine got its copy in an earlier cluster.
+    pub is_inherited: bool,
+    /// On a new primary: its answer to [`Probation::recalled`].
+    pub recall: Option<Recall>,
+}
+
+/// Tells whether a promotion can be undone without loss.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recall {
+    /// The time in [`Probation::recalled`].
+    pub at: WallTime,
+    /// True if something was written to the volume since its promotion.
+    pub is_written: bool,
 }
 
 /// A whole, consistent copy of a volume.

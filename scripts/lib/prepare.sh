@@ -52,6 +52,8 @@ build_release() {
 prepare_nodes() {
   need busybox busybox-static
   need ip iproute2
+  need mkfs.ext4 e2fsprogs
+  need mkfs.xfs xfsprogs
   need nft nftables
   need nsenter util-linux
   need ps procps

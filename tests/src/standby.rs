@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use shoal_protocol::WallTime;
 use shoal_protocol::docker_api::StandbyStatus;
 
-use crate::lab::{Lab, repository};
+use crate::lab::{Lab, Node, repository};
 use crate::wait::wait_for;
 
 const PACKAGES: [&str; 5] = [
@@ -73,4 +73,22 @@ pub fn wait_for_copies(lab: &Lab, count: usize, limit: Duration) -> Result<Vec<S
         Ok(Some(copies))
     });
     Ok(found?.0)
+}
+
+/// Returns the bytes that a node's daemon has read so far, from the page cache too.
+pub fn read_bytes(node: Node<'_>) -> Result<u64> {
+    daemon_counter(node, "io", "rchar")
+}
+
+/// Returns a number from a file that the kernel has for a node's daemon. Source: proc(5).
+pub fn daemon_counter(node: Node<'_>, file: &str, name: &str) -> Result<u64> {
+    let daemon = node.daemon().context("the daemon does not run")?;
+    let text = std::fs::read_to_string(format!("/proc/{daemon}/{file}"))?;
+    let mut words = text
+        .split_whitespace()
+        .skip_while(|word| word.strip_suffix(':') != Some(name));
+    Ok(words
+        .nth(1)
+        .with_context(|| format!("{file} has no {name}"))?
+        .parse()?)
 }

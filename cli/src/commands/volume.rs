@@ -5,6 +5,7 @@ mod create;
 mod inspect;
 mod ls;
 mod mv;
+mod pause;
 mod promote;
 mod prune;
 mod rm;
@@ -19,6 +20,7 @@ use crate::error::CliError;
 use crate::table::printable;
 
 pub(crate) use self::mv::follow;
+pub(crate) use self::pause::estimate_pause;
 
 /// The subcommands of `shoal volume`.
 #[derive(Debug, Subcommand)]

@@ -31,6 +31,7 @@ use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, ObjectId, ServiceId, TaskId, WallTime};
 use shoal_volumes::moves::Moves;
+use shoal_volumes::standby::Standby;
 use tokio::io::AsyncRead;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
@@ -237,6 +238,12 @@ pub trait ShoalBackend {
 
     /// Returns the service that moves volumes between nodes. Fails with [`ApiError::not_in_cluster`] outside a cluster.
     async fn volume_moves(&self) -> Result<Arc<Moves>, ApiError>;
+
+    /// Returns the service that keeps standby copies. Fails with [`ApiError::not_in_cluster`] outside a cluster.
+    async fn standby(&self) -> Result<Arc<Standby>, ApiError>;
+
+    /// Sends a test message to the cluster's webhook, from this node.
+    async fn send_test_alert(&self) -> Result<(), ApiError>;
 
     /// Returns the links that this node has or should have.
     async fn links(&self) -> Result<Vec<PeerLink>, ApiError>;

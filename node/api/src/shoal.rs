@@ -57,6 +57,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
             get(services::rebalance_status).post(services::rebalance),
         )
         .route("/shoal/problems", get(status::local_problems))
+        .route("/shoal/alerts/test", post(status::test_alert))
         .route("/shoal/self/{what}", post(nodes::drain_or_resume_peer))
         .route("/shoal/upgrade", get(upgrade::show).post(upgrade::finish))
         .route("/shoal/recover", post(recovery::recover))

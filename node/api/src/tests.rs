@@ -51,6 +51,7 @@ use shoal_protocol::{
     ClusterId, Key, Kind, Level, NodeId, ObjectId, ServiceId, Stamp, TaskId, TaskState, WallTime,
 };
 use shoal_volumes::moves::Moves;
+use shoal_volumes::standby::Standby;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
@@ -756,6 +757,14 @@ impl ShoalBackend for FakeBackend {
 
     async fn plan_promotion(&self, _: promotion::Request) -> Result<PlannedPromotion, ApiError> {
         Err(ApiError::unsupported("promoting volumes"))
+    }
+
+    async fn standby(&self) -> Result<Arc<Standby>, ApiError> {
+        Err(ApiError::unsupported("standby copies"))
+    }
+
+    async fn send_test_alert(&self) -> Result<(), ApiError> {
+        Err(ApiError::unsupported("alerts"))
     }
 
     async fn volume_moves(&self) -> Result<Arc<Moves>, ApiError> {

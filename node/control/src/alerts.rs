@@ -3,6 +3,8 @@
 //! An alert fires once its problem has lasted for the delay, and is resolved once the problem has been gone for as
 //! long. Shorter gaps do not count, so a problem that comes and goes is one alert. The alerts that fire are stored in
 //! the catalog; the times here are not, so a new holder only waits for the delay again.
+//!
+//! An event is sent without a delay, once. It has no all-clear, and does not stop the heartbeat.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +13,7 @@ use shoal_protocol::value::Alerts;
 use shoal_protocol::{Time, WallTime};
 
 use crate::backoff;
-use crate::findings::{Findings, Problem, one_line};
+use crate::findings::{EVENT, Findings, Problem, one_line};
 use crate::store::Store;
 
 mod crash_loops;
@@ -93,7 +95,16 @@ impl Alerter {
         problems
             .into_iter()
             .for_each(|Problem { key, message }| present.entry(key).or_default().push(message));
-        for key in present.keys().chain(alerts.firing.keys()) {
+        let events: BTreeMap<String, Vec<String>> =
+            present.extract_if(.., |key, _| is_event(key)).collect();
+        alerts
+            .firing
+            .retain(|key, _| !is_event(key) || events.contains_key(key));
+
+        for key in present
+            .keys()
+            .chain(alerts.firing.keys().filter(|key| !is_event(key)))
+        {
             self.observed.entry(key.clone()).or_insert(Observed {
                 since: now,
                 gone_since: None,
@@ -115,13 +126,15 @@ impl Alerter {
                 .is_none_or(|since| now.since(since) < delay);
             is_recent || observed.cause.is_some() || alerts.firing.contains_key(key)
         });
-        let message = self.compose(&present, alerts.firing.clone(), delay, now);
-        let is_well = alerts.firing.is_empty()
+
+        let message = announce(&events, alerts.firing.clone())
+            .or_else(|| self.compose(&present, alerts.firing.clone(), delay, now));
+        let is_well = alerts.firing.keys().all(|key| is_event(key))
             && self
                 .observed
                 .values()
                 .all(|observed| now.since(observed.since) < delay || observed.gone_since.is_some());
-        if self.observed.is_empty() {
+        if self.observed.is_empty() && message.is_none() {
             alerts.webhook_error = None;
         }
         let heartbeat = is_well && now >= self.next_heartbeat;
@@ -151,7 +164,7 @@ impl Alerter {
         {
             let (word, cause) = match (present.get(key), firing.get(key), &observed.cause) {
                 (None, Some(cause), _) => ("RESOLVED", cause.clone()),
-                _ if firing.len() >= FIRING_MAX => continue,
+                _ if firing.keys().filter(|key| !is_event(key)).count() >= FIRING_MAX => continue,
                 (Some(causes), None, _) => ("PROBLEM", one_line(&causes.join("; "))),
                 (None, None, Some(cause)) => ("PROBLEM", cause.clone()),
                 (Some(_), Some(_), _) | (None, None, None) => continue,
@@ -191,6 +204,26 @@ impl Alerter {
     }
 }
 
+fn is_event(key: &str) -> bool {
+    key.starts_with(EVENT)
+}
+
+/// Returns the message for the events that were not sent yet.
+fn announce(
+    events: &BTreeMap<String, Vec<String>>,
+    mut firing: BTreeMap<String, String>,
+) -> Option<Message> {
+    let mut text = String::new();
+    for (key, causes) in events.iter().take(FIRING_MAX) {
+        let line = format!("EVENT: {}\n", one_line(&causes.join("; ")));
+        if !firing.contains_key(key) && text.len() + line.len() <= MESSAGE_BYTES_MAX {
+            text.push_str(&line);
+            firing.insert(key.clone(), String::new());
+        }
+    }
+    (!text.is_empty()).then_some(Message { text, firing })
+}
+
 /// Reports failed deliveries, and the causes of alerts that `status` would not show otherwise.
 pub(crate) fn check(store: &Store, now: WallTime, findings: &mut Findings) {
     findings
@@ -216,21 +249,22 @@ mod tests {
     const DELAY: Duration = Duration::from_secs(3);
 
     /// Plays one observation a second: `x` has the problem and `.` has not; `X` and `:` are the same at a new holder;
-    /// at `!` the webhook fails. Returns `P` and `R` for the messages that arrived, and `h` for heartbeats.
+    /// at `!` the webhook fails; `v` and `V` have an event. Returns the initials of the messages that arrived, and `h`
+    /// for heartbeats.
     fn play(seconds: &str) -> String {
         let mut alerter = Alerter::default();
         let mut alerts = Alerts::default();
         let step = |(second, state): (u64, char)| {
             let now = Time(second * 1000);
-            if "X:".contains(state) {
+            if "X:V".contains(state) {
                 alerter = Alerter::default();
             }
             let problem = Problem {
-                key: "a".to_owned(),
+                key: if "vV".contains(state) { EVENT } else { "a" }.to_owned(),
                 message: format!("down for {second} s"),
             };
             let due = alerter.observe(
-                Vec::from_iter("xX!".contains(state).then_some(problem)),
+                Vec::from_iter("xX!vV".contains(state).then_some(problem)),
                 &mut alerts,
                 DELAY,
                 now,
@@ -261,6 +295,7 @@ mod tests {
             ("lasting", "xxxxxx.....", "h  P     Rh"),
             ("flapping", "x..x..x..x....", "h  P         R"),
             ("new holders", "xxxxXxxxx.:...", "h  P         R"),
+            ("an event", ".vvvVv....", "hE hh  h  "),
             ("back at once", "xxxx....xxxx", "h  P   Rh  P"),
             ("a webhook that fails", "xxx!xxxxx", "h  !    P"),
             (

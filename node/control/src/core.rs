@@ -35,6 +35,7 @@ use crate::view::{self, Health};
 use catalog::proposer::Proposer;
 use catalog::requests::Requests;
 use catalog::timed_writes::TimedWrites;
+use dispatch::fence::Fencing;
 use dispatch::provisional::Provisional;
 use keys::KeyRotation;
 use leadership::Leadership;
@@ -122,6 +123,7 @@ pub struct Control {
     tasks: Tasks,
     traffic: Traffic,
     volumes: volumes::VolumeTracker,
+    fencing: Fencing,
     provisional: Provisional,
     /// Throttles updates of routes and links. The flag is set while an update waits for it.
     throttle: Throttle,
@@ -172,6 +174,7 @@ impl Control {
             requests: Requests::new(boot.me, boot.incarnation),
             traffic: Traffic::new(boot.me, boot.serves_host_ports, now.time),
             volumes: Default::default(),
+            fencing: Fencing::new(boot.me, now.time),
             provisional: Provisional::new(boot.incarnation, now.time),
             throttle: Throttle::default(),
             is_update_deferred: false,
@@ -250,6 +253,7 @@ impl Control {
                 .poll_timeout()
                 .filter(|_| self.nodes.hears_majority()),
             self.relay.poll_timeout(),
+            self.fencing.holder.poll_timeout(),
             self.is_update_deferred.then_some(self.throttle.until()),
             self.outbox.poll_timeout(),
         ];

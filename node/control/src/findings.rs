@@ -5,6 +5,9 @@ use serde::{Deserialize, Serialize};
 /// Start of the keys of problems that only the affected node knows of, such as its full disk.
 pub const LOCAL: &str = "local/";
 
+/// Start of the keys of things that have happened, such as a promotion. The webhook hears of them at once, and of no end.
+pub const EVENT: &str = "event/";
+
 /// Upper bound on the bytes of a cause that is stored or sent.
 const LINE_BYTES_MAX: usize = 600;
 

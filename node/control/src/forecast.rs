@@ -19,7 +19,7 @@ use crate::provisional::placement::{self, Survivors};
 use crate::scheduler::{self, Cluster, Request};
 use crate::store::Store;
 use crate::topology::{FALLBACK_MESH_MAX, Topology};
-use crate::volumes::{Facts, Liveness, promotion};
+use crate::volumes::{Facts, Liveness, fence, promotion};
 use fate::Fate;
 use needs::Needs;
 pub use needs::{Inventory, bind_sources};
@@ -110,6 +110,9 @@ impl Scene {
                 services.push(loss.of_service(Affected { id, spec, tasks }));
             }
         }
+        if !keeps_quorum {
+            services.extend(loss.fenced_services());
+        }
         services.sort_by(|one, other| one.service.cmp(&other.service));
 
         NodeLoss {
@@ -168,6 +171,30 @@ impl Loss<'_> {
             fates,
             &needs.pulling,
         )
+    }
+
+    /// Describes the services on other nodes that stop because they lose their standby with the quorum.
+    fn fenced_services(&self) -> Vec<ServiceLoss> {
+        let store = &self.scene.store;
+        let fate = Fate::down(
+            LossReason::Quorum,
+            "its node hears neither a quorum nor its standby, and stops it".to_owned(),
+            "have three managers or more, or give it '--on-node-loss wait'",
+        );
+        let services = fence::stopped_services(store, &self.survivors).into_iter();
+        services
+            .filter_map(|service| store.service_spec(service))
+            .map(|spec| {
+                fate::summarize(
+                    store,
+                    spec,
+                    self.lost,
+                    0,
+                    vec![fate.clone()],
+                    &BTreeSet::new(),
+                )
+            })
+            .collect()
     }
 
     /// Runs the planner, and reads from its plan what becomes of each task.

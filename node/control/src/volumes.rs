@@ -10,33 +10,44 @@
 //! | module | decides |
 //! | --- | --- |
 //! | [`users`] | which services a record binds |
+//! | [`group`] | which volumes are copied together, and which are promoted together |
+//! | [`standby_node`] | which node keeps the copies |
 //! | [`records`] | the changes of records, at the holder of the catalog lease |
 //! | [`outage`] | whether the data can be used now, and what brings them back |
-//! | [`promotion`] | whether a copy can take over, and which |
+//! | [`readiness`] | whether a standby could take over |
+//! | [`promotion`] | when a copy takes over, and which |
+//! | [`fence`] | until when a primary may write, and from when its successor |
+//! | [`probation`] | whether a promotion gives way to the volume that returns |
 //! | [`choice`] | how a volume that a user names becomes the data |
 //! | [`plan`] | what one node does with its volumes and copies |
 //! | [`placement`] | where the tasks that mount them may run |
 //! | [`health`] | what `shoal status` says |
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_protocol::docker_api::Promotion;
-use shoal_protocol::spec::standby::StandbyPolicy;
-use shoal_protocol::volume::{StandbyCopy, VolumeChange, VolumeRecord, VolumeReport};
-use shoal_protocol::{Level, NodeId};
+use shoal_protocol::volume::{StandbyCopy, VolumeChange, VolumeCheck, VolumeRecord, VolumeReport};
+use shoal_protocol::{NodeId, WallTime};
 
-use self::users::User;
+use self::group::Group;
 use crate::store::Store;
 
 pub mod choice;
+pub mod fence;
+mod group;
 pub mod health;
 mod outage;
 pub mod placement;
 pub mod plan;
+mod probation;
 pub mod promotion;
+pub mod readiness;
 pub mod records;
+mod standby_node;
 mod users;
+
+/// The primary in the record of a copy that a machine has brought from an earlier cluster.
+const EARLIER_CLUSTER: NodeId = NodeId(0);
 
 /// The description of a promotion for the user, and the changes that carry it out.
 pub type PlannedPromotion = (Promotion, Vec<VolumeChange>);
@@ -71,64 +82,6 @@ impl Facts<'_> {
     }
 }
 
-/// A consistency group: volumes that are copied at one moment and promoted together, because services with a standby
-/// connect them.
-struct Group<'a> {
-    volumes: BTreeSet<&'a str>,
-    services: Vec<User<'a>>,
-    policy: StandbyPolicy,
-}
-
-impl<'a> Group<'a> {
-    fn all(store: &'a Store) -> Vec<Self> {
-        let mut groups: Vec<Self> = Vec::new();
-        if store.level() < Level::STANDBY {
-            return groups;
-        }
-        for (id, _, spec) in store.services() {
-            let Some(policy) = spec.standby() else {
-                continue;
-            };
-            let own: BTreeSet<&str> = spec
-                .common_mounts()
-                .map(|mount| mount.source.as_str())
-                .collect();
-            let mut group = Self {
-                volumes: own.clone(),
-                services: vec![(id, spec)],
-                policy,
-            };
-            for other in groups.extract_if(.., |other| !other.volumes.is_disjoint(&own)) {
-                group.volumes.extend(other.volumes);
-                group.services.extend(other.services);
-                group.policy = group.policy.strictest(other.policy);
-            }
-            groups.push(group);
-        }
-        groups
-    }
-
-    /// Returns the records of the volumes. A volume has none until a task has created it.
-    fn records(&self, store: &'a Store) -> Vec<&'a VolumeRecord> {
-        self.volumes
-            .iter()
-            .filter_map(|name| store.volume(name))
-            .collect()
-    }
-
-    fn service_names(&self) -> Vec<String> {
-        self.services
-            .iter()
-            .map(|(_, spec)| spec.name.clone())
-            .collect()
-    }
-
-    /// Returns true if a node could run all services once it is up and has no other tasks.
-    fn fits(&self, store: &Store, id: NodeId) -> bool {
-        users::fit(store, &self.services, id)
-    }
-}
-
 /// Returns what a member reports of a volume.
 fn report<'a>(store: &'a Store, node: NodeId, name: &str) -> Option<&'a VolumeReport> {
     store
@@ -136,6 +89,63 @@ fn report<'a>(store: &'a Store, node: NodeId, name: &str) -> Option<&'a VolumeRe
         .filter(|_| store.is_listed(node))?
         .standby
         .get(name)
+}
+
+/// Returns what a member knows about the failover of a volume.
+fn check_on<'a>(store: &'a Store, node: NodeId, name: &str) -> Option<&'a VolumeCheck> {
+    let status = store.node_status(node).filter(|_| store.is_listed(node))?;
+    status.volume_checks.get(name)
+}
+
+/// Returns the names of the copies that members have brought from earlier clusters, each with its member.
+pub(crate) fn inherited_copies(store: &Store) -> impl Iterator<Item = (&str, NodeId)> {
+    store.listed().flat_map(|node| {
+        let status = store.node_status(node);
+        let checks = status.into_iter().flat_map(|status| &status.volume_checks);
+        let inherited = checks.filter(|(_, check)| check.is_inherited);
+        inherited.map(move |(name, _)| (name.as_str(), node))
+    })
+}
+
+/// Returns the first record of data of which only an inherited copy is left, so that their service waits for it.
+fn inherited_record(store: &Store, name: &str) -> Option<VolumeRecord> {
+    if holders(store, name).next().is_some() {
+        return None;
+    }
+
+    let (_, node) = inherited_copies(store).find(|(copy, _)| *copy == name)?;
+    let copy = report(store, node, name)?.copy?;
+    Some(VolumeRecord {
+        hostname: "an earlier cluster".to_owned(),
+        ..VolumeRecord::new(name, copy.identity, EARLIER_CLUSTER)
+    })
+}
+
+/// Returns the generation and the time of a node's copies, if it has one of each volume and all are of one round.
+fn copied_at(store: &Store, node: NodeId, records: &[&VolumeRecord]) -> Option<(u64, WallTime)> {
+    let first = copy_on(store, node, records.first()?)?;
+    let mut taken = first.taken;
+    for record in records {
+        let copy = copy_on(store, node, record)?;
+        if copy.round != first.round {
+            return None;
+        }
+        taken = taken.min(copy.taken);
+    }
+    Some((first.identity.generation, taken))
+}
+
+/// Returns true if the primary is up and has the volume.
+fn is_available(facts: Facts<'_>, record: &VolumeRecord) -> bool {
+    facts.is_up(record.primary) && is_on_primary(facts.store, record)
+}
+
+/// Returns the change from one record to another; `None` if they are equal.
+fn change(from: Option<&VolumeRecord>, to: Option<VolumeRecord>) -> Option<VolumeChange> {
+    (from != to.as_ref()).then(|| VolumeChange {
+        from: from.cloned(),
+        to,
+    })
 }
 
 /// Returns a member's copy of a volume, of any generation.

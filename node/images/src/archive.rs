@@ -2,16 +2,14 @@
 
 pub use self::compression::decompress;
 pub use self::pack::{
-    Change, ChangeKind, FrozenChanges, Snapshot, find_changed, has_reflinks, is_gone, open_beneath,
-    pack, pack_changes, pack_changes_unbounded, pack_directory, pack_entry, pack_layer,
-    scratch_file,
+    Change, ChangeKind, is_gone, open_beneath, pack, pack_directory, pack_entry, pack_layer,
 };
 pub use self::reader::{ForwardSeek, read_entries};
 pub use self::stream::{TarStream, blocking_reader, stream_from_writer};
 pub use self::unpack::{Destination, unpack_copy, unpack_volume};
 
 pub(crate) mod compression;
-mod pack;
+pub mod pack;
 pub(crate) mod reader;
 pub(crate) mod stream;
 pub(crate) mod tar_split;

@@ -62,6 +62,20 @@ impl Shared {
             .ok_or(DriverError::Refused(mismatch))?)
     }
 
+    /// Returns true if [`Shared::ensure_image`] would have nothing to pull.
+    pub(super) async fn has_image(&self, spec: &ContainerSpec) -> Result<bool, DriverError> {
+        let image = spec.image_to_pull();
+        if !spec.image_ids().is_empty() && !is_built(image) {
+            return Ok(self.find_pinned_image(spec).await?.is_some());
+        }
+        with_timeout(
+            self.timeouts.start,
+            "look for the image",
+            self.driver.has_image(image),
+        )
+        .await
+    }
+
     /// Finds the image that the service has pinned by ID. Returns its tag, or the ID if the tag now names another
     /// image.
     async fn find_pinned_image(&self, spec: &ContainerSpec) -> Result<Option<String>, DriverError> {

@@ -1,5 +1,5 @@
 //! Preflight check for updates: tests whether the new container can start while the old one still runs, so that a
-//! broken version does not take down the working one.
+//! broken version does not take down the working one. A standby makes the checks that need no container.
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use shoal_containers::driver::DriverError;
 use shoal_containers::driver::secrets::FileError;
+use shoal_control::forecast::bind_sources;
 use shoal_control::task::{ContainerPlan, DriverReport};
 use shoal_protocol::TaskId;
 use shoal_protocol::spec::templates::volume_names;
-use shoal_protocol::spec::{Mount, PublishedPort, Transport};
+use shoal_protocol::spec::{Mount, PublishedPort, ServiceSpec, Transport};
 use tokio::time::{Instant, sleep};
 
 use super::{Shared, with_timeout};
@@ -50,12 +51,43 @@ impl Shared {
                 self.report_for_prepare_error(task, error)
             }
         };
-        if let (Some(moves), DriverReport::Rejected { error } | DriverReport::Failed { error }) =
-            (&self.moves, &report)
+        if let (Some(volumes), DriverReport::Rejected { error } | DriverReport::Failed { error }) =
+            (&self.volumes, &report)
         {
-            moves.refuse(names, &format!("{name} cannot start there: {error}"));
+            volumes
+                .moves()
+                .refuse(names, &format!("{name} cannot start there: {error}"));
         }
         report
+    }
+
+    pub(super) async fn find_obstacle(
+        &self,
+        spec: &ServiceSpec,
+        pull_error: Option<&str>,
+    ) -> Option<String> {
+        let container = &spec.task_template.container_spec;
+        for source in bind_sources(container) {
+            if matches!(tokio::fs::try_exists(source).await, Ok(false)) {
+                return Some(format!(
+                    "the source {source} of a bind mount is missing; create it there"
+                ));
+            }
+        }
+
+        let mut ports = spec
+            .endpoint_spec
+            .ports
+            .iter()
+            .filter_map(|port| port.host_port());
+        if let Some(port) = ports.find(|port| is_in_use(*port)) {
+            return Some(format!("host port {port} is in use; free it there"));
+        }
+
+        let pull_error = pull_error?;
+        let is_missing = matches!(self.has_image(container).await, Ok(false));
+        is_missing
+            .then(|| format!("its image is missing; use 'shoal image load --all': {pull_error}"))
     }
 
     async fn try_prepare(

@@ -43,6 +43,7 @@ use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, Now, ObjectId, ServiceId, TaskId, WallTime};
 use shoal_volumes::moves::Moves;
+use shoal_volumes::standby::Standby;
 use tokio::io::AsyncRead;
 use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
@@ -402,8 +403,8 @@ impl LocalBackend for NodeBackend {
 
     async fn execute(&self, task: TaskId, program: &Program) -> Result<ExecProcess, DriverError> {
         let driver = self.driver().await.ok_or(DriverError::NoSuchTask(task))?;
-        if let Ok(moves) = self.volume_moves().await {
-            moves.wait_for_thaw().await;
+        if let Ok(standby) = self.standby().await {
+            standby.wait_for_thaw().await;
         }
         driver.execute(task, program).await
     }
@@ -466,7 +467,7 @@ impl LocalBackend for NodeBackend {
 
     async fn volumes(&self) -> Result<Arc<dyn Volumes>, ApiError> {
         match self.shells().await {
-            Ok(shells) => Ok(shells.moves.ok_or_else(no_volumes)?),
+            Ok(shells) => Ok(shells.standby.ok_or_else(no_volumes)?),
             Err(_) => Ok(self.own.storage.get().await?),
         }
     }
@@ -589,6 +590,14 @@ impl ShoalBackend for NodeBackend {
             )
         })
         .await
+    }
+
+    async fn standby(&self) -> Result<Arc<Standby>, ApiError> {
+        self.shells().await?.standby.ok_or_else(no_volumes)
+    }
+
+    async fn send_test_alert(&self) -> Result<(), ApiError> {
+        super::alerts::send_test(&self.event_loop, &self.node_status().hostname).await
     }
 
     async fn volume_moves(&self) -> Result<Arc<Moves>, ApiError> {

@@ -20,6 +20,7 @@ use shoal_protocol::token::Role;
 use shoal_protocol::value::NodeStatus;
 use shoal_protocol::write::{Write, WriteError, Written};
 use shoal_protocol::{NodeId, ObjectId, TaskId, Time};
+use shoal_volumes::standby::Reported;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::clock;
@@ -142,7 +143,7 @@ pub(super) struct Member {
     pub(super) port_errors: watch::Receiver<BTreeMap<PublishedPort, String>>,
     pub(super) path_obstacles: watch::Receiver<Obstacles>,
     pub(super) volumes: watch::Receiver<BTreeMap<String, Option<NodeId>>>,
-    pub(super) standby: watch::Receiver<shoal_protocol::volume::VolumeReports>,
+    pub(super) standby: watch::Receiver<Reported>,
     pub(super) waiters: Waiters,
 }
 
@@ -260,11 +261,12 @@ impl Member {
             }
             MemberEvent::Volumes => {
                 let volumes = self.volumes.borrow_and_update().clone();
-                let standby = self.standby.borrow_and_update().clone();
+                let Reported { reports, checks } = self.standby.borrow_and_update().clone();
                 let status = self.control.local_status().clone();
                 self.handle(Event::Status(Box::new(NodeStatus {
                     volumes,
-                    standby,
+                    standby: reports,
+                    volume_checks: checks,
                     ..status
                 })));
             }
@@ -347,11 +349,16 @@ impl Member {
                 } => self.probe(node, address, request, timeout),
                 Action::MeasurePath { node, address } => self.measure_path(node, address),
                 Action::Overlay(plan) => self.shells.overlay.apply(*plan),
-                Action::Volumes(plan) => self
-                    .shells
-                    .moves
-                    .iter()
-                    .for_each(|moves| moves.set_standby_plan(&plan)),
+                Action::Volumes(plan) => {
+                    if let Some(moves) = &self.shells.moves {
+                        moves.set_plan(*plan);
+                    }
+                }
+                Action::VolumeLeases(leases) => {
+                    if let Some(standby) = &self.shells.standby {
+                        standby.set_leases(leases);
+                    }
+                }
                 Action::OpenNetworks(attachments) => self.open_networks(attachments),
                 Action::Routes { ingress, host } => self.ingress.apply(ingress, host),
                 Action::HttpRoutes(table) => self.ingress.apply_http(table),

@@ -23,6 +23,7 @@ use shoal_protocol::subnet::Subnet;
 use shoal_protocol::value::{ClusterObject, NodeStatus, Value};
 use shoal_protocol::{ClusterId, NodeId, TaskId, WallTime};
 use shoal_volumes::moves::Moves;
+use shoal_volumes::standby::{Reported, Standby};
 use tokio::sync::mpsc;
 
 use super::built_images::FromManagers;
@@ -202,7 +203,7 @@ impl Daemon {
         let (files, file_requests) = fetcher::start(node, transport.clone(), self.config.socket());
         let (reports, driver_reports) = mpsc::channel(EVENTS_MAX);
         let (sender, events) = mpsc::channel(EVENTS_MAX);
-        let (agent, moves) =
+        let (agent, standby) =
             self.start_agent(node, &driver, &transport, files, ingress.tracker(), reports)?;
         let boot = Boot {
             me: node,
@@ -234,8 +235,14 @@ impl Daemon {
             membership: start.membership,
             port_errors: ingress.port_errors(),
             path_obstacles: overlay.path_obstacles(),
-            volumes: Moves::watch(moves.as_ref(), status.volumes),
-            standby: Moves::watch_standby(moves.as_ref(), status.standby),
+            volumes: Moves::watch(standby.as_deref().map(Standby::moves), status.volumes),
+            standby: Standby::watch(
+                standby.as_ref(),
+                Reported {
+                    reports: status.standby,
+                    checks: status.volume_checks,
+                },
+            ),
             shells: Shells::new(
                 node,
                 driver,
@@ -243,7 +250,7 @@ impl Daemon {
                 transport.clone(),
                 &renewer,
                 sender.clone(),
-                moves,
+                standby,
             ),
             telemetry: self.metrics.telemetry(),
             incarnations: Default::default(),
@@ -332,7 +339,7 @@ impl Daemon {
         files: TaskFiles,
         tracker: Arc<ConnectionTracker>,
         reports: mpsc::Sender<(TaskId, DriverReport)>,
-    ) -> anyhow::Result<(AgentHandle, Option<Arc<Moves>>)> {
+    ) -> anyhow::Result<(AgentHandle, Option<Arc<Standby>>)> {
         let sources = || Arc::new(TransportSources(transport.clone()));
         let moves = driver
             .volumes()
@@ -340,17 +347,18 @@ impl Daemon {
         let moves = moves
             .transpose()
             .context("failed to read the pending volume moves")?;
+        let standby = moves.map(Standby::open);
         let built_images = Arc::new(FromManagers(self.event_loop.clone()));
         Ok((
             Agent::spawn(
                 driver.clone(),
                 files.with_storage(&self.config.data_dir, driver.volumes()),
-                moves.clone(),
+                standby.clone(),
                 Some(built_images),
                 tracker,
                 reports,
             ),
-            moves,
+            standby,
         ))
     }
 
@@ -482,6 +490,7 @@ impl Daemon {
                 .map(|_| reported.volumes)
                 .unwrap_or_default(),
             standby: reported.standby,
+            volume_checks: reported.volume_checks,
             ..super::base_status(&self.config, self.addresses.advertised)
         })
     }

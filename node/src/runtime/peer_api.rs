@@ -43,7 +43,7 @@ pub(super) async fn call_peer(
 ///
 /// Any node may drain or resume itself. It may read links, usage, network checks, layers by digest, the manifests that it needs, the built images of
 /// its tasks, the list of volumes, volumes that are offered to it or of which it is the standby, and task logs (a
-/// worker only those of its own services).
+/// worker only those of its own services). It may ask its standby for a round.
 ///
 /// A manager may also read this node's problems, list and load images, manage volumes, and exec, attach or copy files
 /// in task containers.
@@ -94,7 +94,10 @@ fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
         Method::POST => {
             matches!(
                 path,
-                "/shoal/self/drain" | "/shoal/self/resume" | "/shoal/standby/round"
+                "/shoal/self/drain"
+                    | "/shoal/self/resume"
+                    | "/shoal/standby/round"
+                    | "/shoal/standby/flush"
             ) || matches!(
                 move_step,
                 Some("files" | "give" | "confirm" | "decline" | "base" | "identity")
@@ -185,6 +188,8 @@ mod tests {
             (Method::DELETE, "/shoal/volumes/db", true, true),
             (Method::POST, "/shoal/volumes/db/promote", true, false),
             (Method::POST, "/shoal/standby/round", false, true),
+            (Method::POST, "/shoal/standby/flush", false, true),
+            (Method::POST, "/shoal/alerts/test", true, false),
             (Method::POST, "/shoal/moves/abc/files", false, true),
             (Method::POST, "/shoal/moves/abc/finish", false, false),
             (Method::POST, "/shoal/services/web/move", true, false),

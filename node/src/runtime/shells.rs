@@ -12,6 +12,7 @@ use shoal_control::core::Event;
 use shoal_network::overlay::{Links, Outgoing, Overlay};
 use shoal_protocol::{NodeId, WallTime};
 use shoal_volumes::moves::Moves;
+use shoal_volumes::standby::Standby;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
@@ -47,6 +48,8 @@ pub struct Shells {
     pub changed: watch::Sender<()>,
     /// Keeps the named volumes and moves them between nodes; `None` if the driver supports no volumes.
     pub moves: Option<Arc<Moves>>,
+    /// Keeps standby copies of those volumes.
+    pub standby: Option<Arc<Standby>>,
 }
 
 impl Shells {
@@ -57,7 +60,7 @@ impl Shells {
         transport: TransportHandle,
         renewer: &Renewer,
         events: mpsc::Sender<Event>,
-        moves: Option<Arc<Moves>>,
+        standby: Option<Arc<Standby>>,
     ) -> Self {
         overlay.set_links(TransportLinks(transport.clone()));
         let disk = renewer.disk.clone();
@@ -71,7 +74,8 @@ impl Shells {
             certificate,
             events,
             changed: watch::Sender::new(()),
-            moves,
+            moves: standby.as_ref().map(|standby| standby.moves().clone()),
+            standby,
         }
     }
 }

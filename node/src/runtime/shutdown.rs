@@ -65,6 +65,15 @@ impl Daemon {
         true
     }
 
+    /// Returns true if the daemon has to wait for the last rounds of its standbys.
+    pub(super) fn start_last_round(&mut self) -> bool {
+        self.is_shutting_down = true;
+        let member = self.member.as_ref();
+        self.last_round =
+            member.and_then(|member| super::last_round::spawn(member, &self.config.data_dir));
+        self.last_round.is_some()
+    }
+
     /// Returns true once the node is drained or the wait for that is over, and logs the outcome.
     pub(super) fn is_ready_to_exit(&self) -> bool {
         let Some(member) = &self.member else {

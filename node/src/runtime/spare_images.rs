@@ -1,10 +1,13 @@
 //! Pulls the spare images that [`shoal_control::images::spares`] wants this node to keep.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use shoal_control::backoff;
-use shoal_control::images::spares::{Keepers, Spare};
+use shoal_control::images::spares::Keepers;
+use shoal_protocol::spec::ContainerSpec;
 use tokio::time::Instant;
 
 use super::command::LoopHandle;
@@ -22,8 +25,18 @@ struct Attempt {
     failures: u32,
 }
 
+/// The spare images whose last pull has failed, with the reason.
+#[derive(Clone, Default)]
+pub(super) struct PullErrors(Arc<Mutex<BTreeMap<Vec<String>, String>>>);
+
+impl PullErrors {
+    pub(super) fn of(&self, container: &ContainerSpec) -> Option<String> {
+        self.0.lock().get(&names(container)).cloned()
+    }
+}
+
 /// Spawns the task that pulls spare images, one at a time.
-pub(super) fn spawn(event_loop: LoopHandle) {
+pub(super) fn spawn(event_loop: LoopHandle, errors: PullErrors) {
     tokio::spawn(async move {
         let mut attempts: BTreeMap<Vec<String>, Attempt> = BTreeMap::new();
         loop {
@@ -40,7 +53,7 @@ pub(super) fn spawn(event_loop: LoopHandle) {
 
             let before = std::mem::take(&mut attempts);
             for spare in spares {
-                let key = names(&spare);
+                let key = names(&spare.container);
                 let mut attempt =
                     attempts
                         .get(&key)
@@ -55,6 +68,7 @@ pub(super) fn spawn(event_loop: LoopHandle) {
                         Ok(()) => (RECHECK_AFTER, 0),
                         Err(error) => {
                             tracing::info!(image = spare.container.image, %error, "failed to pull a spare image; retrying");
+                            errors.0.lock().insert(key.clone(), error.to_string());
                             (
                                 backoff::exponential(INTERVAL, RECHECK_AFTER, attempt.failures),
                                 attempt.failures + 1,
@@ -68,12 +82,16 @@ pub(super) fn spawn(event_loop: LoopHandle) {
                 }
                 attempts.insert(key, attempt);
             }
+            errors.0.lock().retain(|key, _| {
+                attempts
+                    .get(key)
+                    .is_some_and(|attempt| attempt.failures > 0)
+            });
         }
     });
 }
 
-fn names(spare: &Spare) -> Vec<String> {
-    let container = &spare.container;
+fn names(container: &ContainerSpec) -> Vec<String> {
     container
         .resolved_images
         .iter()

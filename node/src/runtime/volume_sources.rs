@@ -14,7 +14,8 @@ use shoal_api::{COPY_HEADER, read_error_message};
 use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::NodeVolumes;
 use shoal_protocol::volume::Identity;
-use shoal_volumes::moves::{MoveError, SourceClient, TarStream};
+use shoal_volumes::VolumeError;
+use shoal_volumes::moves::{Pass, SourceClient, TarStream};
 
 use super::peer_api::call_peer;
 use crate::transport::TransportHandle;
@@ -22,7 +23,8 @@ use crate::transport::TransportHandle;
 /// Timeout for a node to begin its response. Before that, the node checks who uses the volume, or writes to its disk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The same for a request with the hashes of a volume's blocks, which take a thousandth of its size.
+/// The same for a request with the hashes of a volume's blocks, which take a thousandth of its size, and for one that
+/// waits for a whole round.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Upper bound on the JSON of a volume's identity in bytes.
@@ -35,7 +37,7 @@ const LISTING_BYTES_MAX: usize = 16 << 20;
 pub(super) struct TransportSources(pub(super) TransportHandle);
 
 impl TransportSources {
-    async fn request(&self, node: NodeId, path: String) -> Result<Response, MoveError> {
+    async fn request(&self, node: NodeId, path: String) -> Result<Response, VolumeError> {
         self.send(node, Method::POST, path, Body::empty(), RESPONSE_TIMEOUT)
             .await
     }
@@ -47,25 +49,25 @@ impl TransportSources {
         path: String,
         body: Body,
         limit: Duration,
-    ) -> Result<Response, MoveError> {
+    ) -> Result<Response, VolumeError> {
         let request = Request::builder()
             .method(method)
             .uri(path)
             .header(header::HOST, "shoal")
             .body(body);
-        let request = request.map_err(|error| MoveError::Failed(error.to_string()))?;
+        let request = request.map_err(|error| VolumeError::Refused(error.to_string()))?;
         let response = tokio::time::timeout(limit, call_peer(&self.0, node, request)).await;
-        let response =
-            response.map_err(|_| MoveError::Unreachable(format!("node {node} does not answer")))?;
-        let response = response.map_err(|error| MoveError::Unreachable(error.message))?;
+        let response = response
+            .map_err(|_| VolumeError::Unreachable(format!("node {node} does not answer")))?;
+        let response = response.map_err(|error| VolumeError::Unreachable(error.message))?;
         match response.status() {
             status if status.is_success() => Ok(response),
-            StatusCode::NOT_FOUND => Err(MoveError::Unknown),
-            StatusCode::CONFLICT => Err(MoveError::InUse(read_error_message(response).await)),
+            StatusCode::NOT_FOUND => Err(VolumeError::Unknown),
+            StatusCode::CONFLICT => Err(VolumeError::InUse(read_error_message(response).await)),
             StatusCode::SERVICE_UNAVAILABLE => {
-                Err(MoveError::Unreachable(read_error_message(response).await))
+                Err(VolumeError::Unreachable(read_error_message(response).await))
             }
-            _ => Err(MoveError::Failed(read_error_message(response).await)),
+            _ => Err(VolumeError::Refused(read_error_message(response).await)),
         }
     }
 }
@@ -73,7 +75,7 @@ impl TransportSources {
 async fn read_json<T: DeserializeOwned>(
     response: Response,
     bytes_max: usize,
-) -> Result<T, MoveError> {
+) -> Result<T, VolumeError> {
     let body = axum::body::to_bytes(response.into_body(), bytes_max);
     let json = tokio::time::timeout(RESPONSE_TIMEOUT, body).await;
     let json = json.map_err(io::Error::from)?.map_err(io::Error::other)?;
@@ -87,14 +89,14 @@ impl SourceClient for TransportSources {
         node: NodeId,
         ticket: &str,
         have: u64,
-        last: bool,
-    ) -> Result<(u64, TarStream), MoveError> {
+        pass: Pass,
+    ) -> Result<(u64, TarStream), VolumeError> {
         let response = self
             .request(
                 node,
                 format!(
                     "/shoal/moves/{ticket}/files?have={have}&last={}",
-                    u8::from(last)
+                    u8::from(pass == Pass::Final)
                 ),
             )
             .await?;
@@ -103,7 +105,7 @@ impl SourceClient for TransportSources {
             .get(COPY_HEADER)
             .and_then(|copy| copy.to_str().ok()?.parse().ok());
         let copy = copy.ok_or_else(|| {
-            MoveError::Failed(format!("node {node} sent the volume without a copy number"))
+            VolumeError::Refused(format!("node {node} sent the volume without a copy number"))
         })?;
         Ok((
             copy,
@@ -115,19 +117,19 @@ impl SourceClient for TransportSources {
         ))
     }
 
-    async fn hand_over(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
+    async fn hand_over(&self, node: NodeId, ticket: &str) -> Result<(), VolumeError> {
         self.request(node, format!("/shoal/moves/{ticket}/give"))
             .await
             .map(drop)
     }
 
-    async fn confirm(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
+    async fn confirm(&self, node: NodeId, ticket: &str) -> Result<(), VolumeError> {
         self.request(node, format!("/shoal/moves/{ticket}/confirm"))
             .await
             .map(drop)
     }
 
-    async fn decline(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
+    async fn decline(&self, node: NodeId, ticket: &str) -> Result<(), VolumeError> {
         self.request(node, format!("/shoal/moves/{ticket}/decline"))
             .await
             .map(drop)
@@ -138,7 +140,7 @@ impl SourceClient for TransportSources {
         node: NodeId,
         ticket: &str,
         snapshot: TarStream,
-    ) -> Result<(), MoveError> {
+    ) -> Result<(), VolumeError> {
         let path = format!("/shoal/moves/{ticket}/base");
         self.send(
             node,
@@ -151,12 +153,12 @@ impl SourceClient for TransportSources {
         .map(drop)
     }
 
-    async fn identity(&self, node: NodeId, ticket: &str) -> Result<Option<Identity>, MoveError> {
+    async fn identity(&self, node: NodeId, ticket: &str) -> Result<Option<Identity>, VolumeError> {
         let path = format!("/shoal/moves/{ticket}/identity");
         read_json(self.request(node, path).await?, IDENTITY_BYTES_MAX).await
     }
 
-    async fn has_volume(&self, node: NodeId, name: &str) -> Result<bool, MoveError> {
+    async fn has_volume(&self, node: NodeId, name: &str) -> Result<bool, VolumeError> {
         let path = "/shoal/volumes".to_owned();
         let response = self.send(node, Method::GET, path, Body::empty(), RESPONSE_TIMEOUT);
         let nodes: Vec<NodeVolumes> = read_json(response.await?, LISTING_BYTES_MAX).await?;
@@ -164,7 +166,13 @@ impl SourceClient for TransportSources {
         Ok(volumes.any(|volume| volume.name == name))
     }
 
-    async fn round(&self, node: NodeId, request: TarStream) -> Result<TarStream, MoveError> {
+    async fn flush(&self, node: NodeId) -> Result<(), VolumeError> {
+        let path = "/shoal/standby/flush".to_owned();
+        let response = self.send(node, Method::POST, path, Body::empty(), UPLOAD_TIMEOUT);
+        response.await.map(drop)
+    }
+
+    async fn round(&self, node: NodeId, request: TarStream) -> Result<TarStream, VolumeError> {
         let path = "/shoal/standby/round".to_owned();
         let response = self
             .send(

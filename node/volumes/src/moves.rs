@@ -12,7 +12,7 @@
 //!
 //! This module keeps the records of all moves of a node. [`source`] is the part of the node that has the volume,
 //! [`destination`] that of the node that gets it. A backup copies a volume in the same way, within its node: see
-//! [`backup`]. [`standby`] keeps copies on a second node up to date.
+//! [`backup`].
 //!
 //! The destination asks the source until it has an answer, and tasks wait meanwhile. If one of the two is removed from
 //! the cluster, the other gets the volume.
@@ -27,14 +27,13 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
+use shoal_control::volumes::plan::Plan;
 pub use shoal_images::archive::TarStream;
 use shoal_images::fs::write_json_durably;
 use shoal_protocol::NodeId;
-use shoal_protocol::docker_api::MoveProgress;
-use shoal_protocol::spec::mount::COPY_SUFFIX;
+use shoal_protocol::docker_api::{MoveProgress, MoveStage};
 use shoal_protocol::value::VOLUMES_MAX;
 use shoal_protocol::volume::Identity;
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -45,25 +44,20 @@ use shoal_containers::driver::volumes::{
 
 use self::destination::{IncomingMove, ReceiveJob};
 use self::source::Offer;
+use crate::error::{Context, VolumeError};
+use crate::{block_in_place, marker};
 
 mod admission;
 mod backup;
 mod cleanup;
 mod copy;
 mod destination;
+mod seed;
 mod source;
-pub mod standby;
 
+pub(crate) use admission::ADMIT_TIMEOUT;
 pub use admission::Admission;
-
-/// Runs blocking disk I/O while another thread takes over this one's tasks. The caller does not yield, so it cannot be
-/// cancelled between updating the disk and the memory.
-fn block_in_place<T>(write: impl FnOnce() -> T) -> T {
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(write),
-        _ => write(),
-    }
-}
+pub use copy::Pass;
 
 #[cfg(test)]
 mod tests;
@@ -73,7 +67,7 @@ const DIRECTORY: &str = "moves";
 
 /// Longest time between two listings of the node's volumes. Containers and operators create volumes without telling
 /// this module.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The other node in the record of a volume that is restored from an archive, or copied for a backup.
 const NO_PEER: NodeId = NodeId(0);
@@ -81,56 +75,27 @@ const NO_PEER: NodeId = NodeId(0);
 /// Identifier of a move: 32 random hexadecimal digits, known only to the nodes that take part in it.
 pub type Ticket = String;
 
-/// The reason why a step of a move failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum MoveError {
-    /// The other node does not know the move: it ended the move, or was restarted.
-    #[error("the other node does not know this move any more: start the move again")]
-    Unknown,
-    /// Containers use the volume. The text names them.
-    #[error("volume is in use by {0}")]
-    InUse(String),
-    /// The other node does not answer. The caller may try again.
-    #[error("{0}")]
-    Unreachable(String),
-    /// The step failed for the reason in the text, and trying again does not help.
-    #[error("{0}")]
-    Failed(String),
-}
-
-impl From<DriverError> for MoveError {
-    fn from(error: DriverError) -> Self {
-        Self::Failed(error.to_string())
-    }
-}
-
-impl From<io::Error> for MoveError {
-    fn from(error: io::Error) -> Self {
-        Self::Failed(error.to_string())
-    }
-}
-
 /// Requests to other nodes for the volumes that they offered to this one.
 #[async_trait]
 pub trait SourceClient: Send + Sync + 'static {
-    /// Returns the number of a new copy and the files that changed since the copy numbered `base_copy`. With
-    /// `is_final`, fails while a container uses the volume.
+    /// Returns the number of a new copy and the files that changed since the copy numbered `base_copy`. The final
+    /// pass fails while a container uses the volume.
     async fn files(
         &self,
         node: NodeId,
         ticket: &str,
         base_copy: u64,
-        is_final: bool,
-    ) -> Result<(u64, TarStream), MoveError>;
+        pass: Pass,
+    ) -> Result<(u64, TarStream), VolumeError>;
 
     /// Asks the node to hand the volume over to this one. Idempotent: once it has succeeded, it succeeds each time.
-    async fn hand_over(&self, node: NodeId, ticket: &str) -> Result<(), MoveError>;
+    async fn hand_over(&self, node: NodeId, ticket: &str) -> Result<(), VolumeError>;
 
     /// Tells the node that this one owns the volume now, so that the files there can be removed.
-    async fn confirm(&self, node: NodeId, ticket: &str) -> Result<(), MoveError>;
+    async fn confirm(&self, node: NodeId, ticket: &str) -> Result<(), VolumeError>;
 
     /// Tells the node that this one does not take the volume and discards its copy.
-    async fn decline(&self, node: NodeId, ticket: &str) -> Result<(), MoveError>;
+    async fn decline(&self, node: NodeId, ticket: &str) -> Result<(), VolumeError>;
 
     /// Tells the node what this one has of the volume before the first copy, as an encoded snapshot.
     async fn set_base(
@@ -138,16 +103,19 @@ pub trait SourceClient: Send + Sync + 'static {
         node: NodeId,
         ticket: &str,
         snapshot: TarStream,
-    ) -> Result<(), MoveError>;
+    ) -> Result<(), VolumeError>;
 
     /// Returns the identity of the volume, if it has one.
-    async fn identity(&self, node: NodeId, ticket: &str) -> Result<Option<Identity>, MoveError>;
+    async fn identity(&self, node: NodeId, ticket: &str) -> Result<Option<Identity>, VolumeError>;
 
     /// Asks the node whether it has a volume at this moment.
-    async fn has_volume(&self, node: NodeId, name: &str) -> Result<bool, MoveError>;
+    async fn has_volume(&self, node: NodeId, name: &str) -> Result<bool, VolumeError>;
 
-    /// Asks the node for a round of changes for this one's standby copies: see [`Moves::send_round`].
-    async fn round(&self, node: NodeId, request: TarStream) -> Result<TarStream, MoveError>;
+    /// Asks the node for a round of changes for this one's standby copies.
+    async fn round(&self, node: NodeId, request: TarStream) -> Result<TarStream, VolumeError>;
+
+    /// Asks a standby of this node to fetch a round now, and waits until it has committed that.
+    async fn flush(&self, node: NodeId) -> Result<(), VolumeError>;
 }
 
 /// The record of a move on the disk of one of its two nodes.
@@ -203,18 +171,19 @@ pub type ReportedVolumes = BTreeMap<String, Option<NodeId>>;
 /// The moves of a node. As [`Volumes`], it shows the node's volumes without those that are being moved or belong to
 /// another node.
 pub struct Moves {
-    me: NodeId,
-    directory: PathBuf,
-    volumes: Arc<dyn Volumes>,
-    sources: Arc<dyn SourceClient>,
+    pub(crate) me: NodeId,
+    pub(crate) directory: PathBuf,
+    pub(crate) volumes: Arc<dyn Volumes>,
+    pub(crate) sources: Arc<dyn SourceClient>,
     state: Mutex<State>,
     /// Notified when the volumes or the moves have changed.
-    changed: watch::Sender<()>,
+    pub(crate) changed: watch::Sender<()>,
     /// Held while the files of a moved volume are removed, so that no volume of the same name arrives meanwhile.
     clearing: tokio::sync::Mutex<()>,
     /// Cancelled when the node leaves the cluster or its daemon ends.
-    shutdown: CancellationToken,
-    standby: standby::Standby,
+    pub(crate) shutdown: CancellationToken,
+    /// `None` until this node has heard from the managers.
+    plan: Mutex<Option<Arc<Plan>>>,
 }
 
 #[derive(Default)]
@@ -257,8 +226,7 @@ impl Moves {
         sources: Arc<dyn SourceClient>,
     ) -> io::Result<Arc<Self>> {
         let directory = data_dir.join(DIRECTORY);
-        fs::create_dir_all(&directory)?;
-        standby::freezer::thaw_listed(&directory);
+        fs::create_dir_all(&directory).context("create", &directory)?;
         let mut state = State::default();
         let mut declined = Vec::new();
         for entry in fs::read_dir(&directory)? {
@@ -270,7 +238,9 @@ impl Moves {
                 continue;
             };
             let ticket = ticket.to_string_lossy().into_owned();
-            let mut record: Record = serde_json::from_slice(&fs::read(&path)?)?;
+            let mut record: Record =
+                serde_json::from_slice(&fs::read(&path).context("read", &path)?)
+                    .context("read", &path)?;
             if record.stage == Stage::Receiving {
                 declined.extend((record.other != NO_PEER).then(|| (ticket.clone(), record.other)));
                 let reason = "this node was restarted while it was copied".to_owned();
@@ -294,7 +264,6 @@ impl Moves {
         let state = Mutex::new(state);
         let clearing = Default::default();
         let shutdown = CancellationToken::new();
-        let standby = Default::default();
         let moves = Arc::new(Self {
             me,
             directory,
@@ -304,7 +273,7 @@ impl Moves {
             changed,
             clearing,
             shutdown,
-            standby,
+            plan: Mutex::default(),
         });
         // Register all jobs before any starts, because volumes that move together look each other up.
         let resumed: Vec<ReceiveJob> = unfinished
@@ -321,6 +290,29 @@ impl Moves {
     /// Stops all moves, because the node leaves the cluster or its daemon ends. Their records stay on the disk.
     pub fn close(&self) {
         self.shutdown.cancel();
+    }
+
+    /// Replaces what the replicated state says about volumes.
+    pub fn set_plan(&self, plan: Plan) {
+        *self.plan.lock() = Some(Arc::new(plan));
+        self.refresh();
+    }
+
+    pub(crate) fn plan(&self) -> Option<Arc<Plan>> {
+        self.plan.lock().clone()
+    }
+
+    /// Returns true if a volume may hold the data of an existing service, so that no pruning removes it.
+    pub fn is_needed(&self, volume: &str) -> bool {
+        self.plan().is_some_and(|plan| plan.is_needed(volume))
+    }
+
+    /// Returns the directory of a volume, hidden or not.
+    pub(crate) async fn path_of(&self, name: &str) -> Result<Option<PathBuf>, VolumeError> {
+        let mut volumes = self.volumes.volumes(false).await?.into_iter();
+        Ok(volumes
+            .find(|volume| volume.name == name)
+            .map(|volume| volume.path))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -397,7 +389,7 @@ impl Moves {
     }
 
     fn with_destinations(&self, mut volumes: Vec<VolumeInfo>) -> ReportedVolumes {
-        let plan = self.standby_plan();
+        let plan = self.plan();
         let mut state = self.lock();
         let now = Instant::now();
         state.departed.retain(|name, (since, _)| {
@@ -469,7 +461,7 @@ impl Moves {
     /// Records the stage of a move: durably on the disk first, then in memory.
     fn store_record(&self, ticket: &Ticket, record: Record) -> io::Result<()> {
         let path = self.directory.join(format!("{ticket}.json"));
-        block_in_place(|| write_json_durably(&path, &record))?;
+        block_in_place(|| write_json_durably(&path, &record)).context("write", &path)?;
         self.lock().records.insert(ticket.clone(), record);
         self.changed.send_replace(());
         Ok(())
@@ -478,10 +470,13 @@ impl Moves {
     /// Deletes the record of a move, so that its volume becomes an ordinary volume of this node.
     fn delete_record(&self, ticket: &str) -> io::Result<()> {
         match fs::remove_file(self.directory.join(format!("{ticket}.json"))) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(error).context("remove a record in", &self.directory);
+            }
             _ => {}
         }
-        block_in_place(|| fs::File::open(&self.directory)?.sync_all())?;
+        block_in_place(|| fs::File::open(&self.directory)?.sync_all())
+            .context("sync", &self.directory)?;
         let mut state = self.lock();
         state.records.remove(ticket);
         state.emptied.remove(ticket);
@@ -515,7 +510,7 @@ impl Moves {
     }
 
     /// Returns the names of the volumes that a move or a backup hides. They do not count as volumes of this node.
-    fn hidden(&self) -> BTreeSet<String> {
+    pub(crate) fn hidden(&self) -> BTreeSet<String> {
         let state = self.lock();
         let hidden = state
             .records
@@ -533,7 +528,7 @@ impl Volumes for Moves {
         let mut volumes = self.volumes.volumes(sizes).await?;
         hidden.extend(self.hidden());
         volumes.retain(|volume| {
-            !hidden.contains(&volume.name) && standby::original_of(volume).is_none()
+            !hidden.contains(&volume.name) && marker::original_of(volume).is_none()
         });
         Ok(volumes)
     }
@@ -558,13 +553,7 @@ impl Volumes for Moves {
         if self.hidden().contains(name) {
             return Ok(VolumeRemoval::Missing);
         }
-        let removed = match name.strip_suffix(COPY_SUFFIX) {
-            Some(name) => self
-                .invalidate_copy(name)
-                .await
-                .map_err(|error| DriverError::Refused(error.to_string())),
-            None => self.volumes.remove_volume(name).await,
-        };
+        let removed = self.volumes.remove_volume(name).await;
         self.changed.send_replace(());
         removed
     }
@@ -574,10 +563,10 @@ impl Volumes for Moves {
     }
 }
 
-fn progress(volume: &str, stage: &str) -> MoveProgress {
+fn progress(volume: &str, stage: MoveStage) -> MoveProgress {
     MoveProgress {
         volume: volume.to_owned(),
-        stage: stage.to_owned(),
+        stage,
         ..MoveProgress::default()
     }
 }

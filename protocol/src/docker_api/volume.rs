@@ -1,6 +1,7 @@
 //! Named volumes of all nodes, and the progress of moves and backups. Docker's API has no counterpart.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -82,9 +83,8 @@ pub struct KnownVolume {
 pub struct MoveProgress {
     /// Name of the volume.
     pub volume: String,
-    /// `copying` while its containers run, `copied`, `waiting` for them to end, `finishing`, and at last `moved` or
-    /// `failed`. A backup has no `copied`, and ends with `ready`.
-    pub stage: String,
+    /// How far it has come.
+    pub stage: MoveStage,
     /// Number of bytes copied so far.
     pub bytes: u64,
     /// Name under which the copy for a backup can be read; empty until it is ready.
@@ -96,8 +96,48 @@ pub struct MoveProgress {
 impl MoveProgress {
     /// Returns true once the move or the copy has ended, whether it succeeded or failed.
     pub fn is_finished(&self) -> bool {
-        matches!(&*self.stage, "moved" | "ready" | "failed")
+        matches!(
+            self.stage,
+            MoveStage::Moved | MoveStage::Ready | MoveStage::Failed
+        )
     }
+}
+
+/// The stages of a move or a backup, in their order.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MoveStage {
+    /// The volume is copied while its containers run.
+    #[default]
+    Copying,
+    /// Little is left to copy. A backup skips this stage.
+    Copied,
+    /// The containers have to end.
+    Waiting,
+    /// The last changes are copied.
+    Finishing,
+    /// The end of a move.
+    Moved,
+    /// The end of the copy for a backup.
+    Ready,
+    /// The volume stays where it was.
+    Failed,
+}
+
+impl fmt::Display for MoveStage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// The answer to `GET /shoal/volumes/{name}/pause`: what a round would read while the volume's writers are frozen.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct PauseEstimate {
+    /// Size of the large files that are being written; 0 if their file system has reflinks.
+    pub busy_bytes: u64,
+    /// Milliseconds in which the node reads that much from its page cache.
+    pub pause_ms: u64,
 }
 
 /// The standby copy of a volume: a part of the answer to `GET /shoal/status`.
@@ -163,4 +203,7 @@ pub struct Promotion {
     /// If volumes of that node take over instead of copies: their present names, in the order of `volumes`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub chosen: Vec<String>,
+    /// What is wrong with the copies, or keeps a service from starting on their node.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }

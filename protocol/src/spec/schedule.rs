@@ -189,7 +189,7 @@ fn parse_expression(text: &str) -> Result<Cron, SpecError> {
 }
 
 /// Returns true if a date has to match both the day and the weekday. One is enough only if neither field begins with
-/// `*`. Source: Debian, crontab(5).
+/// `*`. Source: Vixie cron, `DOM_STAR` in `entry.c`.
 fn needs_both_days(expression: &str) -> bool {
     let fields: Vec<&str> = expression.split_whitespace().collect();
     match fields[..] {

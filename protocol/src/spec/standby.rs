@@ -17,6 +17,9 @@ pub const MAX_PAUSE: &str = table::STANDBY_MAX_PAUSE.name;
 /// Label for the bytes that a round may send each second, such as `5m`.
 pub const MAX_RATE: &str = table::STANDBY_MAX_RATE.name;
 
+/// Environment variable that tells a task the time of the oldest copy that it mounts, in RFC 3339 format.
+pub const TIME_VARIABLE: &str = "SHOAL_STANDBY_TIME";
+
 const MAX_PAUSE_DEFAULT: Duration = Duration::from_secs(1);
 
 /// About a quarter of a gigabit link, in bytes a second.
@@ -65,6 +68,21 @@ impl StandbyPolicy {
             max_rate: self.max_rate.min(other.max_rate),
         }
     }
+
+    /// Returns the policy for two services of a stack. The default of one does not lower a limit that the other needs.
+    #[must_use]
+    pub fn joined(self, other: Self) -> Self {
+        Self {
+            interval: self.interval.min(other.interval),
+            max_pause: lowest_chosen([self.max_pause, other.max_pause], MAX_PAUSE_DEFAULT),
+            max_rate: lowest_chosen([self.max_rate, other.max_rate], MAX_RATE_DEFAULT),
+        }
+    }
+}
+
+fn lowest_chosen<T: Ord>(limits: [T; 2], default: T) -> T {
+    let chosen = limits.into_iter().filter(|limit| *limit != default).min();
+    chosen.unwrap_or(default)
 }
 
 impl ServiceSpec {

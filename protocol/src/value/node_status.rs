@@ -12,7 +12,7 @@ use crate::spec::GenericResources;
 use crate::subnet::Subnet;
 use crate::time::WallTime;
 use crate::token::RoleGrant;
-use crate::volume::VolumeReports;
+use crate::volume::{VolumeChecks, VolumeReports};
 
 /// A node's report about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,6 +63,8 @@ pub struct NodeStatus {
     pub standby: VolumeReports,
     /// What keeps the node's packets from faster paths. There are none below [`crate::Level::KERNEL_PATHS`].
     pub path_obstacles: Obstacles,
+    /// What the node knows about the failover of volumes. Empty below [`crate::Level::CHECKED_STANDBY`].
+    pub volume_checks: VolumeChecks,
 }
 
 /// Upper bound on the lineages that a node reports as stray. The oldest are left out, since the cluster soon starts a
@@ -88,6 +90,7 @@ impl NodeStatus {
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     pub(super) fn trailing_zero_fields(&self) -> usize {
         let unset = [
+            self.volume_checks.is_empty(),
             self.path_obstacles.is_empty(),
             self.standby.is_empty(),
             self.strays.is_empty(),

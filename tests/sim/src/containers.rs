@@ -27,9 +27,14 @@ impl Sim {
         );
     }
 
+    fn may_start(&self, index: usize, task: TaskId) -> bool {
+        let plan = self.hosts[index].plans().find(|plan| plan.task == task);
+        plan.is_none_or(|plan| self.holds_leases(index, plan))
+    }
+
     pub(super) fn drive(&mut self, index: usize, task: TaskId, call: DriverCall) {
         let life = self.hosts[index].life;
-        let starts = matches!(call, DriverCall::Start(_));
+        let starts = matches!(call, DriverCall::Start(_)) && self.may_start(index, task);
         let stops = matches!(call, DriverCall::Stop { .. });
         let mut reports = match &call {
             DriverCall::Check { plan, .. } | DriverCall::Prepare(plan)
@@ -45,6 +50,10 @@ impl Sim {
                         reason: "no data".to_owned(),
                     },
                 )]
+            }
+            DriverCall::Start(_) if !starts => {
+                let error = "no lease".to_owned();
+                vec![(Duration::from_millis(20), DriverReport::Failed { error })]
             }
             _ => self.hosts[index].drive(task, call, &mut self.random),
         };

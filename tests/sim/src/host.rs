@@ -258,6 +258,7 @@ impl Host {
         self.life += 1;
         self.paused = false;
         self.held_back.clear();
+        self.storage.watchdog.crash(all);
         if all {
             self.containers.clear();
         }

@@ -41,6 +41,7 @@ pub mod trace;
 pub mod upgrades;
 mod uplinks;
 pub mod volumes;
+mod watchdog;
 pub mod workload;
 
 pub use bottleneck::Bottleneck;
@@ -602,6 +603,7 @@ impl Sim {
                 } => self.probe(index, node, request, timeout),
                 Action::MeasurePath { node, .. } => self.measure_path(index, node),
                 Action::Volumes(plan) => self.hosts[index].storage.plan = Some((life, plan)),
+                Action::VolumeLeases(leases) => self.set_volume_leases(index, leases),
                 Action::RotateKeys => self.rotate(index),
                 Action::BeginLineage => self.succeed(index),
                 Action::Removed => self.hosts[index].crash(true),

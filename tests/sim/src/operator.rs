@@ -62,6 +62,25 @@ struct Operator {
 
 /// Runs one seed in a cluster of this level. Returns the kind and the description of each violation.
 pub fn run(seed: u64, level: Level) -> Vec<(&'static str, String)> {
+    run_with(seed, level, Command::draw)
+}
+
+/// Like [`run`], with nothing but failovers and returns.
+pub fn run_failovers(seed: u64, level: Level) -> Vec<(&'static str, String)> {
+    run_with(seed, level, |random| {
+        if random.random_ratio(1, 3) {
+            Command::FailOver
+        } else {
+            Command::EndFaults
+        }
+    })
+}
+
+fn run_with(
+    seed: u64,
+    level: Level,
+    draw: fn(&mut StdRng) -> Command,
+) -> Vec<(&'static str, String)> {
     let mut operator = Operator::new(seed, level);
     operator.wait_for_lost_nodes();
     operator.perform(Command::Deploy);
@@ -70,7 +89,7 @@ pub fn run(seed: u64, level: Level) -> Vec<(&'static str, String)> {
         if !operator.model.violations.is_empty() {
             return operator.model.violations;
         }
-        let command = Command::draw(&mut operator.random);
+        let command = draw(&mut operator.random);
         operator.perform(command);
         let pauses = [0, 0, 1, 3, 6, 12];
         let seconds = pauses.choose(&mut operator.random).copied();
@@ -92,6 +111,12 @@ impl Operator {
         });
         (1..MEMBERS).for_each(|index| sim.join(index));
         sim.run_for(Duration::from_secs(10));
+        if level < Level::CURRENT {
+            // It was founded without the record of a level.
+            sim.request(0, Write::RaiseLevel { to: level });
+            sim.run_for(Duration::from_secs(1));
+        }
+
         let mut machines = [Membership::Spare; MACHINES];
         machines[..MEMBERS].fill(Membership::Member);
         Self {
@@ -136,7 +161,8 @@ impl Operator {
     }
 
     fn is_reachable(&self, index: usize) -> bool {
-        self.sim.hosts[index].is_running() && !self.cut.contains(&index)
+        let host = &self.sim.hosts[index];
+        host.is_running() && !host.paused && !self.cut.contains(&index)
     }
 
     /// Draws a member. Half of the time it is one with data, where a fault matters most.
@@ -174,6 +200,9 @@ impl Operator {
             self.sim.heal(index);
         }
         for index in Vec::from_iter(self.members()) {
+            if self.sim.hosts[index].paused {
+                self.sim.resume(index);
+            }
             if !self.sim.hosts[index].is_running() {
                 self.sim.start(index);
             }

@@ -10,9 +10,12 @@ use shoal_control::core::Event;
 use shoal_control::task::ContainerPlan;
 use shoal_control::volumes::plan::{Inventory, Plan, Replication, Step};
 use shoal_protocol::value::NodeStatus;
-use shoal_protocol::volume::{Identity, SET_ASIDE_INFIX, StandbyCopy, VolumeReports};
+use shoal_protocol::volume::{
+    Identity, Recall, SET_ASIDE_INFIX, StandbyCopy, VolumeChecks, VolumeReports,
+};
 use shoal_protocol::{NodeId, Time};
 
+use super::watchdog::Watchdog;
 use super::{MemberEvent, Sim};
 
 /// A volume on a simulated disk.
@@ -33,6 +36,13 @@ pub struct Storage {
     pub copies: BTreeMap<String, (StandbyCopy, Vec<u64>)>,
     /// True while the disk is nearly full.
     pub needs_room: bool,
+    /// True if no task with a volume can start, for a reason that the node does not foresee.
+    pub refuses_tasks: bool,
+    /// What the node has found out about its copies.
+    pub checks: VolumeChecks,
+    /// The identity that each promoted copy got, and the number of its rows then.
+    pub(super) promoted: Vec<(Identity, usize)>,
+    pub(super) watchdog: Watchdog,
     /// The rows of each whole copy that a step has removed.
     pub removed_copies: Vec<Vec<u64>>,
     /// The volumes that are being moved away, with their destinations.
@@ -57,6 +67,11 @@ impl Storage {
         for (name, (copy, _)) in &self.copies {
             standby.entry(name.clone()).or_default().copy = Some(*copy);
         }
+        let mut volume_checks = self.checks.clone();
+        for (name, fence) in &self.watchdog.fences {
+            volume_checks.entry(name.clone()).or_default().fence = Some(*fence);
+        }
+
         let departed = self.departed.iter();
         let departed = departed.map(|(name, (_, to))| (name.clone(), Some(*to)));
         NodeStatus {
@@ -67,6 +82,7 @@ impl Storage {
                 .chain(departed)
                 .collect(),
             standby,
+            volume_checks,
             ..status
         }
     }
@@ -90,10 +106,18 @@ impl Storage {
         self.set_aside(name, former.map(|volume| volume.rows));
     }
 
+    fn is_written_since_promotion(&self, name: &str) -> bool {
+        let Some(volume) = self.volumes.get(name) else {
+            return false;
+        };
+        let mut promoted = self.promoted.iter();
+        promoted
+            .any(|(identity, rows)| volume.identity == Some(*identity) && volume.rows.len() > *rows)
+    }
+
     fn inventory(&self) -> Inventory {
         Inventory {
             needs_room: self.needs_room,
-            unreadable: BTreeMap::new(),
             volumes: self
                 .volumes
                 .iter()
@@ -104,6 +128,7 @@ impl Storage {
                 .iter()
                 .map(|(name, (copy, _))| (name.clone(), Some(*copy)))
                 .collect(),
+            ..Inventory::default()
         }
     }
 }
@@ -135,6 +160,7 @@ impl Sim {
     /// Lets each daemon carry out some of its steps, and report its volumes.
     pub fn step_volumes(&mut self) {
         for index in 0..self.len() {
+            self.step_watchdog(index);
             let Some(plan) = self.standby_plan(index) else {
                 continue;
             };
@@ -175,7 +201,10 @@ impl Sim {
             let mut sources = self.hosts.iter().filter(|host| host.is_running());
             sources.any(|host| host.storage.leaving.get(name) == Some(&id))
         };
-        let is_admitted = mounted(container).all(|name| admits(name) && !is_arriving(name));
+        let is_able =
+            self.holds_leases(index, container) && !self.hosts[index].storage.refuses_tasks;
+        let is_admitted =
+            mounted(container).all(|name| is_able && admits(name) && !is_arriving(name));
         for name in mounted(container).filter(|_| is_admitted) {
             self.hosts[index]
                 .storage
@@ -235,9 +264,10 @@ impl Sim {
     fn perform_step(&mut self, index: usize, step: Step) {
         let is_possible = match &step {
             Step::Adopt { name, chosen, .. } if name == chosen => true,
-            Step::SetAside(name) | Step::Promote(name, _) | Step::Adopt { name, .. } => {
-                !self.hosts[index].uses_volume(name)
-            }
+            Step::SetAside(name)
+            | Step::Promote(name, _)
+            | Step::AnswerRecall(name, _)
+            | Step::Adopt { name, .. } => !self.hosts[index].uses_volume(name),
             Step::RemoveCopy(name, primary) => {
                 let primary = self.places[primary];
                 self.answers_to(index, primary)
@@ -269,7 +299,12 @@ impl Sim {
                     .copies
                     .remove(&name)
                     .expect("only a copy is promoted");
+                storage.promoted.push((identity, rows.len()));
                 storage.replace(&name, identity, rows);
+            }
+            Step::AnswerRecall(name, at) => {
+                let is_written = storage.is_written_since_promotion(&name);
+                storage.checks.entry(name).or_default().recall = Some(Recall { at, is_written });
             }
             Step::Adopt {
                 name,

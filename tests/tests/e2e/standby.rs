@@ -1,6 +1,6 @@
 //! Standby copies of volumes: their life from the first round to a promotion, and the faults around them.
 
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
@@ -8,12 +8,14 @@ use anyhow::{Context, Result, ensure};
 use rand::RngExt;
 use shoal_containers::embedded::cgroup;
 use shoal_tests::lab::{Driver, Lab};
-use shoal_tests::standby::{copies, wait_for_copies};
+use shoal_tests::standby::{copies, read_bytes, wait_for_copies};
 use shoal_tests::wait::wait_until;
 
 use crate::{Cluster, START_WAIT, WAIT, check, cluster, load_busybox};
 
+mod cost;
 mod databases;
+mod failover;
 
 /// Appends to a file in each of two volumes, so that the first is never shorter, and at most one line longer.
 const WRITER: &str = "while :; do echo >>/data/rows; echo >>/log/rows; busybox usleep 20000; done";
@@ -87,6 +89,16 @@ fn wait_for_growth(file: &std::path::Path) -> Result<u64> {
     Ok(fs::metadata(file)?.len())
 }
 
+/// Waits until the loss of a node would lead to a promotion.
+fn wait_for_takeover(lab: &Lab, primary: usize) -> Result<()> {
+    wait_for_text(
+        lab,
+        &format!("status --format json --if-lost n{primary}"),
+        r#""promoted""#,
+    )
+    .map(drop)
+}
+
 fn noise(bytes: usize) -> Vec<u8> {
     let mut noise = vec![0; bytes];
     rand::rng().fill(&mut noise[..]);
@@ -117,22 +129,34 @@ fn life(lab: &Lab) -> Result<()> {
         "service update -d --on-node-loss promote --patience 1s db",
     )?;
     wait_for_copies(lab, 2, WAIT)?;
+    wait_for_takeover(lab, 2)?;
     lab.cut(&[2])?;
     wait_for_text(
         lab,
         "service ps --format {{.Node}}:{{.CurrentState}} db",
         "n3:Running",
     )?;
-    let written = wait_for_growth(&old)?;
+    let written = fs::metadata(&old)?.len();
+    wait_for_text(
+        lab,
+        "status",
+        "was promoted automatically; it lacks what n2 wrote after",
+    )?;
     lab.heal(&[])?;
-    ensure!(
-        wait_for_copies(lab, 2, WAIT)?
+    // Until then the reader has a copy on n3.
+    wait_until("n2 is the standby", WAIT, || {
+        let copies = wait_for_copies(lab, 2, WAIT)?;
+        Ok(copies
             .iter()
-            .all(|copy| copy.node == "n2" && copy.generation > 1)
-    );
+            .all(|copy| copy.node == "n2" && copy.generation > 1))
+    })?;
     shoal(lab, "service rm reader")?;
     shoal(lab, "volume prune -f")?;
-    ensure!(fs::metadata(files_of(lab, "db.aside-1")?.join("rows"))?.len() >= written);
+    ensure!(
+        fs::metadata(files_of(lab, "db.aside-1")?.join("rows"))?.len() == written,
+        "n2 wrote after the promotion"
+    );
+    wait_for_text(lab, "status", "db.aside-1")?;
 
     let written = wait_for_growth(&files_of(lab, "db")?.join("rows"))?;
     let moved = lab.node(1).shoal().run(&["volume", "move", "db", "n2"])?;
@@ -241,10 +265,7 @@ fn lose_daemon_while_frozen(lab: &Lab) -> Result<()> {
     let task = node.tasks().into_keys().next().context("no task runs")?;
     let group = format!("shoal/{}/{task}", node.id()?);
     // Reading this much takes long enough to catch the daemon at it.
-    File::options()
-        .write(true)
-        .open(&rows)?
-        .set_len(256 << 20)?;
+    fs::write(&rows, vec![b'\n'; 256 << 20])?;
     for is_killed in [false, true] {
         wait_until(
             "the daemon is suspended while the task is frozen",

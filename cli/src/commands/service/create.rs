@@ -12,6 +12,7 @@ use shoal_protocol::spec::{
 
 use crate::client::Client;
 use crate::commands::service::{WaitArgs, check_schedule, warn, warn_of_split_volumes};
+use crate::commands::volume::estimate_pause;
 use crate::error::CliError;
 use crate::flags::container::NewSettingArgs;
 use crate::flags::http::{self, HttpFlag};
@@ -122,6 +123,7 @@ pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliErro
             .collect::<Vec<_>>(),
     );
     warn_of_split_volumes(&spec, None);
+    estimate_pause(client, &spec, None).await;
     print(&format!("{}\n", created.id))?;
     if wait.detach {
         return Ok(());

@@ -7,6 +7,7 @@ use shoal_protocol::words::{self, Dialect};
 
 use crate::client::{Client, escape};
 use crate::commands::service::{WaitArgs, check_schedule, warn, warn_of_split_volumes};
+use crate::commands::volume::estimate_pause;
 use crate::error::CliError;
 use crate::flags::container::ChangedSettingArgs;
 use crate::flags::http::{self, HttpFlag};
@@ -160,6 +161,7 @@ pub(crate) async fn run(client: &Client, args: UpdateArgs) -> Result<(), CliErro
         None => None,
     };
     warn_of_split_volumes(&spec, Some(&service.spec));
+    estimate_pause(client, &spec, Some(&service.spec)).await;
     let resolves = args.image.is_some() && !args.registry.no_resolve_image;
     let intent = match Intent::of_write(&spec, &service) {
         _ if args.rollback => Intent::Rollback,

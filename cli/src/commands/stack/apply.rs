@@ -17,6 +17,7 @@ use super::plan::{self, Action, Plan, RecordChange, Removal, ServiceStep, diff, 
 use super::{failure, history, rm, wait};
 use crate::client::{Client, escape};
 use crate::commands::service::warn;
+use crate::commands::volume::estimate_pause;
 use crate::commands::{node_loss, route};
 use crate::error::CliError;
 use crate::output::print;
@@ -296,7 +297,10 @@ impl Executor<'_> {
             ..RegistryArgs::default()
         };
         let auth = registry::header(&spec.task_template.container_spec.image, flags).await?;
-        let Some(running) = self.cluster.services.get(&name) else {
+        let running = self.cluster.services.get(&name);
+        estimate_pause(self.client, &spec, running.map(|service| &service.spec)).await;
+
+        let Some(running) = running else {
             say(&format!("Creating service {name}"))?;
             let created: Result<Created, _> = self
                 .client

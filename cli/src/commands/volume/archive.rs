@@ -5,6 +5,7 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
+use shoal_protocol::spec::mount::COPY_SUFFIX;
 use shoal_protocol::units::human_size;
 
 use super::mv::wait_for_transfers;
@@ -18,7 +19,8 @@ use crate::error::CliError;
     after_long_help = "Redirect the archive to a file: shoal volume backup db > db.tar\n\n\
                         The volume is first copied on its node, while the tasks that use it run. Then they stop, later changes are copied, \
                         and the tasks start again, before the archive is written. The copy needs a little more free space than the volume \
-                        takes, and is removed afterwards."
+                        takes, and is removed afterwards.\n\n\
+                        VOLUME@standby is read as it is, and stops nothing."
 )]
 pub(crate) struct BackupArgs {
     /// Read the files in place: no task stops and no copy is made, but the archive is inconsistent if they change
@@ -50,9 +52,11 @@ pub(crate) async fn back_up(client: &Client, args: BackupArgs) -> Result<(), Cli
         return Err(CliError::Failed(text.to_owned()));
     }
     let node = owning_node(client, &args.volume, args.node.as_deref()).await?;
-    let source = match args.live {
-        true => args.volume.clone(),
-        false => copy(client, &args.volume, &node).await?,
+    // A standby copy does not change while it is read.
+    let source = if args.live || args.volume.ends_with(COPY_SUFFIX) {
+        args.volume.clone()
+    } else {
+        copy(client, &args.volume, &node).await?
     };
     let bar = progress(&args.volume);
     let bytes = client

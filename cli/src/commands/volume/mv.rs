@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::json;
-use shoal_protocol::docker_api::MoveProgress;
+use shoal_protocol::docker_api::{MoveProgress, MoveStage};
 use shoal_protocol::units::human_size;
 
 use crate::client::{Client, escape};
@@ -129,7 +129,7 @@ impl Transfer {
 impl Tracker {
     fn handle_line(&mut self, line: &[u8]) -> Result<(), serde_json::Error> {
         let progress: MoveProgress = serde_json::from_slice(line)?;
-        if progress.stage == "failed" {
+        if progress.stage == MoveStage::Failed {
             self.failure = Some(progress.error);
             return Ok(());
         }

@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use serde::Deserialize;
 use serde_json::json;
 use shoal_protocol::TaskState;
-use shoal_protocol::docker_api::{Promotion, Service, Task, age_text};
+use shoal_protocol::docker_api::{KnownVolume, Promotion, Service, StandbyStatus, Task, age_text};
 use shoal_protocol::spec::mount::COPY_SUFFIX;
 
 use crate::client::{Client, escape};
@@ -23,7 +24,8 @@ const REPLAN_POLL: Duration = Duration::from_millis(100);
 #[command(
     after_long_help = "The service goes on without what was written after the copy was taken. Its other volumes \
                              are promoted too. When the former node returns, its task is stopped and its volume is \
-                             kept as VOLUME.aside-1. Until then a node that is only cut off may go on writing.\n\n\
+                             kept as VOLUME.aside-1. Until then a node that is only cut off may go on writing, \
+                             unless the service has --on-node-loss promote.\n\n\
                              To go back, promote VOLUME.aside-1. No promotion removes a volume."
 )]
 pub(crate) struct PromoteArgs {
@@ -33,9 +35,12 @@ pub(crate) struct PromoteArgs {
     /// Only show which copy would be promoted, and its age
     #[arg(long)]
     dry_run: bool,
-    /// Go back to the copy although the volume's node is up
+    /// Take the copy although the volume's node is up, it is damaged, or another volume of the service has none
     #[arg(long)]
     force: bool,
+    /// Promote the copies of all volumes that this node had
+    #[arg(long, value_name = "NODE", conflicts_with_all = ["node", "volume"])]
+    from: Option<String>,
     /// Promote the volume that this node has, not a standby copy
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
@@ -46,64 +51,162 @@ pub(crate) struct PromoteArgs {
     #[arg(short, long)]
     yes: bool,
     /// Volume name
-    volume: String,
+    #[arg(required_unless_present = "from")]
+    volume: Option<String>,
 }
 
-/// Shows which copy or volume would become the data, promotes it, and waits until its services run there.
+/// A promotion that the managers have planned, and the volume by which it was asked for.
+struct Planned {
+    volume: String,
+    promotion: Promotion,
+}
+
+/// Shows which copies or volumes would become the data, promotes them, and waits until their services run there.
 pub(crate) async fn run(client: &Client, args: PromoteArgs) -> Result<(), CliError> {
-    let name = args
-        .volume
-        .strip_suffix(COPY_SUFFIX)
-        .unwrap_or(&args.volume);
-    let path = format!("/shoal/volumes/{}/promote", escape(name));
-    let node = args.node.unwrap_or_default();
-    let planned: Promotion = client
-        .post(
-            &path,
-            &json!({"DryRun": true, "Force": args.force, "Node": node}),
-        )
-        .await?;
-    print(&printable(&describe(&planned)))?;
-    if args.dry_run {
-        return Ok(());
+    let names = match &args.from {
+        Some(node) => volumes_of(client, node).await?,
+        None => Vec::from_iter(args.volume.clone()),
+    };
+
+    // One volume that cannot be promoted keeps no other application down.
+    let mut errors = Vec::new();
+    let mut all: Vec<Planned> = Vec::new();
+    for name in names {
+        if all
+            .iter()
+            .any(|planned| planned.promotion.volumes.contains(&name))
+        {
+            continue;
+        }
+        match plan(client, &name, &args).await {
+            Ok(planned) => all.push(planned),
+            Err(error) => errors.push(error),
+        }
     }
-    if !args.yes && !confirm("Promote it?")? {
-        return Err(CliError::Failed(
-            "volume promote has been cancelled".to_owned(),
-        ));
+
+    if !args.dry_run && !all.is_empty() {
+        let question = if all.len() == 1 {
+            "Promote it?"
+        } else {
+            "Promote them?"
+        };
+        if !args.yes && !confirm(question)? {
+            return Err(CliError::Failed(
+                "volume promote has been cancelled".to_owned(),
+            ));
+        }
+        errors.extend(promote_all(client, &all, &args).await);
     }
-    // If the copy is beside the volume, only their identifiers tell the former tasks from the new ones.
-    let mut former = Vec::new();
-    let replaces_files = planned.chosen != planned.volumes;
-    for name in planned
-        .services
-        .iter()
-        .filter(|_| !args.detach && replaces_files)
-    {
-        former.extend(
-            placed_tasks(client, name)
-                .await?
-                .into_iter()
-                .map(|task| task.id),
+
+    let last = errors.pop();
+    for error in errors {
+        eprintln!("{}", printable(&error.to_string()));
+    }
+    last.map_or(Ok(()), Err)
+}
+
+/// Returns the volumes with a standby whose primary is this node, which may have been removed.
+async fn volumes_of(client: &Client, node: &str) -> Result<Vec<String>, CliError> {
+    #[derive(Deserialize)]
+    struct Status {
+        #[serde(default, rename = "Standbys")]
+        standbys: Vec<StandbyStatus>,
+    }
+
+    let Status { mut standbys } = client.get("/shoal/status").await?;
+    let mut known: Vec<KnownVolume> = client.get("/shoal/data").await?;
+    known.retain(|volume| volume.hostname == node || volume.node_id == node);
+    standbys.retain(|copy| {
+        known
+            .iter()
+            .any(|volume| volume.name == copy.volume && volume.hostname == copy.primary)
+    });
+
+    if standbys.is_empty() {
+        return Err(CliError::Failed(format!(
+            "no volume of node {node} has a standby copy; 'shoal status' lists them"
+        )));
+    }
+    Ok(standbys.into_iter().map(|copy| copy.volume).collect())
+}
+
+/// Asks what the promotion of a volume would do, and prints that.
+async fn plan(client: &Client, name: &str, args: &PromoteArgs) -> Result<Planned, CliError> {
+    let volume = name.strip_suffix(COPY_SUFFIX).unwrap_or(name).to_owned();
+    let node = args.node.as_deref().unwrap_or_default();
+    let request = json!({"DryRun": true, "Force": args.force, "Node": node});
+    let promotion: Promotion = client.post(&path(&volume), &request).await?;
+
+    print(&printable(&describe(&promotion)))?;
+    for warning in &promotion.warnings {
+        eprintln!("WARNING: {}", printable(warning));
+    }
+    Ok(Planned { volume, promotion })
+}
+
+/// Promotes all before it waits for any, as their services may need each other. Returns the failures.
+async fn promote_all(client: &Client, all: &[Planned], args: &PromoteArgs) -> Vec<CliError> {
+    let mut errors = Vec::new();
+    let mut started = Vec::new();
+    for planned in all {
+        match promote(client, planned, args).await {
+            Ok(_) if args.detach => {}
+            Ok(former) => started.push((&planned.promotion, former)),
+            Err(error) => errors.push(error),
+        }
+    }
+
+    for (promotion, former) in started {
+        errors.extend(
+            wait_for_services(client, promotion, &former, args.quiet)
+                .await
+                .err(),
         );
     }
-    let promoted: Promotion = client
-        .post(
-            &path,
-            &json!({"Force": args.force, "Node": node, "ToID": planned.to_id}),
-        )
-        .await?;
-    for name in promoted.services.iter().filter(|_| !args.detach) {
+    errors
+}
+
+/// Carries a plan out. Returns the tasks that it replaces: if the copy is beside the volume, only their identifiers
+/// tell them from the new ones.
+async fn promote(
+    client: &Client,
+    planned: &Planned,
+    args: &PromoteArgs,
+) -> Result<Vec<String>, CliError> {
+    let Planned { volume, promotion } = planned;
+    let mut former = Vec::new();
+    if promotion.chosen != promotion.volumes {
+        for service in &promotion.services {
+            let tasks = placed_tasks(client, service).await?;
+            former.extend(tasks.into_iter().map(|task| task.id));
+        }
+    }
+
+    let node = args.node.as_deref().unwrap_or_default();
+    let request = json!({"Force": args.force, "Node": node, "ToID": promotion.to_id});
+    let _: Promotion = client.post(&path(volume), &request).await?;
+    Ok(former)
+}
+
+async fn wait_for_services(
+    client: &Client,
+    promotion: &Promotion,
+    former: &[String],
+    quiet: bool,
+) -> Result<(), CliError> {
+    for name in &promotion.services {
         let service: Service = client.get(&format!("/services/{}", escape(name))).await?;
-        wait_for_replan(client, &service.id, |task| {
-            task.node_id != promoted.to_id || former.contains(&task.id)
-        })
-        .await?;
+        let is_former = |task: &Task| task.node_id != promotion.to_id || former.contains(&task.id);
+        wait_for_replan(client, &service.id, is_former).await?;
         if !service.spec.mode.is_job() {
-            progress::wait(client, &service.id, name, Intent::Update, args.quiet).await?;
+            progress::wait(client, &service.id, name, Intent::Update, quiet).await?;
         }
     }
     Ok(())
+}
+
+fn path(volume: &str) -> String {
+    format!("/shoal/volumes/{}/promote", escape(volume))
 }
 
 /// Says what a promotion would go on with, and what it would leave.

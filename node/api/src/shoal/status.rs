@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::extract::State;
+use axum::http::StatusCode;
 use shoal_control::findings::{LOCAL, Problem};
 use shoal_protocol::value::UpdateState;
 
@@ -47,6 +48,13 @@ pub(super) async fn local_problems(State(api): State<Api>) -> Result<Json<Vec<Pr
             .filter(|problem| problem.key.starts_with(LOCAL))
             .collect(),
     ))
+}
+
+/// `POST /shoal/alerts/test`: responds once the webhook has accepted a test message.
+pub(super) async fn test_alert(State(api): State<Api>) -> Result<StatusCode, ApiError> {
+    api.require_manager().await?;
+    api.backend.send_test_alert().await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Returns a note if the update of a service is paused. Its old tasks keep running, so it is not under-replicated.

@@ -26,6 +26,10 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
                 .layer(DefaultBodyLimit::disable()),
         )
         .route("/shoal/volumes/{name}/copy", post(cluster_routes::copy))
+        .route(
+            "/shoal/volumes/{name}/pause",
+            get(standby_routes::estimate_pause),
+        )
         .route_layer(axum::middleware::from_fn_with_state(
             api.clone(),
             cluster_routes::forward_to_node,
@@ -41,6 +45,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
             post(standby_routes::promote),
         )
         .route("/shoal/standby/round", post(standby_routes::round))
+        .route("/shoal/standby/flush", post(standby_routes::flush))
         .route("/shoal/moves/{ticket}/base", post(standby_routes::set_base))
         .route(
             "/shoal/moves/{ticket}/identity",

@@ -13,7 +13,9 @@ use shoal_protocol::WallTime;
 
 use super::{failed, message, status};
 use crate::driver::DriverError;
-use crate::driver::volumes::{VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
+use crate::driver::volumes::{
+    VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, VolumeWriter, Volumes,
+};
 use crate::embedded::cgroup;
 
 /// Length of the names that the engine generates for volumes of a single container.
@@ -93,6 +95,25 @@ impl Volumes for EngineVolumes {
         Ok(users.filter(|user| !user.volumes.is_empty()).collect())
     }
 
+    async fn volume_writers(&self) -> Result<Vec<VolumeWriter>, DriverError> {
+        let options = ListContainersOptionsBuilder::new().all(true).build();
+        let containers = self.0.list_containers(Some(options)).await;
+
+        let mut writers = Vec::new();
+        for container in containers.map_err(|error| failed("failed to list containers", error))? {
+            let volumes = written_volumes(&container);
+            let user = user(container);
+            if !user.has_ended && !volumes.is_empty() {
+                writers.push(VolumeWriter {
+                    task: user.task,
+                    cgroup_name: user.container,
+                    volumes,
+                });
+            }
+        }
+        Ok(writers)
+    }
+
     // The engine's own pause has no deadline, and would need the engine for the thaw.
     async fn writer_cgroups(&self, volumes: &BTreeSet<String>) -> Result<Vec<String>, DriverError> {
         let containers = self
@@ -100,18 +121,9 @@ impl Volumes for EngineVolumes {
             .list_containers(Some(ListContainersOptionsBuilder::new().build()))
             .await;
         let writes = |container: &ContainerSummary| {
-            let mut writable = container
-                .mounts
-                .iter()
-                .flatten()
-                .filter(|mount| mount.rw != Some(false));
-            container.state == Some(ContainerSummaryStateEnum::RUNNING)
-                && writable.any(|mount| {
-                    mount
-                        .name
-                        .as_ref()
-                        .is_some_and(|name| volumes.contains(name))
-                })
+            use ContainerSummaryStateEnum::{PAUSED, RUNNING};
+            matches!(container.state, Some(RUNNING | PAUSED))
+                && !written_volumes(container).is_disjoint(volumes)
         };
         let find = |id: String| {
             let text = || {
@@ -157,6 +169,12 @@ fn info(volume: Volume) -> VolumeInfo {
 /// Adds up the sizes of a volume's files, if they are on this machine.
 fn with_size(volume: VolumeInfo) -> VolumeInfo {
     volume.clone().measured().unwrap_or(volume)
+}
+
+fn written_volumes(container: &ContainerSummary) -> BTreeSet<String> {
+    let mounts = container.mounts.iter().flatten();
+    let writable = mounts.filter(|mount| mount.rw != Some(false));
+    writable.filter_map(|mount| mount.name.clone()).collect()
 }
 
 fn user(container: ContainerSummary) -> VolumeUser {

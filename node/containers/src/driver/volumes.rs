@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
 use shoal_protocol::{TaskId, WallTime};
 
 /// Label of a volume for which no user has chosen a name. Source: Docker Engine 23.
@@ -33,6 +34,13 @@ pub trait Volumes: Send + Sync + 'static {
 
     /// Lists the containers that use named volumes, including those that have exited.
     async fn volume_users(&self) -> Result<Vec<VolumeUser>, DriverError>;
+
+    /// Lists the containers that can write to a named volume and have not ended, also those that have not started.
+    async fn volume_writers(&self) -> Result<Vec<VolumeWriter>, DriverError> {
+        Err(DriverError::Refused(
+            "this driver's containers have no cgroups".to_owned(),
+        ))
+    }
 
     /// Returns the cgroups of the running containers that can write to any of these volumes, for the freezer.
     async fn writer_cgroups(
@@ -92,6 +100,17 @@ pub struct VolumeUser {
     /// True if the container has exited.
     pub has_ended: bool,
     /// Names of the volumes that it uses.
+    pub volumes: BTreeSet<String>,
+}
+
+/// A container that can write to named volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeWriter {
+    /// The task of the container; `None` if a user runs it outside of the cluster.
+    pub task: Option<TaskId>,
+    /// The text by which [`crate::embedded::cgroup::find_by_name`] finds its cgroup while it runs.
+    pub cgroup_name: String,
+    /// Names of those volumes.
     pub volumes: BTreeSet<String>,
 }
 

@@ -6,6 +6,7 @@ use std::io;
 use std::path::Path;
 
 use futures::future::join_all;
+use shoal_protocol::TaskId;
 
 use super::bundle::{self, Bundle, BundleDir, ProcessState};
 use super::container::lifecycle::{RunState, read_state, stop};
@@ -17,6 +18,14 @@ use crate::driver::DriverError;
 ///
 /// The daemon must have exited before: it would start the tasks again.
 pub async fn stop_all(data_dir: &Path) -> Result<usize, DriverError> {
+    stop_tasks(data_dir, |_| true).await
+}
+
+/// Like [`stop_all`], for some of the tasks.
+pub async fn stop_tasks(
+    data_dir: &Path,
+    is_chosen: impl Fn(TaskId) -> bool,
+) -> Result<usize, DriverError> {
     let what = "failed to list containers";
     let bundles = match bundle::list(&data_dir.join("containers")) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0), // a node without containers of its own
@@ -24,7 +33,9 @@ pub async fn stop_all(data_dir: &Path) -> Result<usize, DriverError> {
     };
     let mut running = Vec::new();
     for (directory, bundle) in bundles {
-        if let RunState::Running(state) = read_state(&directory).map_err(failed(what))? {
+        if is_chosen(bundle.plan.task)
+            && let RunState::Running(state) = read_state(&directory).map_err(failed(what))?
+        {
             running.push((directory, bundle, state));
         }
     }

@@ -3,6 +3,7 @@
 //! Only `core.rs` and these modules use the fields of `Control`. They fix the order in which the parts run.
 
 mod changes;
+pub(super) mod fence;
 mod messages;
 pub(super) mod provisional;
 mod queries;

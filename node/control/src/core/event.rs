@@ -157,6 +157,7 @@ impl Event {
             PeerMessage::Ping { .. }
                 | PeerMessage::Pong { .. }
                 | PeerMessage::Follow { .. }
+                | PeerMessage::Fence(_)
                 | PeerMessage::Lease(LeaseMessage::Request { .. } | LeaseMessage::Answers { .. })
         )
     }
@@ -266,6 +267,8 @@ pub enum Action {
     Overlay(Box<crate::overlay::Plan>),
     /// Keep volumes and their standby copies according to this plan. It replaces the previous one.
     Volumes(Box<crate::volumes::plan::Plan>),
+    /// Stop the writers of volumes when these leases end, even if the daemon has died by then.
+    VolumeLeases(crate::volumes::fence::VolumeLeases),
     /// Prepare the engine's part of these networks, because standalone containers run in them.
     OpenNetworks(Vec<Attachment>),
     /// Begin the lineage that [`super::Control::supersede_strays`] returns, as for a recovery. Repeated until that is

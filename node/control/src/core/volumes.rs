@@ -1,5 +1,6 @@
 //! Runs the decisions of [`crate::volumes`] when their inputs have changed.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_protocol::volume::{VOLUME_TAG, VolumeChange};
@@ -10,7 +11,7 @@ use super::membership::nodes::Nodes;
 use crate::store::Store;
 use crate::view::Health;
 use crate::volumes::plan::Plan;
-use crate::volumes::{Facts, Liveness, records};
+use crate::volumes::{Facts, Liveness, inherited_copies, records};
 
 /// Interval at which the holder of the catalog lease reviews the records, which also depend on time and health.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
@@ -26,6 +27,7 @@ const WRITES_MAX: usize = 32;
 #[derive(Debug, Default)]
 pub(crate) struct VolumeTracker {
     plan: Option<Plan>,
+    awaited: BTreeSet<String>,
     is_stale: bool,
     next_review: Time,
 }
@@ -45,6 +47,12 @@ impl VolumeTracker {
         ) || matches!(key, Key::Node(_) | Key::NodeStatus(_)) && self.is_in_use();
     }
 
+    /// Sets [`Plan::awaited`].
+    pub(crate) fn set_awaited(&mut self, awaited: BTreeSet<String>) {
+        self.is_stale |= self.awaited != awaited;
+        self.awaited = awaited;
+    }
+
     fn is_in_use(&self) -> bool {
         self.plan.as_ref().is_some_and(|plan| {
             !plan.records.is_empty() || !plan.groups.is_empty() || !plan.unrecorded.is_empty()
@@ -56,18 +64,22 @@ impl VolumeTracker {
         if !std::mem::take(&mut self.is_stale) && self.plan.is_some() {
             return None;
         }
-        let plan = Plan::new(store, me);
+        let plan = Plan::new(store, me, self.awaited.clone());
         (self.plan.as_ref() != Some(&plan)).then(|| self.plan.insert(plan).clone())
     }
 
     /// Returns the writes that the holder of the catalog lease has to request now.
     pub(crate) fn review(&mut self, store: &Store, nodes: &Nodes, now: Now) -> Vec<Write> {
-        if !self.is_in_use() || now.time < self.next_review || !nodes.hears_majority() {
+        if now.time < self.next_review || !nodes.hears_majority() {
             return Vec::new();
         }
         let pairs = store.volumes().count() * store.listed().count();
         let delay = REVIEW_DELAY_PER_PAIR.saturating_mul(u32::try_from(pairs).unwrap_or(u32::MAX));
         self.next_review = now.time + REVIEW_INTERVAL + delay;
+        if !self.is_in_use() && inherited_copies(store).next().is_none() {
+            return Vec::new();
+        }
+
         let mut due = with_facts(store, nodes, now.time, |facts| {
             records::reconcile(facts, now.wall)
         });

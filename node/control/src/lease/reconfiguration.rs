@@ -104,7 +104,7 @@ impl Leases {
         self.change.proposal.is_some() || self.is_sealed()
     }
 
-    pub(super) fn is_sealed(&self) -> bool {
+    pub(crate) fn is_sealed(&self) -> bool {
         self.journal.state.accepted.is_some()
     }
 

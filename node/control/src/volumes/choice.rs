@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use shoal_protocol::docker_api::Promotion;
-use shoal_protocol::volume::{Identity, VolumeChange, VolumeRecord, set_aside_from};
+use shoal_protocol::volume::{Identity, Promoted, VolumeChange, VolumeRecord, set_aside_from};
 use shoal_protocol::write::WriteError;
 use shoal_protocol::{Level, NodeId, ServiceId, WallTime};
 
@@ -63,6 +63,15 @@ pub(super) fn of_volume(
         if holders(store, &chosen).any(|holder| holder == node) && !is_the_data(name, &chosen) {
             add(facts, &mut planned, name, chosen, node, now);
         }
+    }
+
+    let (_, changes) = &mut planned;
+    for record in changes.iter_mut().filter_map(|change| change.to.as_mut()) {
+        let name = &record.name;
+        let summary = format!(
+            "volume {name}{ending} of node {hostname} was promoted by hand to be the data of {name}; the former data are kept"
+        );
+        record.promoted = Some(Promoted::new(now, summary));
     }
     Ok(planned)
 }
@@ -184,6 +193,7 @@ pub(super) fn with_primary(store: &Store, record: &VolumeRecord, primary: NodeId
         chosen: None,
         ..record.clone()
     };
+    next.end_probation();
     if record.standby == Some(primary) {
         next.standby = Some(record.primary);
     }

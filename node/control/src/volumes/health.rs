@@ -1,26 +1,31 @@
-//! Finds data that their services cannot use, standby copies that are late, and data that have no second copy.
+//! Finds data that their services cannot use, standby copies that are late or could not take over, and
+//! data that have no second copy.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use shoal_protocol::docker_api::{KnownVolume, StandbyStatus, age_text};
 use shoal_protocol::labels::table;
-use shoal_protocol::volume::{StandbyCopy, VolumeRecord};
+use shoal_protocol::volume::{StandbyCopy, VolumeRecord, set_aside_from};
 use shoal_protocol::{Level, WallTime};
 
 use super::outage::outage;
-use super::{Facts, Group, copy_on, holders, primary_name, report, users};
-use crate::findings::Findings;
+use super::{Facts, Group, copy_on, holders, primary_name, readiness, report, users};
+use crate::findings::{EVENT, Findings, Problem};
 use crate::store::Store;
 
 /// Upper bound on the volumes that one note names.
 const LISTED_MAX: usize = 20;
+
+/// Time for which a promotion is news.
+const PROMOTION_SHOWN: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Returns the state of each volume with a standby, and adds what is wrong to `findings`.
 pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<StandbyStatus> {
     let store = facts.store;
     check_volumes_without_standby(facts, findings);
     let mut all = Vec::new();
-    for group in Group::all(store) {
+    for group in Group::promoted_together(store) {
         for name in group
             .volumes
             .iter()
@@ -36,6 +41,9 @@ pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<St
                 );
             }
         }
+
+        findings.notes.extend(witness_note(facts, &group));
+        let obstacle = readiness::warning(facts, &group, now);
         for record in group.records(store) {
             let copies = store
                 .listed()
@@ -43,8 +51,17 @@ pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<St
             let (node, copy) = copies
                 .max_by_key(|(_, copy)| (copy.identity.generation, copy.taken))
                 .unzip();
-            let problem =
-                outage(facts, record).or_else(|| lateness(facts, &group, record, copy, now));
+            let name = &record.name;
+            let problem = match (outage(facts, record), &obstacle) {
+                (Some(outage), Some(obstacle)) if facts.is_down(record.primary) => {
+                    Some(format!("{outage}; however, {obstacle}"))
+                }
+                (Some(outage), _) => Some(outage),
+                (None, Some(obstacle)) => {
+                    Some(format!("volume {name} could not fail over: {obstacle}"))
+                }
+                (None, None) => lateness(facts, &group, record, copy, now),
+            };
             if let Some(problem) = &problem {
                 findings.problem(format!("standby/{}", record.name), problem);
             }
@@ -67,8 +84,61 @@ pub fn check(facts: Facts<'_>, now: WallTime, findings: &mut Findings) -> Vec<St
         }
     }
     all.sort_by(|one, other| one.volume.cmp(&other.volume));
+
+    let promotions = recent_promotions(store, now).map(|event| event.message);
+    findings.notes.extend(promotions.take(LISTED_MAX));
+    findings.notes.extend(set_aside_note(store));
     findings.notes.extend(single_copy_notes(store));
     all
+}
+
+/// Returns the promotions of the last day, as events for the webhook.
+pub fn recent_promotions(store: &Store, now: WallTime) -> impl Iterator<Item = Problem> {
+    store.volumes().filter_map(move |record| {
+        let promoted = record.promoted.as_ref()?;
+        (now.since(promoted.at) < PROMOTION_SHOWN).then(|| Problem {
+            key: format!("{EVENT}promotion/{}/{}", record.name, promoted.at.0),
+            message: promoted.summary.clone(),
+        })
+    })
+}
+
+/// Names the volumes that were set aside.
+fn set_aside_note(store: &Store) -> Option<String> {
+    let mut found = BTreeSet::new();
+    for node in store.listed() {
+        let names = store.node_status(node).map(|status| status.volumes.keys());
+        for name in names.into_iter().flatten() {
+            if set_aside_from(name).is_some() {
+                found.insert(format!("{name} on {}", store.hostname_or_id(node)));
+            }
+        }
+    }
+    if found.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "these volumes were set aside, and may have writes that the data lack: {}; 'shoal volume promote' goes back to \
+         one, 'shoal volume rm' frees its space",
+        list(found.iter().map(String::as_str).collect())
+    ))
+}
+
+/// Says that services stop with their standby, if their primary would then hear no quorum either.
+fn witness_note(facts: Facts<'_>, group: &Group<'_>) -> Option<String> {
+    let record = *group.records(facts.store).first()?;
+    let witness = record.fence?.witness;
+    if witness == record.primary || readiness::keeps_quorum(facts, witness) {
+        return None;
+    }
+
+    Some(format!(
+        "{} would be stopped if node {} were lost, which has both the standby copy and the quorum; have three \
+         managers, or use --on-node-loss wait",
+        group.service_names().join(", "),
+        facts.store.hostname_or_id(witness)
+    ))
 }
 
 /// Adds a problem for each volume without a standby that a service needs and cannot use.
@@ -195,16 +265,20 @@ fn single_copy_notes(store: &Store) -> Vec<String> {
         .collect()
 }
 
-fn single_copy_note(names: BTreeSet<&str>, remedy: &str) -> String {
+/// Joins at most [`LISTED_MAX`] names, and counts the others.
+fn list(names: BTreeSet<&str>) -> String {
     let more = names.len().saturating_sub(LISTED_MAX);
-    let more = if more > 0 {
-        format!(" and {more} more")
-    } else {
-        String::new()
-    };
-    let names = Vec::from_iter(names.into_iter().take(LISTED_MAX)).join(", ");
+    let listed = Vec::from_iter(names.into_iter().take(LISTED_MAX)).join(", ");
+    match more {
+        0 => listed,
+        _ => format!("{listed} and {more} more"),
+    }
+}
+
+fn single_copy_note(names: BTreeSet<&str>, remedy: &str) -> String {
+    let names = list(names);
     format!(
-        "these volumes have no copy on a second node: {names}{more}; that takes {remedy}, and another node that \
+        "these volumes have no copy on a second node: {names}; that takes {remedy}, and another node that \
          could run the service"
     )
 }

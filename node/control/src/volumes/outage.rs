@@ -4,14 +4,21 @@ use shoal_protocol::NodeId;
 use shoal_protocol::volume::VolumeRecord;
 
 use super::{
-    Facts, chosen_volume, copy_on, generation_on, holders, is_being_promoted, is_on_primary,
-    move_destination, primary_name, report, rival,
+    EARLIER_CLUSTER, Facts, chosen_volume, copy_on, generation_on, holders, is_being_promoted,
+    is_on_primary, move_destination, primary_name, report, rival,
 };
 
 /// Returns the reason why no task can start with a volume now, with the remedy; `None` if its primary has it.
 pub(super) fn outage(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
     let store = facts.store;
     let name = &record.name;
+    if record.primary == EARLIER_CLUSTER {
+        return Some(format!(
+            "only a standby copy from an earlier cluster is left of volume {name}; 'shoal volume promote {name}' goes \
+             on with it, 'shoal volume rm {name}@standby' gives it up"
+        ));
+    }
+
     let primary = primary_name(store, record);
     let is_down = facts.is_down(record.primary);
     if !is_down && move_destination(store, record).is_some() {
@@ -49,6 +56,10 @@ fn transition(facts: Facts<'_>, record: &VolumeRecord) -> Option<String> {
     let name = &record.name;
     let primary = primary_name(store, record);
     let error = report(store, record.primary, name).map_or("", |report| &report.error);
+    let error = match record.fence {
+        Some(_) if error.is_empty() => "it waits until the former node has stopped writing",
+        Some(_) | None => error,
+    };
     let colon = if error.is_empty() { "" } else { ": " };
     if let Some(chosen) = chosen_volume(store, record) {
         return Some(format!(

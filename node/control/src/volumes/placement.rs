@@ -11,7 +11,8 @@ use shoal_protocol::{NodeId, ServiceId};
 use super::outage::outage;
 use super::users::records_of;
 use super::{
-    Facts, Liveness, copy_on, generation_on, holders, is_being_promoted, move_destination,
+    Facts, Liveness, copy_on, generation_on, holders, inherited_record, is_being_promoted,
+    move_destination,
 };
 use crate::scheduler::Cluster;
 use crate::store::Store;
@@ -58,8 +59,17 @@ impl Pin {
                 stay.filter(|_| !is_being_promoted(store, record)).collect(),
             );
         }
+        // A service may be deployed before the copy that the founder of the cluster has brought gets its record.
+        for name in spec.common_mounts().map(|mount| &mount.source) {
+            if spec.shares_volumes()
+                && store.volume(name).is_none()
+                && let Some(record) = inherited_record(store, name)
+            {
+                places.extend(outage(facts, &record).map(|reason| (name.clone(), Err(reason))));
+            }
+        }
         for name in spec.mounted_copies() {
-            places.push((format!("{name}{COPY_SUFFIX}"), node_with_copy(store, name)));
+            places.push((format!("{name}{COPY_SUFFIX}"), node_with_copy(facts, name)));
             // A promotion waits for the readers of its copy.
             if store
                 .volume(name)
@@ -109,7 +119,8 @@ fn owners<'a>(store: &'a Store, record: &'a VolumeRecord) -> impl Iterator<Item 
         .chain(record.destination)
 }
 
-fn node_with_copy(store: &Store, name: &str) -> Result<NodeId, String> {
+fn node_with_copy(facts: Facts<'_>, name: &str) -> Result<NodeId, String> {
+    let store = facts.store;
     let Some((record, node)) = store
         .volume(name)
         .and_then(|record| Some((record, record.standby?)))
@@ -118,6 +129,12 @@ fn node_with_copy(store: &Store, name: &str) -> Result<NodeId, String> {
             "waiting for a standby copy of volume {name}; a service that mounts it needs the label shoal.standby"
         ));
     };
+    if facts.is_down(node) {
+        let node = store.hostname_or_id(node);
+        return Err(format!(
+            "waiting for a new copy of volume {name}, as node {node} is down"
+        ));
+    }
     if copy_on(store, node, record).is_none() || is_being_promoted(store, record) {
         return Err(format!(
             "waiting for the first copy of volume {name} on node {}",

@@ -6,9 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use shoal_protocol::docker_api::age_text;
+use shoal_protocol::spec::schedule::SCHEDULE;
 use shoal_protocol::spec::standby::StandbyPolicy;
 use shoal_protocol::volume::{Identity, StandbyCopy, VolumeRecord};
-use shoal_protocol::{NodeId, ServiceId, WallTime};
+use shoal_protocol::{Level, NodeId, ServiceId, WallTime};
 
 use super::{Group, copy_on, is_on_primary, users};
 use crate::store::Store;
@@ -20,7 +22,7 @@ pub const RETIRED_COPY_KEPT: Duration = Duration::from_secs(24 * 60 * 60);
 const DEPARTURE_REPORTED_MAX: Duration = Duration::from_secs(60);
 
 /// What the replicated state says about volumes.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
     /// This node.
     pub me: NodeId,
@@ -34,6 +36,12 @@ pub struct Plan {
     pub bound: BTreeMap<ServiceId, BTreeSet<String>>,
     /// The volumes of which this node need not keep a copy.
     pub released: BTreeSet<String>,
+    /// The volumes that this node is to take over, and to which their former primary may still write.
+    pub awaited: BTreeSet<String>,
+    /// For each job with a schedule and each copy that it mounts, the age from which that copy is late.
+    pub late_after: BTreeMap<(ServiceId, String), Duration>,
+    /// The cluster's level.
+    pub level: Level,
 }
 
 /// What a node's disk has, by the name of the volume.
@@ -45,6 +53,10 @@ pub struct Inventory {
     pub copies: BTreeMap<String, Option<StandbyCopy>>,
     /// The volumes and copies whose state cannot be read, each with the reason. Nothing is done with those.
     pub unreadable: BTreeMap<String, String>,
+    /// The copies that differ from what their primary sent, each with the reason.
+    pub damaged: BTreeMap<String, String>,
+    /// The copies that the machine got before it was this node.
+    pub inherited: BTreeSet<String>,
     /// True if the disk of the copies is nearly full.
     pub needs_room: bool,
 }
@@ -67,6 +79,8 @@ pub enum Step {
         /// The identity in the record.
         identity: Identity,
     },
+    /// Report whether anything was written to a volume since its promotion, which was recalled at this time.
+    AnswerRecall(String, WallTime),
     /// Remove a copy whose first round has not ended.
     RemovePartialCopy(String),
     /// Ask the primary for the volume, and remove the copy only if it answers that it has it.
@@ -95,6 +109,7 @@ impl Step {
             Self::Identify(name)
             | Self::SetAside(name)
             | Self::Promote(name, _)
+            | Self::AnswerRecall(name, _)
             | Self::RemovePartialCopy(name)
             | Self::RemoveCopy(name, _)
             | Self::SetCopyAside(name) => vec![name],
@@ -106,7 +121,7 @@ impl Step {
 
 impl Plan {
     /// Extracts the plan of node `me`.
-    pub fn new(store: &Store, me: NodeId) -> Self {
+    pub fn new(store: &Store, me: NodeId, awaited: BTreeSet<String>) -> Self {
         let records: BTreeMap<_, _> = store
             .volumes()
             .map(|record| (record.name.clone(), record.clone()))
@@ -139,7 +154,7 @@ impl Plan {
             is_on_primary(store, record)
                 && record
                     .standby
-                    .is_none_or(|node| node != me && is_current(node))
+                    .is_none_or(|node| node != me && node != record.primary && is_current(node))
         };
         let released = store
             .volumes()
@@ -149,10 +164,16 @@ impl Plan {
         Self {
             me,
             records,
-            groups: Group::all(store).into_iter().map(names).collect(),
+            groups: Group::copied_together(store)
+                .into_iter()
+                .map(names)
+                .collect(),
             unrecorded,
             bound,
             released,
+            awaited,
+            late_after: backup_limits(store),
+            level: store.level(),
         }
     }
 
@@ -193,11 +214,44 @@ impl Plan {
 
     /// Returns true if a task of a service may start with this node's volume, which has this identity or none.
     pub fn admits(&self, service: ServiceId, name: &str, identity: Option<Identity>) -> bool {
-        self.is_primary(name, identity)
-            || !self
-                .bound
-                .get(&service)
-                .is_some_and(|volumes| volumes.contains(name))
+        if self.is_primary(name, identity) {
+            return self.recalled(name).is_none();
+        }
+        !self
+            .bound
+            .get(&service)
+            .is_some_and(|volumes| volumes.contains(name))
+    }
+
+    /// Returns the reason why a job with a schedule must not run on a copy: its success would pass for a good backup.
+    pub fn refuses_backup(
+        &self,
+        service: ServiceId,
+        name: &str,
+        disk: &Inventory,
+        now: WallTime,
+    ) -> Option<String> {
+        let late_after = *self.late_after.get(&(service, name.to_owned()))?;
+        if let Some(damage) = disk.damaged.get(name) {
+            return Some(format!(
+                "the standby copy of volume {name} is damaged: {damage}"
+            ));
+        }
+
+        let age = now.since((*disk.copies.get(name)?)?.taken);
+        (age > late_after).then(|| {
+            let age = age_text(age.as_secs());
+            format!("the standby copy of volume {name} is late, at {age}; 'shoal status' says why")
+        })
+    }
+
+    /// Returns the time at which the promotion of a volume on this node was recalled.
+    fn recalled(&self, name: &str) -> Option<WallTime> {
+        let record = self.records.get(name)?;
+        record
+            .probation()?
+            .recalled
+            .filter(|_| record.primary == self.me)
     }
 
     /// Returns the steps that are due. No two of them are about the same volume.
@@ -220,7 +274,10 @@ impl Plan {
             let is_mine = records
                 .iter()
                 .all(|record| record.primary == primary && record.standby == Some(self.me));
+            // The former volume will fill the copy once it is set aside.
+            let may_return = records.iter().any(|record| is_on_hold(record, disk));
             if is_mine
+                && !may_return
                 && !steps
                     .iter()
                     .flat_map(Step::volumes)
@@ -251,6 +308,13 @@ impl Plan {
             return (volume == Some(None) && self.is_watched(name))
                 .then(|| Step::Identify(name.to_owned()));
         };
+        if let Some(at) = self.recalled(name) {
+            return Some(Step::AnswerRecall(name.to_owned(), at));
+        }
+        if self.awaited.contains(name) || is_on_hold(record, disk) {
+            return None;
+        }
+
         let current = record.identity;
         let own = volume.flatten().filter(|own| own.id == current.id);
         // A later generation has just been moved here, and the record will follow.
@@ -286,6 +350,10 @@ impl Plan {
             let is_wanted = record.is_some_and(|record| record.standby == Some(self.me));
             return (!is_wanted).then(|| Step::RemovePartialCopy(name.to_owned()));
         };
+        let may_get_record = record.is_none() && self.level >= Level::CHECKED_STANDBY;
+        if may_get_record && disk.inherited.contains(name) {
+            return None;
+        }
         let Some(record) = record.filter(|record| record.identity.id == copy.identity.id) else {
             return Some(Step::SetCopyAside(name.to_owned()));
         };
@@ -296,4 +364,29 @@ impl Plan {
             self.released.contains(name) && (is_replaced || has_expired || disk.needs_room);
         is_due.then(|| Step::RemoveCopy(name.to_owned(), record.primary))
     }
+}
+
+/// Returns true if a disk has the volume to which a promotion may yet give way.
+fn is_on_hold(record: &VolumeRecord, disk: &Inventory) -> bool {
+    let own = disk.volumes.get(&record.name).copied().flatten();
+    record
+        .probation()
+        .is_some_and(|probation| own == Some(probation.former))
+}
+
+/// Returns [`Plan::late_after`].
+fn backup_limits(store: &Store) -> BTreeMap<(ServiceId, String), Duration> {
+    let groups = Group::promoted_together(store);
+    let mut limits = BTreeMap::new();
+    for (service, _, spec) in store.services() {
+        if !spec.labels.contains_key(SCHEDULE) {
+            continue;
+        }
+        for name in spec.mounted_copies() {
+            if let Some(group) = groups.iter().find(|group| group.volumes.contains(name)) {
+                limits.insert((service, name.to_owned()), group.policy.late_after());
+            }
+        }
+    }
+    limits
 }

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use shoal_protocol::docker_api::Promotion;
-use shoal_protocol::spec::{OnNodeLoss, ServiceSpec};
-use shoal_protocol::volume::{VolumeChange, VolumeRecord, set_aside_from};
+use shoal_protocol::docker_api::{Promotion, age_text};
+use shoal_protocol::volume::{Probation, Promoted, VolumeChange, VolumeRecord, set_aside_from};
 use shoal_protocol::write::WriteError;
-use shoal_protocol::{NodeId, ServiceId, WallTime};
+use shoal_protocol::{Level, NodeId, ServiceId, WallTime};
 
 use super::outage::outage;
+use super::readiness::{self, Obstacle};
 use super::{
-    Facts, Group, Liveness, PlannedPromotion, choice, copy_on, is_being_promoted, is_on_primary,
-    primary_name, rival,
+    Facts, Group, Liveness, PlannedPromotion, choice, copied_at, copy_on, is_being_promoted,
+    is_on_primary, primary_name, rival,
 };
 use crate::store::Store;
 
@@ -24,7 +24,7 @@ pub enum Request {
         name: String,
         /// The node whose volume of that name is meant, rather than a copy.
         node: Option<NodeId>,
-        /// True to take a copy although its volume is available.
+        /// True to take a copy although its volume is available, it is damaged, or another volume has none yet.
         force: bool,
     },
     /// `shoal service move`: the volumes that a node has of those of a service.
@@ -66,6 +66,20 @@ pub fn by_request(
     }
 }
 
+/// The copies that take over.
+struct Successor {
+    node: NodeId,
+    taken: WallTime,
+    cause: Cause,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    NodeLoss,
+    Requested,
+    Forced,
+}
+
 /// Plans the promotion of the newest copy of a volume, and of the others in its group.
 fn of_copy(
     facts: Facts<'_>,
@@ -75,102 +89,150 @@ fn of_copy(
 ) -> Result<PlannedPromotion, WriteError> {
     let store = facts.store;
     let refuse = |reason: String| {
-        Err(WriteError::Precondition(format!(
-            "failed to promote volume {name}: {reason}"
-        )))
+        WriteError::Precondition(format!("failed to promote volume {name}: {reason}"))
     };
-    let is_copied = |record: &&VolumeRecord| {
-        let has_copy = |node| copy_on(store, node, record).is_some();
-        record.standby.is_some() || store.listed().any(has_copy)
-    };
-    let Some(record) = store.volume(name).filter(is_copied) else {
+    let record = store.volume(name);
+    let Some(record) = record.filter(|record| record.standby.is_some() || has_copy(store, record))
+    else {
         return Err(WriteError::NotFound(format!(
             "volume {name} has no standby copy; 'shoal volume ls' lists them"
         )));
     };
-    let from = primary_name(store, record);
-    if let Some(reason) = rival(store, record).and_then(|_| outage(facts, record)) {
-        return refuse(reason);
-    }
-    if facts.is_up(record.primary) && is_being_promoted(store, record) {
-        return refuse(format!("node {from} is promoting its copy already"));
-    }
-    if !force && !facts.is_down(record.primary) && is_on_primary(store, record) {
-        return refuse(format!(
-            "node {from} has it and is not down; 'shoal volume move' loses no writes, --force goes back to the copy"
-        ));
-    }
-    let group = Group::all(store)
-        .into_iter()
-        .find(|group| group.volumes.contains(name));
-    let records = group
-        .as_ref()
-        .map_or_else(|| copied_with(store, record), |group| group.records(store));
-    let volumes: Vec<String> = records.iter().map(|record| record.name.clone()).collect();
-    let copies = store
-        .listed()
-        .filter_map(|node| Some((copied_at(store, node, &records)?, node)));
-    let Some(((_, taken), node)) =
-        copies.max_by_key(|(version, node)| (facts.is_up(*node), *version))
-    else {
-        return refuse(format!(
-            "no node has a whole copy of {}",
-            volumes.join(" and ")
-        ));
+    check_primary(facts, record, force).map_err(refuse)?;
+
+    let mut groups = Group::promoted_together(store).into_iter();
+    let group = groups.find(|group| group.volumes.contains(name));
+    let mut records = match &group {
+        Some(group) => group.records(store),
+        None => copied_with(store, record),
     };
+    let mut warnings = Vec::new();
+    for other in records.extract_if(.., |other| *other != record && !has_copy(store, other)) {
+        let lack = format!(
+            "volume {} has no copy yet, and the service will wait for it",
+            other.name
+        );
+        if !force {
+            return Err(refuse(format!("{lack}; --force promotes the others")));
+        }
+        warnings.push(lack);
+    }
+
+    let (node, taken) = newest_copies(facts, &records).map_err(refuse)?;
     let to = store.hostname_or_id(node);
-    if !facts.is_up(node) {
-        return refuse(format!("node {to}, which has the copy, does not answer"));
-    }
     if group.as_ref().is_some_and(|group| !group.fits(store, node)) {
-        return refuse(format!(
-            "node {to} has the copy but does not take its tasks; check availability and constraints"
-        ));
+        return Err(refuse(Obstacle::Unfit(to).to_string()));
     }
+    match readiness::reported(store, &records, node) {
+        Some(damage @ Obstacle::Damaged { .. }) if !force => {
+            return Err(refuse(format!("{damage}; --force takes it as it is")));
+        }
+        Some(obstacle) => warnings.push(obstacle.to_string()),
+        None => {}
+    }
+
     let users = group.map_or_else(|| choice::bound_users(store, name), |group| group.services);
-    let services = users.iter().map(|(_, spec)| spec.name.clone()).collect();
     let promotion = Promotion {
-        volumes,
-        services,
-        from,
+        volumes: records.iter().map(|record| record.name.clone()).collect(),
+        services: users.iter().map(|(_, spec)| spec.name.clone()).collect(),
+        from: primary_name(store, record),
         to,
         to_id: node.to_string(),
         copied_at: taken.to_string(),
         age_seconds: now.since(taken).as_secs(),
         chosen: Vec::new(),
+        warnings,
     };
-    Ok((promotion, changes(store, &records, node)))
+    let cause = if force {
+        Cause::Forced
+    } else {
+        Cause::Requested
+    };
+    let successor = Successor { node, taken, cause };
+    Ok((promotion, successor.changes(facts, &records, now)))
+}
+
+fn has_copy(store: &Store, record: &VolumeRecord) -> bool {
+    store
+        .listed()
+        .any(|node| copy_on(store, node, record).is_some())
+}
+
+/// Fails if a volume needs no promotion, or a user has to choose between two volumes first.
+fn check_primary(facts: Facts<'_>, record: &VolumeRecord, force: bool) -> Result<(), String> {
+    let store = facts.store;
+    let primary = primary_name(store, record);
+    if let Some(reason) = rival(store, record).and_then(|_| outage(facts, record)) {
+        return Err(reason);
+    }
+
+    // A promotion that has run into damage ends only when a user accepts that.
+    let found = readiness::reported(store, &[record], record.primary);
+    let is_stuck = matches!(found, Some(Obstacle::Damaged { .. }));
+    if facts.is_up(record.primary) && is_being_promoted(store, record) && !is_stuck {
+        return Err(format!("node {primary} is promoting its copy already"));
+    }
+
+    if !force && !facts.is_down(record.primary) && is_on_primary(store, record) {
+        return Err(format!(
+            "node {primary} has it and is not down; 'shoal volume move' loses no writes, --force goes back to the copy"
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the live node with the newest copies of these volumes, and their time.
+fn newest_copies(
+    facts: Facts<'_>,
+    records: &[&VolumeRecord],
+) -> Result<(NodeId, WallTime), String> {
+    let store = facts.store;
+    let copies = store
+        .listed()
+        .filter_map(|node| Some((copied_at(store, node, records)?, node)));
+    let Some(((_, taken), node)) =
+        copies.max_by_key(|(version, node)| (facts.is_up(*node), *version))
+    else {
+        let names: Vec<&str> = records.iter().map(|record| record.name.as_str()).collect();
+        return Err(format!(
+            "no node has a whole copy of {}",
+            names.join(" and ")
+        ));
+    };
+
+    if !facts.is_up(node) {
+        let node = store.hostname_or_id(node);
+        return Err(format!("node {node}, which has the copy, does not answer"));
+    }
+    Ok((node, taken))
 }
 
 /// Plans the promotion of a group whose services all ask for one after the loss of their node, once their patience is
-/// over. A copy that was late at that loss is left to the operator, as it lacks more than they agreed to lose.
+/// over.
 pub(super) fn after_node_loss(
     facts: Facts<'_>,
     group: &Group<'_>,
     now: WallTime,
 ) -> Option<Vec<VolumeChange>> {
-    let records = group.records(facts.store);
-    let first = records.first()?;
-    let Liveness::Down(down_for) = (facts.liveness)(first.primary) else {
+    let Liveness::Down(down_for) = (facts.liveness)(group.primary(facts.store)?) else {
         return None;
     };
-    let mut policies = group
-        .services
-        .iter()
-        .map(|(_, spec)| OnNodeLoss::effective(&spec.labels, true));
-    let is_due = policies
-        .all(|policy| matches!(policy, OnNodeLoss::Promote(patience) if patience <= down_for));
-    let node = first
-        .standby
-        .filter(|node| is_due && facts.is_up(*node) && group.fits(facts.store, *node))?;
-    let (_, taken) = copied_at(facts.store, node, &records)?;
-    let is_whole = records.len() == group.volumes.len()
-        && records.iter().all(|other| other.primary == first.primary);
-    let was_late = now.since(taken).saturating_sub(down_for) > group.policy.late_after();
-    let is_disputed = records
-        .iter()
-        .any(|record| rival(facts.store, record).is_some());
-    (is_whole && !was_late && !is_disputed).then(|| changes(facts.store, &records, node))
+    if down_for < group.patience()? {
+        return None;
+    }
+    let (node, taken) = readiness::check(facts, group, now).ok()?;
+
+    // A copy that was late at the loss lacks more than the services agreed to lose.
+    if now.since(taken).saturating_sub(down_for) > group.policy.late_after() {
+        return None;
+    }
+
+    let successor = Successor {
+        node,
+        taken,
+        cause: Cause::NodeLoss,
+    };
+    Some(successor.changes(facts, &group.records(facts.store), now))
 }
 
 /// A copy that could take over from a lost node.
@@ -188,38 +250,23 @@ pub struct Takeover {
 
 /// Returns the copy that could take over for a service whose node has just been lost, according to `facts`.
 pub fn forecast(facts: Facts<'_>, service: ServiceId, now: WallTime) -> Option<Takeover> {
-    let groups = Group::all(facts.store);
+    let groups = Group::promoted_together(facts.store);
     let group = groups
         .iter()
         .find(|group| group.services.iter().any(|(id, _)| *id == service))?;
     let volume = (*group.volumes.first()?).to_owned();
     let (promotion, changes) = of_copy(facts, &volume, false, now).ok()?;
 
-    let patience =
-        |(_, spec): &(ServiceId, &ServiceSpec)| match OnNodeLoss::effective(&spec.labels, true) {
-            OnNodeLoss::Promote(patience) => patience,
-            OnNodeLoss::Reschedule(_) | OnNodeLoss::Wait | OnNodeLoss::WaitForData => {
-                Duration::ZERO
-            }
-        };
-    let patience = group.services.iter().map(patience).max()?;
+    let patience = group.patience().unwrap_or_default();
     let liveness = |node| match (facts.liveness)(node) {
         Liveness::Down(_) => Liveness::Down(patience),
         other => other,
     };
-    let then = WallTime(
-        now.0
-            .saturating_add(u64::try_from(patience.as_nanos()).unwrap_or(u64::MAX)),
-    );
-    let is_automatic = after_node_loss(
-        Facts {
-            liveness: &liveness,
-            ..facts
-        },
-        group,
-        then,
-    )
-    .is_some();
+    let later = Facts {
+        liveness: &liveness,
+        ..facts
+    };
+    let is_automatic = after_node_loss(later, group, now + patience).is_some();
 
     Some(Takeover {
         volume,
@@ -244,31 +291,66 @@ fn copied_with<'a>(store: &'a Store, record: &VolumeRecord) -> Vec<&'a VolumeRec
         .collect()
 }
 
-/// Returns the generation and the time of a node's copies, if it has one of each volume and all are of one round.
-fn copied_at(store: &Store, node: NodeId, records: &[&VolumeRecord]) -> Option<(u64, WallTime)> {
-    let first = copy_on(store, node, records.first()?)?;
-    let is_of_round = |record: &&VolumeRecord| {
-        copy_on(store, node, record).is_some_and(|copy| copy.round == first.round)
-    };
-    records
-        .iter()
-        .all(is_of_round)
-        .then_some((first.identity.generation, first.taken))
-}
-
-fn changes(store: &Store, records: &[&VolumeRecord], primary: NodeId) -> Vec<VolumeChange> {
-    let change = |&record: &&VolumeRecord| {
-        let former = Some(record.primary);
-        let to = VolumeRecord {
-            identity: choice::after_all_generations(store, record),
-            standby: former,
-            promoted_from: former,
-            ..choice::with_primary(store, record, primary)
-        };
-        VolumeChange {
-            from: Some(record.clone()),
-            to: Some(to),
+impl Successor {
+    fn changes(
+        &self,
+        facts: Facts<'_>,
+        records: &[&VolumeRecord],
+        now: WallTime,
+    ) -> Vec<VolumeChange> {
+        let store = facts.store;
+        let mut changes = Vec::new();
+        for &record in records {
+            let former = Some(record.primary);
+            let mut next = VolumeRecord {
+                identity: choice::after_all_generations(store, record),
+                standby: former,
+                promoted_from: former,
+                ..choice::with_primary(store, record, self.node)
+            };
+            if store.level() >= Level::CHECKED_STANDBY {
+                next.promoted = Some(self.describe(facts, record, now));
+            }
+            changes.push(VolumeChange {
+                from: Some(record.clone()),
+                to: Some(next),
+            });
         }
-    };
-    records.iter().map(change).collect()
+        changes
+    }
+
+    fn describe(&self, facts: Facts<'_>, record: &VolumeRecord, now: WallTime) -> Promoted {
+        let store = facts.store;
+        let age = now.since(self.taken);
+        // A node that is only cut off goes on writing, at most until its lease has run out.
+        let span = match (facts.liveness)(record.primary) {
+            Liveness::Down(down_for) => format!(
+                "at most the last {} before it was lost, and what it wrote while it was cut off",
+                age_text(age.saturating_sub(down_for).as_secs())
+            ),
+            Liveness::Up | Liveness::Unknown => format!("the last {}", age_text(age.as_secs())),
+        };
+        let how = match self.cause {
+            Cause::NodeLoss => "automatically",
+            Cause::Requested | Cause::Forced => "by hand",
+        };
+        let summary = format!(
+            "the copy of volume {} on node {} was promoted {how}; it lacks what {} wrote after {:.19}Z: {span}",
+            record.name,
+            store.hostname_or_id(self.node),
+            primary_name(store, record),
+            self.taken.to_string(),
+        );
+
+        let is_forced = self.cause == Cause::Forced;
+        let probation = Probation {
+            former: record.identity,
+            recalled: None,
+        };
+        Promoted {
+            accepts_damage: is_forced,
+            probation: (!is_forced).then_some(probation),
+            ..Promoted::new(now, summary)
+        }
+    }
 }

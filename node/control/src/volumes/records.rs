@@ -2,7 +2,6 @@
 //! the records that protect nothing any more.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use shoal_protocol::lineage::Lineage;
 use shoal_protocol::volume::{VolumeChange, VolumeRecord};
@@ -10,13 +9,11 @@ use shoal_protocol::{Level, NodeId, WallTime};
 
 use super::users::{self, User};
 use super::{
-    Facts, Group, Liveness, choice, chosen_volume, copy_on, generation_on, holders, is_on_primary,
-    move_destination, promotion, report, rival,
+    EARLIER_CLUSTER, Facts, Group, change, choice, chosen_volume, copy_on, fence, generation_on,
+    holders, inherited_copies, inherited_record, is_available, is_on_primary, move_destination,
+    probation, promotion, report, rival, standby_node,
 };
 use crate::store::Store;
-
-/// Time for which a standby that is down keeps its role. A reboot costs less than a new copy of everything.
-const STANDBY_PATIENCE: Duration = Duration::from_secs(10 * 60);
 
 /// The name of a volume, and what the services ask of it.
 #[derive(Clone, Copy)]
@@ -40,19 +37,36 @@ pub fn reconcile(facts: Facts<'_>, now: WallTime) -> Vec<Vec<VolumeChange>> {
 
     let recorded = store.volumes().map(|record| record.name.as_str());
     let mut ungrouped: BTreeSet<&str> = recorded.chain(users.keys().copied()).collect();
+    ungrouped.extend(inherited_copies(store).map(|(name, _)| name));
+
     let mut due = Vec::new();
-    for group in Group::all(store) {
+    for group in Group::promoted_together(store) {
         let mut changes = Vec::new();
         for name in &group.volumes {
             ungrouped.remove(name);
             changes.extend(review(name, Some(&group)));
         }
         if changes.is_empty() {
-            changes = promotion::after_node_loss(facts, &group, now)
-                .unwrap_or_else(|| assign_standby(facts, &group));
+            changes = probation::review(facts, &group, now);
+        }
+        if changes.is_empty() {
+            changes = promotion::after_node_loss(facts, &group, now).unwrap_or_default();
         }
         due.push(changes);
     }
+
+    // A record takes one change at a time.
+    let changing = due
+        .iter()
+        .flatten()
+        .filter_map(|change| change.from.as_ref());
+    let changing: BTreeSet<String> = changing.map(|record| record.name.clone()).collect();
+    for group in Group::copied_together(store) {
+        if group.volumes.iter().all(|name| !changing.contains(*name)) {
+            due.push(standby_node::assign(facts, &group));
+        }
+    }
+
     for name in ungrouped {
         due.push(Vec::from_iter(review(name, None)));
     }
@@ -61,18 +75,11 @@ pub fn reconcile(facts: Facts<'_>, now: WallTime) -> Vec<Vec<VolumeChange>> {
     due
 }
 
-fn change(from: Option<&VolumeRecord>, to: Option<VolumeRecord>) -> Option<VolumeChange> {
-    (from != to.as_ref()).then(|| VolumeChange {
-        from: from.cloned(),
-        to,
-    })
-}
-
 /// Returns the record that a volume should have now; `None` if it needs none.
 fn next_record(facts: Facts<'_>, subject: Subject<'_>, now: WallTime) -> Option<VolumeRecord> {
     let store = facts.store;
     let Some(record) = store.volume(subject.name) else {
-        return register(facts, subject);
+        return register(facts, subject).or_else(|| inherited_record(store, subject.name));
     };
     if let Some(moved) = follow(store, record).or_else(|| overrule_stray(facts, record)) {
         return Some(moved);
@@ -81,16 +88,18 @@ fn next_record(facts: Facts<'_>, subject: Subject<'_>, now: WallTime) -> Option<
         return None;
     }
 
-    let record = refreshed(facts, subject, record);
-    if subject.group.is_none() && is_available(facts, &record) {
+    let mut record = refreshed(facts, subject, record);
+    record.fence = fence::terms(facts, subject.group, &record, now);
+    if subject.group.is_some() {
+        return Some(record);
+    }
+
+    record.end_probation();
+    if is_available(facts, &record) {
         retire(store, record, now)
     } else {
         Some(record)
     }
-}
-
-fn is_available(facts: Facts<'_>, record: &VolumeRecord) -> bool {
-    facts.is_up(record.primary) && is_on_primary(facts.store, record)
 }
 
 /// Returns the first record of a volume: for the one that its services use. If they ask for a standby and have no task,
@@ -230,6 +239,7 @@ fn is_given_up(facts: Facts<'_>, subject: Subject<'_>, record: &VolumeRecord) ->
         .listed()
         .any(|node| copy_on(store, node, record).is_some());
     let is_unwanted = subject.group.is_none() && record.services.is_empty();
+    let is_unwanted = is_unwanted || record.primary == EARLIER_CLUSTER;
     !has_copy && (is_unwanted || is_replaced(facts, subject, record))
 }
 
@@ -277,67 +287,4 @@ fn retire(store: &Store, mut record: VolumeRecord, now: WallTime) -> Option<Volu
     };
     let is_needed = !record.services.is_empty() || store.listed().any(has_more);
     is_needed.then_some(record)
-}
-
-/// Returns the changes that give a group's volumes the standby that they should have.
-fn assign_standby(facts: Facts<'_>, group: &Group<'_>) -> Vec<VolumeChange> {
-    let records = group.records(facts.store);
-    let Some(standby) = choose_standby(facts, group, &records) else {
-        return Vec::new();
-    };
-    let assign = |record: &VolumeRecord| {
-        let next = VolumeRecord {
-            standby: Some(standby),
-            ..record.clone()
-        };
-        change(Some(record), Some(next))
-    };
-    records.into_iter().filter_map(assign).collect()
-}
-
-/// Chooses the node for a group's copies; `None` while there is nothing to copy from.
-fn choose_standby(
-    facts: Facts<'_>,
-    group: &Group<'_>,
-    records: &[&VolumeRecord],
-) -> Option<NodeId> {
-    let store = facts.store;
-    let primary = records.first()?.primary;
-    if !facts.is_up(primary)
-        || !records
-            .iter()
-            .all(|record| record.primary == primary && is_on_primary(store, record))
-    {
-        return None;
-    }
-    let has_copy = |node: NodeId| {
-        records
-            .iter()
-            .any(|record| copy_on(store, node, record).is_some())
-    };
-    let current = records.iter().find_map(|record| record.standby);
-    let current = current.filter(|node| *node != primary && store.is_listed(*node));
-    let stays = |node: &NodeId| match (facts.liveness)(*node) {
-        Liveness::Up | Liveness::Unknown => group.fits(store, *node),
-        Liveness::Down(down_for) => has_copy(*node) && down_for < STANDBY_PATIENCE,
-    };
-    let best = || {
-        let load = |node: NodeId| {
-            store
-                .volumes()
-                .filter(|record| record.standby == Some(node))
-                .count()
-        };
-        let candidates = store
-            .listed()
-            .filter(|node| *node != primary && facts.is_up(*node));
-        candidates
-            .filter(|node| group.fits(store, *node))
-            .min_by_key(|node| (!has_copy(*node), load(*node)))
-    };
-    current
-        .filter(stays)
-        .or_else(best)
-        .or(current)
-        .or(Some(primary))
 }

@@ -6,6 +6,7 @@ use shoal_protocol::spec::{OnNodeLoss, ServiceSpec};
 use shoal_protocol::volume::VolumeRecord;
 use shoal_protocol::{Level, NodeId, ServiceId};
 
+use super::EARLIER_CLUSTER;
 use crate::scheduler::{Cluster, Node, Request};
 use crate::store::Store;
 
@@ -69,7 +70,7 @@ pub(super) fn binds(store: &Store, record: &VolumeRecord, user: User<'_>) -> boo
     if is_plain && accepts_loss(store, spec) {
         return false;
     }
-    if record.services.contains(&spec.name) {
+    if record.services.contains(&spec.name) || record.primary == EARLIER_CLUSTER {
         return true;
     }
 
@@ -109,7 +110,7 @@ pub(super) fn remembered(
 }
 
 /// Returns true if a node satisfies the constraints of a service.
-fn may_run_on(store: &Store, (service, spec): User<'_>, id: NodeId) -> bool {
+pub(super) fn may_run_on(store: &Store, (service, spec): User<'_>, id: NodeId) -> bool {
     let Some(node) = store.node_spec(id) else {
         return false;
     };

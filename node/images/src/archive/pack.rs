@@ -1,10 +1,8 @@
-//! Packs directories into tar archives: a full archive for users, an image layer, or the changes since an earlier
-//! archive, which [`crate::archive::unpack`] applies.
+//! Packs directories into tar archives: a full archive for users, or an image layer. It also has the parts from which
+//! archives of a volume's changes are made, which [`crate::archive::unpack_volume`] applies.
 //!
-//! Containers may write at the same time. Every path is opened strictly below the volume and through no symbolic link,
-//! so no other file of the node is ever read. A file that changes while it is read has a later change time, and is sent
-//! again with the next archive. Sources: POSIX, `pax`; GNU tar, "Dumpdir"; for copying data in use, C. Clark et al.,
-//! "Live Migration of Virtual Machines", NSDI 2005, section 3.2.
+//! Containers may write at the same time. Every path is opened strictly below the directory and through no symbolic
+//! link, so no other file of the node is ever read. Sources: POSIX, `pax`; GNU tar, "Dumpdir".
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -13,7 +11,6 @@ use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use rustix::fs::{
     AtFlags, CWD, Dir, FileType, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, Stat, fgetxattr,
@@ -22,14 +19,8 @@ use rustix::fs::{
 use rustix::io::Errno;
 use tar::{EntryType, Header};
 
-use self::frozen::Freeze;
-pub use self::frozen::{FrozenChanges, find_changed, has_reflinks, scratch_file};
-pub use self::snapshot::Snapshot;
-use self::writer::TarWriter;
+pub use self::writer::TarWriter;
 
-mod frozen;
-mod patch;
-mod snapshot;
 mod writer;
 
 /// Type of an entry for a directory whose content is the names in it, separated by zero bytes. The receiver removes all
@@ -40,26 +31,8 @@ pub const LISTING: u8 = b'D';
 /// new, and blocks as [`read_patch_block`] reads them. Numbers are little-endian.
 pub const PATCH: u8 = b'P';
 
-/// Size in bytes of the blocks by which files are compared: one or two pages of a database.
-const BLOCK_BYTES: usize = 16 * 1024;
-
 /// Upper bound on a block that is received. Versions before 0.3 send blocks of this size.
 const BLOCK_BYTES_MAX: usize = 128 * 1024;
-
-/// Upper bound on one [`PATCH`] in bytes, not counting its last block.
-const PATCH_BYTES: usize = 4 << 20;
-
-/// Upper bound on the bytes of a file that are read before something is sent. A receiver gives up if nothing arrives
-/// for long, and a large file may have few changes.
-const KEEPALIVE_BYTES: u64 = 64 << 20;
-
-/// Time during which a changed file may change again without a later change time: some file systems count whole
-/// seconds, and an asynchronous write ends after it has set the time.
-const SETTLE_TIME: Duration = Duration::from_secs(1);
-
-/// Upper bound on the lengths of the files of a volume with a standby. Their hashes take a thousandth of that in
-/// memory, and a container can create a sparse file of any length.
-const STANDBY_BYTES_MAX: u64 = 2 << 40;
 
 /// A file in which a container differs from its image.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,16 +50,6 @@ pub enum ChangeKind {
     Deleted = 2,
 }
 
-/// An open file that may differ from the receiver's.
-struct ChangedFile {
-    file: File,
-    path: Vec<u8>,
-    status: Stat,
-    extensions: Vec<(String, Vec<u8>)>,
-    /// True if any later change will show in its change time.
-    is_settled: bool,
-}
-
 /// Writes all files of a volume as an archive that any tar program can read.
 pub fn pack(volume: &Path, out: impl Write) -> io::Result<()> {
     pack_directory(open(volume)?, Vec::new(), out)
@@ -94,52 +57,21 @@ pub fn pack(volume: &Path, out: impl Write) -> io::Result<()> {
 
 /// Writes all files of a directory, each with `prefix` before its name.
 pub fn pack_directory(directory: OwnedFd, prefix: Vec<u8>, out: impl Write) -> io::Result<()> {
-    Packer::new(directory, None, TarWriter::new(out, prefix))
-        .run()
-        .map(drop)
+    let mut packer = Packer::new(directory, TarWriter::new(out, prefix));
+    packer.walk()?;
+    packer.out.finish()
 }
 
 /// Writes one entry of a directory, unless it is a directory itself.
 pub fn pack_entry(directory: OwnedFd, name: &[u8], out: impl Write) -> io::Result<()> {
-    let mut packer = Packer::new(
-        directory.try_clone()?,
-        None,
-        TarWriter::new(out, Vec::new()),
-    );
+    let mut packer = Packer::new(directory.try_clone()?, TarWriter::new(out, Vec::new()));
     packer.entry(&directory, name, name.to_owned(), &mut Vec::new())?;
     packer.out.finish()
 }
 
-/// Writes the changes since `snapshot`, and returns the new snapshot.
-pub fn pack_changes(volume: &Path, snapshot: &Snapshot, out: impl Write) -> io::Result<Snapshot> {
-    Packer::new(
-        open(volume)?,
-        Some(snapshot),
-        TarWriter::new(out, Vec::new()),
-    )
-    .run()
-}
-
-/// Like [`pack_changes`], for a volume of any size. That suits a move, which only an operator starts.
-pub fn pack_changes_unbounded(
-    volume: &Path,
-    snapshot: &Snapshot,
-    out: impl Write,
-) -> io::Result<Snapshot> {
-    Packer {
-        bytes_max: u64::MAX,
-        ..Packer::new(
-            open(volume)?,
-            Some(snapshot),
-            TarWriter::new(out, Vec::new()),
-        )
-    }
-    .run()
-}
-
 /// Writes changed files of a container as a layer. Source: OCI image specification 1.1, "Whiteouts".
 pub fn pack_layer(root: OwnedFd, changes: &[Change], out: impl Write) -> io::Result<()> {
-    let mut packer = Packer::new(root, None, TarWriter::new(out, Vec::new()));
+    let mut packer = Packer::new(root, TarWriter::new(out, Vec::new()));
     for change in changes {
         match packer.change(change) {
             Err(error) if is_gone(&error) => {}
@@ -198,40 +130,20 @@ pub fn read_patch_block(from: &mut impl Read) -> io::Result<Option<(u64, Vec<u8>
     Ok(Some((offset, bytes)))
 }
 
-struct Packer<'a, W: Write> {
+struct Packer<W: Write> {
     root: OwnedFd,
     out: TarWriter<W>,
-    /// The files that the receiver has; `None` for archives for users.
-    base: Option<&'a Snapshot>,
-    snapshot: Snapshot,
     /// The first name of each file that has several, by device and inode.
     links: HashMap<(u64, u64), Vec<u8>>,
-    /// Set while the volume's writers are frozen.
-    freeze: Option<Freeze<'a>>,
-    /// The sum of the lengths of the files in `snapshot`.
-    bytes: u64,
-    bytes_max: u64,
 }
 
-impl<'a, W: Write> Packer<'a, W> {
-    fn new(root: OwnedFd, base: Option<&'a Snapshot>, out: TarWriter<W>) -> Self {
-        let snapshot = base.map_or_else(Snapshot::default, Snapshot::successor);
+impl<W: Write> Packer<W> {
+    fn new(root: OwnedFd, out: TarWriter<W>) -> Self {
         Self {
             root,
             out,
-            base,
-            snapshot,
             links: HashMap::new(),
-            freeze: None,
-            bytes: 0,
-            bytes_max: STANDBY_BYTES_MAX,
         }
-    }
-
-    fn run(mut self) -> io::Result<Snapshot> {
-        self.walk()?;
-        self.out.finish()?;
-        Ok(self.snapshot)
     }
 
     fn walk(&mut self) -> io::Result<()> {
@@ -247,30 +159,12 @@ impl<'a, W: Write> Packer<'a, W> {
     }
 
     fn directory(&mut self, path: &[u8], remaining: &mut Vec<Vec<u8>>) -> io::Result<()> {
-        self.check_deadline()?;
         let directory = open_beneath(&self.root, path)?;
-        let mut names = Vec::new();
-        // Entries of procfs and sysfs are not real files, and reading some has side effects.
-        let is_pseudo_fs = matches!(
-            fstatfs(&directory)?.f_type,
-            PROC_SUPER_MAGIC | libc::SYSFS_MAGIC
-        );
-        for entry in Dir::read_from(&directory)?.take_while(|_| !is_pseudo_fs) {
-            let name = entry?.file_name().to_bytes().to_vec();
-            if !matches!(&*name, b"." | b"..") {
-                names.push(name);
-            }
-        }
-        names.sort();
+        let names = list_names(&directory)?;
         let status = fstat(&directory)?;
-        let listing = names.join(&0);
-        let (kind, content) = match self.base {
-            Some(_) => (EntryType::new(LISTING), &*listing),
-            None => (EntryType::Directory, &[][..]),
-        };
         self.attributes(&status, Some(&directory))?;
         self.out
-            .directory(header(&status, kind, content.len() as u64), path, content)?;
+            .directory(header(&status, EntryType::Directory, 0), path, &[])?;
         for name in names {
             let inner = if path.is_empty() {
                 name.clone()
@@ -319,35 +213,16 @@ impl<'a, W: Write> Packer<'a, W> {
         remaining: &mut Vec<Vec<u8>>,
     ) -> io::Result<()> {
         let status = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
-        let kind = match FileType::from_raw_mode(status.st_mode) {
-            FileType::Directory => {
-                remaining.push(path);
-                return Ok(());
+        match FileType::from_raw_mode(status.st_mode) {
+            FileType::Directory => remaining.push(path),
+            FileType::RegularFile => self.file(directory, name, path)?,
+            _ => {
+                if let Some((header, target)) = special_entry(directory, name, &status)? {
+                    self.out.link(header, &path, &target)?;
+                }
             }
-            FileType::RegularFile
-                if status.st_nlink == 1 && self.keep_unchanged(&status, &path) =>
-            {
-                return Ok(());
-            }
-            FileType::RegularFile => return self.file(directory, name, path),
-            FileType::Symlink => {
-                let target = readlinkat(directory, name, Vec::new())?;
-                return self.out.link(
-                    header(&status, EntryType::Symlink, 0),
-                    &path,
-                    target.to_bytes(),
-                );
-            }
-            FileType::Fifo => EntryType::Fifo,
-            FileType::CharacterDevice => EntryType::Char,
-            FileType::BlockDevice => EntryType::Block,
-            // The programs that listen on sockets create them again.
-            FileType::Socket | FileType::Unknown => return Ok(()),
-        };
-        let mut header = header(&status, kind, 0);
-        header.set_device_major(major(status.st_rdev))?;
-        header.set_device_minor(minor(status.st_rdev))?;
-        self.out.file(header, &path, io::empty())
+        }
+        Ok(())
     }
 
     fn file(&mut self, directory: &OwnedFd, name: &[u8], path: Vec<u8>) -> io::Result<()> {
@@ -366,45 +241,71 @@ impl<'a, W: Write> Packer<'a, W> {
             self.links
                 .insert((status.st_dev, status.st_ino), path.clone());
         }
-        if self.base.is_none() {
-            self.attributes(&status, Some(&file))?;
-            let size = status.st_size.cast_unsigned();
-            let content = FixedSizeReader {
-                file: File::from(file),
-                offset: 0,
-                size,
-            };
-            return self
-                .out
-                .file(header(&status, EntryType::Regular, size), &path, content);
-        }
-        // A snapshot has only the first name of a file. So the receiver replaces the others, and never patches them.
-        if self.keep_unchanged(&status, &path) {
-            Ok(())
-        } else {
-            self.changed_file(status, file.into(), path)
-        }
+
+        self.attributes(&status, Some(&file))?;
+        let size = status.st_size.cast_unsigned();
+        let content = FixedSizeReader {
+            file: File::from(file),
+            offset: 0,
+            size,
+        };
+        self.out
+            .file(header(&status, EntryType::Regular, size), &path, content)
     }
 
     fn attributes(&mut self, status: &Stat, file: Option<&impl AsFd>) -> io::Result<()> {
         self.out.extensions(&extensions(status, file)?)
     }
+}
 
-    fn check_deadline(&self) -> io::Result<()> {
-        let is_late = self
-            .freeze
-            .as_ref()
-            .is_some_and(|freeze| freeze.deadline <= Instant::now());
-        if is_late {
-            Err(io::ErrorKind::TimedOut.into())
-        } else {
-            Ok(())
+/// Returns the names in a directory, in their order.
+pub fn list_names(directory: &OwnedFd) -> io::Result<Vec<Vec<u8>>> {
+    let mut names = Vec::new();
+    // Entries of procfs and sysfs are not real files, and reading some has side effects.
+    let is_pseudo_fs = matches!(
+        fstatfs(directory)?.f_type,
+        PROC_SUPER_MAGIC | libc::SYSFS_MAGIC
+    );
+    for entry in Dir::read_from(directory)?.take_while(|_| !is_pseudo_fs) {
+        let name = entry?.file_name().to_bytes().to_vec();
+        if !matches!(&*name, b"." | b"..") {
+            names.push(name);
         }
     }
+    names.sort();
+    Ok(names)
+}
+
+/// Returns the header of a symbolic link, a FIFO or a device, and the link's target; `None` for other files.
+pub fn special_entry(
+    directory: &OwnedFd,
+    name: &[u8],
+    status: &Stat,
+) -> io::Result<Option<(Header, Vec<u8>)>> {
+    let kind = match FileType::from_raw_mode(status.st_mode) {
+        FileType::Symlink => {
+            let target = match readlinkat(directory, name, Vec::new()) {
+                Err(Errno::INVAL) => return Ok(None), // replaced since it was listed
+                target => target?.into_bytes(),
+            };
+            return Ok(Some((header(status, EntryType::Symlink, 0), target)));
+        }
+        FileType::Fifo => EntryType::Fifo,
+        FileType::CharacterDevice => EntryType::Char,
+        FileType::BlockDevice => EntryType::Block,
+        // The programs that listen on sockets create them again.
+        FileType::Socket | FileType::Unknown => return Ok(None),
+        FileType::Directory | FileType::RegularFile => return Ok(None),
+    };
+
+    let mut header = header(status, kind, 0);
+    header.set_device_major(major(status.st_rdev))?;
+    header.set_device_minor(minor(status.st_rdev))?;
+    Ok(Some((header, Vec::new())))
 }
 
 /// Returns PAX records: fractions of a second, and extended attributes, which include access control lists.
-fn extensions(status: &Stat, file: Option<&impl AsFd>) -> io::Result<Vec<(String, Vec<u8>)>> {
+pub fn extensions(status: &Stat, file: Option<&impl AsFd>) -> io::Result<Vec<(String, Vec<u8>)>> {
     let time = format!("{}.{:09}", status.st_mtime, status.st_mtime_nsec);
     let mut extensions = vec![("mtime".to_owned(), time.into_bytes())];
     if let Some(file) = file {
@@ -440,7 +341,8 @@ pub(super) fn xattr_names(file: impl AsFd) -> rustix::io::Result<Vec<String>> {
     Ok(names.filter(|name| name != "security.selinux").collect())
 }
 
-fn header(status: &Stat, kind: EntryType, size: u64) -> Header {
+/// Returns the header of an entry for a file, with `size` bytes of content.
+pub fn header(status: &Stat, kind: EntryType, size: u64) -> Header {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);
     header.set_mode(status.st_mode & 0o7777);
@@ -449,14 +351,6 @@ fn header(status: &Stat, kind: EntryType, size: u64) -> Header {
     header.set_mtime(u64::try_from(status.st_mtime).unwrap_or(0));
     header.set_size(size);
     header
-}
-
-/// Returns the change time of a file, since 1970.
-fn change_time(status: &Stat) -> Duration {
-    Duration::new(
-        u64::try_from(status.st_ctime).unwrap_or(0),
-        u32::try_from(status.st_ctime_nsec).unwrap_or(0),
-    )
 }
 
 /// Returns true if an error means that a name no longer exists, or names something else now.
@@ -484,7 +378,11 @@ impl Read for FixedSizeReader {
 }
 
 /// Reads as much of a part of a file as fits into `buffer`. If the file has shrunk, zeros fill the rest.
-fn read_padded<'a>(file: &File, part: Range<u64>, buffer: &'a mut [u8]) -> io::Result<&'a [u8]> {
+pub fn read_padded<'a>(
+    file: &File,
+    part: Range<u64>,
+    buffer: &'a mut [u8],
+) -> io::Result<&'a [u8]> {
     let wanted = buffer
         .len()
         .min(usize::try_from(part.end - part.start).unwrap_or(usize::MAX));
@@ -502,4 +400,34 @@ fn read_padded<'a>(file: &File, part: Range<u64>, buffer: &'a mut [u8]) -> io::R
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_changes_while_it_is_read_keeps_the_archive_whole() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = File::create_new(directory.path().join("file")).unwrap();
+        file.write_at(b"some", 0).unwrap();
+        let mut reader = FixedSizeReader {
+            file: File::open(directory.path().join("file")).unwrap(),
+            offset: 0,
+            size: 10,
+        };
+        let mut read = Vec::new();
+        reader.read_to_end(&mut read).unwrap();
+        assert_eq!(read, b"some\0\0\0\0\0\0");
+    }
+
+    #[test]
+    fn patch_blocks_are_decoded_and_bounded() {
+        let chunk = [&7_u64.to_le_bytes()[..], &2_u32.to_le_bytes(), b"ab"].concat();
+        assert_eq!(
+            read_patch_block(&mut &chunk[..]).unwrap(),
+            Some((7, b"ab".to_vec()))
+        );
+        assert_eq!(read_patch_block(&mut &[][..]).unwrap(), None);
+        assert!(read_patch_block(&mut &chunk[..13]).is_err());
+        let endless = [&7_u64.to_le_bytes()[..], &u32::MAX.to_le_bytes()].concat();
+        assert!(read_patch_block(&mut &endless[..]).is_err());
+    }
+}

@@ -414,7 +414,11 @@ impl Unpacker {
     }
 
     fn defer_mtime(&mut self, path: Vec<u8>, time: Timespec) -> Result<(), ImageError> {
-        self.path_bytes += path.len();
+        // An archive of a volume's changes names a new directory twice: before its files, and after them.
+        self.path_bytes += match self.archive_kind {
+            ArchiveKind::Volume => path.len().div_ceil(2),
+            ArchiveKind::Layer | ArchiveKind::Copy => path.len(),
+        };
         if self.path_bytes > PATHS_BYTES_MAX {
             let noun = self.archive_kind.noun();
             let limit =

@@ -13,6 +13,7 @@ use shoal_api::{ProxyBackend, SnapshotBackend, SnapshotQuery, SystemBackend};
 use shoal_control::alerts::{LocalProblems, crash_loops, naming_node};
 use shoal_control::core::Control;
 use shoal_control::findings::{LOCAL, Problem};
+use shoal_control::volumes::health::recent_promotions;
 use shoal_protocol::value::Alerts;
 use shoal_protocol::{NodeId, Now};
 
@@ -122,6 +123,7 @@ fn of_history(control: &Control, now: Now) -> Vec<Problem> {
         message: "the nodes are not in sync; 'shoal status' shows whose digest differs".to_owned(),
     });
     crash_loops(control.store(), now.wall)
+        .chain(recent_promotions(control.store(), now.wall))
         .chain(diverged)
         .collect()
 }

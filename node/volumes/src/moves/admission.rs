@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use shoal_control::core::AccessError;
 use shoal_protocol::NodeId;
 
-use super::{MoveError, Moves, Stage, State};
+use super::{Moves, Stage, State, VolumeError};
 
 /// Time for which tasks are refused here after their volume failed to arrive. The scheduler may have sent them here to
 /// find it, and they would start with an empty one. After this time all managers know that the other node keeps the
@@ -16,7 +16,7 @@ use super::{MoveError, Moves, Stage, State};
 const FAILED_MOVE_TTL: Duration = Duration::from_secs(60);
 
 /// Longest time for which [`Moves::admit`] waits for a volume. The task then reports the reason and tries again.
-pub(super) const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Permission to create a task's container. While it exists, none of the container's volumes is handed over to another
 /// node.
@@ -143,13 +143,25 @@ impl Moves {
     }
 
     /// Fails if the volume of a move was refused since the move began.
-    pub(super) fn check_not_refused(&self, ticket: &str) -> Result<(), MoveError> {
+    pub(super) fn check_not_refused(&self, ticket: &str) -> Result<(), VolumeError> {
         let state = self.lock();
         let refused = state
             .records
             .get(ticket)
             .and_then(|record| state.failed.get(&record.volume));
-        refused.map_or(Ok(()), |(_, reason)| Err(MoveError::Failed(reason.clone())))
+        refused.map_or(Ok(()), |(_, reason)| {
+            Err(VolumeError::Refused(reason.clone()))
+        })
+    }
+
+    /// Lets tasks use a volume that failed to arrive, because it has come here in another way.
+    pub(crate) fn forget_failed_move(&self, volume: &str) {
+        self.lock().failed.remove(volume);
+    }
+
+    /// Like [`Moves::admit`], but neither waits nor admits.
+    pub(crate) fn check_moves(&self, volumes: &BTreeSet<String>) -> Result<(), AccessError> {
+        self.lock().check_moves(volumes, self.me)
     }
 
     fn try_admit(&self, volumes: &BTreeSet<String>) -> Result<(), AccessError> {

@@ -11,13 +11,15 @@ use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
 use shoal_images::archive::{pack, stream_from_writer};
-use shoal_protocol::docker_api::MoveProgress;
+use shoal_protocol::docker_api::{MoveProgress, MoveStage};
 use shoal_protocol::units::human_size;
 use tokio::sync::watch;
 
 use super::copy::{Copier, unpack};
 use super::destination::sync;
-use super::{MoveError, Moves, NO_PEER, Record, Stage, TarStream, Ticket, progress};
+use super::{Moves, NO_PEER, Record, Stage, TarStream, Ticket, VolumeError, progress};
+use crate::error::Context;
+use crate::{blocking, is_empty};
 use shoal_containers::driver::volumes::{VolumeSettings, tree_bytes};
 
 /// Name prefix of copies. The ticket of the offer follows.
@@ -37,7 +39,7 @@ impl Moves {
     pub async fn copy(
         self: &Arc<Self>,
         name: &str,
-    ) -> Result<watch::Receiver<MoveProgress>, MoveError> {
+    ) -> Result<watch::Receiver<MoveProgress>, VolumeError> {
         let users = self.volumes.volume_users().await?.into_iter();
         let others = users
             .filter(|user| user.task.is_none() && !user.has_ended && user.volumes.contains(name));
@@ -47,10 +49,10 @@ impl Moves {
             let text = format!(
                 "volume {name} is in use by {others}, which is not a task of the cluster: stop it, or use --live"
             );
-            return Err(MoveError::Failed(text));
+            return Err(VolumeError::Refused(text));
         }
         let ticket = self.offer(name, self.me).await?;
-        let (progress, receiver) = watch::channel(progress(name, "copying"));
+        let (progress, receiver) = watch::channel(progress(name, MoveStage::Copying));
         let moves = self.clone();
         let name = name.to_owned();
         tokio::spawn(async move {
@@ -77,7 +79,7 @@ impl Moves {
             Ok(path) => {
                 self.lock().copies.insert(ticket.clone(), path);
                 progress.send_modify(|progress| {
-                    "ready".clone_into(&mut progress.stage);
+                    progress.stage = MoveStage::Ready;
                     progress.copy = format!("{COPY_PREFIX}{ticket}");
                 });
                 tokio::time::sleep(READ_TIMEOUT).await;
@@ -88,7 +90,7 @@ impl Moves {
             Err(error) => {
                 tracing::warn!(volume = name, %error, "failed to copy a volume for a backup");
                 progress.send_modify(|progress| {
-                    "failed".clone_into(&mut progress.stage);
+                    progress.stage = MoveStage::Failed;
                     progress.error = error.to_string();
                 });
             }
@@ -102,7 +104,7 @@ impl Moves {
         name: &str,
         ticket: &Ticket,
         progress: watch::Sender<MoveProgress>,
-    ) -> Result<PathBuf, MoveError> {
+    ) -> Result<PathBuf, VolumeError> {
         let copy = format!("{COPY_PREFIX}{ticket}");
         self.store_record(ticket, Record::new(&copy, NO_PEER, Stage::Receiving))?;
         let path = self
@@ -121,7 +123,7 @@ impl Moves {
             progress,
         };
         let base_copy = copier.precopy().await?;
-        copier.final_copy(base_copy, false).await?;
+        copier.final_copy(base_copy).await?;
         // Files may be missing if the volume was moved or removed meanwhile.
         self.find(name).await?;
         Ok(path)
@@ -130,7 +132,7 @@ impl Moves {
     /// Returns the files of a volume as an archive that any tar can read. Containers may change them meanwhile, unless
     /// `name` is that of a copy which [`Moves::copy`] made. That copy is removed once it was read, or when the archive
     /// is dropped.
-    pub async fn archive(self: &Arc<Self>, name: &str) -> Result<TarStream, MoveError> {
+    pub async fn archive(self: &Arc<Self>, name: &str) -> Result<TarStream, VolumeError> {
         let copy = name
             .strip_prefix(COPY_PREFIX)
             .and_then(|ticket| self.lock().copies.remove_entry(ticket));
@@ -151,7 +153,7 @@ impl Moves {
         self: &Arc<Self>,
         name: &str,
         archive: TarStream,
-    ) -> Result<(), MoveError> {
+    ) -> Result<(), VolumeError> {
         // The end has to be recorded even if the client disconnects and nobody waits for the result any more.
         let moves = self.clone();
         let name = name.to_owned();
@@ -160,7 +162,7 @@ impl Moves {
             .map_err(io::Error::other)?
     }
 
-    async fn run_restore(&self, name: &str, archive: TarStream) -> Result<(), MoveError> {
+    async fn run_restore(&self, name: &str, archive: TarStream) -> Result<(), VolumeError> {
         let clearing = self.clearing.lock().await;
         let existing = self
             .volumes
@@ -172,12 +174,14 @@ impl Moves {
         let is_leftover = self.hidden().contains(name);
         self.reuse_emptied(&[name.to_owned()].into());
         if self.hidden().contains(name) {
-            return Err(MoveError::Failed(format!("volume {name} is being moved")));
+            return Err(VolumeError::Refused(format!(
+                "volume {name} is being moved"
+            )));
         }
         if let Some(volume) = existing
-            && (!is_leftover || std::fs::read_dir(&volume.path)?.next().is_some())
+            && (!is_leftover || !is_empty(&volume.path)?)
         {
-            return Err(MoveError::Failed(format!(
+            return Err(VolumeError::Refused(format!(
                 "there is a volume {name} already, which stays as it is: restore this one under another name"
             )));
         }
@@ -199,7 +203,7 @@ impl Moves {
             // Otherwise a service would start with an empty volume in the place of its data.
             if archive.as_mut().peek().await.is_none() {
                 let text = "the archive is empty, so no volume was made: did the backup fail?";
-                return Err(MoveError::Failed(text.to_owned()));
+                return Err(VolumeError::Refused(text.to_owned()));
             }
             unpack(archive.boxed(), path.clone(), false).await?;
             sync(path).await
@@ -215,25 +219,23 @@ impl Moves {
 }
 
 /// Fails if there is too little room in the directory `copy` for a copy of a volume's files.
-async fn check_disk_space(name: &str, volume: PathBuf, copy: PathBuf) -> Result<(), MoveError> {
+async fn check_disk_space(name: &str, volume: PathBuf, copy: PathBuf) -> Result<(), VolumeError> {
     let measure = move || {
-        let space = rustix::fs::statvfs(&copy)?;
+        let space = rustix::fs::statvfs(&copy).context("find the free space of", &copy)?;
         Ok::<_, io::Error>((
-            tree_bytes(&volume)?,
+            tree_bytes(&volume).context("measure", &volume)?,
             space.f_bavail.saturating_mul(space.f_frsize),
             copy,
         ))
     };
-    let (size, free, copy) = tokio::task::spawn_blocking(measure)
-        .await
-        .map_err(io::Error::other)??;
+    let (size, free, copy) = blocking(measure).await?;
     if fits(size, free) {
         return Ok(());
     }
     let size = human_size(size);
     let free = human_size(free);
     let copy = copy.display();
-    Err(MoveError::Failed(format!(
+    Err(VolumeError::Refused(format!(
         "no room for a copy of volume {name}: it has {size}, and {free} are free at {copy}; make room there, or stop its services and use --live"
     )))
 }

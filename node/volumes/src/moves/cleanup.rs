@@ -4,13 +4,11 @@
 //! directories later was written since, and is never removed.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 
-use shoal_images::fs::remove_tree;
+use tokio::sync::MutexGuard;
 
-use super::standby::marker;
-use super::{MoveError, Moves, Record, Stage, State, Ticket};
+use super::{Moves, NO_PEER, Record, Stage, State, Ticket, VolumeError};
+use crate::{blocking, is_empty, marker, remove_files};
 use shoal_containers::driver::volumes::VolumeRemoval;
 
 impl Moves {
@@ -52,6 +50,30 @@ impl Moves {
         }
     }
 
+    /// Keeps the remains of moves away from a volume's name until the result is dropped.
+    pub(crate) async fn claim_name(&self, name: &str) -> Result<MutexGuard<'_, ()>, VolumeError> {
+        let clearing = self.clearing.lock().await;
+        self.reuse_emptied(&[name.to_owned()].into());
+        if self.hidden().contains(name) {
+            let text = "a move of the volume is undecided: start its other node, or remove that from the cluster";
+            return Err(VolumeError::Refused(text.to_owned()));
+        }
+        Ok(clearing)
+    }
+
+    /// Hides an empty volume until no ended container refers to it, and removes it then. This never removes a file.
+    pub(crate) fn remove_emptied(&self, name: &str) -> Result<(), VolumeError> {
+        let ticket = format!("{:032x}", rand::random::<u128>());
+        self.lock().emptied.insert(ticket.clone(), false);
+        Ok(self.store_record(
+            &ticket,
+            Record {
+                is_emptied: true,
+                ..Record::new(name, NO_PEER, Stage::Obsolete)
+            },
+        )?)
+    }
+
     /// Removes the files of all volumes in [`Stage::Obsolete`].
     pub(super) async fn sweep(&self) {
         let gone: Vec<(Ticket, Record)> = {
@@ -76,7 +98,7 @@ impl Moves {
                 is_reused.is_some()
             };
             let cleared = match self.clear(&volume, is_emptied).await {
-                Ok(true) => self.delete_record(&ticket).map_err(MoveError::from),
+                Ok(true) => self.delete_record(&ticket).map_err(VolumeError::from),
                 Ok(false) if is_emptied => Ok(()),
                 Ok(false) => {
                     self.lock().emptied.insert(ticket.clone(), false);
@@ -87,7 +109,7 @@ impl Moves {
                             ..record
                         },
                     )
-                    .map_err(MoveError::from)
+                    .map_err(VolumeError::from)
                 }
                 Err(error) => Err(error),
             };
@@ -107,7 +129,7 @@ impl Moves {
 
     /// Empties a volume and removes it. Returns false if it is empty but remains, because ended containers still refer
     /// to it. Files are removed only once: those in a volume that was emptied before are new data.
-    async fn clear(&self, name: &str, is_emptied: bool) -> Result<bool, MoveError> {
+    async fn clear(&self, name: &str, is_emptied: bool) -> Result<bool, VolumeError> {
         let found = self
             .volumes
             .volumes(false)
@@ -116,21 +138,15 @@ impl Moves {
             .find(|volume| volume.name == name);
         let Some(volume) = found else { return Ok(true) };
         if is_emptied {
-            if fs::read_dir(&volume.path)?.next().is_some() {
+            if !is_empty(&volume.path)? {
                 return Ok(true); // a container that is no task has begun to use it
             }
         } else {
             self.check_unused(name).await?;
-            let empty = move || {
-                marker::remove(&volume.path)?;
-                let children = fs::read_dir(&volume.path)?;
-                children
-                    .into_iter()
-                    .try_for_each(|child| remove_tree(&child?.path()))
-            };
-            tokio::task::spawn_blocking(empty)
-                .await
-                .map_err(io::Error::other)??;
+            blocking(move || {
+                marker::remove(&volume.path).and_then(|()| remove_files(&volume.path))
+            })
+            .await?;
         }
         Ok(!matches!(
             self.volumes.remove_volume(name).await?,

@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
-use shoal_images::archive::{blocking_reader, unpack_volume};
+use shoal_images::archive::blocking_reader;
 use shoal_protocol::NodeId;
-use shoal_protocol::docker_api::MoveProgress;
+use shoal_protocol::docker_api::{MoveProgress, MoveStage};
 use tokio::sync::watch;
 
-use super::{MoveError, Moves, TarStream, Ticket};
+use super::{Moves, TarStream, Ticket, VolumeError};
+use crate::{blocking, delta};
 
 /// The volume is copied repeatedly while its containers run, until one copy took less than `CONVERGED_COPY_TIME` or
 /// there were `PRECOPY_ROUNDS_MAX`. More copies would not shorten the last one, for which the containers have to stop.
@@ -24,6 +25,15 @@ const QUIESCE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Interval between requests for the last copy while containers end.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The two kinds of copies of a move.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pass {
+    /// The volume's containers may run.
+    Live,
+    /// They have ended.
+    Final,
+}
 
 /// A copy in progress. It fails once nobody receives its progress any more.
 pub(super) struct Copier {
@@ -38,17 +48,16 @@ pub(super) struct Copier {
 }
 
 impl Copier {
-    pub(super) fn report(&self, stage: &str) {
-        self.progress
-            .send_modify(|progress| stage.clone_into(&mut progress.stage));
+    pub(super) fn report(&self, stage: MoveStage) {
+        self.progress.send_modify(|progress| progress.stage = stage);
     }
 
     /// Copies the volume while its containers run, until little is left. Returns the number of the latest copy.
-    pub(super) async fn precopy(&self) -> Result<u64, MoveError> {
+    pub(super) async fn precopy(&self) -> Result<u64, VolumeError> {
         let mut base_copy = 0;
         for _ in 0..PRECOPY_ROUNDS_MAX {
             let started = Instant::now();
-            base_copy = self.copy_once(base_copy, false, false).await?;
+            base_copy = self.copy_once(base_copy, Pass::Live).await?;
             if started.elapsed() < CONVERGED_COPY_TIME {
                 break;
             }
@@ -57,13 +66,13 @@ impl Copier {
     }
 
     /// Waits until the volume's containers have ended, and copies what changed since the copy numbered `base_copy`.
-    /// Returns the number of this copy. With `durably`, the changes are on the disk then.
-    pub(super) async fn final_copy(&self, base_copy: u64, durably: bool) -> Result<u64, MoveError> {
-        self.report("waiting");
+    /// Returns the number of this copy.
+    pub(super) async fn final_copy(&self, base_copy: u64) -> Result<u64, VolumeError> {
+        self.report(MoveStage::Waiting);
         let deadline = Instant::now() + QUIESCE_TIMEOUT;
         loop {
-            match self.copy_once(base_copy, true, durably).await {
-                Err(MoveError::InUse(_))
+            match self.copy_once(base_copy, Pass::Final).await {
+                Err(VolumeError::InUse(_))
                     if Instant::now() < deadline && !self.progress.is_closed() =>
                 {
                     self.moves.check_not_refused(&self.ticket)?;
@@ -74,27 +83,21 @@ impl Copier {
         }
     }
 
-    async fn copy_once(
-        &self,
-        base_copy: u64,
-        is_final: bool,
-        durably: bool,
-    ) -> Result<u64, MoveError> {
-        let (copy, files) = match self.from == self.moves.me {
-            true => {
-                self.moves
-                    .files(&self.ticket, self.from, base_copy, is_final)
-                    .await?
-            }
-            false => {
-                self.moves
-                    .sources
-                    .files(self.from, &self.ticket, base_copy, is_final)
-                    .await?
-            }
+    async fn copy_once(&self, base_copy: u64, pass: Pass) -> Result<u64, VolumeError> {
+        let Self {
+            moves,
+            ticket,
+            from,
+            ..
+        } = self;
+        let is_backup = *from == moves.me;
+        let (copy, files) = if is_backup {
+            moves.files(ticket, *from, base_copy, pass).await?
+        } else {
+            moves.sources.files(*from, ticket, base_copy, pass).await?
         };
-        if is_final {
-            self.report("finishing");
+        if pass == Pass::Final {
+            self.report(MoveStage::Finishing);
         }
         let progress = self.progress.clone();
         let files = files.map(move |chunk| {
@@ -105,24 +108,20 @@ impl Copier {
                 progress.send_modify(|progress| progress.bytes += chunk.len() as u64)
             })
         });
+
+        // The original is given up after the final pass of a move.
+        let durably = pass == Pass::Final && !is_backup;
         unpack(files.boxed(), self.path.clone(), durably).await?;
         Ok(copy)
     }
 }
 
 /// Unpacks files as they arrive.
-pub(super) async fn unpack(files: TarStream, to: PathBuf, durably: bool) -> Result<(), MoveError> {
+pub(super) async fn unpack(
+    files: TarStream,
+    to: PathBuf,
+    durably: bool,
+) -> Result<(), VolumeError> {
     let files = blocking_reader(files);
-    let unpack = move || unpack_volume(files, &to, durably);
-    let unpacked = tokio::task::spawn_blocking(unpack)
-        .await
-        .map_err(io::Error::other)?;
-    unpacked.map_err(|error| MoveError::Failed(describe(&error)))
-}
-
-pub(super) fn describe(error: &dyn std::error::Error) -> String {
-    match error.source() {
-        Some(source) => format!("{error}: {source}"),
-        None => error.to_string(),
-    }
+    blocking(move || delta::unpack(files, &to, durably)).await
 }

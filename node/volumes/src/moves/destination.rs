@@ -4,19 +4,18 @@
 //! all of them arrive or none.
 
 use std::collections::BTreeSet;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{CWD, Mode, OFlags, openat, syncfs};
 use shoal_protocol::NodeId;
-use shoal_protocol::docker_api::MoveProgress;
+use shoal_protocol::docker_api::{MoveProgress, MoveStage};
 use tokio::sync::{Notify, watch};
 
 use super::copy::{Copier, POLL_INTERVAL};
 use super::source::{LEAVING_TIMEOUT, record_error};
-use super::{MoveError, Moves, Record, Stage, Ticket, progress};
+use super::{Moves, Record, Stage, Ticket, VolumeError, progress};
+use crate::{blocking, sync_file_system};
 use shoal_containers::driver::volumes::{VolumeSettings, Volumes};
 
 /// Longest time that a finished copy waits until a task or [`Moves::finish`] asks for the volume here.
@@ -69,14 +68,14 @@ impl Moves {
         name: &str,
         from: NodeId,
         (ticket, mut with): (Ticket, BTreeSet<Ticket>),
-    ) -> Result<watch::Receiver<MoveProgress>, MoveError> {
+    ) -> Result<watch::Receiver<MoveProgress>, VolumeError> {
         if self
             .volumes(false)
             .await?
             .iter()
             .any(|volume| volume.name == name)
         {
-            return Err(MoveError::Failed(format!(
+            return Err(VolumeError::Refused(format!(
                 "the node has a volume {name} already, which stays as it is"
             )));
         }
@@ -94,7 +93,7 @@ impl Moves {
             if let Some((_, stage)) = &previous
                 && *stage != Stage::Obsolete
             {
-                return Err(MoveError::Failed(format!(
+                return Err(VolumeError::Refused(format!(
                     "volume {name} is being moved already"
                 )));
             }
@@ -106,10 +105,7 @@ impl Moves {
         };
         if let Err(error) = self.store_record(&ticket, record.clone()) {
             self.delete_record(&ticket)?; // otherwise it would block every later move
-            return Err(MoveError::Failed(format!(
-                "{}: {error}",
-                self.directory.display()
-            )));
+            return Err(error.into());
         }
         if let Some((previous, _)) = previous {
             self.delete_record(&previous)?;
@@ -148,9 +144,9 @@ impl Moves {
         step: Step,
     ) -> (ReceiveJob, watch::Receiver<MoveProgress>) {
         let stage = if step == Step::Copying {
-            "copying"
+            MoveStage::Copying
         } else {
-            "finishing"
+            MoveStage::Finishing
         };
         let wanted = Arc::new(Notify::new());
         let (progress, receiver) = watch::channel(progress(&record.volume, stage));
@@ -179,9 +175,9 @@ impl Moves {
 
     /// Tells a copied volume's job to complete the move without waiting for a task that needs the volume. Returns the
     /// progress.
-    pub fn finish(&self, ticket: &str) -> Result<watch::Receiver<MoveProgress>, MoveError> {
+    pub fn finish(&self, ticket: &str) -> Result<watch::Receiver<MoveProgress>, VolumeError> {
         let state = self.lock();
-        let incoming = state.incoming.get(ticket).ok_or(MoveError::Unknown)?;
+        let incoming = state.incoming.get(ticket).ok_or(VolumeError::Unknown)?;
         incoming.wanted.notify_one();
         Ok(incoming.progress.clone())
     }
@@ -211,7 +207,7 @@ impl Moves {
         let moves = self.clone();
         tokio::spawn(async move {
             let decline = async {
-                while let Err(MoveError::Unreachable(_)) =
+                while let Err(VolumeError::Unreachable(_)) =
                     moves.sources.decline(other, &ticket).await
                 {
                     tokio::time::sleep(POLL_INTERVAL).await;
@@ -268,7 +264,7 @@ impl ReceiveJob {
     }
 
     /// Copies the volume until this node has all of it and no container can have changed it since.
-    async fn copy(&self) -> Result<(), MoveError> {
+    async fn copy(&self) -> Result<(), VolumeError> {
         let Copier {
             moves,
             ticket,
@@ -281,7 +277,7 @@ impl ReceiveJob {
         // This waits for all writes to the file system, also those of other programs. So it is done while the
         // containers still run. After their end only the changed files have to be synced, one by one.
         sync(path.clone()).await?;
-        self.copier.report("copied");
+        self.copier.report(MoveStage::Copied);
         self.advance(Step::Copied);
         while tokio::time::timeout(DEMAND_TIMEOUT, self.wanted.notified())
             .await
@@ -290,7 +286,7 @@ impl ReceiveJob {
             // One receiver is in `IncomingMove`. A second one is a manager that still waits for other volumes of the
             // same tasks.
             if progress.receiver_count() < 2 {
-                return Err(MoveError::Failed(
+                return Err(VolumeError::Refused(
                     "no task needed the volume on this node in time".to_owned(),
                 ));
             }
@@ -307,7 +303,7 @@ impl ReceiveJob {
         }
         self.barrier(Step::Copied).await?;
         loop {
-            base_copy = self.copier.final_copy(base_copy, true).await?;
+            base_copy = self.copier.final_copy(base_copy).await?;
             if let Ok(reached) =
                 tokio::time::timeout(RECOPY_INTERVAL, self.barrier(Step::Quiesced)).await
             {
@@ -327,7 +323,7 @@ impl ReceiveJob {
 
     /// Asks the other node to hand the volume over, and retries until that node has answered and this one has recorded
     /// it.
-    async fn commit_handover(&self) -> Result<(), MoveError> {
+    async fn commit_handover(&self) -> Result<(), VolumeError> {
         let Copier { moves, ticket, .. } = &self.copier;
         self.barrier(Step::Complete).await?;
         // The record is deleted if the other node is removed from the cluster: the copy here is the volume then.
@@ -335,7 +331,7 @@ impl ReceiveJob {
         while !is_source_removed() {
             match moves.sources.hand_over(self.record.other, ticket).await {
                 Ok(()) => break,
-                Err(MoveError::Unreachable(reason)) => self.wait_to_retry(&reason).await,
+                Err(VolumeError::Unreachable(reason)) => self.wait_to_retry(&reason).await,
                 Err(error) => return Err(error),
             }
         }
@@ -373,7 +369,7 @@ impl ReceiveJob {
     }
 
     /// Waits until this volume and all that move with it have reached a step. Fails if one of them does not arrive.
-    async fn barrier(&self, step: Step) -> Result<(), MoveError> {
+    async fn barrier(&self, step: Step) -> Result<(), VolumeError> {
         let Copier { moves, ticket, .. } = &self.copier;
         let mut changes = moves.changed.subscribe();
         self.advance(step);
@@ -404,7 +400,7 @@ impl ReceiveJob {
                         }
                         (None, _) => {
                             let text = "another volume of the same tasks did not arrive, so this one stays with it";
-                            return Err(MoveError::Failed(text.to_owned()));
+                            return Err(VolumeError::Refused(text.to_owned()));
                         }
                     }
                 }
@@ -416,7 +412,7 @@ impl ReceiveJob {
         }
     }
 
-    fn complete(self, result: Result<(), MoveError>) {
+    fn complete(self, result: Result<(), VolumeError>) {
         let Self {
             copier:
                 Copier {
@@ -452,9 +448,9 @@ impl ReceiveJob {
         moves.lock().incoming.remove(&ticket);
         moves.changed.send_replace(()); // the volumes that move with this one may wait for it
         progress.send_modify(|progress| match result {
-            Ok(()) => "moved".clone_into(&mut progress.stage),
+            Ok(()) => progress.stage = MoveStage::Moved,
             Err(error) => {
-                "failed".clone_into(&mut progress.stage);
+                progress.stage = MoveStage::Failed;
                 progress.error = error.to_string();
             }
         });
@@ -462,17 +458,6 @@ impl ReceiveJob {
 }
 
 /// Waits until all data written to the volume's file system is on its disk.
-pub(super) async fn sync(path: PathBuf) -> Result<(), MoveError> {
-    let sync = move || {
-        let directory = openat(
-            CWD,
-            Path::new(&path),
-            OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC,
-            Mode::empty(),
-        )?;
-        Ok::<_, io::Error>(syncfs(directory)?)
-    };
-    Ok(tokio::task::spawn_blocking(sync)
-        .await
-        .map_err(io::Error::other)??)
+pub(super) async fn sync(path: PathBuf) -> Result<(), VolumeError> {
+    blocking(move || sync_file_system(&path)).await
 }

@@ -4,10 +4,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use shoal_images::archive::{Snapshot, pack_changes_unbounded, stream_from_writer};
+use shoal_images::archive::stream_from_writer;
 use shoal_protocol::NodeId;
 
-use super::{MoveError, Moves, Record, Stage, TarStream, Ticket};
+use super::{Moves, Pass, Record, Stage, TarStream, Ticket, VolumeError};
+use crate::delta::{Snapshot, pack_changes};
 use shoal_containers::driver::volumes::{VolumeInfo, Volumes};
 
 /// Upper bound on the volumes that a node offers at a time. A new offer beyond it replaces an idle one.
@@ -60,7 +61,7 @@ impl Offer {
 impl Moves {
     /// Offers a volume to another node, or to this one for a backup. Returns the ticket that the node has to present.
     /// Fails for a volume that is a mount of other storage.
-    pub async fn offer(&self, name: &str, to: NodeId) -> Result<Ticket, MoveError> {
+    pub async fn offer(&self, name: &str, to: NodeId) -> Result<Ticket, VolumeError> {
         self.find(name).await?;
         let ticket = format!("{:032x}", rand::random::<u128>());
         let mut state = self.lock();
@@ -80,7 +81,7 @@ impl Moves {
                 let error = format!(
                     "{OFFERS_MAX} volumes of this node are being copied; try again when one has arrived"
                 );
-                return Err(MoveError::Failed(error));
+                return Err(VolumeError::Refused(error));
             };
             state.offers.remove(&oldest);
         }
@@ -100,16 +101,16 @@ impl Moves {
     }
 
     /// Returns a volume of this node. Fails if there is none, or if it is a mount of other storage.
-    pub(super) async fn find(&self, name: &str) -> Result<VolumeInfo, MoveError> {
+    pub(crate) async fn find(&self, name: &str) -> Result<VolumeInfo, VolumeError> {
         let found = self
             .volumes(false)
             .await?
             .into_iter()
             .find(|volume| volume.name == name);
         let found =
-            found.ok_or_else(|| MoveError::Failed(format!("get {name}: no such volume")))?;
+            found.ok_or_else(|| VolumeError::Refused(format!("get {name}: no such volume")))?;
         match found.settings.options.get("device") {
-            Some(device) => Err(MoveError::Failed(format!(
+            Some(device) => Err(VolumeError::Refused(format!(
                 "volume {name} is a mount of {device}: it has no files on this node"
             ))),
             None => Ok(found),
@@ -117,7 +118,7 @@ impl Moves {
     }
 
     /// Returns the name of the offered volume. Fails if the offer does not exist or is not for `requester`.
-    pub(super) fn offered(&self, ticket: &str, requester: NodeId) -> Result<String, MoveError> {
+    pub(super) fn offered(&self, ticket: &str, requester: NodeId) -> Result<String, VolumeError> {
         let state = self.lock();
         let offer = state
             .offers
@@ -125,14 +126,16 @@ impl Moves {
             .filter(|offer| offer.to == requester);
         offer
             .map(|offer| offer.volume.clone())
-            .ok_or(MoveError::Unknown)
+            .ok_or(VolumeError::Unknown)
     }
 
     /// Fails while a container uses a volume or is being created with it.
-    pub(super) async fn check_unused(&self, name: &str) -> Result<(), MoveError> {
+    pub(crate) async fn check_unused(&self, name: &str) -> Result<(), VolumeError> {
         // In this order, because a container is listed once it is no longer being created.
         if self.lock().preparing.contains_key(name) {
-            return Err(MoveError::InUse("a task that is about to start".to_owned()));
+            return Err(VolumeError::InUse(
+                "a task that is about to start".to_owned(),
+            ));
         }
         let users = self.volumes.volume_users().await?;
         let users = users
@@ -142,22 +145,22 @@ impl Moves {
         if users.is_empty() {
             Ok(())
         } else {
-            Err(MoveError::InUse(users.join(", ")))
+            Err(VolumeError::InUse(users.join(", ")))
         }
     }
 
     /// Returns the number of a new copy and the files that changed since the copy numbered `base_copy`; all files if
-    /// that was not the last copy. With `is_final`, which asks for the final copy, marks the volume as leaving and
+    /// that was not the last copy. The final pass marks the volume as leaving and
     /// fails while a container uses it.
     pub async fn files(
         self: &Arc<Self>,
         ticket: &str,
         requester: NodeId,
         base_copy: u64,
-        is_final: bool,
-    ) -> Result<(u64, TarStream), MoveError> {
+        pass: Pass,
+    ) -> Result<(u64, TarStream), VolumeError> {
         let volume = self.find(&self.offered(ticket, requester)?).await?;
-        if is_final {
+        if pass == Pass::Final {
             // Set before the check for containers: a container that is created after the check clears the flag again.
             let was_leaving = self.with_offer(ticket, |offer| {
                 offer.is_quiesced = true;
@@ -182,7 +185,7 @@ impl Moves {
         let moves = self.clone();
         let ticket = ticket.to_owned();
         let files = stream_from_writer(move |out| {
-            let packed = pack_changes_unbounded(&volume.path, &snapshot, out);
+            let packed = pack_changes(&volume.path, &snapshot, out);
             let (snapshot, result) = packed.map_or_else(
                 |error| (None, Err(error)),
                 |snapshot| (Some(snapshot), Ok(())),
@@ -203,17 +206,17 @@ impl Moves {
         &self,
         ticket: &str,
         update: impl FnOnce(&mut Offer) -> T,
-    ) -> Result<T, MoveError> {
+    ) -> Result<T, VolumeError> {
         self.lock()
             .offers
             .get_mut(ticket)
             .map(update)
-            .ok_or(MoveError::Unknown)
+            .ok_or(VolumeError::Unknown)
     }
 
     /// Hands an offered volume over to the node `requester`, which owns it from then on. Fails if a container uses the
     /// volume or was created with it since the final copy. Idempotent.
-    pub async fn hand_over(&self, ticket: &str, requester: NodeId) -> Result<(), MoveError> {
+    pub async fn hand_over(&self, ticket: &str, requester: NodeId) -> Result<(), VolumeError> {
         let is_given = |record: &&Record| {
             record.other == requester && matches!(record.stage, Stage::HandedOver | Stage::Obsolete)
         };
@@ -235,11 +238,11 @@ impl Moves {
             if !state
                 .offers
                 .get(ticket)
-                .ok_or(MoveError::Unknown)?
+                .ok_or(VolumeError::Unknown)?
                 .is_quiesced
                 || state.preparing.contains_key(&volume)
             {
-                return Err(MoveError::InUse(
+                return Err(VolumeError::InUse(
                     "a task that started during the move".to_owned(),
                 ));
             }
@@ -257,7 +260,7 @@ impl Moves {
     }
 
     /// Handles the other node's confirmation that it owns a volume: the files here can be removed.
-    pub fn handle_confirm(&self, ticket: &str, requester: NodeId) -> Result<(), MoveError> {
+    pub fn handle_confirm(&self, ticket: &str, requester: NodeId) -> Result<(), VolumeError> {
         let record = self
             .lock()
             .records
@@ -278,7 +281,7 @@ impl Moves {
 
     /// Handles the other node's refusal of a volume: the volume stays here, even if it was handed over. Fails if that
     /// cannot be recorded. The other node keeps its copy until this has succeeded.
-    pub fn handle_decline(&self, ticket: &str, requester: NodeId) -> Result<(), MoveError> {
+    pub fn handle_decline(&self, ticket: &str, requester: NodeId) -> Result<(), VolumeError> {
         let mut state = self.lock();
         state
             .offers
@@ -300,8 +303,8 @@ impl Moves {
 
 /// Returns the error for a record that may or may not be on the disk: the other node has to keep its copy and ask
 /// again.
-pub(super) fn record_error(error: &io::Error) -> MoveError {
-    MoveError::Unreachable(format!("failed to write to its disk: {error}"))
+pub(super) fn record_error(error: &io::Error) -> VolumeError {
+    VolumeError::Unreachable(format!("failed to write to its disk: {error}"))
 }
 
 #[cfg(test)]

@@ -162,22 +162,22 @@ impl Pair {
         }
     }
 
-    fn deliver_request(&self, node: NodeId) -> Result<Arc<Moves>, MoveError> {
+    fn deliver_request(&self, node: NodeId) -> Result<Arc<Moves>, VolumeError> {
         self.tick();
         let receiver = self.on(node);
         let sender = self.on(if node == A { B } else { A });
         sender
             .and(receiver)
-            .ok_or_else(|| MoveError::Unreachable("it is dead".to_owned()))
+            .ok_or_else(|| VolumeError::Unreachable("it is dead".to_owned()))
     }
 
-    fn deliver_response<T>(&self, response: T) -> Result<T, MoveError> {
+    fn deliver_response<T>(&self, response: T) -> Result<T, VolumeError> {
         self.tick();
         let are_alive = self.moves.lock().iter().all(Option::is_some);
         if are_alive {
             Ok(response)
         } else {
-            Err(MoveError::Unreachable("it has died".to_owned()))
+            Err(VolumeError::Unreachable("it has died".to_owned()))
         }
     }
 
@@ -220,12 +220,12 @@ impl SourceClient for Link {
         node: NodeId,
         ticket: &str,
         base_copy: u64,
-        is_final: bool,
-    ) -> Result<(u64, TarStream), MoveError> {
+        pass: Pass,
+    ) -> Result<(u64, TarStream), VolumeError> {
         let (copy, files) = self
             .0
             .deliver_request(node)?
-            .files(ticket, self.1, base_copy, is_final)
+            .files(ticket, self.1, base_copy, pass)
             .await?;
         let whole: BytesMut = files
             .map(|chunk| chunk.unwrap())
@@ -238,7 +238,7 @@ impl SourceClient for Link {
         Ok((copy, stream::iter([Ok(whole)]).boxed()))
     }
 
-    async fn hand_over(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
+    async fn hand_over(&self, node: NodeId, ticket: &str) -> Result<(), VolumeError> {
         self.0
             .deliver_request(node)?
             .hand_over(ticket, self.1)
@@ -246,14 +246,14 @@ impl SourceClient for Link {
         self.0.deliver_response(())
     }
 
-    async fn confirm(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
+    async fn confirm(&self, node: NodeId, ticket: &str) -> Result<(), VolumeError> {
         self.0
             .deliver_request(node)?
             .handle_confirm(ticket, self.1)?;
         self.0.deliver_response(())
     }
 
-    async fn decline(&self, node: NodeId, ticket: &str) -> Result<(), MoveError> {
+    async fn decline(&self, node: NodeId, ticket: &str) -> Result<(), VolumeError> {
         self.0
             .deliver_request(node)?
             .handle_decline(ticket, self.1)?;
@@ -265,7 +265,7 @@ impl SourceClient for Link {
         node: NodeId,
         ticket: &str,
         snapshot: TarStream,
-    ) -> Result<(), MoveError> {
+    ) -> Result<(), VolumeError> {
         self.0
             .deliver_request(node)?
             .set_move_base(ticket, self.1, snapshot)
@@ -273,7 +273,7 @@ impl SourceClient for Link {
         self.0.deliver_response(())
     }
 
-    async fn identity(&self, node: NodeId, ticket: &str) -> Result<Option<Identity>, MoveError> {
+    async fn identity(&self, node: NodeId, ticket: &str) -> Result<Option<Identity>, VolumeError> {
         self.0.deliver_response(
             self.0
                 .deliver_request(node)?
@@ -282,18 +282,17 @@ impl SourceClient for Link {
         )
     }
 
-    async fn has_volume(&self, node: NodeId, name: &str) -> Result<bool, MoveError> {
+    async fn has_volume(&self, node: NodeId, name: &str) -> Result<bool, VolumeError> {
         let found = self.0.deliver_request(node)?.find(name).await;
         self.0.deliver_response(found.is_ok())
     }
 
-    async fn round(&self, node: NodeId, request: TarStream) -> Result<TarStream, MoveError> {
-        self.0.deliver_response(
-            self.0
-                .deliver_request(node)?
-                .send_round(self.1, request)
-                .await?,
-        )
+    async fn round(&self, _: NodeId, _: TarStream) -> Result<TarStream, VolumeError> {
+        Err(VolumeError::Unknown)
+    }
+
+    async fn flush(&self, _: NodeId) -> Result<(), VolumeError> {
+        Err(VolumeError::Unknown)
     }
 }
 
@@ -349,7 +348,7 @@ async fn a_volume_moves_once_its_containers_have_ended() {
         .await
         .unwrap();
     progress
-        .wait_for(|progress| progress.stage == "copied")
+        .wait_for(|progress| progress.stage == MoveStage::Copied)
         .await
         .unwrap();
     assert!(
@@ -405,7 +404,7 @@ async fn a_volume_stays_if_its_task_cannot_start_on_the_other_node() {
         .await
         .unwrap();
     progress
-        .wait_for(|progress| progress.stage == "copied")
+        .wait_for(|progress| progress.stage == MoveStage::Copied)
         .await
         .unwrap();
     to.finish(&ticket).unwrap();
@@ -420,8 +419,8 @@ async fn a_volume_stays_if_its_task_cannot_start_on_the_other_node() {
         .unwrap()
         .clone();
     assert_eq!(
-        (end.stage.as_str(), end.error.as_str()),
-        ("failed", "No such image")
+        (end.stage, end.error.as_str()),
+        (MoveStage::Failed, "No such image")
     );
     wait_until("it goes nowhere any more", async || {
         reported.borrow().get("db") == Some(&None)
@@ -454,11 +453,11 @@ async fn a_task_is_refused_if_its_volume_failed_to_arrive() {
         .await
         .unwrap();
     progress
-        .wait_for(|progress| progress.stage == "copied")
+        .wait_for(|progress| progress.stage == MoveStage::Copied)
         .await
         .unwrap();
     let from = pair.on(A).unwrap();
-    let (_, files) = from.files(&ticket, B, 0, true).await.unwrap();
+    let (_, files) = from.files(&ticket, B, 0, Pass::Final).await.unwrap();
     files.for_each(|_| std::future::ready(())).await;
     assert_eq!(
         from.with_destinations(from.volumes(false).await.unwrap()),
@@ -505,7 +504,7 @@ async fn a_refused_task_leaves_no_empty_volume() {
         .await
         .unwrap();
     progress
-        .wait_for(|progress| progress.stage == "copied")
+        .wait_for(|progress| progress.stage == MoveStage::Copied)
         .await
         .unwrap();
     pair.kill(1);
@@ -535,11 +534,10 @@ async fn a_volume_handed_over_to_a_removed_node_is_reclaimed() {
     write(&pair, "one");
     let from = pair.on(A).unwrap();
     let ticket = from.offer("db", B).await.unwrap();
-    let (_, files) = from.files(&ticket, B, 0, true).await.unwrap();
+    let (_, files) = from.files(&ticket, B, 0, Pass::Final).await.unwrap();
     files.for_each(|_| std::future::ready(())).await;
-    assert_eq!(
-        from.hand_over(&ticket, A).await,
-        Err(MoveError::Unknown),
+    assert!(
+        matches!(from.hand_over(&ticket, A).await, Err(VolumeError::Unknown)),
         "it is for one node alone"
     );
     from.hand_over(&ticket, B).await.unwrap();
@@ -557,14 +555,17 @@ async fn a_volume_that_was_declined_stays_even_if_it_was_handed_over() {
     write(&pair, "one");
     let from = pair.on(A).unwrap();
     let ticket = from.offer("db", B).await.unwrap();
-    let (_, files) = from.files(&ticket, B, 0, true).await.unwrap();
+    let (_, files) = from.files(&ticket, B, 0, Pass::Final).await.unwrap();
     files.for_each(|_| std::future::ready(())).await;
     from.hand_over(&ticket, B).await.unwrap();
     from.handle_decline(&ticket, A).unwrap();
     assert!(!pair.has(A).await, "only the other node may decline it");
     from.handle_decline(&ticket, B).unwrap();
     assert!(pair.has(A).await);
-    assert_eq!(from.hand_over(&ticket, B).await, Err(MoveError::Unknown));
+    assert!(matches!(
+        from.hand_over(&ticket, B).await,
+        Err(VolumeError::Unknown)
+    ));
 }
 
 /// Records outlive updates of the daemon.
@@ -597,7 +598,7 @@ async fn a_volume_that_was_used_since_the_last_copy_stays() {
         from.hand_over(&ticket, B).await.is_err(),
         "it was never copied as a whole"
     );
-    let (_, files) = from.files(&ticket, B, 0, true).await.unwrap();
+    let (_, files) = from.files(&ticket, B, 0, Pass::Final).await.unwrap();
     files.for_each(|_| std::future::ready(())).await;
     drop(
         from.admit(["db".to_owned()].into())
@@ -606,7 +607,7 @@ async fn a_volume_that_was_used_since_the_last_copy_stays() {
     );
     assert!(matches!(
         from.hand_over(&ticket, B).await,
-        Err(MoveError::InUse(_))
+        Err(VolumeError::InUse(_))
     ));
 }
 

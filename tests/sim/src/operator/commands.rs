@@ -34,6 +34,8 @@ pub(super) enum Command {
     Scale,
     Constrain,
     ToggleStandby,
+    /// `--on-node-loss promote`, followed by a long cut of the node with the data.
+    FailOver,
     MoveService,
     MoveVolume,
     Promote,
@@ -52,12 +54,13 @@ pub(super) enum Command {
     FillDisk,
     CrashMachine,
     CrashDaemon,
+    PauseDaemon,
     Cut,
     EndFaults,
 }
 
 /// Each command with its weight.
-const WEIGHTS: [(Command, usize); 27] = [
+const WEIGHTS: [(Command, usize); 29] = [
     (Command::Deploy, 5),
     (Command::DeployStaging, 1),
     (Command::DeployReader, 1),
@@ -68,6 +71,7 @@ const WEIGHTS: [(Command, usize); 27] = [
     (Command::Scale, 3),
     (Command::Constrain, 2),
     (Command::ToggleStandby, 4),
+    (Command::FailOver, 3),
     (Command::MoveService, 1),
     (Command::MoveVolume, 3),
     (Command::Promote, 3),
@@ -83,6 +87,7 @@ const WEIGHTS: [(Command, usize); 27] = [
     (Command::FillDisk, 1),
     (Command::CrashMachine, 3),
     (Command::CrashDaemon, 1),
+    (Command::PauseDaemon, 1),
     (Command::Cut, 2),
     (Command::EndFaults, 7),
 ];
@@ -169,6 +174,7 @@ impl Operator {
                 });
             }
             Command::ToggleStandby => self.toggle_standby(),
+            Command::FailOver => self.fail_over(),
             Command::MoveService => self.move_service(index),
             Command::MoveVolume => self.move_volume(index),
             Command::Promote => {
@@ -212,6 +218,8 @@ impl Operator {
                 self.sim.crash(index, command == Command::CrashMachine);
                 self.sim.hosts[index].storage.leaving.clear();
             }
+            Command::PauseDaemon if self.is_reachable(index) => self.sim.pause(index),
+            Command::PauseDaemon => {}
             Command::Cut => {
                 self.sim.cut(index);
                 self.cut.insert(index);
@@ -283,10 +291,42 @@ impl Operator {
     fn toggle_standby(&mut self) {
         self.update(|spec| {
             let labels = spec["Labels"].as_object_mut().expect("it is in a stack");
+            labels.remove("shoal.on-node-loss");
+            labels.remove("shoal.patience");
             if labels.remove("shoal.standby").is_none() {
                 labels.insert("shoal.standby".to_owned(), "1s".into());
             }
         });
+    }
+
+    /// The cut may come before the primary has heard of the policy.
+    fn fail_over(&mut self) {
+        self.model.allows_failover = true;
+        self.update(|spec| {
+            spec["Labels"]["shoal.standby"] = "1s".into();
+            spec["Labels"]["shoal.on-node-loss"] = "promote".into();
+            spec["Labels"]["shoal.patience"] = "2s".into();
+        });
+        let seconds = self.random.random_range(0..10);
+        self.pass(seconds);
+
+        let is_primary =
+            |index: &usize| self.is_reachable(*index) && self.sim.hosts[*index].uses_volume(VOLUME);
+        let Some(primary) = self.members().find(is_primary) else {
+            return;
+        };
+        self.sim.cut(primary);
+        self.cut.insert(primary);
+        match self.random.random_range(0..3) {
+            0 => self.sim.pause(primary),
+            1 => {
+                self.sim.crash(primary, false);
+                self.sim.hosts[primary].storage.leaving.clear();
+            }
+            _ => {}
+        }
+        let seconds = self.random.random_range(5..30);
+        self.pass(seconds);
     }
 
     fn toggle_drain(&mut self, index: usize) {

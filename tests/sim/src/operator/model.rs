@@ -23,11 +23,17 @@ pub(super) struct Model {
     pub(super) violations: Vec<(&'static str, String)>,
     /// The machine that is on the wrong side of a recovery.
     pub(super) stray: Option<usize>,
+    /// True once a user has asked for promotions without an operator.
+    pub(super) allows_failover: bool,
+    /// The identities of the copies that were promoted so far.
+    seen: Vec<Identity>,
+    /// Those of them for which no user has asked.
+    failovers: Vec<Identity>,
     last_row: u64,
     /// The newest row of the data. `None` while a user has given them up, or the cluster may not have heard of them.
     head: Option<u64>,
     /// The promotions that may yet take effect, each with the identity that it gives to the data.
-    promotions: Vec<(RequestId, Identity)>,
+    promotions: Vec<(Option<RequestId>, Identity)>,
     /// The first rows of the volumes that a user may have created to take the place of the data.
     creations: BTreeSet<u64>,
     /// The rows that tasks have written and no user has removed.
@@ -114,13 +120,13 @@ impl Model {
     }
 
     pub(super) fn note_promotion(&mut self, request: RequestId, identities: &[Identity]) {
-        let promotions = identities.iter().map(|identity| (request, *identity));
+        let promotions = identities.iter().map(|identity| (Some(request), *identity));
         self.promotions.extend(promotions);
         self.calm_ticks = 0;
     }
 
     pub(super) fn forget_promotion(&mut self, request: RequestId) {
-        self.promotions.retain(|(sent, _)| *sent != request);
+        self.promotions.retain(|(sent, _)| *sent != Some(request));
     }
 
     /// Returns the first row of a volume that a user creates.
@@ -166,7 +172,10 @@ impl Model {
         let is_refused = |request: RequestId| {
             matches!(sim.answer(request), Some(Err(WriteError::OutOfSequence)))
         };
-        self.promotions.retain(|(request, _)| !is_refused(*request));
+        self.promotions
+            .retain(|(request, _)| !request.is_some_and(is_refused));
+        self.note_failovers(sim);
+
         let spread = spread_tasks(sim);
         self.judged.extend(&spread);
         self.calm_ticks = if is_calm && spread.is_empty() {
@@ -183,10 +192,44 @@ impl Model {
                 let text = format!("two services write to the volume of node {}", writer.host);
                 self.violate("two writers", text);
             }
+            self.check_fence(sim, writer);
             self.write(sim, writer);
         }
         for index in 0..sim.len() {
             self.check_removed_copies(sim, index);
+        }
+    }
+
+    fn note_failovers(&mut self, sim: &Sim) {
+        for (identity, _) in sim.hosts.iter().flat_map(|host| &host.storage.promoted) {
+            if self.seen.contains(identity) {
+                continue;
+            }
+            self.seen.push(*identity);
+            if self.allows_failover
+                && self.stray.is_none()
+                && self.promotions.iter().all(|(_, asked)| asked != identity)
+            {
+                self.failovers.push(*identity);
+                self.promotions.push((None, *identity));
+            }
+        }
+    }
+
+    /// Checks that nothing writes to a volume whose copy has taken over without an operator.
+    fn check_fence(&mut self, sim: &Sim, writer: &Writer) {
+        let own = sim.hosts[writer.host].storage.volumes[VOLUME].identity;
+        let is_superseded = self.failovers.iter().any(|next| {
+            own.is_some_and(|own| own.id == next.id && own.generation < next.generation)
+        });
+        if is_superseded && self.stray != Some(writer.host) {
+            self.violate(
+                "unfenced",
+                format!(
+                    "node {} writes after the promotion of its copy",
+                    writer.host
+                ),
+            );
         }
     }
 

@@ -10,11 +10,13 @@ use shoal_control::core::volumes::with_facts;
 use shoal_control::findings::Findings;
 use shoal_control::volumes::{Facts, health, promotion};
 use shoal_protocol::docker_api::LossOutcome;
-use shoal_protocol::volume::VolumeRecord;
+use shoal_protocol::volume::{VolumeCheck, VolumeRecord};
 use shoal_protocol::write::Write;
 use shoal_protocol::{Level, ServiceId};
 use shoal_sim::volumes::Volume;
 use shoal_sim::{Options, Sim};
+
+mod failover;
 
 const VOLUMES: [&str; 2] = ["db", "log"];
 const TICK: Duration = Duration::from_millis(250);
@@ -57,30 +59,32 @@ impl Run {
 
     /// Lets time pass, in which running tasks write.
     fn pass(&mut self, seconds: u64) {
-        for _ in 0..seconds * 4 {
-            self.sim.run_for(TICK);
-            self.sim.step_volumes();
-            for host in self.writers() {
-                let volumes = &mut self.sim.storage_mut(host).volumes;
-                assert_eq!(
-                    volumes["db"].rows, volumes["log"].rows,
-                    "not of one moment; SHOAL_SEED={}",
-                    self.seed
-                );
-                assert!(
-                    self.rows == 0 || !volumes["db"].rows.is_empty(),
-                    "an empty volume; SHOAL_SEED={}",
-                    self.seed
-                );
-                for name in VOLUMES {
-                    volumes
-                        .get_mut(name)
-                        .expect("it is in use")
-                        .rows
-                        .push(self.rows);
-                }
-                self.rows += 1;
+        (0..seconds * 4).for_each(|_| self.tick());
+    }
+
+    fn tick(&mut self) {
+        self.sim.run_for(TICK);
+        self.sim.step_volumes();
+        for host in self.writers() {
+            let volumes = &mut self.sim.storage_mut(host).volumes;
+            assert_eq!(
+                volumes["db"].rows, volumes["log"].rows,
+                "not of one moment; SHOAL_SEED={}",
+                self.seed
+            );
+            assert!(
+                self.rows == 0 || !volumes["db"].rows.is_empty(),
+                "an empty volume; SHOAL_SEED={}",
+                self.seed
+            );
+            for name in VOLUMES {
+                volumes
+                    .get_mut(name)
+                    .expect("it is in use")
+                    .rows
+                    .push(self.rows);
             }
+            self.rows += 1;
         }
     }
 
@@ -139,9 +143,13 @@ impl Run {
 
     fn problems(&self) -> String {
         let mut findings = Findings::default();
-        self.decide(0, |facts| {
-            health::check(facts, self.sim.now().wall, &mut findings)
-        });
+        let mut hosts = self.sim.hosts().iter();
+        self.decide(
+            hosts
+                .position(|host| host.is_running())
+                .expect("a node runs"),
+            |facts| health::check(facts, self.sim.now().wall, &mut findings),
+        );
         findings
             .problems
             .into_iter()

@@ -237,6 +237,33 @@ fn once_each(lab: &Lab) -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
+fn a_test_and_a_promotion_are_reported_without_the_delay() -> Result<()> {
+    let cluster = formed(1)?;
+    check(&cluster, at_once(&cluster))
+}
+
+fn at_once(lab: &Lab) -> Result<()> {
+    let shoal = |line: &str| lab.node(1).shoal().ok(&Vec::from_iter(line.split(' ')));
+    ensure!(
+        shoal("alert test").is_err_and(|error| format!("{error:#}").contains("--alert-webhook"))
+    );
+    let webhook = Webhook::serve(lab)?;
+    shoal("swarm update --alert-delay 1h")?;
+    shoal("alert test")?;
+    ensure!(webhook.count("TEST", "") == 1);
+
+    let image = load_busybox(lab)?;
+    shoal(&format!(
+        "service create -d --name db --stop-signal SIGKILL --standby 1s --mount source=db,target=/data {image} sleep 1000"
+    ))?;
+    wait_until("the copy is promoted", WAIT, || {
+        shoal("volume promote -dy --force db").map(|_| true)
+    })?;
+    webhook.wait_for("EVENT", "it lacks what n1 wrote after")
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_webhook_that_hangs_delays_nothing_and_is_told_later() -> Result<()> {
     let cluster = formed(1)?;
     check(&cluster, hanging(&cluster))

@@ -17,7 +17,7 @@ use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::{KnownVolume, NodeVolume, NodeVolumes};
 use shoal_protocol::spec::mount::COPY_SUFFIX;
 use shoal_protocol::token::Role;
-use shoal_volumes::moves::standby::copy_name;
+use shoal_volumes::copy_name;
 
 use super::peer_routes::progress_response;
 use crate::local::volumes::remove_local;
@@ -127,12 +127,15 @@ pub(super) async fn copy(
 }
 
 /// `GET /shoal/volumes/{name}/archive?node=NODE`: returns the files of a volume as a tar archive. Containers may change
-/// them meanwhile, unless `name` is that of a copy, which is removed afterwards.
+/// them meanwhile, unless `name` is that of a standby copy, or of a copy for a backup, which is removed afterwards.
 pub(super) async fn archive(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> Result<Response, ApiError> {
-    let archive = api.backend.volume_moves().await?.archive(&name).await?;
+    let archive = match name.strip_suffix(COPY_SUFFIX) {
+        Some(original) => api.backend.standby().await?.archive(original).await?,
+        None => api.backend.volume_moves().await?.archive(&name).await?,
+    };
     Ok((
         [(header::CONTENT_TYPE, "application/x-tar")],
         Body::from_stream(archive),
@@ -222,11 +225,11 @@ impl Api {
             is_needed: false,
         };
         let mut volumes: Vec<NodeVolume> = found.into_iter().map(describe).collect();
-        if let Ok(moves) = self.backend.volume_moves().await {
+        if let Ok(standby) = self.backend.standby().await {
             for volume in &mut volumes {
-                volume.is_needed = moves.is_needed(&volume.name);
+                volume.is_needed = standby.moves().is_needed(&volume.name);
             }
-            for (volume, copy) in moves.standby_copies(sizes).await? {
+            for (volume, copy) in standby.copies(sizes).await? {
                 let copy_age_seconds = Some(self.backend.now().since(copy.taken).as_secs());
                 volumes.push(NodeVolume {
                     copy_age_seconds,

@@ -12,7 +12,7 @@ use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use shoal_containers::driver::volumes::VolumeSettings;
 use shoal_protocol::NodeId;
-use shoal_protocol::docker_api::MoveProgress;
+use shoal_protocol::docker_api::{MoveProgress, MoveStage};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::mpsc;
 use tokio_util::io::StreamReader;
@@ -42,7 +42,7 @@ impl Api {
         tokio::spawn(async move {
             if let Err(error) = api.run_move(&plan, &lines).await {
                 let failed = MoveProgress {
-                    stage: "failed".to_owned(),
+                    stage: MoveStage::Failed,
                     error: error.message,
                     ..MoveProgress::default()
                 };
@@ -82,14 +82,18 @@ impl Api {
                     );
                     error
                 })?;
-            relay_progress(taken, lines, "copied").await
+            relay_progress(taken, lines, MoveStage::Copied).await
         };
         // The destination keeps the copies only while these progress streams are open.
         let _open_streams = try_join_all(plan.volumes.iter().zip(&tickets).map(take)).await?;
         let finish = async |ticket: &String| {
-            relay_progress(self.finish_move(plan, ticket).await?, lines, "moved")
-                .await
-                .map(drop)
+            relay_progress(
+                self.finish_move(plan, ticket).await?,
+                lines,
+                MoveStage::Moved,
+            )
+            .await
+            .map(drop)
         };
         try_join_all(tickets.iter().map(finish)).await.map(drop)
     }
@@ -205,7 +209,7 @@ impl Api {
 async fn relay_progress(
     response: Response,
     lines: &mpsc::Sender<MoveProgress>,
-    until: &str,
+    until: MoveStage,
 ) -> Result<impl Send, ApiError> {
     let bytes = response
         .into_body()
@@ -224,8 +228,8 @@ async fn relay_progress(
     {
         let progress: MoveProgress =
             serde_json::from_str(&line).map_err(|error| ApiError::internal(error.to_string()))?;
-        let stage = progress.stage.clone();
-        if stage == "failed" {
+        let stage = progress.stage;
+        if stage == MoveStage::Failed {
             return Err(ApiError::unavailable(format!(
                 "volume {}: {}",
                 progress.volume, progress.error

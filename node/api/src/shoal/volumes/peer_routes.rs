@@ -17,7 +17,8 @@ use futures::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use shoal_protocol::NodeId;
 use shoal_protocol::docker_api::MoveProgress;
-use shoal_volumes::moves::MoveError;
+use shoal_volumes::VolumeError;
+use shoal_volumes::moves::Pass;
 use tokio::sync::watch;
 
 use crate::server::caller::FromPeer;
@@ -31,13 +32,18 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// [`shoal_volumes::moves::SourceClient::files`] returns it.
 pub const COPY_HEADER: &str = "x-shoal-copy";
 
-impl From<MoveError> for ApiError {
-    fn from(error: MoveError) -> Self {
+impl From<VolumeError> for ApiError {
+    fn from(error: VolumeError) -> Self {
         let status = match &error {
-            MoveError::Unknown => StatusCode::NOT_FOUND,
-            MoveError::InUse(users) => return Self::new(StatusCode::CONFLICT, users.clone()),
-            MoveError::Unreachable(_) => StatusCode::SERVICE_UNAVAILABLE,
-            MoveError::Failed(_) => StatusCode::BAD_REQUEST,
+            VolumeError::Unknown => StatusCode::NOT_FOUND,
+            VolumeError::InUse(users) => return Self::new(StatusCode::CONFLICT, users.clone()),
+            VolumeError::Unreachable(_) => StatusCode::SERVICE_UNAVAILABLE,
+            VolumeError::Refused(_)
+            | VolumeError::PauseExceeded(_)
+            | VolumeError::Io { .. }
+            | VolumeError::Unpack { .. }
+            | VolumeError::Driver(_)
+            | VolumeError::Stream(_) => StatusCode::BAD_REQUEST,
         };
         Self::new(status, error.to_string())
     }
@@ -176,11 +182,16 @@ pub(crate) async fn files(
     Query(query): Query<FilesQuery>,
     peer: Option<Extension<FromPeer>>,
 ) -> Result<Response, ApiError> {
+    let pass = if query.last == 0 {
+        Pass::Live
+    } else {
+        Pass::Final
+    };
     let (copy, files) = api
         .backend
         .volume_moves()
         .await?
-        .files(&ticket, require_peer(peer)?, query.have, query.last != 0)
+        .files(&ticket, require_peer(peer)?, query.have, pass)
         .await?;
     Ok(([(COPY_HEADER, copy.to_string())], Body::from_stream(files)).into_response())
 }

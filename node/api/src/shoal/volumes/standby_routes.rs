@@ -9,7 +9,8 @@ use axum::{Extension, Json};
 use futures::{StreamExt, TryStreamExt};
 use serde::Deserialize;
 use shoal_control::volumes::promotion;
-use shoal_protocol::docker_api::Promotion;
+use shoal_protocol::docker_api::{PauseEstimate, Promotion};
+use shoal_protocol::token::Role;
 use shoal_protocol::volume::{Identity, VolumeChange};
 use shoal_protocol::write::Write;
 use shoal_volumes::moves::TarStream;
@@ -17,7 +18,7 @@ use shoal_volumes::moves::TarStream;
 use super::peer_routes::require_peer;
 use crate::server::caller::FromPeer;
 use crate::server::query;
-use crate::{Api, ApiError};
+use crate::{Api, ApiError, SnapshotQuery};
 
 /// Upper bound on the writes for one promotion.
 const PROMOTION_ATTEMPTS: u32 = 4;
@@ -44,7 +45,14 @@ pub(super) async fn promote(
     body: String,
 ) -> Result<Json<Promotion>, ApiError> {
     let request: PromoteRequest = query::json_body(&body)?;
-    api.require_manager().await?;
+    if api.backend.snapshot(SnapshotQuery::default()).await?.role != Role::Manager {
+        let mut error = ApiError::not_manager();
+        error.message += &format!(
+            " If no manager is left, run 'shoal leave --force' and 'shoal init' here, and then promote {name}."
+        );
+        return Err(error);
+    }
+
     let node = match request.node.as_str() {
         "" => None,
         node => Some(api.node(node).await?.1.id),
@@ -103,11 +111,30 @@ pub(super) async fn round(
 ) -> Result<Body, ApiError> {
     Ok(Body::from_stream(
         api.backend
-            .volume_moves()
+            .standby()
             .await?
             .send_round(require_peer(peer)?, stream(request))
             .await?,
     ))
+}
+
+/// `POST /shoal/standby/flush`: fetches a round now, and responds once it is committed. Sent by a primary that shuts down.
+pub(super) async fn flush(
+    State(api): State<Api>,
+    peer: Option<Extension<FromPeer>>,
+) -> Result<StatusCode, ApiError> {
+    let primary = require_peer(peer)?;
+    api.backend.standby().await?.flush_from(primary).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// `GET /shoal/volumes/{name}/pause?node=NODE`: estimates the pause of a round.
+pub(super) async fn estimate_pause(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<Json<PauseEstimate>, ApiError> {
+    let standby = api.backend.standby().await?;
+    Ok(Json(standby.estimate_pause(&name).await?))
 }
 
 /// `POST /shoal/moves/{ticket}/base`: tells the source of a move which blocks the destination has already.

@@ -11,7 +11,9 @@ use shoal_protocol::spec::mount::validate_volume_name;
 
 use super::Storage;
 use crate::driver::DriverError;
-use crate::driver::volumes::{VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes};
+use crate::driver::volumes::{
+    VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, VolumeWriter, Volumes,
+};
 use crate::embedded::bundle::{self, Bundle};
 use crate::embedded::container::lifecycle::{RunState, read_state};
 use crate::embedded::error::blocking;
@@ -111,6 +113,28 @@ impl Volumes for Storage {
             }
             users.retain(|user| !user.volumes.is_empty());
             Ok(users)
+        };
+        blocking("failed to list containers", list).await
+    }
+
+    async fn volume_writers(&self) -> Result<Vec<VolumeWriter>, DriverError> {
+        let containers = self.containers.clone();
+        let list = move || {
+            let mut writers = Vec::new();
+            for (directory, bundle) in bundle::list(&containers)? {
+                let mounts = bundle.plan.spec.mounts.iter();
+                let written = mounts.filter(|mount| mount.is_named_volume() && !mount.read_only);
+                let volumes: BTreeSet<String> = written.map(|mount| mount.source.clone()).collect();
+                if volumes.is_empty() || matches!(read_state(&directory), Ok(RunState::Exited(_))) {
+                    continue;
+                }
+                writers.push(VolumeWriter {
+                    task: bundle.standalone.is_none().then_some(bundle.plan.task),
+                    cgroup_name: bundle.plan.task.to_string(),
+                    volumes,
+                });
+            }
+            Ok(writers)
         };
         blocking("failed to list containers", list).await
     }

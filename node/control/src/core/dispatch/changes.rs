@@ -26,6 +26,7 @@ impl Control {
                 self.traffic.mark_http_stale();
             }
             self.volumes.mark(*key);
+            self.fencing.mark(*key, self.me);
             self.provisional.mark_stale();
             if key.status_of().is_some_and(|node| node != self.me) {
                 self.relay.mark_status(*key);
@@ -61,7 +62,10 @@ impl Control {
             }
             Key::Other {
                 tag: VOLUME_TAG, ..
-            } => self.planner.mark_all(),
+            } => {
+                self.planner.mark_all();
+                self.topology.mark_links();
+            }
             // Its slots change if the tasks count.
             Key::Other { .. } if key.provisional_of().is_some() => {}
             // The nodes to admit depend on the cluster's level.

@@ -39,6 +39,7 @@ fn needs_manager(message: &PeerMessage) -> bool {
         | PeerMessage::Pong { .. }
         | PeerMessage::Gossip(_)
         | PeerMessage::LinkReport(_)
+        | PeerMessage::Fence(_)
         | PeerMessage::ReportRequest { .. }
         | PeerMessage::Probe { .. }
         | PeerMessage::Probed { .. }
@@ -88,6 +89,7 @@ impl Control {
                 self.leadership
                     .handle_lease_event(lease::Event::Message { from, message }, now.time);
             }
+            PeerMessage::Fence(message) => self.handle_fence_message(from, message, now.time),
             PeerMessage::Delta(records) => self.handle_delta(from, &records, now),
             PeerMessage::Sync(message) => self.handle_sync(from, message, now),
             PeerMessage::Append(append) => self.handle_append(from, append),

@@ -106,6 +106,7 @@ impl Control {
             has_changed = true;
         }
         has_changed |= self.reconcile(now);
+        self.run_fence(now.time);
         has_changed |= self.run_volumes(now);
         has_changed |= self.run_agent(now);
         self.key_rotation.update(

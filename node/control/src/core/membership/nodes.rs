@@ -13,6 +13,7 @@ use crate::core::outbox::Outbox;
 use crate::store::Store;
 use crate::topology::Topology;
 use crate::view::{self, Health, PROBE_TIMEOUT, ProbeOutcome, View};
+use crate::volumes::fence;
 
 /// Upper bound on simultaneous probes for other nodes. Further requests are ignored, which counts as no information.
 const PROBES_MAX: usize = 64;
@@ -358,7 +359,7 @@ impl Nodes {
         listed.remove(&self.me);
         let topology = self.topology();
         let far: BTreeSet<NodeId> = listed
-            .iter()
+            .difference(&fence::partners(store, self.me))
             .copied()
             .filter(|node| !topology.are_linked(self.me, *node))
             .collect();

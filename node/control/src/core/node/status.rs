@@ -65,6 +65,9 @@ impl LocalStatus {
         if level < Level::NETWORKS {
             status.ranges.clear();
         }
+        if level < Level::CHECKED_STANDBY {
+            status.volume_checks.clear();
+        }
         if level >= Level::CONTINUITY {
             status.quorum_since = strays.quorum_since();
             status.strays = strays.proven();

@@ -11,14 +11,14 @@ use tar::{Builder, EntryType, Header};
 const LONG_LINK_NAME: &[u8] = b"././@LongLink";
 
 /// An archive that is being written.
-pub(super) struct TarWriter<W: Write> {
+pub struct TarWriter<W: Write> {
     out: Builder<W>,
     /// Prefix of all paths.
     prefix: Vec<u8>,
 }
 
 impl<W: Write> TarWriter<W> {
-    pub(super) fn new(out: W, prefix: Vec<u8>) -> Self {
+    pub fn new(out: W, prefix: Vec<u8>) -> Self {
         Self {
             out: Builder::new(out),
             prefix,
@@ -26,12 +26,7 @@ impl<W: Write> TarWriter<W> {
     }
 
     /// Writes a directory. The top one has an empty path.
-    pub(super) fn directory(
-        &mut self,
-        header: Header,
-        path: &[u8],
-        content: &[u8],
-    ) -> io::Result<()> {
+    pub fn directory(&mut self, header: Header, path: &[u8], content: &[u8]) -> io::Result<()> {
         match path {
             [] if self.prefix.is_empty() => self.file(header, b"./", content),
             [] => self.file(header, path, content),
@@ -39,13 +34,8 @@ impl<W: Write> TarWriter<W> {
         }
     }
 
-    /// Writes a symbolic link, or a hard link to an earlier entry.
-    pub(super) fn link(
-        &mut self,
-        mut header: Header,
-        path: &[u8],
-        target: &[u8],
-    ) -> io::Result<()> {
+    /// Writes a symbolic link, a hard link to an earlier entry, or with an empty target a FIFO or a device.
+    pub fn link(&mut self, mut header: Header, path: &[u8], target: &[u8]) -> io::Result<()> {
         let prefix = if header.entry_type() == EntryType::Link {
             &self.prefix[..]
         } else {
@@ -59,12 +49,7 @@ impl<W: Write> TarWriter<W> {
         self.file(header, path, io::empty())
     }
 
-    pub(super) fn file(
-        &mut self,
-        mut header: Header,
-        path: &[u8],
-        content: impl Read,
-    ) -> io::Result<()> {
+    pub fn file(&mut self, mut header: Header, path: &[u8], content: impl Read) -> io::Result<()> {
         self.name(
             &mut header.as_old_mut().name,
             &[&self.prefix, path].concat(),
@@ -75,7 +60,7 @@ impl<W: Write> TarWriter<W> {
     }
 
     /// Writes PAX records for the next entry.
-    pub(super) fn extensions(&mut self, extensions: &[(String, Vec<u8>)]) -> io::Result<()> {
+    pub fn extensions(&mut self, extensions: &[(String, Vec<u8>)]) -> io::Result<()> {
         self.out.append_pax_extensions(
             extensions
                 .iter()
@@ -83,11 +68,11 @@ impl<W: Write> TarWriter<W> {
         )
     }
 
-    pub(super) fn flush(&mut self) -> io::Result<()> {
+    pub fn flush(&mut self) -> io::Result<()> {
         self.out.get_mut().flush()
     }
 
-    pub(super) fn finish(self) -> io::Result<()> {
+    pub fn finish(self) -> io::Result<()> {
         self.out.into_inner()?.flush()
     }
 

@@ -26,7 +26,7 @@ async fn a_backup_stops_the_volumes_tasks_for_the_last_changes_only() {
     let reported = Moves::watch(Some(&moves), ReportedVolumes::new());
     let mut progress = moves.copy("db").await.unwrap();
     progress
-        .wait_for(|progress| progress.stage == "waiting")
+        .wait_for(|progress| progress.stage == MoveStage::Waiting)
         .await
         .unwrap();
     wait_until("the managers are told to end its tasks", async || {
@@ -80,7 +80,7 @@ async fn no_copy_outlives_its_backup() {
         let mut reported = Moves::watch(Some(&moves), ReportedVolumes::new());
         let mut progress = moves.copy("db").await.unwrap();
         progress
-            .wait_for(|progress| progress.stage == "waiting")
+            .wait_for(|progress| progress.stage == MoveStage::Waiting)
             .await
             .unwrap();
         assert_eq!(all_volumes(&pair).len(), 2);

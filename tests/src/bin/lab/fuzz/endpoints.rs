@@ -140,6 +140,9 @@ pub const ENDPOINTS: &[Endpoint] = &[
     node("GET", "/shoal/volumes/{name}/archive", |_| {
         query(VOLUMES, vec![("node", json!("self"))])
     }),
+    node("GET", "/shoal/volumes/{name}/pause", |_| {
+        query(VOLUMES, vec![("node", json!("self"))])
+    }),
     node("POST", "/shoal/volumes/{name}/copy", |_| {
         query(VOLUMES, vec![("node", json!("self"))])
     }),
@@ -201,6 +204,8 @@ pub const ENDPOINTS: &[Endpoint] = &[
     }),
     node("GET", "/shoal/data", |_| plain(NO_NAMES)),
     peers("/shoal/standby/round", |_| plain(NO_NAMES)),
+    peers("/shoal/standby/flush", |_| plain(NO_NAMES)),
+    node("POST", "/shoal/alerts/test", |_| plain(NO_NAMES)),
     peers("/shoal/moves/{ticket}/base", |_| plain(TICKETS)),
     peers("/shoal/moves/{ticket}/identity", |_| plain(TICKETS)),
     peers("/shoal/moves/{ticket}/give", |_| plain(TICKETS)),

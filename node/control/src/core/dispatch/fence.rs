@@ -1,0 +1,143 @@
+//! Carries the leases of volumes between their holder, their grantors and the watchdog: see [`crate::volumes::fence`].
+
+use shoal_protocol::fence::FenceMessage;
+use shoal_protocol::lease::SetVersion;
+use shoal_protocol::message::PeerMessage;
+use shoal_protocol::volume::VOLUME_TAG;
+use shoal_protocol::{Key, NodeId, Time};
+
+use crate::core::Control;
+use crate::core::event::Action;
+use crate::volumes::fence::{Grant, Grantor, Holder, VolumeLeases};
+
+/// This node's two parts in the leases of volumes.
+#[derive(Debug)]
+pub(in crate::core) struct Fencing {
+    pub(in crate::core) holder: Holder,
+    grantor: Grantor,
+    /// The leases that the watchdog has.
+    sent: VolumeLeases,
+    is_stale: bool,
+}
+
+impl Fencing {
+    pub(in crate::core) fn new(me: NodeId, now: Time) -> Self {
+        Self {
+            holder: Holder::new(me),
+            grantor: Grantor::new(me, now),
+            sent: VolumeLeases::default(),
+            is_stale: true,
+        }
+    }
+
+    /// Notes that a record has changed.
+    pub(super) fn mark(&mut self, key: Key, me: NodeId) {
+        self.is_stale |= matches!(
+            key,
+            Key::Other {
+                tag: VOLUME_TAG,
+                ..
+            }
+        ) || key == Key::NodeStatus(me);
+    }
+}
+
+impl Control {
+    /// Renews this node's leases, and tells the watchdog of them.
+    ///
+    /// This does not wait for the managers: a primary and its standby go on without them, also after a restart.
+    pub(super) fn run_fence(&mut self, now: Time) {
+        self.fencing.grantor.set_voters(self.voting_set(), now);
+        if self.fencing.is_stale {
+            self.fencing
+                .holder
+                .update(self.replica.store(), self.status.get(), now);
+        }
+
+        let requests = self
+            .fencing
+            .holder
+            .take_requests(self.leadership.voters(), now);
+        for (node, claims) in requests {
+            self.send_fence_message(
+                node,
+                FenceMessage::Request {
+                    sent_ms: now.0,
+                    claims,
+                },
+                now,
+            );
+        }
+
+        let is_complete = self.catch_up.is_synced();
+        if !std::mem::take(&mut self.fencing.is_stale)
+            && self.fencing.sent.is_complete == is_complete
+        {
+            return;
+        }
+        self.volumes.set_awaited(self.fencing.holder.awaited());
+        let leases = self.fencing.holder.leases(is_complete);
+        if leases != self.fencing.sent {
+            self.fencing.sent.clone_from(&leases);
+            self.outbox.push(Action::VolumeLeases(leases));
+        }
+    }
+
+    pub(super) fn handle_fence_message(&mut self, from: NodeId, message: FenceMessage, now: Time) {
+        match message {
+            FenceMessage::Request { sent_ms, claims } => {
+                let voters = self.voting_set();
+                let grantor = &mut self.fencing.grantor;
+                grantor.set_voters(voters, now);
+                let claims =
+                    grantor.grant(from, claims, self.replica.store(), self.status.get(), now);
+                self.send_fence_message(
+                    from,
+                    FenceMessage::Grant {
+                        sent_ms,
+                        voters,
+                        claims,
+                    },
+                    now,
+                );
+            }
+            FenceMessage::Grant {
+                sent_ms,
+                voters,
+                claims,
+            } => {
+                let requested = Time(sent_ms).min(now);
+                for (claim, predecessor) in claims {
+                    let grant = Grant {
+                        requested,
+                        voters,
+                        predecessor,
+                    };
+                    self.fencing
+                        .holder
+                        .handle_grant(from, &claim, grant, self.leadership.voters());
+                }
+                self.fencing.is_stale = true;
+            }
+        }
+    }
+
+    fn send_fence_message(&mut self, to: NodeId, message: FenceMessage, now: Time) {
+        if to == self.me {
+            self.handle_fence_message(to, message, now);
+        } else if self.nodes.is_connected(to) {
+            self.outbox.send(to, PeerMessage::Fence(message));
+        }
+    }
+
+    /// Returns the voter set under which this node's grants count; 0 if its records may be from before a promotion
+    /// that it knew of, or if other voters may have taken over.
+    fn voting_set(&self) -> SetVersion {
+        let leases = self.leadership.leases();
+        if self.catch_up.is_synced() && leases.is_ready() && !leases.is_sealed() {
+            leases.voters().version
+        } else {
+            0
+        }
+    }
+}

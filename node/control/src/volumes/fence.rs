@@ -1,0 +1,206 @@
+//! Keeps a volume from having two writers when its copy is promoted without an operator.
+//!
+//! The primary runs the writers only under a lease. The standby alone can renew it, and so can a majority of the
+//! voters; each grants it only to the primary that its own record names. The next primary begins once it has heard from
+//! itself and from a majority that they know of the promotion, and that their grants have run out. No grant that the
+//! former primary could rely on is then left, and it can get no new one.
+//!
+//! That needs clocks whose rates differ by less than 1%; their times may differ. Source: C. Gray and D. Cheriton,
+//! "Leases", SOSP 1989.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use shoal_protocol::fence::Fence;
+use shoal_protocol::volume::VolumeRecord;
+use shoal_protocol::{Level, NodeId, ServiceId, Time, WallTime};
+
+pub(crate) use self::grantor::Grantor;
+pub(crate) use self::holder::{Grant, Holder};
+use super::{Facts, Group, copy_on, is_available};
+use crate::store::Store;
+
+mod grantor;
+mod holder;
+
+/// Bounds on the term of a lease, which is the patience of the services. A daemon has to be able to restart within it,
+/// and an operator who promotes by hand has to wait for its end.
+const TERM_MIN: Duration = Duration::from_secs(10);
+const TERM_MAX: Duration = Duration::from_secs(60);
+
+/// Time for which a grant outlasts its lease: 1% of [`TERM_MAX`] for the clocks, and the rest for stopping the writers.
+const MARGIN: Duration = Duration::from_secs(2);
+
+/// Returns the terms that the record of a volume should have.
+pub(super) fn terms(
+    facts: Facts<'_>,
+    group: Option<&Group<'_>>,
+    record: &VolumeRecord,
+    now: WallTime,
+) -> Option<Fence> {
+    // A primary that is away goes on with the terms that it knows, and its successor waits by them.
+    if facts.store.level() < Level::CHECKED_STANDBY || !is_available(facts, record) {
+        return record.fence;
+    }
+
+    let term = group?.patience()?.clamp(TERM_MIN, TERM_MAX);
+    let witness = record.standby?;
+    let could_take_over = facts.is_up(witness) || copy_on(facts.store, witness, record).is_some();
+    if witness == record.primary || !could_take_over {
+        return None;
+    }
+
+    match record.fence {
+        Some(fence) if fence.witness == witness && fence.term == term => Some(fence),
+        Some(_) | None => Some(Fence {
+            witness,
+            term,
+            since: now,
+        }),
+    }
+}
+
+/// Returns the nodes that renew leases of `me` as its standby, or whose leases it renews. They keep a link in a star.
+pub(crate) fn partners(store: &Store, me: NodeId) -> BTreeSet<NodeId> {
+    let pairs = store
+        .volumes()
+        .filter_map(|record| Some([record.primary, record.fence?.witness]));
+    pairs.filter(|pair| pair.contains(&me)).flatten().collect()
+}
+
+/// Returns the services that would be stopped if only these nodes were left, and had no quorum.
+pub(crate) fn stopped_services(store: &Store, survivors: &BTreeSet<NodeId>) -> Vec<ServiceId> {
+    let loses_lease = |record: &VolumeRecord| {
+        survivors.contains(&record.primary)
+            && record
+                .fence
+                .is_some_and(|fence| !survivors.contains(&fence.witness))
+    };
+    let mut groups = Group::promoted_together(store);
+    groups.retain(|group| group.records(store).into_iter().any(loses_lease));
+
+    let users = groups.into_iter().flat_map(|group| group.services);
+    users.map(|(service, _)| service).collect()
+}
+
+/// What a node may do with the volumes that have a fence.
+///
+/// The watchdog reads this as JSON, and outlives an upgrade of the daemon. Times are those of [`Time`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeLeases {
+    /// The leases by the name of the volume.
+    pub volumes: BTreeMap<String, Lease>,
+    /// True if no other volume has a fence. A node that has not heard from the managers cannot tell.
+    pub is_complete: bool,
+}
+
+/// The lease of one volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Lease {
+    /// This node is the primary, and has had no answer yet. A lease of an earlier daemon still counts.
+    Requested {
+        /// The time at which writers stop that run without any lease.
+        until_ms: u64,
+    },
+    /// This node was granted the lease.
+    Granted {
+        /// The time at which it ends, or has ended.
+        until_ms: u64,
+        /// Its terms.
+        fence: Fence,
+    },
+    /// Another node is the primary.
+    Foreign,
+}
+
+impl VolumeLeases {
+    /// Returns true unless a volume needs a lease that this node does not hold.
+    pub fn allows_start(&self, volume: &str, now: Time) -> bool {
+        match self.volumes.get(volume) {
+            Some(Lease::Requested { .. }) => false,
+            Some(Lease::Granted { until_ms, .. }) => now < Time(*until_ms),
+            Some(Lease::Foreign) | None => true,
+        }
+    }
+}
+
+/// The times at which a watchdog stops the writers of volumes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Deadlines(BTreeMap<String, Time>);
+
+impl Deadlines {
+    /// Takes the latest word of the daemon.
+    pub fn update(&mut self, leases: &VolumeLeases, now: Time) {
+        self.0
+            .retain(|volume, deadline| match leases.volumes.get(volume) {
+                Some(Lease::Requested { .. } | Lease::Granted { .. }) => true,
+                Some(Lease::Foreign) => now < *deadline + MARGIN,
+                None => !leases.is_complete,
+            });
+
+        for (volume, lease) in &leases.volumes {
+            match *lease {
+                Lease::Requested { until_ms } => {
+                    self.0.entry(volume.clone()).or_insert(Time(until_ms));
+                }
+                Lease::Granted { until_ms, .. } => {
+                    self.0.insert(volume.clone(), Time(until_ms));
+                }
+                Lease::Foreign => {}
+            }
+        }
+    }
+
+    /// Returns true if a volume has a deadline.
+    pub fn contains(&self, volume: &str) -> bool {
+        self.0.contains_key(volume)
+    }
+
+    /// Returns true if no writer of a volume may run any more.
+    pub fn has_passed(&self, volume: &str, now: Time) -> bool {
+        self.0.get(volume).is_some_and(|deadline| *deadline <= now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_grant_or_the_end_of_the_fence_moves_a_deadline() {
+        let fence = Fence {
+            witness: NodeId(2),
+            term: TERM_MIN,
+            since: WallTime(1),
+        };
+        let granted = |until_ms| Some(Lease::Granted { until_ms, fence });
+        let leases = |lease: Option<Lease>, is_complete| VolumeLeases {
+            volumes: lease
+                .map(|lease| ("db".to_owned(), lease))
+                .into_iter()
+                .collect(),
+            is_complete,
+        };
+        for (name, next, has_passed) in [
+            ("a renewal", leases(granted(20), true), false),
+            (
+                "a new daemon",
+                leases(Some(Lease::Requested { until_ms: 20 }), false),
+                true,
+            ),
+            ("a new daemon with an old disk", leases(None, false), true),
+            (
+                "a promotion elsewhere",
+                leases(Some(Lease::Foreign), true),
+                true,
+            ),
+            ("no fence any more", leases(None, true), false),
+        ] {
+            let mut deadlines = Deadlines::default();
+            deadlines.update(&leases(granted(10), true), Time(0));
+            deadlines.update(&next, Time(5));
+            assert_eq!(deadlines.has_passed("db", Time(10)), has_passed, "{name}");
+        }
+    }
+}

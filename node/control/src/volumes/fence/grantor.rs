@@ -1,0 +1,113 @@
+//! Grants the leases of volumes, as a voter or as a standby.
+//!
+//! Grants are not stored. A node that has started, or has begun to vote under another set, takes it that any lease was
+//! granted just before.
+
+use std::collections::BTreeMap;
+
+use shoal_protocol::fence::{Claim, Predecessor};
+use shoal_protocol::lease::SetVersion;
+use shoal_protocol::value::NodeStatus;
+use shoal_protocol::{NodeId, Time};
+
+use super::{MARGIN, TERM_MAX};
+use crate::store::Store;
+
+/// The grants of one node.
+#[derive(Debug)]
+pub(crate) struct Grantor {
+    me: NodeId,
+    /// By volume and primary, the time until which that primary may rely on a grant.
+    grants: BTreeMap<String, BTreeMap<NodeId, Time>>,
+    /// The last voter set under which this node voted.
+    voters: SetVersion,
+    /// The time from which on `grants` is complete.
+    knows_since: Time,
+}
+
+impl Grantor {
+    pub(crate) fn new(me: NodeId, now: Time) -> Self {
+        Self {
+            me,
+            grants: BTreeMap::new(),
+            voters: 0,
+            knows_since: now,
+        }
+    }
+
+    /// Notes the voter set under which this node votes; 0 stands for none.
+    pub(crate) fn set_voters(&mut self, voters: SetVersion, now: Time) {
+        if voters != 0 && voters != self.voters {
+            self.voters = voters;
+            self.knows_since = now;
+        }
+    }
+
+    /// Returns the claims of the node `from` that are granted. `own` is this node's status.
+    pub(crate) fn grant(
+        &mut self,
+        from: NodeId,
+        claims: Vec<Claim>,
+        store: &Store,
+        own: &NodeStatus,
+        now: Time,
+    ) -> Vec<(Claim, Predecessor)> {
+        self.grants.retain(|_, grants| {
+            grants.retain(|_, until| now < *until);
+            !grants.is_empty()
+        });
+
+        let mut granted = Vec::new();
+        for claim in claims {
+            if let Some(predecessor) = self.grant_one(from, &claim, store, own, now) {
+                granted.push((claim, predecessor));
+            }
+        }
+        granted
+    }
+
+    fn grant_one(
+        &mut self,
+        from: NodeId,
+        claim: &Claim,
+        store: &Store,
+        own: &NodeStatus,
+        now: Time,
+    ) -> Option<Predecessor> {
+        let record = store.volume(&claim.volume)?;
+        if record.primary != from
+            || record.identity != claim.identity
+            || claim.fence.term > TERM_MAX
+        {
+            return None;
+        }
+
+        // After a crash, this node's records may be from before its own promotion.
+        let volume = own
+            .standby
+            .get(&claim.volume)
+            .and_then(|report| report.identity);
+        if from != self.me
+            && volume.is_some_and(|own| {
+                own.id == claim.identity.id && own.generation > claim.identity.generation
+            })
+        {
+            return None;
+        }
+
+        let lasts = claim.fence.term + MARGIN;
+        let grants = self.grants.entry(claim.volume.clone()).or_default();
+        let until = grants.entry(from).or_default();
+        *until = (now + lasts).max(*until);
+
+        // If this node never got to use the volume, the primary before it may still write.
+        let has_third = grants.keys().any(|node| ![from, self.me].contains(node));
+        if record.promoted_from == Some(self.me) && volume.is_none() && !has_third {
+            Some(Predecessor::Stopped)
+        } else if grants.len() == 1 && now >= self.knows_since + lasts {
+            Some(Predecessor::Expired)
+        } else {
+            Some(Predecessor::MayWrite)
+        }
+    }
+}

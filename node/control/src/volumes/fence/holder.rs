@@ -1,0 +1,220 @@
+//! Asks for the leases of the volumes of which this node is the primary, and counts the grants.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use shoal_protocol::fence::{Claim, Predecessor};
+use shoal_protocol::lease::{SetVersion, VoterSet};
+use shoal_protocol::value::NodeStatus;
+use shoal_protocol::{NodeId, Time};
+
+use super::{Lease, VolumeLeases};
+use crate::store::Store;
+
+/// Interval between two requests. An outage has to last for the term less this to stop the writers.
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The leases of one node.
+#[derive(Debug)]
+pub(crate) struct Holder {
+    me: NodeId,
+    tenures: BTreeMap<String, Tenure>,
+    /// The volumes with a fence whose primary is another node.
+    foreign: BTreeSet<String>,
+    next_request: Time,
+}
+
+/// The lease of one claim.
+#[derive(Debug)]
+struct Tenure {
+    claim: Claim,
+    since: Time,
+    /// The primary before this node, while it may still write.
+    predecessor: Option<NodeId>,
+    /// The latest grant of each node.
+    grants: BTreeMap<NodeId, Grant>,
+    /// The time of the latest request that enough nodes have granted.
+    renewed: Option<Time>,
+}
+
+/// One node's answer to a claim.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Grant {
+    pub(crate) requested: Time,
+    pub(crate) voters: SetVersion,
+    pub(crate) predecessor: Predecessor,
+}
+
+impl Holder {
+    pub(crate) fn new(me: NodeId) -> Self {
+        Self {
+            me,
+            tenures: BTreeMap::new(),
+            foreign: BTreeSet::new(),
+            next_request: Time(0),
+        }
+    }
+
+    /// Follows the records. `own` is this node's status.
+    pub(crate) fn update(&mut self, store: &Store, own: &NodeStatus, now: Time) {
+        let mut before = std::mem::take(&mut self.tenures);
+        self.foreign.clear();
+
+        for record in store.volumes() {
+            let Some(fence) = record.fence else { continue };
+            let name = &record.name;
+            if record.primary != self.me {
+                self.foreign.insert(name.clone());
+                continue;
+            }
+
+            let claim = Claim {
+                volume: name.clone(),
+                identity: record.identity,
+                fence,
+            };
+            let mut tenure = match before.remove(name) {
+                Some(tenure) if tenure.claim == claim => tenure,
+                Some(_) | None => {
+                    self.next_request = now;
+                    Tenure {
+                        claim,
+                        since: now,
+                        predecessor: record.promoted_from,
+                        grants: BTreeMap::new(),
+                        renewed: None,
+                    }
+                }
+            };
+
+            // The volume got this identity only after the wait.
+            let identity = own.standby.get(name).and_then(|report| report.identity);
+            if identity == Some(record.identity) {
+                tenure.predecessor = None;
+            }
+            self.tenures.insert(name.clone(), tenure);
+        }
+    }
+
+    /// Returns the time of the next requests.
+    pub(crate) fn poll_timeout(&self) -> Option<Time> {
+        (!self.tenures.is_empty()).then_some(self.next_request)
+    }
+
+    /// Returns the requests that are due, by their receivers. This node is among them.
+    pub(crate) fn take_requests(
+        &mut self,
+        voters: &VoterSet,
+        now: Time,
+    ) -> BTreeMap<NodeId, Vec<Claim>> {
+        let mut requests: BTreeMap<NodeId, Vec<Claim>> = BTreeMap::new();
+        if now < self.next_request {
+            return requests;
+        }
+        self.next_request = now + RENEW_INTERVAL;
+
+        for tenure in self.tenures.values() {
+            let mut grantors = BTreeSet::from([self.me, tenure.claim.fence.witness]);
+            grantors.extend(&voters.members);
+            grantors.extend(tenure.predecessor);
+            for node in grantors {
+                requests.entry(node).or_default().push(tenure.claim.clone());
+            }
+        }
+        requests
+    }
+
+    /// Counts the grant of a node.
+    pub(crate) fn handle_grant(
+        &mut self,
+        from: NodeId,
+        claim: &Claim,
+        grant: Grant,
+        voters: &VoterSet,
+    ) {
+        let tenure = self.tenures.get_mut(&claim.volume);
+        let Some(tenure) = tenure.filter(|tenure| tenure.claim == *claim) else {
+            return;
+        };
+        tenure.grants.insert(from, grant);
+
+        if let Some(former) = tenure.predecessor {
+            if !tenure.has_stopped(former, self.me, voters) {
+                return;
+            }
+            tracing::info!(volume = claim.volume, %former, "the former primary can no longer write");
+            tenure.predecessor = None;
+        }
+        tenure.renewed = tenure.renewed.max(tenure.latest_renewal(voters));
+    }
+
+    /// Returns the volumes to which their former primary may still write.
+    pub(crate) fn awaited(&self) -> BTreeSet<String> {
+        let waiting = self
+            .tenures
+            .iter()
+            .filter(|(_, tenure)| tenure.predecessor.is_some());
+        waiting.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Returns the leases for the watchdog.
+    pub(crate) fn leases(&self, is_complete: bool) -> VolumeLeases {
+        let own = self
+            .tenures
+            .iter()
+            .map(|(name, tenure)| (name.clone(), tenure.lease()));
+        let foreign = self
+            .foreign
+            .iter()
+            .map(|name| (name.clone(), Lease::Foreign));
+        VolumeLeases {
+            volumes: own.chain(foreign).collect(),
+            is_complete,
+        }
+    }
+}
+
+impl Tenure {
+    /// Returns the grants of those who vote under this set.
+    fn votes<'a>(&'a self, voters: &'a VoterSet) -> impl Iterator<Item = &'a Grant> {
+        let grants = voters
+            .members
+            .iter()
+            .filter_map(|voter| self.grants.get(voter));
+        grants.filter(|grant| grant.voters == voters.version)
+    }
+
+    fn has_stopped(&self, former: NodeId, me: NodeId, voters: &VoterSet) -> bool {
+        let says = |node: NodeId| self.grants.get(&node).map(|grant| grant.predecessor);
+        if says(former) == Some(Predecessor::Stopped) {
+            return true;
+        }
+
+        let expired = self
+            .votes(voters)
+            .filter(|grant| grant.predecessor == Predecessor::Expired);
+        says(me) == Some(Predecessor::Expired) && expired.count() >= voters.majority()
+    }
+
+    fn latest_renewal(&self, voters: &VoterSet) -> Option<Time> {
+        let mut times: Vec<Time> = self.votes(voters).map(|grant| grant.requested).collect();
+        times.sort();
+        let by_majority = times.into_iter().nth_back(voters.majority() - 1);
+
+        let by_witness = self.grants.get(&self.claim.fence.witness);
+        by_majority.max(by_witness.map(|grant| grant.requested))
+    }
+
+    fn lease(&self) -> Lease {
+        let fence = self.claim.fence;
+        match self.renewed {
+            Some(renewed) => Lease::Granted {
+                until_ms: (renewed + fence.term).0,
+                fence,
+            },
+            None => Lease::Requested {
+                until_ms: (self.since + fence.term).0,
+            },
+        }
+    }
+}

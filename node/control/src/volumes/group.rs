@@ -1,0 +1,156 @@
+//! Consistency groups. Volumes that services with a standby connect are promoted together, and such groups of one stack
+//! on one node are also copied at one moment, to one standby.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use shoal_protocol::spec::OnNodeLoss;
+use shoal_protocol::spec::standby::StandbyPolicy;
+use shoal_protocol::volume::VolumeRecord;
+use shoal_protocol::{Level, NodeId};
+
+use super::users::{self, User};
+use crate::store::Store;
+
+/// Volumes with a standby, and the services that ask for it.
+pub(super) struct Group<'a> {
+    pub(super) volumes: BTreeSet<&'a str>,
+    pub(super) services: Vec<User<'a>>,
+    pub(super) policy: StandbyPolicy,
+}
+
+impl<'a> Group<'a> {
+    /// Returns the groups that are promoted as one.
+    pub(super) fn promoted_together(store: &'a Store) -> Vec<Self> {
+        let mut groups: Vec<Self> = Vec::new();
+        if store.level() < Level::STANDBY {
+            return groups;
+        }
+
+        for (id, _, spec) in store.services() {
+            let Some(policy) = spec.standby() else {
+                continue;
+            };
+            let own: BTreeSet<&str> = spec
+                .common_mounts()
+                .map(|mount| mount.source.as_str())
+                .collect();
+            let mut group = Self {
+                volumes: own.clone(),
+                services: vec![(id, spec)],
+                policy,
+            };
+            for other in groups.extract_if(.., |other| !other.volumes.is_disjoint(&own)) {
+                group.absorb(other, StandbyPolicy::strictest);
+            }
+            groups.push(group);
+        }
+        groups
+    }
+
+    /// Returns the groups that are copied as one.
+    pub(super) fn copied_together(store: &'a Store) -> Vec<Self> {
+        let parts = Self::promoted_together(store);
+        if store.level() < Level::CHECKED_STANDBY {
+            return parts;
+        }
+
+        let mut groups: Vec<Self> = Vec::new();
+        for part in parts {
+            match groups.iter_mut().find(|group| group.can_join(&part, store)) {
+                Some(group) => group.absorb(part, StandbyPolicy::joined),
+                None => groups.push(part),
+            }
+        }
+        groups
+    }
+
+    fn absorb(&mut self, other: Self, combine: fn(StandbyPolicy, StandbyPolicy) -> StandbyPolicy) {
+        self.volumes.extend(other.volumes);
+        self.services.extend(other.services);
+        self.policy = combine(self.policy, other.policy);
+    }
+
+    fn can_join(&self, other: &Self, store: &'a Store) -> bool {
+        if !self
+            .stacks()
+            .any(|own| other.stacks().any(|stack| stack == own))
+        {
+            return false;
+        }
+        let Some(primary) = self.primary(store) else {
+            return false;
+        };
+        if other.primary(store) != Some(primary) {
+            return false;
+        }
+
+        // A common moment is not worth the second node that either group could have alone.
+        let own = self.other_places(store, primary);
+        let theirs = other.other_places(store, primary);
+        own == theirs || !own.is_disjoint(&theirs)
+    }
+
+    fn stacks(&self) -> impl Iterator<Item = &str> {
+        self.services.iter().filter_map(|(_, spec)| spec.stack())
+    }
+
+    /// Returns the members beside the primary that satisfy the constraints of all services.
+    fn other_places(&self, store: &Store, primary: NodeId) -> BTreeSet<NodeId> {
+        let mut places: BTreeSet<NodeId> = store.listed().collect();
+        places.remove(&primary);
+        for user in &self.services {
+            places.retain(|node| users::may_run_on(store, *user, *node));
+        }
+        places
+    }
+
+    /// Returns the records of the volumes. A volume has none until a task has created it.
+    pub(super) fn records(&self, store: &'a Store) -> Vec<&'a VolumeRecord> {
+        self.volumes
+            .iter()
+            .filter_map(|name| store.volume(name))
+            .collect()
+    }
+
+    /// Returns the primary that all records name.
+    pub(super) fn primary(&self, store: &'a Store) -> Option<NodeId> {
+        let records = self.records(store);
+        let primary = records.first()?.primary;
+        records
+            .iter()
+            .all(|record| record.primary == primary)
+            .then_some(primary)
+    }
+
+    pub(super) fn service_names(&self) -> Vec<String> {
+        self.services
+            .iter()
+            .map(|(_, spec)| spec.name.clone())
+            .collect()
+    }
+
+    /// Returns the patience of each service that asks for a promotion after the loss of its node.
+    pub(super) fn patiences(&self) -> impl Iterator<Item = Duration> {
+        let services = self.services.iter();
+        services.filter_map(
+            |(_, spec)| match OnNodeLoss::effective(&spec.labels, true) {
+                OnNodeLoss::Promote(patience) => Some(patience),
+                OnNodeLoss::Reschedule(_) | OnNodeLoss::Wait | OnNodeLoss::WaitForData => None,
+            },
+        )
+    }
+
+    /// Returns the time after which the copies take over from a lost node; `None` unless all services ask for that.
+    pub(super) fn patience(&self) -> Option<Duration> {
+        if self.patiences().count() < self.services.len() {
+            return None;
+        }
+        self.patiences().max()
+    }
+
+    /// Returns true if a node could run all services once it is up and has no other tasks.
+    pub(super) fn fits(&self, store: &Store, id: NodeId) -> bool {
+        users::fit(store, &self.services, id)
+    }
+}

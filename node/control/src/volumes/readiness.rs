@@ -1,0 +1,178 @@
+//! Decides whether a standby could take over. The automatic promotion and `shoal status` ask the same function, so what
+//! would prevent the one is a warning of the other beforehand.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use shoal_protocol::spec::ServiceSpec;
+use shoal_protocol::volume::VolumeRecord;
+use shoal_protocol::{Level, NodeId, WallTime};
+
+use super::{Facts, Group, check_on, copied_at, rival};
+use crate::findings::one_line;
+use crate::store::Store;
+
+/// Time in which a primary has to report that it keeps the terms of a new fence.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The reason why a copy would not take over. Nodes are given by their host names.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Obstacle {
+    /// This ends by itself, or has a warning of its own.
+    #[error("its standby is being set up, or does not answer")]
+    Pending,
+    #[error(
+        "no other node could run its services, so its copy is on its own node; add a node, or loosen the constraints"
+    )]
+    NoSecondNode,
+    #[error(
+        "node {0} has the copy but does not take its tasks; check availability and constraints"
+    )]
+    Unfit(String),
+    #[error(
+        "the copy on node {node} is damaged: {cause}; it is repaired from the volume, if that is possible"
+    )]
+    Damaged { node: String, cause: String },
+    #[error("node {node} has the copy, but {cause}")]
+    CannotStart { node: String, cause: String },
+    #[error("node {0} has not confirmed that it stops the writers when it is cut off; see its log")]
+    Unfenced(String),
+    #[error(
+        "the managers have no quorum without node {0}; have three managers, or use --on-node-loss wait"
+    )]
+    NoQuorum(String),
+    #[error(
+        "only some of the services that share it ask for a promotion; give all of them --on-node-loss promote"
+    )]
+    MixedPolicies,
+}
+
+/// Returns the standby that could take over from a group's primary without an operator, and the time of its copies.
+pub(super) fn check(
+    facts: Facts<'_>,
+    group: &Group<'_>,
+    now: WallTime,
+) -> Result<(NodeId, WallTime), Obstacle> {
+    let store = facts.store;
+    let records = group.records(store);
+    let primary = group.primary(store).ok_or(Obstacle::Pending)?;
+    let standby = records[0].standby.ok_or(Obstacle::Pending)?;
+
+    if group.patience().is_none() {
+        return Err(Obstacle::MixedPolicies);
+    }
+    if standby == primary {
+        return Err(Obstacle::NoSecondNode);
+    }
+    if !facts.is_up(standby) {
+        return Err(Obstacle::Pending);
+    }
+    if let Some(obstacle) = on_standby(store, group, standby) {
+        return Err(obstacle);
+    }
+
+    let is_disputed = records.iter().any(|record| rival(store, record).is_some());
+    if is_disputed || records.len() < group.volumes.len() {
+        return Err(Obstacle::Pending);
+    }
+    let (_, taken) = copied_at(store, standby, &records).ok_or(Obstacle::Pending)?;
+
+    for record in records {
+        check_fence(store, record, standby, now)?;
+    }
+    Ok((standby, taken))
+}
+
+/// Returns what would keep a group's copies from taking over if its primary were lost now, by hand or as it asks.
+pub(super) fn warning(facts: Facts<'_>, group: &Group<'_>, now: WallTime) -> Option<Obstacle> {
+    let store = facts.store;
+    let primary = group.primary(store)?;
+    if group.patiences().next().is_none() {
+        let standby = group.records(store)[0].standby?;
+        let obstacle = on_standby(store, group, standby)?;
+        // The operator who promotes can also make a drained node active.
+        return (!matches!(obstacle, Obstacle::Unfit(_))).then_some(obstacle);
+    }
+
+    match check(facts, group, now) {
+        Ok(_) | Err(Obstacle::Pending) if keeps_quorum(facts, primary) => None,
+        Ok(_) | Err(Obstacle::Pending) => Some(Obstacle::NoQuorum(store.hostname_or_id(primary))),
+        Err(obstacle) => Some(obstacle),
+    }
+}
+
+/// Returns true if a majority of the voters would be left without a node.
+pub(super) fn keeps_quorum(facts: Facts<'_>, lost: NodeId) -> bool {
+    facts.store.voters().is_none_or(|voters| {
+        let others = voters.members.iter().filter(|voter| **voter != lost);
+        others.filter(|voter| !facts.is_down(**voter)).count() >= voters.majority()
+    })
+}
+
+fn on_standby(store: &Store, group: &Group<'_>, standby: NodeId) -> Option<Obstacle> {
+    if let Some(obstacle) = reported(store, &group.records(store), standby) {
+        return Some(obstacle);
+    }
+    (!group.fits(store, standby)).then(|| Obstacle::Unfit(store.hostname_or_id(standby)))
+}
+
+/// Returns what a node itself has found against its copies. Damage comes first.
+pub(super) fn reported(
+    store: &Store,
+    records: &[&VolumeRecord],
+    standby: NodeId,
+) -> Option<Obstacle> {
+    let node = store.hostname_or_id(standby);
+    let mut checks = records
+        .iter()
+        .filter_map(|record| check_on(store, standby, &record.name));
+
+    if let Some(check) = checks.clone().find(|check| !check.damage.is_empty()) {
+        let cause = one_line(&check.damage);
+        return Some(Obstacle::Damaged { node, cause });
+    }
+    let cause = one_line(&checks.find(|check| !check.obstacle.is_empty())?.obstacle);
+    Some(Obstacle::CannotStart { node, cause })
+}
+
+/// Fails unless the primary has said that it keeps the present terms. It may have been cut off before it heard of them.
+fn check_fence(
+    store: &Store,
+    record: &VolumeRecord,
+    standby: NodeId,
+    now: WallTime,
+) -> Result<(), Obstacle> {
+    if store.level() < Level::CHECKED_STANDBY {
+        return Ok(());
+    }
+    let Some(fence) = record.fence.filter(|fence| fence.witness == standby) else {
+        return Err(Obstacle::Pending);
+    };
+
+    let kept = check_on(store, record.primary, &record.name).and_then(|check| check.fence);
+    if kept == Some(fence) {
+        Ok(())
+    } else if now.since(fence.since) < FENCE_TIMEOUT {
+        Err(Obstacle::Pending)
+    } else {
+        Err(Obstacle::Unfenced(store.hostname_or_id(record.primary)))
+    }
+}
+
+/// Returns the services that a node would have to start after a promotion, each with the volumes that it copies for it.
+pub fn duties(store: &Store, me: NodeId) -> Vec<(ServiceSpec, BTreeSet<String>)> {
+    let mut duties = Vec::new();
+    for group in Group::promoted_together(store) {
+        let mut records = group.records(store);
+        records.retain(|record| record.standby == Some(me) && record.primary != me);
+        if records.is_empty() {
+            continue;
+        }
+
+        let volumes: BTreeSet<String> = records.iter().map(|record| record.name.clone()).collect();
+        for (_, spec) in group.services {
+            duties.push((spec.clone(), volumes.clone()));
+        }
+    }
+    duties
+}

@@ -1,0 +1,88 @@
+//! Chooses the node that keeps the copies of a group.
+
+use std::time::Duration;
+
+use shoal_protocol::NodeId;
+use shoal_protocol::volume::{VolumeChange, VolumeRecord};
+
+use super::{Facts, Group, Liveness, change, copy_on, is_available};
+use crate::store::Store;
+
+/// Time for which a standby that is down keeps its role. A reboot costs less than a new copy of everything.
+const STANDBY_PATIENCE: Duration = Duration::from_secs(10 * 60);
+
+/// Returns the changes that give a group's volumes the standby that they should have.
+pub(super) fn assign(facts: Facts<'_>, group: &Group<'_>) -> Vec<VolumeChange> {
+    let records = group.records(facts.store);
+    let Some(primary) = group.primary(facts.store) else {
+        return Vec::new();
+    };
+    if !records.iter().all(|record| is_available(facts, record)) {
+        return Vec::new();
+    }
+
+    let standby = Some(choose(facts, group, &records, primary));
+    let mut changes = Vec::new();
+    for record in records {
+        let next = VolumeRecord {
+            standby,
+            ..record.clone()
+        };
+        changes.extend(change(Some(record), Some(next)));
+    }
+    changes
+}
+
+fn choose(
+    facts: Facts<'_>,
+    group: &Group<'_>,
+    records: &[&VolumeRecord],
+    primary: NodeId,
+) -> NodeId {
+    let store = facts.store;
+    let mut standbys = records.iter().filter_map(|record| record.standby);
+    let current = standbys.find(|node| *node != primary && store.is_listed(*node));
+
+    // A backup must not wait for a node that is down: the data then exist only once.
+    let current =
+        current.filter(|node| !(facts.is_down(*node) && has_waiting_reader(store, group)));
+    if let Some(node) = current {
+        let stays = match (facts.liveness)(node) {
+            Liveness::Up | Liveness::Unknown => group.fits(store, node),
+            Liveness::Down(down_for) => {
+                has_copy(store, node, records) && down_for < STANDBY_PATIENCE
+            }
+        };
+        if stays {
+            return node;
+        }
+    }
+
+    let others = store.listed().filter(|node| *node != primary);
+    let best = others
+        .filter(|node| facts.is_up(*node) && group.fits(store, *node))
+        .min_by_key(|node| (!has_copy(store, *node, records), load(store, *node)));
+    best.or(current).unwrap_or(primary)
+}
+
+fn has_copy(store: &Store, node: NodeId, records: &[&VolumeRecord]) -> bool {
+    records
+        .iter()
+        .any(|record| copy_on(store, node, record).is_some())
+}
+
+/// Returns the number of volumes of which a node is the standby.
+fn load(store: &Store, node: NodeId) -> usize {
+    store
+        .volumes()
+        .filter(|record| record.standby == Some(node))
+        .count()
+}
+
+/// Returns true if a task that mounts a copy of the group has no node.
+fn has_waiting_reader(store: &Store, group: &Group<'_>) -> bool {
+    store.services().any(|(service, _, spec)| {
+        let mut tasks = store.slots(service).flat_map(|(_, slot)| slot.current());
+        !spec.mounted_copies().is_disjoint(&group.volumes) && tasks.any(|task| task.node.is_none())
+    })
+}

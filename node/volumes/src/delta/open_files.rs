@@ -1,0 +1,60 @@
+//! Finds the files that a process can change without an event: by a shared mapping, or by asynchronous writes. Sources:
+//! proc_pid_fd(5), proc_pid_maps(5).
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, FileType, StatxFlags, statx};
+
+use crate::error::Context;
+
+/// Adds the inodes of the files that a process has open or shares a mapping of, on any file system.
+pub(crate) fn open_inodes(pid: u32, inodes: &mut BTreeSet<u64>) -> io::Result<()> {
+    // A cgroup lists a process that this one cannot see as 0.
+    if pid == 0 {
+        return Err(io::Error::other("a writer is in another PID namespace"));
+    }
+
+    let process = PathBuf::from(format!("/proc/{pid}"));
+    match add_descriptors(&process, inodes).and_then(|()| add_mappings(&process, inodes)) {
+        // It has ended, and so has closed its files.
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH)) => Ok(()),
+        other => other.context("list the open files of", &process),
+    }
+}
+
+fn add_descriptors(process: &Path, inodes: &mut BTreeSet<u64>) -> io::Result<()> {
+    let descriptors = File::open(process.join("fd"))?;
+    for entry in rustix::fs::Dir::read_from(&descriptors)? {
+        // The server of a network file system is not asked: it might be frozen too.
+        let wanted = StatxFlags::TYPE | StatxFlags::INO;
+        let Ok(status) = statx(
+            &descriptors,
+            entry?.file_name(),
+            AtFlags::STATX_DONT_SYNC,
+            wanted,
+        ) else {
+            continue; // closed since it was listed
+        };
+        if FileType::from_raw_mode(status.stx_mode.into()) == FileType::RegularFile {
+            inodes.insert(status.stx_ino);
+        }
+    }
+    Ok(())
+}
+
+fn add_mappings(process: &Path, inodes: &mut BTreeSet<u64>) -> io::Result<()> {
+    let maps = fs::read(process.join("maps"))?;
+    for line in String::from_utf8_lossy(&maps).lines() {
+        let mut fields = line.split(' ');
+        let is_shared = fields
+            .nth(1)
+            .is_some_and(|permissions| permissions.ends_with('s'));
+        if is_shared && let Some(Ok(inode @ 1..)) = fields.nth(2).map(str::parse::<u64>) {
+            inodes.insert(inode);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,98 @@
+//! Keeps copies from filling a disk that tasks use too.
+
+use std::io::{self, Read, Write};
+use std::path::Path;
+
+use rustix::fs::StatVfs;
+use shoal_protocol::units::human_size;
+
+use crate::error::Context;
+
+/// Bounds in bytes on the reserve, which is a twentieth of the file system.
+const RESERVE_MIN: u64 = 256 << 20;
+const RESERVE_MAX: u64 = 2 << 30;
+
+/// Inodes that stay free. More than the entries that fit between two checks.
+const RESERVE_INODES: u64 = 4096;
+
+/// Bytes between two checks of a stream.
+const CHECK_BYTES: usize = 1 << 20;
+
+fn free_and_reserve(space: &StatVfs) -> (u64, u64) {
+    let size = space.f_blocks.saturating_mul(space.f_frsize);
+    (
+        space.f_bavail.saturating_mul(space.f_frsize),
+        (size / 20).clamp(RESERVE_MIN, RESERVE_MAX),
+    )
+}
+
+/// Returns true if less than twice the reserve is free below `path`, so that rounds and tasks may soon lack room.
+pub(crate) fn is_short(path: &Path) -> bool {
+    rustix::fs::statvfs(path).is_ok_and(|space| {
+        let (free, reserve) = free_and_reserve(&space);
+        free < 2 * reserve
+    })
+}
+
+/// Fails unless the reserve stays free if `bytes` are written below `path`.
+pub(crate) fn check(path: &Path, bytes: u64) -> io::Result<()> {
+    let space = rustix::fs::statvfs(path).context("find the free space of", path)?;
+    let (free, reserve) = free_and_reserve(&space);
+    let lack = if free < reserve.saturating_add(bytes) {
+        let [free, bytes, reserve] = [free, bytes, reserve].map(human_size);
+        format!("{free} are free, {bytes} are needed, and {reserve} are left to tasks")
+    } else if space.f_files > 0 && space.f_favail < RESERVE_INODES {
+        "few inodes are free".to_owned()
+    } else {
+        return Ok(());
+    };
+    let volumes = path.ancestors().nth(2).unwrap_or(path).display();
+    Err(io::Error::new(
+        io::ErrorKind::StorageFull,
+        format!("no room in {volumes}: {lack}; make room there"),
+    ))
+}
+
+/// A stream whose bytes end up on the disk of a volume. It fails once they would take from the reserve.
+pub(crate) struct Guarded<'a, T> {
+    stream: T,
+    volume: &'a Path,
+    unchecked: usize,
+}
+
+impl<'a, T> Guarded<'a, T> {
+    pub(crate) fn new(stream: T, volume: &'a Path) -> Self {
+        Self {
+            stream,
+            volume,
+            unchecked: 0,
+        }
+    }
+
+    fn count(&mut self, bytes: usize) -> io::Result<usize> {
+        self.unchecked += bytes;
+        if self.unchecked >= CHECK_BYTES {
+            check(self.volume, std::mem::take(&mut self.unchecked) as u64)?;
+        }
+        Ok(bytes)
+    }
+}
+
+impl<T: Read> Read for Guarded<'_, T> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.stream.read(buffer).and_then(|bytes| self.count(bytes))
+    }
+}
+
+impl<T: Write> Write for Guarded<'_, T> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.stream
+            .write(bytes)
+            .context("store changes beside", self.volume)
+            .and_then(|bytes| self.count(bytes))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.stream.flush()
+    }
+}

@@ -1,0 +1,157 @@
+//! Keeps standby copies of volumes, and promotes them. [`shoal_control::volumes::plan`] decides what is due.
+//!
+//! A copy is a hidden volume of the standby node, which asks the primary for a round of changes after each interval.
+//!
+//! | module | subject |
+//! | --- | --- |
+//! | `worker`, `inventory` | runs the steps of the plan, and reports what the node has |
+//! | `sender`, `freezer` | a round at the primary |
+//! | `receiver`, `journal` | a round at the standby |
+//! | `frames` | a round between the two |
+//! | `replication` | when the standby fetches, applies and verifies rounds |
+//! | `promotion` | turns copies into volumes, and sets volumes aside |
+//! | `mounts` | admits tasks to volumes and copies |
+//! | `fence`, `watchdog` | stops the writers of a primary whose lease has run out |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use shoal_containers::driver::DriverError;
+use shoal_containers::driver::volumes::{
+    VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes,
+};
+use shoal_protocol::docker_api::PauseEstimate;
+use shoal_protocol::fence::Fence;
+use shoal_protocol::spec::mount::COPY_SUFFIX;
+use shoal_protocol::volume::{Identity, Recall};
+
+pub use self::inventory::Reported;
+use crate::delta::{self, ChangeLogs, Shadows};
+use crate::error::VolumeError;
+use crate::moves::Moves;
+use crate::{blocking, marker};
+
+mod fence;
+mod frames;
+pub mod freezer;
+mod inventory;
+mod journal;
+mod mounts;
+mod promotion;
+mod receiver;
+mod replication;
+mod sender;
+#[cfg(test)]
+mod tests;
+pub mod watchdog;
+mod worker;
+
+/// The standby copies of a node, and its part as a primary. As [`Volumes`], it also removes a copy by its name.
+pub struct Standby {
+    moves: Arc<Moves>,
+    /// By volume, what its standby has.
+    sent: Mutex<BTreeMap<String, (Identity, sender::SharedHistory)>>,
+    change_logs: ChangeLogs,
+    /// The groups that this node copies.
+    replications: Mutex<Vec<replication::Trigger>>,
+    findings: Mutex<Findings>,
+    fence: fence::Fencing,
+    /// Held while several markers change together, and while all are read.
+    markers: tokio::sync::Mutex<()>,
+    /// Held while containers are frozen.
+    freeze: tokio::sync::Mutex<()>,
+}
+
+/// What a node reports of volumes beside the state of its disk, by their names.
+#[derive(Default)]
+struct Findings {
+    /// The reason why the last step failed.
+    errors: BTreeMap<String, String>,
+    /// The copies whose rounds wait only for the end of a reader.
+    held_by_reader: BTreeSet<String>,
+    /// The reason why this node could not start a service of the volume.
+    obstacles: BTreeMap<String, String>,
+    /// The terms that the watchdog has.
+    fences: BTreeMap<String, Fence>,
+    recalls: BTreeMap<String, Recall>,
+}
+
+impl Standby {
+    /// Thaws the containers that an earlier daemon has left frozen. Nothing else happens before [`Standby::watch`].
+    pub fn open(moves: Arc<Moves>) -> Arc<Self> {
+        freezer::thaw_listed(&moves.directory);
+        Arc::new(Self {
+            moves,
+            sent: Mutex::default(),
+            change_logs: ChangeLogs::default(),
+            replications: Mutex::default(),
+            findings: Mutex::default(),
+            fence: fence::Fencing::default(),
+            markers: tokio::sync::Mutex::default(),
+            freeze: tokio::sync::Mutex::default(),
+        })
+    }
+
+    /// Returns the moves of the same node.
+    pub fn moves(&self) -> &Arc<Moves> {
+        &self.moves
+    }
+
+    /// Replaces the reasons why this node could not start the services of its copies, by volume.
+    pub fn set_obstacles(&self, obstacles: BTreeMap<String, String>) {
+        let mut findings = self.findings.lock();
+        if findings.obstacles != obstacles {
+            tracing::info!(
+                ?obstacles,
+                "checked whether this standby could start its services"
+            );
+            findings.obstacles = obstacles;
+            self.moves.refresh();
+        }
+    }
+
+    /// Waits for the end of a freeze in progress, during which no program can be started in a container.
+    pub async fn wait_for_thaw(&self) {
+        drop(self.freeze.lock().await);
+    }
+
+    /// Estimates for how long the large files of a volume would keep its writers frozen in each round.
+    pub async fn estimate_pause(&self, name: &str) -> Result<PauseEstimate, VolumeError> {
+        let data = self.moves.find(name).await?.path;
+        blocking(move || match Shadows::new(marker::home(&data)?) {
+            Some(_) => Ok(PauseEstimate::default()),
+            None => delta::estimate_pause(&data),
+        })
+        .await
+    }
+}
+
+#[async_trait]
+impl Volumes for Standby {
+    async fn volumes(&self, sizes: bool) -> Result<Vec<VolumeInfo>, DriverError> {
+        self.moves.volumes(sizes).await
+    }
+
+    async fn create_volume(
+        &self,
+        name: &str,
+        settings: &VolumeSettings,
+    ) -> Result<VolumeInfo, DriverError> {
+        self.moves.create_volume(name, settings).await
+    }
+
+    async fn remove_volume(&self, name: &str) -> Result<VolumeRemoval, DriverError> {
+        let Some(original) = name.strip_suffix(COPY_SUFFIX) else {
+            return self.moves.remove_volume(name).await;
+        };
+        let removed = self.invalidate_copy(original).await;
+        self.moves.refresh();
+        removed.map_err(|error| DriverError::Refused(error.to_string()))
+    }
+
+    async fn volume_users(&self) -> Result<Vec<VolumeUser>, DriverError> {
+        self.moves.volume_users().await
+    }
+}

@@ -1,0 +1,301 @@
+//! The format of a round between two nodes.
+//!
+//! A frame is a byte for its kind, a length in four bytes, little-endian, and a payload: a [`Message`] as JSON, or a
+//! part of a segment. A segment is a Zstandard stream with a checksum, between [`Message::Begin`] and [`Message::End`].
+//!
+//! ```text
+//! request:   Request, then a segment with a snapshot for each volume, if the primary asked for them
+//! response:  Size after snapshots, segments with archives of changes, then Commit or Failed
+//! ```
+//!
+//! From [`Level::CHECKED_STANDBY`] on, a response also has a Checkpoint after each live pass, and a Sample of each volume.
+
+use std::io::{self, BufWriter, Read, Write};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use serde::{Deserialize, Serialize};
+use shoal_images::archive::TarStream;
+use shoal_protocol::Level;
+use shoal_protocol::volume::Identity;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until, timeout};
+
+const MESSAGE: u8 = 0;
+const DATA: u8 = 1;
+const KEEPALIVE: u8 = 2;
+
+/// Upper bound on a payload in bytes.
+const PAYLOAD_BYTES_MAX: usize = 256 << 10;
+
+/// Upper bound on the frames that wait to be sent.
+const FRAMES_MAX: usize = 8;
+
+/// Longest silence of a sender, which may read unchanged files for a long time.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Time after which a sender gives up on a receiver that takes nothing.
+const SEND_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Time that a sender may make up for after it was slower than its rate.
+const BURST: Duration = Duration::from_millis(20);
+
+/// The fastest of the ordinary levels: the primary's processor belongs to its tasks.
+const COMPRESSION_LEVEL: i32 = 1;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Message {
+    /// Asks for a round. Other messages name a volume by its position here.
+    Request {
+        volumes: Vec<Wanted>,
+        has_snapshots: bool,
+        /// The cluster's level. Version 0.3 neither sends nor reads this field.
+        #[serde(default)]
+        level: Level,
+    },
+    /// The disk space of all volumes.
+    Size {
+        bytes: u64,
+    },
+    Begin {
+        volume: usize,
+    },
+    /// Ends a segment that has this many bytes without compression.
+    End {
+        bytes: u64,
+    },
+    /// If the round fails, the standby may keep the segments so far and ask for the changes since this `round`.
+    Checkpoint {
+        round: u64,
+        /// The length of all files. Segments beyond that are not worth keeping.
+        bytes: u64,
+    },
+    /// Begins a segment with a [`crate::delta::Sample`] as JSON.
+    Sample {
+        volume: usize,
+    },
+    Commit(Commit),
+    Failed {
+        reason: String,
+    },
+}
+
+/// A volume that a standby asks for.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Wanted {
+    pub(super) name: String,
+    pub(super) identity: Identity,
+    /// The round or the checkpoint that the standby has, if any.
+    pub(super) round: Option<u64>,
+    /// The number of its copy's round; 0 if it is of an earlier generation.
+    pub(super) sequence: u64,
+}
+
+/// The end of a round: its segments add up to the volumes at one moment.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Commit {
+    pub(super) sequence: u64,
+    pub(super) round: u64,
+    /// Time from the request to that moment, so that the standby needs no other clock than its own.
+    pub(super) taken_after: Duration,
+    pub(super) pause: Duration,
+}
+
+/// Runs `write` on a blocking thread, and returns its frames at no more than `rate` bytes a second.
+pub(super) fn stream(
+    rate: u64,
+    write: impl FnOnce(&FrameWriter) -> io::Result<()> + Send + 'static,
+) -> TarStream {
+    let (sender, receiver) = mpsc::channel(FRAMES_MAX);
+    let out = FrameWriter(sender, tokio::runtime::Handle::current());
+    tokio::task::spawn_blocking(move || {
+        if let Err(error) = write(&out) {
+            let _ = out.message(&Message::Failed {
+                reason: error.to_string(),
+            }); // the receiver may be gone
+        }
+    });
+    let next = move |(mut receiver, due): (mpsc::Receiver<Bytes>, Instant)| async move {
+        if due > Instant::now() + BURST {
+            sleep_until(due - BURST).await;
+        }
+        let frame = timeout(KEEPALIVE_INTERVAL, receiver.recv())
+            .await
+            .unwrap_or_else(|_| Some(frame(KEEPALIVE, &[])))?;
+        let due =
+            due.max(Instant::now()) + Duration::from_secs_f64(frame.len() as f64 / rate as f64);
+        Some((Ok(frame), (receiver, due)))
+    };
+    stream::unfold((receiver, Instant::now()), next).boxed()
+}
+
+fn frame(kind: u8, payload: &[u8]) -> Bytes {
+    [&[kind][..], &(payload.len() as u32).to_le_bytes(), payload]
+        .concat()
+        .into()
+}
+
+/// The sending end. As a [`Write`], it takes the compressed bytes of a segment.
+pub(super) struct FrameWriter(mpsc::Sender<Bytes>, tokio::runtime::Handle);
+
+impl FrameWriter {
+    pub(super) fn message(&self, message: &Message) -> io::Result<()> {
+        self.send(frame(MESSAGE, &serde_json::to_vec(message)?))
+    }
+
+    /// Sends the output of `write` as a segment that this message begins.
+    pub(super) fn segment<T>(
+        &self,
+        begin: &Message,
+        write: impl FnOnce(&mut dyn Write) -> io::Result<T>,
+    ) -> io::Result<T> {
+        self.message(begin)?;
+        let mut encoder = zstd::Encoder::new(
+            BufWriter::with_capacity(PAYLOAD_BYTES_MAX, self),
+            COMPRESSION_LEVEL,
+        )?;
+        encoder.include_checksum(true)?;
+        let mut counted = Counted(encoder, 0);
+        let result = write(&mut counted)?;
+        counted.0.finish()?.flush()?;
+        self.message(&Message::End { bytes: counted.1 })
+            .map(|()| result)
+    }
+
+    fn send(&self, frame: Bytes) -> io::Result<()> {
+        self.1
+            .block_on(self.0.send_timeout(frame, SEND_TIMEOUT))
+            .map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+impl Write for &FrameWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let payload = &bytes[..bytes.len().min(PAYLOAD_BYTES_MAX)];
+        self.send(frame(DATA, payload)).map(|()| payload.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+struct Counted<W>(W, u64);
+
+impl<W: Write> Write for Counted<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes).inspect(|count| self.1 += *count as u64)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+/// The receiving end.
+pub(super) struct FrameReader<R>(pub(super) R);
+
+enum Frame {
+    Message(Message),
+    Data(Vec<u8>),
+}
+
+impl<R: Read> FrameReader<R> {
+    /// Returns the next message. [`Message::Failed`] becomes an error.
+    pub(super) fn message(&mut self) -> io::Result<Message> {
+        match self.frame()? {
+            Frame::Message(message) => Ok(message),
+            Frame::Data(_) => Err(malformed()),
+        }
+    }
+
+    /// Passes the compressed bytes of a segment that has begun to `read`. Returns its result, and the segment's size.
+    pub(super) fn segment<T>(
+        &mut self,
+        read: impl FnOnce(&mut dyn Read) -> io::Result<T>,
+    ) -> io::Result<(T, SegmentSize)> {
+        let mut segment = Segment {
+            frames: self,
+            payload: io::Cursor::default(),
+            compressed: 0,
+            plain: None,
+        };
+        let result = read(&mut segment)?;
+        io::copy(
+            &mut segment.by_ref().take(PAYLOAD_BYTES_MAX as u64),
+            &mut io::sink(),
+        )?;
+        Ok((
+            result,
+            SegmentSize {
+                compressed: segment.compressed,
+                plain: segment.plain.ok_or_else(malformed)?,
+            },
+        ))
+    }
+
+    fn frame(&mut self) -> io::Result<Frame> {
+        let broken = |error: io::Error| {
+            io::Error::other(format!("lost the connection to the other node: {error}"))
+        };
+        loop {
+            let mut head = [0; 5];
+            self.0.read_exact(&mut head).map_err(broken)?;
+            let [kind, length @ ..] = head;
+            let length = u32::from_le_bytes(length) as usize;
+            if length > PAYLOAD_BYTES_MAX {
+                return Err(malformed());
+            }
+            let mut payload = vec![0; length];
+            self.0.read_exact(&mut payload).map_err(broken)?;
+            return match kind {
+                KEEPALIVE => continue,
+                DATA => Ok(Frame::Data(payload)),
+                MESSAGE => match serde_json::from_slice(&payload)? {
+                    Message::Failed { reason } => Err(io::Error::other(reason)),
+                    message => Ok(Frame::Message(message)),
+                },
+                _ => Err(malformed()),
+            };
+        }
+    }
+}
+
+/// The bytes of a segment with and without compression.
+pub(super) struct SegmentSize {
+    pub(super) compressed: u64,
+    pub(super) plain: u64,
+}
+
+struct Segment<'a, R> {
+    frames: &'a mut FrameReader<R>,
+    payload: io::Cursor<Vec<u8>>,
+    compressed: u64,
+    /// Known once the segment has ended.
+    plain: Option<u64>,
+}
+
+impl<R: Read> Read for Segment<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        loop {
+            let count = self.payload.read(buffer)?;
+            if count > 0 || buffer.is_empty() || self.plain.is_some() {
+                self.compressed += count as u64;
+                return Ok(count);
+            }
+            match self.frames.frame()? {
+                Frame::Data(payload) => self.payload = io::Cursor::new(payload),
+                Frame::Message(Message::End { bytes }) => self.plain = Some(bytes),
+                Frame::Message(_) => return Err(malformed()),
+            }
+        }
+    }
+}
+
+pub(super) fn malformed() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        "the other node sent a malformed round; compare the versions of shoald",
+    )
+}

@@ -1,0 +1,162 @@
+//! Freezes the writers of volumes for a bounded time.
+//!
+//! A helper process both freezes and thaws, so the bound holds even if the daemon hangs, is suspended or dies. If the
+//! helper dies, the daemon thaws; if both die, the next daemon does.
+
+use std::fs;
+use std::io::{self, Read, Write};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitCode, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+
+use shoal_containers::embedded::cgroup;
+
+use crate::error::Context;
+
+/// The daemon's subcommand for the helper. Its arguments are the limit in milliseconds, and the cgroups.
+pub const SUBCOMMAND: &str = "freeze";
+
+/// The file that lists the frozen cgroups, one on each line. A power failure thaws them, so it is not synced.
+const FILE: &str = "frozen";
+
+/// The helper's exit code if the time was up before the daemon had finished.
+const EXPIRED: u8 = 3;
+
+/// Runs the helper: freezes, writes a byte, and thaws when its input ends or the time is up.
+pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
+    let Some(limit) = arguments.next().and_then(|limit| limit.parse::<u32>().ok()) else {
+        eprintln!("shoald: {SUBCOMMAND} is for the daemon's own use");
+        return ExitCode::from(2);
+    };
+    let groups: Vec<String> = arguments.collect();
+    let held = hold(
+        &groups,
+        Instant::now() + Duration::from_millis(limit.into()),
+    );
+    match thaw(groups.iter().map(String::as_str)).and(held) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) if error.kind() == io::ErrorKind::TimedOut => ExitCode::from(EXPIRED),
+        Err(error) => {
+            eprintln!("shoald: failed to freeze containers for a standby copy: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn hold(groups: &[String], deadline: Instant) -> io::Result<()> {
+    // A service manager may send these to all processes of the daemon.
+    for signal in [SIGHUP, SIGINT, SIGTERM] {
+        signal_hook::flag::register(signal, Arc::default())?;
+    }
+    let (sender, released) = std::sync::mpsc::channel();
+    std::thread::Builder::new()
+        .spawn(move || sender.send(io::stdin().read_to_end(&mut Vec::new())))?;
+    groups
+        .iter()
+        .try_for_each(|group| cgroup::freeze_until(group, deadline))?;
+    io::stdout().write_all(b"\n")?;
+    let released = released.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+    released
+        .map(drop)
+        .map_err(|_| io::ErrorKind::TimedOut.into())
+}
+
+/// Thaws all groups, also after a failure. Returns the first error.
+fn thaw<'a>(groups: impl Iterator<Item = &'a str>) -> io::Result<()> {
+    groups
+        .map(cgroup::thaw)
+        .reduce(Result::and)
+        .unwrap_or(Ok(()))
+}
+
+/// Thaws the containers that the list in `directory` names.
+pub(super) fn thaw_listed(directory: &Path) {
+    let path = directory.join(FILE);
+    let Ok(groups) = fs::read_to_string(&path) else {
+        return;
+    };
+    if let Err(error) = thaw(groups.lines()).and_then(|()| fs::remove_file(path)) {
+        tracing::error!(%error, "failed to thaw containers after a standby copy; use 'docker unpause'");
+    }
+}
+
+/// Frozen containers. They are thawed when this is dropped.
+pub(super) struct Frozen {
+    /// `None` if there was nothing to freeze.
+    helper: Option<Child>,
+    directory: PathBuf,
+}
+
+impl Frozen {
+    /// Freezes cgroups for at most `limit`. Those that a user has paused are left alone.
+    pub(super) fn begin(
+        mut groups: Vec<String>,
+        limit: Duration,
+        directory: &Path,
+    ) -> io::Result<Self> {
+        let mut frozen = Self {
+            helper: None,
+            directory: directory.to_owned(),
+        };
+        groups.retain(|group| !cgroup::is_frozen(group));
+        if groups.is_empty() {
+            return Ok(frozen);
+        }
+        fs::write(directory.join(FILE), groups.join("\n"))
+            .context("list the frozen containers in", directory)?;
+        let mut command = Command::new("/proc/self/exe");
+        command
+            .arg0("shoald")
+            .arg(SUBCOMMAND)
+            .arg(limit.as_millis().to_string())
+            .args(groups)
+            .env_clear();
+        let helper = command
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        match frozen
+            .helper
+            .insert(helper)
+            .stdout
+            .as_mut()
+            .map(|output| output.read_exact(&mut [0]))
+        {
+            Some(Ok(())) => Ok(frozen),
+            Some(Err(_)) | None => frozen.end().and(Err(io::ErrorKind::BrokenPipe.into())),
+        }
+    }
+
+    /// Returns true if any container waits for the thaw.
+    pub(super) fn has_writers(&self) -> bool {
+        self.helper.is_some()
+    }
+
+    /// Thaws the containers. Fails with [`io::ErrorKind::TimedOut`] if the helper had done that already.
+    pub(super) fn end(mut self) -> io::Result<()> {
+        // `wait` closes the helper's input first.
+        match self.helper.as_mut().map(Child::wait).transpose()? {
+            Some(status) if status.code() == Some(EXPIRED.into()) => {
+                Err(io::ErrorKind::TimedOut.into())
+            }
+            Some(status) if !status.success() => Err(io::Error::other(format!(
+                "failed to freeze the writers ({status}); see the log of their node"
+            ))),
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        if let Some(helper) = &mut self.helper {
+            let _ = helper.wait();
+            thaw_listed(&self.directory);
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Reads what the node's disk has of volumes and copies, and puts its reports together.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+
+use shoal_containers::driver::volumes::VolumeInfo;
+use shoal_control::task::lifecycle::ellipsize;
+use shoal_control::volumes::plan::{Inventory, Step};
+use shoal_protocol::NodeId;
+use shoal_protocol::spec::mount::COPY_SUFFIX;
+use shoal_protocol::volume::{
+    ERROR_BYTES_MAX, STANDBY_VOLUMES_MAX, StandbyCopy, VolumeCheck, VolumeChecks, VolumeReport,
+    VolumeReports,
+};
+
+use super::{Findings, Standby, journal, promotion};
+use crate::error::VolumeError;
+use crate::marker::{self, original_of};
+use crate::{blocking, space};
+
+/// Upper bound on the volumes whose identity or copy a node reports.
+const REPORTS_MAX: usize = STANDBY_VOLUMES_MAX * 3 / 2;
+
+/// Upper bound on a reason in a [`VolumeCheck`], in bytes.
+const REASON_BYTES_MAX: usize = 240;
+
+/// The parts of a node's status that are about standby copies.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Reported {
+    pub reports: VolumeReports,
+    pub checks: VolumeChecks,
+}
+
+impl Standby {
+    /// Lists the whole copies of this node, each under the name with which it is mounted.
+    pub async fn copies(&self, sizes: bool) -> Result<Vec<(VolumeInfo, StandbyCopy)>, VolumeError> {
+        let volumes = self.moves.volumes.volumes(false).await?;
+        let reader = self.reader();
+        let describe = move |mut volume: VolumeInfo| {
+            let original = original_of(&volume)?;
+            let copy = reader.usable_copy(original, &volume.path).ok()??;
+            volume.name = format!("{original}{COPY_SUFFIX}");
+            if sizes {
+                volume = volume.clone().measured().unwrap_or(volume);
+            }
+            Some((volume, copy))
+        };
+        blocking(move || Ok(volumes.into_iter().filter_map(describe).collect())).await
+    }
+
+    /// Completes the commits and promotions that were interrupted, and returns what the disk has then.
+    pub(super) async fn inventory(&self) -> Result<Inventory, VolumeError> {
+        let _markers = self.markers.lock().await;
+        // A move may begin or end meanwhile.
+        let mut hidden = self.moves.hidden();
+        let volumes = self.moves.volumes.volumes(false).await?;
+        let reader = self.reader();
+        let mut inventory = blocking(move || Ok(reader.read_all(&volumes))).await?;
+
+        hidden.extend(self.moves.hidden());
+        inventory.volumes.retain(|name, _| !hidden.contains(name));
+        Ok(inventory)
+    }
+
+    fn reader(&self) -> Reader {
+        Reader {
+            me: self.moves.me,
+            held_by_reader: self.findings.lock().held_by_reader.clone(),
+        }
+    }
+}
+
+struct Reader {
+    me: NodeId,
+    held_by_reader: BTreeSet<String>,
+}
+
+/// The directories of a volume and of the copy of that name.
+#[derive(Default)]
+struct Directories<'a> {
+    volume: Option<&'a Path>,
+    copy: Option<&'a Path>,
+}
+
+impl Reader {
+    /// Reads the state of each volume and copy. One that cannot be read does not hold up the others.
+    fn read_all(&self, all: &[VolumeInfo]) -> Inventory {
+        let mut by_name: BTreeMap<&str, Directories<'_>> = BTreeMap::new();
+        for volume in all {
+            if let Some(original) = original_of(volume) {
+                by_name.entry(original).or_default().copy = Some(&volume.path);
+            } else if volume.settings.options.is_empty() {
+                by_name.entry(&volume.name).or_default().volume = Some(&volume.path);
+            }
+        }
+
+        let mut copies = by_name.values().filter_map(|directories| directories.copy);
+        let committed = copies
+            .clone()
+            .filter_map(|data| Some(marker::read(data).ok()?.copy?.round))
+            .collect();
+        let mut inventory = Inventory {
+            needs_room: copies.any(space::is_short),
+            ..Inventory::default()
+        };
+
+        for (name, directories) in by_name {
+            if let Err(error) = self.read(name, &directories, &committed, &mut inventory) {
+                let reason = format!(
+                    "failed to read the state of volume {name}: {error}; check the node's disk"
+                );
+                inventory.unreadable.insert(name.to_owned(), reason);
+            }
+        }
+        inventory
+    }
+
+    fn read(
+        &self,
+        name: &str,
+        directories: &Directories<'_>,
+        committed: &BTreeSet<u64>,
+        inventory: &mut Inventory,
+    ) -> io::Result<()> {
+        if let Some(copy) = directories.copy {
+            journal::recover(copy, committed)?;
+        }
+        if let Some(volume) = directories.volume {
+            promotion::complete(volume, directories.copy)?;
+            inventory
+                .volumes
+                .insert(name.to_owned(), marker::read(volume)?.identity);
+        }
+        let Some(data) = directories.copy else {
+            return Ok(());
+        };
+
+        let copy = self.usable_copy(name, data)?;
+        inventory.copies.insert(name.to_owned(), copy);
+        if copy.is_some()
+            && let Some(damage) = journal::damage(data)?
+        {
+            inventory.damaged.insert(name.to_owned(), damage);
+        }
+        if marker::read(data)?
+            .keeper
+            .is_some_and(|keeper| keeper != self.me)
+        {
+            inventory.inherited.insert(name.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Returns a copy with the time of the last round that was applied, or that waits only for a reader.
+    fn usable_copy(&self, name: &str, data: &Path) -> io::Result<Option<StandbyCopy>> {
+        let marker = marker::read(data)?;
+        let (Some(copy), Some(taken)) = (marker.copy, marker.applied) else {
+            return Ok(marker.copy);
+        };
+        if journal::is_applied(data)? || self.held_by_reader.contains(name) {
+            return Ok(Some(copy));
+        }
+        Ok(Some(StandbyCopy { taken, ..copy }))
+    }
+}
+
+impl Findings {
+    /// Takes over what an earlier daemon has reported, until this one has checked for itself.
+    pub(super) fn restore(&mut self, checks: &VolumeChecks) {
+        for (name, check) in checks {
+            self.fences
+                .extend(check.fence.map(|fence| (name.clone(), fence)));
+            if !check.obstacle.is_empty() {
+                self.obstacles.insert(name.clone(), check.obstacle.clone());
+            }
+        }
+    }
+
+    /// Forgets the results of steps that are no longer due, and returns the node's reports.
+    pub(super) fn report(
+        &mut self,
+        last: &Reported,
+        inventory: &Inventory,
+        steps: &[Step],
+        is_watched: impl Fn(&str) -> bool,
+    ) -> Reported {
+        self.errors
+            .retain(|name, _| steps.iter().any(|step| step.volumes().contains(&name)));
+        self.recalls
+            .retain(|name, recall| steps.contains(&Step::AnswerRecall(name.clone(), recall.at)));
+        self.held_by_reader
+            .retain(|name| inventory.copies.contains_key(name));
+
+        // Of more than a status has room for, those stay that the managers may rely on already.
+        let mut reports = Vec::from_iter(self.volume_reports(&last.reports, inventory));
+        reports.sort_by_key(|(name, _)| (!is_watched(name), !last.reports.contains_key(name)));
+        reports.truncate(REPORTS_MAX);
+
+        let checks = reports
+            .iter()
+            .map(|(name, _)| (name.clone(), self.check(name, inventory)));
+        Reported {
+            checks: checks
+                .filter(|(_, check)| *check != VolumeCheck::default())
+                .collect(),
+            reports: reports.into_iter().collect(),
+        }
+    }
+
+    fn volume_reports(&self, last: &VolumeReports, inventory: &Inventory) -> VolumeReports {
+        let mut reports = VolumeReports::new();
+        for (name, identity) in &inventory.volumes {
+            reports.entry(name.clone()).or_default().identity = *identity;
+        }
+        for (name, copy) in &inventory.copies {
+            reports.entry(name.clone()).or_default().copy = *copy;
+        }
+        for (name, error) in &self.errors {
+            reports.entry(name.clone()).or_default().error = error.clone();
+        }
+        reports.retain(|_, report| *report != VolumeReport::default());
+
+        // The managers would take a volume that is no longer reported for lost.
+        for (name, reason) in &inventory.unreadable {
+            let mut report = last.get(name).cloned().unwrap_or_default();
+            report.error = ellipsize(reason, ERROR_BYTES_MAX);
+            reports.insert(name.clone(), report);
+        }
+        reports
+    }
+
+    fn check(&self, name: &str, inventory: &Inventory) -> VolumeCheck {
+        let reason = |reasons: &BTreeMap<String, String>| {
+            ellipsize(
+                reasons.get(name).map_or("", String::as_str),
+                REASON_BYTES_MAX,
+            )
+        };
+        VolumeCheck {
+            fence: self.fences.get(name).copied(),
+            damage: reason(&inventory.damaged),
+            obstacle: reason(&self.obstacles),
+            is_inherited: inventory.inherited.contains(name),
+            recall: self.recalls.get(name).copied(),
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! The redo journal of a standby copy, by which the copy is whole whenever either node dies.
+//!
+//! A round is stored beside the copy's files, and changes them only after it was committed:
+//!
+//! | step | on the disk | after a crash |
+//! | --- | --- | --- |
+//! | receive | segments in `incoming/` | dropped |
+//! | prepare, for all volumes | `incoming/marker.json`, the file system synced | dropped |
+//! | commit | the first copy's marker names the round | the other copies follow |
+//! | queue | `incoming/` becomes `journal/N/` | applied |
+//! | apply | each segment is unpacked, synced, removed | the first one left is unpacked again |
+//!
+//! A round that is *rebased* was computed from the files as they are, whatever that is. So its commit drops the rounds
+//! that were not applied, and ends any damage.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use shoal_images::fs::{is_corrupt, read_json, remove_tree, write_json};
+
+use crate::error::Context;
+use crate::marker::{self, Marker, home};
+use crate::space::Guarded;
+use crate::{delta, sync_file_system};
+
+const INCOMING: &str = "incoming";
+const JOURNAL: &str = "journal";
+const PREPARED: &str = "marker.json";
+const REBASED: &str = "rebased";
+
+/// The file with the reason why a copy is damaged: beside the journal if its files are wrong, and in the directory of
+/// a round that cannot be applied.
+const DAMAGE: &str = "damage";
+
+/// Upper bound on the rounds that wait for the readers of a copy. Further rounds fail.
+const QUEUED_MAX: usize = 10_000;
+
+/// Begins a round for the copy with the files `data`.
+pub(super) fn begin(data: &Path) -> io::Result<()> {
+    let home = home(data)?;
+    if numbered(&home.join(JOURNAL))?.len() >= QUEUED_MAX {
+        return Err(io::Error::other(format!(
+            "a task has mounted the copy for {QUEUED_MAX} rounds; stop it"
+        )));
+    }
+
+    abort(data)?;
+    for directory in [JOURNAL, INCOMING].map(|name| home.join(name)) {
+        fs::create_dir_all(&directory).context("create", &directory)?;
+    }
+    Ok(())
+}
+
+/// Marks the incoming round as rebased. No round may be applied from the scan of the files until its end.
+pub(super) fn rebase(data: &Path) -> io::Result<()> {
+    let path = home(data)?.join(INCOMING).join(REBASED);
+    fs::write(&path, "").context("create", &path)
+}
+
+/// Drops a round that was not committed. [`recover`] has to come first.
+pub(super) fn abort(data: &Path) -> io::Result<()> {
+    remove(&home(data)?.join(INCOMING))
+}
+
+/// Drops all but the first segments of the incoming round.
+pub(super) fn truncate(data: &Path, segments: usize) -> io::Result<()> {
+    let all = numbered(&home(data)?.join(INCOMING))?;
+    all.iter()
+        .skip(segments)
+        .try_for_each(|(_, segment)| remove(segment))
+}
+
+/// Returns true if a round has begun, and was neither committed nor dropped.
+pub(super) fn has_incoming(data: &Path) -> bool {
+    home(data).is_ok_and(|home| home.join(INCOMING).exists())
+}
+
+/// Stores a compressed segment of the incoming round.
+pub(super) fn append(data: &Path, segment: &mut dyn Read) -> io::Result<()> {
+    let path = next_number(&home(data)?.join(INCOMING))?;
+    let file = File::create_new(&path).context("create", &path)?;
+    io::copy(segment, &mut Guarded::new(file, data)).map(drop)
+}
+
+/// Makes the incoming round durable, with the marker that the copy gets if it is committed.
+pub(super) fn prepare(data: &Path, marker: Marker) -> io::Result<()> {
+    let path = home(data)?.join(INCOMING).join(PREPARED);
+    write_json(&path, &marker).context("write", &path)?;
+    sync_file_system(data)
+}
+
+/// Commits a round that all its copies have prepared.
+pub(super) fn commit(data: &Path, marker: Marker) -> io::Result<()> {
+    let home = home(data)?;
+    let incoming = home.join(INCOMING);
+    let journal = home.join(JOURNAL);
+    // A user may have removed the copy meanwhile.
+    fs::metadata(incoming.join(PREPARED)).context("commit", &incoming)?;
+    marker::write(data, marker)?;
+
+    if fs::exists(incoming.join(REBASED)).context("commit", &incoming)? {
+        numbered(&journal)?
+            .iter()
+            .try_for_each(|(_, round)| remove(round))?;
+        remove(&home.join(DAMAGE))?;
+        sync_directory(&journal)?;
+    }
+
+    fs::rename(&incoming, next_number(&journal)?).context("commit", &incoming)?;
+    sync_directory(&journal)?;
+    sync_directory(home)
+}
+
+/// Completes a commit that was interrupted. `committed` are the rounds that the markers of this node's copies name.
+pub(super) fn recover(data: &Path, committed: &BTreeSet<u64>) -> io::Result<()> {
+    match read_json::<Marker>(&home(data)?.join(INCOMING).join(PREPARED)) {
+        Ok(Some(marker))
+            if marker
+                .copy
+                .is_some_and(|copy| committed.contains(&copy.round)) =>
+        {
+            commit(data, marker)
+        }
+        Err(error) if !is_corrupt(&error) => Err(error),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Returns true if the files of a copy are those of its last round.
+pub(super) fn is_applied(data: &Path) -> io::Result<bool> {
+    Ok(numbered(&home(data)?.join(JOURNAL))?.is_empty())
+}
+
+/// Returns the reason why a copy is not what its primary sent, or cannot become that.
+pub(super) fn damage(data: &Path) -> io::Result<Option<String>> {
+    let home = home(data)?;
+    let next_round = numbered(&home.join(JOURNAL))?
+        .pop_first()
+        .map(|(_, round)| round);
+    for directory in next_round.as_deref().into_iter().chain([home]) {
+        let path = directory.join(DAMAGE);
+        match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Ok(reason) if reason.is_empty() => return Ok(Some("see the node's log".to_owned())),
+            reason => {
+                return Ok(Some(
+                    String::from_utf8_lossy(&reason.context("read", &path)?).into_owned(),
+                ));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Records that the files of a copy are wrong, until a rebased round is committed.
+pub(super) fn mark_damaged(data: &Path, reason: &str) -> io::Result<()> {
+    let path = home(data)?.join(DAMAGE);
+    fs::write(&path, reason).context("write", &path)?;
+    sync_directory(home(data)?)
+}
+
+/// Applies the committed rounds with [`unpack`] or [`unpack_into_reserve`]. No container may use the copy. After a
+/// failure it has [`damage`], until another attempt succeeds.
+pub(super) fn apply(
+    data: &Path,
+    unpack: fn(&mut dyn Read, &Path) -> io::Result<()>,
+) -> io::Result<()> {
+    for (_, round) in numbered(&home(data)?.join(JOURNAL))? {
+        for (_, segment) in numbered(&round)? {
+            if let Err(error) = unpack(&mut File::open(&segment).context("open", &segment)?, data) {
+                // If the disk refuses this too, the age of the copy still shows that the round is missing.
+                let _ = fs::write(round.join(DAMAGE), error.to_string());
+                return Err(error);
+            }
+            sync_file_system(data)?;
+
+            // A segment can be repeated, but not once the next one has begun.
+            remove(&segment)?;
+            sync_directory(&round)?;
+        }
+        remove(&round)?;
+    }
+    Ok(())
+}
+
+/// Drops all rounds of a copy that has no marker any more.
+pub(super) fn clear(data: &Path) -> io::Result<()> {
+    let home = home(data)?;
+    [INCOMING, JOURNAL, DAMAGE]
+        .into_iter()
+        .try_for_each(|name| remove(&home.join(name)))
+}
+
+/// Unpacks a compressed segment into the files of a copy.
+pub(super) fn unpack(segment: &mut dyn Read, data: &Path) -> io::Result<()> {
+    delta::unpack(
+        Guarded::new(zstd::Decoder::new(segment)?, data),
+        data,
+        false,
+    )
+}
+
+/// Like [`unpack`], but may use the space that is left to tasks: for a copy that becomes a task's volume.
+pub(super) fn unpack_into_reserve(segment: &mut dyn Read, data: &Path) -> io::Result<()> {
+    delta::unpack(zstd::Decoder::new(segment)?, data, false)
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    remove_tree(path).context("remove", path)
+}
+
+fn sync_directory(path: &Path) -> io::Result<()> {
+    File::open(path)
+        .and_then(|directory| directory.sync_all())
+        .context("sync", path)
+}
+
+/// Lists the entries of a directory whose names are numbers, in their order.
+fn numbered(directory: &Path) -> io::Result<BTreeSet<(u64, PathBuf)>> {
+    let entries = match fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        entries => entries
+            .and_then(Iterator::collect)
+            .context("list", directory)?,
+    };
+    Ok(entries
+        .iter()
+        .filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
+        .collect())
+}
+
+fn next_number(directory: &Path) -> io::Result<PathBuf> {
+    Ok(directory.join(
+        numbered(directory)?
+            .last()
+            .map_or(0, |(number, _)| number + 1)
+            .to_string(),
+    ))
+}

@@ -1,0 +1,253 @@
+//! Answers a standby's request for a round, and remembers what that standby has.
+
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Instant;
+
+use shoal_images::archive::{TarStream, blocking_reader};
+use shoal_protocol::NodeId;
+use shoal_protocol::spec::standby::StandbyPolicy;
+use tokio::runtime::Handle;
+use tokio::sync::OwnedMutexGuard;
+
+use self::round::Round;
+use super::Standby;
+use super::frames::{self, FrameReader, Message, Wanted, malformed};
+use crate::delta::{ChangeLog, ChangeLogs, Cursor, Position, Shadows, Snapshot};
+use crate::error::VolumeError;
+use crate::{blocking, marker, space};
+
+mod round;
+
+/// Upper bound on the versions of a volume that are kept.
+const VERSIONS_MAX: usize = 3;
+
+/// Locked during a round.
+pub(super) type SharedHistory = Arc<tokio::sync::Mutex<History>>;
+
+/// What a primary remembers of one volume between rounds.
+pub(super) struct History {
+    data: PathBuf,
+    /// What the standby may have, by round or checkpoint: what it last asked from, and what was sent since.
+    versions: Vec<(u64, Version)>,
+    /// `None` if the file system does not report changes, so that each pass walks the volume.
+    log: Option<Arc<ChangeLog>>,
+    /// `None` without reflinks.
+    shadows: Option<Shadows>,
+    walked_at: Instant,
+    /// Where the next sample begins, and when the last one was taken.
+    cursor: Cursor,
+    sampled_at: Instant,
+}
+
+/// The files of a volume as they were sent.
+#[derive(Clone, Default)]
+struct Version {
+    snapshot: Arc<Snapshot>,
+    /// The log has all later changes from here on.
+    position: Option<Position>,
+    /// True if the volume was in this state at some moment.
+    is_consistent: bool,
+}
+
+/// A volume during a round.
+struct Source {
+    wanted: Wanted,
+    history: OwnedMutexGuard<History>,
+    /// What the standby has, with the segments so far.
+    sent: Version,
+}
+
+impl History {
+    fn new(data: &Path, logs: &ChangeLogs) -> io::Result<Self> {
+        let log = logs.of(data).inspect_err(|error| {
+            tracing::warn!(%error, "changes of a volume cannot be tracked, so its pauses grow with the number of its files");
+        });
+        Ok(Self {
+            data: data.to_owned(),
+            versions: Vec::new(),
+            log: log.ok(),
+            shadows: Shadows::new(marker::home(data)?),
+            walked_at: Instant::now(),
+            cursor: Cursor::default(),
+            sampled_at: Instant::now(),
+        })
+    }
+}
+
+impl Source {
+    /// Remembers what was sent so far under the number by which the standby will name it.
+    fn remember(&mut self, round: u64) {
+        let versions = &mut self.history.versions;
+        if versions.len() >= VERSIONS_MAX {
+            versions.remove(1);
+        }
+        versions.push((round, self.sent.clone()));
+    }
+}
+
+impl Standby {
+    /// Answers the request of a standby for a round. Fails with [`VolumeError::Unknown`] if this node does not know
+    /// what the standby has, which then asks again with snapshots.
+    pub async fn send_round(
+        self: &Arc<Self>,
+        standby: NodeId,
+        request: TarStream,
+    ) -> Result<TarStream, VolumeError> {
+        let requested = Instant::now();
+        let mut frames = FrameReader(blocking_reader(request));
+        let (message, frames) = blocking(move || Ok((frames.message()?, frames))).await?;
+        let Message::Request {
+            volumes,
+            has_snapshots,
+            level,
+        } = message
+        else {
+            return Err(malformed().into());
+        };
+
+        let mut sources = Vec::new();
+        let mut policy = None;
+        for wanted in volumes {
+            let (data, own) = self.check_source(standby, &wanted).await?;
+            let history = self.lock_history(&wanted, &data)?;
+            sources.push(Source {
+                wanted,
+                history,
+                sent: Version::default(),
+            });
+            policy = Some(own);
+        }
+        let policy = policy.ok_or_else(malformed)?;
+
+        // Dropping a version may free the blocks of a shadow.
+        let sources = blocking(move || {
+            if has_snapshots {
+                read_snapshots(frames, sources)
+            } else {
+                find_versions(sources)
+            }
+        })
+        .await?;
+        let round = Round {
+            node: self.clone(),
+            runtime: Handle::current(),
+            standby,
+            level,
+            policy,
+            sources,
+            requested,
+        };
+        Ok(frames::stream(policy.max_rate, move |out| {
+            if has_snapshots {
+                round.send_size(out)?;
+            }
+            round.run(out)
+        }))
+    }
+
+    /// Forgets the volumes that no longer have a standby, and frees the shadows on a disk that is nearly full.
+    pub(super) fn trim_histories(&self) {
+        let Some(plan) = self.moves.plan() else {
+            return;
+        };
+        let mut sent = self.sent.lock();
+        sent.retain(|name, (identity, _)| {
+            plan.is_primary(name, Some(*identity)) && plan.policy(name).is_some()
+        });
+
+        let idle = sent
+            .values()
+            .filter_map(|(_, history)| history.clone().try_lock_owned().ok());
+        for history in
+            idle.filter(|history| history.shadows.is_some() && space::is_short(&history.data))
+        {
+            tokio::task::spawn_blocking(move || {
+                if let Some(Err(error)) = history.shadows.as_ref().map(Shadows::release) {
+                    tracing::warn!(%error, "failed to free the former blocks of a volume's files");
+                }
+            });
+        }
+    }
+
+    fn lock_history(
+        &self,
+        wanted: &Wanted,
+        data: &Path,
+    ) -> Result<OwnedMutexGuard<History>, VolumeError> {
+        let mut sent = self.sent.lock();
+        // Another generation has other files, which have come without an event in the volume.
+        let history = match sent.get(&wanted.name) {
+            Some((identity, history)) if *identity == wanted.identity => history.clone(),
+            Some(_) | None => Arc::new(History::new(data, &self.change_logs)?.into()),
+        };
+        sent.insert(wanted.name.clone(), (wanted.identity, history.clone()));
+
+        history
+            .try_lock_owned()
+            .map_err(|_| VolumeError::Refused("the round before has not ended yet".to_owned()))
+    }
+
+    /// Returns the directory and the policy of a volume. Fails unless it is the data, and `standby` keeps its copy.
+    async fn check_source(
+        &self,
+        standby: NodeId,
+        wanted: &Wanted,
+    ) -> Result<(PathBuf, StandbyPolicy), VolumeError> {
+        let name = &wanted.name;
+        let refuse = |reason: &str| VolumeError::Refused(format!("volume {name} {reason}"));
+        let plan = self
+            .moves
+            .plan()
+            .filter(|plan| plan.is_primary(name, Some(wanted.identity)));
+        let policy = plan
+            .filter(|plan| plan.records[name].standby == Some(standby))
+            .and_then(|plan| plan.policy(name));
+        let policy = policy
+            .ok_or_else(|| refuse("has another primary or standby, as far as its node knows"))?;
+        let data = self.moves.find(name).await?.path;
+        let marker = marker::read(&data)?;
+        if marker.identity != Some(wanted.identity) {
+            return Err(refuse("was replaced by another one of its name"));
+        }
+        if marker.sequence < wanted.sequence {
+            return Err(refuse(&format!(
+                "is older than its copy, as after the restore of a disk; 'shoal volume promote --force {name}' takes \
+                 the copy, 'shoal volume rm {name}@standby' keeps the volume"
+            )));
+        }
+        Ok((data, policy))
+    }
+}
+
+/// Begins each source with the version that the standby names.
+fn find_versions(mut sources: Vec<Source>) -> io::Result<Vec<Source>> {
+    for source in &mut sources {
+        let versions = &mut source.history.versions;
+        versions.retain(|(round, _)| Some(*round) == source.wanted.round);
+        let (_, version) = versions.first().ok_or(VolumeError::Unknown)?;
+        source.sent = version.clone();
+    }
+    Ok(sources)
+}
+
+/// Begins each source with the snapshot that the standby sends.
+fn read_snapshots(
+    mut frames: FrameReader<impl Read>,
+    mut sources: Vec<Source>,
+) -> io::Result<Vec<Source>> {
+    for source in &mut sources {
+        let Message::Begin { .. } = frames.message()? else {
+            return Err(malformed());
+        };
+        source.history.versions.clear();
+        let (snapshot, _) =
+            frames.segment(|segment| Snapshot::decode(zstd::Decoder::new(segment)?))?;
+        source.sent.snapshot = Arc::new(snapshot);
+        if let Some(round) = source.wanted.round {
+            source.remember(round);
+        }
+    }
+    Ok(sources)
+}

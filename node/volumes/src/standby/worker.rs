@@ -1,0 +1,192 @@
+//! Runs the steps of the plan, at most one at a time for each volume, and reports what this node has.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use shoal_containers::clock::wall_now;
+use shoal_control::backoff;
+use shoal_control::task::lifecycle::ellipsize;
+use shoal_control::volumes::plan::Step;
+use shoal_protocol::volume::ERROR_BYTES_MAX;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use super::{Reported, Standby};
+use crate::error::VolumeError;
+use crate::moves::REFRESH_INTERVAL;
+
+/// Backoff for a step that is still due after it has run. It doubles up to [`REFRESH_INTERVAL`].
+const RETRY_MIN: Duration = Duration::from_millis(100);
+
+/// Interval of checks whether a step that was told to stop has ended.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A step that was started.
+struct Job {
+    step: Step,
+    stop: CancellationToken,
+    task: JoinHandle<()>,
+    retries: u32,
+    retry_at: Instant,
+}
+
+impl Standby {
+    /// Starts to carry out plans and to keep leases. Returns a receiver of the node's reports, which begins with those
+    /// from before a restart, and stays so if `standby` is `None`.
+    pub fn watch(standby: Option<&Arc<Self>>, reported: Reported) -> watch::Receiver<Reported> {
+        let (sender, receiver) = watch::channel(reported);
+        if let Some(standby) = standby.cloned() {
+            standby.findings.lock().restore(&receiver.borrow().checks);
+            tokio::spawn(async move {
+                let work = async { tokio::join!(standby.work(sender), standby.keep_leases()) };
+                standby.moves.shutdown.run_until_cancelled(work).await;
+            });
+        }
+        receiver
+    }
+
+    async fn work(self: &Arc<Self>, reports: watch::Sender<Reported>) {
+        let mut changes = self.moves.changed.subscribe();
+        let mut jobs = Vec::new();
+        let mut has_warned = false;
+        loop {
+            let mut wake = Instant::now() + REFRESH_INTERVAL;
+            // Before the inventory, which then shows all that these jobs did.
+            let ended: Vec<Job> = jobs
+                .extract_if(.., |job: &mut Job| job.task.is_finished())
+                .collect();
+            match (self.moves.plan(), self.inventory().await) {
+                // A node that has just joined says what its volumes are before it has a plan.
+                (plan, Ok(inventory)) => {
+                    has_warned = false;
+                    let plan = plan.as_deref();
+                    let steps =
+                        plan.map_or_else(Vec::new, |plan| plan.steps(&inventory, wall_now()));
+                    let is_watched = |name: &str| plan.is_some_and(|plan| plan.is_watched(name));
+                    let current = self.findings.lock().report(
+                        &reports.borrow(),
+                        &inventory,
+                        &steps,
+                        is_watched,
+                    );
+                    reports.send_if_modified(|last| {
+                        std::mem::replace(last, current.clone()) != current
+                    });
+                    wake = self
+                        .start_jobs(steps, &mut jobs, ended)
+                        .map_or(wake, |due| due.min(wake));
+                }
+                (Some(plan), Err(error)) if !has_warned && !plan.records.is_empty() => {
+                    has_warned = true;
+                    tracing::warn!(%error, "failed to read the volumes of this node; promotions wait for that");
+                }
+                (_, Err(error)) => {
+                    tracing::debug!(%error, "failed to list the standby copies of this node")
+                }
+            }
+            self.trim_histories();
+            let _ = tokio::time::timeout_at(wake.into(), changes.changed()).await;
+        }
+    }
+
+    /// Stops the jobs that are no longer due, and starts those that are. Returns when to look again.
+    fn start_jobs(
+        self: &Arc<Self>,
+        steps: Vec<Step>,
+        jobs: &mut Vec<Job>,
+        mut ended: Vec<Job>,
+    ) -> Option<Instant> {
+        let now = Instant::now();
+        jobs.iter()
+            .filter(|job| !steps.contains(&job.step))
+            .for_each(|job| job.stop.cancel());
+        let mut wakes = Vec::new();
+        for step in steps {
+            let names = step.volumes();
+            if let Some(busy) = jobs
+                .iter()
+                .find(|job| job.step.volumes().iter().any(|name| names.contains(name)))
+            {
+                wakes.extend(busy.stop.is_cancelled().then_some(now + STOP_POLL_INTERVAL));
+                continue;
+            }
+            match ended
+                .iter()
+                .position(|job| job.step == step)
+                .map(|index| ended.swap_remove(index))
+            {
+                Some(job) if now < job.retry_at => {
+                    wakes.push(job.retry_at);
+                    jobs.push(job);
+                }
+                before => jobs.push(
+                    self.spawn_job(step, before.map_or(0, |job| job.retries.saturating_add(1))),
+                ),
+            }
+        }
+        wakes.into_iter().min()
+    }
+
+    fn spawn_job(self: &Arc<Self>, step: Step, retries: u32) -> Job {
+        let stop = self.moves.shutdown.child_token();
+        let task = tokio::spawn(self.clone().run_step(step.clone(), stop.clone()));
+        let retry_at = Instant::now() + backoff::exponential(RETRY_MIN, REFRESH_INTERVAL, retries);
+        Job {
+            step,
+            stop,
+            task,
+            retries,
+            retry_at,
+        }
+    }
+
+    async fn run_step(self: Arc<Self>, step: Step, stop: CancellationToken) {
+        let result = match &step {
+            Step::Identify(name) => self.identify(name).await,
+            Step::SetAside(name) => self.set_aside(name).await,
+            Step::Promote(name, identity) => self.promote(name, *identity).await,
+            Step::Adopt {
+                name,
+                chosen,
+                identity,
+            } => self.adopt(name, chosen, *identity).await,
+            Step::AnswerRecall(name, at) => self.answer_recall(name, *at).await,
+            Step::RemovePartialCopy(name) => self.remove_copy(name).await,
+            Step::RemoveCopy(name, primary) => self.remove_spare_copy(name, *primary).await,
+            Step::SetCopyAside(name) => self.set_copy_aside(name).await,
+            Step::Replicate(replication) => {
+                self.replicate(replication, &stop).await;
+                Ok(())
+            }
+        };
+        stop.cancel(); // the worker may wake before this task has ended
+        self.record_outcome(step.volumes().into_iter(), result);
+    }
+
+    /// Notes the result of a step or a round for the next report.
+    pub(super) fn record_outcome<'a>(
+        &self,
+        names: impl Iterator<Item = &'a String>,
+        result: Result<(), VolumeError>,
+    ) {
+        let error = result
+            .err()
+            .map(|error| ellipsize(&error.to_string(), ERROR_BYTES_MAX));
+        let errors = &mut self.findings.lock().errors;
+        for volume in names {
+            let Some(error) = &error else {
+                errors.remove(volume);
+                continue;
+            };
+            if errors.insert(volume.clone(), error.clone()).as_ref() != Some(error) {
+                tracing::warn!(
+                    volume,
+                    error,
+                    "failed to update or promote a standby copy; will be retried"
+                );
+            }
+        }
+        self.moves.refresh();
+    }
+}

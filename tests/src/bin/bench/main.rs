@@ -122,6 +122,8 @@ enum Name {
     Database,
     /// PostgreSQL with a standby copy against none, on ext4 and XFS: pause, transactions, traffic, promotion
     Standby,
+    /// Rounds of a standby copy for many files and for a large one, against a tenth of the data: pause, bytes, memory
+    Rounds,
     /// Failed requests under 200 requests per second while another node is killed
     LoadKill,
     /// Failed requests under the same load while another node is disconnected
@@ -296,6 +298,7 @@ fn run(args: &Args) -> Result<()> {
             Name::Networks => networks::networks(&printer, &lab, &args.networks)?,
             Name::Links => links::links(&printer, &lab, &args.links)?,
             Name::Database => database::database(&printer, &lab, args.swarm > 0)?,
+            Name::Rounds => standby::rounds(&printer, &lab)?,
             Name::Standby => standby::standby(&printer, &lab)?,
             Name::LoadKill => load::under_load(&printer, &lab, Loss::Crash)?,
             Name::LoadCut => load::under_load(&printer, &lab, Loss::Cut)?,

@@ -1,7 +1,8 @@
 //! PostgreSQL under `pgbench` with a standby copy every minute, against the same server without one.
 //!
 //! `SHOAL_STANDBY_MB` is the size of the database (2000), `SHOAL_STANDBY_SECONDS` the length of each run (180), and
-//! `SHOAL_STANDBY_FS` lists the file systems (`ext4,xfs`), which need their `mkfs`. Each node gets one in a file.
+//! `SHOAL_STANDBY_FS` lists the file systems (`ext4,xfs`), which need their `mkfs`. Each node gets one in a file,
+//! except with `host`, which is the machine's own.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -14,7 +15,10 @@ use shoal_tests::lab::{Driver, Guard, Lab, LabConfig, Node};
 use shoal_tests::standby::{copies, create, exec, prepare, wait_for_copies};
 use shoal_tests::wait::wait_until;
 
+pub(crate) use self::rounds::rounds;
 use crate::{LabArgs, Printer};
+
+mod rounds;
 
 const DB: &str = "postgres";
 const WAIT: Duration = Duration::from_secs(900);
@@ -27,21 +31,12 @@ const WRITTEN: &str = "SELECT pg_current_wal_lsn() - '0/0' + 8192 * (buffers_che
                        buffers_backend) FROM pg_stat_bgwriter";
 
 pub(crate) fn standby(printer: &Printer, args: &LabArgs) -> Result<()> {
-    let setting =
-        |name: &str, default: &str| std::env::var(name).unwrap_or_else(|_| default.to_owned());
     let megabytes: u64 = setting("SHOAL_STANDBY_MB", "2000")
         .parse()
         .context("SHOAL_STANDBY_MB")?;
     let seconds = setting("SHOAL_STANDBY_SECONDS", "180");
     for kind in setting("SHOAL_STANDBY_FS", "ext4,xfs").split(',') {
-        let lab = Guard(Lab::create(LabConfig {
-            managers: 1,
-            ..LabConfig::new(&args.dir, 3, Driver::Embedded)?
-        })?);
-        lab.nodes()
-            .skip(1)
-            .try_for_each(|node| mount_disk(node, kind, megabytes * 4 + 16_000))?;
-        lab.form()?;
+        let lab = cluster_on(args, kind, megabytes)?;
         prepare(&lab)?;
         create(&lab, DB, "serve", &[])?;
         wait_for_answer(&lab)?;
@@ -59,6 +54,23 @@ pub(crate) fn standby(printer: &Printer, args: &LabArgs) -> Result<()> {
         measure(printer, &lab, kind, &seconds).inspect_err(|_| lab.print_logs())?;
     }
     Ok(())
+}
+
+fn setting(name: &str, default: &str) -> String {
+    std::env::var(name).unwrap_or_else(|_| default.to_owned())
+}
+
+/// Forms a cluster of a manager, and of two workers with room for a volume of this size on a kind of file system.
+fn cluster_on(args: &LabArgs, kind: &str, megabytes: u64) -> Result<Guard> {
+    let lab = Guard(Lab::create(LabConfig {
+        managers: 1,
+        ..LabConfig::new(&args.dir, 3, Driver::Embedded)?
+    })?);
+    for node in lab.nodes().skip(1).filter(|_| kind != "host") {
+        mount_disk(node, kind, megabytes * 4 + 16_000)?;
+    }
+    lab.form()?;
+    Ok(lab)
 }
 
 /// Puts a node's data directory on a new file system. Taking the cluster down unmounts it.
@@ -145,6 +157,7 @@ fn measure(printer: &Printer, lab: &Lab, kind: &str, seconds: &str) -> Result<()
         1,
         Some(without),
     );
+    printer.figure(&name("transactions-without"), without, "1/s", 1, None);
     let (_, written) = rounds
         .values()
         .last()

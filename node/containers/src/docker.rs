@@ -327,6 +327,10 @@ impl Driver for DockerDriver {
         Some(Arc::new(EngineVolumes(self.docker.clone())))
     }
 
+    fn setup_failure(&self) -> Option<String> {
+        self.node_bridge.get()?.network.setup_failure()
+    }
+
     fn limitation(&self) -> Option<String> {
         self.node_bridge
             .get()

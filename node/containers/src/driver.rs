@@ -330,6 +330,11 @@ pub trait Driver: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Returns the part of this node's setup that has failed, and is being tried again.
+    fn setup_failure(&self) -> Option<String> {
+        None
+    }
+
     /// Returns a warning for the operator if this node's setup keeps containers from doing something.
     fn limitation(&self) -> Option<String> {
         None

@@ -240,6 +240,10 @@ impl Driver for EmbeddedDriver {
         recovery::damage_warnings(&self.config.data_dir)
     }
 
+    fn setup_failure(&self) -> Option<String> {
+        self.network.setup_failure()
+    }
+
     fn limitation(&self) -> Option<String> {
         self.network
             .egress_problem()

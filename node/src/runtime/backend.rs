@@ -263,6 +263,7 @@ impl SnapshotBackend for NodeBackend {
         shells_say.local("store", failure);
         shells_say.local("slow-disk", shells.disk.metrics().slow_disk_warning());
         shells_say.local("driver", obstacle);
+        shells_say.local("setup", shells.driver.setup_failure());
         shells_say.local("containers", shells.driver.damage_warnings());
         shells_say.notes.extend(shells.driver.limitation());
         let certificate = *shells.certificate.borrow();

@@ -233,6 +233,10 @@ impl Driver for InstrumentedDriver {
         self.driver.damage_warnings()
     }
 
+    fn setup_failure(&self) -> Option<String> {
+        self.driver.setup_failure()
+    }
+
     fn limitation(&self) -> Option<String> {
         self.driver.limitation()
     }

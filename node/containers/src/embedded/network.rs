@@ -57,10 +57,10 @@ pub struct Network {
     connection: JoinHandle<()>,
     bridge: u32,
     subnet: Subnet,
-    /// The reason why containers cannot reach other networks; `None` if they can.
-    egress_problem: parking_lot::Mutex<Option<String>>,
-    /// Whose packets the machine forwards; `None` if the node has no nftables rules. Locked while they are changed.
-    forwarding: Mutex<Option<nat::Forwarding>>,
+    /// The result of the last attempt to set the nftables rules.
+    egress: parking_lot::Mutex<nat::Egress>,
+    /// The state of those rules. Locked while they are changed.
+    rules: Mutex<nat::Rules>,
     /// True if the ingress opens the ports in host mode.
     has_host_ports: bool,
     /// True if the replies of containers to transparent sockets are delivered locally.
@@ -90,8 +90,8 @@ impl Network {
             connection,
             bridge: 0,
             subnet: pool,
-            egress_problem: Default::default(),
-            forwarding: Mutex::default(),
+            egress: Default::default(),
+            rules: Mutex::default(),
             has_host_ports,
             is_transparent: AtomicBool::new(false),
         };
@@ -114,11 +114,8 @@ impl Network {
             network.create_bridge(own_index).await?;
         }
         write_json(&path, &network.subnet)?;
-        let problem = network.set_up_nat().await?;
-        if let Some(reason) = &problem {
-            tracing::warn!("{reason}");
-        }
-        network.set_egress_problem(problem);
+        let egress = network.set_up_nat(&mut *network.rules.lock().await).await?;
+        network.set_egress(egress);
         Ok(network)
     }
 
@@ -143,11 +140,30 @@ impl Network {
 
     /// Returns the reason why containers cannot reach other networks; `None` if they can.
     pub fn egress_problem(&self) -> Option<String> {
-        self.egress_problem.lock().clone()
+        match &*self.egress.lock() {
+            nat::Egress::Limited(reason) => Some(reason.clone()),
+            nat::Egress::Open | nat::Egress::Failed(_) => None,
+        }
     }
 
-    fn set_egress_problem(&self, reason: Option<String>) {
-        *self.egress_problem.lock() = reason;
+    /// Returns why the last attempt to set the nftables rules has failed.
+    pub fn setup_failure(&self) -> Option<String> {
+        match &*self.egress.lock() {
+            nat::Egress::Failed(reason) => Some(format!("{reason}; shoald keeps trying")),
+            nat::Egress::Open | nat::Egress::Limited(_) => None,
+        }
+    }
+
+    fn set_egress(&self, egress: nat::Egress) {
+        if std::mem::replace(&mut *self.egress.lock(), egress.clone()) == egress {
+            return;
+        }
+        match egress {
+            nat::Egress::Open => tracing::info!("containers reach other networks again"),
+            nat::Egress::Limited(reason) | nat::Egress::Failed(reason) => {
+                tracing::warn!("{reason}")
+            }
+        }
     }
 
     /// Returns a container's egress through the router. `outside` is its address in the node's subnet, and `inside` its

@@ -258,8 +258,8 @@ fn without_nftables_only_the_host_reaches_containers() {
         let neighbour = Neighbour::new(1)?;
         fs::write(FORWARDING, "1")?;
         let (node, driver) = Node::new().await?;
-        let limitation = driver.limitation().context("nobody is told")?;
-        ensure!(limitation.contains("install nftables"), "{limitation}");
+        let failure = driver.setup_failure().context("nobody is told")?;
+        ensure!(failure.contains("install nftables"), "{failure}");
         let container = start_server(&node, &driver).await?;
         run(&format!("busybox ping -c 1 -W 5 {container}"))?;
         ensure!(
@@ -269,8 +269,14 @@ fn without_nftables_only_the_host_reaches_containers() {
         ensure!(!container_reaches(&node, &driver, 2, &neighbour.address()).await?);
 
         run(&format!("umount {}", nft.trim()))?;
-        drop(driver);
-        let driver = node.open().await?;
+        let retried = async {
+            while driver.setup_failure().is_some() {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), retried)
+            .await
+            .context("the setup is not retried")?;
         ensure!(driver.limitation().is_none(), "{:?}", driver.limitation());
         ensure!(
             container_reaches(&node, &driver, 3, &neighbour.address()).await?,

@@ -25,6 +25,7 @@ use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo};
 use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol, RouteScope, RouteType};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{IpVersion, RouteMessageBuilder};
+use shoal_control::backoff;
 use shoal_network::kernel::{EEXIST, ESRCH, has_ipv6, ignore_errno, name_of_link, nft};
 use shoal_network::netlink_monitor::NetlinkMonitor;
 use shoal_protocol::subnet::Subnet;
@@ -44,7 +45,7 @@ const MAIN_TABLE: u32 = 254;
 /// Number of the routing table for packets of the host itself. It is arbitrary, but the same for all nodes of a host.
 const HOST_ONLY_TABLE: u32 = 2377;
 
-/// Delay after a failure to set the rules.
+/// Delay after a failure to set the rules. It doubles up to [`CHECK_INTERVAL`].
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 
 /// Firewall mark of replies to transparent sockets, and the number of their routing table. It is arbitrary, but the
@@ -60,6 +61,27 @@ pub(super) enum Forwarding {
     Unrestricted,
 }
 
+/// The state of the node's nftables rules.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Rules {
+    /// No attempt to set them has succeeded yet.
+    #[default]
+    Pending,
+    Set(Forwarding),
+    /// The node has left its cluster.
+    Removed,
+}
+
+/// Whether containers reach other networks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) enum Egress {
+    #[default]
+    Open,
+    /// The operator's choice stands in the way: a firewall, or a machine without nftables.
+    Limited(String),
+    Failed(String),
+}
+
 /// The forwarding setting and the rules that were found on the host.
 struct HostState {
     is_forwarding: bool,
@@ -72,15 +94,20 @@ struct HostState {
 }
 
 impl Network {
-    /// Connects the containers to other networks if nftables rules can be set, and isolates them if not. Returns the
-    /// reason for isolating them.
-    pub(super) async fn set_up_nat(&self) -> io::Result<Option<String>> {
-        let mut forwarding = self.forwarding.lock().await;
-        let forwarded = async { self.forward(self.inspect_host(*forwarding).await?).await };
-        let Err(error) = forwarded.await.map(|now| *forwarding = Some(now)) else {
-            self.move_route(HOST_ONLY_TABLE, MAIN_TABLE).await?;
-            return Ok(firewall::find_problem().await);
+    /// Connects the containers to other networks if nftables rules can be set, and isolates them if not.
+    pub(super) async fn set_up_nat(&self, rules: &mut Rules) -> io::Result<Egress> {
+        let forwarded = async { self.forward(self.inspect_host(None).await?).await };
+        let error = match forwarded.await {
+            Ok(forwarding) => {
+                self.move_route(HOST_ONLY_TABLE, MAIN_TABLE).await?;
+                *rules = Rules::Set(forwarding);
+                return Ok(firewall::find_problem()
+                    .await
+                    .map_or(Egress::Open, Egress::Limited));
+            }
+            Err(error) => error,
         };
+
         let isolate = async {
             let rule = self
                 .handle
@@ -106,21 +133,26 @@ impl Network {
         isolate
             .await
             .map_err(|other| io::Error::other(both(other)))?;
-        Ok(Some(format!(
-            "containers of this node reach no other networks: {error}"
-        )))
+
+        let reason = format!("containers of this node reach no other networks: {error}");
+        Ok(if error.kind() == io::ErrorKind::NotFound {
+            Egress::Limited(reason)
+        } else {
+            Egress::Failed(reason)
+        })
     }
 
-    /// Restores the rules whenever another program removes them, for example by reloading the firewall. Stops when the
-    /// network is dropped.
+    /// Sets the rules until that succeeds, and restores them whenever another program removes them, for example by
+    /// reloading the firewall. Stops when the network is dropped.
     pub(crate) fn spawn_rule_repair(network: &Arc<Self>) {
+        let mut failures = u32::from(network.setup_failure().is_some());
         let network = Arc::downgrade(network);
         let mut rules = NetlinkMonitor::nftables();
         let mut routing = NetlinkMonitor::routes();
         tokio::spawn(async move {
-            let mut due = Instant::now() + CHECK_INTERVAL;
-            let mut is_healthy = true;
+            let mut due = next_check(failures);
             loop {
+                let is_healthy = failures == 0;
                 // A failed attempt causes notifications too, which must not trigger a retry at once.
                 let needs_check = tokio::select! {
                     () = sleep_until(due) => true,
@@ -131,13 +163,12 @@ impl Network {
                     return;
                 };
                 if needs_check {
-                    is_healthy = network.restore_rules().await;
-                    due = Instant::now()
-                        + if is_healthy {
-                            CHECK_INTERVAL
-                        } else {
-                            RETRY_AFTER
-                        };
+                    failures = if network.restore_rules().await {
+                        0
+                    } else {
+                        failures.saturating_add(1)
+                    };
+                    due = next_check(failures);
                 }
                 // Adding the routing rule again is cheaper than checking for it.
                 if network.is_transparent.load(Ordering::Relaxed)
@@ -151,32 +182,24 @@ impl Network {
 
     /// Restores missing rules. Returns false if that failed.
     async fn restore_rules(&self) -> bool {
-        let mut forwarding = self.forwarding.lock().await;
-        if forwarding.is_none() {
-            return true; // there have never been any
-        }
-        let failure = self.restore(&mut forwarding).await.err();
-        let failure = failure.map(|error| {
-            format!("containers of this node may be cut off, or open to other machines: {error}")
-        });
-        let is_healthy = failure.is_none();
-        let failure = if is_healthy {
-            firewall::find_problem().await
-        } else {
-            failure
+        let mut rules = self.rules.lock().await;
+        let result = match &mut *rules {
+            Rules::Pending => self.set_up_nat(&mut rules).await,
+            Rules::Set(forwarding) => self.restore(forwarding).await,
+            Rules::Removed => return true,
         };
-        if let Some(failure) = failure
-            .as_ref()
-            .filter(|failure| self.egress_problem().as_ref() != Some(*failure))
-        {
-            tracing::warn!("{failure}");
-        }
-        self.set_egress_problem(failure);
+
+        let is_healthy = result.is_ok() && *rules != Rules::Pending;
+        self.set_egress(result.unwrap_or_else(|error| {
+            Egress::Failed(format!(
+                "containers of this node may be cut off, or open to other machines: {error}"
+            ))
+        }));
         is_healthy
     }
 
-    async fn restore(&self, forwarding: &mut Option<Forwarding>) -> io::Result<()> {
-        let host = self.inspect_host(*forwarding).await?;
+    async fn restore(&self, forwarding: &mut Forwarding) -> io::Result<Egress> {
+        let host = self.inspect_host(Some(*forwarding)).await?;
         let faults = [
             (
                 !host.has_own_rules,
@@ -198,9 +221,11 @@ impl Network {
             tracing::warn!(
                 "another program has cut off containers: {faults}; connecting them again"
             );
-            *forwarding = Some(self.forward(host).await?);
+            *forwarding = self.forward(host).await?;
         }
-        Ok(())
+        Ok(firewall::find_problem()
+            .await
+            .map_or(Egress::Open, Egress::Limited))
     }
 
     /// Routes packets with [`REPLY_MARK`] to this host, whatever their destination. Idempotent, because other programs
@@ -242,7 +267,7 @@ impl Network {
 
     /// Removes the node's nftables rules.
     pub(super) async fn remove_rules(&self) -> io::Result<()> {
-        *self.forwarding.lock().await = None;
+        *self.rules.lock().await = Rules::Removed;
         self.is_transparent.store(false, Ordering::Relaxed);
         nft(&delete_table(&table_name(self.node))).await.map(|_| ())
     }
@@ -355,6 +380,15 @@ impl Network {
         ignore_errno(EEXIST, self.handle.route().add(route(to)).execute().await)?;
         ignore_errno(ESRCH, self.handle.route().del(route(from)).execute().await)
     }
+}
+
+/// Returns when the rules are checked after so many failures in a row.
+fn next_check(failures: u32) -> Instant {
+    let pause = match failures {
+        0 => CHECK_INTERVAL,
+        _ => backoff::exponential(RETRY_AFTER, CHECK_INTERVAL, failures - 1),
+    };
+    Instant::now() + pause
 }
 
 /// Returns the route that delivers packets for any address locally.

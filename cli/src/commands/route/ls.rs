@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use shoal_protocol::docker_api::Service;
-use shoal_protocol::http::{RouteStatus, labels};
+use shoal_protocol::http::{RouteStatus, TlsMode, labels};
 use shoal_protocol::spec::ServiceSpec;
 
 use crate::client::Client;
@@ -114,6 +114,25 @@ pub(crate) async fn show_deployed(client: &Client, specs: impl Iterator<Item = &
     let routes = of_services(client, specs).await;
     eprint!("{}", summary(&routes));
     warn(&routes);
+    for route in routes.iter().take(SUMMARY_MAX) {
+        eprintln!("{}", table::printable(&url_and_state(route)));
+    }
+}
+
+fn url_and_state(route: &RouteStatus) -> String {
+    let has_tls = route.tls.parse() != Ok(TlsMode::Off);
+    let state = if !route.problem.is_empty() {
+        "has a problem"
+    } else if route.backends == 0 {
+        "waits for its tasks"
+    } else if has_tls && route.not_after.is_none() {
+        "waits for its certificate; see 'shoal route ls'"
+    } else {
+        "is ready"
+    };
+
+    let scheme = if has_tls { "https" } else { "http" };
+    format!("{scheme}://{} {state}", route.name())
 }
 
 /// Prints the problems of these services' routes to stderr.

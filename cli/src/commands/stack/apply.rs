@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use shoal_protocol::Kind;
 use shoal_protocol::docker_api::{Created, File, FileBody, NetworkCreated, Service, Updated};
+use shoal_protocol::spec::ServiceSpec;
 use shoal_protocol::units::Nanos;
 
 use super::binds::{NewStorage, local};
@@ -140,18 +141,19 @@ impl Executor<'_> {
                 self.confirm_version(service).await?;
             }
             if !self.args.quiet {
-                route::ls::show_deployed(
-                    self.client,
-                    self.plan.services.iter().map(|step| &step.spec),
-                )
-                .await;
                 let is_of_stack =
                     |name: &str| self.plan.services.iter().any(|step| step.spec.name == name);
                 node_loss::mention(self.client, is_of_stack).await?;
             }
         }
         self.lock.confirm().await?;
-        self.clean_up().await
+        self.clean_up().await?;
+
+        if !self.args.detach && !self.args.quiet {
+            let specs = self.plan.services.iter().map(|step| &step.spec);
+            route::ls::show_deployed(self.client, specs).await;
+        }
+        Ok(())
     }
 
     async fn create_objects(&self) -> Result<NewIds<'_>, CliError> {
@@ -239,6 +241,8 @@ impl Executor<'_> {
         watchdog: &Watchdog,
     ) -> Result<Vec<Changed>, CliError> {
         let mut written: BTreeMap<&str, Changed> = BTreeMap::new();
+        // The versions of the services that have released a route ahead of their own step.
+        let mut versions = BTreeMap::new();
         for step in &self.plan.services {
             let name = &step.spec.name;
             for dependency in &step.after {
@@ -272,7 +276,12 @@ impl Executor<'_> {
                     .await?;
                 self.remove(std::slice::from_ref(replaced)).await?;
             }
-            written.insert(name, self.write_service(step, ids).await?);
+            for former in &step.takes_routes_of {
+                let version = versions.get(&former.name).copied();
+                versions.insert(&former.name, self.release_routes(former, version).await?);
+            }
+            let version = versions.get(name).copied();
+            written.insert(name, self.write_service(step, version, ids).await?);
         }
         let lasting = self.plan.services.iter().filter(|step| !step.is_one_shot);
         Ok(lasting
@@ -280,9 +289,26 @@ impl Executor<'_> {
             .collect())
     }
 
+    /// Writes a spec that differs from the running one only by fewer routes. Returns the service's new version.
+    async fn release_routes(
+        &self,
+        spec: &ServiceSpec,
+        version: Option<u64>,
+    ) -> Result<u64, CliError> {
+        let running = &self.cluster.services[&spec.name];
+        let path = format!("/services/{}", escape(&running.id));
+        let version = version.unwrap_or(running.version.index);
+
+        let update = format!("{path}/update?version={version}&resolveImage=false");
+        let updated: Result<Updated, _> = self.client.post(&update, spec).await;
+        updated.map_err(failed("take a route from service", &spec.name))?;
+        Ok(self.client.get::<Service>(&path).await?.version.index)
+    }
+
     async fn write_service(
         &self,
         step: &ServiceStep,
+        version: Option<u64>,
         ids: &NewIds<'_>,
     ) -> Result<Changed, CliError> {
         let mut spec = step.spec.clone();
@@ -332,7 +358,7 @@ impl Executor<'_> {
             let path = format!(
                 "/services/{}/update?version={}&resolveImage={}{}",
                 escape(&id),
-                running.version.index,
+                version.unwrap_or(running.version.index),
                 self.cluster.new_images.contains(&name),
                 if step.action == Action::Rollback {
                     "&rollback=previous"

@@ -66,6 +66,8 @@ pub(super) struct ServiceStep {
     pub(super) is_one_shot: bool,
     /// Pruned services that have to go first, as this one takes over their ports or data.
     pub(super) replaces: Vec<Removal>,
+    /// Services of later steps whose routes this one takes, as they run but without those routes.
+    pub(super) takes_routes_of: Vec<ServiceSpec>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

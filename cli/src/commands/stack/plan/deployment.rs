@@ -10,7 +10,9 @@ use shoal_protocol::spec::schedule::{self, Schedule};
 use shoal_protocol::value::UpdateState;
 use shoal_protocol::{TaskState, labels};
 
-use super::{Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, versions, volumes};
+use super::{
+    Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, routes, versions, volumes,
+};
 use crate::commands::service::split_volume_warnings;
 use crate::commands::stack::belongs;
 use crate::commands::stack::binds::Translation;
@@ -100,6 +102,7 @@ pub(crate) fn plan(
         });
     }
     checks::remove_replaced_first(&mut plan, cluster);
+    routes::release_first(&mut plan, cluster);
     checks::check(&plan, cluster)?;
     volumes::check_external(&plan, cluster)?;
     volumes::warn(&mut plan, cluster);

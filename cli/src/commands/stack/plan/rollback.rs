@@ -2,7 +2,9 @@
 
 use shoal_protocol::spec::ServiceSpec;
 
-use super::{Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, versions, volumes};
+use super::{
+    Action, Plan, RecordChange, Removal, ServiceStep, checks, diff, routes, versions, volumes,
+};
 use crate::commands::stack::belongs;
 use crate::commands::stack::cluster::Cluster;
 use crate::commands::stack::history::{Previous, Record};
@@ -54,6 +56,7 @@ pub(crate) fn plan(stack: &str, record: Record, cluster: &Cluster) -> Result<Pla
         });
     }
     checks::remove_replaced_first(&mut plan, cluster);
+    routes::release_first(&mut plan, cluster);
     checks::check(&plan, cluster)?;
     volumes::warn(&mut plan, cluster);
     Ok(plan)

@@ -1,4 +1,4 @@
-//! Checks the HTTP routes of a plan, so that a deployment does not fail halfway.
+//! Moves and checks the HTTP routes of a plan, so that a deployment does not fail halfway.
 
 use std::collections::BTreeMap;
 
@@ -6,15 +6,53 @@ use shoal_protocol::Kind;
 use shoal_protocol::http::{HTTP_PORT, HTTPS_PORT, labels};
 use shoal_protocol::spec::{PublishedPort, ServiceSpec};
 
-use super::Plan;
+use super::{Action, Plan};
 use crate::commands::stack::cluster::Cluster;
+use crate::flags::http;
 
 /// Returns the routes of a service, each as `route NAME`.
 pub(super) fn claims(spec: &ServiceSpec) -> impl Iterator<Item = String> {
-    labels::parse(&spec.labels)
+    names(spec).into_iter().map(|name| format!("route {name}"))
+}
+
+fn names(spec: &ServiceSpec) -> Vec<String> {
+    let routes = labels::parse(&spec.labels).unwrap_or_default();
+    routes
         .into_iter()
-        .flatten()
-        .map(|route| format!("route {}{}", route.host, route.path))
+        .map(|route| route.host + &route.path)
+        .collect()
+}
+
+/// Has a service release a route right before an earlier step takes it. The steps themselves keep their order, which
+/// their dependencies have decided, and in which two services could not swap their names.
+pub(super) fn release_first(plan: &mut Plan, cluster: &Cluster) {
+    let mut steps = plan.services.as_mut_slice();
+    while let [earlier @ .., step] = steps {
+        steps = earlier;
+        let Some(mut former) = cluster.spec(&step.spec.name).cloned() else {
+            continue;
+        };
+        let kept = names(&step.spec);
+        let mut released = names(&former);
+        released.retain(|name| !kept.contains(name));
+
+        for taker in steps.iter_mut() {
+            let taken: Vec<String> = released
+                .extract_if(.., |name| names(&taker.spec).contains(name))
+                .collect();
+            if taken.is_empty() {
+                continue;
+            }
+
+            http::change(&mut former.labels, &taken, &[])
+                .expect("these names are among its routes");
+            taker.takes_routes_of.push(former.clone());
+            // That write replaces the spec to which the daemon would go back.
+            if step.action == Action::Rollback {
+                step.action = Action::Update;
+            }
+        }
+    }
 }
 
 /// Returns the ports that no service may publish beside this one's routes.
@@ -36,6 +74,11 @@ pub(super) fn check(plan: &Plan, cluster: &Cluster) -> Vec<String> {
     for step in &plan.services {
         let ServiceSpec { name, labels, .. } = &step.spec;
         owners.retain(|_, owner| step.replaces.iter().all(|removal| removal.name != **owner));
+        for former in &step.takes_routes_of {
+            owners.retain(|route, owner| {
+                **owner != former.name || claims(former).any(|kept| kept == *route)
+            });
+        }
         if cluster
             .spec(name)
             .is_some_and(|before| labels::of_routes(&before.labels).eq(labels::of_routes(labels)))

@@ -29,6 +29,7 @@ use crate::connection_tracker::ConnectionTracker;
 
 mod connection_drain;
 mod image_pull;
+mod port_probe;
 mod preflight;
 
 /// Timeouts for driver calls. A call that takes longer is reported as failed.
@@ -177,6 +178,15 @@ struct ExitWatch {
 impl AgentHandle {
     /// Queues a call behind the earlier ones for the same task.
     pub fn call(&self, task: TaskId, call: DriverCall) {
+        if let DriverCall::ProbePort { address, pid } = call {
+            let shared = Arc::clone(&self.shared);
+            tokio::spawn(async move {
+                let state = port_probe::run(address, pid).await;
+                shared.report(task, DriverReport::PortProbed(state)).await;
+            });
+            return;
+        }
+
         let mut tasks = self.shared.lock();
         match tasks.workers.get_mut(&task) {
             worker if matches!(call, DriverCall::CancelPull(_)) => {
@@ -350,7 +360,9 @@ impl Shared {
                     Err(error) => failure_report(task, "remove", &error),
                 }
             }
-            DriverCall::CancelPull(_) => unreachable!("it is never queued"),
+            DriverCall::ProbePort { .. } | DriverCall::CancelPull(_) => {
+                unreachable!("it is never queued")
+            }
         }
     }
 

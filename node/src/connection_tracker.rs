@@ -106,7 +106,8 @@ impl ConnectionTracker {
         }
     }
 
-    fn open(&self, task: TaskId) -> usize {
+    /// Returns the number of connections to a task.
+    pub fn open(&self, task: TaskId) -> usize {
         self.tasks()
             .get(&task)
             .map_or(0, |connections| connections.open)

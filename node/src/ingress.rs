@@ -23,23 +23,29 @@ use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::spec::{PortSettings, PublishedPort, Transport};
 use shoal_protocol::subnet::Subnet;
 use shoal_protocol::{NodeId, ServiceId, TaskId, Time};
+use shoal_proxy::{Budget, Proxy};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
+mod connector;
 mod datagrams;
 mod forward;
 mod forwarders;
 mod front_door;
 mod listener;
+mod memory;
 pub mod metrics;
 mod permit;
 mod port;
 mod relay;
+mod shutdown;
 mod standalone;
+mod trunk;
 pub mod tunnel;
 mod udp;
 
@@ -50,16 +56,24 @@ use crate::connection_tracker::{Connection, ConnectionTracker};
 use metrics::IngressMetrics;
 use permit::ConnectionPool;
 use port::Port;
-use tunnel::TunnelError;
+use shutdown::Phase;
+use tunnel::{Refusal, TunnelError};
 use udp::Upstream;
 
 /// Maximum number of client connections that a node forwards. Beyond that, a new connection evicts one that is idle or
 /// exceeds its source's share.
 pub const CONNECTIONS_MAX: usize = 8192;
 
-/// Maximum number of tunnels that a node serves for others. More are refused as busy, and the other node tries another
-/// backend.
-pub const TUNNELS_MAX: usize = 8192;
+/// Maximum number of tunnels that a node serves for others, unless 3/5 of its file descriptors are less. More are refused
+/// as busy, and the other node tries another backend.
+const TUNNELS_MAX: usize = 32_768;
+
+/// A task gets another tunnel while it has fewer than this many connections for each tunnel that is still free.
+const TASK_FACTOR: usize = 7;
+
+/// The bytes by which the buffers of the proxy and the windows of trunks may grow, in sum. One service gets half of
+/// what the others leave. Without them a transfer is slower.
+const BUFFER_BUDGET_BYTES: usize = 32 << 20;
 
 /// Maximum number of flows of datagrams that a node serves for others. More are refused as busy.
 pub const FLOWS_SERVED_MAX: usize = 4096;
@@ -87,6 +101,15 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> TunnelStream for T {}
 pub trait Tunnels: Send + Sync + 'static {
     /// Opens a stream to `node`. May take long if the node is gone, as the ingress has timeouts of its own.
     async fn open(&self, node: NodeId) -> io::Result<Box<dyn TunnelStream>>;
+
+    /// Opens a stream that the other node has to pass to [`IngressHandle::serve_trunk`]; `None` if its version cannot. The
+    /// token is cancelled once new tunnels should take another trunk.
+    async fn open_trunk(
+        &self,
+        _node: NodeId,
+    ) -> io::Result<Option<(Box<dyn TunnelStream>, CancellationToken)>> {
+        Ok(None)
+    }
 
     /// Opens a stream for datagrams, which the other node has to pass to [`IngressHandle::serve_datagrams`].
     async fn open_datagrams(&self, node: NodeId) -> io::Result<Box<dyn TunnelStream>>;
@@ -132,10 +155,14 @@ impl fmt::Debug for IngressConfig {
 /// Returns the number of flows of datagrams that this process can hold: [`FLOWS_MAX`], or a quarter of its file
 /// descriptors if that is less. Each flow to a task of this node takes a descriptor, and any client can begin flows.
 pub fn flows_max() -> usize {
-    let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    descriptors.map_or(FLOWS_MAX, |all| {
-        FLOWS_MAX.min(usize::try_from(all / 4).unwrap_or(usize::MAX))
-    })
+    FLOWS_MAX.min(descriptors_max() / 4)
+}
+
+fn descriptors_max() -> usize {
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    limit
+        .and_then(|limit| limit.try_into().ok())
+        .unwrap_or(usize::MAX)
 }
 
 /// The state that all ports of a node share.
@@ -150,6 +177,11 @@ struct Shared {
     /// The bytes of datagrams that wait for tunnels, by client.
     queued_bytes: FairSemaphore<IpAddr>,
     tunnels_served: Semaphore,
+    tunnels_max: usize,
+    trunks_served: TaskTracker,
+    buffers: Arc<Budget>,
+    phase: watch::Sender<Phase>,
+    failing_tasks: watch::Sender<BTreeMap<TaskId, String>>,
     flows_served: Semaphore,
     metrics: Arc<IngressMetrics>,
     port_errors: watch::Sender<BTreeMap<PublishedPort, String>>,
@@ -177,6 +209,7 @@ pub struct Ingress;
 pub struct IngressHandle {
     desired: Arc<watch::Sender<DesiredPorts>>,
     http: watch::Sender<Arc<HttpTable>>,
+    proxy: Proxy,
     shared: Arc<Shared>,
 }
 
@@ -191,13 +224,19 @@ impl fmt::Debug for IngressHandle {
 impl Ingress {
     /// Starts an ingress without ports on the current tokio runtime.
     pub fn spawn(config: IngressConfig, tunnels: Arc<dyn Tunnels>) -> IngressHandle {
+        let tunnels_max = TUNNELS_MAX.min(descriptors_max() / 5 * 3);
         let shared = Arc::new(Shared {
             pool: ConnectionPool::new(config.connections_max),
             peer_pools: Mutex::default(),
             waiting: FairSemaphore::new(permit::WAITING),
             flows: Mutex::new(Flows::new(config.flows_max)),
             queued_bytes: FairSemaphore::new(QUEUED_BYTES),
-            tunnels_served: Semaphore::new(TUNNELS_MAX),
+            tunnels_served: Semaphore::new(tunnels_max),
+            tunnels_max,
+            trunks_served: TaskTracker::new(),
+            buffers: Budget::new(BUFFER_BUDGET_BYTES, 1),
+            phase: watch::Sender::default(),
+            failing_tasks: watch::Sender::default(),
             flows_served: Semaphore::new(FLOWS_SERVED_MAX),
             metrics: config.metrics.clone(),
             port_errors: watch::Sender::default(),
@@ -209,8 +248,10 @@ impl Ingress {
         let (desired, changes) = watch::channel(DesiredPorts::default());
         tokio::spawn(reconcile_ports(shared.clone(), changes));
         let (http, tables) = watch::channel(Arc::default());
-        tokio::spawn(front_door::run(shared.clone(), tables));
+        let proxy = front_door::new_proxy(&shared);
+        tokio::spawn(front_door::run(shared.clone(), proxy.clone(), tables));
         IngressHandle {
+            proxy,
             desired: Arc::new(desired),
             http,
             shared,
@@ -272,6 +313,21 @@ impl IngressHandle {
         result
     }
 
+    /// Serves the tunnels in a trunk that another node opened.
+    pub async fn serve_trunk(&self, stream: impl TunnelStream) {
+        let _serving = self.shared.trunks_served.token();
+        let accept = |channel: trunk::Channel| {
+            let ingress = self.clone();
+            tokio::spawn(async move {
+                let gone = channel.gone().cancelled_owned();
+                if let Err(error) = ingress.serve_tunnel(channel, gone).await {
+                    tracing::debug!(%error, "tunnel failed");
+                }
+            });
+        };
+        trunk::serve(stream, self.shared.buffers.share(), accept).await;
+    }
+
     /// Serves a flow of datagrams that another node opened, under the same conditions as a tunnel.
     pub async fn serve_datagrams(&self, mut stream: impl TunnelStream) -> Result<(), TunnelError> {
         let metrics = &self.shared.metrics;
@@ -288,10 +344,19 @@ impl IngressHandle {
         result
     }
 
-    /// Returns the address of a task of this node and counts a connection to it; `None` if the task may not be reached.
-    fn connection(&self, task: TaskId, port: u16) -> Option<(SocketAddr, Connection)> {
-        let address = self.local_backend(Transport::Tcp, task, port)?;
-        Some((address, self.shared.config.tracker.connect(task)?))
+    /// Returns the address of a task of this node and counts a connection to it.
+    fn connection(&self, task: TaskId, port: u16) -> Result<(SocketAddr, Connection), Refusal> {
+        let tracker = &self.shared.config.tracker;
+        let has_share =
+            tracker.open(task) > TASK_FACTOR * self.shared.tunnels_served.available_permits();
+        if has_share || *self.shared.phase.borrow() == Phase::Closed {
+            return Err(Refusal::Busy);
+        }
+
+        let address = self
+            .local_backend(Transport::Tcp, task, port)
+            .ok_or(Refusal::NoSuchTask)?;
+        Ok((address, tracker.connect(task).ok_or(Refusal::NoSuchTask)?))
     }
 
     fn local_backend(&self, transport: Transport, task: TaskId, port: u16) -> Option<SocketAddr> {
@@ -486,6 +551,10 @@ fn merge_routes(desired: &DesiredPorts, here: NodeId) -> RouteTable {
 }
 
 impl Shared {
+    fn tunnels_in_use(&self) -> usize {
+        self.tunnels_max - self.tunnels_served.available_permits()
+    }
+
     fn flows(&self) -> MutexGuard<'_, Flows<Upstream>> {
         self.flows.lock()
     }

@@ -188,6 +188,8 @@ fn run(
     unknown
         .iter()
         .for_each(|error| tracing::warn!(%error, "a setting is ignored"));
+    // SAFETY: the process has one thread, and has not touched the descriptors that it inherited.
+    unsafe { shoal_network::systemd::inherit_sockets() };
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(THREADS)
         .enable_all()

@@ -18,6 +18,7 @@ use shoal_api::{self, DockerProxy, EventBus, InitOptions, Metrics};
 use shoal_containers::driver::Capacity;
 use shoal_containers::embedded::LazyStorage;
 use shoal_identity::PeerSecret;
+use shoal_network::systemd;
 use shoal_protocol::Time;
 use shoal_protocol::value::NodeStatus;
 use tokio::sync::{mpsc, watch};
@@ -122,6 +123,7 @@ enum Input {
 
 /// Runs the daemon until it receives SIGTERM or SIGINT. Must be polled by [`main_thread::run`].
 pub async fn run(config: Config) -> anyhow::Result<()> {
+    tokio::spawn(systemd::close_unclaimed());
     let (disk, loaded) = disk::open(&config.data_dir)?;
     let addresses = addresses::provisional(&config, &loaded.settings);
     let mut signals = Signals::new()?;
@@ -275,14 +277,15 @@ impl Daemon {
         signals: &mut Signals,
     ) -> anyhow::Result<()> {
         tracing::info!(advertised = %self.addresses.advertised, data_dir = %self.config.data_dir.display(), "ready");
-        if let Err(error) = machine::sd_notify("READY=1") {
+        if let Err(error) = systemd::notify("READY=1") {
             tracing::warn!(%error, "failed to tell the service manager that this daemon is ready");
         }
         let mut outcome = Ok(true);
         while matches!(outcome, Ok(true)) {
             outcome = self.step(commands, signals).await;
         }
-        let _ = machine::sd_notify("STOPPING=1");
+        let _ = systemd::notify("STOPPING=1");
+        self.finish_requests(signals).await;
         self.announce_restart().await;
         outcome.map(drop)
     }

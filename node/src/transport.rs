@@ -27,8 +27,9 @@ use shoal_control::links::LinkSample;
 use shoal_control::view::{PathSample, ProbeOutcome};
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::token::{Role, RoleGrant};
-use shoal_protocol::{NodeId, TaskId, WallTime};
+use shoal_protocol::{Level, NodeId, TaskId, WallTime};
 use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
 use shoal_identity::{Membership, NodeKey};
@@ -183,6 +184,11 @@ pub enum TransportEvent {
     /// A linked node opened a tunnel to a task.
     Tunnel {
         from: NodeId,
+        /// The stream, from its first byte.
+        stream: PeerStream,
+    },
+    /// A linked node opened a stream for many tunnels.
+    Trunk {
         /// The stream, from its first byte.
         stream: PeerStream,
     },
@@ -419,6 +425,23 @@ impl TransportHandle {
     /// Opens a tunnel to a linked node, for a connection to one of its tasks.
     pub async fn open_tunnel(&self, node: NodeId) -> io::Result<PeerStream> {
         self.open(node, protocols::TUNNEL).await
+    }
+
+    /// Opens a stream for many tunnels to a linked node; `None` if its version has none. The token is cancelled when the
+    /// stream's link is replaced.
+    pub async fn open_trunk(
+        &self,
+        node: NodeId,
+    ) -> io::Result<Option<(PeerStream, CancellationToken)>> {
+        let link = tokio::time::timeout(OPEN_TIMEOUT, self.link_to(node)).await?;
+        let link = link.ok_or(io::ErrorKind::NotConnected)?;
+        if link.level < Level::FRONT_DOORS {
+            return Ok(None);
+        }
+        Ok(Some((
+            self.open(node, protocols::TRUNK).await?,
+            link.retired.child_token(),
+        )))
     }
 
     /// Opens a tunnel for datagrams to a linked node. If the node's version does not support them, the first read

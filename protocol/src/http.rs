@@ -10,6 +10,8 @@ pub use settings::{AcmeSettings, HttpSettings, LETS_ENCRYPT};
 
 /// Node label that selects the nodes that serve routes: `true` or `false`.
 pub const FRONT_DOOR_LABEL: &str = "shoal.front-door";
+/// Node label with the addresses at which visitors reach the node, separated by commas.
+pub const PUBLIC_ADDRESS_LABEL: &str = "shoal.public-address";
 /// Port on which front doors serve HTTP.
 pub const HTTP_PORT: u16 = 80;
 /// Port on which front doors serve HTTPS.
@@ -43,6 +45,9 @@ pub struct RouteStatus {
     pub days_left: Option<u64>,
     /// What is wrong, and the remedy; empty if nothing is.
     pub problem: String,
+    /// Why a certificate that is due cannot be ordered now; empty if it can.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub order_delay: String,
 }
 
 impl RouteStatus {

@@ -98,6 +98,10 @@ impl Level {
     /// From this level on, nodes unpack the files of a mount from an archive ([`crate::spec::sent_files`]).
     pub const SENT_FILES: Level = Level(5);
 
+    /// From this level on, a job can follow the front doors, routes have affinity, a canonical name, prefix stripping and
+    /// HTTPS to containers, and front doors report failing tasks. Nodes of this level multiplex the tunnels of routes.
+    pub const FRONT_DOORS: Level = Level(5);
+
     /// Returns the level of a version such as `0.2.0`; `None` if this version does not know it.
     pub fn from_version(version: &str) -> Option<Level> {
         let mut numbers = version.split('.').map(str::parse::<u16>);

@@ -231,6 +231,11 @@ impl Certificate {
     pub fn lifetime(&self) -> Duration {
         self.not_after.since(self.not_before)
     }
+
+    /// Returns when it is renewed unless its CA suggests a time: after two thirds of its lifetime.
+    pub fn due_at(&self) -> WallTime {
+        self.not_before + self.lifetime() / 3 * 2
+    }
 }
 
 impl Site {
@@ -267,7 +272,7 @@ impl Site {
 
     /// Replaces the certificate. The new one is due after two thirds of its lifetime.
     pub fn install(&mut self, certificate: Certificate) {
-        self.renew_at = certificate.not_before + certificate.lifetime() / 3 * 2;
+        self.renew_at = certificate.due_at();
         self.certificate = Some(certificate);
         self.order = None;
         self.backoff = Backoff::default();

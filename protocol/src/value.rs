@@ -32,7 +32,7 @@ mod template_ref;
 pub use alerts::Alerts;
 pub use cluster::{ClusterObject, FORMER_ROOTS_MAX};
 pub(crate) use node_status::EMBEDDED;
-pub use node_status::{NodeStatus, RANGES_MAX, STRAYS_MAX, VOLUMES_MAX};
+pub use node_status::{FAILING_TASKS_MAX, NodeStatus, RANGES_MAX, STRAYS_MAX, VOLUMES_MAX};
 pub use provisional::{
     PROVISIONAL_PER_SLOT_MAX, PROVISIONAL_TASKS_MAX, ProvisionalTask, ProvisionalTasks,
 };
@@ -315,6 +315,8 @@ pub struct ServiceObject {
     pub runs: Option<Runs>,
     /// The last rebalancing since the spec was written.
     pub rebalance: Option<Rebalance>,
+    /// The addresses for the last run of a job that follows the front doors. Empty below [`Level::FRONT_DOORS`].
+    pub front_doors: Vec<IpAddr>,
 }
 
 impl ServiceObject {
@@ -625,6 +627,7 @@ mod round_trip {
             update: None,
             runs: None,
             rebalance: None,
+            front_doors: Vec::new(),
         };
         let want = [codec::VERSION, 1, 1, 2, 2, b'{', b'}', 0, 0, 0, 0, 0];
         assert_eq!(Value::Service(service).encode().unwrap(), want);
@@ -650,10 +653,9 @@ mod round_trip {
             Value::decode(&key, SCHEMA, &body)
         };
         // The last field is there only if it says something.
-        let volume_checks = [("db".to_owned(), Default::default())].into();
         let status = NodeStatus {
             hostname: "n1".to_owned(),
-            volume_checks,
+            failing_tasks: [(TaskId(1), "silent".to_owned())].into(),
             ..NodeStatus::default()
         };
         let status = Value::NodeStatus(status);
@@ -720,6 +722,7 @@ mod round_trip {
             update: None,
             runs: None,
             rebalance: None,
+            front_doors: Vec::new(),
         };
         let scaled = ServiceObject {
             index: 2,

@@ -188,6 +188,13 @@ pub enum Write {
         /// The changes, each with the record that it replaces.
         changes: Vec<VolumeChange>,
     },
+    /// Starts a run of a job that follows the front doors, unless one is in progress. Needs [`Level::FRONT_DOORS`].
+    RunForFrontDoors {
+        /// Identifier of the job.
+        id: ServiceId,
+        /// The public addresses of the healthy front doors.
+        addresses: Vec<std::net::IpAddr>,
+    },
 }
 
 /// The change of a service's registry credentials in an update. Source: Docker Engine API v1.50, `registryAuthFrom`.
@@ -254,6 +261,7 @@ impl Write {
             | Self::UpdateTls { .. }
             | Self::AdvanceSchedule { .. }
             | Self::RunJob { .. }
+            | Self::RunForFrontDoors { .. }
             | Self::Rebalance { .. }
             | Self::RemoveObject { .. }
             | Self::UpdateStandbyVolumes { .. }
@@ -311,6 +319,7 @@ impl Write {
             | Self::RemoveNode { .. }
             | Self::AdvanceSchedule { .. }
             | Self::RunJob { .. }
+            | Self::RunForFrontDoors { .. }
             | Self::Rebalance { .. }
             | Self::RemoveObject { .. }
             | Self::UpdateStandbyVolumes { .. }

@@ -90,7 +90,9 @@ prepare_stories() {
   start_engine
   need docker-registry docker-registry
   need wireguard-go wireguard-go
-  prepare_https
+  need curl curl
+  need h2load nghttp2-client
+  need pebble pebble
   prepare_tutorial
   build_release 984fa14
 }
@@ -118,6 +120,11 @@ prepare_https() {
   need curl curl
   need h2load nghttp2-client
   need haproxy haproxy
+  need caddy caddy
+  need knotd knot
+  need knsupdate knot-dnsutils
+  need_python_module aiohttp python3-aiohttp
+  need_python_module socketio python3-socketio
   need openssl openssl
   need pebble pebble
   need_python_module websockets python3-websockets

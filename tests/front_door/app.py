@@ -1,4 +1,4 @@
-"""The application behind the front door in cluster tests: app.py http|websocket|grpc, on port 8000.
+"""The application behind the front door in cluster tests: app.py KIND, on port 8000 after $DELAY seconds.
 
 It exits at once on SIGTERM, as many programs do, so it loses every request that was not drained before.
 """
@@ -6,6 +6,7 @@ It exits at once on SIGTERM, as many programs do, so it loses every request that
 import json
 import os
 import signal
+import socket
 import sys
 import threading
 import time
@@ -34,6 +35,10 @@ class Handler(BaseHTTPRequestHandler):
             self.respond({"Content-Type": "text/event-stream", "Transfer-Encoding": "chunked"}, b"9\r\ndata: 1\n\n\r\n")
         if self.path in ("/events", "/hang"):
             threading.Event().wait()
+        if self.path == "/slow":
+            time.sleep(2)
+        if self.path.startswith("/resolve/"):
+            socket.gethostbyname(self.path.removeprefix("/resolve/"))
         if self.path == "/work":
             time.sleep(0.04)
         headers = {name.lower(): "|".join(self.headers.get_all(name)) for name in self.headers}
@@ -61,15 +66,52 @@ def serve_websocket() -> None:
 
     import websockets
 
-    async def echo(socket: "websockets.WebSocketServerProtocol") -> None:
-        async for message in socket:
-            await socket.send(message)
+    async def echo(peer: "websockets.WebSocketServerProtocol") -> None:
+        async for message in peer:
+            await peer.send(message)
 
     async def serve() -> None:
         async with websockets.serve(echo, "0.0.0.0", PORT):
             await asyncio.Future()
 
     asyncio.run(serve())
+
+
+def serve_socketio() -> None:
+    import socketio
+    from aiohttp import web
+
+    server = socketio.AsyncServer()
+    server.on("task", lambda _: os.environ["SHOAL_TASK_ID"])
+    application = web.Application()
+    server.attach(application)
+    web.run_app(application, host="0.0.0.0", port=PORT)
+
+
+def serve_crowd() -> None:
+    """Serves thousands at once: WebSockets that echo at /socket, and an endless download at /download."""
+    import resource
+
+    from aiohttp import web
+
+    async def echo(request: web.Request) -> web.StreamResponse:
+        peer = web.WebSocketResponse()
+        await peer.prepare(request)
+        async for message in peer:
+            await peer.send_str(message.data)
+        return peer
+
+    async def download(request: web.Request) -> web.StreamResponse:
+        request.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8192)
+        response = web.StreamResponse()
+        await response.prepare(request)
+        while True:
+            await response.write(bytes(1 << 16))
+
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    application = web.Application()
+    application.add_routes([web.get("/socket", echo), web.get("/download", download)])
+    web.run_app(application, host="0.0.0.0", port=PORT)
 
 
 def serve_grpc() -> None:
@@ -89,4 +131,5 @@ def serve_grpc() -> None:
 
 
 signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
-{"http": serve_http, "websocket": serve_websocket, "grpc": serve_grpc}[sys.argv[1]]()
+time.sleep(int(os.environ.get("DELAY", "0")))
+globals()[f"serve_{sys.argv[1]}"]()

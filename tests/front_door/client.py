@@ -1,4 +1,4 @@
-"""Clients of app.py: client.py websocket|grpc NAME ADDRESS ROOT_CERTIFICATE."""
+"""Clients of app.py: client.py websocket|socketio|grpc NAME ADDRESS ROOT_CERTIFICATE."""
 
 import asyncio
 import os
@@ -22,6 +22,27 @@ async def talk_websocket(name: str, address: str, root: str) -> None:
             print(await asyncio.wait_for(socket.recv(), TIMEOUT), end="", flush=True)
 
 
+async def talk_socketio(name: str, address: str, root: str) -> None:
+    """Opens twenty sessions with the default transports, and prints how many tasks have answered."""
+    import aiohttp
+    import socketio
+
+    class Resolver(aiohttp.ThreadedResolver):
+        async def resolve(self, host: str, port: int, family: int) -> list[dict]:
+            return [{**found, "hostname": host} for found in await super().resolve(address, port, family)]
+
+    context = ssl.create_default_context(cafile=root)
+    tasks = set()
+    for _ in range(20):
+        async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(resolver=Resolver(), ssl=context)) as browser:
+            client = socketio.AsyncClient(http_session=browser, reconnection=False, request_timeout=TIMEOUT)
+            await client.connect(f"https://{name}", wait_timeout=TIMEOUT)
+            tasks.add(await client.call("task"))
+            assert client.transport() == "websocket"
+            await client.disconnect()
+    print(len(tasks))
+
+
 def talk_grpc(name: str, address: str, root: str) -> None:
     """Sends each message after the echo of the last, and prints how the calls end."""
     credentials = grpc.ssl_channel_credentials(Path(root).read_bytes())
@@ -40,5 +61,7 @@ def talk_grpc(name: str, address: str, root: str) -> None:
 
 if sys.argv[1] == "websocket":
     asyncio.run(talk_websocket(*sys.argv[2:]))
+elif sys.argv[1] == "socketio":
+    asyncio.run(talk_socketio(*sys.argv[2:]))
 else:
     talk_grpc(*sys.argv[2:])

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::Task;
 use shoal_protocol::spec::RestartCondition;
+use shoal_protocol::task::NOT_LISTENING;
 
 use super::{newest_by_slot, remark, slot_key};
 
@@ -19,7 +20,7 @@ const ATTEMPTS_MIN: usize = 3;
 const GRACE: Duration = Duration::from_secs(10);
 /// The same for a crash while other services are new: without a health check, they count as running before they serve.
 const GRACE_WITH_OTHERS: Duration = Duration::from_secs(45);
-/// The same for a task that waits for its data, whose node may be rebooting.
+/// The same for a task that waits for its data, whose node may be rebooting, or that is overdue to listen.
 const GRACE_FOR_DATA: Duration = Duration::from_secs(120);
 /// Swarm's words for a task that fits on no node. Source: SwarmKit, `scheduler.noSuitableNode`.
 const NO_SUITABLE_NODE: &str = "no suitable node";
@@ -99,8 +100,13 @@ impl Watchdog {
                 task.status.state.name()
             ));
         }
-        let is_blocked =
-            |task: &Task| task.status.state == TaskState::Pending && !task.status.err.is_empty();
+        let is_blocked = |task: &Task| match task.status.state {
+            // With a timeout, the user has said how slow a start may be.
+            TaskState::Starting => {
+                !self.has_timeout() && task.status.err.starts_with(NOT_LISTENING)
+            }
+            state => state == TaskState::Pending && !task.status.err.is_empty(),
+        };
         let looping = seen.count_attempts(tasks);
         let is_active = |task: &Task| match task.status.state {
             TaskState::Running => task.job_iteration.is_some(),
@@ -131,6 +137,7 @@ impl Watchdog {
                 self.crash_grace,
                 "its tasks end with status 0 again and again; if it is to run once, set 'restart: \"no\"'".to_owned(),
             ),
+            TaskState::Starting => (GRACE_FOR_DATA, format!("a task {error} (--timeout waits longer)")),
             _ if error.starts_with(NO_SUITABLE_NODE) => (GRACE, error.clone()),
             _ => (GRACE_FOR_DATA, error.clone()),
         };

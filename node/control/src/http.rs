@@ -3,6 +3,7 @@
 //! | module | decides |
 //! | --- | --- |
 //! | [`declared`] | which routes, certificates and front doors the specs ask for |
+//! | `addresses` | where visitors reach the nodes |
 //! | [`conflicts`] | whether the catalog accepts a service's routes |
 //! | [`table`] | what one node serves |
 //! | [`acme`] | the next request to the CA |
@@ -10,6 +11,7 @@
 //! | [`status`] | what users are told |
 
 pub mod acme;
+pub(crate) mod addresses;
 pub mod conflicts;
 pub mod declared;
 pub mod maintenance;

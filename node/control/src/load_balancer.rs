@@ -1,23 +1,17 @@
-//! Load balancer: chooses the backend for each new connection to a published port (power of two choices), and ejects
-//! backends that fail.
+//! Load balancer: keeps the load and the failures of a published port's backends, by which [`shoal_balancer`] chooses
+//! one for each new connection.
 //!
 //! One [`Balancer`] serves one port. Its caller has to report every connection that it opens, ends or fails to open.
 //! The balancer does not know how backends are reached and does not judge nodes: the route tells which nodes are
 //! suspect.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
-use rand::{Rng, RngExt};
+use rand::Rng;
+use shoal_balancer::{Candidate, Tier, ejection_time};
 use shoal_protocol::{NodeId, TaskId, Time};
 
 use crate::routes::{Backend, Route};
-
-/// Time for which a backend is ejected after its first failure; each further failure doubles it.
-pub const EJECTION_MIN: Duration = Duration::from_secs(1);
-
-/// Upper bound on the time for which a backend is ejected.
-pub const EJECTION_MAX: Duration = Duration::from_secs(10);
 
 /// The load and the failures of one port's backends.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -36,22 +30,8 @@ struct BackendState {
     ejected_until: Option<Time>,
 }
 
-/// The preference class of a backend; lower classes are used first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Tier {
-    Healthy,
-    Ejected,
-    Suspect,
-    SuspectAndEjected,
-}
-
 impl Balancer {
     /// Chooses a backend of `route` that is not in `tried`, or returns `None` if there is none.
-    ///
-    /// Draws two of the most usable backends, with replacement, and takes the one with fewer connections. On a tie a
-    /// backend on `here` wins, then the one drawn first, so that equal backends get equal shares. Drawing with
-    /// replacement also sends some connections of an idle port to remote backends. Backends on suspect nodes come last,
-    /// after ejected ones, so ejections never leave a port without backends.
     pub fn choose(
         &self,
         route: &Route,
@@ -60,27 +40,19 @@ impl Balancer {
         rng: &mut impl Rng,
         now: Time,
     ) -> Option<TaskId> {
-        let candidates = || {
-            let untried = route
-                .backends
-                .iter()
-                .filter(|(task, _)| !tried.contains(task));
-            untried.map(|(task, backend)| (self.tier(*task, backend, now), *task, backend))
-        };
-        let best = candidates().map(|(tier, ..)| tier).min()?;
-        let usable: Vec<_> = candidates()
-            .filter(|(tier, ..)| *tier == best)
-            .map(|(_, task, b)| (task, b))
+        let untried: Vec<_> = route
+            .backends
+            .iter()
+            .filter(|(task, _)| !tried.contains(task))
             .collect();
-        let mut draw = || usable[rng.random_range(0..usable.len())];
-        let rank = |(task, backend): (TaskId, &Backend)| (self.open(task), backend.node != here);
-        let first = draw();
-        let second = draw();
-        Some(if rank(second) < rank(first) {
-            second.0
-        } else {
-            first.0
-        })
+        let describe = |&(&task, backend): &(&TaskId, &Backend)| {
+            Some(Candidate {
+                tier: self.tier(task, backend, now),
+                load: self.open(task),
+                is_local: backend.node == here,
+            })
+        };
+        shoal_balancer::choose(&untried, describe, rng).map(|(task, _)| **task)
     }
 
     /// Counts a connection that is being opened to `task`.
@@ -137,19 +109,8 @@ impl Balancer {
     }
 
     fn tier(&self, task: TaskId, backend: &Backend, now: Time) -> Tier {
-        match (backend.suspect, self.is_ejected(task, now)) {
-            (false, false) => Tier::Healthy,
-            (false, true) => Tier::Ejected,
-            (true, false) => Tier::Suspect,
-            (true, true) => Tier::SuspectAndEjected,
-        }
+        Tier::new(backend.suspect, self.is_ejected(task, now))
     }
-}
-
-fn ejection_time(ejections: u32) -> Duration {
-    EJECTION_MIN
-        .saturating_mul(1u32.checked_shl(ejections).unwrap_or(u32::MAX))
-        .min(EJECTION_MAX)
 }
 
 #[cfg(test)]

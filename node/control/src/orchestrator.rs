@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_protocol::record::SlotName;
-use shoal_protocol::spec::schedule::TIME_VARIABLE;
+use shoal_protocol::spec::schedule::{FRONT_DOORS_VARIABLE, TIME_VARIABLE};
 use shoal_protocol::spec::templates::TaskContext;
 use shoal_protocol::spec::{
     ModeKind, RestartCondition, ServiceSpec, SpecError, TaskTemplate, validate,
@@ -120,14 +120,19 @@ impl Desired {
             moving: object.rebalance.as_ref().and_then(Rebalance::moving),
         };
         Ok(match &object.runs {
-            Some(runs) => desired.of_run(runs.last),
+            Some(runs) => desired.of_run(runs.last, &object.front_doors),
             None => desired,
         })
     }
 
     /// Returns the desired state of a scheduled job, whose tasks belong to its last run and not to its last change.
-    fn of_run(mut self, run: Option<Run>) -> Self {
+    fn of_run(mut self, run: Option<Run>, front_doors: &[std::net::IpAddr]) -> Self {
         let template = &mut self.spec.task_template;
+        if !front_doors.is_empty() {
+            let addresses: Vec<String> = front_doors.iter().map(ToString::to_string).collect();
+            let variable = format!("{FRONT_DOORS_VARIABLE}={}", addresses.join(" "));
+            template.container_spec.env.push(variable);
+        }
         template
             .container_spec
             .env

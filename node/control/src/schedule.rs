@@ -15,6 +15,7 @@ use self::outcome::Outcome;
 use crate::findings::Findings;
 use crate::store::Store;
 
+pub(crate) mod front_doors;
 mod outcome;
 
 /// Upper bound on the step into the past that a schedule waits out. After a larger one it goes on from the new time.
@@ -180,7 +181,7 @@ fn format_duration(duration: Duration) -> String {
 pub fn check(store: &Store, now: WallTime, findings: &mut Findings) {
     for (id, object, spec) in store
         .services()
-        .filter(|(_, _, spec)| spec.labels.contains_key(SCHEDULE))
+        .filter(|(_, object, spec)| object.runs.is_some() || spec.labels.contains_key(SCHEDULE))
     {
         let name = &spec.name;
         let Some(runs) = &object.runs else {

@@ -8,7 +8,7 @@
 //! volumes may depend on it.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -31,6 +31,7 @@ mod assignment;
 pub mod health;
 pub mod lifecycle;
 pub mod plan;
+pub mod readiness;
 
 /// Everything a driver needs to run one task, with spec, identity and environment resolved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -143,6 +144,13 @@ pub enum DriverCall {
     /// Cancels the pull that the task's outstanding call waits for, because the task is no longer wanted. That call is
     /// then answered; this one gets no answer of its own.
     CancelPull(TaskId),
+    /// Tries for about a second to connect to a running container. It neither waits for other calls nor delays them.
+    ProbePort {
+        /// Address of the container, with the port.
+        address: SocketAddr,
+        /// A process of the container, by which its listening sockets are found.
+        pid: u32,
+    },
 }
 
 /// A running container.
@@ -216,6 +224,8 @@ pub enum DriverReport {
         /// Output of the last check, to show to users; may be empty.
         output: String,
     },
+    /// The result of [`DriverCall::ProbePort`].
+    PortProbed(readiness::PortState),
     /// A call to stop the container has finished, and it does not run any more. If the driver saw how it ended, it
     /// reported that before.
     Stopped,

@@ -166,6 +166,7 @@ fn fill(store: &mut Store) -> Result<()> {
             update: None,
             runs: None,
             rebalance: None,
+            front_doors: Vec::new(),
             ports: Vec::new(),
         };
         put(store, Key::Service(id), &Value::Service(object))?;

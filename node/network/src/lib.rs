@@ -8,3 +8,4 @@ pub mod netlink_monitor;
 pub mod overlay;
 pub mod port_socket;
 pub mod resolv_conf;
+pub mod systemd;

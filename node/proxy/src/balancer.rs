@@ -1,27 +1,24 @@
-//! Chooses the backend for each request (power of two choices), and ejects backends that fail.
-//!
-//! The rules are those of published ports, but the load is counted in requests, and in atomics, since all threads
-//! choose for every request.
+//! The load and the failures of backends, by which [`shoal_balancer`] chooses one for each request. They are in atomics,
+//! since all threads choose for every request.
 
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};
-use std::time::Duration;
 
-use rand::{Rng, RngExt};
+use parking_lot::Mutex;
+use rand::Rng;
+use rustls::pki_types::ServerName;
+use shoal_balancer::{Candidate, Tier, ejection_time};
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
+use crate::budget::Share;
 use crate::clock::AtomicInstant;
+use crate::error::Error;
 use crate::pool::Pool;
 use crate::table::{Backend, Endpoint, Protocol};
-
-/// Time for which a backend is ejected after its first failure; each further failure doubles it.
-const EJECTION_MIN: Duration = Duration::from_secs(1);
-
-/// Upper bound on the time for which a backend is ejected.
-const EJECTION_MAX: Duration = Duration::from_secs(10);
 
 /// The state of a backend. It is shared by all routes that have the backend, and outlives changes of the table.
 pub(crate) struct Upstream {
@@ -33,14 +30,40 @@ pub(crate) struct Upstream {
     pub(crate) pools: Box<[Arc<Pool>]>,
     /// Notified after each change of the table that leaves the backend suspect.
     pub(crate) suspected: Notify,
+    /// The name for SNI, if the backend speaks TLS.
+    pub(crate) server_name: Option<ServerName<'static>>,
+    /// Its service's share of the budget of buffers.
+    pub(crate) buffers: Arc<Share>,
+    /// Cancelled when the backend leaves the table.
+    pub(crate) retired: CancellationToken,
+    /// Cancelled if it does so because its node restarts.
+    pub(crate) interrupted: CancellationToken,
+    /// False from an unanswered request until the next response.
+    has_answered: AtomicBool,
+    probing: Mutex<Probing>,
     is_suspect: AtomicBool,
     requests: AtomicU32,
     ejections: AtomicU32,
     ejected_until: AtomicInstant,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Probing {
+    Off,
+    Begun,
+    /// Probes have failed since this time, the last one with this error.
+    Failing(Instant, Error),
+}
+
 impl Upstream {
-    pub(crate) fn new(backend: &Backend, protocol: Protocol, workers: usize, now: Instant) -> Self {
+    pub(crate) fn new(
+        backend: &Backend,
+        protocol: Protocol,
+        server_name: Option<ServerName<'static>>,
+        buffers: Arc<Share>,
+        workers: usize,
+        now: Instant,
+    ) -> Self {
         Self {
             endpoint: backend.endpoint,
             protocol,
@@ -48,6 +71,12 @@ impl Upstream {
             is_local: backend.local,
             pools: (0..workers).map(|_| Arc::default()).collect(),
             suspected: Notify::new(),
+            server_name,
+            buffers,
+            retired: CancellationToken::new(),
+            interrupted: CancellationToken::new(),
+            has_answered: AtomicBool::new(true),
+            probing: Mutex::new(Probing::Off),
             is_suspect: AtomicBool::new(backend.suspect),
             requests: AtomicU32::new(0),
             ejections: AtomicU32::new(0),
@@ -73,25 +102,70 @@ impl Upstream {
     /// Ejects the backend because connecting failed or is slow. Failures during an ejection do not extend it.
     pub(crate) fn record_failure(&self, now: Instant) {
         if self.ejected_until.get() <= now {
-            let factor = 2u32.saturating_pow(self.ejections.fetch_add(1, Relaxed));
             self.ejected_until
-                .set(now + (EJECTION_MIN * factor).min(EJECTION_MAX));
+                .set(now + ejection_time(self.ejections.fetch_add(1, Relaxed)));
         }
+    }
+
+    pub(crate) fn record_answer(&self) {
+        if !self.has_answered() {
+            self.has_answered.store(true, Relaxed);
+        }
+    }
+
+    pub(crate) fn has_answered(&self) -> bool {
+        self.has_answered.load(Relaxed)
+    }
+
+    /// Records an unanswered request. Returns false if the backend is being probed already.
+    pub(crate) fn begin_probing(&self) -> bool {
+        let mut probing = self.probing.lock();
+        self.has_answered.store(false, Relaxed);
+        if *probing != Probing::Off {
+            return false;
+        }
+        *probing = Probing::Begun;
+        true
+    }
+
+    /// Ejects the backend until it answers. Returns true for the first failure.
+    pub(crate) fn record_failed_probe(&self, error: Error, now: Instant) -> bool {
+        let mut probing = self.probing.lock();
+        if let Probing::Failing(_, last) = &mut *probing {
+            *last = error;
+            return false;
+        }
+        *probing = Probing::Failing(now, error);
+        true
+    }
+
+    pub(crate) fn end_probing(&self) {
+        let mut probing = self.probing.lock();
+        self.record_answer();
+        *probing = Probing::Off;
+    }
+
+    /// Returns since when and how the backend fails its probes, unless it answers requests.
+    pub(crate) fn failure(&self) -> Option<(Instant, Error)> {
+        if self.has_answered() {
+            return None;
+        }
+        match *self.probing.lock() {
+            Probing::Failing(since, error) => Some((since, error)),
+            Probing::Off | Probing::Begun => None,
+        }
+    }
+
+    /// Counts a request as the backend's load.
+    pub(crate) fn select(self: &Arc<Self>) -> Selected {
+        self.requests.fetch_add(1, Relaxed);
+        Selected(self.clone())
     }
 
     fn tier(&self, now: Instant) -> Tier {
-        Tier {
-            is_suspect: self.is_suspect(),
-            is_ejected: now < self.ejected_until.get(),
-        }
+        let is_ejected = now < self.ejected_until.get() || self.failure().is_some();
+        Tier::new(self.is_suspect(), is_ejected)
     }
-}
-
-/// The preference class of a backend; lower classes are used first, and the default is the lowest.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Tier {
-    is_suspect: bool,
-    is_ejected: bool,
 }
 
 /// A backend that was chosen for a request, which counts as its load until this is dropped.
@@ -111,46 +185,33 @@ impl Drop for Selected {
     }
 }
 
-/// Draws two of the most usable backends that are not in `tried`, and takes the less loaded, or else the local one.
+/// Chooses a backend that is not in `tried`.
 pub(crate) fn choose(
     all: &[Arc<Upstream>],
     tried: &[Endpoint],
     rng: &mut impl Rng,
     now: Instant,
 ) -> Option<Selected> {
-    let mut pair = draw_two(all, rng)?;
-    // The list is only scanned while some backend is failing.
-    if !tried.is_empty()
-        || pair
-            .iter()
-            .any(|upstream| upstream.tier(now) != Tier::default())
-    {
-        let untried = all
-            .iter()
-            .filter(|upstream| !tried.contains(&upstream.endpoint));
-        let mut usable: Vec<_> = untried
-            .map(|upstream| (upstream.tier(now), upstream))
-            .collect();
-        let best = usable.iter().map(|(tier, _)| *tier).min()?;
-        usable.retain(|(tier, _)| *tier == best);
-        pair = draw_two(&usable, rng)?.map(|(_, upstream)| *upstream);
-    }
-    let chosen = pair
-        .into_iter()
-        .min_by_key(|upstream| (upstream.requests.load(Relaxed), !upstream.is_local))?;
-    chosen.requests.fetch_add(1, Relaxed);
-    Some(Selected(chosen.clone()))
-}
-
-fn draw_two<'a, T>(items: &'a [T], rng: &mut impl Rng) -> Option<[&'a T; 2]> {
-    (!items.is_empty()).then(|| std::array::from_fn(|_| &items[rng.random_range(0..items.len())]))
+    let describe = |upstream: &Arc<Upstream>| {
+        if tried.contains(&upstream.endpoint) {
+            return None;
+        }
+        Some(Candidate {
+            tier: upstream.tier(now),
+            load: upstream.requests.load(Relaxed),
+            is_local: upstream.is_local,
+        })
+    };
+    shoal_balancer::choose(all, describe, rng).map(Upstream::select)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Budget;
     use rand::SeedableRng;
     use rand::rngs::SmallRng;
+    use std::time::Duration;
 
     fn upstreams(now: Instant) -> [Arc<Upstream>; 3] {
         [0, 1, 2].map(|task| {
@@ -165,7 +226,14 @@ mod tests {
                 local: false,
                 suspect: false,
             };
-            Arc::new(Upstream::new(&backend, Protocol::Http1, 1, now))
+            Arc::new(Upstream::new(
+                &backend,
+                Protocol::Http1,
+                None,
+                Budget::new(0, 1).share(),
+                1,
+                now,
+            ))
         })
     }
 
@@ -222,6 +290,6 @@ mod tests {
         }
         upstream.record_failure(now);
         upstream.record_success(now);
-        assert!(!upstream.tier(now).is_ejected);
+        assert_eq!(upstream.tier(now), Tier::Healthy);
     }
 }

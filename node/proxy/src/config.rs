@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::runtime::Handle;
 
+use crate::budget::{Budget, Share};
 use crate::metrics::Metrics;
 use crate::stream::Stream;
 use crate::table::Endpoint;
@@ -20,6 +21,9 @@ pub(crate) const BUFFER_BYTES_MAX: usize = 128 << 10;
 /// The flow-control window of an HTTP/2 stream. A connection has twice as much, so one stalled stream blocks no other.
 pub(crate) const WINDOW_BYTES: u32 = 512 << 10;
 
+/// The memory that is allowed for a request which has nothing from the budget of buffers.
+const REQUEST_BYTES: u64 = 192 << 10;
+
 /// What a proxy needs from its owner.
 pub struct Config {
     /// Single-threaded runtimes, at least one. A connection and all its requests stay on one of them.
@@ -27,14 +31,21 @@ pub struct Config {
     pub connector: Arc<dyn Connector>,
     pub metrics: Arc<Metrics>,
     pub limits: Limits,
+    /// The bytes by which buffers may grow beyond their small first size.
+    pub buffers: Arc<Budget>,
 }
 
 /// Opens connections to backends.
 #[async_trait]
 pub trait Connector: Send + Sync + 'static {
     /// Makes one attempt, which succeeds only once the backend has accepted. It may take long, as the proxy has
-    /// timeouts of its own. The stream has to fail when the backend's node is found dead.
-    async fn connect(&self, endpoint: Endpoint) -> io::Result<Box<dyn Stream>>;
+    /// timeouts of its own. The stream has to fail when the backend's node is found dead, and to take large buffers
+    /// from `buffers`. [`io::ErrorKind::QuotaExceeded`] means that the site has its share of connections.
+    async fn connect(
+        &self,
+        endpoint: Endpoint,
+        buffers: &Arc<Share>,
+    ) -> io::Result<Box<dyn Stream>>;
 }
 
 /// The limits and timeouts of a proxy. A client is an IPv4 address or an IPv6 /64 network.
@@ -42,7 +53,8 @@ pub trait Connector: Send + Sync + 'static {
 pub struct Limits {
     /// Client connections; a further one evicts another or is closed.
     pub connections: usize,
-    /// Requests in flight, each with a connection to a backend. A request beyond its client's share gets 429.
+    /// Requests in flight, each with a connection to a backend. A request beyond its client's share gets 429, and one
+    /// beyond its service's share 503.
     pub requests: usize,
     /// TLS handshakes of one client in a second, after a burst of four times as many. Further ones wait.
     pub handshakes_per_second: u32,
@@ -61,16 +73,20 @@ pub struct Limits {
     pub queue_timeout: Duration,
     /// Longest silence before the head of a response, unless the route sets another.
     pub response_timeout: Duration,
+    /// Pause before each probe of a backend that has left a request unanswered. It has twice as long to answer.
+    pub probe_interval: Duration,
 }
 
 impl Limits {
-    /// Returns the default limits, lowered so that a fifth of a process's file descriptors is left for other uses.
-    pub fn for_descriptors(descriptors: u64) -> Self {
-        let fifth = usize::try_from(descriptors / 5).unwrap_or(usize::MAX);
+    /// Returns the default limits, lowered so that a tenth of a process's file descriptors and half of the machine's
+    /// memory are left for other uses.
+    pub fn for_machine(descriptors: u64, memory_bytes: u64) -> Self {
+        let lower = |limit: usize, room: u64| limit.min(room.try_into().unwrap_or(usize::MAX));
+        let requests = (descriptors / 10 * 3).min(memory_bytes / 2 / REQUEST_BYTES);
         let default = Self::default();
         Self {
-            connections: default.connections.min(fifth.saturating_mul(3)),
-            requests: default.requests.min(fifth),
+            connections: lower(default.connections, descriptors / 10 * 6),
+            requests: lower(default.requests, requests),
             ..default
         }
     }
@@ -89,6 +105,7 @@ impl Default for Limits {
             connect_timeout: Duration::from_secs(5),
             queue_timeout: Duration::from_secs(30),
             response_timeout: Duration::from_secs(60),
+            probe_interval: Duration::from_secs(1),
         }
     }
 }

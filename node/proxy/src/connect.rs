@@ -6,18 +6,20 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use shoal_balancer::HEDGE_DELAY;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
-use crate::balancer::{self, Selected};
+use crate::balancer::{self, Selected, Upstream};
 use crate::error::Error;
 use crate::pool::Connection;
+use crate::probe;
 use crate::router::ActiveRoute;
 use crate::table::Endpoint;
 use crate::worker::Worker;
 
-/// Time after which an attempt counts as failed for the balancer. It continues while the next backend is tried.
-const HEDGE_DELAY: Duration = Duration::from_millis(250);
+/// Replaces [`HEDGE_DELAY`] on a sticky route, where a request that moves loses its session.
+const STICKY_HEDGE_DELAY: Duration = Duration::from_secs(2);
 
 /// Delay before all backends are tried again after none took the connection.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -30,19 +32,25 @@ pub(crate) struct Checkout {
 
 impl Checkout {
     /// Returns the connection to its pool.
-    pub(crate) fn release(self, worker: &Worker, now: Instant) {
+    pub(crate) fn release(mut self, worker: &Worker, now: Instant) {
+        self.connection.pacer.reset();
         self.backend.pools[worker.index].put(self.connection, now);
     }
 }
 
-/// Returns a connection to a backend of `route`: one that has been idle for less than `idle_max`, or a new one.
+/// Returns a connection to a backend of `route`: one that has been idle for less than `idle_max`, or a new one. It leads
+/// to `pinned` unless that fails.
 pub(crate) async fn checkout(
     worker: &Worker,
     route: &ActiveRoute,
+    pinned: Option<&Arc<Upstream>>,
     idle_max: Duration,
     now: Instant,
 ) -> Result<Checkout, Error> {
-    let chosen = balancer::choose(&route.upstreams, &[], &mut *worker.rng.lock(), now);
+    let chosen = match pinned {
+        Some(pinned) if !pinned.is_suspect() && pinned.failure().is_none() => Some(pinned.select()),
+        Some(_) | None => balancer::choose(&route.upstreams, &[], &mut *worker.rng.lock(), now),
+    };
     let pooled = chosen
         .as_ref()
         .and_then(|backend| backend.pools[worker.index].take(idle_max, now));
@@ -83,7 +91,12 @@ async fn connect(
     let started = Instant::now();
     let mut deadline = started + limits.connect_timeout;
     let mut was_expecting = false;
-    let mut was_refused = false;
+    let mut refusal = None;
+    let hedge_delay = if route.config.sticky {
+        STICKY_HEDGE_DELAY
+    } else {
+        HEDGE_DELAY
+    };
     let mut tables = worker.shared.router.subscribe();
     let mut pending = Vec::new();
     let mut attempts = FuturesUnordered::new();
@@ -103,11 +116,7 @@ async fn connect(
             return Err(Error::Unavailable);
         }
         if deadline <= now {
-            return Err(if was_refused {
-                Error::ConnectionRefused
-            } else {
-                Error::ConnectionTimeout
-            });
+            return Err(refusal.unwrap_or(Error::ConnectionTimeout));
         }
         let chosen = first
             .take()
@@ -118,7 +127,7 @@ async fn connect(
                 tried.push(backend.endpoint);
                 pending.push(backend.endpoint);
                 attempts.push(attempt(worker, backend, idle_max));
-                now + HEDGE_DELAY
+                now + hedge_delay
             }
             None if is_empty => deadline,
             None => now + RETRY_DELAY,
@@ -130,12 +139,18 @@ async fn connect(
                 Err(error) => {
                     debug!(task = %backend.name, %error, "failed to connect to a backend");
                     backend.record_failure(Instant::now());
-                    was_refused |= error.kind() != io::ErrorKind::TimedOut;
+                    probe::start(worker, &route, &backend);
+                    if error.kind() != io::ErrorKind::TimedOut {
+                        refusal = Some(Error::of_connect(&error));
+                    }
                     pending.retain(|endpoint| *endpoint != backend.endpoint);
                 }
             },
             () = sleep_until(wake.min(deadline)) => match newest {
-                Some(slow) => slow.record_failure(Instant::now()),
+                Some(slow) => {
+                    slow.record_failure(Instant::now());
+                    probe::start(worker, &route, &slow);
+                }
                 None => tried.clone_from(&pending),
             },
             _ = tables.changed(), if is_empty => {}
@@ -148,14 +163,9 @@ async fn attempt(
     backend: Selected,
     idle_max: Duration,
 ) -> (Selected, io::Result<Connection>) {
-    let connect = async {
-        if let Some(pooled) = backend.pools[worker.index].take(idle_max, Instant::now()) {
-            return Ok(pooled);
-        }
-        let stream = worker.shared.connector.connect(backend.endpoint).await?;
-        backend.record_success(Instant::now());
-        Connection::handshake(stream, backend.protocol).await
+    let result = match backend.pools[worker.index].take(idle_max, Instant::now()) {
+        Some(pooled) => Ok(pooled),
+        None => worker.shared.connect(&backend).await,
     };
-    let result = connect.await;
     (backend, result)
 }

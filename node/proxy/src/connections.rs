@@ -104,6 +104,10 @@ impl ConnectionTable {
         })
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.state.lock().open.is_empty()
+    }
+
     /// Adds a connection, and aborts another if the table is full. Returns `None` if none may be evicted for it.
     pub(crate) fn register(self: &Arc<Self>, client: IpAddr, now: Instant) -> Option<Registration> {
         let client = client_key(client);

@@ -2,6 +2,8 @@
 //!
 //! Strangers read these texts, so they are constants that name no service, task, node or address.
 
+use std::io;
+
 use hyper::StatusCode;
 
 /// Why a request got no response from a backend.
@@ -17,6 +19,10 @@ pub(crate) enum Error {
     Misdirected,
     #[error("too many requests from your address are in progress; try again later")]
     TooManyRequests,
+    #[error("this site has too many requests in progress; try again later")]
+    SiteBusy,
+    #[error("the TLS handshake with the application failed")]
+    BackendTls,
     #[error("the application does not accept connections")]
     ConnectionRefused,
     #[error("the connection to the application ended before it answered")]
@@ -32,6 +38,27 @@ pub(crate) enum Error {
 }
 
 impl Error {
+    /// Classifies a failure to connect to a backend.
+    pub(crate) fn of_connect(error: &io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::TimedOut => Self::ConnectionTimeout,
+            io::ErrorKind::QuotaExceeded => Self::SiteBusy,
+            _ if shoal_tls::find_error(error).is_some() => Self::BackendTls,
+            _ => Self::ConnectionRefused,
+        }
+    }
+
+    /// Classifies the failure of a request that was passed to a backend.
+    pub(crate) fn of_request(error: &hyper::Error, has_body: bool) -> Self {
+        if error.is_parse() {
+            Self::InvalidResponse
+        } else if error.is_user() && has_body {
+            Self::BadRequest("the body of the request is malformed or incomplete")
+        } else {
+            Self::ConnectionTerminated
+        }
+    }
+
     pub(crate) fn status(self) -> StatusCode {
         match self {
             Self::BadRequest(_) => StatusCode::BAD_REQUEST,
@@ -39,10 +66,11 @@ impl Error {
             Self::RequestTimeout => StatusCode::REQUEST_TIMEOUT,
             Self::Misdirected => StatusCode::MISDIRECTED_REQUEST,
             Self::TooManyRequests => StatusCode::TOO_MANY_REQUESTS,
-            Self::ConnectionRefused | Self::ConnectionTerminated | Self::InvalidResponse => {
-                StatusCode::BAD_GATEWAY
-            }
-            Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            Self::ConnectionRefused
+            | Self::ConnectionTerminated
+            | Self::BackendTls
+            | Self::InvalidResponse => StatusCode::BAD_GATEWAY,
+            Self::SiteBusy | Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             Self::ConnectionTimeout | Self::ResponseTimeout => StatusCode::GATEWAY_TIMEOUT,
         }
     }
@@ -53,6 +81,8 @@ impl Error {
             Self::BadRequest(_) | Self::RequestTimeout => "http_request_error",
             Self::NoRoute | Self::Misdirected => "destination_not_found",
             Self::TooManyRequests => "http_request_denied",
+            Self::SiteBusy => "connection_limit_reached",
+            Self::BackendTls => "tls_protocol_error",
             Self::ConnectionRefused => "connection_refused",
             Self::ConnectionTerminated => "connection_terminated",
             Self::InvalidResponse => "http_protocol_error",

@@ -12,8 +12,10 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::http::request::Parts;
 use hyper::{Method, Uri, Version};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tracing::info;
 
+use crate::budget::Grant;
 use crate::connect::Checkout;
 use crate::connections::Activity;
 use crate::error::Error;
@@ -34,8 +36,10 @@ pub(crate) struct Session {
     pub(crate) peer: Client,
     /// Whether `peer` was a trusted proxy when it connected.
     pub(crate) is_trusted: bool,
-    /// The name in the TLS handshake; `None` without TLS.
+    /// The name in the TLS handshake; `None` without TLS, or if a trusted proxy sent none.
     pub(crate) server_name: Option<String>,
+    /// Cancelled when the listener is closed.
+    pub(crate) closing: CancellationToken,
 }
 
 /// A request in flight. It ends when this is dropped.
@@ -48,6 +52,7 @@ pub(crate) struct Exchange {
     version: Version,
     route: Option<Arc<ActiveRoute>>,
     ticket: Option<Ticket>,
+    grant: Option<Grant>,
     status: Option<u16>,
     is_complete: bool,
     log: Option<Box<LogEntry>>,
@@ -73,13 +78,14 @@ impl Exchange {
             version,
             route: None,
             ticket: None,
+            grant: None,
             status: None,
             is_complete: false,
             log: None,
         }
     }
 
-    /// Attributes the request to a route, and counts it towards its client's share.
+    /// Attributes the request to a route, and counts it towards the shares of its client and its service.
     pub(crate) fn admit(
         &mut self,
         route: &Arc<ActiveRoute>,
@@ -106,7 +112,13 @@ impl Exchange {
                 .acquire(client)
                 .ok_or(Error::TooManyRequests)?,
         );
+        self.grant = Some(route.requests.take(1).ok_or(Error::SiteBusy)?);
         Ok(())
+    }
+
+    /// Returns true if the response has to tell an HTTP/1 client to send no further request.
+    pub(crate) fn is_last(&self) -> bool {
+        self.version != Version::HTTP_2 && self.session.closing.is_cancelled()
     }
 
     /// Records the head of the response.
@@ -234,17 +246,33 @@ impl Body for ResponseBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         let Self { content, exchange } = self.get_mut();
-        let frame = match content {
+        if let Some(checkout) = exchange.as_mut().and_then(|it| it.checkout.as_mut()) {
+            ready!(checkout.connection.pacer.poll_ready(cx));
+        }
+
+        let mut frame = match content {
             Content::Empty => None,
             Content::Text(text) => (!text.is_empty()).then(|| Frame::data(std::mem::take(text))),
             Content::Backend(body, version) => ready!(poll_complete(body, *version, cx)?),
         };
         if let Some(exchange) = exchange {
-            let data = frame.as_ref().and_then(Frame::data_ref);
-            exchange.sent_bytes += data.map_or(0, |data| data.len() as u64);
+            let data = frame.as_mut().and_then(Frame::data_mut);
+            exchange.sent_bytes += data.as_ref().map_or(0, |data| data.len() as u64);
             exchange.is_complete = data.is_none() || content.has_ended();
             if !exchange.is_complete {
                 exchange.session.activity.touch(Instant::now());
+                if let Some((
+                    data,
+                    Checkout {
+                        backend,
+                        connection,
+                    },
+                )) = data.zip(exchange.checkout.as_mut())
+                {
+                    connection
+                        .pacer
+                        .track(data, exchange.sent_bytes, &backend.buffers);
+                }
             }
         }
         Poll::Ready(frame.map(Ok))

@@ -3,6 +3,7 @@
 //! Any request is retried while no byte of it was sent. After that only one with a safe method and without a body is,
 //! and only once, since it may be the request that makes backends crash.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use tracing::debug;
 use crate::balancer::Upstream;
 use crate::connect::{self, Checkout};
 use crate::error::Error;
+use crate::probe::Unanswered;
 use crate::request_body::{Progress, RequestBody};
 use crate::router::ActiveRoute;
 use crate::worker::Worker;
@@ -29,7 +31,8 @@ const UNREPEATABLE_IDLE_MAX: Duration = Duration::from_secs(1);
 /// Returns the head of the response, and the connection on which its body arrives.
 pub(crate) async fn forward(
     worker: &Worker,
-    route: &ActiveRoute,
+    route: &Arc<ActiveRoute>,
+    pinned: Option<&Arc<Upstream>>,
     mut request: Request<RequestBody>,
     now: Instant,
 ) -> Result<(Response<Incoming>, Checkout), Error> {
@@ -44,7 +47,7 @@ pub(crate) async fn forward(
     } else {
         UNREPEATABLE_IDLE_MAX
     };
-    let mut checkout = connect::checkout(worker, route, idle_max, now).await?;
+    let mut checkout = connect::checkout(worker, route, pinned, idle_max, now).await?;
     let mut attempts = 1;
     loop {
         let Checkout {
@@ -52,13 +55,21 @@ pub(crate) async fn forward(
             connection,
         } = &mut checkout;
         target::set_form(&mut request, backend.protocol)?;
+        let unanswered = Unanswered {
+            worker,
+            route,
+            backend,
+        };
         let (error, unsent) = tokio::select! {
             biased;
             sent = connection.send(request) => match sent {
-                Ok(response) => return Ok((response, checkout)),
+                Ok(response) => {
+                    unanswered.answered();
+                    return Ok((response, checkout));
+                }
                 Err(mut failure) => {
                     debug!(task = %backend.name, error = ?failure.error(), "a request to a backend failed");
-                    (classify(failure.error(), progress.is_some()), failure.take_message())
+                    (Error::of_request(failure.error(), progress.is_some()), failure.take_message())
                 }
             },
             error = silence(timeout, progress.as_deref()) => return Err(error),
@@ -66,6 +77,8 @@ pub(crate) async fn forward(
                 (Error::ConnectionTerminated, None)
             }
         };
+        drop(unanswered);
+
         request = unsent
             .or_else(|| spare.take())
             .filter(|_| attempts < ATTEMPTS_MAX)
@@ -86,16 +99,6 @@ fn copy_if_repeatable(request: &Request<RequestBody>) -> Option<Request<RequestB
         *copy.headers_mut() = request.headers().clone();
         copy
     })
-}
-
-fn classify(error: &hyper::Error, has_body: bool) -> Error {
-    if error.is_parse() {
-        Error::InvalidResponse
-    } else if error.is_user() && has_body {
-        Error::BadRequest("the body of the request is malformed or incomplete")
-    } else {
-        Error::ConnectionTerminated
-    }
 }
 
 /// Completes when no part of the request has been sent for `timeout`, with the error that blames the silent side.

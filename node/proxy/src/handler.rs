@@ -2,28 +2,32 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use futures::future::BoxFuture;
 use hyper::body::{Body, Incoming};
 use hyper::header::{
-    CACHE_CONTROL, CONTENT_TYPE, HOST, HeaderValue, LOCATION, RETRY_AFTER,
-    STRICT_TRANSPORT_SECURITY,
+    ALLOW, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HOST, HeaderValue, LOCATION, RETRY_AFTER,
+    SET_COOKIE, STRICT_TRANSPORT_SECURITY,
 };
+use hyper::http::request::Parts;
 use hyper::service::Service;
 use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use parking_lot::Mutex;
 
+use crate::balancer::Upstream;
 use crate::error::Error;
 use crate::exchange::{Content, Exchange, ResponseBody, Session};
 use crate::forward::forward;
-use crate::request_body::RequestBody;
+use crate::request_body::{self, RequestBody};
 use crate::router::ActiveRoute;
-use crate::table::Scheme;
+use crate::table::{Endpoint, Protocol, Scheme};
 use crate::upgrade::Upgrade;
-use crate::{headers, target};
+use crate::worker::Shared;
+use crate::{affinity, headers, target};
 
-/// The path that answers 200 for any host, for the health checks of a balancer in front.
+/// The path that the proxy answers itself for any host, for the health checks of a balancer in front.
 pub const HEALTH_PATH: &str = "/.well-known/shoal/health";
 
 /// Handles the requests of one connection.
@@ -42,6 +46,8 @@ enum Decision {
 struct Forwarding {
     route: Arc<ActiveRoute>,
     scheme: Scheme,
+    /// The backend that the request's cookie names.
+    pinned: Option<Arc<Upstream>>,
     /// The client's side of the upgrade that the request asks for.
     upgrade: Option<OnUpgrade>,
 }
@@ -68,12 +74,13 @@ impl Service<Request<Incoming>> for Handler {
             let forwarded = forward(
                 &exchange.session.worker,
                 &forwarding.route,
+                forwarding.pinned.as_ref(),
                 request,
                 exchange.started,
             )
             .await;
             let result = forwarded.and_then(|(response, checkout)| {
-                let response = forwarding.prepare_response(response)?;
+                let response = forwarding.prepare_response(response, checkout.backend.endpoint)?;
                 exchange.checkout = Some(checkout);
                 Ok(response)
             });
@@ -103,8 +110,12 @@ fn decide(
     let (mut head, body) = request.into_parts();
     let path = head.uri.path();
     if path == HEALTH_PATH {
-        return Ok(Decision::Respond(text(StatusCode::OK, "ok\n".to_owned())));
+        return Ok(Decision::Respond(health(&session.worker.shared, &head)));
     }
+    if path == "*" && head.method == Method::OPTIONS {
+        return Ok(Decision::Respond(as_last_hop(&head.method)));
+    }
+
     let authority = target::authority(&head)?;
     let host = target::host(&authority)?;
     let router = session.worker.shared.router.borrow();
@@ -126,33 +137,86 @@ fn decide(
     let route = router.route(&host, path).ok_or(Error::NoRoute)?;
     let client = session.peer.resolve(&head.headers, &router.trusted_proxies);
     exchange.admit(route, client.address, &host, &head)?;
-    if route.config.https && client.scheme == Scheme::Http {
-        return redirect(&host, &head.uri).map(Decision::Respond);
+
+    let scheme = if route.config.https {
+        Scheme::Https
+    } else {
+        client.scheme
+    };
+    let canonical = route.config.canonical.as_deref().unwrap_or(&host);
+    if scheme != client.scheme || canonical != host {
+        return redirect(scheme, canonical, &head.uri).map(Decision::Respond);
     }
     if !route.config.path.is_empty() && target::has_parent_segment(path) {
         return Err(Error::BadRequest(
             "the path must not contain a '..' segment",
         ));
     }
+    if !headers::count_hop(&mut head) {
+        return Ok(Decision::Respond(as_last_hop(&head.method)));
+    }
+
+    let expects_continue =
+        headers::expects_continue(&head) && route.config.protocol != Protocol::H2c;
     let body = RequestBody::new(body, head.version, &session.activity, exchange.started);
     let is_upgrade = headers::prepare_request(&mut head, body.size_hint().exact())?;
     let upgrade = head.extensions.remove().filter(|_| is_upgrade);
     let forwarding = Forwarding {
         route: route.clone(),
         scheme: client.scheme,
+        pinned: affinity::pinned(route, &head.headers).cloned(),
         upgrade,
     };
     // These come last, so that a client cannot have them removed by naming them in `Connection`.
     client.set_headers(&mut head.headers, &authority);
     head.headers.insert(HOST, authority);
-    Ok(Decision::Forward(
-        Request::from_parts(head, body),
-        forwarding,
-    ))
+    if route.config.strip_prefix && !route.config.path.is_empty() {
+        target::strip_prefix(&mut head, &route.config.path)?;
+    }
+
+    let mut request = Request::from_parts(head, body);
+    if expects_continue {
+        request_body::expect_continue(&mut request);
+    }
+    Ok(Decision::Forward(request, forwarding))
+}
+
+/// Tells a balancer whether another front door would serve better. A site that is down everywhere does not count.
+fn health(shared: &Shared, head: &Parts) -> Response<Content> {
+    let authority = target::authority(head).ok();
+    let host = authority
+        .as_ref()
+        .and_then(|it| target::host(it).ok())
+        .unwrap_or_default();
+
+    let (status, state) = if shared.is_shutting_down.load(Relaxed) {
+        (StatusCode::SERVICE_UNAVAILABLE, "shutting down")
+    } else if shared.router.borrow().is_cut_off(&host) {
+        (StatusCode::SERVICE_UNAVAILABLE, "cut off")
+    } else {
+        (StatusCode::OK, "ok")
+    };
+    text(status, format!("{state}\n"))
+}
+
+/// Answers an `OPTIONS` or `TRACE` that is meant for the proxy itself. It reflects nothing.
+fn as_last_hop(method: &Method) -> Response<Content> {
+    let mut response = Response::new(Content::Empty);
+    if method != Method::OPTIONS {
+        *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
+        response
+            .headers_mut()
+            .insert(ALLOW, HeaderValue::from_static("OPTIONS"));
+    }
+    response
 }
 
 impl Forwarding {
-    fn prepare_response(&self, response: Response<Incoming>) -> Result<Response<Content>, Error> {
+    fn prepare_response(
+        &self,
+        response: Response<Incoming>,
+        backend: Endpoint,
+    ) -> Result<Response<Content>, Error> {
         let (mut head, body) = response.into_parts();
         if head.status == StatusCode::SWITCHING_PROTOCOLS && self.upgrade.is_none() {
             return Err(Error::InvalidResponse);
@@ -164,6 +228,15 @@ impl Forwarding {
                 .entry(STRICT_TRANSPORT_SECURITY)
                 .or_insert_with(|| hsts.clone());
         }
+        if self.route.config.sticky
+            && self
+                .pinned
+                .as_ref()
+                .is_none_or(|pinned| pinned.endpoint != backend)
+            && let Some(cookie) = affinity::cookie(&self.route, backend, self.scheme)
+        {
+            head.headers.append(SET_COOKIE, cookie);
+        }
         Ok(Response::from_parts(head, content))
     }
 }
@@ -174,21 +247,27 @@ fn finish(
     is_head: bool,
 ) -> Response<ResponseBody> {
     let error = result.as_ref().err().copied();
-    let response = result.unwrap_or_else(error_response);
+    let mut response = result.unwrap_or_else(error_response);
+    if exchange.is_last() {
+        response
+            .headers_mut()
+            .insert(CONNECTION, HeaderValue::from_static("close"));
+    }
     exchange.record(response.status().as_u16(), error);
     // With HTTP/2, hyper would send the body of a response to HEAD.
     response
         .map(|content| ResponseBody::new(if is_head { Content::Empty } else { content }, exchange))
 }
 
-fn redirect(host: &str, uri: &Uri) -> Result<Response<Content>, Error> {
+fn redirect(scheme: Scheme, host: &str, uri: &Uri) -> Result<Response<Content>, Error> {
+    let scheme = scheme.as_str();
     let query = uri
         .query()
         .map(|query| format!("?{query}"))
         .unwrap_or_default();
     Response::builder()
         .status(StatusCode::PERMANENT_REDIRECT)
-        .header(LOCATION, format!("https://{host}{}{query}", uri.path()))
+        .header(LOCATION, format!("{scheme}://{host}{}{query}", uri.path()))
         .body(Content::Empty)
         .map_err(|_| Error::BadRequest("the path contains control characters"))
 }
@@ -199,7 +278,10 @@ fn error_response(error: Error) -> Response<Content> {
         .try_into()
         .expect("error types are ASCII");
     response.headers_mut().insert("proxy-status", proxy_status);
-    if matches!(error, Error::TooManyRequests | Error::Unavailable) {
+    if matches!(
+        error,
+        Error::TooManyRequests | Error::SiteBusy | Error::Unavailable
+    ) {
         response
             .headers_mut()
             .insert(RETRY_AFTER, HeaderValue::from_static("5"));

@@ -8,6 +8,7 @@ use bytes::{Buf, BytesMut};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::sync::CancellationToken;
 
 use crate::connections::Registration;
 use crate::exchange::Session;
@@ -20,6 +21,9 @@ use crate::worker::{Shared, Worker};
 
 /// The beginning of HTTP/2's connection preface, by which a client without TLS is recognized.
 const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
+
+/// Encrypted bytes that wait for a slow client before the writer has to wait too.
+const TLS_BUFFER_BYTES_MAX: usize = 32 << 10;
 
 /// A connection that was accepted, and is not registered with a runtime yet.
 pub(crate) struct Accepted {
@@ -43,6 +47,7 @@ pub(crate) async fn handshake(
         scheme,
     }: Accepted,
     registration: &mut Registration,
+    closing: CancellationToken,
 ) -> io::Result<Established> {
     let shared = &worker.shared;
     let activity = registration.activity.clone();
@@ -72,23 +77,27 @@ pub(crate) async fn handshake(
             if !is_trusted {
                 throttle(shared, peer).await?;
             }
+            let acceptor = if is_trusted {
+                &shared.tls_for_proxies
+            } else {
+                &shared.tls
+            };
             let accepted =
-                timeout_at(deadline, shared.tls.accept(rewind(socket, unread.freeze()))).await;
-            let stream = accepted
+                timeout_at(deadline, acceptor.accept(rewind(socket, unread.freeze()))).await;
+            let mut stream = accepted
                 .map_err(io::Error::from)
                 .flatten()
                 .inspect_err(|_| {
                     shared.metrics.handshakes_failed.inc();
                 })?;
             shared.metrics.handshakes.inc();
-            let (_, tls) = stream.get_ref();
+            let (_, tls) = stream.get_mut();
+            tls.set_buffer_limit(Some(TLS_BUFFER_BYTES_MAX));
             let is_http2 = tls.alpn_protocol() == Some(ALPN_H2);
             let server_name = tls
                 .server_name()
-                .unwrap_or_default()
-                .trim_end_matches('.')
-                .to_owned();
-            (Box::new(stream), is_http2, Some(server_name))
+                .map(|name| name.trim_end_matches('.').to_owned());
+            (Box::new(stream), is_http2, server_name)
         }
     };
     let session = Session {
@@ -97,6 +106,7 @@ pub(crate) async fn handshake(
         peer: Client::new(peer, scheme),
         is_trusted,
         server_name,
+        closing,
     };
     Ok(Established {
         stream,

@@ -1,8 +1,8 @@
 //! Removes the headers that concern only one hop (RFC 9110, 7.6.1), and frames each message again.
 
 use hyper::header::{
-    CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HeaderName, HeaderValue, TE, TRANSFER_ENCODING,
-    UPGRADE,
+    CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HeaderName, HeaderValue, MAX_FORWARDS, TE,
+    TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::{request, response};
 use hyper::{HeaderMap, Method, StatusCode, Version};
@@ -35,7 +35,7 @@ pub(crate) fn prepare_request(
             headers.insert(TE, HeaderValue::from_static("trailers"));
         }
     }
-    // hyper sends `100 Continue` when the body is first read, which is once a backend has been reached.
+    // It is set again where the backend's answer can be passed on.
     headers.remove(EXPECT);
     // The framing is derived from the body as it was parsed, so the backend cannot see another end of the request.
     let had_length = headers.remove(CONTENT_LENGTH).is_some();
@@ -55,6 +55,28 @@ pub(crate) fn prepare_request(
     let is_upgrade = upgrade.is_some();
     set_upgrade(headers, upgrade);
     Ok(is_upgrade)
+}
+
+/// Returns true if a client waits for `100 Continue`, and hyper can send that.
+pub(crate) fn expects_continue(head: &request::Parts) -> bool {
+    head.version == Version::HTTP_11 && has_token(&head.headers, &EXPECT, "100-continue")
+}
+
+/// Counts this hop in `Max-Forwards` (RFC 9110, 7.6.2). Returns false if the request must not be forwarded.
+pub(crate) fn count_hop(head: &mut request::Parts) -> bool {
+    if !matches!(head.method, Method::OPTIONS | Method::TRACE) {
+        return true;
+    }
+    let Some(value) = head.headers.get_mut(MAX_FORWARDS) else {
+        return true;
+    };
+
+    match value.to_str().unwrap_or_default().parse::<u64>() {
+        Ok(0) => return false,
+        Ok(left) => *value = (left - 1).into(),
+        Err(_) => {}
+    }
+    true
 }
 
 /// Prepares the head of a backend's response for the client.

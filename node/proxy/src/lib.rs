@@ -7,7 +7,10 @@
 
 #![forbid(unsafe_code)]
 
+mod affinity;
+mod backend_stream;
 mod balancer;
+mod budget;
 mod clock;
 mod config;
 mod connect;
@@ -21,7 +24,9 @@ mod handshake;
 mod headers;
 mod listener;
 mod metrics;
+mod pacing;
 mod pool;
+mod probe;
 mod proxy_protocol;
 mod quota;
 mod request_body;
@@ -34,6 +39,7 @@ mod tls;
 mod upgrade;
 mod worker;
 
+pub use budget::{Budget, Grant, Share};
 pub use config::{Config, Connector, Limits};
 pub use handler::HEALTH_PATH;
 pub use listener::Proxy;

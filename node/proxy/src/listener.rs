@@ -1,7 +1,9 @@
 //! The handle of a proxy: takes tables, accepts connections and spreads them over the workers.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -9,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use tracing::debug;
+use tracing::warn;
 
 use crate::config::Config;
 use crate::handshake::Accepted;
@@ -20,6 +22,12 @@ use crate::worker::{Shared, Worker};
 
 /// Delay after a failed accept, so that other connections can close and free descriptors or memory.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Least time between two warnings about that.
+const ACCEPT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Interval at which a shutdown looks at the open connections.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A reverse proxy. Clones share everything.
 #[derive(Clone)]
@@ -62,10 +70,47 @@ impl Proxy {
             &previous,
             self.workers.len(),
             metrics,
+            &self.shared.budgets,
             Instant::now(),
         ));
         router.send_replace(next.clone());
         previous.retire(&next);
+    }
+
+    /// Returns the tasks that have answered nothing for at least `duration`, each with the cause.
+    pub fn failing_tasks(&self, duration: Duration) -> BTreeMap<u128, String> {
+        let mut failing = BTreeMap::new();
+        for upstream in self.shared.router.borrow().upstreams.values() {
+            if let Some((since, error)) = upstream.failure()
+                && since.elapsed() >= duration
+                && !upstream.is_suspect()
+            {
+                failing.insert(upstream.endpoint.task, error.to_string());
+            }
+        }
+        failing
+    }
+
+    /// Returns the number of requests in flight.
+    pub fn requests(&self) -> usize {
+        self.shared.requests.in_flight()
+    }
+
+    /// Makes the health path fail from now on. Requests are served as before.
+    pub fn announce_shutdown(&self) {
+        self.shared.is_shutting_down.store(true, Relaxed);
+    }
+
+    /// Waits, after the listeners were closed, until the connections have ended or only silent ones are left.
+    pub async fn drained(&self) {
+        let mut last_busy = Instant::now();
+        while !self.shared.connections.is_empty() && last_busy.elapsed() < 2 * server::CLOSING_GRACE
+        {
+            sleep(DRAIN_POLL_INTERVAL).await;
+            if self.requests() > 0 {
+                last_busy = Instant::now();
+            }
+        }
     }
 
     /// Accepts connections until the future is dropped. Requests that have begun by then are finished.
@@ -76,12 +121,17 @@ impl Proxy {
         let listener = TcpListener::from_std(listener)?;
         let closing = CancellationToken::new();
         let _close_on_drop = closing.clone().drop_guard();
+        let mut next_warning = Instant::now();
         loop {
             let accepted = listener.accept().await;
             let result =
                 accepted.and_then(|(socket, peer)| self.spawn(socket, peer.ip(), scheme, &closing));
             if let Err(error) = result {
-                debug!(%error, "failed to accept an HTTP connection");
+                self.shared.metrics.accept_errors.inc();
+                if next_warning <= Instant::now() {
+                    warn!(%error, "failed to accept an HTTP connection; check the daemon's limit on open files");
+                    next_warning = Instant::now() + ACCEPT_WARNING_INTERVAL;
+                }
                 sleep(ACCEPT_RETRY_DELAY).await;
             }
         }

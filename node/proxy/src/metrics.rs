@@ -44,6 +44,7 @@ pub struct Metrics {
     pub(crate) handshakes: Counter,
     pub(crate) handshakes_failed: Counter,
     pub(crate) retries: Counter,
+    pub(crate) accept_errors: Counter,
 }
 
 /// The counters of one route. They are exported from its first request until they are dropped.
@@ -136,7 +137,12 @@ impl Collector for Metrics {
                 .encode_family(labels)?
                 .encode_histogram::<NoLabelSet>(sum, count, &buckets, None)?;
         }
-        let totals: [(_, _, &dyn EncodeMetric); 5] = [
+        let totals: [(_, _, &dyn EncodeMetric); 6] = [
+            (
+                "shoal_http_accept_errors",
+                "Attempts to accept a client connection that failed",
+                &self.accept_errors,
+            ),
             (
                 "shoal_http_connections",
                 "Open client connections of the proxy",

@@ -18,7 +18,10 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::backend_stream::BackendStream;
+use crate::budget::{Grant, Share};
 use crate::config::{BUFFER_BYTES_MAX, HEAD_BYTES_MAX, WINDOW_BYTES};
+use crate::pacing::Pacer;
 use crate::request_body::RequestBody;
 use crate::stream::Stream;
 use crate::table::Protocol;
@@ -32,12 +35,20 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of idle connections in one pool. Further ones are closed.
 const IDLE_CONNECTIONS_MAX: usize = 512;
 
+/// Most fields in the head of an HTTP/1 response. One with more gets 502.
+const RESPONSE_FIELDS_MAX: usize = 512;
+
+/// The window of an HTTP/2 stream if the budget has no room for a larger one (RFC 9113, 6.9.2).
+const WINDOW_BYTES_MIN: u32 = 65_535;
+
 /// The head of a response, or an error that holds the request if no byte of it was sent.
 pub(crate) type Sent = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>;
 
 /// A connection to a backend, which is closed on drop.
 pub(crate) struct Connection {
     sender: Sender,
+    pub(crate) pacer: Pacer,
+    _window: Option<Grant>,
     _driver: AbortOnDropHandle<()>,
 }
 
@@ -48,13 +59,21 @@ enum Sender {
 
 impl Connection {
     /// Starts to speak `protocol` on a stream. Later errors of the connection are reported to its request.
-    pub(crate) async fn handshake(stream: Box<dyn Stream>, protocol: Protocol) -> io::Result<Self> {
-        let io = TokioIo::new(stream);
+    pub(crate) async fn handshake(
+        stream: Box<dyn Stream>,
+        protocol: Protocol,
+        buffers: &Arc<Share>,
+    ) -> io::Result<Self> {
+        let pacer = Pacer::default();
+        let io = TokioIo::new(BackendStream::new(stream, pacer.is_bulk.clone()));
+        let mut window = None;
+
         let (sender, driver) = match protocol {
-            Protocol::Http1 => {
+            Protocol::Http1 | Protocol::Https => {
                 let mut builder = http1::Builder::new();
                 builder
                     .max_buf_size(BUFFER_BYTES_MAX)
+                    .max_headers(RESPONSE_FIELDS_MAX)
                     .max_header_size(HEAD_BYTES_MAX as usize);
                 let (sender, driver) = builder.handshake(io).await.map_err(io::Error::other)?;
                 (
@@ -67,8 +86,14 @@ impl Connection {
                 builder
                     .max_send_buf_size(BUFFER_BYTES_MAX)
                     .max_header_list_size(HEAD_BYTES_MAX);
+                window = buffers.take(WINDOW_BYTES as usize);
+                let window_bytes = if window.is_some() {
+                    WINDOW_BYTES
+                } else {
+                    WINDOW_BYTES_MIN
+                };
                 builder
-                    .initial_stream_window_size(WINDOW_BYTES)
+                    .initial_stream_window_size(window_bytes)
                     .initial_connection_window_size(2 * WINDOW_BYTES);
                 let (sender, driver) = builder.handshake(io).await.map_err(io::Error::other)?;
                 (Sender::Http2(sender), tokio::spawn(driver.map(drop)))
@@ -76,6 +101,8 @@ impl Connection {
         };
         Ok(Self {
             sender,
+            pacer,
+            _window: window,
             _driver: AbortOnDropHandle::new(driver),
         })
     }

@@ -59,6 +59,10 @@ impl RequestQuota {
         None
     }
 
+    pub(crate) fn in_flight(&self) -> usize {
+        self.total.load(Relaxed)
+    }
+
     pub(crate) fn release(&self, ticket: Ticket) {
         self.clients.values[ticket.0].fetch_sub(1, Relaxed);
         self.total.fetch_sub(1, Relaxed);

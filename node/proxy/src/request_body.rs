@@ -6,15 +6,22 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::Version;
+use futures::future::BoxFuture;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use tokio::time::Instant;
+use hyper::header::{EXPECT, HeaderValue};
+use hyper::{Request, StatusCode, Version};
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
 
 use crate::clock::AtomicInstant;
 use crate::connections::Activity;
 use crate::forwarded;
+
+/// Time after which a body is sent although the backend has not asked for it, as by curl and Go.
+const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The body of a request; the default is empty.
 #[derive(Default)]
@@ -25,6 +32,8 @@ struct Upload {
     version: Version,
     progress: Arc<Progress>,
     activity: Arc<Activity>,
+    /// Holds the body back until the backend asks for it.
+    invitation: Option<BoxFuture<'static, ()>>,
 }
 
 /// The progress of an upload.
@@ -51,6 +60,7 @@ impl RequestBody {
                 version,
                 progress: Arc::new(progress),
                 activity: activity.clone(),
+                invitation: None,
             })
         }))
     }
@@ -59,6 +69,28 @@ impl RequestBody {
     pub(crate) fn progress(&self) -> Option<Arc<Progress>> {
         self.0.as_ref().map(|upload| upload.progress.clone())
     }
+}
+
+/// Lets the backend decide whether the client sends its body (RFC 9110, 10.1.1). hyper sends the client `100 Continue`
+/// when the body is first read.
+pub(crate) fn expect_continue(request: &mut Request<RequestBody>) {
+    let Some(upload) = &mut request.body_mut().0 else {
+        return;
+    };
+    let invite = Arc::new(Notify::new());
+    let invited = invite.clone();
+    upload.invitation = Some(Box::pin(async move {
+        let _ = timeout(CONTINUE_TIMEOUT, invited.notified()).await;
+    }));
+
+    request
+        .headers_mut()
+        .insert(EXPECT, HeaderValue::from_static("100-continue"));
+    hyper::ext::on_informational(request, move |response| {
+        if response.status() == StatusCode::CONTINUE {
+            invite.notify_one();
+        }
+    });
 }
 
 impl Body for RequestBody {
@@ -72,6 +104,11 @@ impl Body for RequestBody {
         let Some(upload) = &mut self.0 else {
             return Poll::Ready(None);
         };
+        if let Some(invitation) = &mut upload.invitation {
+            ready!(invitation.as_mut().poll(cx));
+            upload.invitation = None;
+        }
+
         let polled = poll_complete(&mut upload.body, upload.version, cx);
         upload
             .progress

@@ -1,23 +1,46 @@
 //! A [`Table`] that is indexed for requests. The cost of a lookup does not depend on the number of routes.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use hyper::header::HeaderValue;
+use rustls::pki_types::ServerName;
 use rustls::sign::CertifiedKey;
 use tokio::time::Instant;
 
 use crate::balancer::Upstream;
+use crate::budget::{Budget, Share};
 use crate::forwarded::TrustedProxies;
 use crate::metrics::{Metrics, RouteMetrics};
 use crate::table::{Endpoint, Protocol, Route, Table};
+
+/// The limits of which each service has a share.
+pub(crate) struct Budgets {
+    pub(crate) requests: Arc<Budget>,
+    pub(crate) buffers: Arc<Budget>,
+}
+
+#[derive(Clone)]
+struct Shares {
+    requests: Arc<Share>,
+    buffers: Arc<Share>,
+}
+
+/// What the connections in one pool have in common.
+type UpstreamKey = (Endpoint, Protocol, Option<ServerName<'static>>);
 
 /// One version of the table.
 #[derive(Default)]
 pub(crate) struct Router {
     /// By name. A wildcard stands without its star, as `.example.com`.
     hosts: HashMap<String, VirtualHost>,
-    upstreams: HashMap<(Endpoint, Protocol), Arc<Upstream>>,
+    pub(crate) upstreams: HashMap<UpstreamKey, Arc<Upstream>>,
+    /// By the name of the service.
+    shares: HashMap<String, Shares>,
+    restarting: BTreeSet<u128>,
+    /// True if any route is cut off.
+    is_cut_off: bool,
+    pub(crate) interim_certificate: Option<Arc<CertifiedKey>>,
     pub(crate) challenges: BTreeMap<String, String>,
     pub(crate) trusted_proxies: TrustedProxies,
     pub(crate) proxy_protocol: bool,
@@ -38,6 +61,8 @@ pub(crate) struct ActiveRoute {
     pub(crate) upstreams: Vec<Arc<Upstream>>,
     pub(crate) hsts: Option<HeaderValue>,
     pub(crate) metrics: Arc<RouteMetrics>,
+    /// Its service's share of the requests in flight.
+    pub(crate) requests: Arc<Share>,
 }
 
 impl Router {
@@ -47,6 +72,7 @@ impl Router {
         previous: &Self,
         workers: usize,
         metrics: &Metrics,
+        budgets: &Budgets,
         now: Instant,
     ) -> Self {
         let Table {
@@ -55,28 +81,55 @@ impl Router {
             challenges,
             trusted_proxies,
             proxy_protocol,
+            interim_certificate,
+            restarting,
         } = table;
+        let is_cut_off = routes.iter().any(|route| route.cut_off);
+        let mut shares = HashMap::new();
         let mut hosts: HashMap<String, VirtualHost> = HashMap::new();
         let mut all = HashMap::new();
         for mut config in routes {
             config
                 .path
                 .truncate(config.path.trim_end_matches('/').len());
+            let Shares { requests, buffers } = shares
+                .entry(config.service.clone())
+                .or_insert_with_key(|service| {
+                    let kept = previous.shares.get(service).cloned();
+                    kept.unwrap_or_else(|| Shares {
+                        requests: budgets.requests.share(),
+                        buffers: budgets.buffers.share(),
+                    })
+                });
+            let server_name = match config.protocol {
+                Protocol::Https => ServerName::try_from(config.host.clone()).ok(),
+                Protocol::Http1 | Protocol::H2c => None,
+            };
+
             let upstreams = std::mem::take(&mut config.backends)
                 .into_iter()
                 .map(|backend| {
                     let upstream = all
-                        .entry((backend.endpoint, config.protocol))
+                        .entry((backend.endpoint, config.protocol, server_name.clone()))
                         .or_insert_with_key(|key| {
                             let kept = previous.upstreams.get(key).cloned();
                             kept.unwrap_or_else(|| {
-                                Arc::new(Upstream::new(&backend, config.protocol, workers, now))
+                                Arc::new(Upstream::new(
+                                    &backend,
+                                    config.protocol,
+                                    server_name.clone(),
+                                    buffers.clone(),
+                                    workers,
+                                    now,
+                                ))
                             })
                         });
                     upstream.set_suspect(backend.suspect);
                     upstream.clone()
                 });
+
             let route = ActiveRoute {
+                requests: requests.clone(),
                 upstreams: upstreams.collect(),
                 hsts: config
                     .hsts
@@ -95,6 +148,10 @@ impl Router {
         Self {
             hosts,
             upstreams: all,
+            shares,
+            restarting,
+            is_cut_off,
+            interim_certificate,
             challenges,
             trusted_proxies,
             proxy_protocol,
@@ -106,6 +163,10 @@ impl Router {
         for (key, upstream) in &self.upstreams {
             if !next.upstreams.contains_key(key) {
                 upstream.pools.iter().for_each(|pool| pool.close());
+                upstream.retired.cancel();
+                if next.restarting.contains(&upstream.endpoint.node) {
+                    upstream.interrupted.cancel();
+                }
             }
             if upstream.is_suspect() {
                 upstream.suspected.notify_waiters();
@@ -120,6 +181,14 @@ impl Router {
         let mut segment_ends =
             ends.filter(|end| path.as_bytes().get(*end).is_none_or(|byte| *byte == b'/'));
         segment_ends.find_map(|end| host.routes.get(&path[..end]))
+    }
+
+    /// Returns whether a route of `host` is cut off. For a host without routes, such as an address, all routes count.
+    pub(crate) fn is_cut_off(&self, host: &str) -> bool {
+        match self.host(host) {
+            Some(host) => host.routes.values().any(|route| route.config.cut_off),
+            None => self.is_cut_off,
+        }
     }
 
     /// Returns this table's version of a route from an earlier one.
@@ -175,6 +244,10 @@ mod tests {
             &Router::default(),
             1,
             &Metrics::default(),
+            &Budgets {
+                requests: Budget::new(0, 1),
+                buffers: Budget::new(0, 1),
+            },
             Instant::now(),
         )
     }

@@ -27,6 +27,10 @@ const STREAMS_MAX: u32 = 128;
 /// client that is still uploading would lose that response (RFC 9112, 9.6).
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Time for which an idle HTTP/1 connection outlives its listener. A request may be on its way, and only a response can
+/// tell the client to send no other.
+pub(crate) const CLOSING_GRACE: Duration = Duration::from_millis(500);
+
 /// Serves a connection. After `closing` is cancelled, it only finishes the requests that have begun.
 pub(crate) async fn serve(
     worker: Arc<Worker>,
@@ -43,7 +47,7 @@ pub(crate) async fn serve(
             stream,
             is_http2,
             session,
-        } = handshake(worker, accepted, &mut registration)
+        } = handshake(worker, accepted, &mut registration, closing)
             .boxed()
             .await?;
         let handler = Handler {
@@ -51,8 +55,8 @@ pub(crate) async fn serve(
             upgrade: Arc::default(),
         };
         match is_http2 {
-            true => serve_http2(stream, handler, &closing).boxed().await,
-            false => serve_http1(stream, handler, &closing).boxed().await,
+            true => serve_http2(stream, handler).boxed().await,
+            false => serve_http1(stream, handler).boxed().await,
         }
     };
     metrics.connections.inc();
@@ -66,11 +70,7 @@ pub(crate) async fn serve(
     metrics.connections.dec();
 }
 
-async fn serve_http1(
-    stream: Box<dyn Stream>,
-    handler: Handler,
-    closing: &CancellationToken,
-) -> io::Result<()> {
+async fn serve_http1(stream: Box<dyn Stream>, handler: Handler) -> io::Result<()> {
     let mut connection = http1::Builder::new()
         .header_read_timeout(None)
         .max_header_size(HEAD_BYTES_MAX as usize)
@@ -81,7 +81,7 @@ async fn serve_http1(
         &mut connection,
         |connection| connection.graceful_shutdown(),
         &handler.session,
-        closing,
+        CLOSING_GRACE,
     )
     .await?;
     let upgrade = handler.upgrade.lock().take();
@@ -100,11 +100,7 @@ async fn serve_http1(
     result.map_err(io::Error::other)
 }
 
-async fn serve_http2(
-    stream: Box<dyn Stream>,
-    handler: Handler,
-    closing: &CancellationToken,
-) -> io::Result<()> {
+async fn serve_http2(stream: Box<dyn Stream>, handler: Handler) -> io::Result<()> {
     let mut connection = http2::Builder::new(TokioExecutor::new())
         .max_concurrent_streams(STREAMS_MAX)
         // A browser that leaves a page resets all its streams at once.
@@ -118,7 +114,7 @@ async fn serve_http2(
         &mut connection,
         |connection| connection.graceful_shutdown(),
         &handler.session,
-        closing,
+        Duration::ZERO,
     )
     .await?;
     result.map_err(io::Error::other)
@@ -130,17 +126,27 @@ async fn drive<C: Future<Output = hyper::Result<()>> + Unpin>(
     connection: &mut C,
     shut_down: fn(Pin<&mut C>),
     session: &Session,
-    closing: &CancellationToken,
+    closing_grace: Duration,
 ) -> io::Result<hyper::Result<()>> {
     let activity = &session.activity;
     tokio::select! {
         biased;
         ended = until_timeout(&mut *connection, session) => {
-            if ended.is_ok() || activity.is_busy() || !activity.has_requested() {
+            if ended.is_ok() || activity.is_busy() {
+                return ended;
+            }
+            if !activity.has_requested() {
+                // Sends GOAWAY (RFC 9113, 6.8), but does not wait for a client that has been silent so far.
+                shut_down(Pin::new(connection));
+                connection.now_or_never();
                 return ended;
             }
         }
-        () = closing.cancelled() => {}
+        () = session.closing.cancelled() => {
+            if let Ok(ended) = timeout(closing_grace, &mut *connection).await {
+                return Ok(ended);
+            }
+        }
     }
     shut_down(Pin::new(connection));
     activity.touch(Instant::now());

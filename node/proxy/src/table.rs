@@ -1,6 +1,6 @@
 //! The routes, backends and certificates that the owner tells the proxy to serve.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +21,11 @@ pub struct Table {
     pub trusted_proxies: Vec<IpNet>,
     /// Whether trusted proxies may begin a connection with a PROXY protocol header.
     pub proxy_protocol: bool,
+    /// The certificate that trusted proxies get for a name without one, or without SNI.
+    pub interim_certificate: Option<Arc<CertifiedKey>>,
+    /// The nodes that are about to close their connections. Upgraded ones, which would not end by themselves, are closed
+    /// when their backends leave the table.
+    pub restarting: BTreeSet<u128>,
 }
 
 /// A host and a path prefix, and the backends that serve them.
@@ -44,6 +49,14 @@ pub struct Route {
     pub backends: Vec<Backend>,
     /// True if there will be backends soon. Requests wait for them.
     pub expects_backends: bool,
+    /// True if it has no backends because this node has lost the others. The health path fails then.
+    pub cut_off: bool,
+    /// Whether a cookie keeps each browser with one backend.
+    pub sticky: bool,
+    /// The host to which requests for any other are redirected.
+    pub canonical: Option<String>,
+    /// Whether backends get the path without the prefix.
+    pub strip_prefix: bool,
 }
 
 /// The protocol that the backends of a route speak.
@@ -53,6 +66,8 @@ pub enum Protocol {
     Http1,
     /// HTTP/2 without TLS, by prior knowledge (RFC 9113, 3.3).
     H2c,
+    /// HTTP/1.1 over TLS. Any certificate is accepted, as the connector has already chosen the peer.
+    Https,
 }
 
 /// A task behind a route.

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::net::Ipv6Addr;
 
-use hyper::header::{HOST, HeaderValue};
+use hyper::header::{CONNECTION, HOST, HeaderValue, TE};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Uri, Version};
 
@@ -97,12 +97,34 @@ pub(crate) fn has_parent_segment(path: &str) -> bool {
     )
 }
 
+/// Removes the prefix of a route from the path, and names it in `X-Forwarded-Prefix`.
+pub(crate) fn strip_prefix(head: &mut Parts, prefix: &str) -> Result<(), Error> {
+    const MALFORMED: Error = Error::BadRequest("the path is malformed");
+    let target = head.uri.path_and_query().ok_or(MALFORMED)?.as_str();
+    let rest = target.strip_prefix(prefix).ok_or(MALFORMED)?;
+    let slash = if rest.starts_with('/') { "" } else { "/" };
+
+    head.uri = format!("{slash}{rest}").try_into().map_err(|_| MALFORMED)?;
+    head.headers.insert(
+        "x-forwarded-prefix",
+        prefix.try_into().map_err(|_| MALFORMED)?,
+    );
+    Ok(())
+}
+
 /// Puts the authority where `protocol` has it: in `Host` or in the URI. A retried request may be in either form.
 pub(crate) fn set_form<B>(request: &mut Request<B>, protocol: Protocol) -> Result<(), Error> {
     let path = |uri: &Uri| uri.path_and_query().cloned().ok_or(BAD_HOST);
     match protocol {
-        Protocol::Http1 => {
+        Protocol::Http1 | Protocol::Https => {
             *request.version_mut() = Version::HTTP_11;
+            // RFC 9110, 10.1.4. The option of an upgrade stays alone, as some servers compare the whole field.
+            if request.headers().contains_key(TE) {
+                request
+                    .headers_mut()
+                    .entry(CONNECTION)
+                    .or_insert(HeaderValue::from_static("TE"));
+            }
             if let Some(authority) = request.uri().authority() {
                 if !request.headers().contains_key(HOST) {
                     let host = HeaderValue::from_str(authority.as_str()).map_err(|_| BAD_HOST)?;

@@ -4,4 +4,5 @@ mod backends;
 mod fixture;
 mod limits;
 mod messages;
+mod options;
 mod tls;

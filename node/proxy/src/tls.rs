@@ -17,12 +17,15 @@ use crate::router::Router;
 pub(crate) const ALPN_H2: &[u8] = b"h2";
 
 /// Returns an acceptor for TLS 1.2 and 1.3 that takes its certificates from the present table.
-pub(crate) fn acceptor(router: watch::Receiver<Arc<Router>>) -> TlsAcceptor {
+pub(crate) fn acceptor(router: watch::Receiver<Arc<Router>>, is_for_proxies: bool) -> TlsAcceptor {
     let mut config = ServerConfig::builder_with_provider(shoal_tls::provider())
         .with_safe_default_protocol_versions()
         .expect("ring has cipher suites for the default versions")
         .with_no_client_auth()
-        .with_cert_resolver(Arc::new(Resolver(router)));
+        .with_cert_resolver(Arc::new(Resolver {
+            router,
+            is_for_proxies,
+        }));
     config.alpn_protocols = vec![ALPN_H2.to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
     match Ticketer::new() {
         Ok(ticketer) => config.ticketer = ticketer,
@@ -33,15 +36,23 @@ pub(crate) fn acceptor(router: watch::Receiver<Arc<Router>>) -> TlsAcceptor {
     Arc::new(config).into()
 }
 
-/// Has no default certificate, which would tell a scanner of addresses what is served here.
-struct Resolver(watch::Receiver<Arc<Router>>);
+/// Only trusted proxies get a default certificate. A CDN that forces HTTPS needs it to pass on the CA's first challenge.
+struct Resolver {
+    router: watch::Receiver<Arc<Router>>,
+    is_for_proxies: bool,
+}
 
 impl ResolvesServerCert for Resolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.0
-            .borrow()
-            .certificate(hello.server_name()?.trim_end_matches('.'))
-            .cloned()
+        let router = self.router.borrow();
+        let name = hello
+            .server_name()
+            .unwrap_or_default()
+            .trim_end_matches('.');
+        match router.certificate(name) {
+            None if self.is_for_proxies => router.interim_certificate.clone(),
+            own => own.cloned(),
+        }
     }
 }
 

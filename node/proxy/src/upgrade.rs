@@ -25,7 +25,7 @@ pub(crate) struct Upgrade {
 }
 
 impl Upgrade {
-    /// Relays in both directions until the backend closes or either side fails.
+    /// Relays in both directions until the backend closes, either side fails, or a daemon on the way is about to exit.
     pub(crate) async fn relay(self) -> io::Result<()> {
         let Self {
             client,
@@ -35,6 +35,11 @@ impl Upgrade {
         let (from_client, to_client) = split(TokioIo::new(client.await.map_err(io::Error::other)?));
         let (from_backend, to_backend) =
             split(TokioIo::new(backend.await.map_err(io::Error::other)?));
+        let interrupted = exchange
+            .checkout
+            .as_ref()
+            .map(|it| it.backend.interrupted.child_token())
+            .unwrap_or_default();
         let Exchange {
             session,
             sent_bytes,
@@ -56,6 +61,8 @@ impl Upgrade {
                 ended?;
                 download.await
             }
+            () = interrupted.cancelled() => Ok(()),
+            () = session.closing.cancelled() => Ok(()),
         }
     }
 }

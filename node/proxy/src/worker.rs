@@ -1,7 +1,9 @@
 //! The state that all connections share, and the state of each thread.
 
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 use rand::SeedableRng;
@@ -9,14 +11,21 @@ use rand::rngs::SmallRng;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use crate::balancer::Upstream;
+use crate::budget::Budget;
 use crate::config::{Config, Connector, Limits};
 use crate::connections::ConnectionTable;
 use crate::metrics::Metrics;
+use crate::pool::Connection;
 use crate::quota::{RateLimiter, RequestQuota};
-use crate::router::Router;
+use crate::router::{Budgets, Router};
+use crate::table::Protocol;
 use crate::tls;
+
+/// One service may have this many requests in flight for each that is still free.
+const SERVICE_FACTOR: usize = 7;
 
 /// The state that all workers share.
 pub(crate) struct Shared {
@@ -24,6 +33,10 @@ pub(crate) struct Shared {
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) router: watch::Sender<Arc<Router>>,
     pub(crate) tls: TlsAcceptor,
+    pub(crate) tls_for_proxies: TlsAcceptor,
+    pub(crate) tls_to_backends: TlsConnector,
+    pub(crate) budgets: Budgets,
+    pub(crate) is_shutting_down: AtomicBool,
     pub(crate) connections: Arc<ConnectionTable>,
     pub(crate) requests: RequestQuota,
     pub(crate) handshakes: RateLimiter,
@@ -38,7 +51,14 @@ impl Shared {
         Self {
             limits,
             connector: config.connector.clone(),
-            tls: tls::acceptor(router.subscribe()),
+            tls: tls::acceptor(router.subscribe(), false),
+            tls_for_proxies: tls::acceptor(router.subscribe(), true),
+            tls_to_backends: Arc::new(shoal_tls::with_http1(shoal_tls::unverified_client())).into(),
+            budgets: Budgets {
+                requests: Budget::new(limits.requests, SERVICE_FACTOR),
+                buffers: config.buffers.clone(),
+            },
+            is_shutting_down: AtomicBool::new(false),
             router,
             connections: ConnectionTable::new(limits.connections),
             requests: RequestQuota::new(limits.requests),
@@ -46,6 +66,25 @@ impl Shared {
             resets: RateLimiter::new(limits.resets_per_second, now),
             metrics: config.metrics.clone(),
         }
+    }
+
+    /// Opens a new connection to a backend.
+    pub(crate) async fn connect(&self, backend: &Upstream) -> io::Result<Connection> {
+        let mut stream = self
+            .connector
+            .connect(backend.endpoint, &backend.buffers)
+            .await?;
+        if backend.protocol == Protocol::Https {
+            // A wildcard has no name to send, and an address is not sent.
+            let name = backend
+                .server_name
+                .clone()
+                .unwrap_or(backend.endpoint.address.ip().into());
+            stream = Box::new(Box::pin(self.tls_to_backends.connect(name, stream)).await?);
+        }
+
+        backend.record_success(Instant::now());
+        Connection::handshake(stream, backend.protocol, &backend.buffers).await
     }
 
     pub(crate) fn trusts(&self, peer: IpAddr) -> bool {

@@ -14,7 +14,7 @@ const ESTABLISHED: &str = "01";
 const SYN_RECV: &str = "03";
 /// The client has finished sending, and may wait for its answer.
 const CLOSE_WAIT: &str = "08";
-const LISTEN: &str = "0A";
+pub(super) const LISTEN: &str = "0A";
 
 /// Gives all nodes time to learn that the task is stopping, then waits for its remaining connections.
 pub(super) async fn wait(pre_stop: PreStop) {
@@ -28,7 +28,7 @@ pub(super) async fn wait(pre_stop: PreStop) {
 
 /// Reads the TCP socket tables of a process's network namespace. A table is empty if the process has exited or its
 /// address family is disabled.
-async fn read_socket_tables(pid: u32) -> String {
+pub(super) async fn read_socket_tables(pid: u32) -> String {
     let read = async |name: &str| {
         tokio::fs::read_to_string(format!("/proc/{pid}/net/{name}"))
             .await

@@ -15,6 +15,7 @@ use instant_acme::{
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+use shoal_control::findings::one_line;
 use shoal_control::http::acme::{Call, Failure, Operation, Reply};
 use shoal_identity::Purpose;
 use shoal_images::http::HttpClient;
@@ -144,6 +145,13 @@ impl Exchange<'_> {
                     .await?
                     .renewal_info(&identifier(chain)?)
                     .await?;
+                if let Some(url) = info.explanation_url.as_deref().map(one_line) {
+                    tracing::warn!(
+                        host = self.call.host,
+                        url,
+                        "the CA explains its renewal window"
+                    );
+                }
                 let window = [info.suggested_window.start, info.suggested_window.end];
                 let [start, end] = window
                     .map(|time| WallTime(time.unix_timestamp_nanos().try_into().unwrap_or(0)));
@@ -259,8 +267,10 @@ impl Exchange<'_> {
             request = request.replaces(replaced);
         }
         let order = match account.new_order(&request).await {
-            // The directory has no ARI, and nothing was sent.
-            Err(Error::Unsupported(_)) => account.new_order(&NewOrder::new(&names)).await?,
+            Err(error) if replaced.is_some() && refuses_replacement(&error) => {
+                tracing::debug!(host = self.call.host, %error, "ordering without naming the former certificate");
+                account.new_order(&NewOrder::new(&names)).await?
+            }
             order => order?,
         };
         Ok(Reply::Ordered(Order {
@@ -385,6 +395,22 @@ impl Exchange<'_> {
     }
 }
 
+/// Returns true if an order may succeed without `replaces` (RFC 9773, 5): the CA has no ARI, an order whose URL was lost
+/// names that certificate already, or another account ordered it.
+fn refuses_replacement(error: &Error) -> bool {
+    match error {
+        Error::Unsupported(_) => true,
+        Error::Api(Problem {
+            r#type: Some(problem),
+            ..
+        }) => matches!(
+            problem.trim_start_matches(PROBLEM_PREFIX),
+            "alreadyReplaced" | "conflict" | "malformed" | "unauthorized"
+        ),
+        _ => false,
+    }
+}
+
 /// Tells a verdict of the CA from a failure after which the same request may succeed.
 fn failure(
     error: Error,
@@ -407,6 +433,7 @@ fn failure(
                 detail.unwrap_or(problem),
             )
         }
+        (error @ Error::Unsupported(_), _) => (Some("unsupported".to_owned()), error.to_string()),
         (_, Some(status @ StatusCode::TOO_MANY_REQUESTS)) => {
             (Some("rateLimited".to_owned()), status.to_string())
         }

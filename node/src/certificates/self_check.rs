@@ -4,14 +4,18 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use rustls::pki_types::ServerName;
 use shoal_control::http::acme::Unreachable;
-use shoal_protocol::http::HTTP_PORT;
+use shoal_protocol::http::{HTTP_PORT, HTTPS_PORT};
+use shoal_proxy::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
 
 /// Timeout for the lookup, and for the requests.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,34 +34,80 @@ pub(super) async fn run(host: &str, thumbprint: &str) -> Result<(), Unreachable>
     let checks = BTreeSet::from_iter(addresses)
         .into_iter()
         .take(ADDRESSES_MAX)
-        .map(|address| async move {
-            let fetched = timeout(TIMEOUT, fetch(address, host, thumbprint)).await;
-            fetched
-                .map_err(io::Error::from)
-                .flatten()
-                .map_err(|error| Unreachable::Address(address.ip(), error.to_string()))
-        });
+        .map(|address| check(address, host, thumbprint));
     join_all(checks).await.into_iter().collect()
 }
 
-async fn fetch(address: SocketAddr, host: &str, thumbprint: &str) -> io::Result<()> {
+/// Follows a redirect to HTTPS, as a CA does (RFC 8555, 8.3), but to no other host: a stranger's server could otherwise
+/// send a manager anywhere.
+async fn check(address: SocketAddr, host: &str, thumbprint: &str) -> Result<(), Unreachable> {
+    let ip = address.ip();
     let token = format!("self-check-{:032x}", rand::random::<u128>());
+    let is_ours = |response: &str| {
+        response
+            .trim_end()
+            .ends_with(&format!("{token}.{thumbprint}"))
+    };
+
+    match fetch(TcpStream::connect(address), host, &token).await {
+        Ok(response) if is_ours(&response) => return Ok(()),
+        Ok(response) if redirects_to_https(&response, host) => {}
+        Ok(_) => {
+            return Err(Unreachable::Address(
+                ip,
+                "another server answers".to_owned(),
+            ));
+        }
+        Err(error) => return Err(Unreachable::Address(ip, error.to_string())),
+    }
+
+    match fetch(connect_tls((ip, HTTPS_PORT).into(), host), host, &token).await {
+        Ok(response) if is_ours(&response) => Ok(()),
+        Ok(_) => Err(Unreachable::Redirected(
+            ip,
+            "the answer is not this cluster's".to_owned(),
+        )),
+        Err(error) => Err(Unreachable::Redirected(ip, error.to_string())),
+    }
+}
+
+fn redirects_to_https(response: &str, host: &str) -> bool {
+    let location = format!("\nlocation: https://{host}");
+    response.to_ascii_lowercase().contains(&location)
+}
+
+/// Accepts any certificate, as a CA does while it validates.
+async fn connect_tls(address: SocketAddr, host: &str) -> io::Result<impl Stream> {
+    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+    let connector = TlsConnector::from(Arc::new(shoal_tls::unverified_client()));
+    connector
+        .connect(name, TcpStream::connect(address).await?)
+        .await
+}
+
+async fn fetch(
+    connect: impl Future<Output = io::Result<impl Stream>>,
+    host: &str,
+    token: &str,
+) -> io::Result<String> {
     // HTTP/1.0, so that the body is not chunked and ends with the connection.
     let request =
         format!("GET /.well-known/acme-challenge/{token} HTTP/1.0\r\nHost: {host}\r\n\r\n");
-    let mut stream = TcpStream::connect(address).await?;
-    stream.write_all(request.as_bytes()).await?;
-    let mut response = Vec::new();
-    stream
-        .take(RESPONSE_BYTES_MAX)
-        .read_to_end(&mut response)
-        .await?;
-    let is_ours = response
-        .trim_ascii_end()
-        .ends_with(format!("{token}.{thumbprint}").as_bytes());
-    if is_ours {
-        Ok(())
-    } else {
-        Err(io::Error::other("another server answers"))
-    }
+    let exchange = async {
+        let mut stream = connect.await?;
+        stream.write_all(request.as_bytes()).await?;
+        stream.flush().await?;
+
+        let mut response = Vec::new();
+        match stream
+            .take(RESPONSE_BYTES_MAX)
+            .read_to_end(&mut response)
+            .await
+        {
+            // Many servers end TLS without `close_notify`.
+            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
+            _ => Ok(String::from_utf8_lossy(&response).into_owned()),
+        }
+    };
+    timeout(TIMEOUT, exchange).await?
 }

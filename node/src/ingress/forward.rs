@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use shoal_balancer::HEDGE_DELAY;
 use shoal_control::connections::Full;
 use shoal_control::proxy_protocol;
 use shoal_protocol::TaskId;
@@ -23,9 +24,6 @@ use super::port::{Port, SelectedBackend};
 use super::tunnel::{self, Refusal, TunnelError};
 use super::{Shared, TunnelStream, relay};
 use crate::connection_tracker::Connection;
-
-/// Time after which an attempt counts as failed for the balancer. It continues while the next backend is tried.
-const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 /// Time that a client waits for a backend, over all attempts. After that its connection is reset.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,31 +1,45 @@
-//! Runs the HTTP proxy on the ingress's threads: opens ports 80 and 443 while the table has them, and connects the
-//! proxy to tasks, directly or through tunnels.
+//! Runs the HTTP proxy on the ingress's threads: opens ports 80 and 443 while the table has them, passes it the
+//! routes, and reports the tasks that it finds failing.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
-use async_trait::async_trait;
 use ipnet::IpNet;
 use rustls::sign::CertifiedKey;
+use shoal_containers::driver::Capacity;
 use shoal_control::http::table::{HttpTable, Upstream};
-use shoal_control::quota::Limits;
-use shoal_network::fair_semaphore::FairSemaphore;
 use shoal_protocol::http::{BackendProtocol, HTTPS_PORT, HttpRoute, TlsMode};
 use shoal_protocol::spec::{PublishedPort, Transport};
+use shoal_protocol::value::FAILING_TASKS_MAX;
 use shoal_protocol::{NodeId, TaskId};
-use shoal_proxy::{
-    Backend, Connector, Endpoint, Protocol, Proxy, Route, Scheme, Stream, Table, guarded,
-};
+use shoal_proxy::{Backend, Endpoint, Limits, Protocol, Proxy, Route, Scheme, Table};
 use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::tunnel::{self, Refusal};
-use super::{IngressHandle, Shared, TUNNELS_MAX, listener, relay};
+use super::connector::TaskConnector;
+use super::memory::Peak;
+use super::shutdown::Phase;
+use super::{IngressHandle, Shared, descriptors_max, listener};
 
-/// Limits on the proxy's tunnels, in total and to one node. The second is below the number of streams of a link.
-const TUNNELS: Limits = Limits::new(TUNNELS_MAX, 1280);
+/// Interval at which the proxy's failing tasks and its load are read.
+const MONITOR_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Time for which a task has to fail before the cluster is told.
+const FAILING_MIN: Duration = Duration::from_secs(10);
+
+/// Time for which clients of port 443 wait in the backlog while a daemon that has just started gets its keys.
+const KEYS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A self-signed certificate that names no site.
+static INTERIM_CERTIFICATE: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| {
+    let made = rcgen::generate_simple_self_signed(["shoal.invalid".to_owned()]).ok()?;
+    let key = made.signing_key.serialize_der().try_into().ok()?;
+    let certified = CertifiedKey::from_der(vec![made.cert.into()], key, &shoal_tls::provider());
+    certified.ok().map(Arc::new)
+});
 
 /// The certificates that a front door serves, by host name.
 pub type Certificates = BTreeMap<String, Arc<CertifiedKey>>;
@@ -45,29 +59,45 @@ impl IngressHandle {
     pub fn certificates(&self) -> watch::Sender<Certificates> {
         self.shared.certificates.clone()
     }
+
+    /// Returns a watch on the tasks from which the proxy keeps getting no response, each with the cause.
+    pub fn failing_tasks(&self) -> watch::Receiver<BTreeMap<TaskId, String>> {
+        self.shared.failing_tasks.subscribe()
+    }
+}
+
+pub(super) fn new_proxy(shared: &Arc<Shared>) -> Proxy {
+    let memory_bytes = Capacity::of_host().map_or(u64::MAX, |host| host.memory_bytes);
+    Proxy::new(shoal_proxy::Config {
+        runtimes: shared.config.forwarders.runtimes(),
+        connector: Arc::new(TaskConnector::new(shared.clone())),
+        metrics: shared.metrics.http.clone(),
+        limits: Limits::for_machine(descriptors_max() as u64, memory_bytes),
+        buffers: shared.buffers.clone(),
+    })
 }
 
 /// Follows the tables and the certificates until the last handle of the ingress is dropped.
-pub(super) async fn run(shared: Arc<Shared>, mut tables: watch::Receiver<Arc<HttpTable>>) {
-    let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    let proxy = Proxy::new(shoal_proxy::Config {
-        runtimes: shared.config.forwarders.runtimes(),
-        connector: Arc::new(TaskConnector {
-            shared: shared.clone(),
-            tunnels: FairSemaphore::new(TUNNELS),
-        }),
-        metrics: shared.metrics.http.clone(),
-        limits: shoal_proxy::Limits::for_descriptors(descriptors.unwrap_or(u64::MAX)),
-    });
+pub(super) async fn run(
+    shared: Arc<Shared>,
+    proxy: Proxy,
+    mut tables: watch::Receiver<Arc<HttpTable>>,
+) {
+    let _monitor = AbortOnDropHandle::new(tokio::spawn(monitor(shared.clone(), proxy.clone())));
+    let has_keys = watch::Sender::new(false);
     let mut certificates = shared.certificates.subscribe();
     let mut listeners: BTreeMap<u16, AbortOnDropHandle<()>> = BTreeMap::new();
     loop {
         let table = tables.borrow_and_update().clone();
-        proxy.apply(convert(
-            &table,
-            certificates.borrow_and_update().clone(),
-            shared.config.node,
-        ));
+        let served = certificates.borrow_and_update().clone();
+        let is_complete = table
+            .keys
+            .wanted
+            .keys()
+            .all(|host| served.contains_key(host));
+        proxy.apply(convert(&table, served, shared.config.node));
+        has_keys.send_replace(is_complete);
+
         let unwanted: Vec<_> = listeners
             .extract_if(.., |port, _| !table.ports.contains(port))
             .collect();
@@ -79,7 +109,12 @@ pub(super) async fn run(shared: Arc<Shared>, mut tables: watch::Receiver<Arc<Htt
         for &port in &table.ports {
             listeners.entry(port).or_insert_with(|| {
                 let acceptor = shared.config.forwarders.acceptor(port);
-                AbortOnDropHandle::new(acceptor.spawn(listen(shared.clone(), proxy.clone(), port)))
+                AbortOnDropHandle::new(acceptor.spawn(listen(
+                    shared.clone(),
+                    proxy.clone(),
+                    port,
+                    has_keys.subscribe(),
+                )))
             });
         }
         let changed = tokio::select! {
@@ -92,19 +127,37 @@ pub(super) async fn run(shared: Arc<Shared>, mut tables: watch::Receiver<Arc<Htt
     }
 }
 
-async fn listen(shared: Arc<Shared>, proxy: Proxy, port: u16) {
-    let socket = listener::bind_with_retry(&shared, tcp(port), None, listener::open, drop).await;
-    if let Err(error) = proxy
-        .serve(
-            socket,
-            if port == HTTPS_PORT {
-                Scheme::Https
-            } else {
-                Scheme::Http
-            },
-        )
-        .await
-    {
+async fn monitor(shared: Arc<Shared>, proxy: Proxy) {
+    let mut peak = Peak::default();
+    loop {
+        sleep(MONITOR_INTERVAL).await;
+        peak.observe(proxy.requests() + shared.tunnels_in_use());
+
+        let failing = proxy
+            .failing_tasks(FAILING_MIN)
+            .into_iter()
+            .take(FAILING_TASKS_MAX);
+        let failing = failing.map(|(task, cause)| (TaskId(task), cause)).collect();
+        if *shared.failing_tasks.borrow() != failing {
+            shared.failing_tasks.send_replace(failing);
+        }
+    }
+}
+
+async fn listen(shared: Arc<Shared>, proxy: Proxy, port: u16, mut has_keys: watch::Receiver<bool>) {
+    let serve = async {
+        let (socket, _kept) =
+            listener::bind_with_retry(&shared, tcp(port), None, listener::open, drop).await;
+        if port != HTTPS_PORT {
+            return proxy.serve(socket, Scheme::Http).await;
+        }
+
+        // A key that does not come must not keep the other sites waiting.
+        let _ = timeout(KEYS_TIMEOUT, has_keys.wait_for(|has_keys| *has_keys)).await;
+        proxy.serve(socket, Scheme::Https).await
+    };
+
+    if let Some(Err(error)) = shared.until(Phase::FinishingRequests, serve).await {
         tracing::error!(port, %error, "failed to accept connections; the port of HTTP routes is closed");
         shared.set_port_error(tcp(port), error.to_string());
     }
@@ -131,7 +184,7 @@ fn convert(table: &HttpTable, certificates: Certificates, here: NodeId) -> Table
     Table {
         routes: routes
             .iter()
-            .map(|(route, upstream)| convert_route(route, upstream, settings.access_log, here))
+            .map(|(route, upstream)| convert_route(route, upstream, table, here))
             .collect(),
         certificates,
         challenges: challenges.clone(),
@@ -140,10 +193,12 @@ fn convert(table: &HttpTable, certificates: Certificates, here: NodeId) -> Table
             .flat_map(|(address, prefix)| IpNet::new(address, prefix))
             .collect(),
         proxy_protocol: settings.proxy_protocol,
+        interim_certificate: INTERIM_CERTIFICATE.clone(),
+        restarting: table.restarting.iter().map(|node| node.0).collect(),
     }
 }
 
-fn convert_route(route: &HttpRoute, upstream: &Upstream, access_log: bool, here: NodeId) -> Route {
+fn convert_route(route: &HttpRoute, upstream: &Upstream, table: &HttpTable, here: NodeId) -> Route {
     let backends = upstream.backends.iter().map(|(task, backend)| Backend {
         endpoint: Endpoint {
             node: backend.node.0,
@@ -162,42 +217,16 @@ fn convert_route(route: &HttpRoute, upstream: &Upstream, access_log: bool, here:
         protocol: match route.options.protocol {
             BackendProtocol::Http => Protocol::Http1,
             BackendProtocol::H2c => Protocol::H2c,
+            BackendProtocol::Https => Protocol::Https,
         },
         hsts: route.options.hsts,
         timeout: route.options.timeout,
-        access_log,
+        access_log: table.settings.access_log,
         backends: backends.collect(),
         expects_backends: upstream.expects_backends,
-    }
-}
-
-/// Connects to a task. Its node counts the connection, and so drains it before the task stops.
-struct TaskConnector {
-    shared: Arc<Shared>,
-    tunnels: FairSemaphore<NodeId>,
-}
-
-#[async_trait]
-impl Connector for TaskConnector {
-    async fn connect(&self, endpoint: Endpoint) -> io::Result<Box<dyn Stream>> {
-        let node = NodeId(endpoint.node);
-        let task = TaskId(endpoint.task);
-        if node == self.shared.config.node {
-            let connection = self.shared.config.tracker.connect(task);
-            let connection = connection.ok_or_else(|| io::Error::other(Refusal::NoSuchTask))?;
-            return Ok(guarded(
-                relay::dial(endpoint.address, None).await?,
-                connection,
-            ));
-        }
-        let permit = self
-            .tunnels
-            .try_acquire(node)
-            .ok_or_else(|| io::Error::other(Refusal::Busy))?;
-        let mut stream = self.shared.tunnels.open(node).await?;
-        tunnel::request(&mut stream, task, endpoint.address.port())
-            .await
-            .map_err(io::Error::other)?;
-        Ok(guarded(stream, permit))
+        cut_off: table.is_cut_off(upstream),
+        sticky: route.options.is_sticky,
+        canonical: route.options.canonical.clone(),
+        strip_prefix: route.options.strips_prefix,
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::net::SocketFlags;
+use shoal_network::systemd::{self, Kept};
 use shoal_protocol::spec::PublishedPort;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -15,6 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, error, info, warn};
 
 use super::port::{Port, PortPermit};
+use super::shutdown::Phase;
 use super::{Shared, forward, relay};
 
 /// Delay between attempts to bind a port that is in use.
@@ -32,7 +34,9 @@ pub(super) async fn listen(shared: Arc<Shared>, port: Arc<Port>, closing: Cancel
     let opened = closing
         .run_until_cancelled(open_port(&shared, &port, open))
         .await;
-    let Some(listener) = opened else { return };
+    let Some((listener, _kept)) = opened else {
+        return;
+    };
     let forwarder = shared
         .config
         .forwarders
@@ -42,9 +46,11 @@ pub(super) async fn listen(shared: Arc<Shared>, port: Arc<Port>, closing: Cancel
     let acceptor_shared = shared.clone();
     // Aborted when this future is dropped. A detached acceptor would keep its own thread alive for ever.
     let accepting = AbortOnDropHandle::new(forwarder.spawn(async move {
+        let accepting = accept(&acceptor_shared, &port, listener);
         closing
-            .run_until_cancelled(accept(&acceptor_shared, &port, listener))
+            .run_until_cancelled(acceptor_shared.until(Phase::FinishingConnections, accepting))
             .await
+            .flatten()
             .unwrap_or(Ok(()))
     }));
     if let Err(error) = accepting.await.map_err(io::Error::other).flatten() {
@@ -134,8 +140,12 @@ fn bind<T>(
     }
 }
 
-/// Opens a listening socket that is not registered with a runtime yet.
-pub(super) fn open(address: SocketAddr) -> io::Result<std::net::TcpListener> {
+/// Opens a listening socket that is not registered with a runtime yet, or takes over that of the last daemon.
+pub(super) fn open(address: SocketAddr) -> io::Result<(std::net::TcpListener, Kept)> {
+    systemd::inherit_or_open("tcp", address, || open_new(address))
+}
+
+fn open_new(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
@@ -219,7 +229,7 @@ mod tests {
     #[tokio::test]
     async fn accepted_connections_are_set_up_as_the_listener_is() {
         let listener =
-            TcpListener::from_std(open((Ipv4Addr::LOCALHOST, 0).into()).unwrap()).unwrap();
+            TcpListener::from_std(open_new((Ipv4Addr::LOCALHOST, 0).into()).unwrap()).unwrap();
         let _client = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();

@@ -150,6 +150,10 @@ impl ConnectionPool {
         })
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.table().is_empty()
+    }
+
     fn reserve(
         self: &Arc<Self>,
         shared: &Shared,

@@ -7,6 +7,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::FutureExt;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::IpTransparent;
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -20,8 +21,8 @@ use tracing::trace;
 /// Initial size of the buffer for one direction. Small, as there may be thousands of idle connections.
 const BUFFER_MIN: usize = 8 * 1024;
 
-/// Size up to which a buffer grows while reads fill it, so that bulk transfers need few system calls. There is no other
-/// buffer, so a slow reader stops its writer.
+/// Size up to which a buffer grows while reads fill it and the writer takes all at once, so that bulk transfers need few
+/// system calls. There is no other buffer, so a slow reader stops its writer.
 const BUFFER_MAX: usize = 256 * 1024;
 
 /// Idle time after which the kernel probes whether the other end of a connection still exists.
@@ -162,13 +163,38 @@ pub(super) async fn relay<S: AsyncRead + AsyncWrite + Unpin>(
     evicted: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let result = {
-        let (from_tcp, to_tcp) = tcp.split();
+        let (from_tcp, mut to_tcp) = tcp.split();
         let (from_stream, to_stream) = tokio::io::split(stream);
+        // The kernel reports a reset only once, to the read or the write that comes first.
+        let was_reset = AtomicBool::new(false);
+
         let from_party = async {
             let (from_tcp, mut to_stream) = copy(from_tcp, to_stream, bytes.0).await?;
+            if was_reset.load(Ordering::Relaxed) {
+                return Err(io::ErrorKind::ConnectionReset.into());
+            }
             to_stream.shutdown().await.map(|()| from_tcp)
         };
-        let to_party = async { copy(from_stream, to_tcp, bytes.1).await?.1.shutdown().await };
+        let to_party = async {
+            let sent = async {
+                copy(from_stream, &mut to_tcp, bytes.1)
+                    .await?
+                    .1
+                    .shutdown()
+                    .await
+            };
+            match sent.await {
+                // A task may answer and close without reading all. The answer is still in the socket.
+                Err(error) if party == Party::Task && to_tcp.peer_addr().is_err() => {
+                    was_reset.store(
+                        error.kind() == io::ErrorKind::ConnectionReset,
+                        Ordering::Relaxed,
+                    );
+                    Ok(())
+                }
+                result => result,
+            }
+        };
         join_directions(from_party, to_party, party, evicted).await
     };
     if result.is_err() {
@@ -228,11 +254,19 @@ async fn copy<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
         if read == 0 {
             return Ok((reader, writer));
         }
-        writer.write_all(&buffer[..read]).await?;
+
+        let keeps_up = {
+            let mut write = pin!(writer.write_all(&buffer[..read]));
+            match write.as_mut().now_or_never() {
+                Some(result) => result.map(|()| true)?,
+                None => write.await.map(|()| false)?,
+            }
+        };
         writer.flush().await?;
         count(read as u64);
-        if read == buffer.len() && read < BUFFER_MAX {
-            buffer.resize(BUFFER_MAX.min(read * 4), 0);
+
+        if keeps_up && read == buffer.len() && read < BUFFER_MAX {
+            buffer.resize(read * 2, 0);
         }
     }
 }

@@ -89,18 +89,18 @@ where
 }
 
 /// Serves a tunnel on the far node until it ends, its task has ended, or `gone` completes. `resolve` returns the
-/// address of a task of this node that publishes the container port, and counts a connection to it. `None` refuses the
-/// tunnel.
+/// address of a task of this node that publishes the container port, and counts a connection to it.
 pub async fn serve_tunnel<S>(
     mut stream: S,
-    resolve: impl Fn(TaskId, u16) -> Option<(SocketAddr, Connection)>,
+    resolve: impl Fn(TaskId, u16) -> Result<(SocketAddr, Connection), Refusal>,
     gone: impl Future<Output = ()>,
 ) -> Result<(), TunnelError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let Some((address, connection)) = read_request(&mut stream, resolve).await? else {
-        return refuse(&mut stream, Refusal::NoSuchTask).await;
+    let (address, connection) = match read_request(&mut stream, resolve).await? {
+        Ok(resolved) => resolved,
+        Err(refusal) => return refuse(&mut stream, refusal).await,
     };
     let task = match timeout(TASK_CONNECT_TIMEOUT, relay::dial(address, None)).await {
         Err(_) => return refuse(&mut stream, Refusal::TimedOut).await,
@@ -123,8 +123,8 @@ where
 /// Reads the near node's request and returns what `resolve` has for it.
 pub(super) async fn read_request<S: AsyncRead + Unpin, T>(
     stream: &mut S,
-    resolve: impl Fn(TaskId, u16) -> Option<T>,
-) -> Result<Option<T>, TunnelError> {
+    resolve: impl Fn(TaskId, u16) -> T,
+) -> Result<T, TunnelError> {
     let request: Request = timeout(REQUEST_TIMEOUT, receive(stream))
         .await
         .map_err(|_| TunnelError::TimedOut)??;
@@ -184,8 +184,8 @@ async fn receive<S: AsyncRead + Unpin, T: DeserializeOwned>(
 mod tests {
     use super::*;
 
-    fn nowhere(_task: TaskId, _port: u16) -> Option<(SocketAddr, Connection)> {
-        None
+    fn nowhere(_task: TaskId, _port: u16) -> Result<(SocketAddr, Connection), Refusal> {
+        Err(Refusal::NoSuchTask)
     }
 
     #[tokio::test]

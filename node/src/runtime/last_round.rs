@@ -17,7 +17,6 @@ use tokio::process::Command;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::machine;
 use super::member::Member;
 
 /// Upper bound on the rounds if only the daemon ends, which is back soon as a rule.
@@ -53,7 +52,7 @@ pub(super) fn spawn(member: &Member, data_dir: &Path) -> Option<JoinHandle<()>> 
             "the machine shuts down: stopping the tasks with a standby before their last round"
         );
         let limit = (WRITERS_TIMEOUT + 2 * SHUTDOWN_TIMEOUT).as_micros();
-        let _ = machine::sd_notify(&format!("EXTEND_TIMEOUT_USEC={limit}"));
+        let _ = shoal_network::systemd::notify(&format!("EXTEND_TIMEOUT_USEC={limit}"));
         agent.abandon(); // it would start them again
         let volumes = copied.values().flatten().cloned().collect();
         match timeout(

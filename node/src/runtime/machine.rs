@@ -1,6 +1,5 @@
-//! Reads the host's name, architecture, addresses and routes, and sends notifications to systemd.
+//! Reads the host's name, architecture, addresses and routes.
 
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use shoal_protocol::subnet::Subnet;
@@ -100,24 +99,6 @@ pub fn addresses() -> Machine {
         route: default_route_address(),
         ranges: used,
     }
-}
-
-/// Reports a state to systemd if it started this daemon with `Type=notify`. Source: sd_notify(3).
-pub fn sd_notify(state: &str) -> io::Result<()> {
-    use std::os::linux::net::SocketAddrExt;
-    use std::os::unix::net::{SocketAddr, UnixDatagram};
-
-    let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {
-        return Ok(());
-    };
-    let bytes = path.as_encoded_bytes();
-    let address = match bytes.strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name)?,
-        None => SocketAddr::from_pathname(&path)?,
-    };
-    UnixDatagram::unbound()?
-        .send_to_addr(state.as_bytes(), &address)
-        .map(|_| ())
 }
 
 #[cfg(test)]

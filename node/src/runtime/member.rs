@@ -67,6 +67,7 @@ pub(super) enum MemberEvent {
     Renewed(Box<Outcome>),
     /// A manager has drained or resumed this node at its request, or has failed to.
     Drain(Result<DrainRequest, String>),
+    FailingTasks,
     PortErrors,
     PathObstacles,
     /// The set of this node's volumes has changed.
@@ -140,6 +141,7 @@ pub(super) struct Member {
     pub(super) incarnations: BTreeMap<NodeId, u64>,
     pub(super) driver_reports: mpsc::Receiver<(TaskId, DriverReport)>,
     pub(super) file_requests: mpsc::Receiver<FileRequest>,
+    pub(super) failing_tasks: watch::Receiver<BTreeMap<TaskId, String>>,
     pub(super) port_errors: watch::Receiver<BTreeMap<PublishedPort, String>>,
     pub(super) path_obstacles: watch::Receiver<Obstacles>,
     pub(super) volumes: watch::Receiver<BTreeMap<String, Option<NodeId>>>,
@@ -184,6 +186,7 @@ impl Member {
             (node, address) = self.discovery.next() => MemberEvent::Announcement(node, address),
             renewed = self.renewer.next() => MemberEvent::Renewed(Box::new(renewed)),
             answer = self.drainer.next() => MemberEvent::Drain(answer),
+            Ok(()) = self.failing_tasks.changed() => MemberEvent::FailingTasks,
             Ok(()) = self.port_errors.changed() => MemberEvent::PortErrors,
             Ok(()) = self.path_obstacles.changed() => MemberEvent::PathObstacles,
             Ok(()) = self.volumes.changed() => MemberEvent::Volumes,
@@ -243,6 +246,14 @@ impl Member {
                 }
             }
             MemberEvent::Drain(answer) => self.drainer.handle_result(answer, clock::now().time),
+            MemberEvent::FailingTasks => {
+                let failing_tasks = self.failing_tasks.borrow_and_update().clone();
+                let status = self.control.local_status().clone();
+                self.handle(Event::Status(Box::new(NodeStatus {
+                    failing_tasks,
+                    ..status
+                })));
+            }
             MemberEvent::PortErrors => {
                 let port_errors = by_number(&self.port_errors.borrow_and_update());
                 let status = self.control.local_status().clone();

@@ -233,6 +233,7 @@ impl Daemon {
             ),
             control,
             membership: start.membership,
+            failing_tasks: ingress.failing_tasks(),
             port_errors: ingress.port_errors(),
             path_obstacles: overlay.path_obstacles(),
             volumes: Moves::watch(standby.as_deref().map(Standby::moves), status.volumes),

@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use shoal_api::DockerProxy;
+use shoal_network::systemd;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::driver_choice;
-use super::{Daemon, addresses, machine};
+use super::{Daemon, addresses};
 use crate::config::Config;
 use crate::disk::Loaded;
 
@@ -119,12 +120,12 @@ impl Prerequisites {
         while let Err(reason) = self.check().await {
             warnings.log(&reason);
             if missing.get().as_ref() != Some(&reason) {
-                let _ = machine::sd_notify(&format!("STATUS=waiting: {reason}"));
+                let _ = systemd::notify(&format!("STATUS=waiting: {reason}"));
                 missing.set(Some(reason));
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
-        let _ = machine::sd_notify("STATUS=");
+        let _ = systemd::notify("STATUS=");
         tracing::info!(waited = ?started.elapsed(), "this node's prerequisites are ready");
     }
 }

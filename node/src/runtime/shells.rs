@@ -15,6 +15,7 @@ use shoal_volumes::moves::Moves;
 use shoal_volumes::standby::Standby;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 use super::keys::renewal::Renewer;
 use crate::disk::Disk;
@@ -147,6 +148,14 @@ impl Tunnels for TransportTunnels {
     async fn open(&self, node: NodeId) -> io::Result<Box<dyn TunnelStream>> {
         let stream = self.0.open_tunnel(node).await?;
         Ok(Box::new(stream))
+    }
+
+    async fn open_trunk(
+        &self,
+        node: NodeId,
+    ) -> io::Result<Option<(Box<dyn TunnelStream>, CancellationToken)>> {
+        let opened = self.0.open_trunk(node).await?;
+        Ok(opened.map(|(stream, replaced)| (Box::new(stream) as _, replaced)))
     }
 
     async fn open_datagrams(&self, node: NodeId) -> io::Result<Box<dyn TunnelStream>> {

@@ -1,16 +1,22 @@
-//! Graceful shutdown on SIGTERM or SIGINT: drains the node if that is configured, and tells the peers of the restart.
+//! Graceful shutdown on SIGTERM or SIGINT: drains the node if that is configured, lets requests finish, and tells the
+//! peers of the restart.
 
 use std::time::Duration;
 
 use anyhow::Context;
 use shoal_control::drain::DrainOutcome;
+use shoal_network::systemd;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::membership::CLEANUP_TIMEOUT;
-use super::{Daemon, FLUSH_TIMEOUT, machine};
+use super::{Daemon, FLUSH_TIMEOUT};
 
 /// Upper bound on the time for the shutdown itself, which is announced to the service manager.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// Interval at which the restart is announced while requests finish. A second after the last announcement, peers would
+/// take an answer to their pings for this node's return.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The signals that end the daemon.
 pub(super) struct Signals {
@@ -42,7 +48,7 @@ impl Daemon {
             tracing::info!(
                 "shutting down: waiting for this node's containers to stop; a second signal ends the daemon at once"
             );
-            let _ = machine::sd_notify(&format!(
+            let _ = systemd::notify(&format!(
                 "STOPPING=1\nEXTEND_TIMEOUT_USEC={}",
                 CLEANUP_TIMEOUT.as_micros()
             ));
@@ -51,7 +57,10 @@ impl Daemon {
         }
         let wait = Duration::from_secs(self.config.drain_timeout);
         match &mut self.member {
-            Some(member) if self.config.drain_on_exit => member.start_drain(wait),
+            Some(member) if self.config.drain_on_exit => {
+                member.ingress.announce_shutdown();
+                member.start_drain(wait)
+            }
             Some(_) | None => return false,
         }
         tracing::info!(
@@ -60,7 +69,7 @@ impl Daemon {
         );
         // The service manager's own timeout may be shorter.
         let limit = (wait + STOP_TIMEOUT).as_micros();
-        let _ = machine::sd_notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={limit}"));
+        let _ = systemd::notify(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={limit}"));
         self.is_shutting_down = true;
         true
     }
@@ -93,6 +102,34 @@ impl Daemon {
             }
         }
         true
+    }
+
+    /// Leaves the listening sockets to the service manager, and serves the requests that are under way until they have
+    /// finished, their time is up, or another signal comes.
+    pub(super) async fn finish_requests(&mut self, signals: &mut Signals) {
+        let Some(member) = &mut self.member else {
+            return;
+        };
+        if let Err(error) = systemd::store_sockets() {
+            tracing::warn!(%error, "failed to pass the listening sockets to the service manager; ports close until the next start");
+        }
+
+        let ingress = member.ingress.clone();
+        let mut finished = std::pin::pin!(ingress.shut_down());
+        let mut announcements = tokio::time::interval(ANNOUNCE_INTERVAL);
+        loop {
+            tokio::select! {
+                () = &mut finished => return,
+                () = signals.terminate() => return,
+                _ = announcements.tick() => member.announce_leave(true),
+                event = member.next() => {
+                    if member.handle_input(event).is_err() {
+                        return;
+                    }
+                }
+            }
+            member.perform_actions().await;
+        }
     }
 
     /// Tells the other nodes that this one restarts, and gives the messages time to be sent.

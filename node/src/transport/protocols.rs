@@ -24,6 +24,8 @@ pub(super) const CONTROL: [(StreamProtocol, Level); 5] = [
     (StreamProtocol::new("/shoal/control/1"), Level(1)),
 ];
 pub(super) const TUNNEL: StreamProtocol = StreamProtocol::new("/shoal/tunnel/1");
+/// Many tunnels of a front door, from [`Level::FRONT_DOORS`] on. It has frames of its own.
+pub(super) const TRUNK: StreamProtocol = StreamProtocol::new("/shoal/trunk/1");
 /// A tunnel for datagrams. Nodes of versions without it refuse the protocol when it is negotiated.
 pub(super) const DATAGRAMS: StreamProtocol = StreamProtocol::new("/shoal/datagrams/1");
 /// Packets of the overlay networks, sent by the opener only.

@@ -21,7 +21,7 @@ use super::circuits::Circuits;
 use super::handshake_limits::HandshakeLimits;
 use super::protocols::{
     API, CONTROL, DATAGRAMS, FRAMED, HELLO, JOIN, LEASES, PACKETS, PEER, RELAY_HOP, RELAY_STOP,
-    RENEW, SECRET, TUNNEL, names,
+    RENEW, SECRET, TRUNK, TUNNEL, names,
 };
 use super::socket::Sockets;
 
@@ -85,7 +85,7 @@ pub(super) fn build_swarm(
         .with_max_established_per_peer(Some(PER_PEER_MAX))
         .with_max_established(Some(CONNECTIONS_MAX));
     let others = [
-        HELLO, LEASES, TUNNEL, DATAGRAMS, PACKETS, API, RENEW, SECRET, RELAY_HOP, RELAY_STOP,
+        HELLO, LEASES, TUNNEL, TRUNK, DATAGRAMS, PACKETS, API, RENEW, SECRET, RELAY_HOP, RELAY_STOP,
     ];
     let others = others.into_iter().chain(FRAMED.map(|(_, framed)| framed));
     let behaviour = Behaviour {

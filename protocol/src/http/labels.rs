@@ -43,6 +43,12 @@ pub struct RouteOptions {
     pub hsts: Option<Duration>,
     /// Time for which a container may be silent before it responds; `None` means the default.
     pub timeout: Option<Duration>,
+    /// True if a cookie keeps each browser with one task.
+    pub is_sticky: bool,
+    /// The host name to which requests for any other are redirected.
+    pub canonical: Option<String>,
+    /// True if tasks get the path without the route's prefix.
+    pub strips_prefix: bool,
 }
 
 /// The source of a name's certificate.
@@ -67,6 +73,8 @@ pub enum BackendProtocol {
     Http,
     /// HTTP/2 without TLS.
     H2c,
+    /// HTTP/1.1 over TLS, with any certificate.
+    Https,
 }
 
 /// Returns the labels that belong to routes.
@@ -204,8 +212,22 @@ impl RouteOptions {
             ("tls", _) => self.tls = value.parse()?,
             ("protocol", "http") => self.protocol = BackendProtocol::Http,
             ("protocol", "h2c") => self.protocol = BackendProtocol::H2c,
+            ("protocol", "https") => self.protocol = BackendProtocol::Https,
             ("protocol", _) => {
-                return Err(format!("'{value}' is not a protocol: expected http or h2c"));
+                return Err(format!(
+                    "'{value}' is not a protocol: expected http, h2c or https"
+                ));
+            }
+            ("sticky", "cookie" | "off") => self.is_sticky = value == "cookie",
+            ("sticky", _) => return Err(format!("expected cookie or off, not '{value}'")),
+            ("strip-prefix", "true" | "false") => self.strips_prefix = value == "true",
+            ("strip-prefix", _) => return Err(format!("expected true or false, not '{value}'")),
+            ("canonical", _) => {
+                let (host, path) = parse_name(value)?;
+                if host.starts_with('*') || !path.is_empty() {
+                    return Err("expected one host name without a path".to_owned());
+                }
+                self.canonical = Some(host);
             }
             ("hsts", _) => self.hsts = Some(duration()?),
             ("timeout", _) if duration()?.is_zero() => {
@@ -214,7 +236,7 @@ impl RouteOptions {
             ("timeout", _) => self.timeout = Some(duration()?),
             _ => {
                 return Err(format!(
-                    "'{option}' is not an option: expected tls, protocol, hsts or timeout"
+                    "'{option}' is not an option: expected tls, protocol, hsts, timeout, sticky, canonical or strip-prefix"
                 ));
             }
         }
@@ -306,6 +328,9 @@ mod tests {
             ("80=a.com;80.tls=true", "expected auto"),
             ("80=a.com;80.ssl=off", "expected tls"),
             ("80=a.com;80.timeout=0", "above 0"),
+            ("80=a.com;80.sticky=true", "cookie or off"),
+            ("80=a.com;80.strip-prefix=/api", "true or false"),
+            ("80=a.com;80.canonical=*.a.com", "one host name"),
         ] {
             let error = parsed(labels).unwrap_err();
             assert!(error.contains(remedy), "{labels}: {error}");

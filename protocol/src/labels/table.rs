@@ -115,6 +115,17 @@ pub const SCHEDULE_DEADLINE: Label = service(
 .with_flag("--schedule-deadline")
 .needing(SCHEDULES);
 
+/// See [`crate::spec::schedule`].
+pub const ON: Label = service(
+    "shoal.on",
+    Choice(&["front-doors"]),
+    "runs a job whenever [the healthy front doors change](https.md#keep-dns-up-to-date)",
+)
+.needing(feature(
+    "a job that follows the front doors",
+    Level::FRONT_DOORS,
+));
+
 /// See [`crate::spec::rebalance`].
 pub const REBALANCE: Label = service(
     "shoal.rebalance",
@@ -142,6 +153,7 @@ pub const ALL: &[Label] = &[
     SCHEDULE_ZONE,
     SCHEDULE_TIMEOUT,
     SCHEDULE_DEADLINE,
+    ON,
     REBALANCE,
     service(
         "shoal.http.PORT",
@@ -157,10 +169,13 @@ pub const ALL: &[Label] = &[
     .needing(ROUTES),
     service(
         "shoal.http.PORT.protocol",
-        Choice(&["http", "h2c"]),
+        Choice(&["http", "h2c", "https"]),
         "what the containers speak",
     )
-    .needing(ROUTES),
+    .needing(Feature {
+        only_for: Some("https"),
+        ..feature("HTTPS to a container", Level::FRONT_DOORS)
+    }),
     service(
         "shoal.http.PORT.timeout",
         Duration,
@@ -173,6 +188,24 @@ pub const ALL: &[Label] = &[
         "`max-age` of `Strict-Transport-Security`",
     )
     .needing(ROUTES),
+    service(
+        "shoal.http.PORT.sticky",
+        Choice(&["cookie", "off"]),
+        "whether a browser stays with one task",
+    )
+    .needing(feature("affinity", Level::FRONT_DOORS)),
+    service(
+        "shoal.http.PORT.canonical",
+        Text("a host name"),
+        "the name to which the others redirect",
+    )
+    .needing(feature("a canonical name", Level::FRONT_DOORS)),
+    service(
+        "shoal.http.PORT.strip-prefix",
+        Choice(&["true", "false"]),
+        "whether tasks get the path without the route's prefix",
+    )
+    .needing(feature("stripping a prefix", Level::FRONT_DOORS)),
     service(
         "shoal.publish.PORT",
         Text("an IP address"),
@@ -205,6 +238,12 @@ pub const ALL: &[Label] = &[
         Place::Node,
         Choice(&["true", "false"]),
         "whether it [serves routes](https.md#choose-the-front-doors)",
+    ),
+    row(
+        "shoal.public-address",
+        Place::Node,
+        Text("IP addresses with commas between them"),
+        "[where visitors reach it](https.md#keep-dns-up-to-date)",
     ),
     row(
         "shoal.encryption",

@@ -32,6 +32,15 @@ pub const LABELS: [&str; 4] = [SCHEDULE, ZONE, TIMEOUT, DEADLINE];
 /// Environment variable that tells tasks the time for which their run was scheduled.
 pub const TIME_VARIABLE: &str = "SHOAL_SCHEDULED_TIME";
 
+/// Label of a job that runs when the healthy front doors change, instead of at fixed times.
+pub const ON: &str = table::ON.name;
+
+/// Environment variable that tells the tasks of such a job the front doors' addresses, separated by spaces.
+pub const FRONT_DOORS_VARIABLE: &str = "SHOAL_FRONT_DOORS";
+
+/// The time limit of such a job. It is short, as a run that hangs keeps the next change waiting.
+const ON_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
+
 /// Less than a day, so that a nightly run which hangs does not cost the next one.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(12 * 3600);
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(6 * 3600);
@@ -47,7 +56,8 @@ const SECOND_NANOS: u64 = 1_000_000_000;
 /// The times at which a job runs, and the limits of a run.
 #[derive(Debug, Clone)]
 pub struct Schedule {
-    cron: Cron,
+    /// `None` for a job that follows the front doors.
+    cron: Option<Cron>,
     zone: TimeZone,
     /// Time after which a run is stopped; `None` means never.
     pub timeout: Option<Duration>,
@@ -70,6 +80,9 @@ impl Schedule {
                 &format!("this label is not known: {remedy}"),
             ));
         }
+        if table::ON.choice(&spec.labels)?.is_some() {
+            return Self::on_front_doors(spec).map(Some);
+        }
         let Some(expression) = spec.labels.get(SCHEDULE) else {
             let stray = labels_of(spec).next();
             return stray.map_or(Ok(None), |(label, _)| {
@@ -86,7 +99,7 @@ impl Schedule {
             ));
         }
         let schedule = Self {
-            cron: parse_expression(expression)?,
+            cron: Some(parse_expression(expression)?),
             zone: spec
                 .labels
                 .get(ZONE)
@@ -112,11 +125,39 @@ impl Schedule {
         Ok(Some(schedule))
     }
 
+    fn on_front_doors(spec: &ServiceSpec) -> Result<Self, SpecError> {
+        if !spec.mode.is_job() {
+            return Err(invalid(
+                ON,
+                "only a job can have it: use the mode replicated-job",
+            ));
+        }
+        if let Some((label, _)) = labels_of(spec).find(|(label, _)| *label != TIMEOUT) {
+            return Err(invalid(
+                label,
+                &format!("it cannot be combined with {ON}; remove one"),
+            ));
+        }
+
+        Ok(Self {
+            cron: None,
+            zone: TimeZone::UTC,
+            timeout: limit(&spec.labels, &table::SCHEDULE_TIMEOUT, ON_TIMEOUT_DEFAULT)?,
+            deadline: None,
+        })
+    }
+
+    /// Returns true if the job has no times, and runs when the healthy front doors change.
+    pub fn follows_front_doors(&self) -> bool {
+        self.cron.is_none()
+    }
+
     /// Returns the first time that is later than `time`.
     pub fn next_after(&self, time: WallTime) -> Option<WallTime> {
         wall_time(
             &self
                 .cron
+                .as_ref()?
                 .find_next_occurrence(&self.zoned(time)?, false)
                 .ok()?,
         )
@@ -128,6 +169,7 @@ impl Schedule {
         wall_time(
             &self
                 .cron
+                .as_ref()?
                 .find_previous_occurrence(&self.zoned(time)?, true)
                 .ok()?,
         )
@@ -151,6 +193,10 @@ impl Schedule {
 /// Returns true if a write gives a service schedule labels that it did not have. Only such a write is refused for
 /// them, since versions before 0.3 stored any label.
 pub fn is_changed(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> bool {
+    let on = spec.labels.get(ON);
+    if on.is_some() && on != before.and_then(|before| before.labels.get(ON)) {
+        return true;
+    }
     labels_of(spec).next().is_some() && !labels_of(spec).eq(before.into_iter().flat_map(labels_of))
 }
 

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::NodeId;
+use crate::id::{NodeId, TaskId};
 use crate::lease::SetVersion;
 use crate::overlay_path::Obstacles;
 use crate::spec::GenericResources;
@@ -65,7 +65,13 @@ pub struct NodeStatus {
     pub path_obstacles: Obstacles,
     /// What the node knows about the failover of volumes. Empty below [`crate::Level::CHECKED_STANDBY`].
     pub volume_checks: VolumeChecks,
+    /// The tasks from which this front door keeps getting no response, each with the cause, at most
+    /// [`FAILING_TASKS_MAX`]. Empty below [`crate::Level::FRONT_DOORS`].
+    pub failing_tasks: BTreeMap<TaskId, String>,
 }
+
+/// Upper bound on the failing tasks that a front door reports. Further ones are left out.
+pub const FAILING_TASKS_MAX: usize = 32;
 
 /// Upper bound on the lineages that a node reports as stray. The oldest are left out, since the cluster soon starts a
 /// lineage that is newer than all of them.
@@ -90,6 +96,7 @@ impl NodeStatus {
     /// Returns the number of trailing fields that are zero. Each encodes to one byte.
     pub(super) fn trailing_zero_fields(&self) -> usize {
         let unset = [
+            self.failing_tasks.is_empty(),
             self.volume_checks.is_empty(),
             self.path_obstacles.is_empty(),
             self.standby.is_empty(),

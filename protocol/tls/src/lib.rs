@@ -21,6 +21,14 @@ pub fn client_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
         .expect("ring has cipher suites for the default versions")
 }
 
+/// Returns a client configuration that accepts any certificate.
+pub fn unverified_client() -> ClientConfig {
+    client_builder()
+        .dangerous()
+        .with_custom_certificate_verifier(NoVerifier::new())
+        .with_no_client_auth()
+}
+
 /// Offers HTTP/1.1 as the only protocol in ALPN.
 pub fn with_http1(mut config: ClientConfig) -> ClientConfig {
     config.alpn_protocols = vec![b"http/1.1".to_vec()];

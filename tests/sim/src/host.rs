@@ -10,6 +10,7 @@ use shoal_control::core::recovery::Recovered;
 use shoal_control::core::{Action, Boot, Control, Event, LostChanges, Notice, PersistBatch};
 use shoal_control::lease;
 use shoal_control::task::health::HealthStatus;
+use shoal_control::task::readiness::PortState;
 use shoal_control::task::{
     ContainerPlan, DriverCall, DriverReport, FoundContainer, FoundState, Running,
 };
@@ -566,6 +567,7 @@ impl Host {
                 self.containers.remove(&task);
                 DriverReport::Removed
             }
+            DriverCall::ProbePort { .. } => DriverReport::PortProbed(PortState::Open),
             // No pull takes long here.
             DriverCall::CancelPull(_) => return Vec::new(),
         };

@@ -1,7 +1,11 @@
 //! The proxy of a real cluster, as real clients see it: curl, nghttp2's, and Python's for WebSocket and gRPC.
 
+mod applications;
+mod availability;
 mod certificates;
 mod changes;
+mod crowds;
+mod manual;
 mod pebble;
 mod protocols;
 mod site;

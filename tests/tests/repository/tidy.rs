@@ -157,8 +157,11 @@ fn holds(line: &str, text: &str) -> bool {
 
 #[test]
 fn decisions_are_pure() {
-    let decides =
-        |source: &Source| source.is_below("node/control/src") || source.is_below("cli/compose/src");
+    let decides = |source: &Source| {
+        source.is_below("node/balancer/src")
+            || source.is_below("node/control/src")
+            || source.is_below("cli/compose/src")
+    };
     expect_none(find(&sources(), decides, &IMPURE));
 }
 

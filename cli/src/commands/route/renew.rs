@@ -1,12 +1,13 @@
 //! The command `shoal route renew`.
 
 use serde_json::Value;
-use shoal_protocol::http::RenewRequest;
+use shoal_protocol::http::{RenewRequest, labels};
 
 use crate::client::Client;
 use crate::commands::for_each;
 use crate::error::CliError;
 use crate::output::print;
+use crate::table::printable;
 
 /// Flags of `route renew`.
 #[derive(Debug, clap::Args)]
@@ -56,6 +57,17 @@ pub(super) async fn run(client: &Client, args: RenewArgs) -> Result<(), CliError
             ..RenewRequest::default()
         })
         .await?;
+        let (name, _) = labels::parse_name(host).unwrap_or_default();
+        let routes = super::ls::fetch(client).await?;
+        if let Some(route) = routes
+            .iter()
+            .find(|route| route.host == name && !route.order_delay.is_empty())
+        {
+            eprintln!(
+                "WARNING: {name} is not renewed now: {}",
+                printable(&route.order_delay)
+            );
+        }
         print(&format!("{host}\n"))
     })
     .await

@@ -330,6 +330,7 @@ mod tests {
             update: None,
             runs: None,
             rebalance: None,
+            front_doors: Vec::new(),
         };
         let ask = |store: &Store, node, task| credentials_for(store, NodeId(node), TaskId(task));
         assert!(

@@ -11,7 +11,7 @@ use std::time::Duration;
 use shoal_protocol::http::AcmeSettings;
 use shoal_protocol::tls::{Account, Issuer, Site, TlsChange};
 use shoal_protocol::write::Write;
-use shoal_protocol::{Key, Stamp, Time, WallTime};
+use shoal_protocol::{Key, NodeId, Stamp, Time, WallTime};
 
 use super::declared::{Declared, check_orderable};
 use crate::backoff;
@@ -25,7 +25,7 @@ mod transition;
 pub use call::{Call, Failure, Operation, Reply, Unreachable};
 
 use limits::{HOUR, Usage};
-use transition::{Next, Transition};
+use transition::{MINUTE, Next, RENEWAL_INFO_INTERVAL, Transition};
 
 /// Time after which the CA's clock is read again.
 const CLOCK_MAX_AGE: Duration = HOUR.saturating_mul(6);
@@ -67,6 +67,8 @@ struct Timer {
     polls: u32,
     /// Time of the next call that no order depends on: for a renewal window, or a contact address.
     ask_again_at: Time,
+    /// Number of such calls in a row that got no verdict.
+    unanswered: u32,
 }
 
 impl Acme {
@@ -131,6 +133,7 @@ impl Acme {
         call: Call,
         reply: Result<Reply, Failure>,
         store: &Store,
+        is_down: impl Fn(NodeId) -> bool,
         now: Time,
     ) {
         if store.tls_version(call.record) != self.version {
@@ -148,6 +151,7 @@ impl Acme {
             account,
             site,
             store,
+            is_down: &is_down,
             now: time,
             polls: timer.polls,
         };
@@ -155,6 +159,9 @@ impl Acme {
         self.changes.extend(store.tls_change(transition.account));
         if !call.host.is_empty() {
             self.changes.extend(store.tls_change(transition.site));
+        }
+        if matches!(next, Next::Reconnect(_)) {
+            self.clock = None;
         }
         match next {
             Next::Continue => {
@@ -166,20 +173,19 @@ impl Acme {
             Next::Call(operation) => {
                 self.follow_up = Some((Call { operation, ..call }, self.changes.is_empty()))
             }
-            Next::Poll(at_least) => {
+            Next::Poll(at_least) | Next::Reconnect(at_least) => {
                 timer.until =
                     now + backoff::exponential(POLL_MIN, POLL_MAX, timer.polls).max(at_least);
                 timer.polls = timer.polls.saturating_add(1);
             }
-            Next::AskAgain(after) => timer.ask_again_at = now + after,
-            Next::Reconnect(after) => {
-                // The fault may lie with this one site, so the others get their turn first.
-                timer.until = now + after * 2;
-                self.timers
-                    .entry(Account::key_of(call.settings.directory()))
-                    .or_default()
-                    .until = now + after;
-                self.clock = None;
+            Next::AskAgain(after) => {
+                timer.ask_again_at = now + after;
+                timer.unanswered = 0;
+            }
+            Next::AskAgainSoon(at_least) => {
+                let pause = backoff::exponential(MINUTE, RENEWAL_INFO_INTERVAL, timer.unanswered);
+                timer.ask_again_at = now + pause.max(at_least);
+                timer.unanswered = timer.unanswered.saturating_add(1);
             }
         }
     }
@@ -244,9 +250,10 @@ impl Acme {
             let timer = timer(key);
             let (wait, operation) =
                 next_operation(&site, &usage, timer.ask_again_at.since(now), time);
-            let wait = wait
-                .max(site.backoff.retry_after.since(time))
-                .max(timer.until.since(now));
+            let mut wait = wait.max(site.backoff.retry_after.since(time));
+            if operation != Operation::SelfCheck || !limits::is_requested(&site) {
+                wait = wait.max(timer.until.since(now));
+            }
             // Open orders go first, then what is due. Among equals, the site that has waited longest does.
             (
                 (
@@ -311,7 +318,7 @@ fn next_operation(
         }
     }
     // An unreachable name is checked during its backoff too, to notice at once when it is corrected.
-    let allowed_at = if site.unreachable.is_some() {
+    let allowed_at = if site.unreachable.is_some() && !limits::is_requested(site) {
         now
     } else {
         site.backoff.until.max(usage.next_order(site).0)

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_protocol::http::{FRONT_DOOR_LABEL, HTTP_PORT, HTTPS_PORT, HttpRoute, TlsMode, labels};
+use shoal_protocol::http::{
+    FRONT_DOOR_LABEL, HTTP_PORT, HTTPS_PORT, HttpRoute, PUBLIC_ADDRESS_LABEL, TlsMode, labels,
+};
 use shoal_protocol::object::network::NetworkSpec;
 use shoal_protocol::spec::{
     NetworkAttachment, NodeNetwork, NodeSpec, PortConfig, PublishMode, ServiceSpec, Transport,
@@ -10,6 +12,7 @@ use shoal_protocol::spec::{
 use shoal_protocol::write::WriteError;
 use shoal_protocol::{Kind, Level, NodeId, ServiceId};
 
+use super::addresses;
 use super::declared::{self, Declared, ports_of, service_name};
 use crate::store::Store;
 
@@ -81,19 +84,26 @@ pub fn check_service(
     Ok(warnings)
 }
 
-/// Refuses a new value of the front door label that is neither `true` nor `false`.
+/// Refuses a new value of a front door's label that is malformed.
 pub fn check_node(id: NodeId, spec: &NodeSpec, store: &Store) -> Result<(), WriteError> {
-    let before = store
-        .node_spec(id)
-        .and_then(|before| before.labels.get(FRONT_DOOR_LABEL));
-    match spec.labels.get(FRONT_DOOR_LABEL) {
-        Some(value) if Some(value) != before && value.parse::<bool>().is_err() => {
-            Err(WriteError::Invalid(format!(
-                "label {FRONT_DOOR_LABEL}: expected true or false, not '{value}'"
-            )))
+    let check = |label: &str, expected: &str, is_valid: fn(&str) -> bool| {
+        let before = store
+            .node_spec(id)
+            .and_then(|before| before.labels.get(label));
+        match spec.labels.get(label) {
+            Some(value) if Some(value) != before && !is_valid(value) => Err(WriteError::Invalid(
+                format!("label {label}: expected {expected}, not '{value}'"),
+            )),
+            _ => Ok(()),
         }
-        _ => Ok(()),
-    }
+    };
+
+    check(FRONT_DOOR_LABEL, "true or false", |value| {
+        value.parse::<bool>().is_ok()
+    })?;
+    check(PUBLIC_ADDRESS_LABEL, "IP addresses and commas", |value| {
+        addresses::parse(value).is_ok()
+    })
 }
 
 /// Returns the services that publish port 80 or 443 in this mode.

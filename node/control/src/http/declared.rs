@@ -91,17 +91,25 @@ impl Declared {
     }
 
     /// Returns the certificate that is served for a host name, with the key of its record. After a change of the issuer
-    /// that is the former issuer's, until the new one has delivered.
+    /// that is the former issuer's, until the new one has delivered. A staging CA replaces no certificate that browsers
+    /// may trust.
     pub fn served<'a>(&self, host: &str, store: &'a Store) -> Option<(Key, &'a Certificate)> {
         let issuer = self.issuers.get(host)?;
         let candidates = store
             .tls_records(Site::keys_of(host))
             .filter_map(|(key, record)| {
                 let site = record.site()?;
-                Some((site.issuer == *issuer, key, site.certificate.as_ref()?))
+                Some((&site.issuer, key, site.certificate.as_ref()?))
             });
-        let best = candidates
-            .max_by_key(|(is_wanted, _, certificate)| (*is_wanted, certificate.not_before));
+        let best = candidates.max_by_key(|&(from, _, certificate)| {
+            let is_live = matches!(from, Issuer::Acme(_) | Issuer::Secret(_)) && !is_staging(from);
+            (
+                is_staging(issuer) && is_live,
+                from == issuer,
+                !is_staging(from),
+                certificate.not_before,
+            )
+        });
         best.map(|(_, key, certificate)| (key, certificate))
     }
 }
@@ -145,11 +153,14 @@ pub(super) fn check_orderable(host: &str, directory: &str) -> Result<(), String>
     Ok(())
 }
 
-/// Returns the last two labels of a name.
+/// Returns the registered domain of a name, by the Public Suffix List.
 pub(super) fn domain(host: &str) -> &str {
-    host.rmatch_indices('.')
-        .nth(1)
-        .map_or(host, |(dot, _)| &host[dot + 1..])
+    psl::domain_str(host).unwrap_or(host)
+}
+
+/// Returns true for Let's Encrypt's staging environment, whose certificates no browser trusts.
+pub(super) fn is_staging(issuer: &Issuer) -> bool {
+    matches!(issuer, Issuer::Acme(url) if url.starts_with("https://acme-staging") && url.contains(".letsencrypt."))
 }
 
 /// Returns the ports that front doors open for a route.

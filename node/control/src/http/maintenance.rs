@@ -6,7 +6,7 @@ use shoal_protocol::tls::{self, Account, Certificate, Issuer, Site, TlsChange, T
 use shoal_protocol::write::{Write, WriteError};
 use shoal_protocol::{Key, ObjectId, Stamp, WallTime};
 
-use super::acme::limits::WEEK;
+use super::acme::limits::{REQUESTED, WEEK};
 use super::declared::{self, Declared};
 use crate::store::Store;
 
@@ -175,7 +175,7 @@ fn made_due(mut site: Site, revoke: bool) -> Result<Site, WriteError> {
         Issuer::Internal(_) | Issuer::Acme(_) => {}
     }
     site.renew_at = WallTime(0);
-    site.backoff.until = WallTime(0);
+    site.backoff.until = REQUESTED;
     if revoke && site.revoke.is_none() {
         site.revoke = site
             .certificate

@@ -9,13 +9,13 @@ use shoal_protocol::http::{
 use shoal_protocol::spec::PublishMode;
 use shoal_protocol::time::human_duration;
 use shoal_protocol::tls::{Certificate, Issuer, Site};
-use shoal_protocol::{Level, NodeId, WallTime};
+use shoal_protocol::{Level, NodeId, TaskId, WallTime};
 
-use super::acme::limits::Usage;
+use super::acme::limits::{Usage, is_requested};
 use super::conflicts::{port_owners, port_owners_on};
-use super::declared::{Declared, check_orderable, front_doors, ports_of, service_name};
-use super::table::with_upstreams;
-use crate::findings::Findings;
+use super::declared::{Declared, check_orderable, front_doors, is_staging, ports_of, service_name};
+use super::table::{Upstream, with_upstreams};
+use crate::findings::{Findings, one_line};
 use crate::store::Store;
 use crate::view::Health;
 
@@ -42,7 +42,10 @@ pub fn check(
         .sites(store)
         .map(|(_, site)| (site.host.clone(), site))
         .collect();
+    note_staging(sites.values().map(AsRef::as_ref), findings);
+
     let of_ports = port_problems(store);
+    let failing = failing_tasks(store, &health);
     let mut warnings = BTreeMap::new();
     let mut statuses = Vec::new();
     for (service, route, upstream) in with_upstreams(&declared, store, &health) {
@@ -60,7 +63,8 @@ pub fn check(
             .iter()
             .find_map(|port| of_ports.get(port).cloned());
         let problem = of_port
-            .or_else(|| certificate_problem(sites.get(host)?, certificate, &usage, store, now));
+            .or_else(|| certificate_problem(sites.get(host)?, certificate, &usage, store, now))
+            .or_else(|| task_problem(&upstream, &failing, store));
         warnings.extend(problem.clone().map(|problem| (host, problem)));
         let is_down = upstream.backends.is_empty() && !upstream.expects_backends;
         let of_tasks = is_down.then(|| {
@@ -75,7 +79,7 @@ pub fn check(
             service: upstream.service.clone(),
             service_id: service.to_string(),
             port: *port,
-            backends: upstream.backends.len(),
+            backends: upstream.healthy,
             tls: options.tls.to_string(),
             issuer: certificate
                 .map(|it| it.issuer_name.clone())
@@ -83,12 +87,99 @@ pub fn check(
             not_after: certificate.map(|it| it.not_after.since(WallTime(0)).as_secs()),
             days_left: certificate.map(|it| it.not_after.since(now).as_secs() / 86_400),
             problem: problem.or(of_tasks).unwrap_or_default(),
+            order_delay: sites
+                .get(host)
+                .and_then(|site| order_delay(site, &usage, store, now))
+                .unwrap_or_default(),
         });
     }
     for (host, problem) in warnings.into_iter().take(WARNINGS_MAX) {
         findings.problem(format!("route/{host}"), format!("route {host}: {problem}"));
     }
     statuses
+}
+
+/// The tasks that give a live front door no response, each with one such node and the cause.
+type FailingTasks<'a> = BTreeMap<TaskId, (NodeId, &'a str)>;
+
+fn failing_tasks(store: &Store, health: impl Fn(NodeId) -> Health) -> FailingTasks<'_> {
+    let mut failing = BTreeMap::new();
+    for node in store.listed().filter(|node| !health(*node).is_gone()) {
+        for (task, cause) in store
+            .node_status(node)
+            .into_iter()
+            .flat_map(|it| &it.failing_tasks)
+        {
+            failing.insert(*task, (node, cause.as_str()));
+        }
+    }
+    failing
+}
+
+fn task_problem(upstream: &Upstream, failing: &FailingTasks<'_>, store: &Store) -> Option<String> {
+    if upstream.not_listening.is_some() {
+        return upstream.not_listening.clone();
+    }
+
+    upstream.backends.iter().find_map(|(task, backend)| {
+        let (node, cause) = failing.get(task)?;
+        Some(format!(
+            "requests from node {} to task {} keep failing: {}; see 'shoal service logs {}', and check the route's protocol",
+            store.hostname_or_id(*node), backend.name, one_line(cause), upstream.service
+        ))
+    })
+}
+
+fn note_staging<'a>(sites: impl Iterator<Item = &'a Site>, findings: &mut Findings) {
+    let staged: Vec<_> = sites.filter(|site| is_staging(&site.issuer)).collect();
+    if staged.is_empty() {
+        return;
+    }
+
+    let issued = staged
+        .iter()
+        .filter(|site| site.certificate.is_some())
+        .count();
+    findings.note(format!(
+        "the staging CA has issued for {issued} of {} names; live certificates stay, but are not renewed until you run \
+         'shoal route config --acme-directory \"\"'",
+        staged.len()
+    ));
+}
+
+/// Returns what keeps a certificate that is due from being ordered, whatever a user asks for.
+fn order_delay(site: &Site, usage: &Usage<'_>, store: &Store, now: WallTime) -> Option<String> {
+    let Issuer::Acme(directory) = &site.issuer else {
+        return None;
+    };
+    if now < site.renew_at || site.order.is_some() {
+        return None;
+    }
+    if let Err(refusal) = check_orderable(&site.host, directory) {
+        return Some(refusal);
+    }
+
+    let account = store.acme_account(directory)?;
+    if !account.unreachable.is_empty() {
+        return Some(account.unreachable.clone());
+    }
+    for backoff in [&site.backoff, &account.backoff] {
+        if now < backoff.retry_after {
+            return Some(format!(
+                "{} (next attempt in {})",
+                backoff.error,
+                until(backoff.retry_after, now)
+            ));
+        }
+    }
+
+    let (allowed_at, limited) = usage.next_order(site);
+    (is_requested(site) && now < allowed_at).then(|| {
+        format!(
+            "the CA's limit on {limited} is used up (next attempt in {})",
+            until(allowed_at, now)
+        )
+    })
 }
 
 /// Tells of labels that were stored before they had a meaning.
@@ -179,6 +270,9 @@ fn certificate_problem(
         format!("expires in {}", until(not_after, now))
     };
     let remedy = match site.issuer {
+        Issuer::Acme(_) if is_staging(&site.issuer) => {
+            "leave the staging CA with 'shoal route config'"
+        }
         Issuer::Secret(_) => "deploy the service with a new secret",
         Issuer::Acme(_) | Issuer::Internal(_) => {
             "check the quorum and the clocks with 'shoal status'"

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use shoal_protocol::http::{HttpRoute, HttpSettings};
 use shoal_protocol::spec::{OnNodeLoss, PublishMode, ServiceSpec, validate};
+use shoal_protocol::task::NOT_LISTENING;
 use shoal_protocol::tls::{Certificate, Issuer};
 use shoal_protocol::token::Role;
 use shoal_protocol::value::SlotTask;
@@ -12,7 +13,8 @@ use shoal_protocol::{Key, NodeId, ServiceId, TaskId, TaskState};
 
 use super::conflicts::{port_owners, port_owners_on};
 use super::declared::{Declared, front_doors, ports_of, routes_of};
-use crate::routes::{Backend, expects_backend, reachable};
+use crate::findings::one_line;
+use crate::routes::{Backend, expects_backend};
 use crate::store::Store;
 use crate::view::Health;
 
@@ -29,6 +31,10 @@ pub struct HttpTable {
     pub challenges: BTreeMap<String, String>,
     /// The cluster's settings.
     pub settings: HttpSettings,
+    /// The nodes whose daemons are about to exit, or have not come back yet.
+    pub restarting: BTreeSet<NodeId>,
+    /// True if this node has lost half of the managers or more. The fault is then likely on its own side.
+    pub is_isolated: bool,
 }
 
 /// The certificates and private keys of a front door.
@@ -46,10 +52,25 @@ pub struct SiteKeys {
 pub struct Upstream {
     /// Name of the service.
     pub service: String,
-    /// The healthy tasks.
+    /// The healthy tasks. If there are none, those that are overdue to listen, as they may serve their other ports.
     pub backends: BTreeMap<TaskId, Backend>,
     /// True if tasks are starting or being replaced, so that requests wait for them.
     pub expects_backends: bool,
+    /// Number of healthy tasks, with those on nodes that restart.
+    pub healthy: usize,
+    /// True if a task is on a node that this one has lost.
+    pub has_lost_tasks: bool,
+    /// Names a task that is overdue to listen, and the cause.
+    pub not_listening: Option<String>,
+}
+
+impl HttpTable {
+    /// Returns true if this node cannot serve a route that other front doors probably can.
+    pub fn is_cut_off(&self, upstream: &Upstream) -> bool {
+        self.is_isolated
+            && upstream.has_lost_tasks
+            && upstream.backends.values().all(|it| it.suspect)
+    }
 }
 
 /// Returns the table of the node `me`.
@@ -102,7 +123,44 @@ pub fn http_table(store: &Store, me: NodeId, health: impl Fn(NodeId) -> Health) 
         keys,
         challenges,
         settings: declared.settings,
+        restarting: store
+            .listed()
+            .filter(|node| matches!(health(*node), Health::Restarting { .. }))
+            .collect(),
+        is_isolated: is_isolated(store, &health),
     }
+}
+
+fn is_isolated(store: &Store, health: impl Fn(NodeId) -> Health) -> bool {
+    let managers = store
+        .nodes()
+        .filter(|(_, _, spec)| spec.role == Role::Manager);
+    let (lost, reached): (Vec<_>, Vec<_>) = managers.partition(|(node, ..)| is_lost(health(*node)));
+    lost.len() >= reached.len()
+}
+
+/// A node that is cut off has nobody to confirm its suspicions, so these count too.
+fn is_lost(health: Health) -> bool {
+    health == Health::Suspect || health.is_gone()
+}
+
+/// Returns the ports of a task to which the routes of its service lead.
+pub(crate) fn routed_ports(
+    id: ServiceId,
+    spec: &ServiceSpec,
+    task: &SlotTask,
+    store: &Store,
+) -> BTreeSet<u16> {
+    if task.desired > TaskState::Running {
+        return BTreeSet::new();
+    }
+
+    let mut routes = routes_of(spec, store);
+    routes.dedup_by_key(|route| route.port);
+    routes
+        .iter()
+        .map(|route| former_port(id, task, route, store).unwrap_or(route.port))
+        .collect()
 }
 
 /// Returns a certificate if `node` may have its private key. Only front doors get keys, and only those of sites
@@ -165,35 +223,62 @@ fn upstream(
         ..Upstream::default()
     };
     let mut ports_by_index = BTreeMap::new();
+    let mut last_resort = BTreeMap::new();
+
     for (number, slot) in store.slots(id) {
-        upstream.expects_backends |= expects_backend(slot, on_loss, store, health);
+        let mut is_expected = expects_backend(slot, on_loss, store, health);
         for task in slot
             .tasks
             .iter()
             .filter(|task| task.desired == TaskState::Running)
         {
-            let Some((node, report, suspect)) = reachable(task, store, health) else {
+            let Some(node) = task.node else { continue };
+            upstream.has_lost_tasks |= is_lost(health(node));
+            if health(node).is_gone() {
+                continue;
+            }
+            // An unhealthy task has no address.
+            let Some((report, address)) = store
+                .report(node, task.id)
+                .and_then(|report| Some((report, report.address?)))
+            else {
                 continue;
             };
-            let Some(address) = report.address else {
-                continue;
-            };
+
             let former = ports_by_index
                 .entry(task.index)
                 .or_insert_with(|| former_port(id, task, route, store));
-            let name = format!("{}.{number}", spec.name).into();
-            let port = former.unwrap_or(route.port);
-            upstream.backends.insert(
-                task.id,
-                Backend {
-                    name,
-                    node,
-                    address,
-                    port,
-                    suspect,
-                },
-            );
+            let backend = Backend {
+                name: format!("{}.{number}", spec.name).into(),
+                node,
+                address,
+                port: former.unwrap_or(route.port),
+                suspect: health(node) != Health::Alive,
+            };
+
+            if report.error.starts_with(NOT_LISTENING) {
+                upstream.not_listening =
+                    Some(format!("task {} {}", backend.name, one_line(&report.error)));
+                last_resort.insert(task.id, backend.clone());
+                is_expected = false;
+            }
+            if report.state != TaskState::Running {
+                continue;
+            }
+
+            upstream.healthy += 1;
+            if matches!(health(node), Health::Restarting { .. }) {
+                // Its daemon waits for the tunnels to end, so new requests go elsewhere or wait.
+                is_expected = true;
+            } else {
+                upstream.backends.insert(task.id, backend);
+            }
         }
+        upstream.expects_backends |= is_expected;
+    }
+
+    if upstream.healthy == 0 {
+        upstream.backends = last_resort;
     }
     Some(upstream)
 }

@@ -1,8 +1,10 @@
 use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
 
 use proptest::prelude::*;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use shoal_balancer::{EJECTION_MAX, EJECTION_MIN};
 use shoal_protocol::ServiceId;
 
 use super::*;

@@ -111,6 +111,7 @@ impl World {
             update: None,
             runs: None,
             rebalance: None,
+            front_doors: Vec::new(),
             ports: ServiceSpec::read(spec).unwrap().endpoint_spec.ports.clone(),
         }
     }

@@ -50,7 +50,7 @@ struct Entry {
 /// The agent for all tasks of one node. It does nothing until [`Agent::found`] has told which containers exist, and it
 /// keeps unwanted containers until [`Agent::sync_complete`].
 ///
-/// Its queues are bounded by the number of tasks: each has at most one call, one report and one withdrawal.
+/// Its queues are bounded by the number of tasks: each has at most one call, one probe, one report and one withdrawal.
 #[derive(Debug)]
 pub struct Agent {
     node: NodeIdentity,
@@ -63,6 +63,8 @@ pub struct Agent {
     calls: VecDeque<(TaskId, DriverCall)>,
     /// Final reports of tasks that had ended before the daemon started.
     ended: BTreeMap<TaskId, TaskReport>,
+    /// The tasks that had not been reported as running when the daemon started.
+    unready: BTreeSet<TaskId>,
 }
 
 impl Agent {
@@ -78,13 +80,20 @@ impl Agent {
             dirty: BTreeSet::new(),
             calls: VecDeque::new(),
             ended: BTreeMap::new(),
+            unready: BTreeSet::new(),
         }
     }
 
-    /// Restores the final reports that this node stored before its restart. The containers alone do not show when the
-    /// tasks ended, or why some were never started.
-    pub fn restore_reports(&mut self, ended: BTreeMap<TaskId, TaskReport>) {
-        self.ended = ended;
+    /// Restores the reports that this node stored before its restart. The containers alone do not show when the tasks
+    /// ended, why some were never started, or which have yet to open their ports.
+    pub fn restore_reports(&mut self, reports: BTreeMap<TaskId, TaskReport>) {
+        for (task, report) in reports {
+            if report.state.is_terminal() {
+                self.ended.insert(task, report);
+            } else if report.state < TaskState::Running {
+                self.unready.insert(task);
+            }
+        }
     }
 
     fn entry(&self, task: TaskId, mut life: Lifecycle) -> Entry {
@@ -143,6 +152,13 @@ impl Agent {
             }
             let task = found.task;
             let mut entry = self.entry(task, Lifecycle::adopted(&found, false, now));
+            if let FoundState::Running(running) = &found.state
+                && running.health.is_none()
+                && running.address.is_some()
+                && self.unready.remove(&task)
+            {
+                entry.life.resume_starting();
+            }
             entry.found = Some(found);
             entry.set_wanted(wanted, now);
             self.tasks.insert(task, entry);
@@ -283,6 +299,13 @@ impl Agent {
         };
         let (life, call) = lifecycle::step(entry.life.clone(), goal, report, now);
         entry.life = life;
+        if matches!(goal, Goal::Keep | Goal::Run)
+            && let Some(address) = entry.life.next_probe()
+        {
+            let pid = entry.life.status.pid;
+            self.calls
+                .push_back((task, DriverCall::ProbePort { address, pid }));
+        }
         let call = call.and_then(|call| entry.driver_call(task, call, &self.node, now));
         if entry.life.status.state > TaskState::Assigned || goal == Goal::Keep {
             entry.waits_since = None;
@@ -461,6 +484,9 @@ impl Entry {
             }) = before
         {
             wanted.annotations = Ok(known);
+        }
+        if let Ok(service) = &wanted.annotations {
+            self.life.readiness.set_ports(&service.routed_ports);
         }
         if let Ok(template) = &wanted.template {
             self.claims = Claims::new(

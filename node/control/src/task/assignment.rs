@@ -1,6 +1,6 @@
 //! The inputs of the agent: the identity of its node, and the tasks that are assigned to the node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_protocol::record::SlotName;
@@ -55,6 +55,8 @@ pub struct ServiceAnnotations {
     pub name: String,
     /// Labels of the service, which templates may use.
     pub labels: BTreeMap<String, String>,
+    /// The ports of the task to which routes lead.
+    pub routed_ports: BTreeSet<u16>,
 }
 
 /// A task that a slot places on this node.

@@ -5,14 +5,17 @@
 //! forward: once the task has ended, later events can only concern its container.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use shoal_protocol::record::SlotName;
+use shoal_protocol::task::NOT_LISTENING;
 use shoal_protocol::units::human_size;
 use shoal_protocol::value::TaskReport;
 use shoal_protocol::{Now, ServiceId, TaskState, Time, WallTime};
 
 use super::health::HealthStatus;
+use super::readiness::Readiness;
 use super::{DriverReport, FoundContainer, FoundState, Running};
 use crate::backoff;
 
@@ -106,6 +109,10 @@ pub struct Lifecycle {
     /// Final state and error of a task whose start failed. They are reported once the container has surely ended: until
     /// then the task may run, and no other one may take its place.
     pub start_failure: Option<(TaskState, String)>,
+    /// The probes of the ports to which routes lead.
+    pub readiness: Readiness,
+    /// True while the task is starting until these ports accept, since its container has no health check.
+    pub awaits_ports: bool,
 }
 
 /// Advances a task towards `goal`, by one driver report or only by the passing of time. Returns the next driver call,
@@ -119,6 +126,7 @@ pub fn step(
     if let Some(report) = report {
         life.observe(report, goal, now);
     }
+    life.apply_readiness(now);
     let call = life.decide(goal, now);
     (life, call)
 }
@@ -148,6 +156,8 @@ impl Lifecycle {
             retry: Time(0),
             unhealthy: None,
             start_failure: None,
+            readiness: Readiness::default(),
+            awaits_ports: false,
         }
     }
 
@@ -166,6 +176,46 @@ impl Lifecycle {
             }
         }
         life
+    }
+
+    /// Goes on waiting for the ports of an adopted task, which an earlier daemon had not found ready.
+    pub(super) fn resume_starting(&mut self) {
+        self.status.state = TaskState::Starting;
+        self.awaits_ports = true;
+    }
+
+    /// Returns the address to probe now. A task with a health check is probed too once it runs, for the diagnosis.
+    pub(super) fn next_probe(&mut self) -> Option<SocketAddr> {
+        if !self.awaits_ports && self.status.state != TaskState::Running {
+            return None;
+        }
+        Some(SocketAddr::new(
+            self.status.address?,
+            self.readiness.next_probe()?,
+        ))
+    }
+
+    fn apply_readiness(&mut self, now: Now) {
+        if self.status.error.starts_with(NOT_LISTENING) {
+            self.status.error.clear();
+        }
+        if self.container != Container::Running {
+            return;
+        }
+
+        if self.status.error.is_empty()
+            && let Some(diagnosis) = self.readiness.diagnosis()
+        {
+            self.status.error = diagnosis.to_owned();
+        }
+        if self.awaits_ports && self.readiness.is_ready() {
+            self.awaits_ports = false;
+            self.advance(TaskState::Running, "started", now.wall);
+        } else if self.awaits_ports
+            && let Some(port) = self.readiness.awaited()
+        {
+            self.status.message = format!("waiting for port {port}");
+        }
     }
 
     /// Moves the task forward to `state`. Does nothing if the task has already reached or passed that state.
@@ -241,6 +291,7 @@ impl Lifecycle {
             // Stop routing to the task. The next step depends on the exit code, so wait for that.
             DriverReport::Lost => self.status.address = None,
             DriverReport::Health { status, output } => self.on_health(status, &output, now),
+            DriverReport::PortProbed(state) => self.readiness.record(state, now.time),
             DriverReport::Stopped => {
                 if self.complete_call(Call::Stop) {
                     self.on_stopped(Container::Ended, goal, now);
@@ -402,6 +453,10 @@ impl Lifecycle {
         self.status.address = running.address;
         self.status.keeps_data = running.keeps_data;
         match running.health {
+            None if running.address.is_some() && self.readiness.awaited().is_some() => {
+                self.awaits_ports = true;
+                self.advance(TaskState::Starting, "starting", running.started)
+            }
             None | Some(HealthStatus::Healthy) => {
                 self.advance(TaskState::Running, "started", running.started)
             }

@@ -35,6 +35,7 @@ use sockets::Sockets;
 
 use super::namespace;
 use crate::port_socket::{PortSocket, Received};
+use crate::systemd::Kept;
 
 /// Address of the DNS server in containers. Source: Docker.
 pub const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
@@ -91,11 +92,14 @@ enum Client {
 
 /// A DNS server, which stops when this is dropped.
 #[derive(Debug)]
-pub struct DnsServerHandle(Vec<JoinHandle<()>>);
+pub struct DnsServerHandle {
+    tasks: [JoinHandle<()>; 2],
+    _kept: [Kept; 2],
+}
 
 impl Drop for DnsServerHandle {
     fn drop(&mut self) {
-        self.0.iter().for_each(JoinHandle::abort);
+        self.tasks.iter().for_each(JoinHandle::abort);
     }
 }
 
@@ -188,10 +192,13 @@ impl DnsServers {
         });
         let udp = PortSocket::from_bound(sockets.udp)?;
         let tcp = TcpListener::from_std(sockets.tcp)?;
-        Ok(DnsServerHandle(vec![
-            tokio::spawn(server.clone().serve_udp(udp)),
-            tokio::spawn(server.serve_tcp(tcp)),
-        ]))
+        Ok(DnsServerHandle {
+            tasks: [
+                tokio::spawn(server.clone().serve_udp(udp)),
+                tokio::spawn(server.serve_tcp(tcp)),
+            ],
+            _kept: sockets.kept,
+        })
     }
 }
 

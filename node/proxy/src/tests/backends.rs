@@ -1,6 +1,8 @@
 //! Backends that come, go and fail.
 
-use super::fixture::{Fixture, GET, NO_CONTENT, POST, REFUSING, SHORT, SILENT, route, table};
+use std::time::Duration;
+
+use super::fixture::{Fixture, GET, NO_CONTENT, POST, REFUSING, SHORT, SILENT, route, soon, table};
 use crate::{HEALTH_PATH, Limits, Route, Scheme};
 
 #[tokio::test]
@@ -206,4 +208,65 @@ async fn a_closed_listener_finishes_its_requests() {
     backend.send(NO_CONTENT).await;
     client.expect(204).await;
     assert_eq!(client.rest().await, "");
+}
+
+#[tokio::test]
+async fn a_hung_backend_gets_no_request_until_it_answers_a_probe() {
+    let limits = Limits {
+        probe_interval: SHORT,
+        ..Limits::default()
+    };
+    let mut fixture = Fixture::with(table(route(&[1, 2])), Scheme::Http, limits);
+    let proxy = fixture.proxy.clone();
+    let failing = async |tasks: &[u128]| {
+        while !proxy.failing_tasks(Duration::ZERO).keys().eq(tasks) {
+            tokio::time::sleep(SHORT).await;
+        }
+    };
+
+    let impatient = fixture.client(GET).await;
+    let (hung, _, _silent) = fixture.backend().await;
+    drop(impatient);
+    let (probed, head, mut probe) = fixture.backend().await;
+    assert!(probed == hung && head.starts_with("OPTIONS / "), "{head}");
+    soon(failing(&[hung])).await;
+
+    let mut held = Vec::new();
+    for _ in 0..10 {
+        let client = fixture.client(GET).await;
+        let (task, _, backend) = fixture.backend().await;
+        assert_ne!(task, hung);
+        held.push((client, backend));
+    }
+
+    probe.send("HTTP/1.1 501 Not Implemented\n\n").await;
+    soon(failing(&[])).await;
+    let _client = fixture.client(GET).await;
+    assert_eq!(fixture.backend().await.0, hung);
+}
+
+#[tokio::test]
+async fn a_refusal_with_many_fields_is_passed_on_although_the_upload_breaks() {
+    for (expect, body) in [
+        ("expect: 100-continue\n", String::new()),
+        ("", "x".repeat(100_000)),
+    ] {
+        let mut fixture = Fixture::new(route(&[1]));
+        let mut client = fixture
+            .client(&format!(
+                "PUT / HTTP/1.1\nhost: a.test\n{expect}content-length: 999999\n\n{body}"
+            ))
+            .await;
+        let (_, head, mut backend) = fixture.backend().await;
+        assert!(head.contains(expect));
+
+        let cookies = "set-cookie: a=b\n".repeat(300);
+        backend
+            .send(&format!(
+                "HTTP/1.1 413 Too Large\n{cookies}content-length: 0\n\n"
+            ))
+            .await;
+        drop(backend);
+        assert!(client.expect(413).await.contains(&cookies));
+    }
 }

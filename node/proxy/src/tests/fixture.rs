@@ -14,7 +14,8 @@ use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    Backend, Config, Connector, Endpoint, Limits, Metrics, Proxy, Route, Scheme, Stream, Table,
+    Backend, Budget, Config, Connector, Endpoint, Limits, Metrics, Proxy, Route, Scheme, Share,
+    Stream, Table,
 };
 
 pub(super) const GET: &str = "GET / HTTP/1.1\nhost: a.test\n\n";
@@ -82,7 +83,12 @@ impl Fixture {
         Self::with(table(route), Scheme::Http, Limits::default())
     }
 
-    pub(super) fn with(table: Table, scheme: Scheme, limits: Limits) -> Self {
+    pub(super) fn with(table: Table, scheme: Scheme, mut limits: Limits) -> Self {
+        // Only a test that asks for probes has to answer them.
+        if limits.probe_interval == Limits::default().probe_interval {
+            limits.probe_interval = limits.idle_timeout;
+        }
+
         let (sender, accepted) = mpsc::unbounded_channel();
         let metrics = Arc::new(Metrics::default());
         let connector = Arc::new(Pipes(sender));
@@ -90,6 +96,7 @@ impl Fixture {
             runtimes: vec![Handle::current()],
             connector,
             metrics: metrics.clone(),
+            buffers: Budget::new(0, 1),
             limits,
         });
         proxy.apply(table);
@@ -143,7 +150,7 @@ struct Pipes(mpsc::UnboundedSender<(u128, Wire)>);
 
 #[async_trait]
 impl Connector for Pipes {
-    async fn connect(&self, endpoint: Endpoint) -> io::Result<Box<dyn Stream>> {
+    async fn connect(&self, endpoint: Endpoint, _: &Arc<Share>) -> io::Result<Box<dyn Stream>> {
         match endpoint.task {
             REFUSING => Err(io::ErrorKind::ConnectionRefused.into()),
             SILENT => std::future::pending().await,

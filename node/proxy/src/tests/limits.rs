@@ -1,7 +1,7 @@
 //! Clients that are slow or greedy.
 
 use super::fixture::{Fixture, GET, NO_CONTENT, SHORT, route, table};
-use crate::{Limits, Scheme};
+use crate::{Limits, Route, Scheme};
 
 fn limited(limits: Limits) -> Fixture {
     Fixture::with(table(route(&[1])), Scheme::Http, limits)
@@ -132,4 +132,40 @@ async fn too_many_handshakes_are_refused_before_they_cost_anything() {
     let begun = fixture.metrics.handshakes_failed.get();
     assert!((4..10).contains(&begun), "{begun}");
     assert_eq!(fixture.metrics.connections_dropped.get(), 20 - begun);
+}
+
+#[tokio::test]
+async fn a_service_with_its_share_of_requests_leaves_room_for_another() {
+    let mut table = table(route(&[1]));
+    table.routes.push(Route {
+        host: "b.test".into(),
+        service: "other".into(),
+        ..route(&[2])
+    });
+    let mut fixture = Fixture::with(
+        table,
+        Scheme::Http,
+        Limits {
+            requests: 32,
+            ..Limits::default()
+        },
+    );
+
+    // Two visitors may share a bucket by chance, and the second then gets 429.
+    let mut held = Vec::new();
+    let mut visitors = 1..=u8::MAX;
+    for (host, want) in [("a.test", 28), ("b.test", 31)] {
+        for visitor in &mut visitors {
+            let mut client = fixture
+                .client_from(visitor, &GET.replace("a.test", host))
+                .await;
+            tokio::select! {
+                backend = fixture.backend() => held.push((client, backend)),
+                head = client.head() => if head.contains("error=connection_limit_reached") {
+                    break;
+                }
+            }
+        }
+        assert_eq!(held.len(), want);
+    }
 }

@@ -126,7 +126,9 @@ impl Holder {
             Ok(Reply::Revoked) => tracing::info!(host, "revoked the former certificate"),
             Ok(_) => {}
             // Many CAs have no ARI.
-            Err(_) if matches!(call.operation, Operation::RenewalInfo(_)) => {}
+            Err(failure)
+                if failure.problem.is_some()
+                    && matches!(call.operation, Operation::RenewalInfo(_)) => {}
             Err(Failure {
                 problem, detail, ..
             }) => tracing::warn!(host, problem, detail, "a request to the CA failed"),
@@ -236,7 +238,8 @@ impl Term {
         let store = member.control.store();
         let now = clock::now().time;
         if let Some((call, reply)) = self.reply.take() {
-            self.machine.handle_reply(call, reply, store, now);
+            let is_down = |node| member.control.nodes().health(node).is_gone();
+            self.machine.handle_reply(call, reply, store, is_down, now);
         }
         (
             if epoch.is_some() {

@@ -318,6 +318,7 @@ fn attributes(control: &Control, task: TaskId, report: &TaskReport) -> BTreeMap<
         annotations: Ok(ServiceAnnotations {
             name: spec.name.clone(),
             labels: spec.labels.clone(),
+            routed_ports: Default::default(),
         }),
         attachments: Ok(Vec::new()),
         ports: Vec::new(),

@@ -85,6 +85,12 @@ impl Member {
                     }
                 });
             }
+            TransportEvent::Trunk { stream } => {
+                let ingress = self.ingress.clone();
+                self.ingress
+                    .links()
+                    .spawn(async move { ingress.serve_trunk(stream).await });
+            }
             TransportEvent::Datagrams { from, stream } => {
                 let ingress = self.ingress.clone();
                 self.ingress.links().spawn(async move {

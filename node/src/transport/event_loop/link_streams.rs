@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use super::EventLoop;
 use crate::transport::link::Link;
 use crate::transport::protocols::{
-    self, API, DATAGRAMS, HELLO, PACKETS, RELAY_HOP, RELAY_STOP, RENEW, SECRET, TUNNEL,
+    self, API, DATAGRAMS, HELLO, PACKETS, RELAY_HOP, RELAY_STOP, RENEW, SECRET, TRUNK, TUNNEL,
 };
 use crate::transport::state::SharedState;
 use crate::transport::stream::PeerStream;
@@ -40,6 +40,7 @@ impl EventLoop {
             protocol if *protocol == TUNNEL => {
                 self.emit(from, TransportEvent::Tunnel { from, stream })
             }
+            protocol if *protocol == TRUNK => self.emit(from, TransportEvent::Trunk { stream }),
             protocol if *protocol == DATAGRAMS => {
                 self.emit(from, TransportEvent::Datagrams { from, stream })
             }

@@ -117,7 +117,10 @@ pub(super) fn is_drawn(write: &Write) -> bool {
         | Write::UpdateStandbyVolumes { .. }
         | Write::UpdateVolumes { .. } => true,
         // These start tasks of jobs, which are placed like all others, or move tasks that mount no volume.
-        Write::AdvanceSchedule { .. } | Write::RunJob { .. } | Write::Rebalance { .. } => false,
+        Write::AdvanceSchedule { .. }
+        | Write::RunJob { .. }
+        | Write::RunForFrontDoors { .. }
+        | Write::Rebalance { .. } => false,
         // These touch no task and no volume.
         Write::ResealCredentials { .. }
         | Write::CreateObject { .. }

@@ -10,11 +10,11 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
 use shoal_control::findings::Findings;
-use shoal_control::http::acme::{Acme, Step};
-use shoal_control::http::status;
+use shoal_control::http::acme::{Acme, Failure, Step};
+use shoal_control::http::{maintenance, status};
 use shoal_control::store::Store;
 use shoal_control::view::Health;
-use shoal_protocol::http::RouteStatus;
+use shoal_protocol::http::{RenewRequest, RouteStatus};
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::value::ClusterObject;
 use shoal_protocol::write::Write;
@@ -28,6 +28,7 @@ mod model_ca;
 use model_ca::{DAY, HOUR, ModelCa};
 
 const WAIT: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_secs(60);
 const NAME: &str = "www.a.test";
 
 struct World {
@@ -60,13 +61,7 @@ impl World {
             fatal: BTreeSet::new(),
         };
         world.find_holder();
-        let shown =
-            json!({"HTTP": {"ACME": {"Directory": "https://model.letsencrypt.test"}}}).to_string();
-        let cluster = Box::new(ClusterObject {
-            shown,
-            ..world.store().cluster().expect("it is formed").clone()
-        });
-        assert!(world.write(Write::UpdateCluster { cluster }));
+        world.use_directory("https://model.letsencrypt.test");
         let mut spec = shoal_sim::spec("web", 1, 0);
         spec["Labels"] = json!({"shoal.http.80": names});
         assert!(world.write(Write::CreateService {
@@ -75,6 +70,29 @@ impl World {
             credentials: None
         }));
         world
+    }
+
+    fn use_directory(&mut self, url: &str) {
+        let shown = json!({"HTTP": {"ACME": {"Directory": url}}}).to_string();
+        let cluster = Box::new(ClusterObject {
+            shown,
+            ..self.store().cluster().expect("it is formed").clone()
+        });
+        assert!(self.write(Write::UpdateCluster { cluster }));
+    }
+
+    /// Does what `route renew` does, and returns its warning.
+    fn renew(&mut self) -> String {
+        let request = RenewRequest {
+            host: NAME.to_owned(),
+            ..RenewRequest::default()
+        };
+        if let Some(write) =
+            maintenance::renew(&request, self.store()).expect("the name has a route")
+        {
+            assert!(self.write(write));
+        }
+        self.routes().remove(0).order_delay
     }
 
     fn store(&self) -> &Store {
@@ -158,7 +176,7 @@ impl World {
                 }
                 Step::Call(call) => {
                     let reply = self.ca.answer(&call, self.now());
-                    machine.handle_reply(*call, reply, self.store(), time);
+                    machine.handle_reply(*call, reply, self.store(), |_| false, time);
                     self.is_fatal_point()
                 }
             };
@@ -259,8 +277,12 @@ fn a_renewal_follows_the_window_of_the_ca_but_not_beyond_its_limits() {
     world.run_for(HOUR * 3);
     assert_eq!((world.ca.certificates.len(), world.ca.replacements), (2, 1));
     world.ca.window = Some(Duration::ZERO);
-    world.run_for(DAY * 13);
-    assert_eq!(world.ca.certificates.len(), 9);
+    world.run_for(DAY * 13 + HOUR * 9);
+    assert!(
+        (25..=34).contains(&world.ca.certificates.len()),
+        "{} certificates, not two a day",
+        world.ca.certificates.len()
+    );
     assert!(
         world.routes()[0]
             .problem
@@ -313,17 +335,88 @@ fn a_name_behind_nat_gets_its_certificate_although_the_self_check_fails() {
 }
 
 #[test]
+fn a_user_has_the_last_attempt_and_is_told_when_the_next_comes() {
+    let mut world = World::new(7, NAME);
+    world.ca.refusal = Some("connection");
+    world.run_for(MINUTE * 8);
+    assert_eq!(world.ca.orders.len(), 4);
+
+    assert_eq!(world.renew(), "");
+    world.run_for(MINUTE);
+    assert_eq!(world.ca.orders.len(), 5);
+
+    // The model would notice if impatience went beyond the CA's limit.
+    for _ in 0..120 {
+        world.renew();
+        world.run_for(MINUTE);
+    }
+    assert!(world.renew().contains("limit on failed validations"));
+    world.ca.refusal = None;
+    world.run_for(MINUTE * 12);
+    assert_eq!(world.ca.certificates.len(), 1);
+}
+
+#[test]
+fn the_trouble_of_one_name_delays_no_other() {
+    for (problem, retry_after) in [
+        (Some("rateLimited"), Some(HOUR * 34)),
+        (Some("rateLimited"), None),
+        (None, Some(HOUR)),
+    ] {
+        let mut world = World::new(8, "bad.test,good.test");
+        world.ca.trouble = Some(Failure {
+            problem: problem.map(str::to_owned),
+            detail: "trouble".to_owned(),
+            retry_after,
+        });
+        world.run_for(MINUTE / 4);
+
+        let routes = world.routes();
+        assert!(routes[0].order_delay.contains("trouble"), "{routes:?}");
+        assert_eq!((routes[1].days_left, &*routes[1].problem), (Some(89), ""));
+    }
+}
+
+#[test]
+fn a_renewal_window_is_asked_for_again_soon_and_each_attempt_names_the_old_certificate() {
+    let mut world = World::new(9, NAME);
+    world.ca.window = Some(HOUR);
+    world.ca.window_outages = 3;
+    world.run_for(MINUTE * 5);
+    assert_eq!(world.ca.window_outages, 0);
+
+    world.ca.refusal = Some("connection");
+    world.run_for(HOUR * 3);
+    assert!(world.ca.replacements > 1);
+    assert_eq!(world.ca.replacements, world.ca.orders.len() - 1);
+}
+
+#[test]
+fn a_staging_ca_replaces_no_live_certificate() {
+    let mut world = World::new(10, NAME);
+    world.run_for(DAY * 2);
+    let live = world.routes()[0].not_after;
+
+    world.use_directory("https://acme-staging-v02.api.letsencrypt.test");
+    world.run_for(HOUR);
+    assert_eq!(
+        (world.ca.certificates.len(), world.routes()[0].not_after),
+        (2, live)
+    );
+}
+
+#[test]
 #[ignore = "makes thousands of writes"]
 fn hundreds_of_names_stay_within_the_limits_of_the_account_and_the_domain() {
     let names = (0..60)
         .map(|number| format!("{number}.a.test"))
-        .chain((0..260).map(|number| format!("n{number}.test")));
+        .chain((0..260).map(|number| format!("n{number}.co.uk")));
     let mut world = World::new(6, &Vec::from_iter(names).join(","));
     world.ca.window = Some(DAY * 60);
-    world.run_for(HOUR);
-    assert_eq!(world.ca.certificates.len(), 250);
+    world.run_for(MINUTE * 15 + MINUTE / 3);
+    assert_eq!(world.ca.certificates.len(), 250 + 25);
     world.kill_holder();
-    world.run_for(HOUR * 3);
+    world.run_for(HOUR * 2);
     assert_eq!(world.ca.certificates.len(), 308);
     world.skipped += DAY * 7;
     world.run_for(HOUR);

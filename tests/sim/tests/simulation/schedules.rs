@@ -378,3 +378,54 @@ fn a_label_from_before_the_upgrade_is_only_a_label() {
         trial.status()
     );
 }
+
+#[test]
+fn a_job_follows_the_front_doors_and_never_gets_an_empty_set() {
+    let mut trial = Trial::new(21);
+    let label = |trial: &mut Trial, at: usize, is_front_door: bool| {
+        let id = trial.sim.hosts()[at].control().expect("it runs").me();
+        let (_, object, spec) = trial
+            .worker()
+            .store()
+            .nodes()
+            .find(|(node, ..)| *node == id)
+            .expect("it is a member");
+        let version = object.index;
+        let mut spec = json!(spec);
+        spec["Labels"] = json!({"shoal.public-address": format!("192.0.2.{at}"), "shoal.front-door": is_front_door.to_string()});
+        trial
+            .write(Write::UpdateNode {
+                id,
+                version,
+                spec: spec.to_string(),
+            })
+            .unwrap();
+    };
+    let settle = |trial: &mut Trial| {
+        trial.pass(30);
+        format!("{} {:?}", trial.times().len(), trial.object().front_doors)
+    };
+    let on_front_doors = |image| {
+        let mut spec = job(image, "");
+        spec["Labels"] = json!({"shoal.on": "front-doors"});
+        spec
+    };
+
+    label(&mut trial, 1, true);
+    label(&mut trial, 2, true);
+    trial.deploy(&on_front_doors(JOB_IMAGE)).unwrap();
+    assert_eq!(settle(&mut trial), "1 [192.0.2.1, 192.0.2.2]");
+
+    trial.sim.crash(2, true);
+    assert_eq!(settle(&mut trial), "2 [192.0.2.1]");
+    label(&mut trial, 1, false);
+    assert_eq!(settle(&mut trial), "2 [192.0.2.1]");
+    trial.sim.start(2);
+    assert_eq!(settle(&mut trial), "3 [192.0.2.2]");
+
+    // A changed job runs at once, and after a failure again 10 and 20 s later.
+    trial.deploy(&on_front_doors(CRASHING_IMAGE)).unwrap();
+    trial.pass(30);
+    assert_eq!(settle(&mut trial), "6 [192.0.2.2]");
+    assert!(trial.status().contains("the run of job"));
+}

@@ -292,6 +292,58 @@ fn an_update_of_the_port_keeps_the_certificate_and_reaches_old_and_new_tasks() -
     })
 }
 
+#[test]
+#[ignore = "needs root and pebble"]
+fn a_dead_node_in_dns_is_named_and_a_renewal_that_has_to_wait_says_so() -> Result<()> {
+    with_pebble(3, json!({}), |ca| {
+        let lab = ca.site.lab;
+        ca.resolve(&[&lab.node(2).address().to_string()])?;
+        lab.node(2).crash()?;
+        fs::write(ca.site.file("refuse"), "rateLimited 86400")?;
+        ca.deploy("")?;
+        ca.wait_problem("but node n2 is down")?;
+
+        ca.shoal("route renew www.test")?;
+        ca.wait_problem("rateLimited")?;
+        let said = lab
+            .node(3)
+            .shoal()
+            .run(&["route", "renew", "www.test"])?
+            .stderr;
+        ensure!(
+            said.contains("is not renewed now: the CA refused: rateLimited"),
+            "{said}"
+        );
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root and pebble"]
+fn the_first_certificate_comes_through_a_cdn_that_forces_https() -> Result<()> {
+    const CDN: &str = "10.78.0.253";
+    with_pebble(1, json!({}), |ca| {
+        let site = ca.site;
+        let config = format!(
+            "global\n maxconn 20\ndefaults\n mode http\n timeout connect 1m\n timeout client 1m\n timeout server 1m\n\
+             listen cdn\n bind {CDN}:80\n bind {CDN}:443 ssl crt acme.pem\n redirect prefix https://www.test unless {{ ssl_fc }}\n \
+             retries 0\n server n3 {}:443 ssl verify none source {CDN}\n",
+            site.address()
+        );
+        fs::write(site.file("haproxy.cfg"), config)?;
+        fs::copy(site.file("acme.key"), site.file("acme.pem.key"))?;
+        site.run(site.command("ip", &format!("address add {CDN}/32 dev br0")))?
+            .success()?;
+        let _cdn = site.spawn(site.command("haproxy", "-db -f haproxy.cfg"))?;
+
+        ca.resolve(&[CDN])?;
+        ca.deploy("")?;
+        ca.wait_problem("if that is your CDN")?;
+        ca.shoal(&format!("route config --trusted-proxies {CDN}/32"))?;
+        ca.wait_served("").map(drop)
+    })
+}
+
 /// Waits for a root of the private CA other than `former`, and makes it that of the clients.
 fn trust_private_root(ca: &Pebble<'_>, former: &str) -> Result<String> {
     wait_until("the private CA has a new root", WAIT, || {

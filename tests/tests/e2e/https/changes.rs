@@ -19,7 +19,7 @@ const IN_FLIGHT: usize = 4;
 /// Requests of one run of h2load. Its connections are kept for some seconds.
 const BATCH: usize = 300;
 
-fn on_three_nodes(test: impl FnOnce(&Lab) -> Result<()>) -> Result<()> {
+pub(super) fn on_three_nodes(test: impl FnOnce(&Lab) -> Result<()>) -> Result<()> {
     let cluster = formed(3)?;
     check(&cluster, test(&cluster))
 }

@@ -13,7 +13,7 @@ use shoal_tests::wait::wait_until;
 use crate::{CREATE, WAIT};
 
 /// Debian's Python, which has the libraries.
-const PYTHON: &str = "/usr/bin/python3";
+pub(super) const PYTHON: &str = "/usr/bin/python3";
 
 /// The service `name` at `name.test`, visited through one node. Arguments of clients are split at spaces.
 #[derive(Clone, Copy)]
@@ -55,6 +55,38 @@ impl<'a> Site<'a> {
             })?;
         }
         Ok(site)
+    }
+
+    /// Deploys a stack from these Compose files.
+    pub(super) fn deploy_stack(self, files: &[&str], arguments: &str) -> Result<Output> {
+        let mut line = format!("stack deploy --resolve-image never {arguments}");
+        for (number, text) in files.iter().enumerate() {
+            let path = self.file(&format!("compose-{number}.yml"));
+            std::fs::write(&path, text)?;
+            line += &format!(" -c {}", path.display());
+        }
+        self.lab
+            .node(self.node)
+            .shoal()
+            .run(&Vec::from_iter(line.split_whitespace()))
+    }
+
+    /// Waits until `status` fails and names a problem; with an empty text, until it succeeds.
+    pub(super) fn wait_status(self, problem: &str) -> Result<()> {
+        wait_until(
+            &format!("status has the problem '{problem}'"),
+            WAIT * 2,
+            || {
+                let status = self.lab.node(self.node).shoal().run(&["status"])?;
+                ensure!(
+                    status.stdout.contains(problem) && (status.code == 0) == problem.is_empty(),
+                    "{}",
+                    status.stdout
+                );
+                Ok(true)
+            },
+        )
+        .map(drop)
     }
 
     pub(super) fn shoal(self, line: &str) -> Result<String> {

@@ -61,6 +61,7 @@ impl Source<'_> {
             update: None,
             runs: None,
             rebalance: None,
+            front_doors: Vec::new(),
         };
         Some((object, spec, reason))
     }

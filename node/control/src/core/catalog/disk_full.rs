@@ -34,6 +34,7 @@ pub(crate) fn write_needs_space(write: &Write, store: &Store) -> bool {
         | Write::RemoveObject { .. }
         | Write::AdvanceSchedule { .. }
         | Write::RunJob { .. }
+        | Write::RunForFrontDoors { .. }
         | Write::Rebalance { .. }
         | Write::RecordAlerts { .. }
         | Write::RaiseLevel { .. } => false,

@@ -10,6 +10,7 @@ use crate::rebalance::Rebalancer;
 use crate::schedule;
 use crate::scheduler::Cluster;
 use crate::store::Store;
+use crate::view::Health;
 
 /// Shortest time between two passes over the services.
 const PASS_INTERVAL: Duration = Duration::from_millis(250);
@@ -22,6 +23,7 @@ const WRITES_MAX: usize = 32;
 #[derive(Debug, Default)]
 pub(crate) struct TimedWrites {
     next_pass: Time,
+    front_doors: schedule::front_doors::Trigger,
     pub(crate) rebalancer: Rebalancer,
 }
 
@@ -31,7 +33,7 @@ impl TimedWrites {
         &mut self,
         store: &Store,
         cluster: impl FnOnce() -> Cluster,
-        is_down: impl Fn(NodeId) -> bool,
+        health: impl Fn(NodeId) -> Health,
         agreed: Option<WallTime>,
         requests: &mut Requests,
         now: Time,
@@ -39,13 +41,26 @@ impl TimedWrites {
         let is_step = |write: &Write| {
             matches!(
                 write,
-                Write::AdvanceSchedule { .. } | Write::Rebalance { .. }
+                Write::AdvanceSchedule { .. }
+                    | Write::RunForFrontDoors { .. }
+                    | Write::Rebalance { .. }
             )
         };
         if now < self.next_pass || requests.has_waiting(is_step) {
             return;
         }
         self.next_pass = now + PASS_INTERVAL;
+
+        for write in self
+            .front_doors
+            .poll(store, &health, now)
+            .into_iter()
+            .take(WRITES_MAX)
+        {
+            requests.add_internal(write, now);
+        }
+
+        let is_down = |node| health(node).is_gone();
         let jobs = store
             .services()
             .filter_map(|(id, object, _)| Some((object.runs.as_ref()?.handled_until, id)));
@@ -54,7 +69,7 @@ impl TimedWrites {
         jobs.sort_unstable();
         let due = jobs
             .into_iter()
-            .filter(|(_, id)| schedule::advance(*id, store, &is_down, agreed, 0).is_some());
+            .filter(|(_, id)| schedule::advance(*id, store, is_down, agreed, 0).is_some());
         due.take(WRITES_MAX).for_each(|(_, id)| {
             requests.add_internal(Write::AdvanceSchedule { id, now: agreed }, now)
         });

@@ -175,6 +175,9 @@ pub fn plan_write(
         Write::RaiseLevel { to } => level::raise(*to, store, at),
         Write::AdvanceSchedule { id, now } => Ok(schedules::advance(*id, *now, store, is_down, at)),
         Write::RunJob { id } => schedules::run_now(*id, store, at),
+        Write::RunForFrontDoors { id, addresses } => {
+            Ok(schedules::run_for_front_doors(*id, addresses, store, at))
+        }
         Write::Rebalance {
             id,
             version,
@@ -253,6 +256,7 @@ fn create_service(
         update: None,
         runs: None,
         rebalance: None,
+        front_doors: Vec::new(),
     };
     Ok(schedules::with_runs(id, service, &spec, store, at)?.with_warnings(warnings))
 }
@@ -330,6 +334,7 @@ fn update_service(
         update,
         runs: None,
         rebalance: None,
+        front_doors: Vec::new(),
     };
     Ok(schedules::with_runs(id, service, &spec, store, at)?.with_warnings(warnings))
 }

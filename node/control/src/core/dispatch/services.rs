@@ -37,15 +37,9 @@ impl Control {
         }
         let store = self.replica.store();
         let cluster = || planner::cluster(store, &self.nodes);
-        let is_down = |node| self.nodes.health(node).is_gone();
+        let health = |node| self.nodes.health(node);
         let agreed = self.clocks.agreed(self.me, self.leadership.voters(), now);
-        self.timed_writes.request(
-            store,
-            cluster,
-            is_down,
-            agreed,
-            &mut self.requests,
-            now.time,
-        );
+        self.timed_writes
+            .request(store, cluster, health, agreed, &mut self.requests, now.time);
     }
 }

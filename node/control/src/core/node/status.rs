@@ -68,6 +68,9 @@ impl LocalStatus {
         if level < Level::CHECKED_STANDBY {
             status.volume_checks.clear();
         }
+        if level < Level::FRONT_DOORS {
+            status.failing_tasks.clear();
+        }
         if level >= Level::CONTINUITY {
             status.quorum_since = strays.quorum_since();
             status.strays = strays.proven();

@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use shoal_protocol::record::SlotName;
 use shoal_protocol::spec::TaskTemplate;
+use shoal_protocol::value::SlotTask;
 use shoal_protocol::{Key, NodeId, Now, ObjectId, ServiceId, TaskId, TaskState, Time};
 
 use super::attachments::{Attached, Attachments};
 use crate::core::boot::Boot;
 use crate::http::declared::routes_of;
+use crate::http::table::routed_ports;
 use crate::overlay::standalone::Standalone;
 use crate::overlay::{self, Attachment};
 use crate::store::Store;
@@ -44,10 +46,12 @@ impl Tasks {
     /// Starts with the tasks that had ended before the daemon was started.
     pub(crate) fn new(boot: &Boot, store: &Store) -> Self {
         let mut agent = Agent::new(NodeIdentity::new(boot.me, boot.cluster, &boot.status));
-        let ended = store
-            .reports_of(boot.me)
-            .filter(|(_, report)| report.state.is_terminal());
-        agent.restore_reports(ended.map(|(task, report)| (task, report.clone())).collect());
+        let reports = store.reports_of(boot.me);
+        agent.restore_reports(
+            reports
+                .map(|(task, report)| (task, report.clone()))
+                .collect(),
+        );
         Self {
             me: boot.me,
             agent,
@@ -199,7 +203,7 @@ impl Tasks {
             let ports = task.ports.clone();
             let generic = task.generic.clone();
             let desired = task.desired;
-            let annotations = annotations(store, service, task.index);
+            let annotations = annotations(store, service, task);
             let attachments = Ok(Vec::new());
             let place = Assignment {
                 service,
@@ -248,17 +252,18 @@ impl Tasks {
     }
 }
 
-/// Returns the name and labels that a task takes from its service. The service's record must not be older than `index`,
+/// Returns the name and labels that a task takes from its service. The service's record must not be older than the task,
 /// as the labels may have been different.
 fn annotations(
     store: &Store,
     service: ServiceId,
-    index: u64,
+    task: &SlotTask,
 ) -> Result<ServiceAnnotations, String> {
     match (store.service(service), store.service_spec(service)) {
-        (Some(object), Some(spec)) if object.covers(index) => Ok(ServiceAnnotations {
+        (Some(object), Some(spec)) if object.covers(task.index) => Ok(ServiceAnnotations {
             name: spec.name.clone(),
             labels: spec.labels.clone(),
+            routed_ports: routed_ports(service, spec, task, store),
         }),
         _ => Err(match store.unreadable(&Key::Service(service)) {
             Some(error) => {

@@ -86,6 +86,8 @@ pub enum Unreachable {
     Unresolved,
     /// This address of the name gave no answer or a wrong one.
     Address(IpAddr, String),
+    /// This address redirects to HTTPS, as a CDN does, and gave no answer or a wrong one there.
+    Redirected(IpAddr, String),
 }
 
 /// A failed operation.

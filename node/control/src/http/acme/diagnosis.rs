@@ -1,41 +1,51 @@
 //! Puts the failures of orders into words that name the remedy.
 
+use shoal_protocol::NodeId;
 use shoal_protocol::http::FRONT_DOOR_LABEL;
 
 use super::call::{Failure, Unreachable};
+use crate::http::addresses;
 use crate::http::declared::front_doors;
 use crate::store::Store;
 
 /// Upper bound on the characters that are kept of a CA's text.
 const DETAIL_CHARS_MAX: usize = 400;
 
-pub(super) fn of_self_check(host: &str, cause: &Unreachable, store: &Store) -> String {
-    let Unreachable::Address(address, error) = cause else {
-        return format!(
-            "{host} does not resolve; add an A or AAAA record with the address of a node"
-        );
+pub(super) fn of_self_check(
+    host: &str,
+    cause: &Unreachable,
+    store: &Store,
+    is_down: impl Fn(NodeId) -> bool,
+) -> String {
+    let (address, error) = match cause {
+        Unreachable::Address(address, error) => (address, error),
+        Unreachable::Unresolved => {
+            return format!(
+                "{host} does not resolve; add an A or AAAA record with the address of a node"
+            );
+        }
+        Unreachable::Redirected(address, error) => {
+            return format!(
+                "{host} resolves to {address}, which redirects to HTTPS and fails there: {error}; if that is your CDN, \
+                 name it with 'shoal route config --trusted-proxies', and let it accept any certificate for now"
+            );
+        }
     };
+
     let record = if address.is_ipv4() { "A" } else { "AAAA" };
-    let node = store.listed().find(|node| {
-        let status = store.node_status(*node);
-        status.is_some_and(|it| {
-            [it.address.map(|address| address.ip()), it.publish_address].contains(&Some(*address))
-        })
-    });
-    let finding = match node.map(|node| {
-        (
-            store.hostname_or_id(node),
-            front_doors(store).contains(&node),
-        )
-    }) {
+    let owner = addresses::owner(*address, store).map(|node| (node, store.hostname_or_id(node)));
+    let finding = match owner {
         None => format!(
             "which is no node of this cluster; correct its {record} record, or forward port 80 to a node"
         ),
-        Some((node, false)) => format!(
-            "but node {node} is no front door; correct the {record} record, or label the node {FRONT_DOOR_LABEL}=true"
+        Some((node, name)) if is_down(node) => {
+            format!("but node {name} is down; start it, or remove that {record} record")
+        }
+        Some((node, name)) if !front_doors(store).contains(&node) => format!(
+            "but node {name} is no front door; correct the {record} record, or label the node {FRONT_DOOR_LABEL}=true"
         ),
-        Some((node, true)) => {
-            format!("but port 80 of node {node} fails: {error}; open it in the firewall")
+        Some((_, name)) => {
+            format!("but port 80 of node {name} fails: {error}; open it in the firewall")
         }
     };
     format!("{host} resolves to {address}, {finding}")

@@ -1,7 +1,7 @@
 //! Keeps requests below the rate limits of Let's Encrypt, by the times that the records have.
 //!
-//! Each limit is a sliding window with a lower count than the CA's, which leaves room for a request that a former
-//! holder of the lease still has under way.
+//! Each limit is a token bucket with the CA's rate. Most hold fewer tokens than the CA's, which leaves room for a request
+//! that a former holder of the lease still has under way. Source: <https://letsencrypt.org/docs/rate-limits/>.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,58 +20,91 @@ pub(in crate::http) const WEEK: Duration = Duration::from_secs(7 * 86_400);
 /// Age after which an order is no longer validated.
 pub(super) const VALIDATION_TIMEOUT: Duration = HOUR;
 
-/// Upper bound on the times in one list of a record. No window holds more.
+/// The end of a site's backoff that stands for a user's request, until the order is placed. To earlier versions it is a
+/// backoff that is over.
+pub(in crate::http) const REQUESTED: WallTime = WallTime(1);
+
+/// Upper bound on the times in one list of a record. The oldest are dropped.
 const TIMES_MAX: usize = 8;
 
 /// The CA allows 10 accounts for an address in 3 hours.
-const REGISTRATIONS: Limit = Limit {
-    count: TIMES_MAX,
-    window: HOUR.saturating_mul(3),
+const REGISTRATIONS: Bucket = Bucket::new(8, 18 * 60);
+/// It allows 300 orders for an account in 3 hours, and renewals beyond that.
+const ORDERS: Bucket = Bucket::new(250, 36);
+/// It allows 5 failed validations for a name in an hour. The last one is kept for a user's request.
+const FAILURES_ON_REQUEST: Bucket = Bucket::new(5, 12 * 60);
+const FAILURES: Bucket = Bucket {
+    tokens: 4,
+    ..FAILURES_ON_REQUEST
 };
-/// It allows 300 orders for an account in 3 hours.
-const ORDERS: Limit = Limit {
-    count: 250,
-    window: HOUR.saturating_mul(3),
-};
-/// It allows 5 failed validations for a name in an hour, and an order may be validated late.
-const ORDERS_FOR_NAME: Limit = Limit {
-    count: 4,
-    window: HOUR.saturating_add(VALIDATION_TIMEOUT),
-};
-/// A name that fails the self-check leaves half of that for when it is corrected.
-const ORDERS_WHILE_UNREACHABLE: Limit = Limit {
-    count: 2,
-    ..ORDERS_FOR_NAME
+/// A name that fails the self-check leaves more for when it is corrected.
+const FAILURES_WHILE_UNREACHABLE: Bucket = Bucket {
+    tokens: 2,
+    ..FAILURES
 };
 /// It allows 5 certificates for a name in a week.
-const CERTIFICATES_FOR_NAME: Limit = Limit {
-    count: 4,
-    window: WEEK,
-};
-/// It allows 50 certificates for a registered domain in a week, and renewals beyond that. Under a suffix such as
-/// `co.uk` several domains count as one here, which errs on the safe side and needs no list of public suffixes.
-const CERTIFICATES_FOR_DOMAIN: Limit = Limit {
-    count: 48,
-    window: WEEK,
-};
+const CERTIFICATES_FOR_NAME: Bucket = Bucket::new(4, 34 * 3600);
+/// Renewals in the window that it suggests are exempt. This only guards against a CA that asks for one all the time.
+const SUGGESTED_RENEWALS: Bucket = Bucket::new(6, 12 * 3600);
+/// It allows 50 certificates for a registered domain in a week, and renewals beyond that.
+const CERTIFICATES_FOR_DOMAIN: Bucket = Bucket::new(48, 202 * 60);
 
 #[derive(Debug, Clone, Copy)]
-struct Limit {
-    count: usize,
-    window: Duration,
+struct Bucket {
+    tokens: u32,
+    /// Time after which one token comes back.
+    refill: Duration,
 }
 
-impl Limit {
-    /// Returns when another event is allowed after these, which are in ascending order.
+impl Bucket {
+    const fn new(tokens: u32, refill_seconds: u64) -> Self {
+        Self {
+            tokens,
+            refill: Duration::from_secs(refill_seconds),
+        }
+    }
+
+    /// Returns when a token is there after these events, which are in ascending order.
     fn allows_at(self, times: &[WallTime]) -> WallTime {
-        times
-            .iter()
-            .nth_back(self.count - 1)
-            .map_or(WallTime(0), |time| *time + self.window)
+        self.replay(WallTime(0), times)
+    }
+
+    /// Returns the same for a list that may have lost its oldest events. They are assumed to have emptied the bucket.
+    fn allows_at_truncated(self, times: &[WallTime]) -> WallTime {
+        match times {
+            [oldest, rest @ ..] if times.len() >= TIMES_MAX => {
+                self.replay(*oldest + self.refill * self.tokens, rest)
+            }
+            _ => self.allows_at(times),
+        }
+    }
+
+    fn replay(self, mut full_at: WallTime, times: &[WallTime]) -> WallTime {
+        for &time in times {
+            // An event that was exempt leaves no debt.
+            full_at = (full_at.max(time) + self.refill).min(time + self.refill * self.tokens);
+        }
+        WallTime(0) + full_at.since(WallTime(0) + self.refill * (self.tokens - 1))
     }
 }
 
-/// Adds an event, and forgets those that no limit counts any more.
+/// Returns true if a user has asked for an order that was not placed yet.
+pub(in crate::http) fn is_requested(site: &Site) -> bool {
+    site.backoff.until == REQUESTED
+}
+
+/// Returns the times of the orders that led to no certificate.
+fn failed_orders(site: &Site) -> Vec<WallTime> {
+    let mut failed = site.ordered.clone();
+    for issued in &site.issued {
+        if let Some(order) = failed.iter().rposition(|ordered| ordered <= issued) {
+            failed.remove(order);
+        }
+    }
+    failed
+}
+
+/// Adds an event.
 pub(super) fn record(times: &mut Vec<WallTime>, now: WallTime) {
     times.push(now);
     times.drain(..times.len().saturating_sub(TIMES_MAX));
@@ -79,7 +112,7 @@ pub(super) fn record(times: &mut Vec<WallTime>, now: WallTime) {
 
 /// Returns when another account may be registered.
 pub(super) fn next_registration(account: &Account) -> WallTime {
-    REGISTRATIONS.allows_at(&account.registered)
+    REGISTRATIONS.allows_at_truncated(&account.registered)
 }
 
 /// What all sites have used of one directory's limits.
@@ -98,16 +131,13 @@ impl<'a> Usage<'a> {
         for (_, site) in store.sites().filter(|(_, site)| site.issuer == issuer) {
             usage.ordered.extend(&site.ordered);
             if limits_domains {
-                let open = site
-                    .order
-                    .as_ref()
-                    .filter(|order| !order.is_counted)
-                    .and(site.ordered.last());
-                usage
+                // Only the first certificate of a name counts, and an open order is about to become that.
+                let open = site.order.as_ref().and(site.ordered.last());
+                let of_domain = usage
                     .issued_by_domain
                     .entry(domain(&site.host))
-                    .or_default()
-                    .extend(site.issued.iter().chain(open));
+                    .or_default();
+                of_domain.extend(site.issued.first().or(open));
             }
         }
         usage.ordered.sort();
@@ -125,34 +155,47 @@ impl<'a> Usage<'a> {
             .certificate
             .as_ref()
             .map_or(WEEK, |certificate| certificate.lifetime());
-        let scaled = |limit: Limit| Limit {
-            window: limit.window.min(lifetime),
-            ..limit
+        let scaled = |bucket: Bucket| Bucket {
+            refill: bucket.refill.min(lifetime / bucket.tokens),
+            ..bucket
         };
-        let orders = if site.unreachable.is_some() {
-            ORDERS_WHILE_UNREACHABLE
+
+        let failures = if is_requested(site) {
+            FAILURES_ON_REQUEST
+        } else if site.unreachable.is_some() {
+            FAILURES_WHILE_UNREACHABLE
         } else {
-            ORDERS_FOR_NAME
+            FAILURES
         };
-        let of_domain = self
-            .issued_by_domain
-            .get(domain(&site.host))
-            .filter(|_| site.certificate.is_none());
-        let limits = [
-            (ORDERS.allows_at(&self.ordered), "orders of the account"),
+        let is_suggested = site
+            .certificate
+            .as_ref()
+            .is_some_and(|it| ![WallTime(0), it.due_at()].contains(&site.renew_at));
+        let certificates = if is_suggested {
+            SUGGESTED_RENEWALS
+        } else {
+            CERTIFICATES_FOR_NAME
+        };
+        let mut limits = vec![
             (
-                scaled(orders).allows_at(&site.ordered),
-                "orders for the name",
+                scaled(failures).allows_at_truncated(&failed_orders(site)),
+                "failed validations of the name",
             ),
             (
-                scaled(CERTIFICATES_FOR_NAME).allows_at(&site.issued),
+                scaled(certificates).allows_at_truncated(&site.issued),
                 "certificates for the name",
             ),
-            (
-                CERTIFICATES_FOR_DOMAIN.allows_at(of_domain.map_or(&[], Vec::as_slice)),
-                "certificates for the domain",
-            ),
         ];
+
+        if site.certificate.is_none() {
+            limits.push((ORDERS.allows_at(&self.ordered), "orders of the account"));
+            if let Some(issued) = self.issued_by_domain.get(domain(&site.host)) {
+                limits.push((
+                    CERTIFICATES_FOR_DOMAIN.allows_at(issued),
+                    "certificates for the domain",
+                ));
+            }
+        }
         limits.into_iter().max().unwrap_or_default()
     }
 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use shoal_protocol::WallTime;
 use shoal_protocol::tls::{Account, Backoff, Site};
+use shoal_protocol::{NodeId, WallTime};
 
 use super::call::{Failure, Operation, Reply, Unreachable};
 use super::diagnosis;
@@ -11,7 +11,7 @@ use super::limits::{self, DAY, HOUR, Usage, VALIDATION_TIMEOUT, WEEK};
 use crate::backoff;
 use crate::store::Store;
 
-const MINUTE: Duration = Duration::from_secs(60);
+pub(super) const MINUTE: Duration = Duration::from_secs(60);
 
 /// Bounds on the pause after the CA refused a name or the account.
 const AFTER_REFUSAL: (Duration, Duration) = (MINUTE, DAY);
@@ -22,7 +22,10 @@ const CLOCK_ERROR: Duration = Duration::from_secs(2);
 /// Time for which a failing self-check holds an order back. Behind NAT the CA may reach what the cluster does not.
 const SELF_CHECK_PATIENCE: Duration = MINUTE;
 /// Time until the renewal window is read again if the CA does not say.
-const RENEWAL_INFO_INTERVAL: Duration = HOUR.saturating_mul(6);
+pub(super) const RENEWAL_INFO_INTERVAL: Duration = HOUR.saturating_mul(6);
+
+/// The longest `Retry-After` of a rate limit that may be the account's, which gains an order every 36 s.
+const ACCOUNT_PAUSE_MAX: Duration = MINUTE.saturating_mul(2);
 
 /// What follows an operation, once the changed records are stored.
 #[derive(Debug)]
@@ -35,7 +38,9 @@ pub(super) enum Next {
     Poll(Duration),
     /// The same after this time, while orders go on.
     AskAgain(Duration),
-    /// The directory is read after this time, so that no order is spent on a CA that is down.
+    /// The same after a growing pause, which is at least this long, while orders go on (RFC 9773, 4.3.3).
+    AskAgainSoon(Duration),
+    /// As [`Next::Poll`], but the directory is read first, so that no order is spent on a CA that is down.
     Reconnect(Duration),
 }
 
@@ -44,6 +49,7 @@ pub(super) struct Transition<'a> {
     pub(super) account: Account,
     pub(super) site: Site,
     pub(super) store: &'a Store,
+    pub(super) is_down: &'a dyn Fn(NodeId) -> bool,
     /// The time by the CA's clock.
     pub(super) now: WallTime,
     /// Number of calls in a row before this one that found nothing new.
@@ -61,6 +67,9 @@ impl Transition<'_> {
             Reply::Registered(_) | Reply::Ordered(_) | Reply::Issued(_) | Reply::Revoked
         ) {
             self.account.backoff = Backoff::default();
+            if self.site.backoff.failures == 0 {
+                self.site.backoff.error.clear();
+            }
         }
         match reply {
             Reply::Clock(_) => self.account.unreachable.clear(),
@@ -105,35 +114,35 @@ impl Transition<'_> {
 
     fn order_if_allowed(&mut self, self_check: Result<(), Unreachable>) -> Next {
         let site = &mut self.site;
+        let is_requested = limits::is_requested(site);
         match self_check {
             Ok(()) if site.unreachable.is_some() => {
                 site.unreachable = None;
-                site.backoff.until = WallTime(0);
+                if !is_requested {
+                    site.backoff.until = WallTime(0);
+                }
             }
             Ok(()) => {}
             // The front doors may not have heard of the route or the account yet.
             Err(_) if self.polls == 0 => return Next::Poll(Duration::ZERO),
             Err(cause) => {
                 let (_, text) = site.unreachable.get_or_insert((self.now, String::new()));
-                *text = diagnosis::of_self_check(&site.host, &cause, self.store);
+                *text = diagnosis::of_self_check(&site.host, &cause, self.store, self.is_down);
             }
         }
-        let held_until = site
-            .unreachable
-            .as_ref()
-            .map_or(self.now, |(since, _)| *since + SELF_CHECK_PATIENCE);
+        let held_until = match &site.unreachable {
+            Some((since, _)) if !is_requested => *since + SELF_CHECK_PATIENCE,
+            Some(_) | None => self.now,
+        };
         let (allowed_at, _) = Usage::new(self.store, &self.account.directory).next_order(site);
         if self.now < allowed_at.max(held_until).max(site.backoff.until) {
             return Next::Poll(Duration::ZERO);
         }
-        // A CA lets only one order replace a certificate, so later attempts do not name it.
-        let is_first = site.ordered.last() <= site.issued.last() && site.backoff.failures == 0;
+
+        site.backoff.until = WallTime(0);
         limits::record(&mut site.ordered, self.now);
         Next::Call(Operation::NewOrder(
-            site.certificate
-                .as_ref()
-                .filter(|_| is_first)
-                .map(|it| it.chain.clone()),
+            site.certificate.as_ref().map(|it| it.chain.clone()),
         ))
     }
 
@@ -169,17 +178,25 @@ impl Transition<'_> {
                 self.account.unreachable = error;
                 return Next::Poll(asked);
             }
-            (Operation::RenewalInfo(_) | Operation::UpdateContact, _) => {
+            (Operation::RenewalInfo(_) | Operation::UpdateContact, None) => {
+                return Next::AskAgainSoon(asked);
+            }
+            (Operation::RenewalInfo(_) | Operation::UpdateContact, Some(_)) => {
                 return Next::AskAgain(RENEWAL_INFO_INTERVAL.max(asked));
             }
+            (Operation::Register, None) => {
+                self.account.backoff.retry_after = self.now + asked;
+                back_off(&mut self.account.backoff, AFTER_OUTAGE, error, self.now);
+                return Next::Reconnect(asked);
+            }
+            // The fault may lie with this one name. If the CA is down, its directory will tell.
             (_, None) => {
                 if self.order_age() >= DAY {
                     self.site.order = None;
                 }
-                self.account.backoff.retry_after = self.now + asked;
-                return Next::Reconnect(
-                    back_off(&mut self.account.backoff, AFTER_OUTAGE, error, self.now).max(asked),
-                );
+                self.site.backoff.retry_after = self.now + asked;
+                self.site.backoff.error = error;
+                return Next::Reconnect(asked);
             }
             (Operation::Register, Some(_)) => {
                 self.account.registered.pop();
@@ -196,8 +213,10 @@ impl Transition<'_> {
                 let pause = retry_after.unwrap_or(HOUR);
                 self.site.backoff.retry_after = self.now + pause;
                 self.site.backoff.error.clone_from(&error);
-                self.account.backoff.retry_after = self.now + pause.min(HOUR);
-                self.account.backoff.error = error;
+                if pause <= ACCOUNT_PAUSE_MAX {
+                    self.account.backoff.retry_after = self.now + pause;
+                    self.account.backoff.error = error;
+                }
             }
             (Operation::Revoke(_), Some("alreadyRevoked")) => self.site.revoke = None,
             (Operation::Revoke(_), Some(_)) => {
@@ -240,16 +259,10 @@ impl Transition<'_> {
     }
 }
 
-/// Counts a failure, and returns the pause after it.
-fn back_off(
-    backoff: &mut Backoff,
-    (min, max): (Duration, Duration),
-    error: String,
-    now: WallTime,
-) -> Duration {
+/// Counts a failure, and begins the pause after it.
+fn back_off(backoff: &mut Backoff, (min, max): (Duration, Duration), error: String, now: WallTime) {
     let pause = backoff::exponential(min, max, backoff.failures);
     backoff.failures = backoff.failures.saturating_add(1);
     backoff.until = now + pause;
     backoff.error = error;
-    pause
 }

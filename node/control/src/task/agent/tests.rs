@@ -74,6 +74,7 @@ fn wanted(desired: TaskState) -> Assignment {
         annotations: Ok(ServiceAnnotations {
             name: "web".to_owned(),
             labels: BTreeMap::new(),
+            routed_ports: Default::default(),
         }),
         attachments: Ok(Vec::new()),
         ports: Vec::new(),
@@ -150,6 +151,7 @@ fn plan_of(call: &DriverCall) -> &ContainerPlan {
         DriverCall::Start(_)
         | DriverCall::Stop { .. }
         | DriverCall::Remove(_)
+        | DriverCall::ProbePort { .. }
         | DriverCall::CancelPull(_) => {
             panic!("{call:?} has no plan")
         }
@@ -179,7 +181,7 @@ fn answer_all_calls(agent: &mut Agent, now: Now) -> Vec<AgentAction> {
                     DriverReport::Stopped
                 }
                 DriverCall::Remove(_) => DriverReport::Removed,
-                DriverCall::CancelPull(_) => continue,
+                DriverCall::ProbePort { .. } | DriverCall::CancelPull(_) => continue,
             };
             agent.handle_report(*task, report, now);
         }
@@ -360,6 +362,7 @@ fn templates_are_filled_in_for_the_node_or_reject_the_task() {
         let annotations = Ok(ServiceAnnotations {
             name: "web".to_owned(),
             labels,
+            routed_ports: Default::default(),
         });
         Assignment {
             template: Ok(Arc::new(template)),

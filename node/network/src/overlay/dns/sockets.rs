@@ -12,6 +12,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_w
 use super::{PORT, RESOLVER};
 use crate::kernel::nft_in_namespace;
 use crate::overlay::namespace;
+use crate::systemd::{self, Kept};
 
 /// Upper bound on TCP connections that wait to be accepted.
 const BACKLOG: i32 = 64;
@@ -24,6 +25,7 @@ const PREFERRED_PORT: u16 = 15_353;
 pub(super) struct Sockets {
     pub(super) udp: UdpSocket,
     pub(super) tcp: TcpListener,
+    pub(super) kept: [Kept; 2],
 }
 
 impl Sockets {
@@ -32,17 +34,22 @@ impl Sockets {
     pub(super) fn open(address: Ipv4Addr, port: u16) -> io::Result<Self> {
         let address = SocketAddr::from((address, port));
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        let udp = socket_with(AddressFamily::INET, SocketType::DGRAM, flags, None)?;
-        let tcp = socket_with(AddressFamily::INET, SocketType::STREAM, flags, None)?;
-        for socket in [&udp, &tcp] {
-            sockopt::set_ip_freebind(socket, true)?;
-            sockopt::set_socket_reuseaddr(socket, true)?;
-            bind(socket, &address)?;
-        }
+        let open = |kind| {
+            let socket = socket_with(AddressFamily::INET, kind, flags, None)?;
+            sockopt::set_ip_freebind(&socket, true)?;
+            sockopt::set_socket_reuseaddr(&socket, true)?;
+            bind(&socket, &address)?;
+            Ok(socket)
+        };
+
+        let (udp, kept_udp) = systemd::inherit_or_open("udp", address, || open(SocketType::DGRAM))?;
+        let (tcp, kept_tcp) =
+            systemd::inherit_or_open("tcp", address, || open(SocketType::STREAM))?;
         listen(&tcp, BACKLOG)?;
         Ok(Self {
             udp: udp.into(),
             tcp: tcp.into(),
+            kept: [kept_udp, kept_tcp],
         })
     }
 

@@ -1,5 +1,6 @@
-//! A CA without cryptography, which panics as soon as one of Let's Encrypt's rate limits is reached.
+//! A CA without cryptography, which panics as soon as one of Let's Encrypt's rate limits is exceeded.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -25,48 +26,40 @@ pub struct ModelCa {
     /// End of a rate limit that another client has caused, and the orders that it refused.
     pub limited_until: WallTime,
     pub limited_requests: usize,
+    /// The answer to orders for names that begin with `bad`.
+    pub trouble: Option<Failure>,
+    /// Number of requests for a renewal window that are still to get no answer.
+    pub window_outages: usize,
     /// Number of orders that named the certificate which they replace.
     pub replacements: usize,
     pub orders: Log,
     pub certificates: Log,
-    accounts: Log,
-    failed_validations: Log,
+    /// The tokens that were taken from each bucket and had not come back at that time.
+    buckets: BTreeMap<String, (f64, WallTime)>,
+    /// The orders that replace a certificate in its window, which no limit counts.
+    exempt: BTreeSet<usize>,
     /// What a poll of each order returns.
     states: Vec<Result<Reply, Failure>>,
 }
 
 impl ModelCa {
-    pub fn answer(&mut self, call: &Call, now: WallTime) -> Result<Reply, Failure> {
-        let reply = self.perform(call, now);
-        let host = call.host.as_str();
-        let domain = host
-            .rmatch_indices('.')
-            .nth(1)
-            .map_or(host, |(dot, _)| &host[dot..]);
-        let week = DAY * 7;
-        let count = |log: &Log, window, counts: &dyn Fn(&str) -> bool| {
-            log.iter()
-                .filter(|(at, name)| now.since(*at) < window && counts(name))
-                .count()
-        };
-        assert!(count(&self.accounts, HOUR * 3, &|_| true) < 10, "accounts");
-        assert!(count(&self.orders, HOUR * 3, &|_| true) < 300, "orders");
-        assert!(
-            count(&self.failed_validations, HOUR, &|name| name == host) < 5,
-            "failed validations of {host}"
-        );
-        assert!(
-            count(&self.certificates, week, &|name| name == host) < 5,
-            "certificates for {host}"
-        );
-        assert!(
-            host.is_empty() || count(&self.certificates, week, &|name| name.ends_with(domain)) < 50,
-            "{domain}"
-        );
-        reply
+    /// Takes a token from a bucket that allows `count` events in `period`.
+    fn spend(&mut self, bucket: String, count: f64, period: Duration, now: WallTime) {
+        let (taken, at) = self.buckets.entry(bucket.clone()).or_default();
+        *taken = (*taken - count * now.since(*at).div_duration_f64(period)).max(0.0) + 1.0;
+        *at = now;
+        assert!(*taken <= count + 0.001, "too many {bucket}");
     }
 
-    fn perform(&mut self, call: &Call, now: WallTime) -> Result<Reply, Failure> {
+    pub fn answer(&mut self, call: &Call, now: WallTime) -> Result<Reply, Failure> {
+        let host = call.host.as_str();
+        if let (Operation::NewOrder(_), Some(trouble)) = (&call.operation, &self.trouble)
+            && host.starts_with("bad")
+        {
+            return Err(trouble.clone());
+        }
+
+        let is_renewal = self.certificates.iter().any(|(_, name)| name == host);
         let event = (now, call.host.clone());
         let key = Sealed {
             key_generation: 1,
@@ -76,7 +69,7 @@ impl ModelCa {
         match &call.operation {
             Operation::ReadClock => Ok(Reply::Clock(now)),
             Operation::Register => {
-                self.accounts.push(event);
+                self.spend("accounts".to_owned(), 10.0, HOUR * 3, now);
                 let [url, thumbprint, email, eab_id] = Default::default();
                 Ok(Reply::Registered(Registration {
                     url,
@@ -100,6 +93,14 @@ impl ModelCa {
             }
             Operation::NewOrder(replaced) => {
                 self.replacements += usize::from(replaced.is_some());
+                if let Some((chain, age)) = replaced.as_ref().zip(self.window)
+                    && WallTime::parse(chain).expect("this CA made the chain") + age <= now
+                {
+                    self.exempt.insert(self.states.len());
+                }
+                if !is_renewal {
+                    self.spend("orders".to_owned(), 300.0, HOUR * 3, now);
+                }
                 self.orders.push(event);
                 self.states.push(Ok(Reply::Pending));
                 Ok(Reply::Ordered(Order {
@@ -110,7 +111,9 @@ impl ModelCa {
             }
             Operation::Poll(order) => self.states[number(order)].clone(),
             Operation::Validate(order) => {
-                self.failed_validations.extend(self.refusal.map(|_| event));
+                if self.refusal.is_some() {
+                    self.spend(format!("failed validations of {host}"), 5.0, HOUR, now);
+                }
                 let next = self
                     .refusal
                     .map_or(Ok(Reply::Ready), |problem| Err(refusal(problem)));
@@ -121,6 +124,14 @@ impl ModelCa {
                 Ok(Reply::Processing(None))
             }
             Operation::Finalize(order) => {
+                if !self.exempt.contains(&number(order)) {
+                    self.spend(format!("certificates for {host}"), 5.0, DAY * 7, now);
+                }
+                if !is_renewal {
+                    let labels = if host.ends_with(".co.uk") { 3 } else { 2 };
+                    let domain: Vec<_> = host.rsplit('.').take(labels).collect();
+                    self.spend(format!("certificates in {domain:?}"), 50.0, DAY * 7, now);
+                }
                 self.certificates.push(event);
                 let chain = now.to_string();
                 let issuer_name = "model".to_owned();
@@ -137,6 +148,13 @@ impl ModelCa {
                     std::mem::replace(&mut self.states[number(order)], Ok(Reply::Issued(issued)));
                 assert_eq!(before, Ok(Reply::Ready));
                 Ok(Reply::Processing(None))
+            }
+            Operation::RenewalInfo(_) if self.window_outages > 0 => {
+                self.window_outages -= 1;
+                Err(Failure {
+                    problem: None,
+                    ..refusal("timeout")
+                })
             }
             Operation::RenewalInfo(chain) => {
                 let age = self.window.ok_or_else(|| refusal("malformed"))?;

@@ -2,8 +2,10 @@
 //!
 //! A run leaves the service's `Version.Index` as it is, so it cannot make a deployment fail as out of sequence.
 
+use std::net::IpAddr;
+
 use shoal_protocol::spec::ServiceSpec;
-use shoal_protocol::spec::schedule::{self, SCHEDULE, Schedule, ZONE};
+use shoal_protocol::spec::schedule::{self, ON, SCHEDULE, Schedule, ZONE};
 use shoal_protocol::value::{Run, Runs, ServiceObject, Value};
 use shoal_protocol::write::WriteError;
 use shoal_protocol::{Key, Level, NodeId, ServiceId, WallTime};
@@ -25,7 +27,17 @@ pub(super) fn with_runs(
 ) -> Result<PlannedWrite, WriteError> {
     let is_new = !service.rolled_back && schedule::is_changed(spec, store.service_spec(id));
     let warning = match Schedule::of(spec) {
+        Ok(Some(schedule))
+            if schedule.follows_front_doors() && store.level() < Level::FRONT_DOORS =>
+        {
+            None
+        }
         Ok(Some(schedule)) if store.level() >= Level::SCHEDULES => {
+            if schedule.follows_front_doors()
+                && let Some(current) = store.service(id)
+            {
+                service.front_doors.clone_from(&current.front_doors);
+            }
             service.runs = Some(carry_over(id, spec, &schedule, store, at.wall));
             Some(announcement(spec, &schedule, at.wall))
         }
@@ -78,6 +90,9 @@ fn announcement(spec: &ServiceSpec, schedule: &Schedule, now: WallTime) -> Strin
     if is_suspended(spec.mode.kind()) {
         return format!("{name} does not run while it is scaled to 0");
     }
+    if schedule.follows_front_doors() {
+        return format!("{name} runs in a moment, and whenever the healthy front doors change");
+    }
     let times = std::iter::successors(schedule.next_after(now), |time| schedule.next_after(*time));
     let times: Vec<String> = times
         .take(TIMES_SHOWN)
@@ -124,6 +139,9 @@ pub(super) fn run_now(
         Some(_) if is_suspended(spec.mode.kind()) => {
             format!("{name} is scaled to 0; scale it up first")
         }
+        Some(_) if spec.labels.contains_key(ON) && service.front_doors.is_empty() => {
+            format!("{name} runs as soon as a front door is healthy; see 'shoal status'")
+        }
         Some(runs) => {
             let runs = Runs {
                 last: Some(Run::new(at.index, at.wall)),
@@ -133,6 +151,31 @@ pub(super) fn run_now(
         }
     };
     Err(WriteError::Precondition(refusal))
+}
+
+/// Starts a run with these addresses, unless one has begun or the job has lost its label since that was decided.
+pub(super) fn run_for_front_doors(
+    id: ServiceId,
+    addresses: &[IpAddr],
+    store: &Store,
+    at: WriteVersion,
+) -> PlannedWrite {
+    if let Some((service, spec)) = store.service(id).zip(store.service_spec(id))
+        && let Some(runs) = &service.runs
+        && runs.active().is_none()
+        && spec.labels.contains_key(ON)
+    {
+        let runs = Runs {
+            last: Some(Run::new(at.index, at.wall)),
+            ..runs.clone()
+        };
+        let service = ServiceObject {
+            front_doors: addresses.to_vec(),
+            ..service.clone()
+        };
+        return store_runs(id, &service, runs, at);
+    }
+    PlannedWrite::unchanged(0)
 }
 
 fn store_runs(

@@ -162,7 +162,9 @@ impl World {
                 self.containers.remove(&task);
                 DriverReport::Removed
             }
-            (_, DriverCall::CancelPull(_)) => unreachable!("it is never outstanding"),
+            (_, DriverCall::CancelPull(_) | DriverCall::ProbePort { .. }) => {
+                unreachable!("it is never outstanding")
+            }
         };
         self.agent.handle_report(task, report, self.now);
     }

@@ -191,3 +191,39 @@ fn a_fenced_slot_starts_nothing_and_keeps_running_tasks() {
         .collect();
     assert_eq!(got, [(1, TaskState::Running), (2, TaskState::Shutdown)]);
 }
+
+#[test]
+fn a_routed_task_keeps_its_state_through_a_restart_until_its_port_accepts() {
+    use crate::task::readiness::PortState;
+
+    let mut routed = wanted(TaskState::Running);
+    routed.annotations.as_mut().unwrap().routed_ports.insert(80);
+    let container = Running {
+        address: Some([192, 0, 2, 1].into()),
+        ..running(1)
+    };
+    let state = |agent: &Agent| agent.statuses().next().unwrap().1.state;
+
+    for before in [TaskState::Starting, TaskState::Running] {
+        let mut report = Lifecycle::assigned(routed.service, routed.slot, at(0)).status;
+        report.state = before;
+        let mut agent = agent();
+        agent.restore_reports([(TaskId(1), report)].into());
+        agent.found(
+            vec![found(1, FoundState::Running(container.clone()))],
+            at(1),
+        );
+        set(&mut agent, &[(1, routed.clone())], at(1));
+
+        for result in [PortState::Closed(Vec::new()), PortState::Open] {
+            assert_eq!(state(&agent), before);
+            assert!(matches!(
+                calls(&drain(&mut agent))[..],
+                [DriverCall::ProbePort { .. }]
+            ));
+            agent.handle_report(TaskId(1), DriverReport::PortProbed(result), at(2));
+        }
+        assert_eq!(state(&agent), TaskState::Running);
+        assert!(calls(&drain(&mut agent)).is_empty());
+    }
+}

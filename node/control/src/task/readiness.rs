@@ -1,0 +1,173 @@
+//! Decides whether a task accepts connections on the ports of its routes, and says why not.
+//!
+//! A task is never stopped for that. No limit would suit every program, and a wrong label can be corrected while the
+//! task runs.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use shoal_protocol::Time;
+use shoal_protocol::task::NOT_LISTENING;
+
+/// Time after which it is a problem that a task listens elsewhere, and that it listens nowhere.
+const ELSEWHERE_PATIENCE: Duration = Duration::from_secs(10);
+const NOWHERE_PATIENCE: Duration = Duration::from_secs(60);
+
+/// Upper bound on the addresses that a diagnosis names.
+const ADDRESSES_MAX: usize = 4;
+
+/// The result of trying a port for a while.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PortState {
+    /// It accepted a connection.
+    Open,
+    /// It did not. The container listens on these addresses.
+    Closed(Vec<SocketAddr>),
+}
+
+/// The probes of one task's ports. A port that has accepted once is not tried again.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Readiness {
+    /// The ports of its routes; `None` until they are known.
+    ports: Option<BTreeSet<u16>>,
+    open: BTreeSet<u16>,
+    /// The port whose probe is outstanding.
+    probed: Option<u16>,
+    closed_since: Option<Time>,
+    diagnosis: Option<String>,
+}
+
+impl Readiness {
+    pub(super) fn set_ports(&mut self, ports: &BTreeSet<u16>) {
+        if self.ports.as_ref() != Some(ports) {
+            self.ports = Some(ports.clone());
+            self.closed_since = None;
+            self.diagnosis = None;
+        }
+    }
+
+    /// Returns a port that has not accepted yet.
+    pub(super) fn awaited(&self) -> Option<u16> {
+        self.ports.as_ref()?.difference(&self.open).next().copied()
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        self.ports.is_some() && self.awaited().is_none()
+    }
+
+    /// Returns why a port that is overdue does not accept.
+    pub(super) fn diagnosis(&self) -> Option<&str> {
+        self.diagnosis.as_deref()
+    }
+
+    /// Returns the port to probe now, whose probe then counts as outstanding.
+    pub(super) fn next_probe(&mut self) -> Option<u16> {
+        if self.probed.is_some() {
+            return None;
+        }
+        self.probed = self.awaited();
+        self.probed
+    }
+
+    /// Takes the result of the outstanding probe.
+    pub(super) fn record(&mut self, state: PortState, now: Time) {
+        // The labels may have changed meanwhile.
+        let Some(port) = self
+            .probed
+            .take()
+            .filter(|port| Some(*port) == self.awaited())
+        else {
+            return;
+        };
+
+        match state {
+            PortState::Open => {
+                self.open.insert(port);
+                self.diagnosis = None;
+            }
+            PortState::Closed(listeners) => {
+                let waited = now.since(*self.closed_since.get_or_insert(now));
+                self.diagnosis = diagnose(port, &listeners, waited);
+            }
+        }
+    }
+}
+
+fn diagnose(port: u16, listeners: &[SocketAddr], waited: Duration) -> Option<String> {
+    if listeners.is_empty() {
+        let text =
+            format!("{NOT_LISTENING}no port; the label says {port}; see 'shoal service logs'");
+        return (waited >= NOWHERE_PATIENCE).then_some(text);
+    }
+    if waited < ELSEWHERE_PATIENCE {
+        return None;
+    }
+
+    let is_public = |address: &SocketAddr| address.ip().is_unspecified();
+    let remedy = match listeners.iter().find(|address| address.port() == port) {
+        Some(address) if is_public(address) => {
+            "check that it takes IPv4, and that no firewall is in the way"
+        }
+        Some(_) => "make it listen on 0.0.0.0",
+        None if listeners.iter().any(is_public) => "correct the label",
+        None => "make it listen on 0.0.0.0, and correct the label",
+    };
+    let shown: Vec<String> = listeners
+        .iter()
+        .take(ADDRESSES_MAX)
+        .map(ToString::to_string)
+        .collect();
+    Some(format!(
+        "{NOT_LISTENING}{}; the label says {port}; {remedy}",
+        shown.join(", ")
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_that_is_overdue_is_explained() {
+        for (listener, seconds, want) in [
+            ("", 59, None),
+            (
+                "",
+                60,
+                Some("no port; the label says 80; see 'shoal service logs'"),
+            ),
+            ("[::]:81", 9, None),
+            (
+                "[::]:81",
+                10,
+                Some("[::]:81; the label says 80; correct the label"),
+            ),
+            (
+                "127.0.0.1:80",
+                10,
+                Some("127.0.0.1:80; the label says 80; make it listen on 0.0.0.0"),
+            ),
+        ] {
+            let listeners = Vec::from_iter(listener.parse::<SocketAddr>());
+            let text = diagnose(80, &listeners, Duration::from_secs(seconds));
+            assert_eq!(text, want.map(|want| format!("listens on {want}")));
+        }
+    }
+
+    #[test]
+    fn every_port_has_to_accept_and_a_result_for_a_former_label_does_not_count() {
+        let mut readiness = Readiness::default();
+        readiness.set_ports(&[79].into());
+        assert_eq!(readiness.next_probe(), Some(79));
+        readiness.set_ports(&[80, 81].into());
+        assert_eq!(readiness.next_probe(), None);
+
+        for next in [Some(80), Some(81), None] {
+            assert!(!readiness.is_ready());
+            readiness.record(PortState::Open, Time(0));
+            assert_eq!(readiness.next_probe(), next);
+        }
+        assert!(readiness.is_ready());
+    }
+}

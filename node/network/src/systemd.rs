@@ -1,0 +1,161 @@
+//! Talks to the service manager: reports the daemon's state, and passes listening sockets from one daemon to the next
+//! through its file descriptor store. Clients then wait in the kernel during a restart, instead of being refused.
+//!
+//! The store has the sockets only from an orderly shutdown to the next start, so it never holds a port that the daemon
+//! has closed. Source: sd_notify(3), sd_listen_fds(3).
+
+use std::collections::BTreeMap;
+use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::{self as unix, UnixDatagram};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use std::{env, fs};
+
+use parking_lot::Mutex;
+use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use tracing::{debug, warn};
+
+const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
+const FIRST_DESCRIPTOR: RawFd = 3;
+
+/// Time after which a notification fails if the service manager does not read it.
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time after which inherited sockets are closed if nothing has asked for them.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The sockets of the last daemon and those of this one, by name. Like its descriptors, they belong to the process.
+static INHERITED: Mutex<BTreeMap<String, OwnedFd>> = Mutex::new(BTreeMap::new());
+static OPEN: Mutex<BTreeMap<String, Weak<OwnedFd>>> = Mutex::new(BTreeMap::new());
+
+/// Marks a socket as one for the next daemon. It has to be dropped with the socket, which it keeps open.
+#[derive(Debug)]
+pub struct Kept {
+    _duplicate: Option<Arc<OwnedFd>>,
+}
+
+/// Reports a state if the service manager has started this daemon with `Type=notify`.
+pub fn notify(state: &str) -> io::Result<()> {
+    send(state, &[])
+}
+
+/// Takes the sockets that the service manager has passed, and hides them from child processes.
+///
+/// # Safety
+///
+/// The process must have one thread, and nothing else may own these descriptors.
+pub unsafe fn inherit_sockets() {
+    let [pid, count, names] = ["LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES"].map(|variable| {
+        let value = env::var(variable).unwrap_or_default();
+        // SAFETY: no other thread reads the environment.
+        unsafe { env::remove_var(variable) };
+        value
+    });
+    if pid.parse() != Ok(std::process::id()) {
+        return;
+    }
+
+    let names = names.split(':').take(count.parse().unwrap_or(0));
+    for (descriptor, name) in (FIRST_DESCRIPTOR..).zip(names) {
+        // SAFETY: the service manager has opened the descriptor for this process.
+        let socket = unsafe { OwnedFd::from_raw_fd(descriptor) };
+        if let Err(error) = adopt(name, socket) {
+            warn!(name, %error, "failed to take over a socket of the last daemon");
+        }
+    }
+}
+
+fn adopt(name: &str, socket: OwnedFd) -> io::Result<()> {
+    fcntl_setfd(&socket, FdFlags::CLOEXEC)?;
+    // systemd clears this flag on the sockets that it passes.
+    rustix::io::ioctl_fionbio(&socket, true)?;
+    INHERITED.lock().insert(name.to_owned(), socket);
+    notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"))
+}
+
+/// Returns the last daemon's socket for an address in this thread's network namespace, or else the one from `open`.
+pub fn inherit_or_open<S: AsFd + From<OwnedFd>>(
+    protocol: &str,
+    address: SocketAddr,
+    open: impl FnOnce() -> io::Result<S>,
+) -> io::Result<(S, Kept)> {
+    if env::var_os(NOTIFY_SOCKET).is_none() {
+        return Ok((open()?, Kept { _duplicate: None }));
+    }
+
+    let namespace = fs::metadata("/proc/thread-self/ns/net")?.ino();
+    let name = format!("{protocol}-{namespace}-{address}").replace(':', "_");
+    let inherited = INHERITED.lock().remove(&name);
+    debug!(
+        name,
+        is_inherited = inherited.is_some(),
+        "opening a listening socket"
+    );
+    let socket = match inherited {
+        Some(socket) => socket.into(),
+        None => open()?,
+    };
+
+    let duplicate = Arc::new(socket.as_fd().try_clone_to_owned()?);
+    let mut all = OPEN.lock();
+    all.retain(|_, socket| socket.strong_count() > 0);
+    all.insert(name, Arc::downgrade(&duplicate));
+    Ok((
+        socket,
+        Kept {
+            _duplicate: Some(duplicate),
+        },
+    ))
+}
+
+/// Closes, after a while, the inherited sockets of ports and containers that are gone.
+pub async fn close_unclaimed() {
+    tokio::time::sleep(CLAIM_TIMEOUT).await;
+    for name in std::mem::take(&mut *INHERITED.lock()).into_keys() {
+        debug!(name, "closing a socket of the last daemon");
+    }
+}
+
+/// Passes all open sockets to the service manager. It closes them unless it starts the daemon again.
+pub fn store_sockets() -> io::Result<()> {
+    let all = OPEN.lock().clone();
+    for (name, socket) in all {
+        if let Some(socket) = socket.upgrade() {
+            send(&format!("FDSTORE=1\nFDNAME={name}"), &[socket.as_fd()])?;
+        }
+    }
+    Ok(())
+}
+
+/// Sends a notification with at most one descriptor.
+fn send(state: &str, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+    let Some(path) = env::var_os(NOTIFY_SOCKET) else {
+        return Ok(());
+    };
+    let address = match path.as_encoded_bytes().strip_prefix(b"@") {
+        Some(name) => unix::SocketAddr::from_abstract_name(name)?,
+        None => unix::SocketAddr::from_pathname(&path)?,
+    };
+    let socket = UnixDatagram::unbound()?;
+    socket.set_write_timeout(Some(SEND_TIMEOUT))?;
+    socket.connect_addr(&address)?;
+
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    if !descriptors.is_empty() {
+        control.push(SendAncillaryMessage::ScmRights(descriptors));
+    }
+    sendmsg(
+        &socket,
+        &[IoSlice::new(state.as_bytes())],
+        &mut control,
+        SendFlags::NOSIGNAL,
+    )?;
+    Ok(())
+}

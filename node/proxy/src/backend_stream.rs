@@ -1,0 +1,101 @@
+//! The stream to a backend. It reads at the [pace](crate::pacing) of the response, and still reads after a failed write:
+//! a backend may refuse an upload and close without reading it (RFC 9112, 9.5).
+
+use std::io::{self, ErrorKind, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::pacing::CHUNK_BYTES;
+use crate::stream::Stream;
+
+pub(crate) struct BackendStream {
+    stream: Box<dyn Stream>,
+    is_bulk: Arc<AtomicBool>,
+    /// The error of a write. All further output is discarded.
+    write_error: Option<ErrorKind>,
+}
+
+impl BackendStream {
+    pub(crate) fn new(stream: Box<dyn Stream>, is_bulk: Arc<AtomicBool>) -> Self {
+        Self {
+            stream,
+            is_bulk,
+            write_error: None,
+        }
+    }
+
+    /// Returns the result of `write`, or `discarded` once a write has failed.
+    fn poll_output<T>(
+        &mut self,
+        discarded: T,
+        write: impl FnOnce(Pin<&mut Box<dyn Stream>>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        if self.write_error.is_none() {
+            match ready!(write(Pin::new(&mut self.stream))) {
+                Ok(written) => return Poll::Ready(Ok(written)),
+                Err(error) => self.write_error = Some(error.kind()),
+            }
+        }
+        Poll::Ready(Ok(discarded))
+    }
+}
+
+impl AsyncRead for BackendStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let room = buffer.remaining();
+        if room <= CHUNK_BYTES || self.is_bulk.load(Relaxed) {
+            ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        } else {
+            let mut chunk = ReadBuf::new(buffer.initialize_unfilled_to(CHUNK_BYTES));
+            ready!(Pin::new(&mut self.stream).poll_read(cx, &mut chunk))?;
+            let length = chunk.filled().len();
+            buffer.advance(length);
+        }
+
+        // The kernel reports a reset only once. If a write got it, a response that was cut short would look complete.
+        if buffer.remaining() == room && self.write_error == Some(ErrorKind::ConnectionReset) {
+            return Poll::Ready(Err(ErrorKind::ConnectionReset.into()));
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for BackendStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_output(bytes.len(), |stream| stream.poll_write(cx, bytes))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let length = slices.iter().map(|slice| slice.len()).sum();
+        self.poll_output(length, |stream| stream.poll_write_vectored(cx, slices))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_output((), |stream| stream.poll_flush(cx))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_output((), |stream| stream.poll_shutdown(cx))
+    }
+}

@@ -1,0 +1,96 @@
+//! A limit that sites share: on requests in flight, or on the bytes of buffers.
+//!
+//! Nothing is set aside. A site may hold a multiple of what is still free (Choudhury and Hahne, dynamic thresholds), so
+//! a busy one can use much, and any number of them leave something for the next.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// An amount is granted only if this many of its size would be, so that large ones stop first.
+const HEADROOM: usize = 8;
+
+/// The whole of a limited resource.
+#[derive(Debug)]
+pub struct Budget {
+    free: AtomicUsize,
+    factor: usize,
+}
+
+/// What one site holds of a budget.
+#[derive(Debug)]
+pub struct Share {
+    budget: Arc<Budget>,
+    used: AtomicUsize,
+}
+
+/// An amount that goes back to its budget on drop.
+#[derive(Debug)]
+pub struct Grant {
+    share: Arc<Share>,
+    amount: usize,
+}
+
+impl Budget {
+    /// Returns a budget of which one share may hold `factor` times what is free: half with 1, and 7/8 with 7.
+    pub fn new(total: usize, factor: usize) -> Arc<Self> {
+        Arc::new(Self {
+            free: AtomicUsize::new(total),
+            factor,
+        })
+    }
+
+    /// Returns a new share, which holds nothing.
+    pub fn share(self: &Arc<Self>) -> Arc<Share> {
+        Arc::new(Share {
+            budget: self.clone(),
+            used: AtomicUsize::new(0),
+        })
+    }
+}
+
+impl Share {
+    /// Takes an amount; `None` if the share is used up.
+    pub fn take(self: &Arc<Self>, amount: usize) -> Option<Grant> {
+        let Budget { free, factor } = &*self.budget;
+        let wanted = self.used.load(Relaxed) + amount * HEADROOM;
+        let take = |free: usize| {
+            if wanted <= free * factor {
+                free.checked_sub(amount)
+            } else {
+                None
+            }
+        };
+        free.fetch_update(Relaxed, Relaxed, take).ok()?;
+
+        self.used.fetch_add(amount, Relaxed);
+        Some(Grant {
+            share: self.clone(),
+            amount,
+        })
+    }
+}
+
+impl Drop for Grant {
+    fn drop(&mut self) {
+        self.share.used.fetch_sub(self.amount, Relaxed);
+        self.share.budget.free.fetch_add(self.amount, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn greedy_sites_leave_room_for_another_and_give_all_back() {
+        let budget = Budget::new(1000, 1);
+        let take_all = |share: Arc<Share>| Vec::from_iter(std::iter::from_fn(|| share.take(1)));
+
+        let held = [(); 3].map(|()| take_all(budget.share()));
+        assert_eq!(held.each_ref().map(Vec::len), [497, 248, 124]);
+
+        drop(held);
+        assert_eq!(take_all(budget.share()).len(), 497);
+    }
+}

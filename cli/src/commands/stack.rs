@@ -11,7 +11,6 @@ mod deploy;
 mod discovery;
 mod failure;
 mod files;
-mod history;
 mod images;
 mod lock;
 mod ls;
@@ -21,6 +20,7 @@ mod ps;
 mod remarks;
 mod rm;
 mod rollback;
+mod rollback_record;
 mod services;
 #[cfg(test)]
 mod testing;

@@ -15,7 +15,7 @@ use super::build::Images;
 use super::cluster::Cluster;
 use super::lock::{self, Lock, Purpose};
 use super::plan::{self, Action, Plan, RecordChange, Removal, ServiceStep, diff, versions};
-use super::{failure, history, rm, wait};
+use super::{failure, rm, rollback_record, wait};
 use crate::client::{Client, escape};
 use crate::commands::service::warn;
 use crate::commands::volume::estimate_pause;
@@ -476,11 +476,13 @@ impl Executor<'_> {
             return self.remove_records().await;
         }
         let now = Cluster::read(self.client, &self.plan.stack).await?;
-        if let Some(mut record) = history::stored(&now, &self.plan.stack).pop().cloned()
+        if let Some(mut record) = rollback_record::stored(&now, &self.plan.stack)
+            .pop()
+            .cloned()
             && record
                 .spec
                 .labels
-                .remove(history::UNFINISHED_LABEL)
+                .remove(rollback_record::UNFINISHED_LABEL)
                 .is_some()
         {
             self.update_file(Kind::Config, &record).await?;
@@ -512,7 +514,7 @@ impl Executor<'_> {
     }
 
     async fn remove_records(&self) -> Result<(), CliError> {
-        for record in history::stored(self.cluster, &self.plan.stack) {
+        for record in rollback_record::stored(self.cluster, &self.plan.stack) {
             let removed = self
                 .client
                 .delete(&format!("/configs/{}", escape(&record.id)))

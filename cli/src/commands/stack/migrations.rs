@@ -8,7 +8,7 @@ use shoal_protocol::TaskState;
 use shoal_protocol::docker_api::{Service, Task};
 
 use super::cluster::Cluster;
-use super::history::Record;
+use super::rollback_record::Record;
 use crate::client::Client;
 use crate::error::CliError;
 use crate::filter::{Filter, query};

@@ -3,8 +3,8 @@
 use super::apply::{ApplyArgs, Executor};
 use super::build::Images;
 use super::cluster::Cluster;
-use super::history::Record;
 use super::lock::{Lock, Purpose};
+use super::rollback_record::Record;
 use super::{migrations, plan, stack_name};
 use crate::client::Client;
 use crate::error::CliError;

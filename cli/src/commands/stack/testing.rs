@@ -13,7 +13,7 @@ use super::cluster::Cluster;
 use super::files::FileArgs;
 use super::plan::versions::{self, Versions};
 use super::plan::{Action, Plan, RecordChange, deployment};
-use super::{anonymous_volumes, binds, discovery, history};
+use super::{anonymous_volumes, binds, discovery, rollback_record};
 
 #[derive(Parser)]
 struct Flags {
@@ -117,7 +117,7 @@ impl Fixture {
         self.cluster
             .files
             .values_mut()
-            .for_each(|file| drop(file.spec.labels.remove(history::UNFINISHED_LABEL)));
+            .for_each(|file| drop(file.spec.labels.remove(rollback_record::UNFINISHED_LABEL)));
         plan.describe()
     }
 

@@ -17,7 +17,7 @@ use crate::commands::service::split_volume_warnings;
 use crate::commands::stack::belongs;
 use crate::commands::stack::binds::Translation;
 use crate::commands::stack::cluster::Cluster;
-use crate::commands::stack::history::{Previous, Record};
+use crate::commands::stack::rollback_record::{Previous, Record};
 use crate::progress::newest_by_slot;
 
 /// Returns the plan for a stack whose bind mounts are translated, or the reasons why it cannot be deployed.

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::commands::stack::belongs;
 use crate::commands::stack::cluster::Cluster;
-use crate::commands::stack::history::{Previous, Record};
+use crate::commands::stack::rollback_record::{Previous, Record};
 
 /// Returns the plan that undoes the changes of a record, last one first.
 pub(crate) fn plan(stack: &str, record: Record, cluster: &Cluster) -> Result<Plan, String> {

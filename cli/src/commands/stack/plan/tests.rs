@@ -4,7 +4,7 @@ use serde_json::json;
 use shoal_protocol::json::read_value;
 
 use super::{Action, Plan, RecordChange, rollback};
-use crate::commands::stack::history::Record;
+use crate::commands::stack::rollback_record::Record;
 use crate::commands::stack::testing::Fixture;
 
 fn file(services: &str) -> String {

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::future;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -29,6 +29,7 @@ use crate::connection_tracker::ConnectionTracker;
 
 mod connection_drain;
 mod image_pull;
+mod log_archiving;
 mod port_probe;
 mod preflight;
 
@@ -123,6 +124,7 @@ impl Agent {
             starts: Semaphore::new(CONCURRENCY_MAX),
             cancelled: cancelled.clone(),
             tasks: Mutex::default(),
+            archiver: OnceLock::new(),
         });
         AgentHandle {
             shared,
@@ -152,6 +154,7 @@ struct Shared {
     starts: Semaphore,
     cancelled: CancellationToken,
     tasks: Mutex<Tasks>,
+    archiver: OnceLock<log_archiving::Archiver>,
 }
 
 #[derive(Default)]
@@ -349,6 +352,9 @@ impl Shared {
                 }
             }
             DriverCall::Remove(task) => {
+                if let Some(archiver) = self.archiver.get() {
+                    archiver.archive(&*self.driver, task).await;
+                }
                 match with_timeout(self.timeouts.remove, "remove", self.driver.remove(task)).await {
                     Ok(()) | Err(DriverError::NoSuchTask(_)) => {
                         self.files.remove(task);

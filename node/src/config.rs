@@ -10,6 +10,7 @@ use clap::{ArgAction, Parser, ValueEnum};
 use shoal_containers::driver::images::{InsecureRegistry, Mirror, RegistrySettings};
 use shoal_control::founding::FOUNDERS_MIN;
 use shoal_control::images::GcPolicy;
+use shoal_control::log_retention;
 use shoal_control::topology::MESH_LIMIT_DEFAULT;
 use shoal_protocol::endpoint::Endpoint;
 use shoal_protocol::spec::{GenericResources, SpecError};
@@ -232,6 +233,24 @@ pub struct Config {
         num_args = 0..=1, require_equals = true, default_missing_value = "true",
         value_parser = clap::builder::BoolishValueParser::new())]
     pub image_remove_loaded: bool,
+
+    /// Time for which the output of removed tasks is kept; 'off' leaves only the limit on its size
+    #[arg(
+        long,
+        env = "SHOALD_LOG_RETENTION",
+        default_value = "336h",
+        value_name = "DURATION"
+    )]
+    pub log_retention: Retention,
+
+    /// Upper bound on that output on this node; 0 keeps none
+    #[arg(
+        long,
+        env = "SHOALD_LOG_ARCHIVE_SIZE",
+        default_value = "256m",
+        value_name = "SIZE"
+    )]
+    pub log_archive_size: Bytes,
 
     /// Name of this node [default: the machine's host name]
     #[arg(long, env = "SHOALD_HOSTNAME", value_name = "NAME")]
@@ -574,6 +593,14 @@ impl Config {
             retention: kept,
             free_percent: self.image_min_free,
             removes_loaded: self.image_remove_loaded,
+        }
+    }
+
+    /// Returns the limits on the output of removed tasks.
+    pub fn log_policy(&self) -> log_retention::Policy {
+        log_retention::Policy {
+            age_max: self.log_retention.0,
+            bytes_max: self.log_archive_size.0,
         }
     }
 

@@ -17,6 +17,7 @@ use shoal_api::server::listen::Tls;
 use shoal_api::{self, DockerProxy, EventBus, InitOptions, Metrics};
 use shoal_containers::driver::Capacity;
 use shoal_containers::embedded::LazyStorage;
+use shoal_containers::log_archive::LogArchive;
 use shoal_identity::PeerSecret;
 use shoal_network::systemd;
 use shoal_protocol::Time;
@@ -46,6 +47,7 @@ mod image_gc;
 mod keys;
 mod last_round;
 mod layer_sources;
+mod log_gc;
 pub mod machine;
 mod member;
 mod membership;
@@ -86,6 +88,7 @@ struct Daemon {
     engine: Arc<OnceLock<Arc<DockerProxy>>>,
     /// The node's images and volumes, which are kept when it leaves a cluster.
     storage: Arc<LazyStorage>,
+    log_archive: Arc<LogArchive>,
     events: Arc<EventBus>,
     router: axum::Router,
     metrics: ShellMetrics,
@@ -142,12 +145,16 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let is_locked = locked.flag();
     let missing = pending_start.missing();
     let is_output_open = config.workers_read_all_logs;
+    let log_archive = LogArchive::open(&config.data_dir, config.log_policy());
+    log_gc::spawn(api_loop.clone(), log_archive.clone());
     let own = backend::Own {
         status,
         is_locked,
         missing,
         storage: storage.clone(),
         is_output_open,
+        log_archive: log_archive.clone(),
+        data_dir: config.data_dir.clone(),
     };
     image_gc::spawn(api_loop.clone(), config.image_rules());
     let spares = config.image_sharing.then(spare_images::PullErrors::default);
@@ -185,6 +192,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         settings: loaded.settings.clone(),
         engine,
         storage,
+        log_archive,
         events,
         router,
         metrics: counters,

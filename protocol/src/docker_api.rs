@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+mod disk;
 mod error;
 pub mod frame;
 mod host_paths;
@@ -24,6 +25,7 @@ mod upgrade;
 mod usage;
 mod volume;
 
+pub use disk::{DiskSpace, NodeDisk};
 pub use error::KnownError;
 pub use host_paths::{NodePaths, PathStatus};
 pub use links::{LinkPath, NodeLinks, PeerLink};

@@ -43,6 +43,9 @@ impl Level {
     /// Nodes of this level support terminals with the embedded driver, too.
     pub const TERMINALS: Level = Level(3);
 
+    /// Nodes of this level have the log driver `journald` with the embedded driver, too.
+    pub const JOURNALD: Level = Level(5);
+
     /// Between nodes of this level, streams are framed, so a clean end differs from the loss of the peer.
     pub const FRAMED_STREAMS: Level = Level(4);
 

@@ -1,5 +1,6 @@
 //! Settings of the cluster as a whole.
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -21,6 +22,10 @@ pub const CERTIFICATE_MIN: Duration = Duration::from_secs(3600);
 
 /// The longest validity of a certificate: half that of a root certificate.
 pub const CERTIFICATE_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
+
+/// The pool of a new cluster whose founder names none. Private networks of clouds begin at the other end of 10.0.0.0/8,
+/// and a machine has no route by which their other subnets could be avoided.
+const NEW_CLUSTER_POOL: (Ipv4Addr, u8) = (Ipv4Addr::new(10, 248, 0, 0), 13);
 
 /// Upper bound on the address pools of a cluster.
 pub const POOLS_MAX: usize = 32;
@@ -70,6 +75,18 @@ impl ClusterSettings {
         } else {
             self.pools.clone()
         }
+    }
+
+    /// Gives a new cluster its pool, unless its founder has named one or asks for larger networks than usual.
+    pub fn choose_pool(&mut self) {
+        if self.pools.is_empty() && self.pool_prefix >= POOL_PREFIX {
+            self.pools = vec![Subnet::new(NEW_CLUSTER_POOL.0, NEW_CLUSTER_POOL.1)];
+        }
+    }
+
+    /// Returns true if the pool is the default of this version or of an earlier one.
+    pub fn has_default_pool(&self) -> bool {
+        self.pools.is_empty() || self.pools == [Subnet::new(NEW_CLUSTER_POOL.0, NEW_CLUSTER_POOL.1)]
     }
 
     /// Returns the address block of the network `ingress`: the first one of the first pool.
@@ -131,6 +148,18 @@ fn nanos(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_new_cluster_without_a_pool_leaves_the_start_of_the_range() {
+        let mut settings = ClusterSettings::default();
+        assert_eq!(settings.pools()[0].to_string(), "10.0.0.0/8");
+        settings.choose_pool();
+        assert_eq!(settings.pools()[0].to_string(), "10.248.0.0/13");
+
+        settings.pools = vec!["172.20.0.0/16".parse().unwrap()];
+        settings.choose_pool();
+        assert!(!settings.has_default_pool());
+    }
 
     #[test]
     fn settings_out_of_range_are_refused() {

@@ -14,13 +14,14 @@ use shoal_containers::driver::volumes::Volumes;
 use shoal_containers::driver::{
     DriverError, ImageInfo, LogLine, LogQuery, Processes, RemovedImage,
 };
+use shoal_containers::log_archive::LogArchive;
 use shoal_control::forecast::Scene;
 use shoal_control::overlay::Attachment;
 use shoal_control::volumes::{PlannedPromotion, promotion};
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::KnownVolume;
 use shoal_protocol::docker_api::{
-    ContainerStats, JoinTokens, PeerLink, RebalanceStatus, TaskReachability,
+    ContainerStats, DiskSpace, JoinTokens, PeerLink, RebalanceStatus, TaskReachability,
 };
 use shoal_protocol::http::{HttpRoute, RenewRequest};
 use shoal_protocol::object::Sealed;
@@ -77,6 +78,9 @@ pub trait SystemBackend {
 
     /// Returns what this node waits for before it takes part in its cluster; `None` if it waits for nothing.
     fn waiting_for(&self) -> Option<String>;
+
+    /// Returns the space on the disk of this node's data directory; `None` if it is unknown.
+    fn disk_space(&self) -> Option<DiskSpace>;
 
     /// Returns the bus to which this node publishes its events.
     fn events(&self) -> Arc<EventBus>;
@@ -200,6 +204,9 @@ pub trait LocalBackend {
 pub trait LogsBackend {
     /// Returns the output of a task of this node.
     async fn logs(&self, task: TaskId, query: LogQuery) -> Result<LogLines, DriverError>;
+
+    /// Returns the output of this node's tasks whose containers are removed.
+    fn log_archive(&self) -> Arc<LogArchive>;
 
     /// Returns true if the operator lets every worker read the output of this node's tasks.
     fn workers_read_all_logs(&self) -> bool;

@@ -24,6 +24,7 @@ use crate::server::query::{is_true, parse_timestamp};
 use crate::snapshot::{Snapshot, SnapshotQuery, TaskSelector, TaskView};
 use crate::{Api, ApiError};
 
+pub(crate) mod archive;
 mod reader;
 mod resume;
 

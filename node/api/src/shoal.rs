@@ -5,12 +5,13 @@ use axum::extract::DefaultBodyLimit;
 use axum::routing::{get, post};
 use shoal_identity::BACKUP_BYTES_MAX;
 
-use crate::Api;
 use crate::swarm::nodes;
 use crate::swarm::services::resolve_image;
+use crate::{Api, logs};
 
 pub(crate) mod built_images;
 mod cluster_secret;
+mod disks;
 mod host_paths;
 mod http_routes;
 mod layers;
@@ -43,6 +44,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
             get(cluster_secret::show).post(cluster_secret::rotate),
         )
         .route("/shoal/manifests/{digest}", get(layers::manifests))
+        .route("/shoal/disks", get(disks::list))
         .route("/shoal/links", get(links::list))
         .route("/shoal/networks/check", get(network_check::check))
         .route("/shoal/stats", get(stats::list))
@@ -51,6 +53,7 @@ pub(super) fn routes(api: &Api) -> Router<Api> {
         .route("/tasks/{id}/image", get(built_images::of_task))
         .route("/shoal/tagged", get(resolve_image::tagged))
         .route("/shoal/services/{name}/image", get(resolve_image::changed))
+        .route("/shoal/services/{name}/logs", get(logs::archive::read))
         .route("/shoal/services/{name}/run", post(services::run))
         .route(
             "/shoal/services/{name}/rebalance",

@@ -247,6 +247,8 @@ pub struct TaskView {
     pub hostname: String,
     /// True if the task's node has failed.
     pub node_down: bool,
+    /// True if the task's node is no longer a member.
+    pub node_removed: bool,
     /// True if the task's service is a job.
     pub is_job: bool,
     /// The task's networks, with its address in each.

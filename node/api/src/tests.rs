@@ -27,6 +27,7 @@ use shoal_containers::driver::volumes::Volumes;
 use shoal_containers::driver::{
     DriverError, ImageInfo, LogLine, LogQuery, LogStream, Processes, RemovedImage,
 };
+use shoal_containers::log_archive::LogArchive;
 use shoal_control::core::catalog::write_rules;
 use shoal_control::overlay::Attachment;
 use shoal_control::renewal::Validity;
@@ -307,6 +308,10 @@ impl SystemBackend for FakeBackend {
 
     fn waiting_for(&self) -> Option<String> {
         self.waiting_for.clone()
+    }
+
+    fn disk_space(&self) -> Option<shoal_protocol::docker_api::DiskSpace> {
+        None
     }
 
     fn events(&self) -> Arc<EventBus> {
@@ -684,6 +689,14 @@ impl LogsBackend for FakeBackend {
             line("oops\n", LogStream::Stderr),
         ])
         .boxed())
+    }
+
+    fn log_archive(&self) -> Arc<LogArchive> {
+        let policy = shoal_control::log_retention::Policy {
+            age_max: None,
+            bytes_max: 0,
+        };
+        LogArchive::open("/nonexistent".as_ref(), policy)
     }
 
     fn workers_read_all_logs(&self) -> bool {

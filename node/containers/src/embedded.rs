@@ -52,7 +52,7 @@ use crate::driver::{
 pub mod bundle;
 pub mod cgroup;
 mod config;
-mod container;
+pub(crate) mod container;
 mod error;
 pub(crate) mod network;
 mod prepare;

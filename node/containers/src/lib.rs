@@ -8,5 +8,6 @@ pub mod docker;
 pub mod driver;
 pub mod embedded;
 pub mod fake;
+pub mod log_archive;
 #[cfg(any(test, feature = "testing"))]
 pub mod log_capture;

@@ -25,6 +25,7 @@ pub mod images;
 pub mod lease;
 pub mod links;
 pub mod load_balancer;
+pub mod log_retention;
 pub mod orchestrator;
 pub mod overlay;
 pub mod provisional;

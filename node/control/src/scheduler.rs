@@ -78,6 +78,8 @@ pub struct Node {
     pub has_engine: bool,
     /// True if the node's containers can have terminals.
     pub has_terminals: bool,
+    /// True if the node has the log driver `journald`.
+    pub has_journald: bool,
     /// Named volumes on the node, each with the node for which it is being copied, if any: another one to which it
     /// moves, or this one for a backup. The copy waits for the volume's tasks to end.
     pub volumes: BTreeMap<String, Option<NodeId>>,
@@ -108,6 +110,8 @@ impl Node {
             has_engine: status.has_engine(),
             has_terminals: status.has_engine()
                 || Level::from_version(&status.version) >= Some(Level::TERMINALS),
+            has_journald: status.has_engine()
+                || Level::from_version(&status.version) >= Some(Level::JOURNALD),
             volumes: status.volumes.clone(),
             ..node
         }
@@ -143,6 +147,7 @@ impl Default for Node {
             generic: GenericResources::default(),
             has_engine: true,
             has_terminals: true,
+            has_journald: true,
             volumes: BTreeMap::new(),
             usage: Usage::default(),
         }
@@ -353,6 +358,8 @@ pub struct Request<'a> {
     pub needs_engine: bool,
     /// True if the task has a terminal.
     pub needs_terminal: bool,
+    /// True if the task has the log driver `journald`.
+    pub needs_journald: bool,
     /// Nodes that are taken only if no other fits, because they recently rejected or failed tasks of the service.
     pub avoid: BTreeSet<NodeId>,
 }
@@ -380,6 +387,7 @@ impl<'a> Request<'a> {
             leaving: BTreeMap::new(),
             needs_engine: needs_engine(template),
             needs_terminal: template.container_spec.tty,
+            needs_journald: template.logs_to_journal(),
             avoid: BTreeSet::new(),
         }
     }

@@ -43,6 +43,7 @@ mod tunnel;
 pub use self::egress::Egress;
 pub use dns::{DnsServerHandle, RESOLVER, start_dns_forwarder};
 pub use metrics::OverlayMetrics;
+pub use namespace::connect_from;
 pub use paths::PathSettings;
 use paths::SharedPaths;
 use plan_merge::PlanParts;

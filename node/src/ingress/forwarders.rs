@@ -129,7 +129,8 @@ impl Forwarder {
 /// (`SCHED_BATCH`, sched(7)). On busy processors a task then writes more before its data is read, so each wake-up moves
 /// more bytes.
 fn set_sched_batch() {
-    let parameter = libc::sched_param { sched_priority: 0 };
+    // SAFETY: the structure consists of integers. Which ones depends on the C library.
+    let parameter: libc::sched_param = unsafe { std::mem::zeroed() };
     // SAFETY: the parameter outlives the call, which concerns the calling thread alone.
     if unsafe { libc::sched_setscheduler(0, libc::SCHED_BATCH, &raw const parameter) } != 0 {
         debug!(error = %io::Error::last_os_error(), "failed to set SCHED_BATCH for a thread that forwards connections");

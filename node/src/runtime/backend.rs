@@ -1,6 +1,7 @@
 //! Implements the API's backend with the event loop, the driver and the APIs of other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -21,6 +22,7 @@ use shoal_containers::driver::inventory::Inventory;
 use shoal_containers::driver::volumes::Volumes;
 use shoal_containers::driver::{Driver, DriverError, ImageInfo, LogQuery, Processes, RemovedImage};
 use shoal_containers::embedded::LazyStorage;
+use shoal_containers::log_archive::LogArchive;
 use shoal_control::core::volumes::with_facts;
 use shoal_control::core::{Control, Event};
 use shoal_control::findings::Findings;
@@ -32,7 +34,7 @@ use shoal_control::renewal::Validity;
 use shoal_control::volumes::{Facts, PlannedPromotion, health, promotion};
 use shoal_identity::{Backup, Purpose, UnlockKey};
 use shoal_protocol::docker_api::{
-    ContainerStats, JoinTokens, KnownVolume, PeerLink, RebalanceStatus, TaskReachability,
+    ContainerStats, DiskSpace, JoinTokens, KnownVolume, PeerLink, RebalanceStatus, TaskReachability,
 };
 use shoal_protocol::http::{HttpRoute, RenewRequest};
 use shoal_protocol::lease::LeaseId;
@@ -68,6 +70,10 @@ pub struct Own {
     pub storage: Arc<LazyStorage>,
     /// True if every worker may read the output of the node's tasks.
     pub is_output_open: bool,
+    /// The output of the node's removed tasks.
+    pub log_archive: Arc<LogArchive>,
+    /// The directory whose disk is reported.
+    pub data_dir: PathBuf,
 }
 
 /// The backend of the API, for this node.
@@ -229,6 +235,14 @@ impl SystemBackend for NodeBackend {
         self.own.missing.get()
     }
 
+    fn disk_space(&self) -> Option<DiskSpace> {
+        let space = rustix::fs::statvfs(&self.own.data_dir).ok()?;
+        Some(DiskSpace {
+            free_bytes: space.f_bavail.saturating_mul(space.f_frsize),
+            total_bytes: space.f_blocks.saturating_mul(space.f_frsize),
+        })
+    }
+
     fn events(&self) -> Arc<EventBus> {
         self.events.clone()
     }
@@ -261,6 +275,11 @@ impl SnapshotBackend for NodeBackend {
             .map(|why| format!("no container can start on this node: {why}"));
         let mut shells_say = Findings::default();
         shells_say.local("store", failure);
+        shells_say.local(
+            "disk-space",
+            self.disk_space().and_then(|disk| disk.warning("this node")),
+        );
+        shells_say.notes.extend(super::machine::ipv6_only_note());
         shells_say.local("slow-disk", shells.disk.metrics().slow_disk_warning());
         shells_say.local("driver", obstacle);
         shells_say.local("setup", shells.driver.setup_failure());
@@ -361,6 +380,9 @@ impl SwarmBackend for NodeBackend {
     }
 
     async fn leave(&self, force: bool) -> Result<(), ApiError> {
+        if !force {
+            super::membership::wait_for_demotion(&self.event_loop).await;
+        }
         self.change(|reply| Command::Leave { force, reply }).await
     }
 
@@ -498,6 +520,10 @@ impl LogsBackend for NodeBackend {
     async fn logs(&self, task: TaskId, query: LogQuery) -> Result<LogLines, DriverError> {
         let driver = self.driver().await.ok_or(DriverError::NoSuchTask(task))?;
         driver.logs(task, query).await
+    }
+
+    fn log_archive(&self) -> Arc<LogArchive> {
+        self.own.log_archive.clone()
     }
 
     fn workers_read_all_logs(&self) -> bool {

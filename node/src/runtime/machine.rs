@@ -42,27 +42,38 @@ pub fn default_route_address() -> Option<IpAddr> {
     })
 }
 
+/// Returns a note if the machine reaches the world by IPv6 alone, as only IPv4 is masqueraded.
+pub fn ipv6_only_note() -> Option<String> {
+    let note = "this node has no default route for IPv4, so its containers reach no hosts outside the cluster; give the \
+                machine an IPv4 address, or run such services with '--network host'";
+    default_route_address()?.is_ipv6().then(|| note.to_owned())
+}
+
 /// The shortest prefix of a range that counts as used, in bits.
 const RANGE_PREFIX_MIN: u8 = 16;
 
-/// Returns the ranges of addresses in the kernel's table of routes, without the wide ones. Source: Linux,
-/// `net/ipv4/fib_trie.c`, `fib_route_seq_show`.
-fn ranges(routes: &str) -> impl Iterator<Item = Subnet> {
-    let number = |field: &str| u32::from_str_radix(field, 16).ok().map(u32::from_be);
-    let range = move |line: &str| {
-        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-        let to = number(fields.get(1)?)?;
-        let mask = number(fields.get(7)?)?;
-        Some(Subnet::new(
-            Ipv4Addr::from_bits(to),
-            mask.leading_ones() as u8,
-        ))
-    };
-    routes
-        .lines()
-        .skip(1)
-        .filter_map(range)
-        .filter(|range| range.prefix() >= RANGE_PREFIX_MIN)
+/// Returns the ranges of addresses in all of the kernel's tables of routes, without the wide ones. VPNs such as
+/// Tailscale have a table of their own. Source: Linux, `net/ipv4/fib_trie.c`, `fib_trie_seq_show`.
+fn ranges(tries: &str) -> Vec<Subnet> {
+    let mut ranges = Vec::new();
+    let mut leaf: Option<Ipv4Addr> = None;
+    for line in tries.lines() {
+        let words: Vec<&str> = line.split_ascii_whitespace().collect();
+        match words[..] {
+            ["|--", address] => leaf = address.parse().ok(),
+            [_, _, "LOCAL" | "BROADCAST", ..] => {}
+            [prefix, ..] => {
+                if let Some(address) = leaf
+                    && let Some(Ok(prefix @ RANGE_PREFIX_MIN..=32)) =
+                        prefix.strip_prefix('/').map(str::parse)
+                {
+                    ranges.push(Subnet::new(address, prefix));
+                }
+            }
+            [] => {}
+        }
+    }
+    ranges
 }
 
 /// Returns the addresses of all interfaces, the source address of the default route, and the ranges that are in use.
@@ -85,15 +96,17 @@ pub fn addresses() -> Machine {
         IpAddr::V4(address) if !address.is_loopback() => Some(Subnet::new(*address, 32)),
         _ => None,
     });
-    let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
-    let mut used: Vec<Subnet> = ranges(&routes).collect();
+    let routes = std::fs::read_to_string("/proc/net/fib_trie").unwrap_or_default();
+    let mut used = ranges(&routes);
     used.extend(
         own.filter(|own| !used.iter().any(|range| own.is_within(*range)))
             .collect::<Vec<_>>(),
     );
-    used.sort_unstable();
+    // A VPN may have a route for each of its hosts, which must not crowd out the networks.
+    used.sort_unstable_by_key(|range| (range.prefix(), *range));
     used.dedup();
     used.truncate(RANGES_MAX);
+    used.sort_unstable();
     Machine {
         interfaces,
         route: default_route_address(),
@@ -107,14 +120,28 @@ mod tests {
 
     #[test]
     fn ranges_are_those_of_routes() {
-        let routes = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
-            eth0\t00000000\tFE01000A\t0003\t0\t0\t0\t00000000\t0\t0\t0\n\
-            eth0\t0001000A\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n\
-            tun0\t0000000A\t00000000\t0001\t0\t0\t0\t000000FF\t0\t0\t0\n";
-        let found: Vec<String> = ranges(routes).map(|range| range.to_string()).collect();
+        let routes = "Id 52:
+              |-- 10.7.0.0
+                 /16 universe UNICAST
+            Main:
+              +-- 0.0.0.0/0 3 0 5
+                 |-- 0.0.0.0
+                    /0 universe UNICAST
+                 |-- 10.0.0.0
+                    /8 link UNICAST
+                 +-- 10.0.1.0/24 2 0 2
+                    |-- 10.0.1.0
+                       /32 link BROADCAST
+                       /24 link UNICAST
+                    |-- 10.0.1.2
+                       /32 host LOCAL";
+        let found: Vec<String> = ranges(routes)
+            .iter()
+            .map(|range| range.to_string())
+            .collect();
         assert_eq!(
             found,
-            ["10.0.1.0/24"],
+            ["10.7.0.0/16", "10.0.1.0/24"],
             "neither the default route nor a company's whole network"
         );
     }

@@ -55,7 +55,7 @@ mod storage;
 
 pub(super) use autolock::LockedState;
 pub(super) use join::{JoinResult, PendingJoin, wait_for_join};
-pub(super) use leave::{CLEANUP_TIMEOUT, LeavePhase};
+pub(super) use leave::{CLEANUP_TIMEOUT, LeavePhase, wait_for_demotion};
 pub(super) use storage::StoredState;
 
 /// The initial state of a membership.
@@ -92,11 +92,12 @@ impl Daemon {
     ) -> Result<(), MembershipError> {
         self.ensure_no_membership()?;
         let InitOptions {
-            settings,
+            mut settings,
             shown,
             availability,
             addresses,
         } = founding;
+        settings.choose_pool();
         self.choose_addresses(addresses)?;
         let failed = |error: anyhow::Error| MembershipError::Failed(format!("{error:#}"));
         let wall = clock::now().wall;
@@ -205,6 +206,7 @@ impl Daemon {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         let (agent, standby) =
             self.start_agent(node, &driver, &transport, files, ingress.tracker(), reports)?;
+        agent.archive_logs_in(self.log_archive.clone());
         let boot = Boot {
             me: node,
             cluster,

@@ -41,19 +41,19 @@ pub(super) async fn call_peer(
 
 /// Returns true if a peer may send this request. Everything else goes through the replicated state or a lease holder.
 ///
-/// Any node may drain or resume itself. It may read links, usage, network checks, layers by digest, the manifests that it needs, the built images of
+/// Any node may drain or resume itself. It may read links, disks, usage, network checks, layers by digest, the manifests that it needs, the built images of
 /// its tasks, the list of volumes, volumes that are offered to it or of which it is the standby, and task logs (a
 /// worker only those of its own services). It may ask its standby for a round.
 ///
 /// A manager may also read this node's problems, list and load images, manage volumes, and exec, attach or copy files
-/// in task containers.
+/// in task containers, or connect to their ports.
 fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
     let task_route = path
         .strip_prefix("/tasks/")
         .and_then(|rest| rest.split_once('/'))
         .map(|(_, what)| what);
     let is_exec = task_route.is_some_and(|what| {
-        matches!(what, "exec" | "attach" | "resize") || what.starts_with("exec/")
+        matches!(what, "exec" | "attach" | "resize" | "port-forward") || what.starts_with("exec/")
     });
     let is_volume = path.starts_with("/shoal/volumes/")
         && !path.ends_with("/move")
@@ -67,7 +67,11 @@ fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
         Method::GET
             if matches!(
                 path,
-                "/shoal/links" | "/shoal/networks/check" | "/shoal/stats" | "/shoal/volumes"
+                "/shoal/disks"
+                    | "/shoal/links"
+                    | "/shoal/networks/check"
+                    | "/shoal/stats"
+                    | "/shoal/volumes"
             ) =>
         {
             true
@@ -89,6 +93,7 @@ fn is_allowed_for_peer(method: &Method, path: &str, is_manager: bool) -> bool {
         }
         Method::GET => {
             task_route == Some("logs")
+                || path.starts_with("/shoal/services/") && path.ends_with("/logs")
                 || is_manager && (is_volume || is_exec || path == "/shoal/images")
         }
         Method::POST => {
@@ -138,6 +143,10 @@ mod tests {
     fn peers_may_call_only_allowed_routes() {
         for (method, path, manager, want) in [
             (Method::GET, "/tasks/abc/logs", false, true),
+            (Method::GET, "/shoal/services/abc/logs", false, true),
+            (Method::GET, "/shoal/disks", false, true),
+            (Method::POST, "/tasks/abc/port-forward", true, true),
+            (Method::POST, "/tasks/abc/port-forward", false, false),
             (Method::GET, "/shoal/links", false, true),
             (Method::GET, "/shoal/networks/check", false, true),
             (Method::GET, "/shoal/stats", false, true),

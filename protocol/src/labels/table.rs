@@ -315,6 +315,16 @@ pub const ALL: &[Label] = &[
         "the deployment of that record has not succeeded",
     ),
     internal(
+        "shoal.stack.history",
+        Place::File,
+        "the number of the last entry in a stack's history",
+    ),
+    internal(
+        "shoal.stack.result",
+        Place::File,
+        "how the command of that entry has ended",
+    ),
+    internal(
         "shoal.stack.locked-by",
         Place::File,
         "the command that holds a stack's lock",

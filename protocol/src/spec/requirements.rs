@@ -7,6 +7,11 @@ use super::mount::{MountKind, Propagation, clean_path};
 use super::{ContainerSpec, LogDriver, Mount, TaskTemplate};
 
 impl TaskTemplate {
+    /// Returns true if the tasks' output goes to systemd's journal.
+    pub fn logs_to_journal(&self) -> bool {
+        self.log_driver.as_ref().is_some_and(LogDriver::is_journald)
+    }
+
     /// Names the first setting that the embedded driver lacks.
     pub fn engine_only_setting(&self) -> Option<String> {
         match self
@@ -14,6 +19,9 @@ impl TaskTemplate {
             .as_ref()
             .filter(|driver| driver.needs_engine())
         {
+            Some(driver) if driver.is_journald() => {
+                Some("a '-regex' option of the log driver 'journald'".to_owned())
+            }
             Some(driver) => Some(format!("the log driver '{}'", driver.name)),
             None => self.container_spec.engine_only_setting(),
         }
@@ -21,8 +29,16 @@ impl TaskTemplate {
 }
 
 impl LogDriver {
-    /// Returns true if only Docker Engine has this log driver.
+    /// Returns true if the output goes to systemd's journal.
+    pub fn is_journald(&self) -> bool {
+        self.name == "journald"
+    }
+
+    /// Returns true if only Docker Engine has this log driver, or one of its options.
     pub fn needs_engine(&self) -> bool {
+        if self.is_journald() {
+            return self.options.keys().any(|name| name.ends_with("-regex"));
+        }
         !["", "json-file", "local", "none"].contains(&self.name.as_str())
     }
 }

@@ -166,6 +166,12 @@ impl LogReader {
     /// Takes the next step for a task whose output is not being read. Returns a message for the client, if there is
     /// one.
     async fn advance(&mut self, outcome: ReadOutcome) -> Option<String> {
+        // Nobody can bring this output back, so the rest counts as complete.
+        if self.task.node_removed {
+            self.state = State::Ended;
+            return Some("its node was removed from the cluster".to_owned());
+        }
+
         match self.cursor.step(self.task_status(), outcome) {
             Step::Read => {
                 self.state = match self.open().await {

@@ -42,7 +42,7 @@ pub(crate) fn swarm(cluster: &ClusterObject, rotating: bool, tokens: Option<Join
         spec: swarm_spec(cluster),
         tls_info: tls_info(&cluster.root_pem),
         root_rotation_in_progress: rotating,
-        default_addr_pool: (!pools.is_empty())
+        default_addr_pool: (!cluster.settings.has_default_pool())
             .then(|| pools.iter().map(ToString::to_string).collect()),
         subnet_size: *pool_prefix,
         data_path_port: cluster.shown().data_path_port,

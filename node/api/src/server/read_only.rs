@@ -11,13 +11,15 @@ use crate::ApiError;
 /// segments.
 ///
 /// Secrets have names and labels here, and never data, as in the whole API. The tokens in `/swarm` are left out.
-const ALLOWED_PATHS: [&str; 43] = [
+const ALLOWED_PATHS: [&str; 45] = [
     "/",
+    "/shoal/disks",
     "/shoal/images",
     "/shoal/page",
     "/shoal/page/log/*",
     "/shoal/routes",
     "/shoal/routes/ca",
+    "/shoal/services/*/logs",
     "/shoal/stats",
     "/shoal/status",
     "/shoal/status/if-lost",

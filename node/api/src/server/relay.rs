@@ -5,11 +5,12 @@ use std::io;
 use std::time::Duration;
 
 use axum::extract::Request;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, Version, header};
-use axum::response::Response;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, Version, header};
+use axum::response::{IntoResponse, Response};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use super::listen::Hangup;
 use crate::ApiError;
@@ -93,6 +94,26 @@ impl PendingUpgrade {
             hangup,
             write_timeout,
         })
+    }
+
+    /// Splices the client's connection with a TCP connection. Returns the response that accepts the upgrade.
+    pub(crate) fn accept(self, upstream: TcpStream) -> Response {
+        tokio::spawn(async move {
+            match self.upgrade.await {
+                Ok(client) => {
+                    copy_bidirectional(
+                        TokioIo::new(client),
+                        upstream,
+                        self.hangup,
+                        self.write_timeout,
+                    )
+                    .await
+                }
+                Err(error) => tracing::debug!(%error, "failed to upgrade a connection"),
+            }
+        });
+        let headers = [(header::CONNECTION, "Upgrade"), (header::UPGRADE, "tcp")];
+        (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
     }
 
     /// Splices the client's connection with the upstream's, which has accepted the upgrade. `guard` is dropped when

@@ -183,6 +183,7 @@ impl Source<'_> {
             hostname: task
                 .node
                 .map_or_else(String::new, |node| self.hostname(node).to_owned()),
+            node_removed: task.node.is_some_and(|node| !self.store.is_listed(node)),
             node_down: task
                 .node
                 .is_some_and(|node| *down.entry(node).or_insert_with(|| self.is_down(node))),

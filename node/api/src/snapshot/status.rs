@@ -258,6 +258,21 @@ fn certificate_warning(facts: &StatusFacts) -> Option<String> {
     }
 }
 
+/// Describes a node that is not ready. If a ready one has its name, only the ID tells them apart.
+fn absence_warning(facts: &StatusFacts, node: &NodeFacts) -> String {
+    let own_name = name(node);
+    let warning = format!("node {own_name} is {}", node.state.name());
+    let is_successor =
+        |other: &NodeFacts| other.state == NodeState::Ready && name(other) == own_name;
+    if node.state != NodeState::Down || !facts.nodes.iter().any(is_successor) {
+        return warning;
+    }
+    format!(
+        "{warning}, and another node has its name; if the machine was reinstalled, run 'shoal node rm {}'",
+        node.id
+    )
+}
+
 fn check(facts: &StatusFacts) -> Findings {
     let mut findings = Findings::default();
     if !facts.quorum {
@@ -273,9 +288,12 @@ fn check(facts: &StatusFacts) -> Findings {
             .iter()
             .any(|node| node.state == NodeState::Incompatible && facts.voters.contains(node.id));
         let remedy = "; if they are lost for good, run 'shoal recover' on a remaining manager";
+        let missing = match facts.voters.members.len() {
+            1 => "the only voter".to_owned(),
+            voters => format!("a majority of the {voters} voters"),
+        };
         findings.problem(QUORUM, format!(
-            "no quorum: a majority of the {} voters does not answer{names}; reads work and tasks go on, writes are refused{}",
-            facts.voters.members.len(),
+            "no quorum: {missing} does not answer{names}; reads work and tasks go on, writes are refused{}",
             if is_lost { remedy } else { "" }
         ));
     }
@@ -309,10 +327,7 @@ fn check(facts: &StatusFacts) -> Findings {
                 format!("{name} {INCOMPATIBLE}"),
             );
         } else if node.state != NodeState::Ready {
-            findings.problem(
-                format!("node/{}", node.id),
-                format!("node {name} is {}", node.state.name()),
-            );
+            findings.problem(format!("node/{}", node.id), absence_warning(facts, node));
         }
         for (port, error) in node.status.iter().flat_map(|status| &status.port_errors) {
             findings.problem(

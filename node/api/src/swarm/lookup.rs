@@ -8,8 +8,8 @@ use crate::snapshot::{
 };
 use crate::{Api, ApiError, Snapshot};
 
-/// Upper bound on the tasks that the error for an ambiguous name lists.
-const TASKS_LISTED_MAX: usize = 20;
+/// Upper bound on the matches that the error for an ambiguous name lists.
+const MATCHES_LISTED_MAX: usize = 20;
 
 impl Api {
     /// Returns the one service that `name` means, and the snapshot that contained it. `counts` adds the numbers of its
@@ -37,6 +37,20 @@ impl Api {
         };
         let mut snapshot = self.backend.snapshot(selection).await?;
         let found = std::mem::take(&mut snapshot.nodes);
+        // A machine that was reinstalled has the name of its former node.
+        if found.len() > 1 && found.iter().all(|node| node.hostname() == name) {
+            let describe = |node: &NodeView| format!("{} ({})", node.id, node.state.name());
+            let nodes: Vec<String> = found
+                .iter()
+                .take(MATCHES_LISTED_MAX)
+                .map(describe)
+                .collect();
+            let ApiError { status, message } = ApiError::ambiguous("node", name, found.len());
+            return Err(ApiError::new(
+                status,
+                format!("{message}: use one of {}", nodes.join(", ")),
+            ));
+        }
         exactly_one("node", name, found).map(|node| (snapshot, node))
     }
 
@@ -93,7 +107,7 @@ impl Snapshot {
 fn ambiguous_task(name: &str, snapshot: &Snapshot, found: &[TaskView]) -> ApiError {
     let mut names: Vec<String> = found
         .iter()
-        .take(TASKS_LISTED_MAX)
+        .take(MATCHES_LISTED_MAX)
         .map(|task| snapshot.task_name(task))
         .collect();
     if found.len() > names.len() {

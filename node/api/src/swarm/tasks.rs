@@ -18,6 +18,7 @@ use crate::{Api, ApiError, local, logs, render};
 mod archive;
 mod attach;
 mod exec;
+mod port_forward;
 mod proxy;
 
 /// Returns the routes below `/tasks`.
@@ -35,6 +36,7 @@ pub(super) fn routes() -> Router<Api> {
         .route("/tasks/{id}/exec/{exec}/json", get(exec::inspect))
         .route("/tasks/{id}/attach", post(attach::attach_or_resize))
         .route("/tasks/{id}/resize", post(attach::attach_or_resize))
+        .route("/tasks/{id}/port-forward", post(port_forward::connect))
         .route("/tasks/{id}/archive", get(archive::copy).put(archive::copy))
 }
 

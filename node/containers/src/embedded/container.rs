@@ -9,7 +9,7 @@ mod exec;
 pub(super) mod health;
 mod launch;
 pub(super) mod lifecycle;
-pub(super) mod logs;
+pub(crate) mod logs;
 pub(super) mod ops;
 mod stats;
 mod top;

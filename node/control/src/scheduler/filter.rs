@@ -112,7 +112,10 @@ pub(super) fn refusal(
     if let Some(filter) = placement_refusal(request, id, node) {
         return Some(filter);
     }
-    if request.needs_engine && !node.has_engine || request.needs_terminal && !node.has_terminals {
+    if request.needs_engine && !node.has_engine
+        || request.needs_terminal && !node.has_terminals
+        || request.needs_journald && !node.has_journald
+    {
         return Some(Filter::Driver);
     }
     capacity_refusal(request, node, service_tasks)

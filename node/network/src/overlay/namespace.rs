@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -10,6 +11,7 @@ use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 use shoal_protocol::NodeId;
+use tokio::net::{TcpSocket, TcpStream};
 
 use crate::kernel::{RUNTIME_DIR, create_runtime_dir};
 
@@ -64,6 +66,16 @@ pub(super) fn run_in<T: Send>(
             .join()
             .map_err(|_| io::Error::other("a thread in the network of a container panicked"))?
     })
+}
+
+/// Connects to an address from the network namespace of a process. The machine itself has no route to a container that
+/// is only in internal networks.
+pub async fn connect_from(pid: u32, address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = run_in(&of_process(pid)?, || match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4(),
+        SocketAddr::V6(_) => TcpSocket::new_v6(),
+    })?;
+    socket.connect(address).await
 }
 
 /// Opens the network namespace of a process.

@@ -7,8 +7,9 @@ use std::time::Duration;
 use shoal_containers::driver::secrets;
 use shoal_protocol::token::Role;
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
 
-use crate::runtime::command::{MembershipError, Reply};
+use crate::runtime::command::{LoopHandle, MembershipError, Reply};
 use crate::runtime::{Daemon, shells};
 
 /// Time that a leaving node waits for its tasks to move. It is shorter than the timeout of the API's clients.
@@ -16,6 +17,35 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Upper bound on the time to stop all containers, including one that is still being created.
 pub(in crate::runtime) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(8 * 60);
+
+/// Time for a demotion that another manager has just acknowledged to arrive here.
+const DEMOTION_ARRIVAL: Duration = Duration::from_secs(2);
+/// Timeout for a demoted manager to step down, and the interval at which that is checked.
+const DEMOTION_TIMEOUT: Duration = Duration::from_secs(30);
+const DEMOTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Waits while this node is a manager that is about to step down, so that `leave` may follow `node demote` at once.
+pub(in crate::runtime) async fn wait_for_demotion(event_loop: &LoopHandle) {
+    let began = Instant::now();
+    loop {
+        let limit = event_loop.read_member(|member| {
+            let store = member.control.store();
+            if member.membership.role() == Role::Worker || store.listed().count() == 1 {
+                return Ok(Duration::ZERO);
+            }
+            Ok(
+                match store.node_spec(member.control.me()).map(|spec| spec.role) {
+                    Some(Role::Worker) => DEMOTION_TIMEOUT,
+                    Some(Role::Manager) | None => DEMOTION_ARRIVAL,
+                },
+            )
+        });
+        if began.elapsed() >= limit.await.unwrap_or_default() {
+            return;
+        }
+        sleep(DEMOTION_POLL_INTERVAL).await;
+    }
+}
 
 /// The progress of leaving a cluster.
 #[derive(Default)]

@@ -155,6 +155,7 @@ impl Daemon {
         self.disk.write(batch).await?;
         let _ = std::fs::remove_file(self.config.data_dir.join("node-id"));
         shoal_containers::driver::sent_files::clear(&self.config.data_dir, &Default::default());
+        self.log_archive.prune(|_| false);
         if let Err(error) = crate::certificates::key_cache::clear(&self.config.data_dir) {
             tracing::error!(%error, "failed to remove the keys for HTTPS; delete site-keys in the data directory");
         }

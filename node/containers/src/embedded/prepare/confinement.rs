@@ -22,6 +22,10 @@ const NAME: &str = "shoal-container";
 /// mount.
 const PROFILE: &str = include_str!("confinement/profile");
 
+/// The features that the profile is written for, which parsers before 3.0 lack. Under later ones, `network` no longer
+/// covers Unix sockets. Source: containerd/containerd#12726.
+const ABI_FILE: &str = "/etc/apparmor.d/abi/3.0";
+
 /// Timeout for compiling the profile.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -90,7 +94,12 @@ async fn load_profile(data_dir: &Path) -> io::Result<bool> {
         return Ok(false);
     }
     let file = data_dir.join(format!("{NAME}.apparmor"));
-    fs::write(&file, PROFILE)?;
+    let abi = if Path::new(ABI_FILE).exists() {
+        "abi <abi/3.0>,\n"
+    } else {
+        ""
+    };
+    fs::write(&file, [abi, PROFILE].concat())?;
     let mut command = Command::new("apparmor_parser");
     command
         .args(["--replace", "--skip-cache"])

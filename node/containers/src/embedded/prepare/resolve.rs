@@ -22,6 +22,7 @@ use crate::embedded::cgroup::node_group;
 use crate::embedded::config::EmbeddedConfig;
 use crate::embedded::network::ipam::AddressPool;
 use crate::embedded::process::parse_signal;
+use crate::embedded::supervisor::stdio::journald;
 use crate::embedded::volumes;
 
 /// Upper bound on a host name in bytes, set by the kernel.
@@ -94,7 +95,7 @@ pub fn resolve(
     let declared = defaults.volumes.unwrap_or_default().into_keys();
     let image_volumes = image_volumes::mounts(&plan, declared);
     plan.spec.mounts.extend(image_volumes);
-    Ok(Bundle {
+    let bundle = Bundle {
         cluster: config.cluster,
         container_id: new_id(config, &plan),
         image_id: image.id.clone(),
@@ -126,7 +127,9 @@ pub fn resolve(
         processes: 0,
         standalone: None,
         plan,
-    })
+    };
+    journald::check(&bundle)?;
+    Ok(bundle)
 }
 
 /// Returns the number of the stop signal. As with Docker, an invalid one in the image is ignored.

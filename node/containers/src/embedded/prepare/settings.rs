@@ -122,6 +122,13 @@ pub fn log_limits(driver: Option<&LogDriver>) -> Result<LogLimits, DriverError> 
     };
     let limits = match driver.name.as_str() {
         "" => default,
+        // The files are written too, and `logs` reads those.
+        "journald" if !driver.needs_engine() => default,
+        "journald" => {
+            return Err(DriverError::Refused(
+                "the embedded driver has no '-regex' options for journald: list the names in 'labels' or 'env'".to_owned(),
+            ));
+        }
         "json-file" => LogLimits {
             files: if driver.options.is_empty() {
                 default.files
@@ -148,7 +155,7 @@ pub fn log_limits(driver: Option<&LogDriver>) -> Result<LogLimits, DriverError> 
         }
         other => {
             return Err(DriverError::Refused(format!(
-                "the log driver '{other}' is not supported by the embedded driver: it has json-file, local and none"
+                "the log driver '{other}' is not supported by the embedded driver: it has json-file, local, journald and none"
             )));
         }
     };
@@ -174,7 +181,7 @@ fn with_options(
                     .filter(|files| (1..=LOG_FILES_MAX).contains(files));
                 limits.files = files.ok_or_else(invalid)?;
             }
-            // These add details to each line for clients that ask for them. This driver does not offer such details.
+            // These add details to each line for clients that ask for them. Only the journal gets such details.
             "tag" | "labels" | "labels-regex" | "env" | "env-regex" => {}
             // These change how output is stored, not which.
             "compress" | "mode" | "max-buffer-size" => {}

@@ -8,6 +8,7 @@ use rustix::process::Uid;
 
 mod attached_clients;
 pub mod console;
+pub mod journald;
 pub mod output;
 pub(super) mod pty;
 pub(super) mod setup;

@@ -119,6 +119,10 @@ pub const ENDPOINTS: &[Endpoint] = &[
     node("GET", "/shoal/inventory", |_| plain(NO_NAMES)),
     node("GET", "/shoal/cluster-secret", |_| plain(NO_NAMES)),
     node("POST", "/shoal/cluster-secret", |_| plain(NO_NAMES)),
+    node("GET", "/shoal/disks", |_| plain(NO_NAMES)),
+    node("GET", "/shoal/services/{name}/logs", |_| {
+        query(SERVICES, vec![("stdout", json!(1)), ("until", json!(1))])
+    }),
     node("GET", "/shoal/links", |_| plain(NO_NAMES)),
     node("GET", "/shoal/networks/check", |_| plain(NO_NAMES)),
     node("GET", "/shoal/images", |_| {
@@ -485,6 +489,9 @@ pub const ENDPOINTS: &[Endpoint] = &[
         query(CONTAINERS, vec![("h", json!(24)), ("w", json!(80))])
     }),
     node("POST", "/tasks/{id}/attach", |_| attachment(TASKS)),
+    node("POST", "/tasks/{id}/port-forward", |_| {
+        query(TASKS, vec![("port", json!(80))])
+    }),
     node("POST", "/tasks/{id}/resize", |_| {
         query(TASKS, vec![("h", json!(24)), ("w", json!(80))])
     }),

@@ -396,7 +396,7 @@ mod tests {
     #[test]
     fn the_node_is_never_made_to_leave() {
         let mut asked = 0;
-        for request in draw(3, 5000) {
+        for request in draw(3, 10_000) {
             let text = String::from_utf8_lossy(&request.bytes);
             let line = text.lines().next().unwrap_or_default();
             if line.contains("/swarm/leave") {

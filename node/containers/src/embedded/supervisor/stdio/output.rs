@@ -13,9 +13,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use shoal_protocol::WallTime;
 
 use super::attached_clients::AttachedClients;
 use super::console::Console;
+use super::journald::Journal;
 use crate::clock::wall_now;
 use crate::driver::container_ops::AttachOptions;
 use crate::embedded::prepare::settings::LogLimits;
@@ -40,6 +42,21 @@ pub fn file_names(stream: &str, files: usize) -> Vec<String> {
         .collect()
 }
 
+/// Appends a line, or a part of one, to `text` as the files have it.
+pub fn encode_line(WallTime(nanos): WallTime, line: &[u8], text: &mut Vec<u8>) {
+    let kind = if line.ends_with(b"\n") { 'F' } else { 'P' };
+    let head = format!(
+        "{}.{:09} {kind} ",
+        nanos / 1_000_000_000,
+        nanos % 1_000_000_000
+    );
+    text.extend_from_slice(head.as_bytes());
+    text.extend_from_slice(line);
+    if kind == 'P' {
+        text.push(b'\n');
+    }
+}
+
 /// A stream with its files.
 struct Recorder {
     pipe: Option<File>,
@@ -52,6 +69,7 @@ struct Recorder {
     rotations: u64,
     line: Vec<u8>,
     clients: AttachedClients,
+    journal: Option<Journal>,
 }
 
 impl Recorder {
@@ -73,6 +91,7 @@ impl Recorder {
             rotations: 0,
             line: Vec::new(),
             clients: AttachedClients::default(),
+            journal: None,
         };
         if limits.files > 0 {
             recorder.open()?;
@@ -133,8 +152,7 @@ impl Recorder {
     }
 
     fn record(&mut self, bytes: &[u8]) {
-        let now = wall_now().0;
-        let stamp = format!("{}.{:09}", now / 1_000_000_000, now % 1_000_000_000);
+        let time = wall_now();
         let mut text = Vec::with_capacity(bytes.len() + 64);
         for chunk in bytes.split_inclusive(|byte| *byte == b'\n') {
             let mut rest = chunk;
@@ -144,20 +162,19 @@ impl Recorder {
                 self.line.extend_from_slice(now);
                 rest = later;
                 if self.line.ends_with(b"\n") || self.line.len() >= LINE_BYTES_MAX {
-                    Self::finish_line(&mut self.line, &stamp, &mut text);
+                    self.finish_line(time, &mut text);
                 }
             }
         }
         self.write(&text);
     }
 
-    fn finish_line(line: &mut Vec<u8>, stamp: &str, text: &mut Vec<u8>) {
-        let kind = if line.ends_with(b"\n") { 'F' } else { 'P' };
-        text.extend_from_slice(format!("{stamp} {kind} ").as_bytes());
-        text.append(line);
-        if kind == 'P' {
-            text.push(b'\n');
+    fn finish_line(&mut self, time: WallTime, text: &mut Vec<u8>) {
+        encode_line(time, &self.line, text);
+        if let Some(journal) = &mut self.journal {
+            journal.send(&self.line);
         }
+        self.line.clear();
     }
 
     fn write(&mut self, text: &[u8]) {
@@ -203,10 +220,8 @@ impl Recorder {
     fn close(&mut self) {
         self.pipe = None;
         if !self.line.is_empty() {
-            let now = wall_now().0;
-            let stamp = format!("{}.{:09}", now / 1_000_000_000, now % 1_000_000_000);
             let mut text = Vec::new();
-            Self::finish_line(&mut self.line, &stamp, &mut text);
+            self.finish_line(wall_now(), &mut text);
             self.write(&text);
         }
     }
@@ -238,6 +253,13 @@ impl Streams {
             console,
             awaits_client_until: None,
         })
+    }
+
+    /// Sends the lines of standard output and error to the journal as well.
+    pub(super) fn copy_to(&mut self, journals: [Journal; 2]) {
+        for (recorder, journal) in self.outputs.iter_mut().zip(journals) {
+            recorder.journal = Some(journal);
+        }
     }
 
     /// Leaves the output in its pipes until a client attaches, for `limit` at most.

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use super::console::{Console, Inputs};
 use super::output::Streams;
-use super::{pipe_for, pty};
+use super::{journald, pipe_for, pty};
 use crate::embedded::bundle::Bundle;
 
 /// The container's ends.
@@ -98,6 +98,9 @@ impl SupervisorEnds {
             bundle.log,
             Console::open(directory, inputs)?,
         )?;
+        if let Some(fields) = journald::fields(bundle).map_err(io::Error::other)? {
+            streams.copy_to(journald::open(&fields)?);
+        }
         if spec.awaits_client() {
             streams.await_client(shoal_protocol::spec::container::AWAIT_CLIENT_MAX);
         }

@@ -4,6 +4,7 @@
 //! rollback finds the earlier image.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::env::consts::ARCH;
 use std::path::Path;
 
 use shoal_compose::{Build, Stack, StackService};
@@ -195,6 +196,8 @@ async fn build_image(
         )));
     }
     let platform = choose_platform(&build.platforms, architectures).map_err(failed)?;
+    let default = default_platform(*builder, oci_architecture(ARCH), architectures);
+    let platform = platform.or(default.as_deref());
     eprintln!("Building {} with {builder}", spec.name);
     let file = builder
         .build(build, image_of(spec), platform)
@@ -203,7 +206,24 @@ async fn build_image(
     let image = SavedImage::open(file)
         .map_err(|error| failed(format!("{builder} saved an unreadable archive: {error}")))?;
     choose_platform(&[format!("linux/{}", image.architecture)], architectures).map_err(failed)?;
+    if architectures.len() > 1 {
+        warn(&[format!(
+            "{} is built for {} and runs only on such nodes; for all nodes, push an image of several platforms to a registry",
+            spec.name, image.architecture
+        )]);
+    }
     Ok(image)
+}
+
+/// Returns the platform for a service that names none, on a client with the architecture `own`.
+fn default_platform(builder: Builder, own: &str, architectures: &BTreeSet<&str>) -> Option<String> {
+    // Docker's engine may be on another machine. The others build on this one.
+    let fits_by_itself =
+        architectures.contains(own) && (!builder.is_docker() || architectures.len() > 1);
+    if fits_by_itself {
+        return None;
+    }
+    Some(format!("linux/{}", architectures.first()?))
 }
 
 /// Returns the first of an image's platforms that some node can run. `None` leaves the choice to the builder.
@@ -274,6 +294,20 @@ fn set_image(spec: &mut ServiceSpec, image: &str, platforms: Vec<Platform>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_image_is_built_for_the_nodes() {
+        for (builder, own, nodes, want) in [
+            (Builder::Docker, "arm64", "amd64", Some("linux/amd64")),
+            (Builder::Podman, "amd64", "arm64", Some("linux/arm64")),
+            (Builder::Docker, "amd64", "amd64", Some("linux/amd64")),
+            (Builder::Buildah, "amd64", "amd64", None),
+            (Builder::Docker, "arm64", "amd64 arm64", None),
+        ] {
+            let platform = default_platform(builder, own, &nodes.split(' ').collect());
+            assert_eq!(platform.as_deref(), want, "{builder} on {own} for {nodes}");
+        }
+    }
 
     #[test]
     fn the_platform_is_one_that_a_node_runs() {

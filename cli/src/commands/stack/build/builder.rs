@@ -200,7 +200,7 @@ impl Builder {
         arguments
     }
 
-    fn is_docker(self) -> bool {
+    pub(super) fn is_docker(self) -> bool {
         matches!(self, Self::Docker | Self::LocalDocker)
     }
 

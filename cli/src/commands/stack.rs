@@ -11,6 +11,7 @@ mod deploy;
 mod discovery;
 mod failure;
 mod files;
+mod history;
 mod images;
 mod lock;
 mod ls;
@@ -45,6 +46,8 @@ pub(crate) enum StackCommand {
     /// Deploy a new stack or update an existing stack
     #[command(visible_alias = "up")]
     Deploy(deploy::DeployArgs),
+    /// Show who has deployed what to a stack, and when
+    History(history::HistoryArgs),
     /// List stacks
     #[command(visible_alias = "list")]
     Ls(ls::LsArgs),
@@ -65,6 +68,7 @@ impl StackCommand {
         match self {
             Self::Config(args) => config::run(&args),
             Self::Deploy(args) => deploy::run(client, args).await,
+            Self::History(args) => history::run(client, args).await,
             Self::Ls(args) => ls::run(client, args).await,
             Self::Ps(args) => ps::run(client, args).await,
             Self::Rm(args) => rm::run(client, args).await,
@@ -109,6 +113,18 @@ fn suffixed_name(name: &str, suffix: &str) -> String {
         .take(NAME_CHARS_MAX - end.len())
         .chain(end.chars())
         .collect()
+}
+
+/// Names who runs this command, by the client's own word. In a pipeline that is the person who has started it.
+fn author() -> String {
+    let user = ["GITHUB_ACTOR", "GITLAB_USER_LOGIN", "SUDO_USER", "USER"]
+        .into_iter()
+        .find_map(|name| std::env::var(name).ok().filter(|user| !user.is_empty()))
+        .unwrap_or_else(|| format!("uid {}", rustix::process::getuid().as_raw()));
+    format!(
+        "{user} on {}",
+        rustix::system::uname().nodename().to_string_lossy()
+    )
 }
 
 fn short_hash(text: &str) -> String {

@@ -13,6 +13,7 @@ use shoal_protocol::units::Nanos;
 use super::binds::{NewStorage, local};
 use super::build::Images;
 use super::cluster::Cluster;
+use super::history::{self, Outcome};
 use super::lock::{self, Lock, Purpose};
 use super::plan::{self, Action, Plan, RecordChange, Removal, ServiceStep, diff, versions};
 use super::{failure, rm, rollback_record, wait};
@@ -105,6 +106,18 @@ impl Executor<'_> {
         }
         images.send(self.client).await?;
         self.lock.confirm().await?;
+
+        let entry = history::begin(self.client, self.plan, self.cluster).await;
+        let result = self.make_changes().await;
+        if let Some(entry) = entry {
+            entry
+                .finish(self.client, *result.as_ref().unwrap_or(&Outcome::Failed))
+                .await;
+        }
+        result.map(drop)
+    }
+
+    async fn make_changes(&self) -> Result<Outcome, CliError> {
         if let RecordChange::Replace(record) = &self.plan.record {
             if let Some(record) = record {
                 self.create_file(Kind::Config, record).await?;
@@ -135,7 +148,7 @@ impl Executor<'_> {
                     "Operation continuing in background.\nUse `shoal stack ps {stack}` to check progress."
                 );
                 self.warn_of_unpruned();
-                return Ok(());
+                return Ok(Outcome::Detached);
             }
             for service in &services {
                 self.confirm_version(service).await?;
@@ -153,7 +166,11 @@ impl Executor<'_> {
             let specs = self.plan.services.iter().map(|step| &step.spec);
             route::ls::show_deployed(self.client, specs).await;
         }
-        Ok(())
+        Ok(if self.args.detach {
+            Outcome::Detached
+        } else {
+            Outcome::Succeeded
+        })
     }
 
     async fn create_objects(&self) -> Result<NewIds<'_>, CliError> {

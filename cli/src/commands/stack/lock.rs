@@ -175,11 +175,9 @@ impl Lock<'_> {
 
     /// Returns false if another client was faster.
     async fn create(&self, command: &str) -> Result<bool, CliError> {
-        let user = std::env::var("USER")
-            .unwrap_or_else(|_| format!("uid {}", rustix::process::getuid().as_raw()));
         let holder = format!(
-            "'shoal stack {command}' of {user} on {} (pid {})",
-            rustix::system::uname().nodename().to_string_lossy(),
+            "'shoal stack {command}' of {} (pid {})",
+            super::author(),
             std::process::id()
         );
         let body = FileBody {

@@ -235,7 +235,14 @@ fn check_service(spec: &ServiceSpec, stack: &str, cluster: &Cluster) -> Result<(
         .container_spec
         .extended_setting()
         .map(|name| (name, Level::EXTENDED_SETTINGS));
-    let settings = features.chain(extended);
+    let needs_own_journald = spec.task_template.logs_to_journal()
+        && spec.tasks_at_once() != Some(0)
+        && !cluster.nodes.iter().any(Node::has_engine);
+    let journald = needs_own_journald.then_some((
+        "without Docker Engine, the log driver 'journald'",
+        Level::JOURNALD,
+    ));
+    let settings = features.chain(extended).chain(journald);
     if schedule::is_changed(spec, cluster.spec(&spec.name)) {
         Schedule::of(spec).map_err(|error| error.to_string())?;
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use shoal_compose::NAMESPACE_LABEL;
 use shoal_protocol::Kind;
 use shoal_protocol::http::{HTTP_PORT, HTTPS_PORT, labels};
 use shoal_protocol::spec::{PublishedPort, ServiceSpec};
@@ -93,9 +94,15 @@ pub(super) fn check(plan: &Plan, cluster: &Cluster) -> Vec<String> {
         owners.retain(|_, owner| *owner != name);
         for route in claims(&step.spec) {
             if let Some(other) = owners.insert(route.clone(), name) {
+                let stack = cluster
+                    .spec(other)
+                    .and_then(|spec| spec.labels.get(NAMESPACE_LABEL));
+                let remedy = match stack.filter(|stack| **stack != plan.stack) {
+                    Some(stack) => format!("if you mean to update its stack, run 'shoal stack deploy {stack}'; otherwise choose another route"),
+                    None => "first take it from that service (--prune removes one that has left the file)".to_owned(),
+                };
                 errors.push(format!(
-                    "service {name}: {route} is in use by service {other}; first take it from that service (--prune \
-                     removes one that has left the file)"
+                    "service {name}: {route} is in use by service {other}; {remedy}"
                 ));
             }
         }

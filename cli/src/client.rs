@@ -1,4 +1,4 @@
-//! A client of the daemon's HTTP/1.1 API over its Unix socket, its TCP port or ssh, with one connection per request.
+//! A client of the daemon's HTTP/1.1 API over its Unix socket, its TCP port or ssh.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -28,11 +28,15 @@ use tokio_rustls::TlsConnector;
 use crate::error::CliError;
 
 mod failover;
+mod pool;
+mod remote;
 mod ssh;
 mod target;
 mod tls;
 
-pub(crate) use ssh::Remote;
+use pool::{Connection, Pool};
+pub(crate) use remote::Remote;
+use ssh::Login;
 use target::TlsFiles;
 pub(crate) use target::{OVERRIDING_VARIABLES, Target, TargetArgs};
 
@@ -68,8 +72,9 @@ const REGISTRY_AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
 #[derive(Debug)]
 pub(crate) struct Client {
     target: Target,
-    /// The ssh tunnel to a remote socket, opened by the first request.
-    forwarded: OnceCell<ssh::ForwardedSocket>,
+    /// The login by ssh, which the first request opens.
+    login: OnceCell<Login>,
+    pool: Pool,
 }
 
 type RequestBody = BoxBody<Bytes, io::Error>;
@@ -90,7 +95,8 @@ impl Client {
     pub(crate) fn new(target: Target) -> Self {
         Self {
             target,
-            forwarded: OnceCell::new(),
+            login: OnceCell::new(),
+            pool: Pool::new(),
         }
     }
 
@@ -100,7 +106,7 @@ impl Client {
 
     /// Returns the machine to which a request has logged in by ssh.
     pub(crate) fn remote(&self) -> Option<&Remote> {
-        self.forwarded.get().map(ssh::ForwardedSocket::remote)
+        self.login.get().map(Login::remote)
     }
 
     /// Sends a GET request and decodes the answer.
@@ -326,23 +332,50 @@ impl Client {
         body: RequestBody,
         timeout: Duration,
     ) -> Result<Response<Incoming>, CliError> {
-        self.exchange(self.connect().await?, headers, method, path, body, timeout)
+        let is_ssh = matches!(self.target, Target::Ssh(_) | Target::Context(_));
+        let (_turn, idle) = if is_ssh {
+            (
+                Some(self.pool.wait_for_turn().await),
+                self.pool.take().await,
+            )
+        } else {
+            (None, None)
+        };
+        let mut connection = match idle {
+            Some(connection) => connection,
+            None => self.handshake(self.connect().await?).await?,
+        };
+
+        // A daemon that has not read a request's body may close the connection without notice.
+        let is_reusable = is_ssh && body.is_end_stream();
+        let response = self
+            .exchange(&mut connection, headers, method, path, body, timeout)
+            .await?;
+        if is_reusable {
+            self.pool.put(connection);
+        }
+        Ok(response)
+    }
+
+    async fn handshake(&self, stream: Box<dyn Stream>) -> Result<Connection, CliError> {
+        let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
+            .map_err(|error| self.connection_error(&error))?;
+        Ok(Connection {
+            sender,
+            task: tokio::spawn(connection.with_upgrades()),
+        })
     }
 
     async fn exchange(
         &self,
-        stream: Box<dyn Stream>,
+        connection: &mut Connection,
         headers: &[(HeaderName, &str)],
         method: Method,
         path: &str,
         body: RequestBody,
         timeout: Duration,
     ) -> Result<Response<Incoming>, CliError> {
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(|error| self.connection_error(&error))?;
-        let connection = tokio::spawn(connection.with_upgrades());
         let request = Request::builder()
             .method(method)
             .uri(path)
@@ -355,7 +388,7 @@ impl Client {
         let request = request
             .body(body)
             .map_err(|error| CliError::Misused(format!("'{path}': {error}")))?;
-        let response = tokio::time::timeout(timeout, sender.send_request(request))
+        let response = tokio::time::timeout(timeout, connection.sender.send_request(request))
             .await
             .map_err(|_| {
                 CliError::Failed(format!(
@@ -368,7 +401,7 @@ impl Client {
             Err(error) => {
                 // Only the connection's task learns why a daemon refuses a certificate, and only after the request was
                 // sent.
-                let ended = tokio::time::timeout(REASON_TIMEOUT, connection).await;
+                let ended = tokio::time::timeout(REASON_TIMEOUT, &mut connection.task).await;
                 return Err(match ended {
                     Ok(Ok(Err(reason))) => self.connection_error(&reason),
                     Ok(_) | Err(_) => self.connection_error(&error),
@@ -386,19 +419,9 @@ impl Client {
 
     /// Opens a connection to the daemon.
     pub(crate) async fn connect(&self) -> Result<Box<dyn Stream>, CliError> {
-        let socket = match &self.target {
-            Target::Unix(path) => path.as_path(),
-            Target::Ssh(remote) => {
-                let open =
-                    || ssh::ForwardedSocket::open("ssh".as_ref(), remote, SSH_CONNECT_TIMEOUT);
-                self.forwarded.get_or_try_init(open).await?.socket()
-            }
-            // Boxed, so that the future of every request does not grow by it.
-            Target::Context(name) => self
-                .forwarded
-                .get_or_try_init(|| Box::pin(failover::connect(name)))
-                .await?
-                .socket(),
+        // What ssh needs is boxed, so that the future of every request does not grow by it.
+        let login = match &self.target {
+            Target::Unix(path) => return self.connect_unix(path).await,
             Target::Tcp(tcp, tls) => {
                 let connected =
                     tokio::time::timeout(CONNECT_TIMEOUT, self.connect_tcp(tcp, tls.as_ref()))
@@ -406,8 +429,16 @@ impl Client {
                 return connected
                     .unwrap_or_else(|_| Err(self.unreachable(io::ErrorKind::TimedOut.into())));
             }
+            Target::Ssh(remote) => {
+                let open = || Box::pin(Login::open(remote, SSH_CONNECT_TIMEOUT));
+                self.login.get_or_try_init(open).await?
+            }
+            Target::Context(name) => {
+                let open = || Box::pin(failover::connect(name));
+                self.login.get_or_try_init(open).await?
+            }
         };
-        self.connect_unix(socket).await
+        Box::pin(login.connect()).await
     }
 
     async fn connect_unix(&self, socket: &Path) -> Result<Box<dyn Stream>, CliError> {
@@ -457,10 +488,12 @@ impl Client {
             Target::Tcp(_, None) if is_unread => {
                 Some("the answer is not HTTP; if the daemon uses TLS, add --tlsverify".to_owned())
             }
-            Target::Ssh(_) | Target::Context(_) => Some(format!(
-                "{error}; does the daemon run there, and may this user open its socket? Over ssh, the machine's \
-                 sshd_config must also have AllowTcpForwarding and AllowStreamLocalForwarding on"
-            )),
+            Target::Ssh(_) | Target::Context(_) => self.login.get().map(|login| {
+                // The advice after the semicolon is for a user on that machine.
+                let cause = error.source().unwrap_or(error).to_string();
+                let cause = cause.split(';').next().unwrap_or_default();
+                format!("{cause}; {}", login.advice())
+            }),
             Target::Tcp(_, None) | Target::Unix(_) => None,
         };
         let reason = reason.unwrap_or_else(|| error.to_string());

@@ -24,6 +24,7 @@ mod network;
 pub(crate) mod node;
 mod node_loss;
 mod object;
+mod port_forward;
 mod ps;
 mod recover;
 mod route;
@@ -54,7 +55,7 @@ pub(crate) enum Command {
     /// Manage Swarm
     #[command(subcommand)]
     Swarm(SwarmCommand),
-    /// Set up and upgrade machines over ssh
+    /// Set up, upgrade and remove machines over ssh
     #[command(subcommand)]
     Machine(machine::MachineCommand),
     /// Manage remembered clusters
@@ -121,6 +122,8 @@ pub(crate) enum Command {
     Attach(attach::AttachArgs),
     /// Copy files between a task on any node and the local file system
     Cp(cp::CpArgs),
+    /// Forward local ports to a service or task on any node
+    PortForward(port_forward::PortForwardArgs),
     /// Display a live stream of resource usage statistics of running tasks
     Stats(stats::StatsArgs),
     /// Get real time events from the server
@@ -225,7 +228,7 @@ impl Command {
             }
             Self::Swarm(SwarmCommand::Update(args)) => swarm_update::run(client, args).await,
             Self::Machine(command) => command.run(client).await,
-            Self::Context(command) => command.run(),
+            Self::Context(command) => command.run().await,
             Self::Node(command) => command.run(client).await,
             Self::Service(command) => command.run(client).await,
             Self::Stack(command) => command.run(client).await,
@@ -251,6 +254,7 @@ impl Command {
             Self::Exec(args) => exec::run(client, args).await,
             Self::Attach(args) => attach::run(client, args).await,
             Self::Cp(args) => cp::run(client, args).await,
+            Self::PortForward(args) => port_forward::run(client, args).await,
             Self::Stats(args) => stats::run(client, args).await,
             Self::Events(args) => events::run(client, args).await,
             Self::Status(args) => status::run(client, args).await,

@@ -124,7 +124,7 @@ impl ContextStore {
         }
         read(&self.path(name))?.ok_or_else(|| {
             CliError::Failed(format!(
-                "the context '{name}' was not made by 'shoal machine'; give its address to -H"
+                "the context '{name}' was not made by shoal; give its address to -H"
             ))
         })
     }
@@ -223,7 +223,7 @@ fn read(path: &Path) -> Result<Option<Context>, CliError> {
         failed(
             "read",
             path,
-            &format!("{error}; remove it, and run 'shoal machine init' again"),
+            &format!("{error}; remove it, and run 'shoal context create'"),
         )
     };
     let bytes = fs::read(path).map_err(|error| failed("read", path, &error))?;

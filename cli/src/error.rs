@@ -48,6 +48,9 @@ pub(crate) enum CliError {
 fn connect_hint(source: &io::Error) -> &'static str {
     match source.kind() {
         io::ErrorKind::PermissionDenied => "are you root, or may you write to the socket?",
+        io::ErrorKind::NotFound => {
+            "is shoald running on this machine? For a cluster elsewhere, use 'shoal context create', 'shoal context use' or -H"
+        }
         _ => "is shoald running, and does -H, SHOAL_HOST or DOCKER_HOST name where it listens?",
     }
 }
@@ -85,6 +88,17 @@ impl CliError {
     /// Returns true if the daemon answered with this error, also where a command has added context to it.
     pub(crate) fn is(&self, known: KnownError) -> bool {
         KnownError::parse(&self.to_string()) == Some(known)
+    }
+
+    /// Returns true for the answers of a daemon that is too old for a route. Its read-only sockets forbid the route.
+    pub(crate) fn is_unknown_route(&self) -> bool {
+        matches!(
+            self,
+            Self::Daemon {
+                status: 403 | 404 | 501,
+                ..
+            }
+        )
     }
 
     /// Returns true if the daemon does not know the requested object.

@@ -1,7 +1,7 @@
 //! The state of the cluster as the daemon reports it. Source: shoal's own API, `GET /shoal/status`.
 
 use serde::Deserialize;
-use shoal_protocol::docker_api::StandbyStatus;
+use shoal_protocol::docker_api::{DiskSpace, StandbyStatus};
 use shoal_protocol::http::RouteStatus;
 
 /// The answer to `GET /shoal/status`.
@@ -67,6 +67,8 @@ pub(crate) struct Node {
     pub(crate) digest: String,
     /// The link from the node that answered; `None` if there is none, as for that node itself.
     pub(crate) link: Option<Link>,
+    /// Added by `shoal status` from `GET /shoal/disks`, for the nodes that tell.
+    pub(crate) disk: Option<DiskSpace>,
 }
 
 #[derive(Debug, Default, Deserialize)]

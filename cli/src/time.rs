@@ -2,6 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use shoal_protocol::WallTime;
 pub(crate) use shoal_protocol::time::{human_duration, parse_rfc3339, utc};
 
 use shoal_protocol::units::Nanos;
@@ -32,6 +33,16 @@ fn parse_timestamp(text: &str) -> Option<i128> {
 
 /// Parses a point in time or an age such as `10m`. Returns seconds since 1970 with a fraction, as the API expects them.
 pub(crate) fn api_timestamp(text: &str) -> Result<String, String> {
+    wall_time(text).map(api_seconds)
+}
+
+/// Formats a time as the API expects it.
+pub(crate) fn api_seconds(WallTime(nanos): WallTime) -> String {
+    format!("{}.{:09}", nanos / 1_000_000_000, nanos % 1_000_000_000)
+}
+
+/// Parses a point in time or an age such as `10m`.
+pub(crate) fn wall_time(text: &str) -> Result<WallTime, String> {
     let nanos = if let Ok(back) = text.parse::<Nanos>() {
         now_nanos() - i128::from(back.0)
     } else if let Some(moment) = parse_timestamp(text) {
@@ -43,12 +54,7 @@ pub(crate) fn api_timestamp(text: &str) -> Result<String, String> {
             "expected a moment such as 2026-11-23T01:52:00Z or a time back such as 10m".to_owned(),
         );
     };
-    let nanos = nanos.max(0);
-    Ok(format!(
-        "{}.{:09}",
-        nanos / SECOND_NANOS,
-        nanos % SECOND_NANOS
-    ))
+    Ok(WallTime(nanos.max(0).try_into().unwrap_or(u64::MAX)))
 }
 
 /// Parses the value of `--since` as [`api_timestamp`] does. As with Docker, `0` is the first moment, and not no time

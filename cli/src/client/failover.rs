@@ -8,8 +8,7 @@ use hyper::Method;
 use serde::de::DeserializeOwned;
 use shoal_protocol::docker_api::Info;
 
-use super::ssh::{ForwardedSocket, Remote};
-use super::{Client, Target, collect, decode, empty};
+use super::{Client, Connection, Login, Remote, Target, collect, decode, empty};
 use crate::context::ContextStore;
 use crate::error::CliError;
 use crate::status::Status;
@@ -22,7 +21,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connects to the first manager of a context that has a quorum, and remembers it for the next command. If none has,
 /// the first that answers will do, as it serves reads.
-pub(super) async fn connect(name: &str) -> Result<ForwardedSocket, CliError> {
+pub(super) async fn connect(name: &str) -> Result<Login, CliError> {
     let store = ContextStore::locate()?;
     let context = store.load(name)?;
     let mut chosen = None;
@@ -31,50 +30,62 @@ pub(super) async fn connect(name: &str) -> Result<ForwardedSocket, CliError> {
             break;
         }
         match attempt(&machine.host, &context.cluster).await {
-            Ok((forwarded, status)) if status.quorum => {
-                chosen = Some((index, forwarded));
+            Ok((login, status)) if status.quorum => {
+                chosen = Some((index, login));
                 break;
             }
-            Ok((forwarded, _)) => chosen = chosen.or(Some((index, forwarded))),
+            Ok((login, _)) => chosen = chosen.or(Some((index, login))),
             Err(error) => eprintln!("{}", printable(&error.to_string())),
         }
     }
-    let (index, forwarded) = chosen.ok_or_else(|| {
+    let (index, login) = chosen.ok_or_else(|| {
         CliError::Failed(format!(
             "no manager of the context '{name}' answers; name a node with -H ssh://USER@HOST"
         ))
     })?;
     if index > 0 {
-        eprintln!("Using the manager {}.", forwarded.remote().authority());
+        eprintln!("Using the manager {}.", login.remote().authority());
         let host = &context.machines[index].host;
         if let Err(error) = store.update(name, &context.cluster, |stored| stored.prefer(host)) {
             eprintln!("WARNING: {error}");
         }
     }
-    Ok(forwarded)
+    Ok(login)
 }
 
-async fn attempt(host: &str, cluster: &str) -> Result<(ForwardedSocket, Status), CliError> {
+async fn attempt(host: &str, cluster: &str) -> Result<(Login, Status), CliError> {
     let remote: Remote = host
         .parse()
         .map_err(|why| CliError::Failed(format!("'{host}': {why}")))?;
-    let forwarded = ForwardedSocket::open("ssh".as_ref(), &remote, ATTEMPT_TIMEOUT).await?;
-    let info: Info = get(&forwarded, "/info").await?;
+    let login = Login::open(&remote, ATTEMPT_TIMEOUT).await?;
+    let stream = login.connect().await?;
+    let client = Client {
+        login: login.into(),
+        ..Client::new(Target::Ssh(remote))
+    };
+    let mut connection = client.handshake(stream).await?;
+
+    let info: Info = get(&client, &mut connection, "/info").await?;
     // Only managers tell their cluster. The machine may have been given to another one since it was remembered.
     if info.swarm.cluster.is_none_or(|swarm| swarm.id != cluster) {
         return Err(CliError::Failed(format!(
             "{host} is locked, or is not a manager of this cluster"
         )));
     }
-    let status: Status = get(&forwarded, "/shoal/status").await?;
-    Ok((forwarded, status))
+    let status: Status = get(&client, &mut connection, "/shoal/status").await?;
+    let login = client.login.into_inner().expect("it was set above");
+    Ok((login, status))
 }
 
-async fn get<T: DeserializeOwned>(forwarded: &ForwardedSocket, path: &str) -> Result<T, CliError> {
-    let client = Client::new(Target::Ssh(forwarded.remote().clone()));
-    let stream = client.connect_unix(forwarded.socket()).await?;
+async fn get<T: DeserializeOwned>(
+    client: &Client,
+    connection: &mut Connection,
+    path: &str,
+) -> Result<T, CliError> {
+    let ready = connection.sender.ready().await;
+    ready.map_err(|error| client.connection_error(&error))?;
     let response = client
-        .exchange(stream, &[], Method::GET, path, empty(), ATTEMPT_TIMEOUT)
+        .exchange(connection, &[], Method::GET, path, empty(), ATTEMPT_TIMEOUT)
         .await?;
     decode(&collect(response).await?)
 }

@@ -7,8 +7,7 @@ use clap::ArgAction;
 use clap::builder::BoolishValueParser;
 use shoal_protocol::endpoint::{Endpoint, TcpEndpoint};
 
-use super::SOCKET_DEFAULT;
-use super::ssh::Remote;
+use super::{Remote, SOCKET_DEFAULT};
 use crate::context;
 use crate::error::CliError;
 

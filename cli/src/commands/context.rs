@@ -8,10 +8,14 @@ use crate::context::{Context, ContextStore, DEFAULT};
 use crate::error::CliError;
 use crate::output::{Listing, TABLE, print};
 
+mod create;
+
 /// The subcommands of `shoal context`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ContextCommand {
-    /// List the clusters that 'shoal machine' has remembered
+    /// Remember a running cluster as the current context, without changing its machines
+    Create(create::CreateArgs),
+    /// List the remembered clusters
     #[command(visible_alias = "list")]
     Ls {
         /// Only display names
@@ -46,9 +50,10 @@ const CONTEXTS: Listing = Listing {
 
 impl ContextCommand {
     /// Executes the command.
-    pub(crate) fn run(self) -> Result<(), CliError> {
+    pub(crate) async fn run(self) -> Result<(), CliError> {
         let store = ContextStore::locate()?;
         match self {
+            Self::Create(args) => create::run(&store, args).await,
             Self::Ls { quiet, format } => {
                 let current = store.current()?;
                 let rows: Vec<_> = store
@@ -97,7 +102,7 @@ fn row(context: &Context, current: Option<&str>) -> Value {
         .iter()
         .filter_map(|machine| machine.host.parse().ok())
         .collect();
-    let machines: Vec<&str> = remotes.iter().map(Remote::authority).collect();
+    let machines: Vec<String> = remotes.iter().map(Remote::authority).collect();
     json!({
         "Name": context.name,
         "Current": current == Some(&context.name),

@@ -10,7 +10,7 @@ use crate::error::CliError;
 use crate::output::print;
 
 /// Timeout for leaving. The daemon answers when its containers have ended, for which it waits up to eight minutes.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+pub(super) const LEAVE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Flags of `leave`.
 #[derive(Debug, clap::Args)]

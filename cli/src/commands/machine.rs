@@ -1,4 +1,4 @@
-//! The commands `shoal machine …`, which install and upgrade nodes over the user's `ssh`.
+//! The commands `shoal machine …`, which install, upgrade and remove nodes over the user's `ssh`.
 //!
 //! Each step looks at the machine before it acts, so a command can be run again after any failure.
 
@@ -9,6 +9,9 @@ mod firewall;
 mod host;
 mod init;
 mod package;
+mod reachability;
+mod release;
+mod rm;
 mod shell;
 mod upgrade;
 
@@ -26,6 +29,9 @@ pub(crate) enum MachineCommand {
     Add(add::AddArgs),
     /// Install another version on the cluster's machines, one after the other
     Upgrade(upgrade::UpgradeArgs),
+    /// Move data and tasks off a machine, take it out of the cluster, and uninstall shoal
+    #[command(visible_alias = "remove")]
+    Rm(rm::RmArgs),
 }
 
 impl MachineCommand {
@@ -34,6 +40,7 @@ impl MachineCommand {
         match self {
             Self::Init(args) => init::run(args).await,
             Self::Add(args) => add::run(client, args).await,
+            Self::Rm(args) => rm::run(client, args).await,
             Self::Upgrade(args) => upgrade::run(client, args).await,
         }
     }

@@ -70,13 +70,13 @@ async fn resolve(client: &Client, name: &str) -> Result<String, CliError> {
 }
 
 /// Returns a node by name, ID or `self`.
-async fn read(client: &Client, name: &str) -> Result<Node, CliError> {
+pub(super) async fn read(client: &Client, name: &str) -> Result<Node, CliError> {
     let id = resolve(client, name).await?;
     client.get(&format!("/nodes/{}", escape(&id))).await
 }
 
 /// Writes the spec of a node. Fails if it was changed after it was read.
-async fn write(client: &Client, node: &Node) -> Result<(), CliError> {
+pub(super) async fn write(client: &Client, node: &Node) -> Result<(), CliError> {
     let path = format!(
         "/nodes/{}/update?version={}",
         escape(&node.id),

@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use shoal_protocol::docker_api::NodeDisk;
 use shoal_protocol::natural_sort::sort_by_name;
+use shoal_protocol::units::human_size;
 
 use super::node_loss;
 use crate::client::Client;
@@ -45,7 +47,8 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<(), CliErro
     if let Some(node) = &args.if_lost {
         return node_loss::run(client, node, &args.format).await;
     }
-    let value = settled_status(client).await?;
+    let mut value = settled_status(client).await?;
+    add_disks(&mut value, &read_disks(client).await?);
     let text = match args.format.as_str() {
         TABLE => String::new(),
         format => inspect::render::<Status>(std::slice::from_ref(&value), Some(format))?,
@@ -87,6 +90,40 @@ async fn settled_status(client: &Client) -> Result<Value, CliError> {
     }
 }
 
+/// Asks for the disks of all nodes. A daemon before version 0.4 knows of none.
+pub(super) async fn read_disks(client: &Client) -> Result<Vec<NodeDisk>, CliError> {
+    match client.get("/shoal/disks").await {
+        Err(error) if error.is_unknown_route() => Ok(Vec::new()),
+        answer => answer,
+    }
+}
+
+/// Adds the disks to a status, with the warnings of the other nodes. The daemon has given that of its own.
+fn add_disks(status: &mut Value, disks: &[NodeDisk]) {
+    for NodeDisk { id, hostname, disk } in disks {
+        let mut nodes = status["Nodes"].as_array_mut().into_iter().flatten();
+        if let Some(node) = nodes.find(|node| node["ID"] == *id) {
+            node["Disk"] = json!(disk);
+        }
+
+        let warning = disk.and_then(|disk| disk.warning(&format!("node {hostname}")));
+        let Some(warning) = warning.filter(|_| status["Node"] != *id) else {
+            continue;
+        };
+        let problem = json!({"Key": format!("local/{id}/disk-space"), "Message": warning});
+        push(&mut status["Problems"], problem);
+        push(&mut status["Warnings"], warning.into());
+    }
+}
+
+/// Appends to a list, which the daemon leaves out if it is empty.
+fn push(list: &mut Value, item: Value) {
+    match list.as_array_mut() {
+        Some(items) => items.push(item),
+        None => *list = json!([item]),
+    }
+}
+
 fn render(status: &Status) -> String {
     let hostname = |id: &str| {
         let node = status.nodes.iter().find(|node| node.id == id);
@@ -110,7 +147,7 @@ fn render(status: &Status) -> String {
     );
     let mut nodes: Vec<_> = status.nodes.iter().collect();
     sort_by_name(&mut nodes, |node| &node.hostname);
-    let rows: Vec<[String; 7]> = nodes
+    let rows: Vec<[String; 8]> = nodes
         .iter()
         .map(|node| {
             let (link, round_trip) = link(node, &status.node);
@@ -124,6 +161,8 @@ fn render(status: &Status) -> String {
                 round_trip,
                 digest,
                 held,
+                node.disk
+                    .map_or_else(String::new, |disk| human_size(disk.free_bytes)),
             ]
         })
         .collect();
@@ -136,6 +175,7 @@ fn render(status: &Status) -> String {
             "ROUND TRIP",
             "DIGEST",
             "LEASES",
+            "DISK FREE",
         ],
         &rows,
     ));
@@ -200,6 +240,20 @@ mod tests {
     use crate::snapshot;
 
     #[test]
+    fn a_nearly_full_disk_of_another_node_is_a_warning() {
+        let mut status = json!({"Node": "a", "Nodes": [{"ID": "a"}, {"ID": "b"}], "Warnings": []});
+        let disk =
+            |id| json!({"ID": id, "Hostname": id, "Disk": {"FreeBytes": 1, "TotalBytes": 100}});
+        let disks = ["a", "b"].map(|id| serde_json::from_value(disk(id)).unwrap());
+        add_disks(&mut status, &disks);
+
+        let status: Status = serde_json::from_value(status).unwrap();
+        assert_eq!(status.nodes[1].disk, disks[1].disk);
+        assert_eq!((status.warnings.len(), status.problems.len()), (1, 1));
+        assert!(status.warnings[0].starts_with("the disk of node b is nearly full"));
+    }
+
+    #[test]
     fn a_cluster_is_healthy_only_without_warnings() {
         let mut status: Status =
             serde_json::from_value(json!({"Cluster": "c", "Node": "n", "Quorum": true, "Voters": ["n"],
@@ -208,12 +262,13 @@ mod tests {
             "Nodes": [{"ID": "a", "Hostname": "n10", "State": "ready", "Digest": "ab",
             "Link": {"Address": "192.0.2.10:2377", "RoundTripMs": 0.4321}},
             {"ID": "b", "Hostname": "n2", "State": "ready", "Digest": "ab", "Link": null},
-            {"ID": "n", "Hostname": "n1", "State": "ready", "Digest": "ab"}], "Agree": true, "Warnings": []}))
+            {"ID": "n", "Hostname": "n1", "State": "ready", "Digest": "ab", "Disk": {"FreeBytes": 12_000_000_000_u64}}],
+            "Agree": true, "Warnings": []}))
             .unwrap();
         assert!(status.is_healthy());
         let text = render(&status);
         assert!(
-            text.contains("\nn         n1         ready                                    ab        catalog\n"),
+            text.contains("\nn         n1         ready                                    ab        catalog   12GB\n"),
             "{text}"
         );
         assert!(text.contains("1 lease has no holder"));

@@ -4,6 +4,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
 use clap::Subcommand;
+use rustix::event::{PollFd, PollFlags, poll};
 use serde_json::{Value, json};
 use shoal_protocol::units::human_size;
 use tokio::fs::File;
@@ -21,7 +22,7 @@ use crate::prompt::is_confirmed;
 pub(crate) enum SystemCommand {
     /// Remove this node's stopped containers, unused networks and images
     Prune(PruneArgs),
-    /// Connect standard input and output to the daemon, for Docker's client over ssh
+    /// Connect standard input and output to the daemon, for clients over ssh
     #[command(hide = true)]
     DialStdio,
 }
@@ -83,7 +84,20 @@ async fn dial_stdio(client: &Client) -> Result<(), CliError> {
         let _ = copy(&mut input, &mut to).await;
         let _ = to.shutdown().await;
     });
-    copy(&mut from, &mut output).await.map(drop).map_err(failed)
+    tokio::select! {
+        copied = copy(&mut from, &mut output) => copied.map(drop).map_err(failed),
+        Ok(true) = tokio::task::spawn_blocking(wait_for_hangup) => Ok(()),
+    }
+}
+
+/// Returns true once nobody reads the output any more. sshd sends no signal then, and a silent stream would stay open.
+fn wait_for_hangup() -> bool {
+    let output = io::stdout();
+    let mut watched = [PollFd::new(&output, PollFlags::empty())];
+    poll(&mut watched, None).is_ok()
+        && watched[0]
+            .revents()
+            .intersects(PollFlags::ERR | PollFlags::HUP)
 }
 
 fn warning(args: &PruneArgs) -> String {

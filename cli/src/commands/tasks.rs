@@ -16,8 +16,9 @@ use crate::flags::ports;
 use crate::output::{ListArgs, Listing, TABLE, capital, ellipsis, print, short_id};
 use crate::time;
 
-/// Number of characters of an error that are shown.
-const ERROR_CHARS: usize = 30;
+/// Number of characters that are shown of the start of a long error, and of its end, which has the cause.
+const ERROR_START_CHARS: usize = 30;
+const ERROR_END_CHARS: usize = 90;
 
 /// A row of the listing, with Docker's field names.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -193,8 +194,18 @@ fn error_text(task: &Task, no_trunc: bool) -> String {
     match (&task.status.err, no_trunc) {
         (error, _) if error.is_empty() => String::new(),
         (error, true) => format!("\"{error}\""),
-        (error, false) => format!("\"{}\"", ellipsis(error, ERROR_CHARS)),
+        (error, false) => format!("\"{}\"", shorten_error(error)),
     }
+}
+
+fn shorten_error(error: &str) -> String {
+    let line = error.trim_end().replace('\n', " ");
+    let chars = line.chars().count();
+    if chars <= ERROR_START_CHARS + ERROR_END_CHARS {
+        return line;
+    }
+    let end: String = line.chars().skip(chars - ERROR_END_CHARS).collect();
+    ellipsis(&line, ERROR_START_CHARS) + &end
 }
 
 #[cfg(test)]
@@ -220,6 +231,18 @@ mod tests {
             "Status": {"Timestamp": "2026-11-23T01:52:37.4Z", "State": state, "Err": error, "PortStatus": {}}}),
         )
         .unwrap()
+    }
+
+    #[test]
+    fn an_error_keeps_its_cause() {
+        let short = "task: non-zero exit (137): out of memory";
+        assert_eq!(shorten_error(short), short);
+        let long = shorten_error(&format!(
+            "No such image: {}: access denied",
+            "é".repeat(200)
+        ));
+        assert!(long.starts_with("No such image") && long.ends_with("access denied"));
+        assert_eq!(long.chars().count(), ERROR_START_CHARS + ERROR_END_CHARS);
     }
 
     #[test]

@@ -89,6 +89,7 @@ fn arguments(command: &Command) -> Vec<String> {
         match arg.get_possible_values().first() {
             Some(word) => word.get_name().to_owned(),
             None if names.iter().any(|name| name.contains('=')) => format!("{TYPED}=2"),
+            None if arg.get_id() == "ports" => "80".to_owned(),
             None => TYPED.to_owned(),
         }
     };

@@ -3,17 +3,16 @@
 use std::net::{IpAddr, SocketAddr};
 
 use serde_json::Value;
-use shoal_protocol::docker_api::{Info, Node, NodeState};
+use shoal_protocol::docker_api::{Info, KnownVolume, Node, NodeState};
 use shoal_protocol::json::variant_name;
 use shoal_protocol::spec::cluster::JoinRequest;
 use shoal_protocol::token::Role;
 
 use super::cluster::Cluster;
-use super::firewall::{Firewall, explain_shut};
-use super::host::{Host, read_facts};
+use super::host::Host;
 use super::package::PackageArgs;
-use super::shell::Shell;
-use crate::client::{Client, Remote, SOCKET_DEFAULT, escape};
+use super::reachability::{check_inbound, private_address, reachable_managers};
+use crate::client::{Client, Remote, escape};
 use crate::commands::{cluster_secret, node_loss};
 use crate::error::CliError;
 use crate::output::print;
@@ -25,7 +24,8 @@ use crate::table::printable;
     after_long_help = "A machine that is a member already keeps its version; it is checked and remembered."
 )]
 pub(crate) struct AddArgs {
-    /// Address at which other nodes reach the machine [default: that of its default route]
+    /// Address at which other nodes reach the machine [default: that in the managers' private network, or that of its
+    /// default route]
     #[arg(long, value_name = "IP|INTERFACE[:PORT]")]
     advertise_addr: Option<String>,
     /// Join as a manager, which is the default in a cluster of peers
@@ -103,8 +103,12 @@ async fn add(client: &Client, remote: &Remote, args: &AddArgs) -> Result<(), Cli
         let is_manager =
             args.manager || !args.worker && cluster_secret::read(client).await?.is_some();
         let tokens = cluster.swarm.join_tokens.clone().unwrap_or_default();
+        let advertise_addr = match &args.advertise_addr {
+            Some(given) => Some(given.clone()),
+            None => private_address(&mut host, &managers).await?,
+        };
         let request = JoinRequest {
-            advertise_addr: args.advertise_addr.clone().unwrap_or_default(),
+            advertise_addr: advertise_addr.unwrap_or_default(),
             remote_addrs: managers,
             join_token: if is_manager {
                 tokens.manager
@@ -135,10 +139,18 @@ async fn add(client: &Client, remote: &Remote, args: &AddArgs) -> Result<(), Cli
             .await?;
     }
     cluster.remember(&node, remote)?;
+    mention_former_nodes(client, &cluster, &host, &node, remote).await?;
     if !args.outbound_only {
-        check_inbound(&cluster, &host, &node, args).await?;
+        check_inbound(
+            &cluster,
+            &host,
+            &node,
+            remote,
+            args.advertise_addr.as_deref(),
+        )
+        .await?;
     }
-    host.mention_firewall(&[]);
+    host.mention_firewall();
     let role = variant_name(&node.spec.role);
     let Node {
         description,
@@ -151,107 +163,39 @@ async fn add(client: &Client, remote: &Remote, args: &AddArgs) -> Result<(), Cli
     )))
 }
 
-/// Returns the addresses of the managers that the machine can connect to. Fails if it can connect to none.
-async fn reachable_managers(cluster: &Cluster, host: &mut Host) -> Result<Vec<String>, CliError> {
-    let mut open = Vec::new();
-    let mut shut = Vec::new();
-    for node in cluster
-        .nodes
-        .iter()
-        .filter(|node| node.status.state == NodeState::Ready)
-    {
-        let Some(address) = manager_address(node).filter(|_| node.id != host.facts.node) else {
-            continue;
-        };
-        if is_open(&mut host.shell, address).await? {
-            open.push(address.to_string());
-        } else {
-            let firewall = firewall_of(cluster, node).await;
-            shut.push(explain_shut(
-                &host.shell.name,
-                &node.description.hostname,
-                address,
-                firewall.as_ref(),
-            ));
-        }
-    }
-    if open.is_empty() && !shut.is_empty() {
-        return Err(CliError::Failed(format!(
-            "{}\nThen run the same command again.",
-            shut.join("\n")
-        )));
-    }
-    shut.iter()
-        .for_each(|text| eprintln!("WARNING: {}", printable(text)));
-    Ok(open)
-}
-
-/// Fails unless another node, if possible the manager in use, can connect to the machine.
-async fn check_inbound(
+/// Tells of the nodes that this machine was before it was reinstalled. They are not removed: two machines may share a
+/// name, and a removal cannot be undone.
+async fn mention_former_nodes(
+    client: &Client,
     cluster: &Cluster,
     host: &Host,
     node: &Node,
-    args: &AddArgs,
+    remote: &Remote,
 ) -> Result<(), CliError> {
-    let others = cluster
-        .nodes
-        .iter()
-        .filter(|other| other.id != node.id && other.status.state == NodeState::Ready);
-    let others = others.filter_map(|other| Some((other, cluster.logins.get(&other.id)?)));
-    let Some((other, login)) = others.min_by_key(|(other, _)| other.id != cluster.manager) else {
+    let mut former: Vec<Node> = client.get("/nodes").await?;
+    former.retain(|other| {
+        let is_same_machine = other.description.hostname == node.description.hostname
+            || cluster.login(other) == Some(remote);
+        is_same_machine && other.id != node.id && other.status.state != NodeState::Ready
+    });
+
+    for Node { id, .. } in former {
+        host.shell.report(format!(
+            "it seems to be reinstalled: its former node {id} is still listed"
+        ));
+        let volumes: Vec<KnownVolume> = match client.get("/shoal/data").await {
+            Err(error) if error.is_unknown_route() => Vec::new(),
+            answer => answer?,
+        };
+        for KnownVolume { name, outage, .. } in volumes.iter().filter(|volume| volume.node_id == id)
+        {
+            let separator = if outage.is_empty() { "" } else { ": " };
+            host.shell.report(format!(
+                "volume {name} was on that node's disk{separator}{outage}"
+            ));
+        }
         host.shell
-            .report("its port was not tried, as the ssh address of no other node is known");
-        return Ok(());
-    };
-    let address = manager_address(node)
-        .or_else(|| worker_address(node, args.advertise_addr.as_deref(), host));
-    let address =
-        address.ok_or_else(|| host.shell.error("the node has not reported an address"))?;
-    if is_open(&mut Shell::open(login.as_ref()).await?, address).await? {
-        host.shell
-            .report(format!("TCP port {} is open both ways", address.port()));
-        return Ok(());
+            .report(format!("to forget that node, run 'shoal node rm {id}'"));
     }
-    Err(CliError::Failed(format!(
-        "{}\nThe machine has joined. Run the same command again to check it, or with --outbound-only if it is behind NAT.",
-        explain_shut(
-            &other.description.hostname,
-            &host.shell.name,
-            address,
-            host.facts.firewall.as_ref()
-        )
-    )))
-}
-
-fn manager_address(node: &Node) -> Option<SocketAddr> {
-    node.manager_status.as_ref()?.addr.parse().ok()
-}
-
-/// The API tells a worker's address without the port.
-fn worker_address(node: &Node, advertised: Option<&str>, host: &Host) -> Option<SocketAddr> {
-    let with_port = advertised.filter(|text| text.parse::<IpAddr>().is_err());
-    let port = with_port.and_then(|text| text.rsplit_once(':')?.1.parse().ok());
-    Some(SocketAddr::new(
-        node.status.addr.parse().ok()?,
-        port.unwrap_or(host.facts.port),
-    ))
-}
-
-async fn is_open(from: &mut Shell, address: SocketAddr) -> Result<bool, CliError> {
-    Ok(from
-        .request(
-            "try a port",
-            &format!("probe {} {}", address.ip(), address.port()),
-        )
-        .await?
-        == "open")
-}
-
-/// Returns the firewall of a member, if the user can become root there.
-async fn firewall_of(cluster: &Cluster, node: &Node) -> Option<Firewall> {
-    let mut shell = Shell::open(cluster.logins.get(&node.id)?.as_ref())
-        .await
-        .ok()?;
-    shell.become_root().await.ok()?;
-    read_facts(&mut shell, SOCKET_DEFAULT).await.ok()?.firewall
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! The cluster that `add` and `upgrade` work on, and the ways to its machines.
+//! The cluster that `add`, `upgrade` and `rm` work on, and the ways to its machines.
 
 use std::collections::BTreeMap;
 
@@ -82,12 +82,17 @@ impl Cluster {
         self.nodes.iter().find(|node| node.id == id)
     }
 
+    /// Returns the ssh address of a node, if it is known.
+    pub(super) fn login(&self, node: &Node) -> Option<&Remote> {
+        self.logins.get(&node.id)?.as_ref()
+    }
+
     /// Writes a node's address into the context, brings roles up to date, and forgets nodes that were removed.
     pub(super) fn remember(&self, node: &Node, remote: &Remote) -> Result<(), CliError> {
         let known = self
             .nodes
             .iter()
-            .filter_map(|node| Some((node, self.logins.get(&node.id)?.as_ref()?)));
+            .filter_map(|node| Some((node, self.login(node)?)));
         let is_removed = |id: &str| self.logins.contains_key(id) && self.node(id).is_none();
         ContextStore::locate()?.update(&self.context, &self.swarm.id, |context| {
             context

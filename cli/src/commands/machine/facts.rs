@@ -6,6 +6,8 @@ use super::firewall::Firewall;
 const KERNEL_MIN: [u32; 2] = [5, 12];
 /// Default port for connections between nodes.
 const PORT_DEFAULT: u16 = 2377;
+/// Default port of WireGuard.
+const WIREGUARD_PORT_DEFAULT: u16 = 2378;
 
 /// The answer to the request `facts`. A text is empty if the machine has no such thing.
 #[derive(Debug)]
@@ -26,6 +28,10 @@ pub(super) struct Facts {
     pub(super) digest: String,
     /// The port on which the daemon listens for other nodes.
     pub(super) port: u16,
+    /// The UDP port of WireGuard; `None` if it has no fixed one.
+    pub(super) wireguard_port: Option<u16>,
+    /// True if the daemon's configuration sets `advertise-addr`.
+    pub(super) has_advertise_addr: bool,
     /// Identifier of the node, if the machine is a member of a cluster.
     pub(super) node: String,
 }
@@ -50,6 +56,9 @@ impl Facts {
             version: value("version").to_owned(),
             digest: value("digest").to_owned(),
             port: value("port").parse().unwrap_or(PORT_DEFAULT),
+            wireguard_port: Some(value("wireguard").parse().unwrap_or(WIREGUARD_PORT_DEFAULT))
+                .filter(|port| *port != 0),
+            has_advertise_addr: value("advertises") == "yes",
             node: value("node").to_owned(),
         }
     }

@@ -1,4 +1,4 @@
-//! The steps on one machine that `init`, `add` and `upgrade` share.
+//! The steps on one machine that the commands share.
 
 use std::time::{Duration, Instant};
 
@@ -6,6 +6,7 @@ use shoal_protocol::level::Level;
 use shoal_protocol::units::human_size;
 
 use super::facts::Facts;
+use super::firewall::Ports;
 use super::package::{Package, PackageArgs};
 use super::shell::Shell;
 use crate::client::{Client, Remote, SOCKET_DEFAULT, Target};
@@ -84,6 +85,7 @@ impl Host {
         let shell = &mut self.shell;
         let package = packages
             .load(&self.facts)
+            .await
             .map_err(|reason| shell.error(reason))?;
         if package.digest == self.facts.digest {
             return self.check_level(&self.facts.version, level).map(|()| None);
@@ -132,9 +134,7 @@ impl Host {
         let output = self.shell.request("start shoald", "start").await?;
         output.lines().for_each(|line| self.shell.report(line));
         // Logs in here, so that a failed login is not repeated by polling.
-        self.daemon.get_text("/_ping").await.map(drop).map_err(|error| {
-            error.with("The machine's sshd must forward sockets: see AllowStreamLocalForwarding in sshd_config(5).")
-        })
+        self.daemon.get_text("/_ping").await.map(drop)
     }
 
     /// Polls until `obstacle` finds none. Fails with the last one after a timeout.
@@ -165,17 +165,19 @@ impl Host {
         }
     }
 
-    /// Says how to open `ports` and those of websites, if the machine has a firewall. They cannot be tried yet.
-    pub(super) fn mention_firewall(&self, ports: &[u16]) {
+    /// Says how to open the ports of nodes and of websites, if the machine has a firewall. Most cannot be tried.
+    pub(super) fn mention_firewall(&self) {
         if let Some(firewall) = &self.facts.firewall {
-            let clients = if ports.is_empty() {
-                "visitors of websites"
-            } else {
-                "other nodes and visitors of websites"
-            };
-            let instruction = firewall.instruction(&[ports, &WEB_PORTS].concat(), false);
+            let tcp = [&[self.facts.port][..], &WEB_PORTS].concat();
+            let instruction = firewall.instruction(
+                Ports {
+                    tcp: &tcp,
+                    udp: self.facts.wireguard_port,
+                },
+                false,
+            );
             self.shell.report(format!(
-                "it has a firewall; to let {clients} in, {instruction}"
+                "it has a firewall; to let other nodes and visitors of websites in, {instruction}"
             ));
         }
     }

@@ -1,7 +1,9 @@
 //! The command `shoal machine init`.
 
 use shoal_protocol::docker_api::{Info, LocalNodeState, Swarm};
+use shoal_protocol::object::network::POOL_PREFIX;
 use shoal_protocol::spec::cluster::InitRequest;
+use shoal_protocol::subnet::Subnet;
 
 use super::add;
 use super::host::Host;
@@ -23,6 +25,9 @@ pub(crate) struct InitArgs {
     /// Address at which other nodes reach the machine [default: that of its default route]
     #[arg(long, value_name = "IP|INTERFACE[:PORT]")]
     advertise_addr: Option<String>,
+    /// Addresses for the cluster's networks (may be repeated) [default: 10.248.0.0/13]
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    default_addr_pool: Vec<Subnet>,
     /// Name of the context
     #[arg(long, default_value = "shoal", value_parser = parse_name)]
     name: String,
@@ -69,12 +74,21 @@ async fn init_first(machine: &Remote, args: &InitArgs) -> Result<(), CliError> {
     if is_new {
         let request = InitRequest {
             advertise_addr: args.advertise_addr.clone().unwrap_or_default(),
+            default_addr_pool: args
+                .default_addr_pool
+                .iter()
+                .map(Subnet::to_string)
+                .collect(),
+            subnet_size: POOL_PREFIX.into(),
             ..InitRequest::default()
         };
         host.daemon
             .post::<_, String>("/swarm/init", &request)
             .await
             .map_err(|error| host.shell.error(error))?;
+    } else if !args.default_addr_pool.is_empty() {
+        host.shell
+            .report("an existing cluster keeps its pool of addresses");
     }
     let info = host.daemon.get::<Info>("/info").await?.swarm;
     let name = &host.shell.name;
@@ -94,7 +108,7 @@ async fn init_first(machine: &Remote, args: &InitArgs) -> Result<(), CliError> {
         manager: true,
     };
     store.update(&args.name, &swarm.id, |context| context.remember(machine))?;
-    host.mention_firewall(&[host.facts.port]);
+    host.mention_firewall();
     let cluster = if is_new { "a new" } else { "an existing" };
     print(&format!(
         "{name} is a manager of {cluster} cluster, at {}.\n",

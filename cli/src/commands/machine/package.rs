@@ -1,4 +1,4 @@
-//! Chooses what to install on a machine: one of the user's packages, or the programs beside this one.
+//! Chooses what to install on a machine: one of the user's packages, one of a release, or the programs beside this one.
 
 use std::env::consts::{ARCH, OS};
 use std::fs::File;
@@ -10,6 +10,7 @@ use flate2::write::GzEncoder;
 use sha2::{Digest, Sha256};
 
 use super::facts::Facts;
+use super::release::{Listed, Release};
 
 /// Upper bound on the size of a package, which is held in memory. A larger one is refused.
 const PACKAGE_BYTES_MAX: u64 = 1 << 30;
@@ -40,10 +41,24 @@ const ARCHIVE_FILES: [(&str, &str); 4] = [
 /// The flag that names packages.
 #[derive(Debug, clap::Args)]
 pub(super) struct PackageArgs {
-    /// A .deb, .rpm or .tar.gz of shoal; if repeated, each machine gets the first that fits it [default: this program
-    /// and the shoald beside it]
-    #[arg(long = "package", value_name = "FILE", value_parser = PackageFile::parse)]
-    files: Vec<PackageFile>,
+    /// A .deb, .rpm or .tar.gz of shoal, or a directory or https:// URL with a release and its SHA256SUMS; if repeated,
+    /// each machine gets the first that fits it [default: this program and the shoald beside it]
+    #[arg(long = "package", value_name = "FILE|DIR|URL", value_parser = Source::parse)]
+    sources: Vec<Source>,
+}
+
+#[derive(Debug, Clone)]
+enum Source {
+    File(PackageFile),
+    Release(Release),
+}
+
+/// What a machine gets.
+#[derive(Debug)]
+enum Choice<'a> {
+    Programs,
+    File(&'a PackageFile),
+    Released(&'a Release, Format, Listed),
 }
 
 /// A package that is ready to be sent.
@@ -70,48 +85,120 @@ struct PackageFile {
 impl PackageArgs {
     /// Returns true if no package was named, and the machine has this version from its package manager.
     pub(super) fn is_preinstalled(&self, facts: &Facts) -> bool {
-        self.files.is_empty() && facts.is_packaged && facts.version == env!("CARGO_PKG_VERSION")
+        self.sources.is_empty() && facts.is_packaged && facts.version == env!("CARGO_PKG_VERSION")
     }
 
     /// Reads the package that fits a machine.
-    pub(super) fn load(&self, facts: &Facts) -> Result<Package, String> {
-        let (format, bytes) = match self.choose(facts)? {
-            Some(file) => (
+    pub(super) async fn load(&self, facts: &Facts) -> Result<Package, String> {
+        let package = match self.choose(facts).await? {
+            Choice::Programs => {
+                let bytes =
+                    pack_programs().map_err(|error| format!("{error}; name a --package"))?;
+                Package::new(Format::Archive, bytes)
+            }
+            Choice::File(file) => Package::new(
                 file.format,
                 read(&file.path).map_err(|error| error.to_string())?,
             ),
-            None => (
-                Format::Archive,
-                pack_programs().map_err(|error| format!("{error}; name a --package"))?,
-            ),
+            Choice::Released(release, format, Listed { name, digest }) => {
+                let package = Package::new(format, release.read(&name, PACKAGE_BYTES_MAX).await?);
+                if package.digest != digest {
+                    return Err(format!(
+                        "{name} does not have the checksum that SHA256SUMS lists; get both again"
+                    ));
+                }
+                package
+            }
         };
-        Ok(Package {
-            format,
-            digest: hex::encode(Sha256::digest(&bytes)),
-            bytes,
-        })
+        Ok(package)
     }
 
-    /// Returns the first file that fits a machine; `None` stands for the programs.
-    fn choose(&self, facts: &Facts) -> Result<Option<&PackageFile>, String> {
+    /// Returns the first package that fits a machine.
+    async fn choose(&self, facts: &Facts) -> Result<Choice<'_>, String> {
         let mut reasons = Vec::new();
-        if self.files.is_empty() {
+        if self.sources.is_empty() {
             let platform = if OS == "linux" { ARCH } else { OS };
             match mismatch(Format::Archive, Some(platform), facts) {
                 Some(reason) => reasons.push(format!("this program {reason}")),
-                None => return Ok(None),
+                None => return Ok(Choice::Programs),
             }
         }
-        for file in &self.files {
-            match mismatch(file.format, file.architecture(), facts) {
-                Some(reason) => reasons.push(format!("{} {reason}", file.path.display())),
-                None => return Ok(Some(file)),
+
+        for source in &self.sources {
+            match source {
+                Source::File(file) => match mismatch(file.format, file.architecture(), facts) {
+                    Some(reason) => reasons.push(format!("{} {reason}", file.path.display())),
+                    None => return Ok(Choice::File(file)),
+                },
+                Source::Release(release) => match pick(release.list().await?, facts) {
+                    Ok((format, listed)) => return Ok(Choice::Released(release, format, listed)),
+                    Err(reason) => reasons.push(reason),
+                },
             }
         }
         Err(format!(
             "{}; name a package that fits with --package",
             reasons.join("; ")
         ))
+    }
+}
+
+/// Picks the file of a release for a machine: for its package manager, unless it has shoal from an archive already.
+fn pick(mut files: Vec<Listed>, facts: &Facts) -> Result<(Format, Listed), String> {
+    let formats = if facts.version.is_empty() || facts.is_packaged {
+        [Format::Deb, Format::Rpm, Format::Archive]
+    } else {
+        [Format::Archive, Format::Deb, Format::Rpm]
+    };
+    files.retain(|file| !file.name.contains("darwin") && !file.name.contains("macos"));
+
+    for format in formats {
+        let fits = |listed: &mut Listed| {
+            PackageFile::parse(&listed.name).is_ok_and(|file| {
+                file.format == format
+                    && file.architecture().is_some()
+                    && mismatch(format, file.architecture(), facts).is_none()
+            })
+        };
+        let mut fitting = files.extract_if(.., fits);
+        match (fitting.next(), fitting.next()) {
+            (Some(one), Some(other)) => {
+                return Err(format!(
+                    "SHA256SUMS lists both {} and {}",
+                    one.name, other.name
+                ));
+            }
+            (Some(only), None) => return Ok((format, only)),
+            (None, _) => {}
+        }
+    }
+    Err(format!(
+        "SHA256SUMS lists no package that this machine ({}) can install",
+        facts.architecture
+    ))
+}
+
+impl Source {
+    fn parse(text: &str) -> Result<Self, &'static str> {
+        if text.starts_with("https://") {
+            Ok(Self::Release(Release::Url(text.to_owned())))
+        } else if text.contains("://") {
+            Err("a URL has to begin with https://, as root will run what it leads to")
+        } else if Path::new(text).is_dir() {
+            Ok(Self::Release(Release::Directory(text.into())))
+        } else {
+            PackageFile::parse(text).map(Self::File)
+        }
+    }
+}
+
+impl Package {
+    fn new(format: Format, bytes: Vec<u8>) -> Self {
+        Self {
+            format,
+            digest: hex::encode(Sha256::digest(&bytes)),
+            bytes,
+        }
     }
 }
 
@@ -132,7 +219,11 @@ impl PackageFile {
             Some((_, "deb")) => Format::Deb,
             Some((_, "rpm")) => Format::Rpm,
             Some((_, "tar" | "tgz")) => Format::Archive,
-            _ => return Err("expected a file whose name ends with .deb, .rpm or .tar.gz"),
+            _ => {
+                return Err(
+                    "expected a directory, or a file whose name ends with .deb, .rpm or .tar.gz",
+                );
+            }
         };
         Ok(Self {
             path: path.into(),
@@ -211,7 +302,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_machine_gets_the_first_package_that_fits() {
+    fn a_release_has_one_package_for_each_machine() {
+        let all = "s-aarch64-darwin.tar.gz s-aarch64.tar.gz source.tar.gz s.cdx.json s_arm64.deb s_amd64.deb t_amd64.deb";
+        for (facts, want) in [
+            ("architecture=aarch64 dpkg=yes", Ok("s_arm64.deb")),
+            ("architecture=aarch64 rpm=yes", Ok("s-aarch64.tar.gz")),
+            (
+                "architecture=aarch64 dpkg=yes version=0.3.0",
+                Ok("s-aarch64.tar.gz"),
+            ),
+            ("architecture=x86_64 dpkg=yes", Err("lists both")),
+            ("architecture=riscv64", Err("lists no package")),
+        ] {
+            let files = all.split(' ').map(|name| Listed {
+                name: name.to_owned(),
+                digest: String::new(),
+            });
+            let picked = pick(files.collect(), &Facts::parse(&facts.replace(' ', "\n")));
+            match want {
+                Ok(name) => assert_eq!(picked.unwrap().1.name, name, "{facts}"),
+                Err(reason) => assert!(picked.unwrap_err().contains(reason), "{facts}"),
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn each_machine_gets_the_first_package_that_fits() {
         let all = "s_amd64.deb amd64/s_arm64.deb s.x86_64.rpm s-x86_64.tar.gz";
         for (files, facts, want) in [
             (all, "architecture=x86_64 dpkg=yes", Ok("s_amd64.deb")),
@@ -239,14 +355,17 @@ mod tests {
                 Err("and the machine is m68k; name a package"),
             ),
         ] {
-            let files = files
+            let sources = files
                 .split_whitespace()
-                .map(|file| PackageFile::parse(file).unwrap())
+                .map(|file| Source::parse(file).unwrap())
                 .collect();
-            let args = PackageArgs { files };
-            let chosen = args.choose(&Facts::parse(&facts.replace(' ', "\n")));
+            let args = PackageArgs { sources };
+            let chosen = args.choose(&Facts::parse(&facts.replace(' ', "\n"))).await;
             match want {
-                Ok(path) => assert_eq!(chosen.unwrap().unwrap().path, Path::new(path), "{facts}"),
+                Ok(path) => assert!(
+                    matches!(chosen, Ok(Choice::File(file)) if file.path == Path::new(path)),
+                    "{facts}"
+                ),
                 Err(reason) => assert!(chosen.unwrap_err().contains(reason), "{facts}"),
             }
         }

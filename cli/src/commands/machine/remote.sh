@@ -45,11 +45,14 @@ facts() {
   [ ! -e /usr/bin/shoald ] || echo packaged=yes
   echo "version=$(shoald --version | cut -d' ' -f2)"
   echo "port=$(shoald config | sed -n 's/^[# ]*listen-addr = ".*:\([0-9]*\)".*/\1/p')"
+  echo "wireguard=$(shoald config | sed -n 's/^wireguard-port = "*\([0-9]*\).*/\1/p')"
+  ! shoald config | grep -q '^advertise-addr = ' || echo advertises=yes
   echo "digest=$(sed -n "s/ $(program_identity)\$//p" $cache/installed)"
-  data=$(shoald config | sed -n 's/^data-dir = "\([^"]*\)".*/\1/p')
   echo "node=$(timeout 20 shoal -H "unix://$1" status --format '{{.Node}}' | grep . ||
-    cat "${data:-/var/lib/shoal}/node-id")"
+    cat "$(data_dir)/node-id")"
 } 2>/dev/null
+
+data_dir() { shoald config 2>/dev/null | sed -n 's/^data-dir = "\([^"]*\)".*/\1/p' | grep . || echo /var/lib/shoal; }
 
 # Prints something that changes when shoald is replaced, also by hand.
 program_identity() { stat -Lc %i-%s-%Y "$(command -v shoald)"; }
@@ -93,6 +96,8 @@ inspect() {
       ;;
   esac
   [ -e files/usr/bin/shoald ] || fail "it is not a package of shoal"
+  ! findmnt -no OPTIONS -T . 2>/dev/null | grep -qw noexec ||
+    fail "it cannot be tried, as $(findmnt -no TARGET -T .) is mounted with noexec; mount that with exec, or install shoal by hand"
   said=$(files/usr/bin/shoald --version 2>&1) ||
     fail "it does not run here (${said##*: }); name one that was built for $(uname -m) and $(getconf GNU_LIBC_VERSION)"
   echo "$said"
@@ -104,7 +109,7 @@ install_package() {
   has nft || install_nftables || fail "networks need the package nftables; install it"
   before=$(systemctl show --property MainPID shoald)
   case $1 in
-    deb) install_deb ;;
+    deb) unlocked dpkg --force-confold --install package ;;
     rpm) rpm -U --replacepkgs --replacefiles --oldpackage package ;;
     archive) sh files/install || fail "$(daemon_log)" ;;
   esac
@@ -114,20 +119,22 @@ install_package() {
 
 install_nftables() {
   if has apt-get; then
-    apt-get -qq update
+    unlocked apt-get -qq update
     apt-get -qq -o DPkg::Lock::Timeout=300 install nftables
   else
     dnf -qy install nftables
   fi
 }
 
-# A new machine often installs its updates in the first minutes, and dpkg does not wait for their lock.
-install_deb() {
+# Runs dpkg or apt-get, which do not wait for their locks. A new machine often installs updates in its first minutes.
+unlocked() {
   tries=100
-  until said=$(dpkg --force-confold --install package 2>&1); do
+  until said=$("$@" 2>&1); do
     tries=$((tries - 1))
-    [ $tries -gt 0 ] || fail "$said"
-    echo "$said" | grep -q 'locked by' || fail "$said"
+    if [ $tries = 0 ] || ! echo "$said" | grep -qE 'locked by|Could not get lock'; then
+      echo "$said"
+      return 1
+    fi
     sleep 3
   done
 }
@@ -166,6 +173,63 @@ probe() {
   if timeout 5 bash -c ': <"/dev/tcp/$0/$1"' "$1" "$2" 2>/dev/null; then echo open; else echo shut; fi
 }
 
+# Prints this machine's address on the way to the address $1, unless the default route has the same.
+address_towards() {
+  address=$(source_address "$1")
+  [ "$address" = "$(source_address 203.0.113.1)" ] || echo "$address"
+}
+
+source_address() { ip -o route get "$1" 2>/dev/null | sed -n 's/.* src \([^ ]*\).*/\1/p'; }
+
+# Removes what an installation has added. Volumes stay unless $1 is "delete".
+uninstall() {
+  data=$(data_dir)
+  [ ! -e "$data/node-id" ] || fail "it is still a member of a cluster"
+  for unit in shoald shoal-containers; do
+    ! systemctl cat $unit >/dev/null 2>&1 || systemctl disable --quiet --now $unit
+  done
+  remove_data "$data" "$1"
+  remove_programs
+  systemctl daemon-reload
+  ! getent group shoal >/dev/null || groupdel shoal || echo "kept the group shoal"
+  rm -rf --one-file-system /etc/shoal $cache
+  rm -rf --one-file-system /run/shoal 2>/dev/null || echo "kept /run/shoal, which is in use, until the next boot"
+}
+
+remove_data() {
+  [ -d "$1" ] || return 0
+  if [ "$1" != /var/lib/shoal ]; then
+    echo "kept $1, as it may hold more than shoal's files; delete it yourself"
+    return
+  fi
+  ! grep -q " $(realpath "$1")/" /proc/mounts || fail "something is mounted below $1; unmount it"
+
+  kept=
+  for volume in "$1"/volumes/* "$1"/damaged/*; do
+    # A volume that was moved away leaves its empty directory.
+    if [ -e "$volume" ] && [ -n "$(ls -A "$volume/_data" 2>&1)" ]; then kept="$kept ${volume##*/}"; fi
+  done
+  if [ -n "$kept" ] && [ "$2" != delete ]; then
+    echo "kept $1 for these volumes:$kept; to delete them, run the command again with --delete-data"
+    return
+  fi
+  find "$1/" -mindepth 1 -delete
+  [ -L "$1" ] || mountpoint -q "$1" || rmdir "$1"
+}
+
+remove_programs() {
+  if dpkg --status shoal >/dev/null 2>&1; then
+    unlocked dpkg --purge shoal
+  elif rpm --query shoal >/dev/null 2>&1; then
+    rpm --erase shoal
+  fi
+
+  cd /usr/local
+  ! grep -qs '^# Written by "shoal machine"' bin/docker || rm bin/docker
+  rm -rf bin/shoal bin/shoald lib/systemd/system/shoal[d-]* share/doc/shoal share/man/man[18]/shoal[d.-]* \
+    share/bash-completion/completions/shoal share/zsh/site-functions/_shoal share/fish/vendor_completions.d/shoal.fish
+}
+
 trap '[ ! -d "$work" ] || rm -rf "$work"' EXIT
 trap exit HUP INT PIPE TERM
 answer 0 ready
@@ -180,7 +244,9 @@ while read -r request first second; do
       flock -w 600 9 || fail "another installation is still running"
       install_package "$first" "$second" 9>&-
     ) ;;
-    facts | inspect | start | serve_docker | probe) output=$(set -e && "$request" "$first" "$second" 2>&1 </dev/null) ;;
+    facts | inspect | start | serve_docker | probe | address_towards | uninstall)
+      output=$(set -e && "$request" "$first" "$second" 2>&1 </dev/null)
+      ;;
     *) exit 2 ;;
   esac
   answer $? "$output"

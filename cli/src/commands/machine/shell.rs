@@ -7,7 +7,8 @@ use std::io::{self, IsTerminal};
 use std::process::Stdio;
 use std::time::Duration;
 
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use indicatif::{ProgressBar, ProgressStyle};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
@@ -23,12 +24,8 @@ const STATUS_PREFIX: &str = "shoal-status ";
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
 /// Timeout for one step, such as an upload or an installation. `ssh` notices a dead connection after 30 s.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-const SSH_OPTIONS: [&str; 4] = [
-    "-T",
-    "-oConnectTimeout=30",
-    "-oServerAliveInterval=5",
-    "-oServerAliveCountMax=6",
-];
+/// Timeout for the machine's sshd to answer.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running `remote.sh`. It ends when this is dropped.
 pub(super) struct Shell {
@@ -42,20 +39,25 @@ pub(super) struct Shell {
 impl Shell {
     /// Logs in to a machine; `None` is this one. `ssh` prints its own questions and errors.
     pub(super) async fn open(remote: Option<&Remote>) -> Result<Self, CliError> {
-        let name = remote.map_or("localhost", Remote::authority).to_owned();
-        let program = if remote.is_some() { "ssh" } else { "sh" };
-        let mut command = Command::new(program);
-        match remote {
-            Some(_) => command
-                .args(SSH_OPTIONS)
-                .args(["--", &format!("ssh://{name}")])
-                .kill_on_drop(true),
-            None => command.arg("-c"),
+        let name = remote.map_or_else(|| "localhost".to_owned(), Remote::authority);
+        // The script arrives in the input, of which `dd` reads no byte too many.
+        let load = format!(
+            r#"set -- "$(dd bs=1 count={} 2>/dev/null)"; eval "$1""#,
+            SCRIPT.len()
+        );
+        let (program, mut command, first_input) = match remote {
+            Some(remote) => (
+                "ssh",
+                remote.ssh(CONNECT_TIMEOUT, &[]),
+                format!("{load}\n{SCRIPT}"),
+            ),
+            None => {
+                let mut sh = Command::new("sh");
+                sh.args(["-c", &load]);
+                ("sh", sh, SCRIPT.to_owned())
+            }
         };
-        command.arg(format!(
-            r#"exec sh -c 'eval "$1"' sh '{}'"#,
-            SCRIPT.replace('\'', r"'\''")
-        ));
+
         let process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut process = process.map_err(|error| {
             CliError::Failed(format!(
@@ -70,12 +72,12 @@ impl Shell {
             output,
             _process: process,
         };
-        match shell.exchange("log in", &[]).await {
+        match shell.exchange("log in", first_input.as_bytes()).await {
             Ok(_) => Ok(shell),
             Err(_) => Err(shell.error(format!(
                 "failed to log in; check the address, the user and your key (ssh-add, or IdentityFile in \
-                 ~/.ssh/config) until 'ssh ssh://{}' gives you a shell",
-                shell.name
+                 ~/.ssh/config) until '{}' gives you a shell",
+ remote.map_or_else(|| program.to_owned(), Remote::login_command)
             ))),
         }
     }
@@ -109,22 +111,27 @@ impl Shell {
         purpose: &str,
         request: &str,
     ) -> Result<String, CliError> {
-        self.exchange(purpose, &[request.as_bytes(), b"\n"]).await
+        self.exchange(purpose, format!("{request}\n").as_bytes())
+            .await
     }
 
     /// Sends a package, which the machine checks against its digest.
     pub(super) async fn upload(&mut self, bytes: &[u8], digest: &str) -> Result<(), CliError> {
         let request = format!("receive {} {digest}\n", bytes.len());
-        self.exchange("send the package", &[request.as_bytes(), bytes])
-            .await
-            .map(drop)
+        let style = ProgressStyle::with_template("{wide_bar} {decimal_bytes_per_sec}, {eta} left");
+        let progress =
+            ProgressBar::new(bytes.len() as u64).with_style(style.expect("the template is valid"));
+        let input = request.as_bytes().chain(progress.wrap_async_read(bytes));
+        self.exchange("send the package", input).await.map(drop)
     }
 
-    async fn exchange(&mut self, purpose: &str, parts: &[&[u8]]) -> Result<String, CliError> {
+    async fn exchange(
+        &mut self,
+        purpose: &str,
+        mut input: impl AsyncRead + Unpin,
+    ) -> Result<String, CliError> {
         let exchange = async {
-            for part in parts {
-                self.input.write_all(part).await?;
-            }
+            tokio::io::copy(&mut input, &mut self.input).await?;
             read_answer(&mut self.output).await
         };
         let cause = match timeout(STEP_TIMEOUT, exchange).await {

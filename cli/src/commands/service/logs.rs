@@ -43,6 +43,9 @@ pub(crate) struct LogsArgs {
     /// Show logs since timestamp (e.g. 2013-01-02T13:23:37Z) or relative (e.g. 42m for 42 minutes)
     #[arg(long, value_parser = time::api_since, value_name = "TIME")]
     since: Option<String>,
+    /// Show logs before a timestamp (e.g. 2013-01-02T13:23:37Z) or relative (e.g. 42m for 42 minutes)
+    #[arg(long, value_parser = time::wall_time, value_name = "TIME", conflicts_with = "follow")]
+    until: Option<WallTime>,
     /// Do not include task IDs in output
     #[arg(long)]
     no_task_ids: bool,
@@ -55,6 +58,13 @@ pub(crate) struct LogsArgs {
     /// Name or ID of a service or task (e.g. shop_db, db or db.1)
     #[arg(value_name = "SERVICE|TASK")]
     name: String,
+}
+
+impl LogsArgs {
+    /// Returns true unless the user asks only for the latest lines, which hundreds of removed tasks would bury.
+    fn includes_removed_tasks(&self) -> bool {
+        self.since.is_some() || self.until.is_some() || self.tail == "all" && !self.follow
+    }
 }
 
 fn tail(text: &str) -> Result<String, String> {
@@ -94,16 +104,31 @@ pub(crate) async fn run(client: &Client, args: LogsArgs) -> Result<(), CliError>
         args.tail,
         args.since.as_deref().unwrap_or("0")
     );
-    let body = client.stream(&(path + &query)).await?;
     let mut prefixes = Prefixes {
         client,
         args: &args,
         known: BTreeMap::new(),
+        names: BTreeMap::new(),
     };
     let mut buffer = ReorderBuffer::default();
+    let archived = if path.starts_with("/services/") && args.includes_removed_tasks() {
+        let until = args.until.map_or_else(|| "0".to_owned(), time::api_seconds);
+        match client
+            .stream(&format!("/shoal{path}{query}&until={until}"))
+            .await
+        {
+            Ok(body) => read(body, &mut prefixes, &mut buffer).await,
+            Err(error) if error.is_unknown_route() => Ok(()),
+            Err(error) => Err(error),
+        }
+    } else {
+        Ok(())
+    };
+
+    let body = client.stream(&(path + &query)).await?;
     let result = read(body, &mut prefixes, &mut buffer).await;
     flush(&mut buffer)?;
-    result
+    result.and(archived)
 }
 
 /// Reads lines into the buffer until the response ends. Prints them whenever the buffer is full or its time is up.
@@ -133,13 +158,12 @@ async fn read(
         while let Some((stream, line)) = frames.next()? {
             match split_details(&line) {
                 Some((time, details, text)) => {
+                    let written = WallTime::parse(time).unwrap_or_default();
+                    if prefixes.args.until.is_some_and(|until| until < written) {
+                        continue;
+                    }
                     let line = prefixes.render(time, details, text).await;
-                    buffer.push(
-                        details,
-                        WallTime::parse(time).unwrap_or_default(),
-                        stream,
-                        line,
-                    );
+                    buffer.push(details, written, stream, line);
                 }
                 None => buffer.push("", WallTime::default(), stream, line),
             }
@@ -159,6 +183,8 @@ struct Prefixes<'a> {
     client: &'a Client,
     args: &'a LogsArgs,
     known: BTreeMap<String, String>,
+    /// The names of the service and of the node, by the node's ID.
+    names: BTreeMap<String, (String, String)>,
 }
 
 impl Prefixes<'_> {
@@ -185,7 +211,7 @@ impl Prefixes<'_> {
         .concat()
     }
 
-    async fn look_up(&self, details: &str) -> String {
+    async fn look_up(&mut self, details: &str) -> String {
         let detail = |name: &str| {
             let mut pairs = details.split(',').filter_map(|pair| pair.split_once('='));
             pairs
@@ -205,6 +231,8 @@ impl Prefixes<'_> {
         // An object that no longer exists is shown by its ID, because the line itself matters more.
         let (service, node) = if self.args.no_resolve {
             (service_id.to_owned(), node_id.to_owned())
+        } else if let Some(names) = self.names.get(node_id) {
+            names.clone()
         } else {
             let service = self
                 .client
@@ -219,21 +247,18 @@ impl Prefixes<'_> {
                 node.map_or_else(|_| shown(node_id), |node| node.description.hostname),
             )
         };
-        let slot = match self
-            .client
-            .get::<Task>(&format!("/tasks/{}", escape(task_id)))
-            .await
-        {
-            Ok(task) => format!(
-                ".{}",
-                if task.slot.is_none() {
-                    shown(&task.node_id)
-                } else {
-                    slot_name(&task)
-                }
-            ),
-            Err(_) => String::new(),
+        self.names
+            .insert(node_id.to_owned(), (service.clone(), node.clone()));
+
+        // A removed task cannot be looked up, so its lines name its slot.
+        let slot = match detail("slot") {
+            "" => {
+                let path = format!("/tasks/{}", escape(task_id));
+                self.client.get(&path).await.ok().as_ref().map(slot_name)
+            }
+            slot => Some(slot.to_owned()),
         };
+        let slot = slot.map_or_else(String::new, |slot| format!(".{}", shown(&slot)));
         let task = if self.args.no_task_ids {
             String::new()
         } else {

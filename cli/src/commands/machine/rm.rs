@@ -1,0 +1,214 @@
+//! The command `shoal machine rm`.
+//!
+//! A machine forgets its node when it leaves. The context still has it then, so a second run finds what is left to do.
+
+use serde_json::Value;
+use shoal_protocol::docker_api::{Info, Node, NodeState};
+use shoal_protocol::token::Role;
+
+use super::cluster::Cluster;
+use super::host::Host;
+use crate::client::{Client, Remote, Target, escape};
+use crate::commands::volume::left_behind;
+use crate::commands::{leave, node};
+use crate::context::{Context, ContextStore, KnownMachine};
+use crate::error::CliError;
+use crate::output::print;
+use crate::status::Status;
+
+mod evacuate;
+
+/// Flags of `machine rm`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_long_help = "Volumes that were not moved stay on the machine's disk. After a failure, run the command again."
+)]
+pub(crate) struct RmArgs {
+    /// Delete the volumes and standby copies that are left in /var/lib/shoal
+    #[arg(long)]
+    delete_data: bool,
+    /// Go on although tasks or volumes cannot move; on the last machine, end the cluster
+    #[arg(short, long)]
+    force: bool,
+    /// Node that gets the volumes [default: the one with the most free disk that takes their tasks]
+    #[arg(long, value_name = "NODE")]
+    to: Option<String>,
+    /// The machine, as ssh reaches it; the user is root or may use sudo
+    #[arg(value_name = "[USER@]HOST[:PORT]")]
+    machine: Remote,
+}
+
+/// Takes a machine out of its cluster and of all contexts, and uninstalls shoal.
+pub(super) async fn run(client: &Client, args: RmArgs) -> Result<(), CliError> {
+    let mut host = Host::open(Some(&args.machine))
+        .await
+        .map_err(|error| error.with("For a machine that is gone for good, use 'shoal node rm'."))?;
+    if host.facts.is_member() {
+        take_out(client, &mut host, &args).await?;
+    } else if let Some(node) = remembered_node(client, &args.machine)? {
+        remove_node(client, &host, &node).await?;
+    }
+    forget(&args.machine, &host.facts.node)?;
+
+    let request = if args.delete_data {
+        "uninstall delete"
+    } else {
+        "uninstall keep"
+    };
+    let output = host.shell.request("uninstall shoal", request).await?;
+    output.lines().for_each(|line| host.shell.report(line));
+    print(&format!("{} is removed.\n", host.shell.name))
+}
+
+/// Ends the membership of a machine.
+async fn take_out(client: &Client, host: &mut Host, args: &RmArgs) -> Result<(), CliError> {
+    let cluster = Cluster::read(client).await?;
+    let Some(node) = cluster.node(&host.facts.node) else {
+        return Err(host.shell.error(
+            "it is a member of another cluster, or was removed from this one, and was not changed; choose its cluster \
+             with --context, or run 'shoal leave --force' on it first",
+        ));
+    };
+    cluster.remember(node, &args.machine)?;
+    host.start().await?;
+
+    if cluster.nodes.len() == 1 {
+        if !args.force {
+            return Err(host.shell.error("it is the last machine; add --force to end the cluster with its services and secrets"));
+        }
+        return leave(host, "/swarm/leave?force=1").await;
+    }
+
+    let other;
+    let client = if cluster.manager == node.id {
+        other = other_manager(&cluster, host)?;
+        &other
+    } else {
+        client
+    };
+    if !args.force {
+        check_standalone_containers(host, node).await?;
+    }
+    evacuate::run(client, host, node, args).await?;
+    demote(client, host).await?;
+    leave(host, "/swarm/leave").await?;
+    remove_node(client, host, &node.id).await
+}
+
+fn other_manager(cluster: &Cluster, host: &Host) -> Result<Client, CliError> {
+    let is_other = |node: &&Node| {
+        node.id != host.facts.node
+            && node.spec.role == Role::Manager
+            && node.status.state == NodeState::Ready
+    };
+    let others: Vec<&Node> = cluster.nodes.iter().filter(is_other).collect();
+    match others.iter().find_map(|node| cluster.login(node)) {
+        Some(remote) => Ok(Client::new(Target::Ssh(remote.clone()))),
+        None if others.is_empty() => Err(host.shell.error(
+            "no other manager is ready; make one with 'shoal node promote', or remove the other nodes first",
+        )),
+        None => Err(host.shell.error("the ssh address of no other manager is known; add one with 'shoal context create'")),
+    }
+}
+
+/// Without an engine, the containers of `docker run` end with the membership, and nothing starts them elsewhere.
+async fn check_standalone_containers(host: &Host, node: &Node) -> Result<(), CliError> {
+    if node.has_engine() {
+        return Ok(());
+    }
+    let containers: Vec<Value> = host.daemon.get("/containers/json?all=1").await?;
+    let names: Vec<&str> = containers
+        .iter()
+        .filter(|container| container["Labels"]["com.docker.swarm.task.id"].is_null())
+        .filter_map(|container| container["Names"][0].as_str()?.strip_prefix('/'))
+        .collect();
+    if names.is_empty() {
+        return Ok(());
+    }
+    Err(host.shell.error(format!(
+        "these containers belong to no service and would be lost: {}; remove them, or add --force",
+        names.join(", ")
+    )))
+}
+
+/// Returns once the others no longer count on the machine's vote.
+async fn demote(client: &Client, host: &Host) -> Result<(), CliError> {
+    let mut node = node::read(client, &host.facts.node).await?;
+    if node.spec.role == Role::Manager {
+        node.spec.role = Role::Worker;
+        node::write(client, &node).await?;
+        host.shell.report(
+            "demoted; the cluster's keys and join tokens are replaced, so make a new backup",
+        );
+    }
+
+    host.wait(async || {
+        let status: Status = client.get("/shoal/status").await?;
+        let is_needed = !status.quorum
+            || status.voters.contains(&node.id)
+            || status
+                .problems
+                .iter()
+                .any(|problem| problem.key == "voters")
+            || host
+                .daemon
+                .get::<Info>("/info")
+                .await?
+                .swarm
+                .control_available;
+        Ok(is_needed.then(|| "the other managers have not taken over".to_owned()))
+    })
+    .await
+}
+
+async fn leave(host: &Host, path: &str) -> Result<(), CliError> {
+    let left = host.daemon.post_and_wait(path, leave::LEAVE_TIMEOUT).await;
+    left.map_err(|error| host.shell.error(format!("failed to leave: {error}")))?;
+    host.shell.report("left the cluster");
+    Ok(())
+}
+
+/// Returns the node that the machine was by the context in use, unless the cluster has ended with it.
+fn remembered_node(client: &Client, remote: &Remote) -> Result<Option<String>, CliError> {
+    let mut contexts = ContextStore::locate()?.list();
+    if let Target::Context(name) = client.target() {
+        contexts.retain(|context| context.name == *name && context.machines.len() > 1);
+    }
+    let mut machines = contexts.into_iter().flat_map(|context| context.machines);
+    Ok(machines
+        .find(|known| known.host == remote.to_string())
+        .map(|known| known.node))
+}
+
+/// Removes a node that has left. It is not forced: if it still answers, the address has led to another machine.
+async fn remove_node(client: &Client, host: &Host, id: &str) -> Result<(), CliError> {
+    let warnings = left_behind(client, id).await;
+    host.wait(
+        async || match client.delete(&format!("/nodes/{}", escape(id))).await {
+            Err(error) if !error.is_not_found() => Err(error),
+            Ok(()) | Err(_) => Ok(None),
+        },
+    )
+    .await?;
+    warnings.iter().for_each(|warning| eprintln!("{warning}"));
+    Ok(())
+}
+
+/// Removes the machine from all contexts, and those that have no other.
+fn forget(remote: &Remote, node: &str) -> Result<(), CliError> {
+    let store = ContextStore::locate()?;
+    let is_other = |known: &KnownMachine| known.host != remote.to_string() && known.node != node;
+    for Context {
+        name,
+        cluster,
+        machines,
+    } in store.list()
+    {
+        if !machines.iter().any(is_other) {
+            store.remove(&name)?;
+        } else if !machines.iter().all(is_other) {
+            store.update(&name, &cluster, |context| context.machines.retain(is_other))?;
+        }
+    }
+    Ok(())
+}

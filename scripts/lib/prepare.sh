@@ -142,6 +142,9 @@ prepare_machine() {
   need qemu-system-x86_64 qemu-system-x86
   need sshd openssh-server
   need sudo sudo
+  need tcsh tcsh
+  need journalctl systemd
+  prepare_tutorial
   need_newest_client
   SHOAL_PROFILE=dev stage 'build the packages' scripts/package --all
   build_release 147022e

@@ -75,3 +75,13 @@ pack() {
   cp "$here/../../scripts/archive/install" archive/
   tar -cf "$1" archive
 }
+
+# Fails if machine $1 has a file, an interface, a table of rules or the group of shoal. The log, the file with the
+# process ID and the mount point of the data belong to the stand-ins.
+is_empty() {
+  local left
+  left=$(on "$1" 'find /etc /run /usr/local /var/cache -maxdepth 4 -name "shoal*" ! -name shoald.pid
+    find /var/lib/shoal -mindepth 1 -maxdepth 1; find /usr/local/bin -name docker
+    { ip -brief link; nft list tables; cat /etc/group; } | grep -E "shl-|shoal" || true')
+  [ -z "$left" ] || { echo "n$1 still has: $left" && return 1; }
+}

@@ -18,7 +18,7 @@ VARYING = {
     "DURATION": r"\b(\d+m)?[\d.]+ ?(ms|s|m)\b",
     "VERSION": r"(?<=shoal )\d+\.\d+\.\d+(-dev)?",
     "ARCHITECTURE": r"x86_64|aarch64",
-    "NODE": r"\bn[123]\b",
+    "NODE": r"\bn[1-4]\b",
     "SLOT": r"(?<=_web\.)\d",
     "COUNT": r"^\d+(?= Guest book)",
     "ISSUER": r"Let's Encrypt|Pebble Intermediate CA \w+",

@@ -5,6 +5,7 @@ mod container_ops;
 mod events;
 mod exec;
 pub(crate) mod leftovers;
+mod log_archive;
 mod logs;
 mod noisy_neighbour;
 mod short_names;

@@ -105,6 +105,24 @@ fn setup_carries_a_bad_package_no_further_at_the_second_try() -> Result<()> {
     run(&mut command("tests/machine/bad-upgrade")?)
 }
 
+#[test]
+#[ignore = "needs root and the tools that scripts/test setup installs"]
+fn setup_works_wherever_ssh_does() -> Result<()> {
+    run(&mut command("tests/machine/ssh")?)
+}
+
+#[test]
+#[ignore = "needs root and the tools that scripts/test setup installs"]
+fn setup_follows_rented_machines_to_their_removal() -> Result<()> {
+    run(&mut command("tests/machine/rented")?)
+}
+
+#[test]
+#[ignore = "needs root and the tools that scripts/test setup installs"]
+fn setup_recipes_work_as_they_are_written() -> Result<()> {
+    run(&mut command("tests/machine/tutorial/recipes")?)
+}
+
 /// The machine that runs the tests may lack WireGuard, and then has `wireguard-go` stand in for it.
 #[test]
 #[ignore = "needs root and an emulator"]

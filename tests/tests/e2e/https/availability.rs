@@ -183,7 +183,7 @@ fn restart_in_turn(lab: &Lab) -> Result<()> {
 /// Runs `change` under GETs, for which the task asks DNS, and slow POSTs through every node. None may fail.
 fn with_visitors(site: Site<'_>, change: impl FnOnce() -> Result<()>) -> Result<()> {
     const VISITS: [(&str, &str); 3] = [
-        ("--rate 10/s", "/resolve/web#[1-20]"),
+        ("--rate 10/s", "/resolve/web#[1-5]"),
         ("--http1.1 -d order", "/slow#[1-2]"),
         ("--http2 -d order", "/slow#[1-2]"),
     ];

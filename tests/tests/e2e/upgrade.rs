@@ -16,6 +16,7 @@ use shoal_tests::wait::{wait_for, wait_until};
 use crate::{CREATE, PUBLISHED, START_WAIT, WAIT, check, cluster, seeded};
 
 mod stacks;
+mod standby;
 
 /// The releases that share a cluster with this version.
 const V0_1: &str = "147022e";

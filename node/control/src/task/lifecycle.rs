@@ -112,7 +112,7 @@ pub struct Lifecycle {
     /// The probes of the ports to which routes lead.
     pub readiness: Readiness,
     /// True while the task is starting until these ports accept, since its container has no health check.
-    pub awaits_ports: bool,
+    pub waits_for_ports: bool,
 }
 
 /// Advances a task towards `goal`, by one driver report or only by the passing of time. Returns the next driver call,
@@ -157,7 +157,7 @@ impl Lifecycle {
             unhealthy: None,
             start_failure: None,
             readiness: Readiness::default(),
-            awaits_ports: false,
+            waits_for_ports: false,
         }
     }
 
@@ -181,12 +181,12 @@ impl Lifecycle {
     /// Goes on waiting for the ports of an adopted task, which an earlier daemon had not found ready.
     pub(super) fn resume_starting(&mut self) {
         self.status.state = TaskState::Starting;
-        self.awaits_ports = true;
+        self.waits_for_ports = true;
     }
 
     /// Returns the address to probe now. A task with a health check is probed too once it runs, for the diagnosis.
     pub(super) fn next_probe(&mut self) -> Option<SocketAddr> {
-        if !self.awaits_ports && self.status.state != TaskState::Running {
+        if !self.waits_for_ports && self.status.state != TaskState::Running {
             return None;
         }
         Some(SocketAddr::new(
@@ -208,11 +208,11 @@ impl Lifecycle {
         {
             self.status.error = diagnosis.to_owned();
         }
-        if self.awaits_ports && self.readiness.is_ready() {
-            self.awaits_ports = false;
+        if self.waits_for_ports && self.readiness.is_ready() {
+            self.waits_for_ports = false;
             self.advance(TaskState::Running, "started", now.wall);
-        } else if self.awaits_ports
-            && let Some(port) = self.readiness.awaited()
+        } else if self.waits_for_ports
+            && let Some(port) = self.readiness.pending_port()
         {
             self.status.message = format!("waiting for port {port}");
         }
@@ -453,8 +453,8 @@ impl Lifecycle {
         self.status.address = running.address;
         self.status.keeps_data = running.keeps_data;
         match running.health {
-            None if running.address.is_some() && self.readiness.awaited().is_some() => {
-                self.awaits_ports = true;
+            None if running.address.is_some() && self.readiness.pending_port().is_some() => {
+                self.waits_for_ports = true;
                 self.advance(TaskState::Starting, "starting", running.started)
             }
             None | Some(HealthStatus::Healthy) => {

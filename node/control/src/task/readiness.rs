@@ -48,12 +48,12 @@ impl Readiness {
     }
 
     /// Returns a port that has not accepted yet.
-    pub(super) fn awaited(&self) -> Option<u16> {
+    pub(super) fn pending_port(&self) -> Option<u16> {
         self.ports.as_ref()?.difference(&self.open).next().copied()
     }
 
     pub(super) fn is_ready(&self) -> bool {
-        self.ports.is_some() && self.awaited().is_none()
+        self.ports.is_some() && self.pending_port().is_none()
     }
 
     /// Returns why a port that is overdue does not accept.
@@ -66,7 +66,7 @@ impl Readiness {
         if self.probed.is_some() {
             return None;
         }
-        self.probed = self.awaited();
+        self.probed = self.pending_port();
         self.probed
     }
 
@@ -76,7 +76,7 @@ impl Readiness {
         let Some(port) = self
             .probed
             .take()
-            .filter(|port| Some(*port) == self.awaited())
+            .filter(|port| Some(*port) == self.pending_port())
         else {
             return;
         };

@@ -35,6 +35,7 @@ use crate::ingress::Forwarders;
 use crate::main_thread;
 
 mod addresses;
+mod alert_endpoint;
 mod alerts;
 mod api_server;
 pub mod backend;

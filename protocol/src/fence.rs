@@ -1,24 +1,9 @@
 //! The lease that a primary needs to run the writers of a volume whose copy is promoted without an operator.
 
-use std::time::Duration;
-
 use serde::{Deserialize, Serialize};
 
-use crate::id::NodeId;
 use crate::lease::SetVersion;
-use crate::time::WallTime;
-use crate::volume::Identity;
-
-/// The terms on which a primary holds the lease of a volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fence {
-    /// The standby, whose grant counts as much as those of a majority of the voters.
-    pub witness: NodeId,
-    /// Time for which a grant lasts.
-    pub term: Duration,
-    /// The time at which these terms were set. It tells them from equal ones of an earlier time.
-    pub since: WallTime,
-}
+use crate::volume::{Fence, Identity};
 
 /// A node's claim to be the primary of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,11 +1,11 @@
 //! Volumes that hold the data of services: their records in the catalog, and what nodes report of them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::fence::Fence;
 use crate::id::NodeId;
 use crate::record::Key;
 use crate::time::WallTime;
@@ -281,6 +281,17 @@ pub struct VolumeReport {
 
 /// A node's checks, by the name of the volume. Those that found nothing are left out.
 pub type VolumeChecks = BTreeMap<String, VolumeCheck>;
+
+/// The terms on which a primary holds the lease of a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fence {
+    /// The standby, whose grant counts as much as those of a majority of the voters.
+    pub witness: NodeId,
+    /// Time for which a grant lasts.
+    pub term: Duration,
+    /// The time at which these terms were set. It tells them from equal ones of an earlier time.
+    pub since: WallTime,
+}
 
 /// What a node knows about the failover of a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_api::{ApiError, SwarmBackend};
+use shoal_api::SwarmBackend;
 use shoal_control::alerts::{self, Alerter, DELAY_DEFAULT, LocalProblems, Message};
 use shoal_control::view::Health;
 use shoal_protocol::ClusterId;
@@ -15,13 +15,12 @@ use shoal_protocol::token::Role;
 use shoal_protocol::value::Alerts;
 use shoal_protocol::write::Write;
 
-use self::endpoint::Endpoint;
+use super::alert_endpoint::Endpoint;
 use super::backend::NodeBackend;
 use super::clock;
 use super::command::LoopHandle;
 use super::member::Member;
 
-mod endpoint;
 mod problems;
 
 /// What one round needs of the cluster's state.
@@ -77,27 +76,6 @@ pub(super) fn spawn(event_loop: LoopHandle, backend: Arc<NodeBackend>) {
             .await;
         }
     });
-}
-
-/// Sends a message to the webhook at once, and fails if that does not accept it.
-pub(super) async fn send_test(event_loop: &LoopHandle, hostname: &str) -> Result<(), ApiError> {
-    let round = event_loop.read_member(|member| Ok(Round::read(member)));
-    let Some(Round {
-        webhook: Some(webhook),
-        cluster,
-        ..
-    }) = round.await?
-    else {
-        return Err(ApiError::invalid(
-            "this cluster has no webhook; give it one with 'shoal swarm update --alert-webhook SECRET'",
-        ));
-    };
-
-    let text = format!("TEST: node {hostname} can send alerts\n(shoal cluster {cluster})");
-    webhook.post(&text).await.map_err(|error| {
-        let secret = &webhook.secret;
-        ApiError::invalid(format!("failed to call the webhook from node {hostname}: {error}; check the URL in secret {secret}"))
-    })
 }
 
 impl Round {

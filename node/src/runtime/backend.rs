@@ -624,7 +624,7 @@ impl ShoalBackend for NodeBackend {
     }
 
     async fn send_test_alert(&self) -> Result<(), ApiError> {
-        super::alerts::send_test(&self.event_loop, &self.node_status().hostname).await
+        super::alert_endpoint::send_test(&self.event_loop, &self.node_status().hostname).await
     }
 
     async fn volume_moves(&self) -> Result<Arc<Moves>, ApiError> {

@@ -23,9 +23,8 @@ use shoal_containers::driver::volumes::{
     VolumeInfo, VolumeRemoval, VolumeSettings, VolumeUser, Volumes,
 };
 use shoal_protocol::docker_api::PauseEstimate;
-use shoal_protocol::fence::Fence;
 use shoal_protocol::spec::mount::COPY_SUFFIX;
-use shoal_protocol::volume::{Identity, Recall};
+use shoal_protocol::volume::{Fence, Identity, Recall};
 
 pub use self::inventory::Reported;
 use crate::delta::{self, ChangeLogs, Shadows};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use shoal_control::task::ContainerPlan;
 use shoal_control::volumes::fence::{Deadlines, Lease, VolumeLeases};
 use shoal_protocol::TaskId;
-use shoal_protocol::fence::Fence;
+use shoal_protocol::volume::Fence;
 
 use super::Sim;
 

@@ -27,7 +27,7 @@ const WRITES_MAX: usize = 32;
 #[derive(Debug, Default)]
 pub(crate) struct VolumeTracker {
     plan: Option<Plan>,
-    awaited: BTreeSet<String>,
+    contested: BTreeSet<String>,
     is_stale: bool,
     next_review: Time,
 }
@@ -47,10 +47,10 @@ impl VolumeTracker {
         ) || matches!(key, Key::Node(_) | Key::NodeStatus(_)) && self.is_in_use();
     }
 
-    /// Sets [`Plan::awaited`].
-    pub(crate) fn set_awaited(&mut self, awaited: BTreeSet<String>) {
-        self.is_stale |= self.awaited != awaited;
-        self.awaited = awaited;
+    /// Sets [`Plan::contested`].
+    pub(crate) fn set_contested(&mut self, contested: BTreeSet<String>) {
+        self.is_stale |= self.contested != contested;
+        self.contested = contested;
     }
 
     fn is_in_use(&self) -> bool {
@@ -64,7 +64,7 @@ impl VolumeTracker {
         if !std::mem::take(&mut self.is_stale) && self.plan.is_some() {
             return None;
         }
-        let plan = Plan::new(store, me, self.awaited.clone());
+        let plan = Plan::new(store, me, self.contested.clone());
         (self.plan.as_ref() != Some(&plan)).then(|| self.plan.insert(plan).clone())
     }
 

@@ -12,8 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use shoal_protocol::fence::Fence;
-use shoal_protocol::volume::VolumeRecord;
+use shoal_protocol::volume::{Fence, VolumeRecord};
 use shoal_protocol::{Level, NodeId, ServiceId, Time, WallTime};
 
 pub(crate) use self::grantor::Grantor;

@@ -37,7 +37,7 @@ pub struct Plan {
     /// The volumes of which this node need not keep a copy.
     pub released: BTreeSet<String>,
     /// The volumes that this node is to take over, and to which their former primary may still write.
-    pub awaited: BTreeSet<String>,
+    pub contested: BTreeSet<String>,
     /// For each job with a schedule and each copy that it mounts, the age from which that copy is late.
     pub late_after: BTreeMap<(ServiceId, String), Duration>,
     /// The cluster's level.
@@ -121,7 +121,7 @@ impl Step {
 
 impl Plan {
     /// Extracts the plan of node `me`.
-    pub fn new(store: &Store, me: NodeId, awaited: BTreeSet<String>) -> Self {
+    pub fn new(store: &Store, me: NodeId, contested: BTreeSet<String>) -> Self {
         let records: BTreeMap<_, _> = store
             .volumes()
             .map(|record| (record.name.clone(), record.clone()))
@@ -171,7 +171,7 @@ impl Plan {
             unrecorded,
             bound,
             released,
-            awaited,
+            contested,
             late_after: backup_limits(store),
             level: store.level(),
         }
@@ -311,7 +311,7 @@ impl Plan {
         if let Some(at) = self.recalled(name) {
             return Some(Step::AnswerRecall(name.to_owned(), at));
         }
-        if self.awaited.contains(name) || is_on_hold(record, disk) {
+        if self.contested.contains(name) || is_on_hold(record, disk) {
             return None;
         }
 

@@ -75,7 +75,7 @@ impl Control {
         {
             return;
         }
-        self.volumes.set_awaited(self.fencing.holder.awaited());
+        self.volumes.set_contested(self.fencing.holder.contested());
         let leases = self.fencing.holder.leases(is_complete);
         if leases != self.fencing.sent {
             self.fencing.sent.clone_from(&leases);

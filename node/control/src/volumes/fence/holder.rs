@@ -149,7 +149,7 @@ impl Holder {
     }
 
     /// Returns the volumes to which their former primary may still write.
-    pub(crate) fn awaited(&self) -> BTreeSet<String> {
+    pub(crate) fn contested(&self) -> BTreeSet<String> {
         let waiting = self
             .tenures
             .iter()

@@ -5,12 +5,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;
 use hyper::{Request, Uri};
+use shoal_api::ApiError;
 use shoal_control::alerts::payload;
 use shoal_images::http::HttpClient;
 use shoal_protocol::value::ClusterObject;
 use shoal_protocol::write::WriteError;
 
-use crate::runtime::member::Member;
+use super::command::LoopHandle;
+use super::member::Member;
 
 /// Timeout of one call, from the name lookup to the end of the response.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -20,6 +22,31 @@ pub(super) struct Endpoint {
     /// Name of the secret.
     pub(super) secret: String,
     url: Result<Uri, String>,
+}
+
+/// Sends a message to the webhook at once, and fails if that does not accept it.
+pub(super) async fn send_test(event_loop: &LoopHandle, hostname: &str) -> Result<(), ApiError> {
+    let read = |member: &Member| {
+        let cluster = member.control().store().cluster()?;
+        Some((
+            cluster.id,
+            Endpoint::read(member, cluster.shown().alert_webhook?),
+        ))
+    };
+    let Some((cluster, webhook)) = event_loop
+        .read_member(move |member| Ok(read(member)))
+        .await?
+    else {
+        return Err(ApiError::invalid(
+            "this cluster has no webhook; give it one with 'shoal swarm update --alert-webhook SECRET'",
+        ));
+    };
+
+    let text = format!("TEST: node {hostname} can send alerts\n(shoal cluster {cluster})");
+    webhook.post(&text).await.map_err(|error| {
+        let secret = &webhook.secret;
+        ApiError::invalid(format!("failed to call the webhook from node {hostname}: {error}; check the URL in secret {secret}"))
+    })
 }
 
 impl Endpoint {
@@ -48,10 +75,7 @@ impl Endpoint {
 
 impl Member {
     /// Refuses settings whose secrets hold no URL. That they exist is checked with the write.
-    pub(in crate::runtime) fn check_alert_urls(
-        &self,
-        cluster: &ClusterObject,
-    ) -> Result<(), WriteError> {
+    pub(super) fn check_alert_urls(&self, cluster: &ClusterObject) -> Result<(), WriteError> {
         let settings = cluster.shown();
         for secret in settings
             .alert_webhook

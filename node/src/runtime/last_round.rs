@@ -26,7 +26,8 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 const WRITERS_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 
-const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
+/// systemd is busy during a shutdown. This and [`RESTART_TIMEOUT`] fit into the 90 s that it gives a unit to stop.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The unit that ends the containers, after the daemon has ended.
 const CONTAINERS_UNIT: &str = "shoal-containers.service";

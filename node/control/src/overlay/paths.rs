@@ -353,7 +353,7 @@ impl Paths {
                 continue;
             };
             path.handle_offer(listener.port, candidates, now);
-            path.fit_mtu(planned.mtu, offer.mtu, candidates);
+            path.fit_mtu(*planned, offer.mtu, candidates);
             peer.paths.insert(kind, path);
         }
     }

@@ -9,6 +9,8 @@ use std::time::Duration;
 use shoal_protocol::overlay_path::{Obstacle, PathKey, PathKind};
 use shoal_protocol::{NodeId, Time};
 
+use super::plan::PlannedPeer;
+
 /// Interval between probes. They are sent at its multiples, so that all paths share one wake-up.
 const PROBE_INTERVAL_MS: u64 = 1000;
 
@@ -38,7 +40,10 @@ const SMALL_PROBE_BYTES: u16 = 28;
 const ENDPOINT_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The least MTU that IPv6 allows (RFC 8200). On a narrower route the machine fragments the outer packets.
-const MTU_MIN: u16 = 1280;
+const IPV6_MTU_MIN: u16 = 1280;
+
+/// The same without IPv6: the size that every host has to accept (RFC 791).
+const IPV4_MTU_MIN: u16 = 576;
 
 /// An address at which a node may be reachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -214,7 +219,7 @@ impl Path {
     /// Sets the MTU to that of the `networks`, or to what the routes of both machines leave room for.
     pub(super) fn fit_mtu(
         &mut self,
-        networks: u16,
+        networks: PlannedPeer,
         their_route: Option<u16>,
         candidates: &[Candidate],
     ) {
@@ -228,6 +233,7 @@ impl Path {
         if their_route.is_none() && self.config.is_up {
             return;
         }
+
         let ip_and_udp = if address.is_ipv4() { 28 } else { 48 };
         let header = match self.config.kind {
             PathKind::Vxlan => 22, // with the inner Ethernet header
@@ -237,7 +243,13 @@ impl Path {
             .mtu
             .min(their_route.unwrap_or(u16::MAX))
             .saturating_sub(ip_and_udp + header);
-        self.config.mtu = networks.min(room.max(MTU_MIN));
+
+        let floor = if networks.has_ipv6 {
+            IPV6_MTU_MIN
+        } else {
+            IPV4_MTU_MIN
+        };
+        self.config.mtu = networks.mtu.min(room.max(floor));
     }
 }
 

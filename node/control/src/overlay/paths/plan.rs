@@ -29,6 +29,8 @@ pub struct PlannedPeer {
     pub mtu: u16,
     /// True if one of them has no encryption.
     pub has_plain_network: bool,
+    /// True if one of them has IPv6.
+    pub has_ipv6: bool,
 }
 
 impl PlannedPeer {
@@ -59,6 +61,7 @@ impl PathPlan {
             let peer = peers.entry(node).or_default();
             peer.mtu = peer.mtu.max(network.mtu);
             peer.has_plain_network |= !network.is_encrypted;
+            peer.has_ipv6 |= network.ipv6.is_some();
         }
         // Routers with the same address could answer each other's probes, so they stay on the stream.
         let address = |node: &NodeId| PathKind::WireGuard.router_address(*node);

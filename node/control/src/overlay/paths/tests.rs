@@ -48,6 +48,7 @@ fn plan(peers: &[NodeId]) -> PathPlan {
                 PlannedPeer {
                     mtu: 1420,
                     has_plain_network: true,
+                    has_ipv6: false,
                 },
             )
         })
@@ -293,12 +294,16 @@ fn endpoints_are_tried_in_turn_and_follow_a_changed_address() {
 
 #[test]
 fn the_mtu_fits_the_machines_route() {
-    for (route, want) in [
-        (9000, [1420, 1420]),
-        (1450, [1400, 1390]),
-        (1280, [1280, 1280]),
+    for (route, has_ipv6, want) in [
+        (9000, false, [1420, 1420]),
+        (1450, false, [1400, 1390]),
+        (1280, false, [1230, 1220]),
+        (1280, true, [1280, 1280]),
     ] {
         let mut pair = Pair::new(false);
+        let mut plan = plan(&[NODES[1]]);
+        plan.peers.get_mut(&NODES[1]).unwrap().has_ipv6 = has_ipv6;
+        pair.tell(0, Event::Plan(plan));
         pair.candidates = vec![candidate(1, route)];
         pair.run(2);
         assert_eq!(

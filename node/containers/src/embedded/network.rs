@@ -41,6 +41,7 @@ use super::supervisor::network::INTERFACE;
 
 pub mod dns;
 mod firewall;
+mod forward_chain;
 pub mod ipam;
 mod nat;
 

@@ -26,6 +26,7 @@ mod archive;
 mod explain;
 mod host_network;
 pub(super) mod local;
+mod owners;
 mod placement;
 mod source;
 mod storage;
@@ -76,6 +77,9 @@ pub(super) fn read_sources(stack: &Stack, cluster: &Cluster) -> Sources {
             .any(|directory| path.starts_with(directory));
         if source.is_in_project() || path.is_file() || path.is_dir() && !is_system {
             source.local = local::scan(&source.path, &excluded).map_err(|error| error.to_string());
+        }
+        if cfg!(target_os = "macos") {
+            owners::give_to_containers(source, stack);
         }
     }
 

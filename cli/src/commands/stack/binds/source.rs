@@ -287,7 +287,7 @@ impl Source {
             || has_data_word(&self.key) && !self.looks_like_settings()
     }
 
-    fn looks_like_settings(&self) -> bool {
+    pub(super) fn looks_like_settings(&self) -> bool {
         self.targets()
             .chain([&*self.key])
             .any(|path| SETTINGS_NAMES.contains(&base_name(path)))

@@ -1,0 +1,97 @@
+//! Chooses owners for the files of a Mac.
+//!
+//! Docker Desktop lets any user of a container read and write a bind mount, so nobody has made the Mac's owners fit. On
+//! a node they would lock out every program that is not root.
+
+use shoal_compose::Stack;
+
+use super::local::EntryKind;
+use super::source::{Content, Source};
+
+/// Gives the files of a source to the user of its containers.
+///
+/// The user of an image is not known here. In that case they belong to root, and what services are expected to write is
+/// open to all users of the containers. Settings keep their modes, as programs refuse those that anybody may change.
+pub(super) fn give_to_containers(source: &mut Source, stack: &Stack) {
+    let user = common_user(source, stack);
+    let holds_data = source.content() == Content::Data;
+    let gets_new_files = source.is_writable && !source.looks_like_settings();
+
+    for entry in source.local.iter_mut().flatten() {
+        (entry.uid, entry.gid) = user.unwrap_or((0, 0));
+
+        let is_written = holds_data || gets_new_files && entry.kind == EntryKind::Directory;
+        if user.is_none() && is_written {
+            let of_owner = entry.mode & 0o700;
+            entry.mode = of_owner | (of_owner >> 3) | (of_owner >> 6);
+        }
+    }
+}
+
+/// Returns the user and group if all services that mount a source name the same ones by number.
+fn common_user(source: &Source, stack: &Stack) -> Option<(u32, u32)> {
+    let mut users = source.mounts.iter().map(|(index, _)| {
+        &stack.services[*index]
+            .spec
+            .task_template
+            .container_spec
+            .user
+    });
+    let first = users.next()?;
+    if users.any(|user| user != first) {
+        return None;
+    }
+
+    let (uid, gid) = first.split_once(':').unwrap_or((first, "0"));
+    Some((uid.parse().ok()?, gid.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::stack::binds::local::Entry;
+    use crate::commands::stack::binds::source::sources;
+    use crate::commands::stack::testing::Fixture;
+
+    #[test]
+    fn the_user_of_a_container_can_write_what_it_could_on_the_mac() {
+        // The owner, and the modes of the directory and of its file.
+        for (user, mount, want) in [
+            ("33:34", "./uploads:/x", ((33, 34), [0o755, 0o644])),
+            ("33", "./keys:/x:ro", ((33, 0), [0o755, 0o644])),
+            ("node", "./uploads:/x", ((0, 0), [0o777, 0o666])),
+            ("", "./app:/app", ((0, 0), [0o777, 0o644])),
+            ("", "./mysql:/etc/mysql", ((0, 0), [0o755, 0o644])),
+            ("", "./uploads:/x:ro", ((0, 0), [0o755, 0o644])),
+        ] {
+            let file =
+                format!("services: {{a: {{image: i, user: '{user}', volumes: ['{mount}']}}}}");
+            let stack = Fixture::new().load(&file);
+            let (_, mut source) = sources(&stack).pop_first().unwrap();
+            let directory = Entry {
+                mode: 0o755,
+                uid: 501,
+                gid: 20,
+                ..Entry::default()
+            };
+            let file = Entry {
+                name: "a".to_owned(),
+                kind: EntryKind::Loaded(vec![1]),
+                mode: 0o644,
+                ..directory
+            };
+            source.local = Ok(vec![directory, file]);
+
+            give_to_containers(&mut source, &stack);
+
+            let [directory, file] = source.entries() else {
+                panic!("an entry was lost")
+            };
+            assert_eq!(
+                ((file.uid, file.gid), [directory.mode, file.mode]),
+                want,
+                "{user} {mount}"
+            );
+        }
+    }
+}

@@ -1,6 +1,6 @@
-# Builds the packages of a tag for x86-64 and arm64, and attaches them to a draft release.
+# Builds the packages of a tag and the client for macOS, starts that on a Mac, and attaches all to a draft release.
 #
-# Untried: actionlint accepts this file, but it has never run on a forge, and shoal has never been built for arm64.
+# Untried: actionlint accepts this file, but it has never run on a forge.
 name: release
 
 on:
@@ -12,13 +12,10 @@ permissions:
 
 jobs:
   build:
-    strategy:
-      matrix:
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
-    runs-on: ${{ matrix.runner }}
+    runs-on: ubuntu-24.04
     # Programs that are linked on the runner itself would need a newer glibc than Debian 12 has.
-    container: rust:1.91-bookworm
-    timeout-minutes: 90
+    container: rust:1.95-bookworm
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
         with:
@@ -28,30 +25,39 @@ jobs:
       - name: Build the packages
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          scripts/release "$GITHUB_REF_NAME"
-      - uses: actions/upload-artifact@v4
+          scripts/release --all "$GITHUB_REF_NAME"
+      - uses: actions/upload-artifact@v7
         with:
-          name: ${{ matrix.runner }}
+          name: release
           path: target/artifacts/
           if-no-files-found: error
 
-  draft:
+  macos:
     needs: build
+    runs-on: macos-15
+    timeout-minutes: 10
+    steps:
+      - uses: actions/download-artifact@v8
+        with:
+          name: release
+      - name: Start the client
+        run: |
+          tar -xzf shoal-client-*-macos-arm64.tar.gz --strip-components 1
+          ./shoal --version
+
+  draft:
+    needs: macos
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
-          path: builds
-      - name: Merge and verify the checksums
-        run: |
-          mkdir release
-          for build in builds/*; do cp "$build"/shoal* release/; done
-          sort --unique builds/*/SHA256SUMS >release/SHA256SUMS
-          cd release
-          sha256sum --check SHA256SUMS
+          name: release
+          path: release
+      - name: Verify the checksums
+        run: cd release && sha256sum --check SHA256SUMS
       - name: Create the draft
         env:
           GH_TOKEN: ${{ github.token }}

@@ -1,4 +1,4 @@
-# Runs .ci/run for each pull request and each commit on main.
+# Runs .ci/run, and builds the client on a Mac, for each pull request and each commit on main.
 #
 # Untried: actionlint accepts this file, but it has never run on a forge.
 name: test
@@ -36,3 +36,13 @@ jobs:
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           .ci/run
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Build and start the client
+        run: cargo run --locked --package shoal-cli --bin shoal -- --version

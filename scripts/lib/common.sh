@@ -94,6 +94,10 @@ need_compat_suites() {
   cp tests/compat/suites.txt "$suites/"
 }
 
+workspace_version() {
+  sed -n 's/^version = "\(.*\)"$/\1/p' "$root/Cargo.toml"
+}
+
 # Prints the directory in which Cargo puts the programs of the profile SHOAL_PROFILE.
 bin_dir() {
   local profile=${SHOAL_PROFILE:-dev}

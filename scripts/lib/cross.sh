@@ -1,0 +1,45 @@
+# Builds and runs programs for another processor or system.
+# shellcheck shell=bash disable=SC2034,SC2154 # it shares its variables with common.sh and with its callers
+
+# Installs Rust's standard library for the target $1, unless the toolchain has it.
+need_target() {
+  [ ! -d "$(rustc --print target-libdir --target "$1")" ] || return 0
+  loudly "no standard library for $1: installing it with rustup"
+  rustup target add "$1" >&2 || fail "install Rust's standard library for $1"
+}
+
+# Prints the directory in which Cargo puts the programs for the target $1.
+cross_bin_dir() {
+  local native
+  native=$(bin_dir)
+  echo "${native%/*}/$1/${native##*/}"
+}
+
+# Prints Debian's name for the processor that 'uname -m' calls $1.
+debian_architecture() {
+  case $1 in
+    x86_64) echo amd64 ;;
+    aarch64) echo arm64 ;;
+    *) fail "there are no packages for $1: choose x86_64 or aarch64" ;;
+  esac
+}
+
+# Sets 'emulator' to the command that runs a program for the processor $1, which is empty for this machine's own.
+choose_emulator() {
+  emulator=()
+  [ "$1" != "$(uname -m)" ] || return 0
+  need "qemu-$1" qemu-user
+  emulator=("qemu-$1" -L "/usr/$1-linux-gnu")
+}
+
+# Lets Cargo and debhelper build for Linux on the processor $1.
+prepare_cross_build() {
+  local architecture
+  architecture=$(debian_architecture "$1")
+  need_target "$1-unknown-linux-gnu"
+  need "$1-linux-gnu-gcc" "gcc-${1/_/-}-linux-gnu"
+  [ -e "/usr/$1-linux-gnu/lib/libc.so" ] || install_package "C library for $1" "libc6-dev-$architecture-cross"
+
+  export "CARGO_TARGET_${1^^}_UNKNOWN_LINUX_GNU_LINKER=$1-linux-gnu-gcc"
+  eval "$(CC=$1-linux-gnu-gcc dpkg-architecture --host-arch "$architecture" --print-set)"
+}

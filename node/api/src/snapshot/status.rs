@@ -287,7 +287,8 @@ fn check(facts: &StatusFacts) -> Findings {
             .nodes
             .iter()
             .any(|node| node.state == NodeState::Incompatible && facts.voters.contains(node.id));
-        let remedy = "; if they are lost for good, run 'shoal recover' on a remaining manager";
+        let remedy =
+            "; if they are lost for good, log in to a remaining manager and run 'shoal recover'";
         let missing = match facts.voters.members.len() {
             1 => "the only voter".to_owned(),
             voters => format!("a majority of the {voters} voters"),

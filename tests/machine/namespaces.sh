@@ -71,8 +71,8 @@ ends() {
 # Makes the archive $1 of the programs in the directory $2.
 pack() {
   install -D -t archive/usr/bin "$2"/shoal{,d}
-  install -D -t archive/etc/shoal "$here/../../docs/shoald.toml"
-  cp "$here/../../scripts/archive/install" archive/
+  install -D -t archive/etc/shoal "$here/../../scripts/packaging/shoald.toml"
+  cp "$here/../../scripts/packaging/archive/install" archive/
   tar -cf "$1" archive
 }
 

@@ -22,19 +22,19 @@ const ARCHITECTURES: [[&str; 2]; 2] = [["x86_64", "amd64"], ["aarch64", "arm64"]
 const ARCHIVE_FILES: [(&str, &str); 4] = [
     (
         "install",
-        include_str!("../../../../scripts/archive/install"),
+        include_str!("../../../../scripts/packaging/archive/install"),
     ),
     (
         "etc/shoal/shoald.toml",
-        include_str!("../../../../docs/shoald.toml"),
+        include_str!("../../../../scripts/packaging/shoald.toml"),
     ),
     (
         "usr/lib/systemd/system/shoald.service",
-        include_str!("../../../../docs/shoald.service"),
+        include_str!("../../../../scripts/packaging/shoald.service"),
     ),
     (
         "usr/lib/systemd/system/shoal-containers.service",
-        include_str!("../../../../docs/shoal-containers.service"),
+        include_str!("../../../../scripts/packaging/shoal-containers.service"),
     ),
 ];
 

@@ -31,6 +31,7 @@ use std::time::Duration;
 
 use shoal_protocol::message::Absence;
 use shoal_protocol::{NodeId, Time};
+use tracing::debug;
 
 pub use event::{Action, Event, PathSample, ProbeOutcome};
 pub use health::Health;
@@ -251,20 +252,24 @@ impl View {
         let Some(peer) = self.peers.get_mut(&node) else {
             return;
         };
-        if peer
-            .departed_at
-            .is_some_and(|at| now.since(at) < DEPARTURE_GRACE)
+        if let Some(departed_at) = peer.departed_at
+            && now.since(departed_at) < DEPARTURE_GRACE
         {
             return;
         }
+
         if peer.health == Health::Suspect {
             self.last_flap = now;
-            let has_stalled =
-                self.connected.contains(&node) && now.since(peer.last_seen) > SILENCE_MAX;
+
+            // Silence on an open link counts against the path, unless this node was too busy to listen.
+            let silence = now.since(peer.last_seen);
+            let has_stalled = self.connected.contains(&node) && silence > SILENCE_MAX;
             if has_stalled && self.ticks.are_on_time(now) {
+                debug!(%node, ?silence, "link recovered from a stall");
                 self.paths.entry(node).or_default().record_stall(now);
             }
         }
+
         peer.last_seen = now;
         peer.departed_at = None;
         peer.suspicion = None;
@@ -314,26 +319,20 @@ impl View {
             return;
         };
         peer.departed_at = None;
+
+        let waits_out_grace = peer
+            .suspicion
+            .as_ref()
+            .is_some_and(|suspicion| suspicion.waits_out_grace);
         match peer.health {
             Health::Alive => {
-                self.suspect(node, now);
-                if let Some(suspicion) = self
-                    .peers
-                    .get_mut(&node)
-                    .and_then(|peer| peer.suspicion.as_mut())
-                {
+                self.suspect(node, "its link ended", now);
+                if let Some(suspicion) = self.suspicion_mut(node) {
                     suspicion.has_hung_up = true;
                 }
             }
-            // Its address may refuse by now.
-            Health::Suspect
-                if peer
-                    .suspicion
-                    .as_ref()
-                    .is_some_and(|suspicion| suspicion.is_in_grace) =>
-            {
-                self.start_probe_round(node, now)
-            }
+            // Its address may refuse connections by now, which would end the grace period early.
+            Health::Suspect if waits_out_grace => self.start_probe_round(node, now),
             Health::Unknown
             | Health::Suspect
             | Health::Failed
@@ -361,14 +360,15 @@ impl View {
     }
 
     fn on_probe_result(&mut self, node: NodeId, request: u64, outcome: ProbeOutcome, now: Time) {
+        // An answer counts even if it is late. A failure counts only in its own round.
         if outcome == ProbeOutcome::Answered {
-            return self.mark_alive(node, now);
+            self.mark_alive(node, now);
+            return;
         }
-        let suspicion = self
-            .peers
-            .get_mut(&node)
-            .and_then(|peer| peer.suspicion.as_mut());
-        if let Some(suspicion) = suspicion.filter(|suspicion| suspicion.request == request) {
+
+        if let Some(suspicion) = self.suspicion_mut(node)
+            && suspicion.request == request
+        {
             suspicion.record_direct(false);
             suspicion.is_refused = outcome == ProbeOutcome::Refused;
             self.evaluate_suspect(node, now);
@@ -383,11 +383,9 @@ impl View {
         alive: bool,
         now: Time,
     ) {
-        let suspicion = self
-            .peers
-            .get_mut(&node)
-            .and_then(|peer| peer.suspicion.as_mut());
-        if let Some(suspicion) = suspicion.filter(|suspicion| suspicion.request == request) {
+        if let Some(suspicion) = self.suspicion_mut(node)
+            && suspicion.request == request
+        {
             suspicion.record_indirect(by, alive, now);
             self.evaluate_suspect(node, now);
         }
@@ -395,14 +393,10 @@ impl View {
 
     fn on_tick(&mut self, now: Time) {
         let delay = self.ticks.tick(now);
-        // While this node was not listening, silence of others means nothing, and running probes had no chance to be
-        // answered.
-        for peer in self.peers.values_mut().filter(|_| !delay.is_zero()) {
-            peer.last_seen = (peer.last_seen + delay).min(now);
-            if let Some(suspicion) = &mut peer.suspicion {
-                suspicion.deadline = suspicion.deadline + delay;
-            }
+        if !delay.is_zero() {
+            self.discount_own_delay(delay, now);
         }
+
         let nodes: Vec<NodeId> = self.peers.keys().copied().collect();
         for node in nodes {
             let slowdown = if self.is_watched(node, now) {
@@ -416,20 +410,43 @@ impl View {
         }
     }
 
+    /// Moves all timeouts by the time in which this node was not listening. Silence of others meant nothing then, and
+    /// running probes had no chance to be answered.
+    fn discount_own_delay(&mut self, delay: Duration, now: Time) {
+        for peer in self.peers.values_mut() {
+            peer.last_seen = (peer.last_seen + delay).min(now);
+            if let Some(suspicion) = &mut peer.suspicion {
+                suspicion.deadline = suspicion.deadline + delay;
+            }
+        }
+    }
+
+    /// Suspects a peer that has been silent for too long, or continues an existing suspicion.
     fn tick_peer(&mut self, node: NodeId, slowdown: u32, now: Time) {
         let Some(peer) = self.peers.get(&node) else {
             return;
         };
         let silence = now.since(peer.last_seen);
+        let is_watched = slowdown == 1;
+
         match peer.health {
-            Health::Alive if silence > SILENCE_MAX * slowdown => self.suspect(node, now),
-            Health::Alive if slowdown == 1 && silence > PING_EVERY + TICK_EVERY => {
+            Health::Alive if silence > SILENCE_MAX * slowdown => {
+                self.suspect(node, "it is silent", now)
+            }
+            // An answer is late. Tick quickly from now on, so that the timeout is noticed in time.
+            Health::Alive if is_watched && silence > PING_EVERY + TICK_EVERY => {
                 self.ticks.record_activity(now)
             }
-            Health::Unknown if silence > FIRST_CONTACT_TIMEOUT => self.suspect(node, now),
-            Health::Restarting { until } if until <= now => self.suspect(node, now),
+            Health::Unknown if silence > FIRST_CONTACT_TIMEOUT => {
+                self.suspect(node, "it was never heard", now)
+            }
+            Health::Restarting { until } if until <= now => {
+                self.suspect(node, "its restart takes too long", now)
+            }
             // Such a node cannot announce the restart for its upgrade, so it gets the same time as one that did.
-            Health::Incompatible if silence > RESTART_MAX => self.suspect(node, now),
+            Health::Incompatible if silence > RESTART_MAX => {
+                self.suspect(node, "it is incompatible and silent", now)
+            }
             Health::Suspect => self.evaluate_suspect(node, now),
             Health::Alive
             | Health::Unknown
@@ -443,39 +460,50 @@ impl View {
     /// Pings a peer if it is due. A ping and its answer refresh both ends, so only one end is active: the one that
     /// watches the other more closely, else the one with the lower ID. The passive end takes over if those pings stop.
     fn ping_if_due(&mut self, node: NodeId, slowdown: u32, now: Time) {
-        let is_active = self.me < node || slowdown == 1 && !self.topology.watches(node, self.me);
-        let Some(peer) = self
-            .peers
-            .get_mut(&node)
-            .filter(|_| self.connected.contains(&node))
-        else {
+        if !self.connected.contains(&node) {
+            return;
+        }
+        let Some(peer) = self.peers.get_mut(&node) else {
             return;
         };
-        let interval = match is_active || now.since(peer.last_seen) >= PING_EVERY * slowdown * 3 / 2
-        {
-            true => (PING_EVERY * slowdown).min(PING_INTERVAL_MAX),
-            false => PASSIVE_PING_INTERVAL,
+
+        let watches_more_closely = slowdown == 1 && !self.topology.watches(node, self.me);
+        let is_active = self.me < node || watches_more_closely;
+        let have_pings_stopped = now.since(peer.last_seen) >= PING_EVERY * slowdown * 3 / 2;
+        let interval = if is_active || have_pings_stopped {
+            (PING_EVERY * slowdown).min(PING_INTERVAL_MAX)
+        } else {
+            PASSIVE_PING_INTERVAL
         };
+
         // A ping is due if the next tick would be too late for it.
-        if peer
-            .last_ping
-            .is_none_or(|at| now.since(at) + self.ticks.period(now) > interval + TICK_EVERY / 2)
-        {
+        let is_due = match peer.last_ping {
+            Some(at) => now.since(at) + self.ticks.period(now) > interval + TICK_EVERY / 2,
+            None => true,
+        };
+        if is_due {
             peer.last_ping = Some(now);
             peer.unanswered_ping.get_or_insert(now);
             self.actions.push_back(Action::Ping { node });
         }
     }
 
+    fn suspicion_mut(&mut self, node: NodeId) -> Option<&mut Suspicion> {
+        self.peers.get_mut(&node)?.suspicion.as_mut()
+    }
+
     fn set_health(&mut self, node: NodeId, health: Health) {
-        let Some(peer) = self
-            .peers
-            .get_mut(&node)
-            .filter(|peer| peer.health != health)
-        else {
+        let Some(peer) = self.peers.get_mut(&node) else {
             return;
         };
-        self.refuted += u64::from(peer.health == Health::Suspect && health == Health::Alive);
+        if peer.health == health {
+            return;
+        }
+
+        if peer.health == Health::Suspect && health == Health::Alive {
+            self.refuted += 1;
+        }
+
         peer.health = health;
         if health == Health::Suspect {
             self.suspects.insert(node);

@@ -33,7 +33,7 @@ pub(super) struct Path {
     unanswered: u32,
     /// The last two pings since the last measurement, the newest first; `None` unless they contradict it.
     contradictions: [Option<Duration>; 2],
-    /// The time of the pings that prompted the last measurement.
+    /// The round-trip time of the pings that prompted the last measurement.
     checked_ping: Duration,
     /// Number of measurements since the last one that was confirmed by a ping.
     attempts: u32,
@@ -58,7 +58,8 @@ impl Path {
         self.round_trip.filter(|round_trip| *round_trip >= FAR_MIN)
     }
 
-    /// Returns false if the node was alive after a dial had failed, as behind NAT. The latest dial may be under way.
+    /// Returns false if the node is relayed, or was alive after a dial had failed, as behind NAT. One unanswered dial
+    /// proves nothing, as it may still be under way.
     pub(super) fn is_dialable(&self) -> bool {
         self.unanswered <= 1 && !self.is_relayed
     }
@@ -85,11 +86,14 @@ impl Path {
 
     pub(super) fn record_ping(&mut self, took: Duration) {
         let is_contradiction = match self.far_round_trip() {
-            // The measurement may have waited in a full queue, and busy daemons never answer as quickly as a LAN.
+            // Load only slows pings down. So a quick ping shows that the measurement was too high, as after a wait in
+            // a full queue.
             Some(round_trip) => took < FAR_MIN.max(round_trip * 3 / 4),
             None => took >= FAR_MIN * 2,
         };
         self.contradictions = [is_contradiction.then_some(took), self.contradictions[0]];
+
+        // A ping that confirms the last measurement resets the backoff.
         if !is_contradiction && self.unanswered == 0 {
             self.attempts = 0;
             self.backoff_until = Time(0);
@@ -104,17 +108,21 @@ impl Path {
 
     /// Returns whether the last measurement is in doubt, or left open whether the node can be dialled.
     pub(super) fn is_measurement_due(&self, now: Time) -> bool {
+        if self.round_trip.is_none() || self.is_relayed {
+            return false;
+        }
+
+        // Skip the backoff if pings have become twice as slow since the last measurement.
+        if self.unanswered == 0
+            && let Some(ping) = self.contradiction()
+            && ping > self.checked_ping * 2
+        {
+            return true;
+        }
+
         let is_in_doubt =
             !self.was_dialled || self.unanswered > 0 || self.contradiction().is_some();
-        // Busy daemons have explained slow pings before, but not ones that are this slow.
-        let is_new = self.unanswered == 0
-            && self
-                .contradiction()
-                .is_some_and(|ping| ping > self.checked_ping * 2);
-        self.round_trip.is_some()
-            && !self.is_relayed
-            && is_in_doubt
-            && (is_new || self.backoff_until <= now)
+        is_in_doubt && self.backoff_until <= now
     }
 
     pub(super) fn start_measurement(&mut self, now: Time) {
@@ -127,6 +135,7 @@ impl Path {
 
     /// Returns the quicker of the last two pings, if both contradict the round-trip time.
     fn contradiction(&self) -> Option<Duration> {
-        self.contradictions[0].min(self.contradictions[1])
+        let [newer, older] = self.contradictions;
+        Some(newer?.min(older?))
     }
 }

@@ -1,6 +1,9 @@
 //! Confirms or refutes suspicions with rounds of direct and indirect probes.
 
+use std::collections::BTreeSet;
+
 use shoal_protocol::{NodeId, Time};
+use tracing::debug;
 
 use super::path::Path;
 use super::suspicion::{INDIRECT_PROBES, ROUND_MARGIN, RoundOutcome, Suspicion};
@@ -16,25 +19,27 @@ impl View {
             return;
         };
         if peer.health == Health::Alive && now.since(peer.last_seen) > PING_EVERY {
-            self.suspect(node, now);
+            self.suspect(node, "another node reported it", now);
         }
     }
 
     pub(super) fn on_silent(&mut self, by: NodeId, node: NodeId, now: Time) {
-        let Some(peer) = self
-            .peers
-            .get_mut(&node)
-            .filter(|_| self.topology.watches(by, node))
-        else {
+        if !self.topology.watches(by, node) {
+            return;
+        }
+        let Some(peer) = self.peers.get_mut(&node) else {
             return;
         };
+
         if !self.is_spoke {
             peer.hinted_until = now + HINT_DURATION;
         }
         self.suspect_if_silent(node, now);
     }
 
-    pub(super) fn suspect(&mut self, node: NodeId, now: Time) {
+    /// Makes a node suspect, and starts to check the suspicion. The reason is only logged.
+    pub(super) fn suspect(&mut self, node: NodeId, reason: &str, now: Time) {
+        debug!(%node, reason, "suspecting a node");
         self.recent_suspects
             .retain(|_, &mut at| now.since(at) <= MASS_SUSPICION_WINDOW);
         self.recent_suspects.insert(node, now);
@@ -43,12 +48,14 @@ impl View {
             peer.suspicion = Some(Suspicion::new(now));
         }
         self.set_health(node, Health::Suspect);
-        if !self.topology.are_all_watched()
-            && self.topology.watches(self.me, node)
-            && self.is_locally_healthy(now)
-        {
+
+        // In a large cluster, managers that do not watch this node closely would notice its silence much later.
+        let is_one_of_few_watchers =
+            !self.topology.are_all_watched() && self.topology.watches(self.me, node);
+        if is_one_of_few_watchers && self.is_locally_healthy(now) {
             self.actions.push_back(Action::ReportSilent { node });
         }
+
         if self.is_spoke {
             self.apply_reported_health(node, now)
         } else {
@@ -60,125 +67,142 @@ impl View {
     /// An overloaded node waits instead: it would not trust the results, and probes would add to its load.
     pub(super) fn start_probe_round(&mut self, node: NodeId, now: Time) {
         if !self.is_locally_healthy(now) {
-            if let Some(suspicion) = self
-                .peers
-                .get_mut(&node)
-                .and_then(|peer| peer.suspicion.as_mut())
-            {
+            debug!(%node, "postponing probes, as this node is overloaded");
+            if let Some(suspicion) = self.suspicion_mut(node) {
                 suspicion.idle_until(now + IDLE_PAUSE);
             }
             return;
         }
         if !self.rounds.take(now) {
-            if let Some(suspicion) = self
-                .peers
-                .get_mut(&node)
-                .and_then(|peer| peer.suspicion.as_mut())
-            {
+            if let Some(suspicion) = self.suspicion_mut(node) {
                 suspicion.next_round_at = Some(now + ROUND_PAUSE);
             }
             return;
         }
-        let is_eligible = |(other, peer): &(&NodeId, &Peer)| {
-            **other != node && peer.health == Health::Alive && self.connected.contains(other)
-        };
-        let eligible: Vec<NodeId> = self
-            .peers
-            .iter()
-            .filter(is_eligible)
-            .map(|(&other, _)| other)
-            .collect();
+
         self.requests += 1;
         let request = self.requests;
-        let offset = usize::try_from(request % eligible.len().max(1) as u64).unwrap_or_default();
-        let helpers = eligible
-            .iter()
-            .cycle()
-            .skip(offset)
-            .take(INDIRECT_PROBES.min(eligible.len()))
-            .copied();
+        let helpers = self.choose_helpers(node, request);
+
+        // The round lasts as long as its slowest probe, including the way to a helper and back.
         let timeout = self.probe_timeout(node, now);
-        let slowest = helpers
-            .clone()
-            .map(|via| PROBE_TIMEOUT + self.round_trip_allowance(via) * 2)
-            .fold(timeout, Ord::max);
-        let Some(suspicion) = self
-            .peers
-            .get_mut(&node)
-            .and_then(|peer| peer.suspicion.as_mut())
-        else {
+        let mut slowest = timeout;
+        for &via in &helpers {
+            slowest = slowest.max(PROBE_TIMEOUT + self.round_trip_allowance(via) * 2);
+        }
+
+        let Some(suspicion) = self.suspicion_mut(node) else {
             return;
         };
-        suspicion.begin_round(request, helpers, slowest, now);
+        suspicion.begin_round(request, helpers.iter().copied(), slowest, now);
         self.actions.push_back(Action::Probe {
             node,
             request,
             timeout,
         });
-        for via in suspicion.helpers() {
+        for via in helpers {
             self.actions
                 .push_back(Action::IndirectProbe { via, node, request });
         }
     }
 
+    /// Chooses the live nodes that probe a suspect for this one. The request's number rotates the choice.
+    fn choose_helpers(&self, suspect: NodeId, request: u64) -> BTreeSet<NodeId> {
+        let mut eligible = Vec::new();
+        for (&node, peer) in &self.peers {
+            if node != suspect && peer.health == Health::Alive && self.connected.contains(&node) {
+                eligible.push(node);
+            }
+        }
+        if eligible.is_empty() {
+            return BTreeSet::new();
+        }
+
+        let offset = usize::try_from(request % eligible.len() as u64).unwrap_or_default();
+        eligible.rotate_left(offset);
+        eligible.into_iter().take(INDIRECT_PROBES).collect()
+    }
+
+    /// Takes the next step of a suspicion: waits, starts another round, or acts on the result of the present one.
     pub(super) fn evaluate_suspect(&mut self, node: NodeId, now: Time) {
         if self.is_spoke {
-            return self.apply_reported_health(node, now);
+            self.apply_reported_health(node, now);
+            return;
         }
+
         let may_declare = self.is_locally_healthy(now) && self.reaches_majority();
-        let is_mass_suspicion = self.is_mass_suspicion(now);
         let is_in_grace = self.is_in_grace(node, now);
-        let Some(suspicion) = self
-            .peers
-            .get_mut(&node)
-            .and_then(|peer| peer.suspicion.as_mut())
-        else {
+        let Some(suspicion) = self.suspicion_mut(node) else {
             return;
         };
-        if let Some(until) = suspicion.next_round_at {
-            if until <= now || may_declare && suspicion.is_idle {
+
+        if let Some(next_round_at) = suspicion.next_round_at {
+            if next_round_at <= now || (may_declare && suspicion.is_idle) {
                 self.start_probe_round(node, now);
             }
             return;
         }
-        if suspicion.is_in_grace {
+        if suspicion.waits_out_grace {
             // The transport keeps dialling meanwhile, so one last round is enough.
             if !is_in_grace {
                 self.start_probe_round(node, now);
             }
             return;
         }
-        let age = now.since(suspicion.since);
+
         match suspicion.outcome(now) {
             RoundOutcome::Waiting => {}
             RoundOutcome::Reachable => self.mark_alive(node, now),
             RoundOutcome::Inconclusive => self.start_probe_round(node, now),
-            RoundOutcome::ReachableByOthers if !may_declare => {
+            RoundOutcome::ReachableByOthers => {
+                if !suspicion.is_reached_by_others {
+                    debug!(%node, "suspect answers other nodes, but not this one");
+                }
                 suspicion.is_reached_by_others = true;
+                if may_declare {
+                    suspicion.next_round_at = Some(now + ROUND_PAUSE);
+                } else {
+                    suspicion.idle_until(now + IDLE_PAUSE);
+                }
+            }
+            RoundOutcome::Dead if !may_declare => {
+                debug!(%node, "declaring no failure, as this node is overloaded or hears no majority");
                 suspicion.idle_until(now + IDLE_PAUSE);
             }
-            RoundOutcome::ReachableByOthers => {
-                (suspicion.next_round_at, suspicion.is_reached_by_others) =
-                    (Some(now + ROUND_PAUSE), true);
-            }
-            RoundOutcome::Dead if !may_declare => suspicion.idle_until(now + IDLE_PAUSE),
-            // A process that is exiting may still accept the first probe.
+            // A process that is exiting may still accept the first probe. It would refuse a second one.
             RoundOutcome::Dead if is_in_grace && !suspicion.has_retried() => {
                 suspicion.next_round_at = Some(now + SUSPICION_MIN)
             }
             RoundOutcome::Dead if is_in_grace => {
-                suspicion.is_in_grace = true;
+                debug!(%node, "no probe reached the suspect; waiting for the end of its grace period");
+                suspicion.waits_out_grace = true;
                 suspicion.is_reached_by_others = false;
             }
-            RoundOutcome::Dead if is_mass_suspicion && age < MASS_SUSPICION_MIN => {
-                suspicion.next_round_at = Some(now + PROBE_TIMEOUT + ROUND_MARGIN)
-            }
-            RoundOutcome::Dead if age < SUSPICION_MIN => {}
-            RoundOutcome::Dead => {
-                (suspicion.next_round_at, suspicion.is_reached_by_others) = (None, false);
-                self.set_health(node, Health::Failed);
-            }
+            RoundOutcome::Dead => self.declare_failed_if_due(node, now),
         }
+    }
+
+    /// Declares the failure of a suspect that no probe has reached, once the suspicion is old enough.
+    fn declare_failed_if_due(&mut self, node: NodeId, now: Time) {
+        let is_mass_suspicion = self.is_mass_suspicion(now);
+        let Some(suspicion) = self.suspicion_mut(node) else {
+            return;
+        };
+
+        let age = now.since(suspicion.since);
+        if is_mass_suspicion && age < MASS_SUSPICION_MIN {
+            debug!(%node, "probing again, as most nodes fell silent at once");
+            suspicion.next_round_at = Some(now + PROBE_TIMEOUT + ROUND_MARGIN);
+            return;
+        }
+        if age < SUSPICION_MIN {
+            return;
+        }
+
+        debug!(%node, ?age, is_refused = suspicion.is_refused, "probes confirmed the suspicion");
+        suspicion.next_round_at = None;
+        suspicion.is_reached_by_others = false;
+        self.set_health(node, Health::Failed);
     }
 
     /// Returns whether a suspect is only silent, and not yet for longer than its grace period.
@@ -191,19 +215,28 @@ impl View {
         else {
             return false;
         };
-        // A router in front of a live node may refuse, too.
-        let is_closed = suspicion.is_refused && self.paths.get(&node).is_none_or(Path::is_dialable);
-        // A round that began within the period may have missed the node's return.
-        let at = if suspicion.is_in_grace {
+
+        // A refusal proves that the daemon is gone, except behind NAT, where a live node's router may refuse.
+        if suspicion.is_refused && self.paths.get(&node).is_none_or(Path::is_dialable) {
+            return false;
+        }
+
+        // A round is judged by its start: one that began within the period may have missed the node's return.
+        let judged_at = if suspicion.waits_out_grace {
             now
         } else {
             suspicion.round_began
         };
-        let redial = self.redial_timeout(node).filter(|_| suspicion.has_hung_up);
-        let is_overdue = redial
-            .is_some_and(|limit| at.since(suspicion.reached_at.max(suspicion.since)) >= limit);
-        !is_closed
-            && !is_overdue
-            && at.since(suspicion.reached_at.max(*last_seen)) < self.grace_period(node, now)
+
+        // A live node behind NAT would have dialled again by now.
+        if suspicion.has_hung_up
+            && let Some(timeout) = self.redial_timeout(node)
+            && judged_at.since(suspicion.reached_at.max(suspicion.since)) >= timeout
+        {
+            return false;
+        }
+
+        let last_sign_of_life = suspicion.reached_at.max(*last_seen);
+        judged_at.since(last_sign_of_life) < self.grace_period(node, now)
     }
 }

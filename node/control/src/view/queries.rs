@@ -54,16 +54,17 @@ impl View {
     }
 
     /// Returns whether no suspicion was raised or refuted for a while, and no more peers are suspect than alive.
-    /// One may always be, or a busy manager would wait for its only worker for ever.
+    /// One suspect is always allowed, or a busy manager could never declare the failure of its only worker.
     fn is_steady(&self, now: Time) -> bool {
-        let count = |health| {
-            self.peers
-                .values()
-                .filter(|peer| peer.health == health)
-                .count()
-        };
         now.since(self.last_flap) >= STEADY_MIN
-            && count(Health::Suspect) <= count(Health::Alive).max(1)
+            && self.count_peers(Health::Suspect) <= self.count_peers(Health::Alive).max(1)
+    }
+
+    fn count_peers(&self, health: Health) -> usize {
+        self.peers
+            .values()
+            .filter(|peer| peer.health == health)
+            .count()
     }
 
     /// Returns whether this node currently hears a majority of the voters. One that does not may be cut off: it
@@ -99,20 +100,18 @@ impl View {
     /// Returns whether most members that were alive fell silent at once. In that case this node itself is probably cut
     /// off.
     pub(super) fn is_mass_suspicion(&self, now: Time) -> bool {
-        let is_recent_suspect = |node: &NodeId| {
-            self.recent_suspects
-                .get(node)
-                .is_some_and(|&at| now.since(at) <= MASS_SUSPICION_WINDOW)
-        };
-        let suspects = self
-            .peers
-            .keys()
-            .filter(|node| is_recent_suspect(node))
-            .count();
-        let was_alive = |(node, peer): &(&NodeId, &Peer)| {
-            is_recent_suspect(node) || peer.health == Health::Alive
-        };
-        let members = 1 + self.peers.iter().filter(was_alive).count();
-        suspects >= 2 && suspects * 2 > members
+        let mut suspects: usize = 0;
+        let mut alive: usize = 1; // this node
+        for (node, peer) in &self.peers {
+            if let Some(&suspected_at) = self.recent_suspects.get(node)
+                && now.since(suspected_at) <= MASS_SUSPICION_WINDOW
+            {
+                suspects += 1;
+            } else if peer.health == Health::Alive {
+                alive += 1;
+            }
+        }
+
+        suspects >= 2 && suspects > alive
     }
 }

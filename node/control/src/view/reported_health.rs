@@ -47,6 +47,7 @@ impl View {
             .members()
             .map(|node| (node, self.health(node).absence()))
             .collect();
+
         let me = self.me;
         let was_spoke = std::mem::replace(&mut self.is_spoke, topology.is_spoke(self.me));
         if !was_spoke {
@@ -56,6 +57,8 @@ impl View {
                 .filter_map(|(node, absence)| Some((*node, (*absence)?)))
                 .collect();
         }
+
+        // Only the members to which this node keeps a link are watched.
         let linked: BTreeSet<NodeId> = topology
             .members()
             .filter(|node| *node != me && topology.are_linked(me, *node))
@@ -68,23 +71,23 @@ impl View {
         for node in linked {
             self.peers.entry(node).or_insert_with(|| Peer::new(now));
         }
-        self.rounds.set_burst(
-            ROUND_RATE_LIMIT
-                .0
-                .max(u32::try_from(topology.size() / 4).unwrap_or(u32::MAX)),
-        );
+
+        let quarter = u32::try_from(topology.size() / 4).unwrap_or(u32::MAX);
+        self.rounds.set_burst(ROUND_RATE_LIMIT.0.max(quarter));
         self.topology = topology;
         self.emit_health_changes(before);
     }
 
     pub(super) fn on_reported(&mut self, mut absent: BTreeMap<NodeId, Absence>, now: Time) {
         // A manager that has just started knows less than this node.
-        for (node, absence) in absent
-            .iter_mut()
-            .filter(|(_, absence)| **absence == Absence::Unknown)
-        {
-            *absence = self.reported.get(node).copied().unwrap_or(*absence);
+        for (node, absence) in &mut absent {
+            if *absence == Absence::Unknown
+                && let Some(&known) = self.reported.get(node)
+            {
+                *absence = known;
+            }
         }
+
         let named: BTreeSet<NodeId> = self.reported.keys().chain(absent.keys()).copied().collect();
         let changed: Vec<NodeId> = named
             .into_iter()
@@ -96,6 +99,8 @@ impl View {
             .collect();
         self.reported = absent;
         self.emit_health_changes(before);
+
+        // This node has its own view of the nodes to which it keeps links. Check that against the new report.
         for node in changed {
             match self.peers.get(&node).map(|peer| peer.health) {
                 Some(Health::Alive) if self.reported_health(node).is_gone() => {
@@ -103,7 +108,7 @@ impl View {
                 }
                 Some(Health::Suspect) => self.evaluate_suspect(node, now),
                 Some(Health::Failed) if !self.reported_health(node).is_gone() => {
-                    self.suspect(node, now)
+                    self.suspect(node, "its manager no longer reports it as gone", now)
                 }
                 Some(_) | None => {}
             }
@@ -116,12 +121,9 @@ impl View {
         if reported.is_gone() {
             return self.set_health(node, reported);
         }
+
         let is_reached = reported == Health::Alive && self.reaches_majority();
-        if let Some(suspicion) = self
-            .peers
-            .get_mut(&node)
-            .and_then(|peer| peer.suspicion.as_mut())
-        {
+        if let Some(suspicion) = self.suspicion_mut(node) {
             suspicion.is_reached_by_others =
                 is_reached && now.since(suspicion.since) >= UNREACHED_MAX;
         }

@@ -58,10 +58,12 @@ pub(super) struct Suspicion {
     /// True if the suspicion began with the end of a connection on which the node was heard until then.
     pub(super) has_hung_up: bool,
     /// True if no node has reached the suspect, and the next round waits for the end of its grace period.
-    pub(super) is_in_grace: bool,
+    pub(super) waits_out_grace: bool,
     /// Number of rounds in which this node's own probe failed, including the present one.
     failures: u32,
+    /// Whether this node's own probe of the present round reached the suspect; `None` until its result arrives.
     direct: Option<bool>,
+    /// The same for the probe of each helper.
     helpers: BTreeMap<NodeId, Option<bool>>,
 }
 
@@ -78,7 +80,7 @@ impl Suspicion {
             reached_at: Time(0),
             is_refused: false,
             has_hung_up: false,
-            is_in_grace: false,
+            waits_out_grace: false,
             failures: 0,
             direct: None,
             helpers: BTreeMap::new(),
@@ -96,33 +98,32 @@ impl Suspicion {
         self.round_began = now;
         self.deadline = now + timeout + ROUND_MARGIN;
         self.is_refused = false;
-        self.is_in_grace = false;
-        (self.direct, self.next_round_at, self.is_idle) = (None, None, false);
+        self.waits_out_grace = false;
+        self.direct = None;
+        self.next_round_at = None;
+        self.is_idle = false;
         self.helpers = helpers.into_iter().map(|helper| (helper, None)).collect();
     }
 
     /// Ends the round, as this node may not declare failures. The next one begins when it may, or at `until`.
     pub(super) fn idle_until(&mut self, until: Time) {
-        (self.next_round_at, self.is_idle) = (Some(until), true);
+        self.next_round_at = Some(until);
+        self.is_idle = true;
     }
 
     /// Returns when the next step is due, whatever results arrive. No failure is declared before `suspicion_min` has
     /// passed.
     pub(super) fn next_step(&self, suspicion_min: Duration) -> Time {
-        self.next_round_at.unwrap_or(if self.direct.is_some() {
-            self.since + suspicion_min
-        } else {
-            self.deadline
-        })
+        match self.next_round_at {
+            Some(at) => at,
+            None if self.direct.is_some() => self.since + suspicion_min,
+            None => self.deadline,
+        }
     }
 
     /// Returns whether more than one of this node's own probes has failed.
     pub(super) fn has_retried(&self) -> bool {
         self.failures > 1
-    }
-
-    pub(super) fn helpers(&self) -> impl Iterator<Item = NodeId> {
-        self.helpers.keys().copied()
     }
 
     /// Records the result of this node's own probe.
@@ -150,24 +151,29 @@ impl Suspicion {
         if is_over {
             self.record_direct(false);
         }
-        let count = |wanted: Option<bool>| {
-            self.helpers
-                .values()
-                .filter(|&&answer| answer == wanted)
-                .count()
-        };
+
         match self.direct {
             None => RoundOutcome::Waiting,
             Some(true) => RoundOutcome::Reachable,
-            Some(false) if count(Some(true)) > 0 => RoundOutcome::ReachableByOthers,
-            Some(false) if count(None) > 0 && !is_over => RoundOutcome::Waiting,
-            Some(false) if count(Some(false)) > 0 => RoundOutcome::Dead,
-            Some(false)
-                if self.helpers.len() < INDIRECT_PROBES && self.failures >= UNCONFIRMED_ROUNDS =>
-            {
-                RoundOutcome::Dead
-            }
-            Some(false) => RoundOutcome::Inconclusive,
+            Some(false) => self.outcome_of_helpers(is_over),
+        }
+    }
+
+    /// Evaluates a round in which this node's own probe has failed.
+    fn outcome_of_helpers(&self, is_over: bool) -> RoundOutcome {
+        if self.helpers.values().any(|&alive| alive == Some(true)) {
+            return RoundOutcome::ReachableByOthers;
+        }
+        if !is_over && self.helpers.values().any(Option::is_none) {
+            return RoundOutcome::Waiting;
+        }
+
+        let is_confirmed = self.helpers.values().any(|&alive| alive == Some(false));
+        let lacks_helpers = self.helpers.len() < INDIRECT_PROBES;
+        if is_confirmed || (lacks_helpers && self.failures >= UNCONFIRMED_ROUNDS) {
+            RoundOutcome::Dead
+        } else {
+            RoundOutcome::Inconclusive
         }
     }
 }

@@ -26,8 +26,8 @@ impl View {
         self.grace_period(node, now).max(SILENCE_MAX)
     }
 
-    /// Returns for how long a silent link to a node stays open. A node that cannot dial this one is patient with it
-    /// even on a LAN, which saves the link's tunnels only if this end waits, too.
+    /// Returns for how long a silent link to a node stays open. A node that cannot dial this one gives it a grace
+    /// period even on a LAN. This end has to wait as long, or it would close the link and its tunnels first.
     pub fn link_timeout(&self, node: NodeId, now: Time) -> Duration {
         let is_outbound_only = self.paths.get(&node).is_some_and(Path::is_outbound_only);
         if is_outbound_only && self.heartbeat.is_zero() && !self.health(node).is_gone() {
@@ -64,8 +64,11 @@ impl View {
             .paths
             .get(&node)
             .is_some_and(|path| !path.is_dialable() && !path.is_relayed());
-        (is_behind_nat && self.heartbeat.is_zero())
-            .then(|| SYN_RETRANSMISSION * 2 + self.round_trip_allowance(node) * PROBE_ROUND_TRIPS)
+        if !is_behind_nat || !self.heartbeat.is_zero() {
+            return None;
+        }
+
+        Some(SYN_RETRANSMISSION * 2 + self.round_trip_allowance(node) * PROBE_ROUND_TRIPS)
     }
 
     pub(super) fn probe_timeout(&self, node: NodeId, now: Time) -> Duration {
@@ -86,11 +89,10 @@ impl View {
     }
 
     pub(super) fn on_pong(&mut self, node: NodeId, now: Time) {
-        let sent = self
-            .peers
-            .get_mut(&node)
-            .and_then(|peer| peer.unanswered_ping.take());
-        if let Some((sent, path)) = sent.zip(self.paths.get_mut(&node)) {
+        if let Some(peer) = self.peers.get_mut(&node)
+            && let Some(sent) = peer.unanswered_ping.take()
+            && let Some(path) = self.paths.get_mut(&node)
+        {
             path.record_ping(now.since(sent));
             self.measure_if_due(node, now);
         }
@@ -98,18 +100,14 @@ impl View {
 
     /// Measures a path, but only to a node that was just heard: a failed dial is then the path's fault.
     pub(super) fn measure_if_due(&mut self, node: NodeId, now: Time) {
-        let Some(path) = self
-            .paths
-            .get_mut(&node)
-            .filter(|path| path.is_measurement_due(now))
-        else {
+        let (Some(path), Some(peer)) = (self.paths.get_mut(&node), self.peers.get(&node)) else {
             return;
         };
-        let peer = self
-            .peers
-            .get(&node)
-            .filter(|peer| peer.health == Health::Alive);
-        let is_heard = peer.is_some_and(|peer| now.since(peer.last_seen) <= PING_EVERY);
+        if !path.is_measurement_due(now) {
+            return;
+        }
+
+        let is_heard = peer.health == Health::Alive && now.since(peer.last_seen) <= PING_EVERY;
         // In a large cluster, the handshakes would add to an overload.
         let is_affordable = self.topology.are_all_watched() || !self.ticks.show_overload();
         if is_heard && is_affordable && self.measurements.take(now) {

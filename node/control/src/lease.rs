@@ -164,15 +164,7 @@ impl Leases {
         match event {
             Event::Tick => {}
             Event::Message { from, message } => self.on_message(from, message, now),
-            Event::Persisted(token) => {
-                let is_first = !self.journal.started;
-                for (to, message) in self.journal.written(token) {
-                    self.send(to, message);
-                }
-                if is_first && self.journal.started {
-                    self.candidate.next_round = now;
-                }
-            }
+            Event::Persisted(token) => self.on_persisted(token, now),
             Event::PersistFailed(token) => self.journal.failed(token),
             Event::Candidates { eligible, settled } => {
                 if self.candidate.eligible.is_empty() {
@@ -189,7 +181,7 @@ impl Leases {
             Event::VotersSeen(set) => self.learn_voters(set, now),
             Event::ProposeVoters(members) => self.propose(members, now),
             Event::CaughtUp { version } => self.on_caught_up(version),
-            Event::DiskTrust(recollection) => self.set_disk_trust(recollection, now),
+            Event::DiskTrust(trust) => self.set_disk_trust(trust, now),
             Event::Leave => {
                 self.candidate.leaving = true;
                 self.release_all(now);
@@ -215,10 +207,8 @@ impl Leases {
     /// `now`.
     pub fn held(&self, lease: LeaseId, now: Time) -> Option<u64> {
         let claim = self.candidate.claims.get(&lease)?;
-        claim
-            .held_until
-            .filter(|&until| now < until)
-            .map(|_| claim.epoch)
+        let until = claim.held_until?;
+        if now < until { Some(claim.epoch) } else { None }
     }
 
     /// Returns the last known holder of a lease and its epoch. Both may be out of date.
@@ -229,23 +219,23 @@ impl Leases {
     /// Returns the time until a lease expires if its holder does not renew it. Only the holder and the voters know
     /// that.
     pub fn expires_in(&self, lease: LeaseId, now: Time) -> Option<Duration> {
-        if let Some(until) = self
-            .candidate
-            .claims
-            .get(&lease)
-            .and_then(|claim| claim.held_until)
+        if let Some(claim) = self.candidate.claims.get(&lease)
+            && let Some(until) = claim.held_until
         {
             return Some(until.since(now));
         }
+        if !self.is_ready() {
+            return None;
+        }
+
+        // This voter's grant tells nothing if it went to another candidate than the known holder.
         let (holder, epoch) = self.holder(lease)?;
-        let slot = self
-            .slots
-            .get(&lease)
-            .filter(|_| self.voters().contains(self.me) && self.is_ready())?;
-        let is_same = slot
-            .granted()
-            .is_some_and(|granted| granted.holder.node == holder && granted.epoch == epoch);
-        is_same.then(|| slot.remaining(now))
+        let slot = self.slots.get(&lease)?;
+        let granted = slot.granted()?;
+        if granted.holder.node != holder || granted.epoch != epoch {
+            return None;
+        }
+        Some(slot.remaining(now))
     }
 
     /// Returns the newest decided set of voters that this node knows.
@@ -307,6 +297,8 @@ impl Leases {
     /// Carries out everything that is due, including the messages of this node to itself.
     fn run_due(&mut self, now: Time) {
         self.drain_inbox(now);
+
+        // Read this first, as `request_leases` schedules the next round.
         let is_round = self.candidate.next_round <= now;
         self.request_leases(now);
         for (to, message) in std::mem::take(&mut self.handovers) {
@@ -316,6 +308,8 @@ impl Leases {
             self.tick_change(now);
         }
         self.drain_inbox(now);
+
+        // The write comes last, so that it contains all changes of this event.
         if let Some((token, durable)) = self.journal.poll_write(is_round) {
             self.push_action(Action::Persist { token, durable });
         }
@@ -346,6 +340,19 @@ impl Leases {
         }
     }
 
+    /// Sends the messages that waited for a write.
+    fn on_persisted(&mut self, token: u64, now: Time) {
+        let was_started = self.journal.started;
+        for (to, message) in self.journal.written(token) {
+            self.send(to, message);
+        }
+
+        // The first write stores the new incarnation. Only then may this node ask for leases.
+        if !was_started && self.journal.started {
+            self.candidate.next_round = now;
+        }
+    }
+
     fn on_message(&mut self, from: NodeId, message: LeaseMessage, now: Time) {
         match message {
             LeaseMessage::Request {
@@ -355,32 +362,17 @@ impl Leases {
                 asks,
                 releases,
             } => {
+                let requester = Holder {
+                    node: from,
+                    incarnation,
+                };
                 if voters != self.voters().version || self.is_sealed() {
-                    self.on_release(
-                        Holder {
-                            node: from,
-                            incarnation,
-                        },
-                        &releases,
-                    );
+                    // Nothing can be granted under the requester's set of voters, but a lease can be given back.
+                    self.on_release(requester, &releases);
                     self.send_voters(from);
                 } else if self.voters().contains(self.me) {
-                    self.on_release(
-                        Holder {
-                            node: from,
-                            incarnation,
-                        },
-                        &releases,
-                    );
-                    self.on_request(
-                        Holder {
-                            node: from,
-                            incarnation,
-                        },
-                        round,
-                        &asks,
-                        now,
-                    );
+                    self.on_release(requester, &releases);
+                    self.on_request(requester, round, &asks, now);
                 }
             }
             LeaseMessage::Answers {
@@ -432,20 +424,17 @@ impl Leases {
     fn on_request(&mut self, requester: Holder, round: u64, asks: &[LeaseRequest], now: Time) {
         let voters = self.voters().version;
         if !self.is_ready() {
-            let answers = Vec::new();
-            let ending = Vec::new();
-            self.send(
-                requester.node,
-                LeaseMessage::Answers {
-                    voters,
-                    round,
-                    ready: false,
-                    answers,
-                    ending,
-                },
-            );
+            let message = LeaseMessage::Answers {
+                voters,
+                round,
+                ready: false,
+                answers: Vec::new(),
+                ending: Vec::new(),
+            };
+            self.send(requester.node, message);
             return;
         }
+
         let mut at_once = Vec::new();
         let mut later = Vec::new();
         for &ask in asks
@@ -455,13 +444,15 @@ impl Leases {
         {
             let slot = self.slots.entry(ask.lease).or_default();
             match slot.vote(requester, ask.epoch, now) {
-                Vote::Granted {
-                    is_new_epoch: false,
-                } if self.journal.is_saved(ask.lease) => at_once.push(Answer::Granted(ask)),
                 Vote::Granted { is_new_epoch } => {
-                    later.push(Answer::Granted(ask));
                     if is_new_epoch {
                         self.journal.grant(ask.lease, slot.granted());
+                    }
+                    // A renewal waits too, if the grant that it renews is not on disk yet.
+                    if self.journal.is_saved(ask.lease) {
+                        at_once.push(Answer::Granted(ask));
+                    } else {
+                        later.push(Answer::Granted(ask));
                     }
                 }
                 Vote::Refused { granted, remaining } => at_once.push(Answer::Refused {
@@ -472,29 +463,26 @@ impl Leases {
                 }),
             }
         }
+
         let ending = self.expiring(now);
-        let ready = true;
-        self.send(
-            requester.node,
-            LeaseMessage::Answers {
+        let message = LeaseMessage::Answers {
+            voters,
+            round,
+            ready: true,
+            answers: at_once,
+            ending: ending.clone(),
+        };
+        self.send(requester.node, message);
+
+        if !later.is_empty() {
+            let message = LeaseMessage::Answers {
                 voters,
                 round,
-                ready,
-                answers: at_once,
-                ending: ending.clone(),
-            },
-        );
-        if !later.is_empty() {
-            self.send_durably(
-                requester.node,
-                LeaseMessage::Answers {
-                    voters,
-                    round,
-                    ready,
-                    answers: later,
-                    ending,
-                },
-            );
+                ready: true,
+                answers: later,
+                ending,
+            };
+            self.send_durably(requester.node, message);
         }
     }
 
@@ -509,17 +497,21 @@ impl Leases {
         }
     }
 
+    /// Returns the leases that are free or whose renewal is overdue, so that candidates know when to ask for them.
     fn expiring(&self, now: Time) -> Vec<ExpiringLease> {
-        let unknown = GrantState::default();
-        let slots = LeaseId::all().map(|lease| (lease, self.slots.get(&lease).unwrap_or(&unknown)));
-        let ending = slots.filter(|(_, slot)| slot.remaining(now) < OVERDUE);
-        ending
-            .map(|(lease, slot)| ExpiringLease {
-                lease,
-                epoch: slot.epoch(),
-                remaining_ms: as_millis(slot.remaining(now)),
-            })
-            .collect()
+        let mut expiring = Vec::new();
+        for lease in LeaseId::all() {
+            let slot = self.slots.get(&lease).copied().unwrap_or_default();
+            let remaining = slot.remaining(now);
+            if remaining < OVERDUE {
+                expiring.push(ExpiringLease {
+                    lease,
+                    epoch: slot.epoch(),
+                    remaining_ms: as_millis(remaining),
+                });
+            }
+        }
+        expiring
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use shoal_protocol::lease::{Answer, ExpiringLease, LeaseId, LeaseMessage, LeaseRequest, Release};
 use shoal_protocol::{NodeId, Time};
+use tracing::debug;
 
 use super::rank::{preferred_holder, rank};
 use super::voter::valid_until;
@@ -34,6 +35,17 @@ pub struct Renewals {
     pub missed: u64,
 }
 
+impl Renewals {
+    /// Counts the renewal of a lease that is held for the time `remaining`.
+    fn record(&mut self, remaining: Duration) {
+        self.asked += 1;
+        // If the last renewal had been granted, more than this would be left.
+        if remaining < HOLD_DURATION - RENEW_EVERY * 3 / 2 {
+            self.missed += 1;
+        }
+    }
+}
+
 /// A lease that this node has asked for or holds.
 #[derive(Debug)]
 pub(super) struct Claim {
@@ -45,6 +57,28 @@ pub(super) struct Claim {
     since: Time,
     /// The time until which this node can rely on the lease; `None` until a majority has granted it.
     pub(super) held_until: Option<Time>,
+}
+
+impl Claim {
+    /// Returns the time at which the lease expires, or at which the attempt to acquire it is given up.
+    fn deadline(&self, acquire_timeout: Duration) -> Time {
+        self.held_until.unwrap_or(self.since + acquire_timeout)
+    }
+}
+
+/// Why this node gives up a claim.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ReleaseReason {
+    /// No majority granted or renewed the lease in time.
+    Expired,
+    /// Too few voters are left that could grant the lease.
+    Refused,
+    /// Another manager should hold the lease.
+    HandedOver,
+    /// This node leaves, or may not hold leases any more.
+    Ineligible,
+    /// The claim dates from before a recovery of the cluster or a rollback of the disk.
+    Reset,
 }
 
 /// The candidate's state of all leases.
@@ -138,6 +172,19 @@ impl Candidate {
         (self.grant_latency * 2).clamp(ACQUIRE_TIMEOUT, ACQUIRE_TIMEOUT_MAX)
     }
 
+    /// Returns the claim for which a request was sent; `None` if it was given up since.
+    fn claim_for(&mut self, ask: LeaseRequest) -> Option<&mut Claim> {
+        self.claims
+            .get_mut(&ask.lease)
+            .filter(|claim| claim.epoch == ask.epoch)
+    }
+
+    /// Returns the time at which a round was sent; `None` if its answers no longer count.
+    fn sent_at(&self, round: u64) -> Option<Time> {
+        let (_, at) = self.rounds.iter().find(|(known, _)| *known == round)?;
+        Some(*at)
+    }
+
     pub(super) fn granters(&self, lease: LeaseId) -> Vec<NodeId> {
         self.claims
             .get(&lease)
@@ -180,6 +227,7 @@ impl Leases {
         if !self.may_hold() || !self.journal.started || candidate.claims.contains_key(&lease) {
             return None;
         }
+
         let not_before = candidate
             .not_before
             .get(&lease)
@@ -188,37 +236,47 @@ impl Leases {
         if candidate.invited.contains(&lease) {
             return Some(not_before);
         }
-        let mut open: Vec<Time> = Vec::new();
-        for (&voter, leases) in &candidate.free_at {
-            open.extend(leases.get(&lease).filter(|_| self.is_answering(voter, now)));
-        }
-        open.sort_unstable();
-        let free_at = *open.get(self.voters().majority() - 1)?;
+
+        let free_at = self.free_on_majority_at(lease, now)?;
         Some(free_at.max(not_before) + candidate.delay(lease))
+    }
+
+    /// Returns the time from which a majority of the voters may grant a lease; `None` if too few have named a time.
+    fn free_on_majority_at(&self, lease: LeaseId, now: Time) -> Option<Time> {
+        let mut times = Vec::new();
+        for (&voter, leases) in &self.candidate.free_at {
+            if let Some(&free_at) = leases.get(&lease)
+                && self.is_answering(voter, now)
+            {
+                times.push(free_at);
+            }
+        }
+
+        times.sort_unstable();
+        times.get(self.voters().majority() - 1).copied()
     }
 
     /// Returns the time at which the next lease expires or the next attempt is given up.
     pub(super) fn next_claim_deadline(&self) -> Option<Time> {
         let timeout = self.candidate.acquire_timeout();
-        let end = |claim: &Claim| claim.held_until.unwrap_or(claim.since + timeout);
-        self.candidate.claims.values().map(end).min()
+        self.candidate
+            .claims
+            .values()
+            .map(|claim| claim.deadline(timeout))
+            .min()
     }
 
     /// Ends leases that were not renewed, and attempts that did not get a majority in time.
     pub(super) fn expire_claims(&mut self, now: Time) {
         let timeout = self.candidate.acquire_timeout();
-        let is_over = |claim: &Claim| match claim.held_until {
-            Some(until) => until <= now,
-            None => claim.since + timeout <= now,
-        };
         let claims = &self.candidate.claims;
         let over: Vec<LeaseId> = claims
             .iter()
-            .filter(|(_, claim)| is_over(claim))
+            .filter(|(_, claim)| claim.deadline(timeout) <= now)
             .map(|(&lease, _)| lease)
             .collect();
         for lease in over {
-            self.release(lease, true, now);
+            self.release(lease, ReleaseReason::Expired, now);
         }
     }
 
@@ -233,56 +291,51 @@ impl Leases {
                 self.release_all(now);
             }
         }
+
+        // A free lease is asked for at once. Existing claims are repeated only in a full round.
         let mut asks = Vec::new();
         for lease in LeaseId::all() {
             if self.next_request_at(lease, now).is_some_and(|at| at <= now) {
                 asks.push(self.begin_claim(lease, now));
-            } else if let Some(claim) = self.candidate.claims.get(&lease).filter(|_| is_full_round)
-            {
+            } else if is_full_round && let Some(claim) = self.candidate.claims.get(&lease) {
                 asks.push(LeaseRequest {
                     lease,
                     epoch: claim.epoch,
                 });
                 if let Some(until) = claim.held_until {
-                    self.candidate.renewals.asked += 1;
-                    // If the last renewal had been granted, more than this would be left.
-                    self.candidate.renewals.missed +=
-                        u64::from(until.since(now) < HOLD_DURATION - RENEW_EVERY * 3 / 2);
+                    self.candidate.renewals.record(until.since(now));
                 }
             }
         }
-        let probes = is_full_round
+
+        // Even an empty request is useful: its answers tell whether there is a quorum, and which leases are free.
+        let polls_voters = is_full_round
             && self.journal.started
             && (self.may_hold() || self.voters().contains(self.me));
-        if asks.is_empty() && self.candidate.releases.is_empty() && !probes {
-            return;
+        if polls_voters || !asks.is_empty() || !self.candidate.releases.is_empty() {
+            self.send_round(asks, now);
         }
-        self.send_round(asks, now);
     }
 
+    /// Begins an attempt to acquire a lease, under an epoch above all that this node has seen.
     fn begin_claim(&mut self, lease: LeaseId, now: Time) -> LeaseRequest {
         let candidate = &mut self.candidate;
-        let epoch = candidate
-            .epochs
-            .get(&lease)
-            .copied()
-            .unwrap_or(0)
-            .saturating_add(1);
+        let highest = candidate.epochs.get(&lease).copied().unwrap_or(0);
+        let epoch = highest.saturating_add(1);
+        debug!(%lease, epoch, "asking the voters for a lease");
+
         candidate.observe_epoch(lease, epoch);
         candidate.invited.remove(&lease);
         candidate.not_before.remove(&lease);
-        let granted = BTreeMap::new();
-        let refused = BTreeSet::new();
-        candidate.claims.insert(
-            lease,
-            Claim {
-                epoch,
-                granted,
-                refused,
-                since: now,
-                held_until: None,
-            },
-        );
+
+        let claim = Claim {
+            epoch,
+            granted: BTreeMap::new(),
+            refused: BTreeSet::new(),
+            since: now,
+            held_until: None,
+        };
+        candidate.claims.insert(lease, claim);
         LeaseRequest { lease, epoch }
     }
 
@@ -314,15 +367,12 @@ impl Leases {
         ending: &[ExpiringLease],
         now: Time,
     ) {
-        let Some(&(_, asked)) = self
-            .candidate
-            .rounds
-            .iter()
-            .find(|(known, _)| *known == round)
-        else {
+        let Some(asked) = self.candidate.sent_at(round) else {
             return;
         };
         self.candidate.answered.insert(from, now);
+
+        // This replaces the voter's earlier list, as a lease that it no longer names was granted or renewed since.
         let mut open = BTreeMap::new();
         for ending in ending.iter().filter(|ending| ending.lease.is_valid()) {
             self.candidate.observe_epoch(ending.lease, ending.epoch);
@@ -332,6 +382,7 @@ impl Leases {
             );
         }
         self.candidate.free_at.insert(from, open);
+
         for answer in answers {
             match *answer {
                 Answer::Granted(ask) => self.on_granted(from, ask, asked, now),
@@ -362,26 +413,33 @@ impl Leases {
         self.candidate.next_round = self.candidate.next_round.min(now + NOT_READY_RETRY);
     }
 
+    /// Counts a grant that was requested at the time `asked`. With a majority, the lease is acquired or extended.
     fn on_granted(&mut self, from: NodeId, ask: LeaseRequest, asked: Time, now: Time) {
         let majority = self.voters().majority();
-        let Some(claim) = self
-            .candidate
-            .claims
-            .get_mut(&ask.lease)
-            .filter(|claim| claim.epoch == ask.epoch)
-        else {
-            self.candidate.grant_latency = now.since(asked); // the attempt was given up before
-            return;
+        let claim = match self.candidate.claims.get_mut(&ask.lease) {
+            Some(claim) if claim.epoch == ask.epoch => claim,
+            Some(_) | None => {
+                // The attempt was given up before this grant arrived. The next one has to allow for that latency.
+                self.candidate.grant_latency = now.since(asked);
+                return;
+            }
         };
         if claim.held_until.is_none() {
             self.candidate.grant_latency = now.since(claim.since);
         }
+
+        // Answers may arrive out of order, so the latest request counts.
         claim.refused.remove(&from);
-        let last = claim.granted.entry(from).or_default();
-        *last = asked.max(*last);
-        let Some(until) = valid_until(&claim.granted, majority).filter(|&until| now < until) else {
+        let last_asked = claim.granted.entry(from).or_default();
+        *last_asked = asked.max(*last_asked);
+
+        let Some(until) = valid_until(&claim.granted, majority) else {
             return;
         };
+        if until <= now {
+            return;
+        }
+
         let was_held = claim.held_until.is_some();
         claim.held_until = claim.held_until.max(Some(until));
         if !was_held {
@@ -395,33 +453,39 @@ impl Leases {
         }
     }
 
+    /// Counts a refusal, and gives up an attempt that can no longer get a majority.
     fn on_refused(&mut self, from: NodeId, ask: LeaseRequest, now: Time) {
-        let voters = self.voters().clone();
-        let Some(claim) = self
-            .candidate
-            .claims
-            .get_mut(&ask.lease)
-            .filter(|claim| claim.epoch == ask.epoch)
-        else {
+        let Some(claim) = self.candidate.claim_for(ask) else {
             return;
         };
         claim.granted.remove(&from);
         claim.refused.insert(from);
-        let is_attempt = claim.held_until.is_none();
+
+        // A lease that is held stays valid until it expires.
+        if claim.held_until.is_some() {
+            return;
+        }
+
         let refused = claim.refused.clone();
-        let may_grant =
-            |voter: &&NodeId| !refused.contains(*voter) && self.is_answering(**voter, now);
-        if is_attempt && voters.members.iter().filter(may_grant).count() < voters.majority() {
-            self.release(ask.lease, false, now);
+        let voters = self.voters();
+        let possible_grants = voters
+            .members
+            .iter()
+            .filter(|&&voter| !refused.contains(&voter) && self.is_answering(voter, now))
+            .count();
+        if possible_grants < voters.majority() {
+            self.release(ask.lease, ReleaseReason::Refused, now);
         }
     }
 
     /// Gives a claim up and returns it to the voters, so that other nodes need not wait for the grants to expire.
-    fn release(&mut self, lease: LeaseId, expired: bool, now: Time) {
+    fn release(&mut self, lease: LeaseId, reason: ReleaseReason, now: Time) {
         let Some(claim) = self.candidate.claims.remove(&lease) else {
             return;
         };
         let used = claim.held_until.is_some();
+        debug!(%lease, epoch = claim.epoch, was_held = used, ?reason, "giving up a claim on a lease");
+
         self.candidate.releases.push(Release {
             lease,
             epoch: claim.epoch,
@@ -434,7 +498,7 @@ impl Leases {
             self.push_action(Action::Lost {
                 lease,
                 epoch: claim.epoch,
-                expired,
+                expired: reason == ReleaseReason::Expired,
             });
         }
     }
@@ -442,8 +506,9 @@ impl Leases {
     /// Gives up all leases, and forgets the known holders and epochs.
     pub(super) fn drop_claims(&mut self, now: Time) {
         for lease in LeaseId::all() {
-            self.release(lease, false, now);
+            self.release(lease, ReleaseReason::Reset, now);
         }
+
         let candidate = &mut self.candidate;
         candidate.epochs.clear();
         candidate.holders.clear();
@@ -460,15 +525,19 @@ impl Leases {
                 continue;
             };
             let epoch = claim.epoch;
-            let held = claim.held_until.is_some();
-            self.release(lease, false, now);
+            let was_held = claim.held_until.is_some();
+            self.release(lease, ReleaseReason::Ineligible, now);
+            if !was_held {
+                continue;
+            }
+
             let others = self
                 .candidate
                 .eligible
                 .iter()
                 .copied()
                 .filter(|&node| node != self.me);
-            if let Some(successor) = preferred_holder(lease, others).filter(|_| held) {
+            if let Some(successor) = preferred_holder(lease, others) {
                 self.handovers
                     .push((successor, LeaseMessage::Handover { lease, epoch }));
             }
@@ -478,45 +547,47 @@ impl Leases {
     /// Hands over one shard lease to a settled node that should hold it instead, if there is one. Only one lease moves
     /// per round, so that most work goes on. The catalog lease stays: moving it would delay writes and spread no work.
     fn hand_over_one(&mut self, now: Time) {
-        let candidate = &self.candidate;
-        let settled = candidate
-            .settled
-            .iter()
-            .copied()
-            .filter(|node| candidate.eligible.contains(node));
-        let settled: Vec<NodeId> = settled.chain([self.me]).collect();
-        let is_cooled_down = |lease: &LeaseId| {
-            candidate
-                .handed_over
-                .get(lease)
-                .is_none_or(|&at| now.since(at) >= HANDOVER_REPEAT)
-        };
-        let shards = candidate
-            .claims
-            .iter()
-            .filter(|(lease, _)| **lease != LeaseId::CATALOG);
-        let held = shards.filter(|(_, claim)| claim.held_until.is_some());
-        let wanted = held
-            .map(|(&lease, claim)| (lease, claim.epoch))
-            .filter(|(lease, _)| is_cooled_down(lease));
-        let mut moves = wanted.filter_map(|(lease, epoch)| {
-            preferred_holder(lease, settled.iter().copied())
-                .filter(|&successor| successor != self.me)
-                .map(|successor| (lease, epoch, successor))
-        });
-        let Some((lease, epoch, successor)) = moves.next() else {
+        let Some((lease, epoch, successor)) = self.next_handover(now) else {
             return;
         };
+        // Without a quorum the successor could not acquire the lease.
         if !self.has_quorum(now) {
             return;
         }
-        self.release(lease, false, now);
+
+        debug!(%lease, epoch, %successor, "handing a lease over to its preferred holder");
+        self.release(lease, ReleaseReason::HandedOver, now);
         self.candidate
             .not_before
             .insert(lease, now + HANDOVER_COOLDOWN);
         self.candidate.handed_over.insert(lease, now);
         self.handovers
             .push((successor, LeaseMessage::Handover { lease, epoch }));
+    }
+
+    /// Returns the first shard lease of this node that another one should hold, with its epoch and that node.
+    fn next_handover(&self, now: Time) -> Option<(LeaseId, u64, NodeId)> {
+        let candidate = &self.candidate;
+        let mut contenders = candidate.settled.clone();
+        contenders.retain(|node| candidate.eligible.contains(node));
+        contenders.push(self.me);
+
+        for (&lease, claim) in &candidate.claims {
+            if lease == LeaseId::CATALOG || claim.held_until.is_none() {
+                continue;
+            }
+            if let Some(&at) = candidate.handed_over.get(&lease)
+                && now.since(at) < HANDOVER_REPEAT
+            {
+                continue;
+            }
+            if let Some(successor) = preferred_holder(lease, contenders.iter().copied())
+                && successor != self.me
+            {
+                return Some((lease, claim.epoch, successor));
+            }
+        }
+        None
     }
 
     /// Prepares to ask at once for a lease that its holder gave back for this node.

@@ -43,37 +43,40 @@ pub fn desired_voters(
     if listed.is_empty() {
         return current.members.clone();
     }
+
     let size_min = current.members.len().min(3).min(voter_count(listed.len()));
     let target = voter_count(listed.difference(lost).count()).max(size_min);
-    let is_alive = |node: &NodeId| alive.contains(node);
-    let (gone, mut members): (Vec<NodeId>, Vec<NodeId>) = current
+
+    let (lost_voters, mut members): (Vec<NodeId>, Vec<NodeId>) = current
         .members
         .iter()
         .copied()
         .filter(|node| listed.contains(node))
         .partition(|node| lost.contains(node));
-    members.sort_by_key(|node| (!is_alive(node), *node));
-    let others = || {
-        listed
-            .iter()
-            .copied()
-            .filter(|&node| !current.contains(node))
-    };
-    let mut members: Vec<NodeId> = members
-        .into_iter()
-        .chain(others().filter(is_alive))
-        .chain(gone)
-        .take(target)
-        .collect();
+    let (live_others, down_others): (Vec<NodeId>, Vec<NodeId>) = listed
+        .iter()
+        .copied()
+        .filter(|&node| !current.contains(node))
+        .partition(|node| alive.contains(node));
+
+    // The places go to live voters, voters that are down, other live managers and lost voters, in this order.
+    members.sort_by_key(|node| (!alive.contains(node), *node));
+    members.extend(live_others);
+    members.extend(lost_voters);
+    members.truncate(target);
     if members.is_empty() {
         return current.members.clone();
     }
+
+    // Make the number odd: leave out the last newcomer, or else add a manager that is down.
     if members.len().is_multiple_of(2) {
-        match members.iter().rposition(|node| !current.contains(*node)) {
-            Some(added) => drop(members.remove(added)),
-            None => members.extend(others().find(|node| !is_alive(node))),
+        if let Some(newcomer) = members.iter().rposition(|node| !current.contains(*node)) {
+            members.remove(newcomer);
+        } else if let Some(&node) = down_others.first() {
+            members.push(node);
         }
     }
+
     members.sort_unstable();
     members
 }

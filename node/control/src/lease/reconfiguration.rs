@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use shoal_protocol::lease::{Ballot, Grant, LeaseId, LeaseMessage, SetVersion, VoterSet};
 use shoal_protocol::{NodeId, Time};
+use tracing::debug;
 
 use super::disk_trust::DiskTrust;
 use super::{Action, Leases};
@@ -58,12 +59,22 @@ enum Phase {
     Accepting(BTreeSet<NodeId>),
 }
 
+impl Phase {
+    fn has_answer_of(&self, voter: NodeId) -> bool {
+        match self {
+            Self::Preparing(promises) => promises.contains_key(&voter),
+            Self::Accepting(accepted) => accepted.contains(&voter),
+        }
+    }
+}
+
 /// The progress of a new voter that may not grant leases yet.
 #[derive(Debug, Default)]
 struct Joining {
     reports: BTreeMap<NodeId, Vec<Grant>>,
     /// A current voter that has caught up already and so knows every grant of a majority of the previous voters.
     sponsor: Option<NodeId>,
+    /// True once this node has taken over the grants of the previous voters.
     is_adopted: bool,
     asked_to_catch_up: Option<Time>,
 }
@@ -80,6 +91,13 @@ pub(super) struct Reconfiguration {
 }
 
 impl Reconfiguration {
+    /// Returns this node's proposal, if its present ballot is `ballot`.
+    fn proposal_with(&mut self, ballot: Ballot) -> Option<&mut Proposal> {
+        self.proposal
+            .as_mut()
+            .filter(|proposal| proposal.ballot == ballot)
+    }
+
     /// Abandons any change in progress. The highest round is kept for later ballots.
     pub(super) fn abandon(&mut self) {
         *self = Self {
@@ -127,6 +145,8 @@ impl Leases {
             round: self.change.round,
             node: self.me,
         };
+        debug!(round = ballot.round, members = ?value.members, renews, "proposing the next voters");
+
         let phase = Phase::Preparing(BTreeMap::new());
         self.change.proposal = Some(Proposal {
             ballot,
@@ -144,37 +164,20 @@ impl Leases {
         let Some(proposal) = &self.change.proposal else {
             return;
         };
+
         let version = self.voters().version;
         let ballot = proposal.ballot;
-        let (message, missing): (_, Vec<NodeId>) = match &proposal.phase {
-            Phase::Preparing(promises) => {
-                let missing = self
-                    .voters()
-                    .members
-                    .iter()
-                    .filter(|voter| !promises.contains_key(voter));
-                (
-                    LeaseMessage::Prepare { version, ballot },
-                    missing.copied().collect(),
-                )
-            }
-            Phase::Accepting(accepted) => {
-                let missing = self
-                    .voters()
-                    .members
-                    .iter()
-                    .filter(|voter| !accepted.contains(voter));
-                let next = proposal.value.clone();
-                (
-                    LeaseMessage::Accept {
-                        version,
-                        ballot,
-                        next,
-                    },
-                    missing.copied().collect(),
-                )
-            }
+        let message = match &proposal.phase {
+            Phase::Preparing(_) => LeaseMessage::Prepare { version, ballot },
+            Phase::Accepting(_) => LeaseMessage::Accept {
+                version,
+                ballot,
+                next: proposal.value.clone(),
+            },
         };
+
+        let mut missing = self.voters().members.clone();
+        missing.retain(|&voter| !proposal.phase.has_answer_of(voter));
         for voter in missing {
             self.send(voter, message.clone());
         }
@@ -188,8 +191,11 @@ impl Leases {
             self.renew_voters(now);
             return;
         };
+
+        // A proposal that may have sealed a voter has to be finished, as that voter grants nothing until then.
         let has_votes = matches!(proposal.phase, Phase::Accepting(_)) || self.is_sealed();
         if !has_votes && now.since(proposal.began) >= PROPOSAL_TIMEOUT {
+            debug!("dropping the proposal of the next voters, as no majority has promised");
             self.change.proposal = None;
         } else if proposal.retry_at <= now {
             let value = proposal.value.clone();
@@ -205,18 +211,12 @@ impl Leases {
         let Some((_, value)) = self.journal.state.accepted.clone() else {
             return;
         };
-        let position = self
-            .voters()
-            .members
-            .iter()
-            .position(|&voter| voter == self.me)
-            .unwrap_or_default();
-        let timeout = STUCK_AFTER * u32::try_from(position + 1).unwrap_or(u32::MAX);
-        if self
-            .change
-            .sealed_since
-            .is_some_and(|since| now.since(since) >= timeout)
+
+        let timeout = STUCK_AFTER * place_among(self.me, &self.voters().members);
+        if let Some(since) = self.change.sealed_since
+            && now.since(since) >= timeout
         {
+            debug!("completing a change of voters that its proposer left unfinished");
             self.start_ballot(value, false, now, now);
         }
     }
@@ -313,29 +313,28 @@ impl Leases {
         if version != voters.version || !voters.contains(from) || !is_valid {
             return;
         }
-        let Some(proposal) = self
-            .change
-            .proposal
-            .as_mut()
-            .filter(|proposal| proposal.ballot == ballot)
-        else {
+        let Some(proposal) = self.change.proposal_with(ballot) else {
             return;
         };
         let Phase::Preparing(promises) = &mut proposal.phase else {
             return;
         };
+
         promises.insert(from, accepted);
         if promises.len() < voters.majority() {
             return;
         }
+
         // The voters may already have chosen an earlier value, so that value has to be proposed again.
         if let Some((_, value)) = promises
             .values()
             .flatten()
             .max_by_key(|(ballot, _)| *ballot)
         {
-            (proposal.value, proposal.renews) = (value.clone(), false);
+            proposal.value = value.clone();
+            proposal.renews = false;
         }
+
         proposal.phase = Phase::Accepting(BTreeSet::new());
         proposal.retry_at = now + BALLOT_TIMEOUT;
         self.send_proposal();
@@ -352,36 +351,36 @@ impl Leases {
         if version != voters.version || !voters.contains(from) {
             return;
         }
-        let Some(proposal) = self
-            .change
-            .proposal
-            .as_mut()
-            .filter(|proposal| proposal.ballot == ballot)
-        else {
+        let Some(proposal) = self.change.proposal_with(ballot) else {
             return;
         };
         let Phase::Accepting(accepted) = &mut proposal.phase else {
             return;
         };
+
         accepted.insert(from);
         if accepted.len() < voters.majority() {
             return;
         }
-        let decided = proposal.value.clone();
-        let renews = proposal.renews;
-        let concerned: BTreeSet<NodeId> = decided
-            .members
-            .iter()
-            .chain(&decided.previous)
-            .chain(&self.candidate.eligible)
-            .copied()
-            .collect();
-        if renews && self.disk_trust == DiskTrust::RolledBack {
+
+        // Under the new set this node catches up like a new voter, so the grants that it forgot no longer matter.
+        if proposal.renews && self.disk_trust == DiskTrust::RolledBack {
             self.disk_trust = DiskTrust::Trusted;
         }
+
+        let decided = proposal.value.clone();
         self.learn_voters(decided.clone(), now);
-        let me = self.me;
-        for node in concerned.into_iter().filter(|&node| node != me) {
+        self.announce_voters(&decided);
+    }
+
+    /// Sends a decided set to its members, to the previous voters and to all managers that may hold leases.
+    fn announce_voters(&mut self, decided: &VoterSet) {
+        let mut concerned: BTreeSet<NodeId> = decided.members.iter().copied().collect();
+        concerned.extend(&decided.previous);
+        concerned.extend(&self.candidate.eligible);
+        concerned.remove(&self.me);
+
+        for node in concerned {
             self.send(node, LeaseMessage::Decided(decided.clone()));
         }
     }
@@ -391,18 +390,10 @@ impl Leases {
             return;
         }
         self.change.round = self.change.round.max(ballot.round);
-        let position = self
-            .candidate
-            .eligible
-            .iter()
-            .position(|&node| node == self.me)
-            .unwrap_or_default();
-        let backoff = OUTBID_BACKOFF * u32::try_from(position + 1).unwrap_or(u32::MAX);
-        if let Some(proposal) = self
-            .change
-            .proposal
-            .as_mut()
-            .filter(|proposal| proposal.ballot < ballot)
+
+        let backoff = OUTBID_BACKOFF * place_among(self.me, &self.candidate.eligible);
+        if let Some(proposal) = &mut self.change.proposal
+            && proposal.ballot < ballot
         {
             proposal.retry_at = proposal.retry_at.min(now + backoff);
         }
@@ -433,14 +424,15 @@ impl Leases {
         if set.lineage() > self.voters().lineage() {
             self.reset_for_lineage(now);
         }
+
+        // Ballots choose the successor of one set, so they start again with the new one.
         let state = &mut self.journal.state;
         state.voters = set.clone();
-        (state.promised, state.accepted) = (Ballot::default(), None);
+        state.promised = Ballot::default();
+        state.accepted = None;
         self.journal.mark_dirty();
-        self.change = Reconfiguration {
-            round: 0,
-            ..Reconfiguration::default()
-        };
+        self.change = Reconfiguration::default();
+
         self.candidate.voters_changed(now);
         self.push_action(Action::VotersChanged(set.clone()));
         if set.contains(self.me)
@@ -463,12 +455,16 @@ impl Leases {
         self.request_grants(now);
     }
 
+    /// Asks the previous and the current voters for their grants, if this node is a new voter that still needs them.
     fn request_grants(&mut self, now: Time) {
         let Some(joining) = &mut self.change.joining else {
             return;
         };
-        let is_over = |at: Time| now.since(at) >= CATCH_UP_REPEAT;
-        if joining.sponsor.is_some() && joining.asked_to_catch_up.is_some_and(is_over) {
+
+        if joining.sponsor.is_some()
+            && let Some(asked) = joining.asked_to_catch_up
+            && now.since(asked) >= CATCH_UP_REPEAT
+        {
             // The sponsor may be gone, so ask all nodes again, including the sponsor. The grants adopted from it stay
             // valid.
             *joining = Joining {
@@ -476,21 +472,17 @@ impl Leases {
                 ..Joining::default()
             };
         }
-        let Some(joining) = &self.change.joining else {
-            return;
-        };
-        let voters = self.voters();
-        let known: BTreeSet<NodeId> = voters
-            .previous
-            .iter()
-            .chain(&voters.members)
-            .copied()
-            .collect();
-        let missing =
-            |node: &NodeId| joining.sponsor.is_none() && !joining.reports.contains_key(node);
-        for node in known.into_iter().filter(missing).collect::<Vec<_>>() {
-            self.request_grants_from(node);
+
+        if joining.sponsor.is_none() {
+            let voters = &self.journal.state.voters;
+            let mut missing: BTreeSet<NodeId> = voters.previous.iter().copied().collect();
+            missing.extend(&voters.members);
+            missing.retain(|node| !joining.reports.contains_key(node));
+            for node in missing {
+                self.request_grants_from(node);
+            }
         }
+
         self.catch_up(now);
     }
 
@@ -541,29 +533,34 @@ impl Leases {
         if version.saturating_add(1) != voters.version || !may_know {
             return;
         }
-        let Some(joining) = self
-            .change
-            .joining
-            .as_mut()
-            .filter(|joining| joining.sponsor.is_none())
-        else {
+        let Some(joining) = &mut self.change.joining else {
             return;
         };
+        if joining.sponsor.is_some() {
+            return;
+        }
+
         if is_complete {
             // Grants that the sponsor gave under the new set do not matter here: they have a majority without this
             // node.
-            (joining.sponsor, joining.asked_to_catch_up) = (Some(from), None);
+            joining.sponsor = Some(from);
+            joining.asked_to_catch_up = None;
             joining.reports = BTreeMap::from([(from, grants)]);
         } else {
             joining.reports.entry(from).or_insert(grants);
         }
+
         let is_enough = is_complete || joining.reports.len() >= voters.previous_majority();
-        if !is_enough || joining.is_adopted {
-            self.catch_up(now);
-            return;
+        if is_enough && !joining.is_adopted {
+            joining.is_adopted = true;
+            let reports: Vec<Grant> = joining.reports.values().flatten().copied().collect();
+            self.adopt_grants(&reports, now);
         }
-        joining.is_adopted = true;
-        let reports: Vec<Grant> = joining.reports.values().flatten().copied().collect();
+        self.catch_up(now);
+    }
+
+    /// Takes over what the previous voters have granted.
+    fn adopt_grants(&mut self, reports: &[Grant], now: Time) {
         for lease in LeaseId::all() {
             let of_lease: Vec<Grant> = reports
                 .iter()
@@ -578,7 +575,6 @@ impl Leases {
             }
         }
         self.journal.mark_dirty();
-        self.catch_up(now);
     }
 
     /// Requests a merge of the replicated state from a majority of the previous voters, or from one voter that has
@@ -587,38 +583,28 @@ impl Leases {
         let majority = self.voters().previous_majority();
         let me = self.me;
         let version = self.voters().version;
-        let Some(joining) = self
-            .change
-            .joining
-            .as_mut()
-            .filter(|joining| joining.is_adopted)
-        else {
+        let Some(joining) = &mut self.change.joining else {
             return;
         };
-        if joining
-            .asked_to_catch_up
-            .is_some_and(|at| now.since(at) < CATCH_UP_REPEAT)
+
+        // The grants come first, and their reports tell which nodes can be asked for the state.
+        if !joining.is_adopted || joining.reports.is_empty() {
+            return;
+        }
+        if let Some(asked) = joining.asked_to_catch_up
+            && now.since(asked) < CATCH_UP_REPEAT
         {
             return;
         }
-        if joining.reports.is_empty() {
-            return; // no answer has arrived yet
-        }
         joining.asked_to_catch_up = Some(now);
-        let reported = || {
-            joining
-                .reports
-                .keys()
-                .copied()
-                .filter(|&node| node != me)
-                .collect()
-        };
+
         let (from, need) = match joining.sponsor {
             Some(sponsor) => (vec![sponsor], 1),
-            None => (
-                reported(),
-                majority - usize::from(joining.reports.contains_key(&me)),
-            ),
+            None => {
+                let others = joining.reports.keys().copied().filter(|&node| node != me);
+                let own_copy = usize::from(joining.reports.contains_key(&me));
+                (others.collect(), majority - own_copy)
+            }
         };
         if need == 0 {
             self.on_caught_up(version);
@@ -639,9 +625,17 @@ impl Leases {
             .as_ref()
             .is_some_and(|joining| joining.is_adopted);
         if is_adopted && version == self.voters().version {
+            debug!(version, "caught up with the previous voters");
             self.change.joining = None;
             self.journal.state.ready = version;
             self.journal.mark_dirty();
         }
     }
+}
+
+/// Returns the place of `me` in `nodes`, counted from 1; also 1 if it is missing. Timeouts are multiplied by it, so
+/// that nodes do not act at the same time.
+fn place_among(me: NodeId, nodes: &[NodeId]) -> u32 {
+    let position = nodes.iter().position(|&node| node == me).unwrap_or(0);
+    u32::try_from(position + 1).unwrap_or(u32::MAX)
 }

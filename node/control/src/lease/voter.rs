@@ -32,6 +32,18 @@ pub struct Granted {
     pub holder: Holder,
 }
 
+impl Granted {
+    fn from_report(report: &Grant) -> Self {
+        Self {
+            epoch: report.epoch,
+            holder: Holder {
+                node: report.holder,
+                incarnation: report.incarnation,
+            },
+        }
+    }
+}
+
 /// A voter's decision on one request for a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Vote {
@@ -96,6 +108,7 @@ impl GrantState {
                 is_new_epoch: false,
             };
         }
+
         let remaining = self.remaining(now);
         if let Some(granted) = self.granted {
             let same_node = granted.holder.node == requester.node;
@@ -106,6 +119,7 @@ impl GrantState {
                 return Vote::Refused { granted, remaining };
             }
         }
+
         *self = Self {
             granted: Some(wanted),
             until: now + GRANT_DURATION,
@@ -119,14 +133,14 @@ impl GrantState {
     /// An epoch under which no node ever held the lease is forgotten. Otherwise it would block renewals by the real
     /// holder, whose epoch may be lower.
     pub(super) fn release(&mut self, requester: Holder, epoch: u64, used: bool) -> bool {
-        if self.granted
-            != Some(Granted {
-                epoch,
-                holder: requester,
-            })
-        {
+        let released = Granted {
+            epoch,
+            holder: requester,
+        };
+        if self.granted != Some(released) {
             return false;
         }
+
         self.until = Time(0);
         match self.before.take() {
             Some(before) if !used => {
@@ -155,32 +169,31 @@ impl GrantState {
     /// node may go on under that epoch, and if any report has time left, the voter waits for one full lease time before
     /// it grants the lease.
     pub(super) fn adopt(&mut self, reports: &[Grant], now: Time) {
-        let as_granted = |grant: &Grant| Granted {
-            epoch: grant.epoch,
-            holder: Holder {
-                node: grant.holder,
-                incarnation: grant.incarnation,
-            },
+        let mut known: Vec<Granted> = reports.iter().map(Granted::from_report).collect();
+        known.extend(self.granted);
+        let Some(&highest) = known.iter().max() else {
+            return;
         };
-        let known = || reports.iter().map(as_granted).chain(self.granted);
-        let Some(highest) = known().max() else { return };
-        let live = || {
-            reports
-                .iter()
-                .filter(|grant| grant.remaining_ms > 0)
-                .map(as_granted)
-        };
-        let agreed = known().all(|other| other == highest || other.epoch < highest.epoch)
-            && live().all(|other| other == highest);
-        let holder = if agreed {
-            highest.holder
-        } else {
+        let unexpired: Vec<Granted> = reports
+            .iter()
+            .filter(|report| report.remaining_ms > 0)
+            .map(Granted::from_report)
+            .collect();
+
+        let is_epoch_disputed = known
+            .iter()
+            .any(|&other| other != highest && other.epoch >= highest.epoch);
+        let has_unexpired_rival = unexpired.iter().any(|&other| other != highest);
+        let holder = if is_epoch_disputed || has_unexpired_rival {
             Holder::default()
-        };
-        let until = if live().next().is_some() {
-            now + GRANT_DURATION
         } else {
+            highest.holder
+        };
+
+        let until = if unexpired.is_empty() {
             Time(0)
+        } else {
+            now + GRANT_DURATION
         };
         *self = Self {
             granted: Some(Granted { holder, ..highest }),

@@ -104,27 +104,27 @@ pub(crate) async fn run(client: &Client, args: CreateArgs) -> Result<(), CliErro
     let secrets = secrets::resolve(client, Kind::Secret, &args.secret).await?;
     let configs = secrets::resolve(client, Kind::Config, &args.config).await?;
     let attachments = networks::resolve(client, &args.network).await?;
+
     let mut spec = build(args)?;
     check_schedule(client, &spec, None).await?;
     let template = &mut spec.task_template;
     networks::change(&mut template.networks, &[], attachments)?;
     secrets::change_secrets(&mut template.container_spec, &[], secrets);
     secrets::change_configs(&mut template.container_spec, &[], configs);
+
     let auth = registry::header(&template.container_spec.image, registry).await?;
     let unpinned = registry::pin(client, template, registry, auth.as_deref()).await?;
     let created: Created = client
         .post_as(auth.as_deref(), registry.create_path(), &spec)
         .await?;
-    warn(
-        &unpinned
-            .iter()
-            .map(ToString::to_string)
-            .chain(created.warnings)
-            .collect::<Vec<_>>(),
-    );
+
+    let mut warnings: Vec<String> = unpinned.iter().map(ToString::to_string).collect();
+    warnings.extend(created.warnings);
+    warn(&warnings);
     warn_of_split_volumes(&spec, None);
     estimate_pause(client, &spec, None).await;
     print(&format!("{}\n", created.id))?;
+
     if wait.detach {
         return Ok(());
     }

@@ -93,9 +93,11 @@ async fn write_group(
     {
         group.push(next);
     }
+
     let result = write(disk, group.iter().map(|(_, batch)| batch)).await;
     let retry_separately =
         matches!(result, Err(WriteFailure::Disk(DiskError::Full { .. }))) && group.len() > 1;
+
     for (token, batch) in &group {
         let result = if retry_separately {
             write(disk, std::iter::once(batch)).await

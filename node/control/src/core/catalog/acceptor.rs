@@ -4,6 +4,7 @@ use shoal_protocol::NodeId;
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::message::{Append, AppendError, Appended};
 use shoal_protocol::token::Role;
+use tracing::debug;
 
 use crate::core::outbox::{AfterPersist, Outbox};
 use crate::core::replication::replica::Replica;
@@ -23,6 +24,7 @@ pub(crate) fn append(
 ) -> Option<Appended> {
     let Append { voters, proposal } = append;
     let ballot = proposal.ballot;
+
     let may_store =
         role == Role::Manager && leases.may_append(voters, LeaseId::CATALOG, ballot.epoch);
     let stored = if may_store {
@@ -30,19 +32,20 @@ pub(crate) fn append(
     } else {
         Err(AppendError::Fenced)
     };
+
     match stored {
         Ok(space) => {
-            outbox.persist_now(
-                AfterPersist::Append {
-                    to: from,
-                    voters,
-                    ballot,
-                },
-                space,
-            );
+            let reply = AfterPersist::Append {
+                to: from,
+                voters,
+                ballot,
+            };
+            outbox.persist_now(reply, space);
             None
         }
         Err(error) => {
+            debug!(%from, epoch = ballot.epoch, ?error, "refusing a proposal");
+            // The proposer has the decided writes that this voter lacks.
             if error == AppendError::Behind {
                 sessions.request(from);
             }

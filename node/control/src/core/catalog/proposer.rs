@@ -184,9 +184,9 @@ impl Proposer {
 
     /// Adds a voter's report if it belongs to the quorum read of this term.
     pub(crate) fn handle_report(&mut self, from: NodeId, number: u64, report: &HistoryReport) {
-        self.read
-            .iter_mut()
-            .for_each(|read| read.handle_report(from, number, report));
+        if let Some(read) = &mut self.read {
+            read.handle_report(from, number, report);
+        }
     }
 
     /// Sets the voters. After a change, the proposal in flight is sent to the new ones.
@@ -256,13 +256,14 @@ impl Proposer {
         if self.is_busy() || !leadership.may_propose(replica.store(), now.time) {
             return (false, answers);
         }
+
         if leadership.ready_epoch(LeaseId::CATALOG).is_none() {
             let granters = leadership.leases().granters(LeaseId::CATALOG);
-            return (
-                self.take_over(&granters, replica, sessions, outbox, now.time),
-                answers,
-            );
+            let has_proposed = self.take_over(&granters, replica, sessions, outbox, now.time);
+            return (has_proposed, answers);
         }
+
+        // Many writes may be answered at once, but the first one that needs a proposal ends the loop.
         let delayed = |write: &_| leadership.delays(write, replica.store(), nodes);
         let is_down = |node| nodes.health(node).is_gone();
         let mut has_changed = false;
@@ -272,7 +273,9 @@ impl Proposer {
                 answers.push((origin, answer));
             }
         }
-        (has_changed | self.propose_maintenance(replica), answers)
+
+        has_changed |= self.propose_maintenance(replica);
+        (has_changed, answers)
     }
 
     /// Proposes what has to be decided before this holder takes requests, as soon as it knows that from `granters`, the
@@ -337,47 +340,52 @@ impl Proposer {
         if self.is_busy() {
             return None;
         }
+
         let next = self.queue.iter().position(|(_, write)| !delayed(write))?;
         let (origin, write) = self.queue.remove(next)?;
-        if let Some(deduplicate) = self.deduplicate(origin, replica.store()) {
-            return Some(deduplicate);
+        if let Some(outcome) = self.deduplicate(origin, replica.store()) {
+            debug!(from = %origin.node, "skipping a write that was already handled or given up");
+            return Some(outcome);
         }
+
         let empty = self.next_proposal(replica);
-        match self.plan(&write, empty.at, replica.store(), is_down, wall) {
+        let planned = self.plan(&write, empty.at, replica.store(), is_down, wall);
+        let (planned, mut records) = match planned {
+            Ok(planned) => planned,
             Err(error) => {
                 debug!(from = %origin.node, %error, "write denied");
                 self.denied.remember(origin, error.clone());
                 return Some(Dequeued::Answered(origin, Err(error)));
             }
-            Ok((planned, records)) if records.is_empty() => {
-                return Some(Dequeued::Answered(origin, Ok(planned.written)));
-            }
-            Ok((planned, records)) if planned.is_first_step => {
-                self.propose(
-                    Purpose::FirstStep(origin, write),
-                    Proposal { records, ..empty },
-                );
-            }
-            Ok((PlannedWrite { written, .. }, mut records)) => {
-                let log = RequestLog::next(
-                    replica.store().request_log(origin.node),
-                    origin.request,
-                    &written,
-                );
-                let log = build_record(
-                    Key::Requests(origin.node),
-                    empty.at.stamp,
-                    self.me,
-                    Some(&Value::Requests(log)),
-                );
-                records.extend(log.ok());
-                self.propose(
-                    Purpose::Request(origin, written),
-                    Proposal { records, ..empty },
-                );
-            }
+        };
+        if records.is_empty() {
+            return Some(Dequeued::Answered(origin, Ok(planned.written)));
         }
+
+        let purpose = if planned.is_first_step {
+            Purpose::FirstStep(origin, write)
+        } else {
+            let log =
+                self.request_log_record(origin, &planned.written, empty.at.stamp, replica.store());
+            records.extend(log.ok());
+            Purpose::Request(origin, planned.written)
+        };
+        self.propose(purpose, Proposal { records, ..empty });
         Some(Dequeued::Proposed)
+    }
+
+    /// Returns the record that logs the answer to a request. It is decided together with the write, so that any later
+    /// holder answers a duplicate instead of carrying it out again.
+    fn request_log_record(
+        &self,
+        origin: Origin,
+        written: &Written,
+        stamp: Stamp,
+        store: &Store,
+    ) -> Result<Record, PutError> {
+        let log = RequestLog::next(store.request_log(origin.node), origin.request, written);
+        let key = Key::Requests(origin.node);
+        build_record(key, stamp, self.me, Some(&Value::Requests(log)))
     }
 
     /// Returns the outcome of a duplicate: a request that this holder or an earlier one has already handled.
@@ -405,24 +413,19 @@ impl Proposer {
         is_down: impl Fn(NodeId) -> bool,
         wall: WallTime,
     ) -> Result<(PlannedWrite, Vec<Record>), WriteError> {
-        let planned = write_rules::plan_write(
-            write,
-            store,
-            is_down,
-            WriteVersion {
-                index: at.index,
-                wall,
-            },
-        )?;
-        let records = planned
-            .changes
-            .iter()
-            .map(|(key, value)| build_record(*key, at.stamp, self.me, value.as_ref()));
-        let records = records.collect::<Result<Vec<Record>, PutError>>();
-        Ok((
-            planned,
-            records.map_err(|error| WriteError::Invalid(error.to_string()))?,
-        ))
+        let version = WriteVersion {
+            index: at.index,
+            wall,
+        };
+        let planned = write_rules::plan_write(write, store, is_down, version)?;
+
+        let mut records = Vec::new();
+        for (key, value) in &planned.changes {
+            let record = build_record(*key, at.stamp, self.me, value.as_ref())
+                .map_err(|error| WriteError::Invalid(error.to_string()))?;
+            records.push(record);
+        }
+        Ok((planned, records))
     }
 
     /// Proposes a change that the holder makes by itself: other address shares, or else tombstones that need not be
@@ -431,36 +434,49 @@ impl Proposer {
         if self.is_busy() {
             return false;
         }
-        let mut changes = Vec::new();
-        if std::mem::take(&mut self.are_shares_stale) {
-            let Changes {
-                records,
-                are_tasks_awaited,
-            } = address_shares::changes(replica.store());
-            changes = records;
-            self.are_tasks_awaited = are_tasks_awaited;
+        self.propose_address_shares(replica) || self.propose_collection(replica)
+    }
+
+    /// Proposes other shares of the networks' addresses. Returns whether it did.
+    fn propose_address_shares(&mut self, replica: &Replica) -> bool {
+        if !std::mem::take(&mut self.are_shares_stale) {
+            return false;
         }
-        if !changes.is_empty() {
-            let empty = self.next_proposal(replica);
-            let records = changes
-                .iter()
-                .map(|(key, shares)| build_record(*key, empty.at.stamp, self.me, shares.as_ref()));
-            match records.collect::<Result<Vec<Record>, PutError>>() {
-                Ok(records) => {
-                    self.propose(Purpose::Maintenance, Proposal { records, ..empty });
-                    return true;
-                }
-                Err(error) => {
-                    tracing::error!(%error, "failed to encode the address shares of the networks")
-                }
+
+        let Changes {
+            records: changes,
+            are_tasks_awaited,
+        } = address_shares::changes(replica.store());
+        self.are_tasks_awaited = are_tasks_awaited;
+        if changes.is_empty() {
+            return false;
+        }
+
+        let empty = self.next_proposal(replica);
+        let records = changes
+            .iter()
+            .map(|(key, shares)| build_record(*key, empty.at.stamp, self.me, shares.as_ref()));
+        match records.collect::<Result<Vec<Record>, PutError>>() {
+            Ok(records) => {
+                self.propose(Purpose::Maintenance, Proposal { records, ..empty });
+                true
+            }
+            Err(error) => {
+                tracing::error!(%error, "failed to encode the address shares of the networks");
+                false
             }
         }
+    }
+
+    /// Proposes to collect the tombstones that every node has on disk. Returns whether there are any.
+    fn propose_collection(&mut self, replica: &Replica) -> bool {
         // The key of a certificate may have been written again since its removal.
         self.collectable
             .retain(|key| replica.store().is_removed(key));
         if self.collectable.is_empty() {
             return false;
         }
+
         let empty = self.next_proposal(replica);
         let keys = std::iter::from_fn(|| self.collectable.pop_first()).take(COLLECTED_MAX);
         let records = keys
@@ -510,32 +526,39 @@ impl Proposer {
     pub(crate) fn due(&mut self, now: Time) -> Option<(Vec<NodeId>, Append)> {
         let in_flight = self.in_flight.as_mut()?;
         let voters = in_flight.due(&self.voters, now);
-        let append = || Append {
+        if voters.is_empty() {
+            return None;
+        }
+
+        let append = Append {
             voters: self.voters.version,
             proposal: in_flight.proposal.clone(),
         };
-        (!voters.is_empty()).then(|| (voters, append()))
+        Some((voters, append))
     }
 
     /// Handles a voter's answer.
     pub(crate) fn handle_appended(&mut self, from: NodeId, answer: Appended) {
-        let is_voter = self.voters.version == answer.voters && self.voters.contains(from);
-        let in_flight = self
-            .in_flight
-            .as_mut()
-            .filter(|in_flight| in_flight.proposal.ballot == answer.ballot);
-        if let Some(in_flight) = in_flight.filter(|_| is_voter) {
+        if self.voters.version != answer.voters || !self.voters.contains(from) {
+            return;
+        }
+
+        if let Some(in_flight) = &mut self.in_flight
+            && in_flight.proposal.ballot == answer.ballot
+        {
             in_flight.handle_appended(from, answer);
         }
     }
 
     /// Removes and returns the proposal in flight if it is decided.
     pub(crate) fn take_decided(&mut self) -> Option<Decided> {
-        let is_decided =
-            |in_flight: &mut InFlight| in_flight.outcome(&self.voters) == Outcome::Decided;
+        if self.in_flight.as_ref()?.outcome(&self.voters) != Outcome::Decided {
+            return None;
+        }
+
         let InFlight {
             purpose, proposal, ..
-        } = self.in_flight.take_if(is_decided)?;
+        } = self.in_flight.take()?;
         let mut decided = Decided {
             proposal,
             answer: None,
@@ -543,6 +566,7 @@ impl Proposer {
         };
         match purpose {
             Purpose::Request(origin, written) => decided.answer = Some((origin, Ok(written))),
+            // The write itself comes next, and is checked against the state after its first step.
             Purpose::FirstStep(origin, write) => self.queue.push_front((origin, write)),
             Purpose::Refusal(origin, error) => {
                 // Another copy of the request may arrive when there is space again. It has to get the same answer.
@@ -571,6 +595,8 @@ impl Proposer {
         let Some(origin) = in_flight.purpose.origin() else {
             return false;
         };
+
+        debug!(from = %origin.node, %error, "giving up a write, as too few voters have space for it");
         let after = in_flight.proposal.after;
         let empty = self.next_proposal(replica);
         self.propose(Purpose::Refusal(origin, error), Proposal { after, ..empty });

@@ -113,6 +113,7 @@ pub fn plan_write(
 ) -> Result<PlannedWrite, WriteError> {
     // The node that took the request made the same check, but may run another version.
     write.check()?;
+
     match write {
         Write::CreateService {
             id,
@@ -132,12 +133,7 @@ pub fn plan_write(
             credentials,
             previous,
         } => credentials::reseal(*id, *version, credentials, previous, store),
-        Write::RemoveService { id } => match Key::Service(*id) {
-            key if store.is_removed(&key) => Err(not_found("service", *id)),
-            // A service can be removed even if its record cannot be read.
-            key if store.stamp(&key).is_some() => Ok(PlannedWrite::one(key, None, 0)),
-            _ => Err(not_found("service", *id)),
-        },
+        Write::RemoveService { id } => remove_service(*id, store),
         Write::AdmitNode {
             id,
             role,
@@ -220,6 +216,7 @@ fn create_service(
 ) -> Result<PlannedWrite, WriteError> {
     credentials::check(credentials)?;
     let spec = read_service_spec(json)?;
+
     if store.stamp(&Key::Service(id)).is_some() {
         return Err(WriteError::Conflict(format!(
             "service {id} already exists or was removed"
@@ -239,10 +236,12 @@ fn create_service(
             "the cluster has {SERVICES_MAX} services, which is the limit"
         )));
     }
+
     objects::check_used(&spec, store)?;
     let warnings = conflicts::check_service(id, &spec, store)?;
     volumes::check_service(id, &spec, store)?;
     let ports = allocate_ports(id, &spec, &[], store)?;
+
     let service = ServiceObject {
         index: at.index,
         created: at.wall,
@@ -337,6 +336,15 @@ fn update_service(
         front_doors: Vec::new(),
     };
     Ok(schedules::with_runs(id, service, &spec, store, at)?.with_warnings(warnings))
+}
+
+/// Removes a service, even if its record cannot be read.
+fn remove_service(id: ServiceId, store: &Store) -> Result<PlannedWrite, WriteError> {
+    let key = Key::Service(id);
+    if store.is_removed(&key) || store.stamp(&key).is_none() {
+        return Err(not_found("service", id));
+    }
+    Ok(PlannedWrite::one(key, None, 0))
 }
 
 fn allocate_ports(
@@ -603,51 +611,30 @@ fn update_cluster(
         return Err(WriteError::OutOfSequence);
     }
     objects::check_named(cluster, current, store)?;
-    let is_same_root = current.root_pem == cluster.root_pem;
-    if is_same_root != (current.key_generation == cluster.key_generation)
-        || !is_same_root && cluster.key_generation != current.key_generation + 1
-    {
+
+    let is_new_root = current.root_pem != cluster.root_pem;
+    let key_generation = if is_new_root {
+        current.key_generation + 1
+    } else {
+        current.key_generation
+    };
+    if cluster.key_generation != key_generation {
         return Err(WriteError::Invalid(
             "a new root needs the next key generation".to_owned(),
         ));
     }
-    let is_left_out = |(node, _, spec): (NodeId, &NodeObject, &NodeSpec)| {
-        spec.role == Role::Manager && !cluster.keys.contains_key(&node)
-    };
-    if !is_same_root && store.nodes().any(is_left_out) {
-        // That manager was promoted while the keys were created. Without them it could not order writes.
-        return Err(WriteError::Precondition(
-            "a manager was added after the keys were created; create them again".to_owned(),
-        ));
+    if is_new_root {
+        check_new_key_owners(cluster, store)?;
     }
-    let has_key = |voter: &&NodeId| cluster.keys.get(voter).is_some_and(|key| !key.is_empty());
-    if !is_same_root
-        && store
-            .voters()
-            .is_some_and(|all| all.members.iter().filter(has_key).count() < all.majority())
-    {
-        // This write survives the loss of any minority of the voters, so the key has to survive it too.
-        return Err(WriteError::Precondition(
-            "fewer than a majority of the managers that vote would get the new keys; create them again".to_owned(),
-        ));
-    }
-    if !is_same_root
-        && !store
-            .nodes()
-            .any(|(node, _, spec)| spec.role == Role::Manager && has_key(&&node))
-    {
-        // A demoted node votes until it is replaced, but hands the key to nobody: all secrets would be lost.
-        return Err(WriteError::Precondition(
-            "the managers that would get the new keys were demoted meanwhile; create the keys again".to_owned(),
-        ));
-    }
-    if !(current.lock..=current.lock + 1).contains(&cluster.lock)
-        || cluster.settings.auto_lock && cluster.lock == 0
-    {
+
+    let is_same_or_next_lock = (current.lock..=current.lock + 1).contains(&cluster.lock);
+    let lacks_unlock_key = cluster.settings.auto_lock && cluster.lock == 0;
+    if !is_same_or_next_lock || lacks_unlock_key {
         return Err(WriteError::Invalid(
             "a new unlock key needs the next number".to_owned(),
         ));
     }
+
     let index = at.index;
     let cluster = ClusterObject {
         index,
@@ -660,4 +647,46 @@ fn update_cluster(
         Some(Value::Cluster(cluster)),
         index,
     ))
+}
+
+/// Refuses new keys that too few managers would get. Roles may have changed since the keys were created.
+fn check_new_key_owners(cluster: &ClusterObject, store: &Store) -> Result<(), WriteError> {
+    let managers: Vec<NodeId> = store
+        .nodes()
+        .filter(|(_, _, spec)| spec.role == Role::Manager)
+        .map(|(node, ..)| node)
+        .collect();
+
+    // Without the keys, a manager could not order writes.
+    if managers.iter().any(|node| !cluster.keys.contains_key(node)) {
+        return Err(WriteError::Precondition(
+            "a manager was added after the keys were created; create them again".to_owned(),
+        ));
+    }
+
+    // This write survives the loss of any minority of the voters, so the key has to survive it too.
+    if let Some(voters) = store.voters()
+        && count_key_owners(cluster, &voters.members) < voters.majority()
+    {
+        return Err(WriteError::Precondition(
+            "fewer than a majority of the managers that vote would get the new keys; create them again".to_owned(),
+        ));
+    }
+
+    // A demoted node votes until it is replaced, but hands the key to nobody: all secrets would be lost.
+    if count_key_owners(cluster, &managers) == 0 {
+        return Err(WriteError::Precondition(
+            "the managers that would get the new keys were demoted meanwhile; create the keys again".to_owned(),
+        ));
+    }
+    Ok(())
+}
+
+/// Returns for how many of `nodes` the cluster object has a copy of the key.
+fn count_key_owners(cluster: &ClusterObject, nodes: &[NodeId]) -> usize {
+    nodes
+        .iter()
+        .filter_map(|node| cluster.keys.get(node))
+        .filter(|key| !key.is_empty())
+        .count()
 }

@@ -3,9 +3,9 @@
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::message::PeerMessage;
 use shoal_protocol::spec::Availability;
-use shoal_protocol::token::RoleGrant;
 use shoal_protocol::write::{Write, WriteError, Written};
-use shoal_protocol::{Key, NodeId, Time};
+use shoal_protocol::{Key, Time};
+use tracing::debug;
 
 use super::Requests;
 use crate::core::catalog::disk_full;
@@ -32,30 +32,44 @@ impl Requests {
         outbox: &mut Outbox,
         now: Time,
     ) {
-        let full = outbox.disk_errors().full();
-        let refused = if !roles.is_manager(self.me) {
-            Some(roles.not_manager())
-        } else if let Some(refusal) = full.filter(|_| disk_full::write_needs_space(&write, store)) {
-            // The other voters could store the write. But users of this node should learn of the full disk now, not
-            // when this is the last voter left.
-            Some(WriteError::Storage(refusal.to_owned()))
-        } else if let Write::RaiseLevel { to } = &write
-            && let Err(refusal) = level::check(*to, store)
-        {
-            // The holder would check the same, but a version that does not know this request could not answer.
-            Some(refusal)
-        } else {
-            write
-                .check()
-                .and_then(|()| self.add(request, write, now))
-                .err()
-        };
-        if let Some(error) = refused {
+        let queued = self
+            .check_locally(&write, store, roles, outbox)
+            .and_then(|()| self.add(request, write, now));
+        if let Err(error) = queued {
+            debug!(%error, "refusing a write without asking the holder");
             outbox.push(Action::Reply {
                 request,
                 result: Err(error),
             });
         }
+    }
+
+    /// Makes the checks that need no word from the holder of the catalog lease.
+    fn check_locally(
+        &self,
+        write: &Write,
+        store: &Store,
+        roles: Roles<'_>,
+        outbox: &Outbox,
+    ) -> Result<(), WriteError> {
+        if !roles.is_manager(self.me) {
+            return Err(roles.not_manager());
+        }
+
+        // The other voters could store the write. But users of this node should learn of the full disk now, not when
+        // this is the last voter left.
+        if let Some(refusal) = outbox.disk_errors().full()
+            && disk_full::write_needs_space(write, store)
+        {
+            return Err(WriteError::Storage(refusal.to_owned()));
+        }
+
+        // The holder would check the same, but a version that does not know this request could not answer.
+        if let Write::RaiseLevel { to } = write {
+            level::check(*to, store)?;
+        }
+
+        write.check()
     }
 
     /// Sends users' writes to the holder of the catalog lease, which may be this node.
@@ -71,42 +85,42 @@ impl Requests {
         if self.waiting.is_empty() {
             return;
         }
-        let here = leadership
-            .writable_epoch(LeaseId::CATALOG, store, now)
-            .map(|epoch| (self.me, epoch));
-        let Some((holder, epoch)) = here.or_else(|| leadership.leases().holder(LeaseId::CATALOG))
-        else {
-            return;
+
+        // Without a known holder, or without a way to it, the writes keep waiting.
+        let (holder, epoch, via) = match leadership.writable_epoch(LeaseId::CATALOG, store, now) {
+            Some(epoch) => (self.me, epoch, self.me),
+            None => {
+                let Some((holder, epoch)) = leadership.leases().holder(LeaseId::CATALOG) else {
+                    return;
+                };
+                let roles = Roles::new(store, nodes, leadership.voters());
+                let Some(via) = self.next_hop(holder, nodes, roles) else {
+                    return;
+                };
+                (holder, epoch, via)
+            }
         };
-        let roles = Roles::new(store, nodes, leadership.voters());
-        let via = if here.is_some() {
-            Some(self.me)
-        } else {
-            self.next_hop(holder, nodes, roles)
-        };
-        let Some(via) = via else { return };
+
+        let node = self.me;
         for (request, write) in self.take_due((holder, epoch), via, now) {
-            let node = self.me;
-            if via != self.me {
-                outbox.send(
-                    via,
-                    PeerMessage::Write {
-                        node,
-                        request,
-                        epoch,
-                        write,
-                    },
-                );
-            } else if !proposer.enqueue(
-                Origin {
+            if via == self.me {
+                let origin = Origin {
                     node,
                     via,
                     request,
                     epoch,
-                },
-                write,
-            ) {
-                self.returned(node, epoch, request);
+                };
+                if !proposer.enqueue(origin, write) {
+                    self.returned(node, epoch, request);
+                }
+            } else {
+                let message = PeerMessage::Write {
+                    node,
+                    request,
+                    epoch,
+                    write,
+                };
+                outbox.send(via, message);
             }
         }
     }
@@ -139,25 +153,25 @@ impl Requests {
             request,
             epoch,
         } = origin;
-        let holder = leases
-            .holder(LeaseId::CATALOG)
-            .filter(|(holder, holder_epoch)| {
-                *holder_epoch == epoch
-                    && *holder != self.me
-                    && *holder != node
-                    && nodes.is_connected(*holder)
-            });
-        match holder {
-            Some((holder, _)) if via == node => outbox.send(
-                holder,
-                PeerMessage::Write {
-                    node,
-                    request,
-                    epoch,
-                    write,
-                },
-            ),
-            _ => self.answer(origin, None, outbox),
+
+        let is_first_hop = via == node;
+        if is_first_hop
+            && let Some((holder, holder_epoch)) = leases.holder(LeaseId::CATALOG)
+            && holder_epoch == epoch
+            && holder != self.me
+            && holder != node
+            && nodes.is_connected(holder)
+        {
+            debug!(from = %node, %holder, "forwarding a write of another manager");
+            let message = PeerMessage::Write {
+                node,
+                request,
+                epoch,
+                write,
+            };
+            outbox.send(holder, message);
+        } else {
+            self.answer(origin, None, outbox);
         }
     }
 
@@ -227,25 +241,18 @@ impl Requests {
         {
             return;
         }
+
         let key_generation = store.cluster().map_or(0, |cluster| cluster.key_generation);
-        let is_unknown = |node: NodeId| store.stamp(&Key::Node(node)).is_none();
-        let admit = |(
-            &id,
-            &RoleGrant {
-                role,
-                key_generation: proved,
-                ..
-            },
-        ): (&NodeId, &RoleGrant)| {
-            let write = Write::AdmitNode {
-                id,
-                role,
-                availability: Availability::Active,
-            };
-            (is_unknown(id) && proved == key_generation).then_some(write)
-        };
-        for write in nodes.connected().iter().filter_map(admit) {
-            self.add_internal(write, now);
+        for (&id, grant) in nodes.connected() {
+            let is_unknown = store.stamp(&Key::Node(id)).is_none();
+            if is_unknown && grant.key_generation == key_generation {
+                let write = Write::AdmitNode {
+                    id,
+                    role: grant.role,
+                    availability: Availability::Active,
+                };
+                self.add_internal(write, now);
+            }
         }
     }
 }

@@ -184,6 +184,11 @@ impl Cluster {
         self.services.get(&service).unwrap_or(&NONE)
     }
 
+    /// Returns the number of tasks of a service on one node.
+    fn task_count(&self, service: ServiceId, node: NodeId) -> u64 {
+        self.tasks_of(service).get(&node).copied().unwrap_or(0)
+    }
+
     /// Counts a task on a node. Does nothing if the node is not in the cluster.
     pub fn occupy(&mut self, node: NodeId, service: ServiceId, resources: TaskResources<'_>) {
         let Some(Node { usage, .. }) = self.nodes.get_mut(&node) else {
@@ -408,16 +413,7 @@ impl<'a> Request<'a> {
         let Some(node) = cluster.nodes.get(&id) else {
             return Some(Filter::NotReady);
         };
-        filter::refusal(
-            self,
-            id,
-            node,
-            cluster
-                .tasks_of(self.service)
-                .get(&id)
-                .copied()
-                .unwrap_or(0),
-        )
+        filter::refusal(self, id, node, cluster.task_count(self.service, id))
     }
 }
 
@@ -515,18 +511,11 @@ impl Placer {
         let Some(best) = self.fitting.best() else {
             return true;
         };
-        let tasks = cluster
-            .tasks_of(request.service)
-            .get(&id)
-            .copied()
-            .unwrap_or(0);
-        let Some(own) = cluster
-            .nodes
-            .get(&id)
-            .map(|node| rank::rank(request, id, node, tasks))
-        else {
+        let Some(node) = cluster.nodes.get(&id) else {
             return false;
         };
+
+        let own = rank::rank(request, id, node, cluster.task_count(request.service, id));
         let best = best.rank;
         request.spread.is_empty()
             && (own.suspect, own.avoided, own.service_tasks)
@@ -541,11 +530,8 @@ impl Placer {
         let Some(node) = cluster.nodes.get(&id) else {
             return;
         };
-        let tasks = cluster
-            .tasks_of(request.service)
-            .get(&id)
-            .copied()
-            .unwrap_or(0);
+
+        let tasks = cluster.task_count(request.service, id);
         heap.retain(|Reverse(rank)| rank.id != id);
         if filter::refusal(request, id, node, tasks).is_none() {
             heap.push(Reverse(rank::rank(request, id, node, tasks)));
@@ -562,12 +548,10 @@ impl Placer {
         let mut placed = None;
         fitting.place(0, &mut |best| {
             placed = Some(assign(request, best.id, cluster));
+
+            // With one more task the node either gets a new rank, or is full and leaves the ranking.
             let node = cluster.nodes.get(&best.id)?;
-            let tasks = cluster
-                .tasks_of(request.service)
-                .get(&best.id)
-                .copied()
-                .unwrap_or(0);
+            let tasks = cluster.task_count(request.service, best.id);
             match filter::refusal(request, best.id, node, tasks) {
                 Some(filter) => {
                     refusals.count(filter);

@@ -131,23 +131,33 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                 self.stop_obsolete_job_tasks();
             }
         }
-        let is_wanted =
-            |(name, slot): &(&SlotName, &Slot)| self.fillable.contains(name) || slot::is_live(slot);
-        let mut names: Vec<(bool, SlotName)> = self
-            .slots
-            .iter()
-            .filter(is_wanted)
-            .map(|(name, slot)| (slot::is_pending(slot), *name))
-            .collect();
-        // Slots without a pending task come first: the resources of a task that was just stopped go to its own
-        // successor, not to a slot that was already waiting for resources.
-        names.sort_unstable();
-        for (_, name) in names {
+
+        for name in self.slots_to_reconcile() {
             self.with_slot(name, Self::reconcile_slot);
         }
         if !self.mode.is_job() {
             self.update();
         }
+    }
+
+    /// Returns the slots that are live or may be filled. Those without a pending task come first: the resources of a
+    /// task that was just stopped go to its own successor, not to a slot that was already waiting for resources.
+    fn slots_to_reconcile(&self) -> Vec<SlotName> {
+        let mut names = Vec::new();
+        let mut pending = Vec::new();
+        for (&name, slot) in &self.slots {
+            if !self.fillable.contains(&name) && !slot::is_live(slot) {
+                continue;
+            }
+            if slot::is_pending(slot) {
+                pending.push(name);
+            } else {
+                names.push(name);
+            }
+        }
+
+        names.extend(pending);
+        names
     }
 
     /// Tells a task to end. If its node has not reported the task yet, its resources are free at once.
@@ -164,39 +174,34 @@ impl<'a, 'w> Reconciler<'a, 'w> {
 
     /// Removes a task that is about to end from its node's account, if the node has not reported the task yet.
     fn release_resources(&mut self, slot: &Slot, task: &SlotTask) {
-        let Some(node) = task
-            .node
-            .filter(|_| should_run(task) && self.state(task).is_none())
-        else {
+        let Some(node) = task.node else {
             return;
         };
-        let reservations = |task: &SlotTask| {
-            template_of(task)
-                .map(|template| Reservations::clone(&template.resources.reservations))
-                .unwrap_or_default()
-        };
-        let own = reservations(task);
+        if !should_run(task) || self.state(task).is_some() {
+            return;
+        }
+
+        let reservations = reservations_of(task);
         let resources = TaskResources {
-            reservations: &own,
+            reservations: &reservations,
             ports: &task.ports,
             generic: &task.generic,
         };
-        match if is_held_back(task) {
-            self.colocated_task(slot, task)
+        if is_held_back(task)
+            && let Some(other) = self.colocated_task(slot, task)
+        {
+            // The two were counted as one, and the other task still needs its part.
+            let other_reservations = reservations_of(other);
+            let kept = TaskResources {
+                reservations: &other_reservations,
+                ports: &other.ports,
+                generic: &other.generic,
+            };
+            self.cluster.vacate_extra(node, resources, kept);
         } else {
-            None
-        } {
-            Some(other) => {
-                let own = reservations(other);
-                let others = TaskResources {
-                    reservations: &own,
-                    ports: &other.ports,
-                    generic: &other.generic,
-                };
-                self.cluster.vacate_extra(node, resources, others);
-            }
-            None => self.cluster.vacate(node, self.input.service, resources),
+            self.cluster.vacate(node, self.input.service, resources);
         }
+
         self.placer = None;
         self.needs_another_round = true;
     }
@@ -358,6 +363,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             self.needs_another_round = true;
             return;
         }
+
         if !self.starts_first {
             // The node of these tasks is back, but they have to leave it anyway.
             self.stop_predecessors(slot, position, |reconciler, task| {
@@ -367,6 +373,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
                 return;
             }
         }
+
         // The index is updated even if only the registry credentials changed, so that the task pulls its image with the
         // present ones.
         let is_current = self.desired.matches(&slot.tasks[position]);
@@ -376,6 +383,7 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             task.template = self.desired.template.clone().into();
             task.ports.clone_from(&self.desired.ports);
         }
+
         let stops_first = is_held_back(&slot.tasks[position]) || self.stops_first(slot);
         match self.place(name, slot, stops_first) {
             Ok(placed) => {
@@ -400,39 +408,44 @@ impl<'a, 'w> Reconciler<'a, 'w> {
 
     fn reconcile_placed(&mut self, name: SlotName, slot: &mut Slot, position: usize) {
         let task = &slot.tasks[position];
-        match self.state(task) {
-            Some(state) if state.is_terminal() => self.reconcile_ended(name, slot, position, state),
-            state => {
-                let note = self.node_wait_note(task).unwrap_or_default();
-                if task.note != note {
-                    slot.tasks[position].note = note;
-                }
-                let task = &slot.tasks[position];
-                if is_held_back(task) {
-                    self.reconcile_held_back(slot, position);
-                } else if self.is_abandoned(task) {
-                    if matches!(name, SlotName::Replica(_)) {
-                        let until = if self.eviction_reason(task).is_some() {
-                            KeepUntil::Now
-                        } else {
-                            KeepUntil::Placed
-                        };
-                        self.replace(name, slot, "its node failed", until);
-                    }
-                } else if let Some(reason) = self.eviction_reason(task) {
-                    if self.mode.is_job() {
-                        // Its work starts elsewhere only after it has ended here.
-                        self.shut_down(slot, position, None, reason);
-                        return;
-                    }
-                    self.replace(name, slot, reason, KeepUntil::Now);
-                } else if state == Some(TaskState::Running) {
-                    if self.desired.matches(task) {
-                        self.observations.rejections.remove(&name);
-                    }
-                    self.stop_predecessors(slot, position, |_, _| true);
-                }
+        let state = self.state(task);
+        if let Some(state) = state
+            && state.is_terminal()
+        {
+            self.reconcile_ended(name, slot, position, state);
+            return;
+        }
+
+        let note = self.node_wait_note(task).unwrap_or_default();
+        if task.note != note {
+            slot.tasks[position].note = note;
+        }
+
+        let task = &slot.tasks[position];
+        if is_held_back(task) {
+            self.reconcile_held_back(slot, position);
+        } else if self.is_abandoned(task) {
+            // The slot of a global service belongs to its node, so its task cannot run elsewhere.
+            if matches!(name, SlotName::Replica(_)) {
+                let until = if self.eviction_reason(task).is_some() {
+                    KeepUntil::Now
+                } else {
+                    KeepUntil::Placed
+                };
+                self.replace(name, slot, "its node failed", until);
             }
+        } else if let Some(reason) = self.eviction_reason(task) {
+            if self.mode.is_job() {
+                // Its work starts elsewhere only after it has ended here.
+                self.shut_down(slot, position, None, reason);
+            } else {
+                self.replace(name, slot, reason, KeepUntil::Now);
+            }
+        } else if state == Some(TaskState::Running) {
+            if self.desired.matches(task) {
+                self.observations.rejections.remove(&name);
+            }
+            self.stop_predecessors(slot, position, |_, _| true);
         }
     }
 
@@ -480,14 +493,9 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         if let Some(target) = self.rebalance_target(slot) {
             return target.map(Some);
         }
+
         let chosen = match name {
-            SlotName::Replica(_) => match self.preferred_node(name, slot)? {
-                None => match self.colocated_node(name)? {
-                    None => self.node_with_image_volumes(name, slot)?,
-                    node => node,
-                },
-                node => node,
-            },
+            SlotName::Replica(_) => self.replica_node(name, slot)?,
             SlotName::Node(id) => match self.request.refusal(id, self.cluster) {
                 Some(filter) => return Err(Refusals::from(filter).to_string()),
                 None => Some(id),
@@ -495,6 +503,17 @@ impl<'a, 'w> Reconciler<'a, 'w> {
         };
         self.wait_for_backup(name, chosen)?;
         Ok(chosen)
+    }
+
+    /// Returns the node to which a replica is tied. The first rule that names a node, or a reason to wait, decides.
+    fn replica_node(&self, name: SlotName, slot: &Slot) -> Result<Option<NodeId>, String> {
+        if let Some(node) = self.preferred_node(name, slot)? {
+            return Ok(Some(node));
+        }
+        if let Some(node) = self.colocated_node(name)? {
+            return Ok(Some(node));
+        }
+        self.node_with_image_volumes(name, slot)
     }
 
     fn finish(mut self) -> Plan {
@@ -528,5 +547,13 @@ impl<'a, 'w> Reconciler<'a, 'w> {
             progress: (!is_same).then_some(self.progress),
             wake: self.wake,
         }
+    }
+}
+
+/// Returns what a task reserves; nothing if its template cannot be read.
+fn reservations_of(task: &SlotTask) -> Reservations {
+    match template_of(task) {
+        Some(template) => Reservations::clone(&template.resources.reservations),
+        None => Reservations::default(),
     }
 }

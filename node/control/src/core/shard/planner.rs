@@ -8,7 +8,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use shoal_protocol::lease::LeaseId;
 use shoal_protocol::spec::{Reservations, validate};
-use shoal_protocol::value::{TemplateRef, Value};
+use shoal_protocol::value::{SlotTask, TemplateRef, Value};
 use shoal_protocol::write::{CredentialsChange, Write};
 use shoal_protocol::{Key, NodeId, Now, ServiceId, TaskId, Time};
 
@@ -98,6 +98,7 @@ impl Planner {
         if !nodes.hears_majority() || now.time < self.throttle.until() {
             return reconciled;
         }
+
         let store = replica.store();
         let held = LeaseId::all()
             .filter_map(|lease| Some((lease, leadership.writable_epoch(lease, store, now.time)?)))
@@ -107,10 +108,14 @@ impl Planner {
             return reconciled;
         }
         self.throttle.delay_after_scan(store.len(), now.time);
+
+        // All plans share one account of the nodes' resources, so each sees what those before it have placed.
         let waits_for_data = store.waits_for_data();
         let mut cluster = cluster(store, nodes);
         for (service, epoch) in services {
             let lease = LeaseId::of_service(service);
+
+            // Provisional tasks enter their slots first, or the plan would start others in their place.
             for (name, slot) in adoption::adopt(replica.store(), service, &cluster) {
                 let mut writer = ShardWriter::new(lease, epoch, leadership, replica);
                 writer.write(Key::Slot(service, name), Some(Value::Slot(slot)), outbox);
@@ -139,6 +144,7 @@ impl Planner {
                     writes,
                 });
             }
+
             let store = replica.store();
             if store.slots(service).next().is_none() && store.service(service).is_none() {
                 self.forget(service);
@@ -188,7 +194,31 @@ impl Planner {
 
 /// Returns the nodes as the scheduler sees them, with the resources that tasks use.
 pub(in crate::core) fn cluster(store: &Store, nodes: &Nodes) -> Cluster {
-    let known = store.nodes().map(|(id, object, spec)| {
+    let mut cluster = Cluster::new(scheduler_nodes(store, nodes));
+
+    // Many tasks share a template, which is parsed only once.
+    let mut templates: BTreeMap<(ServiceId, &TemplateRef), Reservations> = BTreeMap::new();
+    for (service, _, slot) in store.all_slots() {
+        orchestrator::occupy(
+            &mut cluster,
+            service,
+            slot,
+            |node, task| store.report(node, task),
+            |task| {
+                templates
+                    .entry((service, &task.template))
+                    .or_insert_with(|| read_reservations(store, service, task))
+                    .clone()
+            },
+        );
+    }
+    cluster
+}
+
+/// Returns all listed nodes with their health, but without their tasks.
+fn scheduler_nodes(store: &Store, nodes: &Nodes) -> BTreeMap<NodeId, Node> {
+    let mut all = BTreeMap::new();
+    for (id, object, spec) in store.nodes() {
         let status = store.node_status(id);
         let health = nodes.health(id);
         let node = Node {
@@ -199,56 +229,39 @@ pub(in crate::core) fn cluster(store: &Store, nodes: &Nodes) -> Cluster {
             joined: object.created,
             ..Node::new(spec, status)
         };
-        (id, node)
-    });
-    // Nothing is known about a node whose record cannot be read. It keeps its tasks and gets no new ones.
-    let unreadable = store
-        .listed()
-        .filter(|id| store.node(*id).is_none())
-        .map(|id| {
-            let failed = nodes.health(id).is_gone();
-            (
-                id,
-                Node {
-                    ready: false,
-                    failed,
-                    failed_since: failed_since(nodes, id),
-                    ..Node::default()
-                },
-            )
-        });
-    let mut cluster = Cluster::new(known.chain(unreadable).collect());
-    let mut templates: BTreeMap<(ServiceId, &TemplateRef), Reservations> = BTreeMap::new();
-    for (service, _, slot) in store.all_slots() {
-        orchestrator::occupy(
-            &mut cluster,
-            service,
-            slot,
-            |node, task| store.report(node, task),
-            |task| {
-                let read = || {
-                    let template = store
-                        .template(service, task)
-                        .and_then(|json| validate::read_template(json).ok());
-                    template
-                        .map(|template| Reservations::clone(&template.resources.reservations))
-                        .unwrap_or_default()
-                };
-                templates
-                    .entry((service, &task.template))
-                    .or_insert_with(read)
-                    .clone()
-            },
-        );
+        all.insert(id, node);
     }
-    cluster
+
+    // Nothing is known about a node whose record cannot be read. It keeps its tasks and gets no new ones.
+    for id in store.listed().filter(|id| store.node(*id).is_none()) {
+        let node = Node {
+            ready: false,
+            failed: nodes.health(id).is_gone(),
+            failed_since: failed_since(nodes, id),
+            ..Node::default()
+        };
+        all.insert(id, node);
+    }
+    all
+}
+
+/// Returns what a task reserves; nothing if its template is missing or cannot be read.
+fn read_reservations(store: &Store, service: ServiceId, task: &SlotTask) -> Reservations {
+    if let Some(json) = store.template(service, task)
+        && let Ok(template) = validate::read_template(json)
+    {
+        Reservations::clone(&template.resources.reservations)
+    } else {
+        Reservations::default()
+    }
 }
 
 /// Returns the time since which a node has been failed. `None` if it has not failed, or has left.
 fn failed_since(nodes: &Nodes, node: NodeId) -> Option<Time> {
-    nodes
-        .gone_since(node)
-        .filter(|_| nodes.health(node) == Health::Failed)
+    if nodes.health(node) != Health::Failed {
+        return None;
+    }
+    nodes.gone_since(node)
 }
 
 /// Returns the write that rolls a service back if its update has failed.
@@ -259,7 +272,11 @@ fn rollback_request(store: &Store, service: ServiceId) -> Option<Write> {
         object.update_index(),
         object.rolled_back,
     );
-    is_wanted.then(|| Write::UpdateService {
+    if !is_wanted {
+        return None;
+    }
+
+    Some(Write::UpdateService {
         id: service,
         version: object.index,
         spec: String::new(),

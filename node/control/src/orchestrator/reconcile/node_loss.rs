@@ -36,11 +36,15 @@ impl Reconciler<'_, '_> {
     /// tells whether a task has data there.
     pub(super) fn node_wait_deadline(&self, node: NodeId, keeps_data: bool) -> Option<Time> {
         let since = self.cluster.nodes.get(&node)?.failed_since?;
-        let until = self
-            .on_node_loss
-            .timeout(keeps_data)
-            .map_or(NEVER, |timeout| since + timeout);
-        (until > self.input.now.time).then_some(until)
+        let until = match self.on_node_loss.timeout(keeps_data) {
+            Some(timeout) => since + timeout,
+            None => NEVER,
+        };
+
+        if until <= self.input.now.time {
+            return None;
+        }
+        Some(until)
     }
 
     pub(super) fn keeps_data(&self, task: &SlotTask) -> bool {
@@ -73,13 +77,14 @@ impl Reconciler<'_, '_> {
     /// Returns the note to show for a task whose lost node is waited for.
     pub(super) fn node_wait_note(&self, task: &SlotTask) -> Option<String> {
         let until = self.describe_deadline(self.task_wait_deadline(task)?);
-        let outage = self
-            .input
-            .sharers
-            .pin
-            .as_ref()
-            .and_then(|pin| pin.node.clone().err());
-        outage.or_else(|| Some(format!("waiting for its node until {until}")))
+
+        // If the service is pinned to a node that it cannot use, that reason tells the user more.
+        if let Some(pin) = &self.input.sharers.pin
+            && let Err(outage) = &pin.node
+        {
+            return Some(outage.clone());
+        }
+        Some(format!("waiting for its node until {until}"))
     }
 
     pub(super) fn describe_deadline(&self, until: Time) -> String {

@@ -35,6 +35,7 @@ impl Reconciler<'_, '_> {
         {
             return Some("its service is rebalanced");
         }
+
         let fits = if self.desired.matches(task) {
             self.request.matches_node(id, node)
         } else {
@@ -42,18 +43,26 @@ impl Reconciler<'_, '_> {
                 Request::new(self.input.service, &template, &[]).matches_node(id, node)
             })
         };
-        (node.ready && !fits).then_some("its node does not satisfy the constraints any more")
+        if node.ready && !fits {
+            return Some("its node does not satisfy the constraints any more");
+        }
+        None
     }
 
     /// Returns the node to which a rebalancing moves the running task of a slot, or why that node refuses it.
     pub(super) fn rebalance_target(&self, slot: &Slot) -> Option<Result<NodeId, String>> {
         let moving = self.desired.moving?;
-        slot.current()
-            .find(|task| task.id == moving.task && self.keeps_running(task))?;
-        let refusal = self.request.refusal(moving.to, self.cluster);
-        Some(refusal.map_or(Ok(moving.to), |filter| {
-            Err(Refusals::from(filter).to_string())
-        }))
+        let is_moving = slot
+            .current()
+            .any(|task| task.id == moving.task && self.keeps_running(task));
+        if !is_moving {
+            return None;
+        }
+
+        match self.request.refusal(moving.to, self.cluster) {
+            Some(filter) => Some(Err(Refusals::from(filter).to_string())),
+            None => Some(Ok(moving.to)),
+        }
     }
 
     /// Ends the tasks after `position` that should run and for which `should_stop` returns true.
@@ -89,36 +98,48 @@ impl Reconciler<'_, '_> {
     ) {
         let stops_first = self.stops_first(slot);
         if stops_first && !slot.current().any(|task| self.keeps_running(task)) {
-            for position in current_positions(slot, 0) {
-                let task = &slot.tasks[position];
-                if !self.is_abandoned(task) {
-                    let state = self.state(task);
-                    let eviction = self.eviction_reason(task);
-                    self.shut_down(slot, position, state, eviction.unwrap_or_default());
-                }
-            }
+            self.stop_unless_abandoned(slot);
             if self.is_stopping(slot) {
                 return;
             }
         }
+
         self.add_task(name, slot, stops_first);
+        self.stop_replaced_tasks(slot, reason, until);
+
+        if let Some(successor) = slot.tasks.first()
+            && successor.node.is_none()
+        {
+            let why = successor.note.clone();
+            self.note_blocked_eviction(slot, 0, &why);
+        }
+    }
+
+    /// Shuts down the tasks of a slot, except those whose node is lost and no longer waited for.
+    fn stop_unless_abandoned(&mut self, slot: &mut Slot) {
+        for position in current_positions(slot, 0) {
+            let task = &slot.tasks[position];
+            if !self.is_abandoned(task) {
+                let state = self.state(task);
+                let eviction = self.eviction_reason(task);
+                self.shut_down(slot, position, state, eviction.unwrap_or_default());
+            }
+        }
+    }
+
+    /// Shuts down the tasks behind the new head of a slot, except those that are still of use.
+    fn stop_replaced_tasks(&mut self, slot: &mut Slot, reason: &str, until: KeepUntil) {
         let has_node = slot.tasks.first().is_some_and(|task| task.node.is_some());
         for position in current_positions(slot, 1) {
             let task = &slot.tasks[position];
             let eviction = self.eviction_reason(task);
+
+            // While its successor has no node, a lost task stays wanted, as its own node may come back first.
             let may_be_adopted = !has_node && until == KeepUntil::Placed && eviction.is_none();
             if !self.keeps_running(task) && !may_be_adopted {
                 let state = self.state(task);
                 self.shut_down(slot, position, state, eviction.unwrap_or(reason));
             }
-        }
-        let why = slot
-            .tasks
-            .first()
-            .filter(|task| task.node.is_none())
-            .map(|task| task.note.clone());
-        if let Some(why) = why {
-            self.note_blocked_eviction(slot, 0, &why);
         }
     }
 }

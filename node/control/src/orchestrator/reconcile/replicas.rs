@@ -70,22 +70,22 @@ pub(super) fn staying_and_leaving(
             .map(|position| &slot.tasks[position])
             .filter(|task| slot::is_held_back(task));
         for (position, task) in slot.tasks.iter().enumerate() {
-            let report = task
-                .node
-                .map(|node| (node, (reconciler.input.report)(node, task.id)));
-            let Some((node, _)) = report.filter(|(_, report)| occupies(task, *report)) else {
+            let Some(node) = task.node else {
                 continue;
             };
+            if !occupies(task, (reconciler.input.report)(node, task.id)) {
+                continue;
+            }
             if held.is_some_and(|next| next.node == Some(node) && next.id != task.id) {
                 continue;
             }
+
             let stays = head == Some(position)
                 && !reconciler.is_abandoned(task)
                 && reconciler.eviction_reason(task).is_none()
                 && reconciler.desired.matches(task);
-            *(if stays { &mut staying } else { &mut leaving })
-                .entry(node)
-                .or_default() += 1;
+            let counts = if stays { &mut staying } else { &mut leaving };
+            *counts.entry(node).or_default() += 1;
         }
     }
     (staying, leaving)

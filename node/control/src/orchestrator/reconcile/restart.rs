@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use shoal_protocol::TaskState;
 use shoal_protocol::record::SlotName;
-use shoal_protocol::value::{Slot, SlotTask};
+use shoal_protocol::value::Slot;
 
 use super::Reconciler;
 use crate::backoff;
@@ -32,21 +32,11 @@ impl Reconciler<'_, '_> {
             .get(&slot.tasks[position].id)
             .copied()
             .unwrap_or(now);
-        // The restart policy applies only to tasks that were started.
-        let is_rejected = state == TaskState::Rejected || is_held_back(&slot.tasks[position]);
         let note = self.error_of(&slot.tasks[position]);
         self.note_blocked_eviction(slot, position, &note);
-        let delay = if is_rejected {
-            let rounds = self
-                .observations
-                .rejections
-                .get(&name)
-                .copied()
-                .unwrap_or(0);
-            backoff::exponential(REJECTED_DELAY, REJECTED_DELAY_MAX, rounds)
-        } else {
-            restart_policy::delay(self.restart_policy())
-        };
+
+        // The restart policy applies only to tasks that were started.
+        let is_rejected = state == TaskState::Rejected || is_held_back(&slot.tasks[position]);
         let has_older_task = slot.tasks[position + 1..]
             .iter()
             .any(|task| should_run(task) && !self.is_abandoned(task));
@@ -57,6 +47,12 @@ impl Reconciler<'_, '_> {
             }
             return;
         }
+
+        let delay = if is_rejected {
+            self.rejection_backoff(name)
+        } else {
+            restart_policy::delay(self.restart_policy())
+        };
         // A failing node may report its tasks as ended just before it disappears. The tasks are not to blame, so the
         // restart delay does not apply to them.
         let ended_with_node = !is_rejected && self.is_abandoned(&slot.tasks[position]);
@@ -67,6 +63,7 @@ impl Reconciler<'_, '_> {
         if self.node_takes_no_tasks(name) || (!self.starts_first && self.is_stopping(slot)) {
             return; // if it were ended without a successor, the slot would look finished
         }
+
         if is_rejected {
             *self.observations.rejections.entry(name).or_default() += 1;
         } else {
@@ -74,12 +71,20 @@ impl Reconciler<'_, '_> {
                 .note_restart(name, slot.tasks[position].index, now);
         }
         self.shut_down(slot, position, Some(state), &note);
-        let may_stay = |task: &SlotTask| {
+
+        // No new task is needed if an older one of the slot can stay.
+        let has_staying_task = slot.tasks.iter().any(|task| {
             should_run(task) && !self.is_abandoned(task) && self.eviction_reason(task).is_none()
-        };
-        if !slot.tasks.iter().any(may_stay) {
+        });
+        if !has_staying_task {
             self.replace(name, slot, "", KeepUntil::Now);
         }
+    }
+
+    /// Returns the time for which a slot waits after its task was rejected.
+    fn rejection_backoff(&self, name: SlotName) -> Duration {
+        let rejections = self.observations.rejections.get(&name).copied();
+        backoff::exponential(REJECTED_DELAY, REJECTED_DELAY_MAX, rejections.unwrap_or(0))
     }
 
     /// Returns whether the ended task at `position` is restarted before an update judges its version.

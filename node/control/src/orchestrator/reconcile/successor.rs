@@ -135,9 +135,8 @@ impl Reconciler<'_, '_> {
             .iter_mut()
             .filter(|task| should_run(task))
         {
-            if let Some(reason) = self
-                .eviction_reason(task)
-                .filter(|_| self.keeps_running(task))
+            if let Some(reason) = self.eviction_reason(task)
+                && self.keeps_running(task)
             {
                 let note = format!("{reason}, but its successor cannot start: {why}");
                 if task.note != note {
@@ -156,10 +155,12 @@ impl Reconciler<'_, '_> {
         stops_first: bool,
     ) -> Result<Placed, String> {
         let placed = self.choose(name, slot, stops_first)?;
-        // The next task is held back until this one has ended. The two count as one, as they will in the next plan.
-        if let Some(ending) = self
-            .stopping_on(placed.node, slot)
-            .filter(|_| stops_first && self.prepares)
+
+        // If an old task of the slot is still stopping on that node, the next task is held back until it has ended.
+        // The two never run together, so they count as one, as they will in the next plan.
+        if stops_first
+            && self.prepares
+            && let Some(ending) = self.stopping_on(placed.node, slot)
         {
             let reservations = &self.request.reservations;
             let ports = self.request.ports;
@@ -183,6 +184,8 @@ impl Reconciler<'_, '_> {
         } else {
             None
         };
+
+        // The next task can take over its predecessor's resources, so these two checks treat them as free.
         if let Some(predecessor) = &predecessor {
             self.cluster.vacate(
                 predecessor.node,
@@ -190,12 +193,11 @@ impl Reconciler<'_, '_> {
                 predecessor.resources(),
             );
         }
-        let chosen = self.required_node(name, slot);
-        let accepts = |node: &NodeId| self.request.refusal(*node, self.cluster).is_none();
-        let same = predecessor
+        let required = self.required_node(name, slot);
+        let same_node = predecessor
             .as_ref()
             .map(|predecessor| predecessor.node)
-            .filter(accepts);
+            .filter(|&node| self.request.refusal(node, self.cluster).is_none());
         if let Some(predecessor) = &predecessor {
             self.cluster.occupy(
                 predecessor.node,
@@ -203,10 +205,13 @@ impl Reconciler<'_, '_> {
                 predecessor.resources(),
             );
         }
-        if let Some(node) = chosen? {
+
+        // An error may only be returned here, after the predecessor is counted again.
+        if let Some(node) = required? {
             self.placer = None; // its counts do not include this task
             return Ok(self.assign(node, predecessor));
         }
+
         if self.placer.is_none() {
             (self.request.staying, self.request.leaving) =
                 replicas::staying_and_leaving(self, slot);
@@ -216,16 +221,19 @@ impl Reconciler<'_, '_> {
         let placer = self
             .placer
             .get_or_insert_with(|| Placer::new(request, cluster));
-        match same {
-            // The predecessor's node has the image, or at least some of its layers.
-            Some(node) if placer.is_even_on(request, node, cluster) => {
-                Ok(self.assign(node, predecessor))
-            }
-            same => match (placer.place(request, cluster), same) {
-                (Ok(placed), _) => Ok(placed),
-                (Err(_), Some(node)) => Ok(self.assign(node, predecessor)),
-                (Err(refusals), None) => Err(refusals.to_string()),
-            },
+
+        // The predecessor's node is preferred, as it has the image, or at least some of its layers.
+        if let Some(node) = same_node
+            && placer.is_even_on(request, node, cluster)
+        {
+            return Ok(self.assign(node, predecessor));
+        }
+
+        match (placer.place(request, cluster), same_node) {
+            (Ok(placed), _) => Ok(placed),
+            // An uneven spread is better than a task without a node.
+            (Err(_), Some(node)) => Ok(self.assign(node, predecessor)),
+            (Err(refusals), None) => Err(refusals.to_string()),
         }
     }
 
@@ -257,6 +265,7 @@ impl Reconciler<'_, '_> {
         let Some(predecessor) = predecessor.filter(|predecessor| predecessor.node == node) else {
             return scheduler::assign(&self.request, node, self.cluster);
         };
+
         self.cluster
             .vacate(node, self.input.service, predecessor.resources());
         let placed = scheduler::assign(&self.request, node, self.cluster);
@@ -269,6 +278,7 @@ impl Reconciler<'_, '_> {
         };
         self.cluster
             .occupy_extra(node, predecessor.resources(), next);
+
         // The two count as one task, which stays.
         if let Some(leaving) = self.request.leaving.get_mut(&node) {
             *leaving = leaving.saturating_sub(1);

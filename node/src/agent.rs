@@ -311,64 +311,74 @@ impl Shared {
                 Ok(container_id) => DriverReport::Prepared { container_id },
                 Err(error) => self.report_for_prepare_error(task, error),
             },
-            DriverCall::Start(task) => {
-                let started = self.start(task).await;
-                if started.is_err() {
-                    self.files.remove(task);
-                } else if !self.driver.needs_mount_sources() {
-                    self.files.remove_from_memory(task);
-                }
-                match started {
-                    Ok(running) => {
-                        if let Some(volumes) = &self.volumes {
-                            volumes.moves().refresh();
-                        }
-                        DriverReport::Started(running)
-                    }
-                    Err(error) => failure_report(task, "start", &error),
-                }
-            }
+            DriverCall::Start(task) => self.perform_start(task).await,
             DriverCall::Stop {
                 task,
                 grace,
-                pre_stop: pre_stop @ PreStop { drain, .. },
-            } => {
-                // `retired` is held until the container has exited. Meanwhile, connections from nodes that do not know
-                // of the stop yet are refused, and those nodes try another task.
-                let (retired, ()) = tokio::join!(
-                    self.tracker.drain(task, drain),
-                    connection_drain::wait(pre_stop)
-                );
-                if retired.remaining > 0 && !drain.is_zero() {
-                    tracing::info!(%task, connections = retired.remaining, ?drain, "stopping task although it still has connections");
-                }
-                let limit = grace.saturating_add(self.timeouts.stop_extra);
-                match with_timeout(limit, "stop", self.driver.stop(task)).await {
-                    Ok(()) | Err(DriverError::NoSuchTask(_)) => {
-                        self.wait_for_exit_report(task).await;
-                        DriverReport::Stopped
-                    }
-                    Err(error) => failure_report(task, "stop", &error),
-                }
-            }
-            DriverCall::Remove(task) => {
-                if let Some(archiver) = self.archiver.get() {
-                    archiver.archive(&*self.driver, task).await;
-                }
-                match with_timeout(self.timeouts.remove, "remove", self.driver.remove(task)).await {
-                    Ok(()) | Err(DriverError::NoSuchTask(_)) => {
-                        self.files.remove(task);
-                        if let Some(watched) = self.lock().watched.remove(&task) {
-                            watched.cancelled.cancel();
-                        }
-                        DriverReport::Removed
-                    }
-                    Err(error) => failure_report(task, "remove", &error),
-                }
-            }
+                pre_stop,
+            } => self.perform_stop(task, grace, pre_stop).await,
+            DriverCall::Remove(task) => self.perform_remove(task).await,
             DriverCall::ProbePort { .. } | DriverCall::CancelPull(_) => {
                 unreachable!("it is never queued")
             }
+        }
+    }
+
+    async fn perform_start(&self, task: TaskId) -> DriverReport {
+        let running = match self.start(task).await {
+            Ok(running) => running,
+            Err(error) => {
+                self.files.remove(task);
+                return failure_report(task, "start", &error);
+            }
+        };
+
+        if !self.driver.needs_mount_sources() {
+            self.files.remove_from_memory(task);
+        }
+        if let Some(volumes) = &self.volumes {
+            volumes.moves().refresh();
+        }
+        DriverReport::Started(running)
+    }
+
+    async fn perform_stop(&self, task: TaskId, grace: Duration, pre_stop: PreStop) -> DriverReport {
+        // `retired` is held until the container has exited. Meanwhile, connections from nodes that do not know of the
+        // stop yet are refused, and those nodes try another task.
+        let drain = pre_stop.drain;
+        let (retired, ()) = tokio::join!(
+            self.tracker.drain(task, drain),
+            connection_drain::wait(pre_stop)
+        );
+        if retired.remaining > 0 && !drain.is_zero() {
+            tracing::info!(%task, connections = retired.remaining, ?drain, "stopping task although it still has connections");
+        }
+
+        let limit = grace.saturating_add(self.timeouts.stop_extra);
+        match with_timeout(limit, "stop", self.driver.stop(task)).await {
+            Ok(()) | Err(DriverError::NoSuchTask(_)) => {
+                self.wait_for_exit_report(task).await;
+                DriverReport::Stopped
+            }
+            Err(error) => failure_report(task, "stop", &error),
+        }
+    }
+
+    async fn perform_remove(&self, task: TaskId) -> DriverReport {
+        // The log is removed with the container, so it is archived first.
+        if let Some(archiver) = self.archiver.get() {
+            archiver.archive(&*self.driver, task).await;
+        }
+
+        match with_timeout(self.timeouts.remove, "remove", self.driver.remove(task)).await {
+            Ok(()) | Err(DriverError::NoSuchTask(_)) => {
+                self.files.remove(task);
+                if let Some(watched) = self.lock().watched.remove(&task) {
+                    watched.cancelled.cancel();
+                }
+                DriverReport::Removed
+            }
+            Err(error) => failure_report(task, "remove", &error),
         }
     }
 

@@ -118,10 +118,13 @@ impl Agent {
         for (task, entry) in &mut self.tasks {
             entry.set_wanted(wanted.remove(task), now);
             if entry.wanted.is_none() && entry.published.take().is_some() {
+                tracing::debug!(task = %task.short(), "no slot assigns the task to this node any more");
                 self.dirty.remove(task);
                 self.forget.insert(*task);
             }
         }
+
+        // The tasks that are left in the list are new to this node.
         for (task, wanted) in wanted {
             let mut entry = self.entry(task, Lifecycle::assigned(wanted.service, wanted.slot, now));
             entry.set_wanted(Some(wanted), now);
@@ -294,6 +297,7 @@ impl Agent {
         {
             self.try_admit(task, now);
         }
+
         let Some(entry) = self.tasks.get_mut(&task) else {
             return;
         };
@@ -307,6 +311,7 @@ impl Agent {
                 .push_back((task, DriverCall::ProbePort { address, pid }));
         }
         let call = call.and_then(|call| entry.driver_call(task, call, &self.node, now));
+
         if entry.life.status.state > TaskState::Assigned || goal == Goal::Keep {
             entry.waits_since = None;
         }
@@ -315,6 +320,7 @@ impl Agent {
             self.forget.remove(&task);
             self.dirty.insert(task);
         }
+
         if let Some(mut call) = call {
             if let DriverCall::Check { new_ports, .. } = &mut call {
                 *new_ports = self.new_ports(task);
@@ -330,31 +336,15 @@ impl Agent {
         let Some(entry) = self.tasks.get(&task) else {
             return;
         };
-        let wanted = entry.wanted.as_ref();
-        let admission = match wanted
-            .map(|wanted| (&wanted.template, &wanted.annotations, &wanted.attachments))
-        {
-            None => return,
-            Some((Err(error), ..)) => Admission::Reject(error.clone()),
-            Some((Ok(_), Err(reason), _) | (Ok(_), Ok(_), Err(reason))) => {
-                Admission::Wait(reason.clone())
-            }
-            Some((Ok(_), Ok(_), Ok(_))) => match self.former_writer(entry) {
-                Some(reason) => Admission::Wait(reason),
-                None => admission::admit(
-                    &entry.claims,
-                    &self.allocations(task),
-                    &self.node.capacity,
-                    &self.node.hostname,
-                ),
-            },
+        let Some(wanted) = &entry.wanted else {
+            return;
         };
+        let admission = self.check_admission(task, entry, wanted);
+        let is_assignment_complete = wanted.annotations.is_ok() && wanted.attachments.is_ok();
+
         let Some(entry) = self.tasks.get_mut(&task) else {
             return;
         };
-        let has_all =
-            |wanted: &Assignment| wanted.annotations.is_ok() && wanted.attachments.is_ok();
-        let has_all = entry.wanted.as_ref().is_some_and(has_all);
         match admission {
             Admission::Admit => {
                 entry.life.status.error.clear();
@@ -368,7 +358,7 @@ impl Agent {
                 if now.time >= since + ADMISSION_WAIT_MAX {
                     entry.life.fail(TaskState::Rejected, &reason, now);
                 } else {
-                    let waiting = if has_all {
+                    let waiting = if is_assignment_complete {
                         "waiting for tasks to end"
                     } else {
                         "waiting"
@@ -380,6 +370,30 @@ impl Agent {
                 }
             }
         }
+    }
+
+    /// Decides whether a task may be prepared now, has to wait, or cannot run on this node.
+    fn check_admission(&self, task: TaskId, entry: &Entry, wanted: &Assignment) -> Admission {
+        if let Err(error) = &wanted.template {
+            return Admission::Reject(error.clone());
+        }
+
+        if let Err(reason) = &wanted.annotations {
+            return Admission::Wait(reason.clone());
+        }
+        if let Err(reason) = &wanted.attachments {
+            return Admission::Wait(reason.clone());
+        }
+        if let Some(reason) = self.former_writer(entry) {
+            return Admission::Wait(reason);
+        }
+
+        admission::admit(
+            &entry.claims,
+            &self.allocations(task),
+            &self.node.capacity,
+            &self.node.hostname,
+        )
     }
 
     /// Names a removed task that may still write to a volume of `entry`. No slot orders the two, as when a service is
@@ -517,12 +531,13 @@ impl Entry {
     /// Returns true if two tasks belong to different services of one name. One of those was removed, even if this node
     /// has missed that so far.
     fn is_of_namesake(&self, other: &Self) -> bool {
-        let [own, theirs] = [self, other].map(|entry| {
-            let wanted = entry.wanted.as_ref()?;
-            Some((wanted.service, &wanted.annotations.as_ref().ok()?.name))
-        });
-        own.zip(theirs)
-            .is_some_and(|(own, theirs)| own.0 != theirs.0 && own.1 == theirs.1)
+        let (Some(own), Some(theirs)) = (&self.wanted, &other.wanted) else {
+            return false;
+        };
+        let (Ok(own_service), Ok(their_service)) = (&own.annotations, &theirs.annotations) else {
+            return false;
+        };
+        own.service != theirs.service && own_service.name == their_service.name
     }
 
     /// Returns the slot of a task that is held back in the state `ready`.

@@ -36,6 +36,7 @@ impl Control {
                 "decisions did not settle within one event; the next event continues them"
             );
         }
+
         let roles = Roles::new(self.replica.store(), &self.nodes, self.leadership.voters());
         let is_trusted = |node| roles.is_manager(node) && !self.strays.ignores(node);
         self.follower.update(
@@ -58,7 +59,9 @@ impl Control {
 
     /// Updates each stale part once. Returns whether that changed the inputs of other parts.
     fn run_round(&mut self, now: Now) -> bool {
-        let mut has_changed = self.drain_view_actions(now) | self.verify_disk(now);
+        // Health and leases come first, as they determine what this node may write.
+        let mut has_changed = self.drain_view_actions(now);
+        has_changed |= self.verify_disk(now);
         has_changed |=
             self.leadership
                 .update_candidates(self.replica.store(), &self.nodes, now.time);
@@ -72,12 +75,16 @@ impl Control {
             &mut self.outbox,
             now.time,
         );
+
+        // Users' writes.
         self.send_requests(now);
         has_changed |= self.run_proposer(now);
         if self.leadership.ready_voter_set() != self.status.votes() {
             self.publish_status();
             has_changed = true;
         }
+
+        // What follows from changed records. Provisional tasks both depend on records and change them.
         has_changed |= self.mark_dependents(now);
         self.run_provisional(now);
         has_changed |= self.mark_dependents(now);
@@ -92,19 +99,9 @@ impl Control {
             self.tasks.mark_stale();
             has_changed = true;
         }
-        if self.topology.update_members(
-            self.replica.store(),
-            &mut self.nodes,
-            self.leadership.voters(),
-            now.time,
-        ) {
-            self.relay.mark_health();
-            self.leadership.mark_candidates();
-            if self.replica.store().is_banned(self.me) {
-                self.handle_removal();
-            }
-            has_changed = true;
-        }
+        has_changed |= self.refresh_members(now);
+
+        // Tasks and volumes: first the plans for the cluster, then what this node runs.
         has_changed |= self.reconcile(now);
         self.run_fence(now.time);
         has_changed |= self.run_volumes(now);
@@ -120,6 +117,26 @@ impl Control {
         has_changed
     }
 
+    /// Updates the list of members from the records. Returns whether it did.
+    fn refresh_members(&mut self, now: Now) -> bool {
+        let is_updated = self.topology.update_members(
+            self.replica.store(),
+            &mut self.nodes,
+            self.leadership.voters(),
+            now.time,
+        );
+        if !is_updated {
+            return false;
+        }
+
+        self.relay.mark_health();
+        self.leadership.mark_candidates();
+        if self.replica.store().is_banned(self.me) {
+            self.handle_removal();
+        }
+        true
+    }
+
     /// Tells the shells where traffic goes and which nodes to connect to, if that may have changed.
     fn update_shells(&mut self, now: Now) {
         let is_stale = self.traffic.is_stale() || self.topology.are_links_stale();
@@ -127,6 +144,7 @@ impl Control {
         if !is_stale || self.is_update_deferred {
             return;
         }
+
         let store = self.replica.store();
         self.throttle.delay_after_scan(store.len(), now.time);
         let overlay = self
@@ -134,11 +152,10 @@ impl Control {
             .update_overlay(store, &self.nodes, &self.tasks, now);
         let routes = self.traffic.update_routes(store, &self.nodes);
         let http = self.traffic.update_http(store, &self.nodes);
-        overlay
-            .into_iter()
-            .chain(routes)
-            .chain(http)
-            .for_each(|action| self.outbox.push(action));
+        for action in overlay.into_iter().chain(routes).chain(http) {
+            self.outbox.push(action);
+        }
+
         self.topology.update_links(
             store,
             &self.nodes,
@@ -201,6 +218,7 @@ impl Control {
         has_changed
     }
 
+    /// Marks everything that depends on the health of a node as stale.
     fn handle_health_change(&mut self, node: NodeId, health: Health, now: Now) {
         debug!(%node, ?health, "health changed");
         self.outbox
@@ -208,10 +226,12 @@ impl Control {
             .changes
             .record(Key::Node(node), self.me);
         self.outbox.notify(Notice::Health { node, health });
+
         self.leadership.mark_candidates();
         self.traffic.mark_stale();
         self.relay.mark_health();
         self.provisional.mark_stale();
+
         // A suspected node keeps its tasks, and gets new ones only if no other node fits, so no service has to be
         // planned.
         if !matches!(health, Health::Suspect) {
@@ -221,6 +241,7 @@ impl Control {
             self.sessions.forget(node);
             self.timed_writes.rebalancer.note_outage(node);
         }
+
         let topology = self.nodes.topology();
         if health == Health::Failed && topology.is_hub(node) && topology.is_hub(self.me) {
             // The spokes that follow that manager would hear of it only when their own links time out.
@@ -229,6 +250,7 @@ impl Control {
                 PeerMessage::Silent { node },
             );
         }
+
         self.requests
             .set_quorum(self.has_quorum(now.time), now.time);
     }
@@ -319,14 +341,15 @@ impl Control {
     /// whose author is the first voter.
     pub(in crate::core) fn publish_voters(&mut self, voters: VoterSet) {
         let stamp = voters_stamp(&voters);
-        let is_new = self
-            .replica
-            .store()
-            .stamp(&Key::Voters)
-            .is_none_or(|stored| stored < stamp);
-        let Some(&first) = voters.members.first().filter(|_| is_new) else {
+        if let Some(stored) = self.replica.store().stamp(&Key::Voters)
+            && stored >= stamp
+        {
+            return;
+        }
+        let Some(&first) = voters.members.first() else {
             return;
         };
+
         let record = self.replica.put_deterministic(
             Key::Voters,
             stamp,
@@ -334,7 +357,9 @@ impl Control {
             &Value::Voters(voters),
             &mut self.outbox,
         );
-        if let Some(record) = record.filter(|_| self.roles().is_manager(self.me)) {
+        if let Some(record) = record
+            && self.roles().is_manager(self.me)
+        {
             self.outbox.queue_broadcast(record);
         }
     }
@@ -343,6 +368,7 @@ impl Control {
     fn claim_ready_shards(&mut self) -> bool {
         let ready = self.leadership.become_ready();
         for &(lease, epoch) in &ready {
+            debug!(%lease, epoch, "caught up with the voters; scheduling the shard");
             self.catch_up.set_synced();
             lease_handover::claim_shard(
                 lease,
@@ -437,9 +463,9 @@ impl Control {
             &mut self.outbox,
             now,
         );
-        rollbacks
-            .into_iter()
-            .for_each(|write| self.requests.add_internal(write, now.time));
+        for write in rollbacks {
+            self.requests.add_internal(write, now.time);
+        }
         has_written
     }
 
@@ -453,6 +479,7 @@ impl Control {
         if let Some(demand) = attached.demand {
             self.write_local_record(Key::Demand(self.me), Value::Demand(demand));
         }
+
         let mut has_changed = false;
         while let Some(action) = self.tasks.poll_action() {
             has_changed = true;

@@ -154,15 +154,18 @@ impl Tasks {
     /// with a majority of the voters since it started: before that, no task is started or removed.
     pub(crate) fn update(&mut self, store: &Store, is_synced: bool, now: Now) -> Attached {
         if is_synced && !self.is_synced {
+            tracing::debug!("synced with the voters; tasks may be started and removed");
             self.is_synced = true;
             self.is_stale = true;
             self.agent.sync_complete(now);
         }
+
         // The addresses of ended tasks are free, even if the end does not change the report of a task.
         self.is_stale |= self.attachments.have_ended(&self.agent);
         if !std::mem::take(&mut self.is_stale) {
             return Attached::default();
         }
+
         let mut wanted = self.wanted(store);
         let attached = self
             .attachments
@@ -189,35 +192,29 @@ impl Tasks {
         let mut templates = BTreeMap::new();
         let mut wanted = BTreeMap::new();
         for (service, slot, task) in store.slots_on(self.me) {
-            let read = || {
-                store
-                    .template(service, task)
-                    .map(|json| plan::read(json).map(Arc::new))
-            };
-            let template: Option<Result<Arc<TaskTemplate>, String>> =
-                self.templates.remove(&task.id).or_else(read);
-            templates.extend(template.clone().map(|template| (task.id, template)));
+            let template = self.take_template(store, service, task);
+            if let Some(template) = &template {
+                templates.insert(task.id, template.clone());
+            }
+
+            // A task without its template is fenced, so that it waits instead of being rejected.
             let fenced = self.is_fenced(store, service, slot, task.id) || template.is_none();
             let template = template
                 .unwrap_or_else(|| Err("the task's template has not arrived yet".to_owned()));
-            let ports = task.ports.clone();
-            let generic = task.generic.clone();
-            let desired = task.desired;
-            let annotations = annotations(store, service, task);
-            let attachments = Ok(Vec::new());
-            let place = Assignment {
+            let assignment = Assignment {
                 service,
                 slot,
-                desired,
+                desired: task.desired,
                 template,
-                annotations,
-                attachments,
-                ports,
-                generic,
+                annotations: annotations(store, service, task),
+                attachments: Ok(Vec::new()),
+                ports: task.ports.clone(),
+                generic: task.generic.clone(),
                 fenced,
             };
-            wanted.insert(task.id, place);
+            wanted.insert(task.id, assignment);
         }
+
         self.templates = templates;
         self.released.retain(|task| wanted.contains_key(task));
         let fenced = wanted.iter().filter(|(_, wanted)| wanted.fenced);
@@ -225,12 +222,28 @@ impl Tasks {
         wanted
     }
 
+    /// Takes a task's template out of the cache, or else parses it. Returns `None` if its record has not arrived.
+    fn take_template(
+        &mut self,
+        store: &Store,
+        service: ServiceId,
+        task: &SlotTask,
+    ) -> Option<Result<Arc<TaskTemplate>, String>> {
+        if let Some(cached) = self.templates.remove(&task.id) {
+            return Some(cached);
+        }
+        let json = store.template(service, task)?;
+        Some(plan::read(json).map(Arc::new))
+    }
+
     /// Returns whether a task must not be started yet. A container that runs already keeps running.
     fn is_fenced(&self, store: &Store, service: ServiceId, slot: SlotName, task: TaskId) -> bool {
         if store.is_provisional(service, slot, task) {
             return !self.released.contains(&task);
         }
-        // The two could share a volume or a port, and no lease holder orders them.
+
+        // A provisional task of the same slot on this node could share a volume or a port with this task, and no lease
+        // holder orders the two.
         if store
             .stand_ins(service, slot)
             .iter()
@@ -293,30 +306,20 @@ pub(crate) fn skip_drain_if_last(
     else {
         return call;
     };
+
     let service = store.report(me, task).map(|report| report.service);
-    let slots = service
-        .into_iter()
-        .flat_map(|service| store.slots(service))
-        .flat_map(|(_, slot)| &slot.tasks);
-    let mut others = slots.filter(|other| other.id != task && other.desired == TaskState::Running);
-    let has_others = others.any(|other| {
-        other.node.is_some_and(|node| {
-            let is_lost = matches!(health(node), Health::Failed | Health::Left);
-            !is_lost
-                && store
-                    .report(node, other.id)
-                    .is_none_or(|report| report.state <= TaskState::Running)
-        })
-    });
+    let has_others = service.is_some_and(|service| has_other_task(service, task, store, health));
     let mut pre_stop = if has_others {
         pre_stop
     } else {
         PreStop::default()
     };
-    // A front door closes its idle connections, so the others carry requests. New ones wait for the next task.
-    if service
-        .and_then(|service| store.service_spec(service))
-        .is_some_and(|spec| !routes_of(spec, store).is_empty())
+
+    // A front door closes its idle connections, so those that remain carry requests, which get time to finish. Without
+    // another task that time is capped, as new requests wait for the next task meanwhile.
+    if let Some(service) = service
+        && let Some(spec) = store.service_spec(service)
+        && !routes_of(spec, store).is_empty()
     {
         pre_stop.drain = if has_others {
             grace
@@ -329,6 +332,29 @@ pub(crate) fn skip_drain_if_last(
         grace,
         pre_stop,
     }
+}
+
+/// Returns whether a task of a service other than `stopping` may get connections.
+fn has_other_task(
+    service: ServiceId,
+    stopping: TaskId,
+    store: &Store,
+    health: impl Fn(NodeId) -> Health,
+) -> bool {
+    for task in store.slots(service).flat_map(|(_, slot)| &slot.tasks) {
+        let Some(node) = task.node else {
+            continue;
+        };
+        if task.id == stopping || task.desired != TaskState::Running || health(node).is_gone() {
+            continue;
+        }
+
+        let report = store.report(node, task.id);
+        if report.is_none_or(|report| report.state <= TaskState::Running) {
+            return true;
+        }
+    }
+    false
 }
 
 #[cfg(test)]

@@ -95,16 +95,17 @@ impl Traffic {
     /// Returns whether this node was just started and has not received the reports of all running tasks yet. Until then
     /// its networks stay as they are, because they have worked while no daemon ran.
     fn waits_for_reports(&self, store: &Store, nodes: &Nodes, tasks: &Tasks, now: Now) -> bool {
-        // A node counts as alive shortly before its task reports arrive.
-        let is_awaited = |node: NodeId| {
-            let mut tasks = store
-                .slots_on(node)
-                .filter(|(_, _, task)| task.desired == TaskState::Running);
-            !nodes.health(node).is_gone()
-                && tasks.any(|(_, _, task)| store.report(node, task.id).is_none())
-        };
-        !tasks.are_listed()
-            || now.time.since(self.started) < REPORTS_TIMEOUT && store.listed().any(is_awaited)
+        if !tasks.are_listed() {
+            return true;
+        }
+        if now.time.since(self.started) >= REPORTS_TIMEOUT {
+            return false;
+        }
+
+        // The reports themselves are checked, as a node counts as alive shortly before they arrive.
+        store
+            .listed()
+            .any(|node| !nodes.health(node).is_gone() && has_unreported_task(node, store))
     }
 
     /// Updates the routes of published ports. Returns them if they changed.
@@ -112,11 +113,13 @@ impl Traffic {
         if !std::mem::take(&mut self.are_routes_stale) {
             return None;
         }
+
         let ingress = routes::route_table(store, |node| nodes.health(node));
         let host = self.host_routes(store);
         if ingress == self.ingress && host == self.host {
             return None;
         }
+
         self.ingress.clone_from(&ingress);
         self.host.clone_from(&host);
         Some(Action::Routes { ingress, host })
@@ -127,9 +130,15 @@ impl Traffic {
         if !std::mem::take(&mut self.is_http_stale) {
             return None;
         }
+
         let table = http_table(store, self.me, |node| nodes.health(node));
-        (self.http.as_deref() != Some(&table))
-            .then(|| Action::HttpRoutes(self.http.insert(Arc::new(table)).clone()))
+        if self.http.as_deref() == Some(&table) {
+            return None;
+        }
+
+        let table = Arc::new(table);
+        self.http = Some(Arc::clone(&table));
+        Some(Action::HttpRoutes(table))
     }
 
     /// Returns the ports that tasks publish on this node only, if shoal forwards them instead of the engine.
@@ -157,6 +166,13 @@ impl Traffic {
         }
         ports
     }
+}
+
+/// Returns whether a task should run on a node, but no report of it has arrived.
+fn has_unreported_task(node: NodeId, store: &Store) -> bool {
+    store.slots_on(node).any(|(_, _, task)| {
+        task.desired == TaskState::Running && store.report(node, task.id).is_none()
+    })
 }
 
 #[cfg(test)]

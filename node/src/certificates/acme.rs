@@ -96,16 +96,15 @@ impl AcmeClient {
         }
         // The library panics on a malformed URL.
         directory.parse::<hyper::Uri>()?;
+
         // The system's roots are read again with the clock, as the operator may have added one.
-        let is_current =
-            |settings| settings == &call.settings && call.operation != Operation::ReadClock;
-        if let Some((_, transport)) = self
-            .transport
-            .as_ref()
-            .filter(|(settings, _)| is_current(settings))
+        if let Some((settings, transport)) = &self.transport
+            && *settings == call.settings
+            && call.operation != Operation::ReadClock
         {
             return Ok(transport.clone());
         }
+
         let root = call.settings.root.clone();
         let client = tokio::task::spawn_blocking(move || HttpClient::new(Some(&root)))
             .await
@@ -121,57 +120,14 @@ impl Exchange<'_> {
         match &self.call.operation {
             Operation::ReadClock => self.read_clock(now).await,
             Operation::Register => self.register().await,
-            Operation::UpdateContact => {
-                self.account()
-                    .await?
-                    .update_contacts(self.contact().as_deref().as_slice())
-                    .await?;
-                let email = self.call.settings.email.clone();
-                Ok(Reply::Registered(Registration {
-                    email,
-                    ..self.registration()?.clone()
-                }))
-            }
-            Operation::SelfCheck => Ok(Reply::Checked(
-                self_check::run(&self.call.host, &self.registration()?.thumbprint).await,
-            )),
+            Operation::UpdateContact => self.update_contact().await,
+            Operation::SelfCheck => self.self_check().await,
             Operation::NewOrder(replaced) => self.new_order(replaced.as_deref()).await,
             Operation::Poll(order) => self.poll(order).await,
             Operation::Validate(order) => self.validate(order).await,
             Operation::Finalize(order) => self.finalize(order).await,
-            Operation::RenewalInfo(chain) => {
-                let (info, _) = self
-                    .account()
-                    .await?
-                    .renewal_info(&identifier(chain)?)
-                    .await?;
-                if let Some(url) = info.explanation_url.as_deref().map(one_line) {
-                    tracing::warn!(
-                        host = self.call.host,
-                        url,
-                        "the CA explains its renewal window"
-                    );
-                }
-                let window = [info.suggested_window.start, info.suggested_window.end];
-                let [start, end] = window
-                    .map(|time| WallTime(time.unix_timestamp_nanos().try_into().unwrap_or(0)));
-                Ok(Reply::RenewalWindow {
-                    start,
-                    end,
-                    retry_after: self.retry_after(),
-                })
-            }
-            Operation::Revoke(chain) => {
-                let reason = Some(RevocationReason::KeyCompromise);
-                self.account()
-                    .await?
-                    .revoke(&RevocationRequest {
-                        certificate: &leaf(chain)?,
-                        reason,
-                    })
-                    .await?;
-                Ok(Reply::Revoked)
-            }
+            Operation::RenewalInfo(chain) => self.renewal_info(chain).await,
+            Operation::Revoke(chain) => self.revoke(chain).await,
         }
     }
 
@@ -231,26 +187,35 @@ impl Exchange<'_> {
         let AcmeSettings {
             eab_id, eab_secret, ..
         } = &self.call.settings;
-        let text = self
-            .credentials
-            .eab_key
-            .as_ref()
-            .and_then(|key| str::from_utf8(key).ok());
-        let key = text.and_then(|text| {
-            URL_SAFE_NO_PAD
-                .decode(text.trim().trim_end_matches('='))
-                .ok()
-        });
-        let missing = || {
-            refusal(
-                "externalAccountRequired",
-                format!("secret {eab_secret} has no key in base64url"),
-            )
+        let Some(key) = self.decode_eab_key() else {
+            let detail = format!("secret {eab_secret} has no key in base64url");
+            return Err(refusal("externalAccountRequired", detail));
         };
-        Ok(ExternalAccountKey::new(
-            eab_id.clone(),
-            &Zeroizing::new(key.ok_or_else(missing)?),
-        ))
+        Ok(ExternalAccountKey::new(eab_id.clone(), &key))
+    }
+
+    fn decode_eab_key(&self) -> Option<Zeroizing<Vec<u8>>> {
+        let secret = self.credentials.eab_key.as_ref()?;
+        let text = str::from_utf8(secret).ok()?.trim().trim_end_matches('=');
+        URL_SAFE_NO_PAD.decode(text).ok().map(Zeroizing::new)
+    }
+
+    async fn update_contact(&self) -> Result<Reply, Error> {
+        let account = self.account().await?;
+        account
+            .update_contacts(self.contact().as_deref().as_slice())
+            .await?;
+
+        Ok(Reply::Registered(Registration {
+            email: self.call.settings.email.clone(),
+            ..self.registration()?.clone()
+        }))
+    }
+
+    async fn self_check(&self) -> Result<Reply, Error> {
+        let thumbprint = &self.registration()?.thumbprint;
+        let outcome = self_check::run(&self.call.host, thumbprint).await;
+        Ok(Reply::Checked(outcome))
     }
 
     async fn new_order(&self, replaced: Option<&str>) -> Result<Reply, Error> {
@@ -292,6 +257,8 @@ impl Exchange<'_> {
             OrderStatus::Pending => false,
             OrderStatus::Invalid => true,
         };
+
+        // Only the challenge tells why an order failed, or whether the validation of a pending one has begun.
         let order_error = order.state().error.clone();
         let mut authorizations = order.authorizations();
         let authorization = authorizations.next().await.ok_or("authorization")??;
@@ -299,25 +266,18 @@ impl Exchange<'_> {
             .challenges
             .iter()
             .find(|challenge| challenge.r#type == ChallengeType::Http01);
+
         if is_invalid {
-            let problem = challenge
-                .and_then(|challenge| challenge.error.clone())
-                .or(order_error);
-            let problem =
-                problem.and_then(|problem| Some(refusal(&problem.r#type?, problem.detail?)));
-            return Err(
-                problem.unwrap_or_else(|| refusal("invalid", "the order has expired or failed"))
-            );
+            let challenge_error = challenge.and_then(|challenge| challenge.error.clone());
+            return Err(invalid_order(challenge_error.or(order_error)));
         }
+
         let is_started =
             challenge.is_some_and(|challenge| challenge.status != ChallengeStatus::Pending);
-        Ok(
-            if is_started || authorization.status != AuthorizationStatus::Pending {
-                processing
-            } else {
-                Reply::Pending
-            },
-        )
+        if is_started || authorization.status != AuthorizationStatus::Pending {
+            return Ok(processing);
+        }
+        Ok(Reply::Pending)
     }
 
     /// Checks a chain from the CA, so that a useless one does not replace a certificate that works.
@@ -354,6 +314,38 @@ impl Exchange<'_> {
             .finalize_csr(request.der())
             .await?;
         Ok(Reply::Processing(self.retry_after()))
+    }
+
+    async fn renewal_info(&self, chain: &str) -> Result<Reply, Error> {
+        let account = self.account().await?;
+        let (info, _) = account.renewal_info(&identifier(chain)?).await?;
+        if let Some(url) = info.explanation_url.as_deref().map(one_line) {
+            tracing::warn!(
+                host = self.call.host,
+                url,
+                "the CA explains its renewal window"
+            );
+        }
+
+        let window = [info.suggested_window.start, info.suggested_window.end];
+        let [start, end] =
+            window.map(|time| WallTime(time.unix_timestamp_nanos().try_into().unwrap_or(0)));
+        Ok(Reply::RenewalWindow {
+            start,
+            end,
+            retry_after: self.retry_after(),
+        })
+    }
+
+    async fn revoke(&self, chain: &str) -> Result<Reply, Error> {
+        let account = self.account().await?;
+        let certificate = leaf(chain)?;
+        let request = RevocationRequest {
+            certificate: &certificate,
+            reason: Some(RevocationReason::KeyCompromise),
+        };
+        account.revoke(&request).await?;
+        Ok(Reply::Revoked)
     }
 
     async fn order(&self, stored: &Order) -> Result<instant_acme::Order, Error> {
@@ -411,27 +403,41 @@ fn refuses_replacement(error: &Error) -> bool {
     }
 }
 
+/// Returns the CA's reason for an invalid order, or a general one if it gave none.
+fn invalid_order(problem: Option<Problem>) -> Error {
+    match problem {
+        Some(Problem {
+            r#type: Some(kind),
+            detail: Some(detail),
+            ..
+        }) => refusal(&kind, detail),
+        Some(_) | None => refusal("invalid", "the order has expired or failed"),
+    }
+}
+
 /// Tells a verdict of the CA from a failure after which the same request may succeed.
-fn failure(
-    error: Error,
-    LastResponse {
+fn failure(error: Error, last: LastResponse) -> Failure {
+    let LastResponse {
         status,
         retry_after,
         ..
-    }: LastResponse,
-) -> Failure {
+    } = last;
+
     let (problem, detail) = match (error, status) {
         (Error::Api(Problem { r#type, detail, .. }), _) => {
             let problem = r#type
                 .unwrap_or_default()
                 .trim_start_matches(PROBLEM_PREFIX)
                 .to_owned();
+            let detail = detail.unwrap_or_else(|| problem.clone());
+
             let is_transient =
                 problem == "badNonce" || status.is_some_and(|status| status.is_server_error());
-            (
-                Some(problem.clone()).filter(|_| !is_transient),
-                detail.unwrap_or(problem),
-            )
+            if is_transient {
+                (None, detail)
+            } else {
+                (Some(problem), detail)
+            }
         }
         (error @ Error::Unsupported(_), _) => (Some("unsupported".to_owned()), error.to_string()),
         (_, Some(status @ StatusCode::TOO_MANY_REQUESTS)) => {

@@ -74,9 +74,11 @@ impl Bundle {
         if pem.len() > BUNDLE_BYTES_MAX {
             return Err(BundleError::TooLarge);
         }
+
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
         let chain = chain.map_err(|_| BundleError::NoCertificate)?;
         let leaf = decode(chain.first().ok_or(BundleError::NoCertificate)?)?;
+
         let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| BundleError::NoKey)?;
         let label = match key {
             PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
@@ -84,33 +86,13 @@ impl Bundle {
             _ => "PRIVATE KEY",
         };
         let key_pem = Zeroizing::new(encode_pem(label, key.secret_der()));
+
         let certified = match CertifiedKey::from_der(chain.clone(), key, &shoal_tls::provider()) {
+            Ok(certified) => certified,
             Err(rustls::Error::InconsistentKeys(_)) => return Err(BundleError::KeyMismatch),
-            certified => certified.map_err(BundleError::Unsupported)?,
+            Err(error) => return Err(BundleError::Unsupported(error)),
         };
-        let names = leaf
-            .subject_alternative_name()
-            .ok()
-            .flatten()
-            .into_iter()
-            .flat_map(|it| &it.value.general_names);
-        let names = names.filter_map(|name| {
-            if let GeneralName::DNSName(name) = name {
-                Some(name)
-            } else {
-                None
-            }
-        });
-        let mut issuer = leaf
-            .issuer()
-            .iter_organization()
-            .chain(leaf.issuer().iter_common_name());
-        let issuer = issuer
-            .find_map(|name| name.as_str().ok())
-            .unwrap_or("unknown");
-        let wall_time = |time: ASN1Time| {
-            WallTime(0) + Duration::from_secs(time.timestamp().try_into().unwrap_or(0))
-        };
+
         Ok(Self {
             certified: Arc::new(certified),
             chain: chain
@@ -118,12 +100,8 @@ impl Bundle {
                 .map(|der| encode_pem("CERTIFICATE", der))
                 .collect(),
             key: key_pem,
-            names: names.map(|name| name.to_ascii_lowercase()).collect(),
-            issuer_name: issuer
-                .chars()
-                .filter(|it| !it.is_control())
-                .take(ISSUER_CHARS_MAX)
-                .collect(),
+            names: dns_names(&leaf),
+            issuer_name: issuer_name(&leaf),
             not_before: wall_time(leaf.validity().not_before),
             not_after: wall_time(leaf.validity().not_after),
         })
@@ -205,6 +183,40 @@ fn decode(der: &[u8]) -> Result<X509Certificate<'_>, BundleError> {
     X509Certificate::from_der(der)
         .map(|(_, certificate)| certificate)
         .map_err(|_| BundleError::NoCertificate)
+}
+
+/// Returns the host names in a certificate's subjectAltName, in lower case.
+fn dns_names(certificate: &X509Certificate<'_>) -> Vec<String> {
+    let Ok(Some(extension)) = certificate.subject_alternative_name() else {
+        return Vec::new();
+    };
+
+    let mut names = Vec::new();
+    for name in &extension.value.general_names {
+        if let GeneralName::DNSName(name) = name {
+            names.push(name.to_ascii_lowercase());
+        }
+    }
+    names
+}
+
+/// Returns the issuer's organization, or else its common name, in a form that is safe to print.
+fn issuer_name(certificate: &X509Certificate<'_>) -> String {
+    let issuer = certificate.issuer();
+    let name = issuer
+        .iter_organization()
+        .chain(issuer.iter_common_name())
+        .find_map(|name| name.as_str().ok())
+        .unwrap_or("unknown");
+
+    name.chars()
+        .filter(|it| !it.is_control())
+        .take(ISSUER_CHARS_MAX)
+        .collect()
+}
+
+fn wall_time(time: ASN1Time) -> WallTime {
+    WallTime(0) + Duration::from_secs(time.timestamp().try_into().unwrap_or(0))
 }
 
 fn encode_pem(label: &str, der: &[u8]) -> String {

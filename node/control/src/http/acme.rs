@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_protocol::http::AcmeSettings;
-use shoal_protocol::tls::{Account, Issuer, Site, TlsChange};
+use shoal_protocol::tls::{Account, Issuer, Registration, Site, TlsChange};
 use shoal_protocol::write::Write;
 use shoal_protocol::{Key, NodeId, Stamp, Time, WallTime};
+use tracing::debug;
 
 use super::declared::{Declared, check_orderable};
 use crate::backoff;
@@ -53,10 +54,25 @@ pub struct Acme {
     timers: BTreeMap<Key, Timer>,
     /// The changes that the last reply caused.
     changes: Vec<TlsChange>,
-    /// The call that follows them, and whether they are durable.
-    follow_up: Option<(Call, bool)>,
+    follow_up: Option<FollowUp>,
     /// The version of the record for which a call is under way.
     version: Option<Stamp>,
+}
+
+/// A call that may only be made once the changes before it are stored.
+#[derive(Debug)]
+struct FollowUp {
+    call: Call,
+    are_changes_durable: bool,
+}
+
+/// The order in which sites take their turns. Fields are compared from the top, and the lowest goes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    wait: Duration,
+    has_no_order: bool,
+    is_before_renewal: bool,
+    waiting_since: Time,
 }
 
 /// The pauses after the last calls for a record.
@@ -79,24 +95,28 @@ impl Acme {
                 changes: std::mem::take(&mut self.changes),
             });
         }
-        if let Some((call, true)) = self.follow_up.take() {
-            return self.start(call, store);
+
+        // If the write failed, its follow-up is dropped, and the stored records decide again.
+        if let Some(follow_up) = self.follow_up.take()
+            && follow_up.are_changes_durable
+        {
+            return self.start(follow_up.call, store);
         }
+
         let mut declared = Declared::new(store);
         declared
             .issuers
-            .retain(|host, issuer| matches!(issuer, Issuer::Acme(url) if check_orderable(host, url).is_ok()));
+            .retain(|host, issuer| is_orderable(host, issuer));
         if declared.issuers.is_empty() {
             return Step::Wait(HOUR);
         }
+
         let settings = &declared.settings.acme;
         let mut account = account(settings, store);
-        if self
-            .settings
-            .replace(settings.clone())
-            .is_some_and(|before| before != *settings)
-        {
+        let former_settings = self.settings.replace(settings.clone());
+        if former_settings.is_some_and(|former| former != *settings) {
             // The user may have removed the cause of a failure.
+            debug!("the ACME settings have changed; ending the account's backoff");
             account.backoff.until = WallTime(0);
             *self = Self {
                 changes: Vec::from_iter(store.tls_change(account)),
@@ -104,26 +124,35 @@ impl Acme {
             };
             return self.next_step(store, now);
         }
+
         self.timers
             .retain(|key, timer| now < timer.until || store.tls_version(*key).is_some());
         let (wait, call) = self.earliest_call(&declared, &account, store, now);
         if !wait.is_zero() {
             return Step::Wait(wait.min(HOUR));
         }
-        if let (Operation::Register, Some(time)) = (&call.operation, self.ca_time(now)) {
+
+        // A registration counts towards a rate limit, so it is stored before it is sent.
+        if call.operation == Operation::Register
+            && let Some(time) = self.ca_time(now)
+        {
             limits::record(&mut account.registered, time);
-            self.follow_up = Some((call, false));
+            self.follow_up = Some(FollowUp {
+                call,
+                are_changes_durable: false,
+            });
             return Step::Write(Write::UpdateTls {
                 changes: Vec::from_iter(store.tls_change(account)),
             });
         }
+
         self.start(call, store)
     }
 
     /// Notes that the last [`Step::Write`] is durable.
     pub fn handle_written(&mut self) {
-        if let Some((_, is_durable)) = &mut self.follow_up {
-            *is_durable = true;
+        if let Some(follow_up) = &mut self.follow_up {
+            follow_up.are_changes_durable = true;
         }
     }
 
@@ -137,16 +166,21 @@ impl Acme {
         now: Time,
     ) {
         if store.tls_version(call.record) != self.version {
+            debug!(host = %call.host, "dropping an ACME reply, as its record has changed");
             return;
         }
+
         if let Ok(Reply::Clock(time)) = reply {
             self.clock = Some((time, now));
         }
         let time = self.ca_time(now).unwrap_or_default();
+
         let timer = self.timers.entry(call.record).or_default();
         let account = account(&call.settings, store);
-        let new_site = || Site::new(call.host.clone(), Issuer::Acme(account.directory.clone()));
-        let site = store.site(call.record).cloned().unwrap_or_else(new_site);
+        let site = match store.site(call.record) {
+            Some(site) => site.clone(),
+            None => Site::new(call.host.clone(), Issuer::Acme(account.directory.clone())),
+        };
         let mut transition = Transition {
             account,
             site,
@@ -156,13 +190,24 @@ impl Acme {
             polls: timer.polls,
         };
         let next = transition.apply(&call.operation, reply);
+
         self.changes.extend(store.tls_change(transition.account));
-        if !call.host.is_empty() {
+        let is_for_site = !call.host.is_empty();
+        if is_for_site {
             self.changes.extend(store.tls_change(transition.site));
         }
+
+        self.schedule(call, next, now);
+    }
+
+    /// Arranges what follows `call`: another call at once, or a pause for its record.
+    fn schedule(&mut self, call: Call, next: Next, now: Time) {
         if matches!(next, Next::Reconnect(_)) {
+            // Without the CA's time, the next call reads the directory.
             self.clock = None;
         }
+
+        let timer = self.timers.entry(call.record).or_default();
         match next {
             Next::Continue => {
                 *timer = Timer {
@@ -171,7 +216,10 @@ impl Acme {
                 }
             }
             Next::Call(operation) => {
-                self.follow_up = Some((Call { operation, ..call }, self.changes.is_empty()))
+                self.follow_up = Some(FollowUp {
+                    call: Call { operation, ..call },
+                    are_changes_durable: self.changes.is_empty(),
+                });
             }
             Next::Poll(at_least) | Next::Reconnect(at_least) => {
                 timer.until =
@@ -199,7 +247,20 @@ impl Acme {
         self.clock.map(|(time, read_at)| time + now.since(read_at))
     }
 
-    /// Returns the call that is due first, and the time until then.
+    /// Returns the CA's time of day, unless its clock has to be read again.
+    fn fresh_ca_time(&self, now: Time) -> Option<WallTime> {
+        let (_, read_at) = self.clock?;
+        if now.since(read_at) >= CLOCK_MAX_AGE {
+            return None;
+        }
+        self.ca_time(now)
+    }
+
+    fn timer(&self, record: Key) -> Timer {
+        self.timers.get(&record).copied().unwrap_or_default()
+    }
+
+    /// Returns the call that is due first, and the time until then. The CA's clock and the account come before any site.
     fn earliest_call(
         &self,
         declared: &Declared,
@@ -207,89 +268,109 @@ impl Acme {
         store: &Store,
         now: Time,
     ) -> (Duration, Call) {
-        let timer = |key| self.timers.get(&key).copied().unwrap_or_default();
         let settings = &declared.settings.acme;
-        let record = Account::key_of(&account.directory);
-        let call = |operation| {
-            let registration = account.registration.clone();
-            Call {
-                settings: settings.clone(),
-                registration,
-                record,
-                host: String::new(),
-                operation,
-            }
+        let timer = self.timer(Account::key_of(&account.directory));
+        let Some(time) = self.fresh_ca_time(now) else {
+            let call = account_call(settings, account, Operation::ReadClock);
+            return (timer.until.since(now), call);
         };
-        let is_fresh = self
-            .clock
-            .is_some_and(|(_, read_at)| now.since(read_at) < CLOCK_MAX_AGE);
-        let Some(time) = self.ca_time(now).filter(|_| is_fresh) else {
-            return (timer(record).until.since(now), call(Operation::ReadClock));
+
+        // The account's backoff holds back every other call.
+        let paused_until = account.backoff.until.max(account.backoff.retry_after);
+        let pause = paused_until.since(time);
+
+        let Some(registration) = usable_registration(settings, account) else {
+            let wait = limits::next_registration(account).since(time);
+            let call = account_call(settings, account, Operation::Register);
+            return (wait.max(pause), call);
         };
-        let paused = account
-            .backoff
-            .until
-            .max(account.backoff.retry_after)
-            .since(time);
-        let is_bound = |eab_id: &str| settings.eab_id.is_empty() || settings.eab_id == eab_id;
-        let Some(registration) = account
-            .registration
-            .as_ref()
-            .filter(|it| is_bound(&it.eab_id))
-        else {
-            return (
-                paused.max(limits::next_registration(account).since(time)),
-                call(Operation::Register),
-            );
-        };
-        if registration.email != settings.email && timer(record).ask_again_at <= now {
-            return (paused, call(Operation::UpdateContact));
+        if registration.email != settings.email && timer.ask_again_at <= now {
+            let call = account_call(settings, account, Operation::UpdateContact);
+            return (pause, call);
         }
+
         let usage = Usage::new(store, &account.directory);
-        let candidates = declared.sites(store).map(|(key, site)| {
-            let timer = timer(key);
-            let (wait, operation) =
-                next_operation(&site, &usage, timer.ask_again_at.since(now), time);
-            let mut wait = wait.max(site.backoff.retry_after.since(time));
-            if operation != Operation::SelfCheck || !limits::is_requested(&site) {
-                wait = wait.max(timer.until.since(now));
-            }
-            // Open orders go first, then what is due. Among equals, the site that has waited longest does.
-            (
-                (
-                    wait,
-                    site.order.is_none(),
-                    time < site.renew_at,
-                    timer.until,
-                ),
-                key,
-                site,
-                operation,
-            )
+        let candidates = declared.sites(store).map(|(record, site)| {
+            let (rank, operation) = self.rank_site(record, &site, &usage, time, now);
+            (rank, record, site, operation)
         });
-        let ((wait, ..), record, site, operation) = candidates
+        let (rank, record, site, operation) = candidates
             .min_by_key(|(rank, ..)| *rank)
             .expect("the caller found a site");
-        (
-            wait.max(paused),
-            Call {
-                record,
-                host: site.host.clone(),
-                ..call(operation)
-            },
-        )
+
+        let call = Call {
+            record,
+            host: site.host.clone(),
+            ..account_call(settings, account, operation)
+        };
+        (rank.wait.max(pause), call)
+    }
+
+    /// Returns a site's next operation, and its place among those of all sites.
+    fn rank_site(
+        &self,
+        record: Key,
+        site: &Site,
+        usage: &Usage<'_>,
+        ca_time: WallTime,
+        now: Time,
+    ) -> (Rank, Operation) {
+        let timer = self.timer(record);
+        let renewal_info_in = timer.ask_again_at.since(now);
+        let (due_in, operation) = next_operation(site, usage, renewal_info_in, ca_time);
+
+        // A user's request skips the pause between self-checks, but not the CA's `Retry-After`.
+        let mut wait = due_in.max(site.backoff.retry_after.since(ca_time));
+        let skips_pause = operation == Operation::SelfCheck && limits::is_requested(site);
+        if !skips_pause {
+            wait = wait.max(timer.until.since(now));
+        }
+
+        let rank = Rank {
+            wait,
+            has_no_order: site.order.is_none(),
+            is_before_renewal: ca_time < site.renew_at,
+            waiting_since: timer.until,
+        };
+        (rank, operation)
     }
 }
 
+fn is_orderable(host: &str, issuer: &Issuer) -> bool {
+    matches!(issuer, Issuer::Acme(url) if check_orderable(host, url).is_ok())
+}
+
+/// Returns the stored account at the configured CA, or a new one.
 fn account(settings: &AcmeSettings, store: &Store) -> Account {
-    let new = || Account {
-        directory: settings.directory().to_owned(),
-        ..Account::default()
-    };
-    store
-        .acme_account(settings.directory())
-        .cloned()
-        .unwrap_or_else(new)
+    match store.acme_account(settings.directory()) {
+        Some(account) => account.clone(),
+        None => Account {
+            directory: settings.directory().to_owned(),
+            ..Account::default()
+        },
+    }
+}
+
+/// Returns the account's registration, unless the settings ask for a binding to another external account.
+fn usable_registration<'a>(
+    settings: &AcmeSettings,
+    account: &'a Account,
+) -> Option<&'a Registration> {
+    let registration = account.registration.as_ref()?;
+    if !settings.eab_id.is_empty() && settings.eab_id != registration.eab_id {
+        return None;
+    }
+    Some(registration)
+}
+
+fn account_call(settings: &AcmeSettings, account: &Account, operation: Operation) -> Call {
+    Call {
+        settings: settings.clone(),
+        registration: account.registration.clone(),
+        record: Account::key_of(&account.directory),
+        host: String::new(),
+        operation,
+    }
 }
 
 /// Returns a site's next operation, and the time until it is due.
@@ -302,21 +383,20 @@ fn next_operation(
     if let Some(order) = &site.order {
         return (Duration::ZERO, Operation::Poll(order.clone()));
     }
+
     if let Some(certificate) = &site.certificate {
-        if let Some(chain) = site
-            .revoke
-            .as_ref()
-            .filter(|chain| **chain != certificate.chain)
+        // A certificate is revoked only once another has replaced it.
+        if let Some(chain) = &site.revoke
+            && *chain != certificate.chain
         {
             return (Duration::ZERO, Operation::Revoke(chain.clone()));
         }
         if renewal_info_in < site.renew_at.since(now) {
-            return (
-                renewal_info_in,
-                Operation::RenewalInfo(certificate.chain.clone()),
-            );
+            let operation = Operation::RenewalInfo(certificate.chain.clone());
+            return (renewal_info_in, operation);
         }
     }
+
     // An unreachable name is checked during its backoff too, to notice at once when it is corrected.
     let allowed_at = if site.unreachable.is_some() && !limits::is_requested(site) {
         now

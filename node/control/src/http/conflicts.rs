@@ -45,13 +45,16 @@ pub fn check_service(
     if is_unchanged || store.level() < Level::HTTP_ROUTES {
         return Ok(Vec::new());
     }
+
     let routes = match labels::parse(&spec.labels) {
+        Ok(routes) => routes,
         Err(_) if with_same_labels.is_some() => Vec::new(),
-        routes => routes.map_err(WriteError::Invalid)?,
+        Err(error) => return Err(WriteError::Invalid(error)),
     };
     if routes.is_empty() && spec.endpoint_spec.ports.is_empty() {
         return Ok(Vec::new());
     }
+
     let mut others = Declared::new(store).routes;
     others.retain(|(service, _)| *service != id);
     let candidate = Candidate {
@@ -64,23 +67,17 @@ pub fn check_service(
     candidate
         .check_ports(PublishMode::Ingress)
         .map_err(WriteError::Conflict)?;
+
     // A port in host mode only displaces the front doors of its own nodes, which may be none.
     let mut warnings = Vec::from_iter(candidate.check_ports(PublishMode::Host).err());
-    if !candidate.routes.is_empty() {
-        candidate.check_unique().map_err(WriteError::Conflict)?;
-        check_networks(spec, store)
-            .and_then(|()| check_secrets(spec, store))
-            .map_err(WriteError::Invalid)?;
-        let acme = declared::settings(store).acme;
-        let mut by_acme = candidate
-            .routes
-            .iter()
-            .filter(|route| route.options.tls == TlsMode::Auto);
-        warnings.extend(
-            by_acme
-                .find_map(|route| declared::check_orderable(&route.host, acme.directory()).err()),
-        );
+    if candidate.routes.is_empty() {
+        return Ok(warnings);
     }
+
+    candidate.check_unique().map_err(WriteError::Conflict)?;
+    check_networks(spec, store).map_err(WriteError::Invalid)?;
+    check_secrets(spec, store).map_err(WriteError::Invalid)?;
+    warnings.extend(candidate.check_orderable().err());
     Ok(warnings)
 }
 
@@ -141,38 +138,40 @@ fn web_ports(ports: &[PortConfig], mode: PublishMode) -> impl Iterator<Item = u1
 
 impl Candidate<'_> {
     fn check_ports(&self, mode: PublishMode) -> Result<(), String> {
+        // Another service may publish a port that the new routes need.
+        for (port, owner) in port_owners(self.store, mode).filter(|(_, owner)| *owner != self.id) {
+            if let Some(route) = self.routes.iter().find(|it| ports_of(it).contains(&port)) {
+                return Err(self.port_conflict(route, port, owner, mode));
+            }
+        }
+
+        // This service may publish a port that any route needs.
+        for port in web_ports(&self.spec.endpoint_spec.ports, mode) {
+            let others = self.others.iter().map(|(_, route)| route);
+            let mut all = self.routes.iter().chain(others);
+            if let Some(route) = all.find(|route| ports_of(route).contains(&port)) {
+                return Err(self.port_conflict(route, port, self.id, mode));
+            }
+        }
+        Ok(())
+    }
+
+    fn port_conflict(
+        &self,
+        route: &HttpRoute,
+        port: u16,
+        owner: ServiceId,
+        mode: PublishMode,
+    ) -> String {
+        let HttpRoute { host, path, .. } = route;
+        let owner = self.name_of(owner);
         let remedy = match mode {
             PublishMode::Ingress => {
                 "replace that port by a route (the label shoal.http.PORT), or publish another"
             }
             PublishMode::Host => "nodes that run its tasks serve no routes on that port",
         };
-        let conflict = |route: &HttpRoute, port, owner| {
-            let HttpRoute { host, path, .. } = route;
-            let owner = self.name_of(owner);
-            Err(format!(
-                "route {host}{path} needs port {port}, which service {owner} publishes; {remedy}"
-            ))
-        };
-        for (port, owner) in port_owners(self.store, mode).filter(|(_, owner)| *owner != self.id) {
-            if let Some(route) = self
-                .routes
-                .iter()
-                .find(|route| ports_of(route).contains(&port))
-            {
-                return conflict(route, port, owner);
-            }
-        }
-        for port in web_ports(&self.spec.endpoint_spec.ports, mode) {
-            let mut all = self
-                .routes
-                .iter()
-                .chain(self.others.iter().map(|(_, route)| route));
-            if let Some(route) = all.find(|route| ports_of(route).contains(&port)) {
-                return conflict(route, port, self.id);
-            }
-        }
-        Ok(())
+        format!("route {host}{path} needs port {port}, which service {owner} publishes; {remedy}")
     }
 
     fn check_unique(&self) -> Result<(), String> {
@@ -181,21 +180,16 @@ impl Candidate<'_> {
                 "a cluster has at most {ROUTES_MAX} routes; remove some, or use a wildcard"
             ));
         }
+
         let owners: BTreeMap<_, _> = self
             .others
             .iter()
             .map(|(owner, it)| ((&it.host, &it.path), *owner))
             .collect();
-        let former = self
-            .store
-            .service_spec(self.id)
-            .map(|before| declared::routes_of(before, self.store));
-        let former_hosts: BTreeSet<String> = former
-            .into_iter()
-            .flatten()
-            .map(|route| route.host)
-            .collect();
-        // Services that share a name can only change its issuer one after the other.
+
+        // Services that share a name can only change its issuer one after the other. So the others' mode binds this
+        // service only for names that are new to it.
+        let former_hosts = self.former_hosts();
         let binding = self
             .others
             .iter()
@@ -203,6 +197,7 @@ impl Candidate<'_> {
         let mut modes: BTreeMap<_, _> = binding
             .map(|(owner, it)| (&it.host, (&it.options.tls, *owner)))
             .collect();
+
         for HttpRoute {
             host,
             path,
@@ -227,6 +222,26 @@ impl Candidate<'_> {
         Ok(())
     }
 
+    /// Returns the host names that the service has before this write.
+    fn former_hosts(&self) -> BTreeSet<String> {
+        let Some(before) = self.store.service_spec(self.id) else {
+            return BTreeSet::new();
+        };
+        let routes = declared::routes_of(before, self.store);
+        routes.into_iter().map(|route| route.host).collect()
+    }
+
+    /// Fails for the first name that the cluster's CA is known to refuse.
+    fn check_orderable(&self) -> Result<(), String> {
+        let acme = declared::settings(self.store).acme;
+        for route in &self.routes {
+            if route.options.tls == TlsMode::Auto {
+                declared::check_orderable(&route.host, acme.directory())?;
+            }
+        }
+        Ok(())
+    }
+
     fn name_of(&self, service: ServiceId) -> String {
         if service == self.id {
             self.spec.name.clone()
@@ -238,37 +253,39 @@ impl Candidate<'_> {
 
 /// Refuses networks in which a node cannot reach the tasks.
 fn check_networks(spec: &ServiceSpec, store: &Store) -> Result<(), String> {
-    let is_internal = |network: &NetworkAttachment| {
-        let head = network
-            .target
-            .parse()
-            .ok()
-            .and_then(|id| store.object(Kind::Network, id));
-        head.is_some_and(|head| NetworkSpec::parse(&head.spec).is_ok_and(|spec| spec.internal))
-    };
     let networks = spec.networks();
     let network = NodeNetwork::from_attachments(networks);
     if network != NodeNetwork::Bridge {
-        Err(format!(
+        return Err(format!(
             "routes cannot reach tasks in the network {}; remove that network",
             network.name()
-        ))
-    } else if !networks.is_empty()
-        && networks.iter().all(is_internal)
-        && spec.endpoint_spec.ports.is_empty()
-    {
-        Err("routes cannot reach tasks that have only internal networks; add one that is not internal".to_owned())
-    } else {
-        Ok(())
+        ));
     }
+
+    let are_all_internal = !networks.is_empty() && networks.iter().all(|it| is_internal(it, store));
+    if are_all_internal && spec.endpoint_spec.ports.is_empty() {
+        return Err("routes cannot reach tasks that have only internal networks; add one that is not internal".to_owned());
+    }
+    Ok(())
+}
+
+fn is_internal(network: &NetworkAttachment, store: &Store) -> bool {
+    let Ok(id) = network.target.parse() else {
+        return false;
+    };
+    let Some(head) = store.object(Kind::Network, id) else {
+        return false;
+    };
+    NetworkSpec::parse(&head.spec).is_ok_and(|spec| spec.internal)
 }
 
 fn check_secrets(spec: &ServiceSpec, store: &Store) -> Result<(), String> {
     let secrets = declared::secret_ids(store);
     let missing = labels::secrets(&spec.labels).find(|name| !secrets.contains_key(name));
-    missing.map_or(Ok(()), |name| {
-        Err(format!(
+    match missing {
+        Some(name) => Err(format!(
             "secret not found: {name}; create it from the certificate and its key"
-        ))
-    })
+        )),
+        None => Ok(()),
+    }
 }

@@ -42,35 +42,31 @@ impl Declared {
     /// Reads the routes of all services. Labels that an earlier version stored were never checked: malformed ones count
     /// as absent, and of two services with one route the lower ID gets it.
     pub fn new(store: &Store) -> Self {
-        let of_service = |(id, _, spec)| {
-            routes_of(spec, store)
-                .into_iter()
-                .map(move |route| (id, route))
-        };
-        let mut routes: Vec<_> = store.services().flat_map(of_service).collect();
+        let mut routes: Vec<(ServiceId, HttpRoute)> = Vec::new();
+        for (id, _, spec) in store.services() {
+            routes.extend(routes_of(spec, store).into_iter().map(|route| (id, route)));
+        }
+
         // Without the cluster's record the directory is unknown, and the default must not stand in for it.
         if routes.is_empty() || store.cluster().is_none() {
             return Self::default();
         }
+
         routes.sort_by(|(_, a), (_, b)| (&a.host, &a.path).cmp(&(&b.host, &b.path)));
         routes.dedup_by(|(_, a), (_, b)| (&a.host, &a.path) == (&b.host, &b.path));
+
         let settings = settings(store);
         let secrets = secret_ids(store);
-        let issuer = |tls: &TlsMode| match tls {
-            TlsMode::Auto => Some(Issuer::Acme(settings.acme.directory().to_owned())),
-            TlsMode::Internal => Some(Issuer::Internal(
-                store.private_root().map_or(0, |root| root.id),
-            )),
-            TlsMode::Secret(name) => secrets.get(name.as_str()).copied().map(Issuer::Secret),
-            TlsMode::Off => None,
-        };
-        // While the routes of a name differ, the one with the first path decides.
-        let issuers = routes
-            .iter()
-            .rev()
-            .filter_map(|(_, it)| Some((it.host.clone(), issuer(&it.options.tls)?)));
+        let mut issuers = BTreeMap::new();
+        for (_, route) in &routes {
+            if let Some(issuer) = issuer_for(&route.options.tls, &settings, &secrets, store) {
+                // While the routes of a name differ, the one with the first path decides.
+                issuers.entry(route.host.clone()).or_insert(issuer);
+            }
+        }
+
         Self {
-            issuers: issuers.collect(),
+            issuers,
             routes,
             settings,
         }
@@ -80,13 +76,11 @@ impl Declared {
     pub fn sites<'a>(&'a self, store: &'a Store) -> impl Iterator<Item = (Key, Cow<'a, Site>)> {
         self.issuers.iter().map(|(host, issuer)| {
             let key = Site::key_of(host, issuer);
-            (
-                key,
-                store.site(key).map_or_else(
-                    || Cow::Owned(Site::new(host.clone(), issuer.clone())),
-                    Cow::Borrowed,
-                ),
-            )
+            let site = match store.site(key) {
+                Some(stored) => Cow::Borrowed(stored),
+                None => Cow::Owned(Site::new(host.clone(), issuer.clone())),
+            };
+            (key, site)
         })
     }
 
@@ -101,6 +95,8 @@ impl Declared {
                 let site = record.site()?;
                 Some((&site.issuer, key, site.certificate.as_ref()?))
             });
+
+        // In order of preference: a live one while staging, the wanted issuer's, any but a staging CA's, the newest.
         let best = candidates.max_by_key(|&(from, _, certificate)| {
             let is_live = matches!(from, Issuer::Acme(_) | Issuer::Secret(_)) && !is_staging(from);
             (
@@ -111,6 +107,24 @@ impl Declared {
             )
         });
         best.map(|(_, key, certificate)| (key, certificate))
+    }
+}
+
+/// Returns `None` for a route without TLS, or one whose secret does not exist.
+fn issuer_for(
+    tls: &TlsMode,
+    settings: &HttpSettings,
+    secrets: &BTreeMap<&str, ObjectId>,
+    store: &Store,
+) -> Option<Issuer> {
+    match tls {
+        TlsMode::Auto => Some(Issuer::Acme(settings.acme.directory().to_owned())),
+        TlsMode::Internal => {
+            let root = store.private_root().map_or(0, |root| root.id);
+            Some(Issuer::Internal(root))
+        }
+        TlsMode::Secret(name) => secrets.get(name.as_str()).copied().map(Issuer::Secret),
+        TlsMode::Off => None,
     }
 }
 

@@ -32,43 +32,52 @@ pub enum Work {
 
 /// Returns the next work, each with the key of its record and the stamp that the write has to expect.
 pub fn plan(store: &Store, now: WallTime) -> Vec<(Key, Option<Stamp>, Work)> {
-    let declared = Declared::new(store);
-    let generation = store.cluster().map_or(0, |cluster| cluster.key_generation);
-    let is_outdated = |record: &TlsRecord| {
-        record
-            .sealed()
-            .any(|sealed| sealed.key_generation < generation)
-    };
-    let outdated = store
-        .tls_records(tls::KEYS)
-        .filter(|(_, record)| is_outdated(record));
-    let mut batch: Vec<_> = outdated
-        .map(|(key, record)| (key, Work::Reseal(record.clone())))
-        .take(BATCH_MAX)
-        .collect();
+    // Sealing has batches of its own, so that no batch has two changes of one record.
+    let mut batch = plan_resealing(store);
     if batch.is_empty() {
-        let needs_root = declared
-            .issuers
-            .values()
-            .any(|issuer| *issuer == Issuer::Internal(0));
-        let root = needs_root.then_some((TlsRecord::ROOT, Work::CreateRoot));
-        let sites = declared
-            .sites(store)
-            .filter_map(|(key, site)| Some((key, work_for(&site, store, now)?)));
-        let removals = unused(&declared, store, now)
-            .into_iter()
-            .map(|key| (key, Work::Remove));
-        batch.extend(
-            root.into_iter()
-                .chain(sites)
-                .chain(removals)
-                .take(BATCH_MAX),
-        );
+        batch = plan_certificates(store, now);
     }
+
     batch
         .into_iter()
         .map(|(key, work)| (key, store.tls_version(key), work))
         .collect()
+}
+
+/// Returns a batch of the records that are sealed with a former managers' key.
+fn plan_resealing(store: &Store) -> Vec<(Key, Work)> {
+    let generation = store.cluster().map_or(0, |cluster| cluster.key_generation);
+    store
+        .tls_records(tls::KEYS)
+        .filter(|(_, record)| record.sealed().any(|it| it.key_generation < generation))
+        .map(|(key, record)| (key, Work::Reseal(record.clone())))
+        .take(BATCH_MAX)
+        .collect()
+}
+
+/// Returns a batch of the other work: the private root first, then sites, then removals.
+fn plan_certificates(store: &Store, now: WallTime) -> Vec<(Key, Work)> {
+    let declared = Declared::new(store);
+    let mut batch = Vec::new();
+
+    // The ID 0 stands for a root that does not exist yet.
+    let needs_root = declared
+        .issuers
+        .values()
+        .any(|issuer| *issuer == Issuer::Internal(0));
+    if needs_root {
+        batch.push((TlsRecord::ROOT, Work::CreateRoot));
+    }
+
+    let sites = declared
+        .sites(store)
+        .filter_map(|(key, site)| Some((key, work_for(&site, store, now)?)));
+    let removals = unused(&declared, store, now)
+        .into_iter()
+        .map(|key| (key, Work::Remove));
+    let room = BATCH_MAX - batch.len();
+    batch.extend(sites.chain(removals).take(room));
+    batch
 }
 
 fn work_for(site: &Site, store: &Store, now: WallTime) -> Option<Work> {
@@ -93,39 +102,48 @@ fn work_for(site: &Site, store: &Store, now: WallTime) -> Option<Work> {
 /// Returns the records to remove. A site of an ACME directory outlives its route, so that removing and deploying a
 /// stack again neither needs an order nor resets the count of orders.
 fn unused(declared: &Declared, store: &Store, now: WallTime) -> Vec<Key> {
-    let is_used = |key: Key, site: &Site| {
-        declared.issuers.get(&site.host) == Some(&site.issuer)
-            || declared
-                .served(&site.host, store)
-                .is_some_and(|(served, _)| served == key)
-    };
-    let kept_until = |site: &Site| {
-        let counted_until = *site.ordered.last()? + WEEK;
-        Some(
-            site.certificate
-                .as_ref()
-                .map_or(counted_until, |it| it.not_after.max(counted_until)),
-        )
-    };
-    let sites = store.sites().filter(|(key, site)| !is_used(*key, site));
-    let mut sites: Vec<_> = sites.map(|(key, site)| (kept_until(site), key)).collect();
+    let mut sites: Vec<_> = store
+        .sites()
+        .filter(|(key, site)| !is_used(*key, site, declared, store))
+        .map(|(key, site)| (kept_until(site), key))
+        .collect();
     sites.sort();
+
     let expired = sites.partition_point(|(until, _)| *until < Some(now));
-    sites.truncate(expired.max(sites.len().saturating_sub(UNUSED_MAX)));
-    // An account is worth keeping if it exists at the CA, since a key for external binding may work only once.
-    let is_abandoned = |account: &Account| {
-        account.registered.is_empty()
-            && account.directory != declared::settings(store).acme.directory()
-    };
-    let records = store.tls_records(tls::KEYS);
-    let accounts = records.filter(
-        |(_, record)| matches!(record, TlsRecord::Account(account) if is_abandoned(account)),
-    );
-    sites
-        .into_iter()
-        .map(|(_, key)| key)
-        .chain(accounts.map(|(key, _)| key))
-        .collect()
+    let excess = sites.len().saturating_sub(UNUSED_MAX);
+    sites.truncate(expired.max(excess));
+
+    let mut keys: Vec<Key> = sites.into_iter().map(|(_, key)| key).collect();
+    for (key, record) in store.tls_records(tls::KEYS) {
+        if let TlsRecord::Account(account) = record
+            && is_abandoned(account, store)
+        {
+            keys.push(key);
+        }
+    }
+    keys
+}
+
+/// Returns true if a route asks for the site, or is still served with its certificate.
+fn is_used(key: Key, site: &Site, declared: &Declared, store: &Store) -> bool {
+    declared.issuers.get(&site.host) == Some(&site.issuer)
+        || declared
+            .served(&site.host, store)
+            .is_some_and(|(served, _)| served == key)
+}
+
+/// Returns until when a site's orders count or its certificate is valid; `None` if it has never ordered.
+fn kept_until(site: &Site) -> Option<WallTime> {
+    let counted_until = *site.ordered.last()? + WEEK;
+    match &site.certificate {
+        Some(certificate) => Some(certificate.not_after.max(counted_until)),
+        None => Some(counted_until),
+    }
+}
+
+/// An account is worth keeping if it exists at the CA, since a key for external binding may work only once.
+fn is_abandoned(account: &Account, store: &Store) -> bool {
+    account.registered.is_empty() && account.directory != declared::settings(store).acme.directory()
 }
 
 /// Returns the write that makes keys due at a user's request; `None` if they are due already. The limits on orders and
@@ -142,14 +160,16 @@ pub fn renew(request: &RenewRequest, store: &Store) -> Result<Option<Write>, Wri
         };
         changes.extend(store.tls_change(made_due(site.into_owned(), request.revoke)?));
     }
-    if let Some(mut account) = store
-        .acme_account(declared::settings(store).acme.directory())
-        .cloned()
-    {
+
+    let acme = declared::settings(store).acme;
+    if let Some(mut account) = store.acme_account(acme.directory()).cloned() {
         account.backoff.until = WallTime(0);
-        account.registration.take_if(|_| request.new_account);
+        if request.new_account {
+            account.registration = None;
+        }
         changes.extend(store.tls_change(account));
     }
+
     if request.new_root && store.private_root().is_some() {
         changes.push(TlsChange {
             key: TlsRecord::ROOT,
@@ -157,7 +177,11 @@ pub fn renew(request: &RenewRequest, store: &Store) -> Result<Option<Write>, Wri
             record: None,
         });
     }
-    Ok((!changes.is_empty()).then_some(Write::UpdateTls { changes }))
+
+    if changes.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(Write::UpdateTls { changes }))
 }
 
 fn made_due(mut site: Site, revoke: bool) -> Result<Site, WriteError> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use shoal_protocol::http::{
     FRONT_DOOR_LABEL, HTTP_PORT, HTTPS_PORT, HttpRoute, RouteStatus, TlsMode, labels,
 };
-use shoal_protocol::spec::PublishMode;
+use shoal_protocol::spec::{PublishMode, ServiceSpec};
 use shoal_protocol::time::human_duration;
 use shoal_protocol::tls::{Certificate, Issuer, Site};
 use shoal_protocol::{Level, NodeId, TaskId, WallTime};
@@ -55,10 +55,13 @@ pub fn check(
             port,
             options,
         } = route;
-        let certificate = declared
-            .served(host, store)
-            .map(|(_, it)| it)
-            .filter(|_| options.tls != TlsMode::Off);
+        let certificate = if options.tls == TlsMode::Off {
+            None
+        } else {
+            declared.served(host, store).map(|(_, it)| it)
+        };
+
+        // Only the first problem on a request's way is shown: the port, the certificate, or the tasks.
         let of_port = ports_of(route)
             .iter()
             .find_map(|port| of_ports.get(port).cloned());
@@ -66,13 +69,7 @@ pub fn check(
             .or_else(|| certificate_problem(sites.get(host)?, certificate, &usage, store, now))
             .or_else(|| task_problem(&upstream, &failing, store));
         warnings.extend(problem.clone().map(|problem| (host, problem)));
-        let is_down = upstream.backends.is_empty() && !upstream.expects_backends;
-        let of_tasks = is_down.then(|| {
-            format!(
-                "no task is healthy; see 'shoal service ps {}'",
-                upstream.service
-            )
-        });
+
         statuses.push(RouteStatus {
             host: host.clone(),
             path: path.clone(),
@@ -86,13 +83,16 @@ pub fn check(
                 .unwrap_or_default(),
             not_after: certificate.map(|it| it.not_after.since(WallTime(0)).as_secs()),
             days_left: certificate.map(|it| it.not_after.since(now).as_secs() / 86_400),
-            problem: problem.or(of_tasks).unwrap_or_default(),
+            problem: problem
+                .or_else(|| lack_of_tasks(&upstream))
+                .unwrap_or_default(),
             order_delay: sites
                 .get(host)
                 .and_then(|site| order_delay(site, &usage, store, now))
                 .unwrap_or_default(),
         });
     }
+
     for (host, problem) in warnings.into_iter().take(WARNINGS_MAX) {
         findings.problem(format!("route/{host}"), format!("route {host}: {problem}"));
     }
@@ -128,6 +128,16 @@ fn task_problem(upstream: &Upstream, failing: &FailingTasks<'_>, store: &Store) 
             store.hostname_or_id(*node), backend.name, one_line(cause), upstream.service
         ))
     })
+}
+
+fn lack_of_tasks(upstream: &Upstream) -> Option<String> {
+    if !upstream.backends.is_empty() || upstream.expects_backends {
+        return None;
+    }
+    Some(format!(
+        "no task is healthy; see 'shoal service ps {}'",
+        upstream.service
+    ))
 }
 
 fn note_staging<'a>(sites: impl Iterator<Item = &'a Site>, findings: &mut Findings) {
@@ -174,33 +184,39 @@ fn order_delay(site: &Site, usage: &Usage<'_>, store: &Store, now: WallTime) -> 
     }
 
     let (allowed_at, limited) = usage.next_order(site);
-    (is_requested(site) && now < allowed_at).then(|| {
-        format!(
-            "the CA's limit on {limited} is used up (next attempt in {})",
-            until(allowed_at, now)
-        )
-    })
+    if !is_requested(site) || allowed_at <= now {
+        return None;
+    }
+    Some(format!(
+        "the CA's limit on {limited} is used up (next attempt in {})",
+        until(allowed_at, now)
+    ))
 }
 
 /// Tells of labels that were stored before they had a meaning.
 fn note_ignored_labels(store: &Store, findings: &mut Findings) {
     let notes = store
         .services()
-        .filter_map(|(_, _, spec)| match labels::parse(&spec.labels) {
-            Err(error) => Some(format!("service {} has no routes: {error}", spec.name)),
-            Ok(routes) => routes
-                .first()
-                .filter(|_| store.level() < Level::HTTP_ROUTES)
-                .map(|route| {
-                    format!(
-                        "the labels of service {} publish it as {} after 'shoal upgrade finish'",
-                        spec.name, route.host
-                    )
-                }),
-        });
-    notes
-        .take(WARNINGS_MAX)
-        .for_each(|note| findings.note(note));
+        .filter_map(|(_, _, spec)| ignored_labels_note(spec, store));
+    for note in notes.take(WARNINGS_MAX) {
+        findings.note(note);
+    }
+}
+
+fn ignored_labels_note(spec: &ServiceSpec, store: &Store) -> Option<String> {
+    let routes = match labels::parse(&spec.labels) {
+        Ok(routes) => routes,
+        Err(error) => return Some(format!("service {} has no routes: {error}", spec.name)),
+    };
+
+    let route = routes.first()?;
+    if store.level() >= Level::HTTP_ROUTES {
+        return None;
+    }
+    Some(format!(
+        "the labels of service {} publish it as {} after 'shoal upgrade finish'",
+        spec.name, route.host
+    ))
 }
 
 /// Returns for ports 80 and 443 why some front door does not listen there.
@@ -259,11 +275,13 @@ fn certificate_problem(
             Some(site.backoff.error.clone()).filter(|error| !error.is_empty())
         }
     };
-    let expiring =
-        served.filter(|it| it.not_after.since(now) <= EXPIRY_WARNING.min(it.lifetime() / 10));
-    let Some(&Certificate { not_after, .. }) = expiring else {
-        return cause;
+
+    let certificate = match served {
+        Some(certificate) if is_expiring(certificate, now) => certificate,
+        Some(_) | None => return cause,
     };
+
+    let not_after = certificate.not_after;
     let state = if not_after <= now {
         "has expired".to_owned()
     } else {
@@ -284,6 +302,10 @@ fn certificate_problem(
     ))
 }
 
+fn is_expiring(certificate: &Certificate, now: WallTime) -> bool {
+    certificate.not_after.since(now) <= EXPIRY_WARNING.min(certificate.lifetime() / 10)
+}
+
 /// Returns why a certificate that is due has not come.
 fn order_problem(
     site: &Site,
@@ -296,9 +318,10 @@ fn order_problem(
     if !account.unreachable.is_empty() {
         return Some(account.unreachable.clone());
     }
+
     // Behind NAT the self-check always fails. So a renewal is no problem until the CA has failed too.
     let is_confirmed = site.certificate.is_none() || site.backoff.failures > 0;
-    if let Some((_, diagnosis)) = site.unreachable.as_ref().filter(|_| is_confirmed) {
+    if is_confirmed && let Some((_, diagnosis)) = &site.unreachable {
         let error = &site.backoff.error;
         return Some(if error.is_empty() {
             diagnosis.clone()
@@ -306,23 +329,27 @@ fn order_problem(
             format!("{diagnosis} ({error})")
         });
     }
+
+    // The limits do not hold back an order that is open already.
     let (allowed_at, limited) = if site.order.is_none() {
         usage.next_order(site)
     } else {
-        Default::default()
+        (WallTime(0), "")
     };
-    let backoffs = [&site.backoff, &account.backoff];
-    let next = backoffs.iter().fold(allowed_at, |next, backoff| {
-        next.max(backoff.until).max(backoff.retry_after)
-    });
-    let error = backoffs
-        .iter()
-        .map(|backoff| &backoff.error)
-        .find(|error| !error.is_empty())
-        .cloned();
-    let limit =
-        (now < allowed_at).then(|| format!("waiting to stay below the CA's limit on {limited}"));
-    let cause = error.or(limit)?;
+    let cause = if !site.backoff.error.is_empty() {
+        site.backoff.error.clone()
+    } else if !account.backoff.error.is_empty() {
+        account.backoff.error.clone()
+    } else if now < allowed_at {
+        format!("waiting to stay below the CA's limit on {limited}")
+    } else {
+        return None;
+    };
+
+    let mut next = allowed_at;
+    for backoff in [&site.backoff, &account.backoff] {
+        next = next.max(backoff.until).max(backoff.retry_after);
+    }
     Some(if now < next {
         format!("{cause} (next attempt in {})", until(next, now))
     } else {

@@ -85,6 +85,8 @@ pub fn http_table(store: &Store, me: NodeId, health: impl Fn(NodeId) -> Health) 
             ..HttpTable::default()
         };
     }
+
+    // A service that publishes one of the ports keeps it.
     let mut ports: BTreeSet<u16> = routes
         .iter()
         .flat_map(|(route, _)| ports_of(route))
@@ -93,35 +95,12 @@ pub fn http_table(store: &Store, me: NodeId, health: impl Fn(NodeId) -> Health) 
     for (port, _) in port_owners(store, PublishMode::Ingress).chain(port_owners_on(store, me)) {
         ports.remove(&port);
     }
-    let served = |host: &String| {
-        declared
-            .served(host, store)
-            .map(|(key, it)| (host.clone(), (key, it.id)))
-    };
-    let keys = SiteKeys {
-        wanted: declared.issuers.keys().filter_map(served).collect(),
-        are_cached: store
-            .node_spec(me)
-            .is_some_and(|spec| spec.role == Role::Worker)
-            && store
-                .cluster()
-                .is_some_and(|cluster| !cluster.settings.auto_lock),
-    };
-    let account = store
-        .acme_account(declared.settings.acme.directory())
-        .and_then(|it| it.registration.as_ref());
-    let by_acme = declared
-        .issuers
-        .iter()
-        .filter(|(_, issuer)| matches!(issuer, Issuer::Acme(_)));
-    let challenges = by_acme
-        .filter_map(|(host, _)| Some((host.clone(), account?.thumbprint.clone())))
-        .collect();
+
     HttpTable {
         routes,
         ports,
-        keys,
-        challenges,
+        keys: site_keys(&declared, store, me),
+        challenges: challenges(&declared, store),
         settings: declared.settings,
         restarting: store
             .listed()
@@ -129,6 +108,36 @@ pub fn http_table(store: &Store, me: NodeId, health: impl Fn(NodeId) -> Health) 
             .collect(),
         is_isolated: is_isolated(store, &health),
     }
+}
+
+fn site_keys(declared: &Declared, store: &Store, me: NodeId) -> SiteKeys {
+    let mut wanted = BTreeMap::new();
+    for host in declared.issuers.keys() {
+        if let Some((key, certificate)) = declared.served(host, store) {
+            wanted.insert(host.clone(), (key, certificate.id));
+        }
+    }
+
+    let is_worker = store
+        .node_spec(me)
+        .is_some_and(|spec| spec.role == Role::Worker);
+    let are_cached = is_worker && store.cluster().is_some_and(|it| !it.settings.auto_lock);
+    SiteKeys { wanted, are_cached }
+}
+
+/// Returns the account's thumbprint for each name that is ordered by ACME; nothing until the account is registered.
+fn challenges(declared: &Declared, store: &Store) -> BTreeMap<String, String> {
+    let account = store.acme_account(declared.settings.acme.directory());
+    let Some(registration) = account.and_then(|it| it.registration.as_ref()) else {
+        return BTreeMap::new();
+    };
+
+    declared
+        .issuers
+        .iter()
+        .filter(|(_, issuer)| matches!(issuer, Issuer::Acme(_)))
+        .map(|(host, _)| (host.clone(), registration.thumbprint.clone()))
+        .collect()
 }
 
 fn is_isolated(store: &Store, health: impl Fn(NodeId) -> Health) -> bool {
@@ -198,15 +207,11 @@ pub(super) fn with_upstreams<'a>(
 ) -> impl Iterator<Item = (ServiceId, &'a HttpRoute, Arc<Upstream>)> {
     let mut upstreams = BTreeMap::new();
     declared.routes.iter().map(move |(service, route)| {
-        let new = || Arc::new(upstream(*service, route, store, health).unwrap_or_default());
-        (
-            *service,
-            route,
-            upstreams
-                .entry((*service, route.port))
-                .or_insert_with(new)
-                .clone(),
-        )
+        // All routes to one port of a service share its tasks.
+        let shared = upstreams.entry((*service, route.port)).or_insert_with(|| {
+            Arc::new(upstream(*service, route, store, health).unwrap_or_default())
+        });
+        (*service, route, shared.clone())
     })
 }
 
@@ -286,15 +291,20 @@ fn upstream(
 /// Returns the port that the route had in the previous spec, if the task does not run the present one yet. So an update
 /// can change the image and its port together.
 fn former_port(id: ServiceId, task: &SlotTask, route: &HttpRoute, store: &Store) -> Option<u16> {
-    let object = store
-        .service(id)
-        .filter(|object| task.index < object.update_index())?;
+    let object = store.service(id)?;
+    if task.index >= object.update_index() {
+        return None;
+    }
+
     let previous = ServiceSpec::read(object.previous_spec.as_ref()?).ok()?;
     let former = routes_of(&previous, store)
         .into_iter()
         .find(|it| it.host == route.host && it.path == route.path)?;
-    let container = validate::read_template(store.template(id, task)?)
-        .ok()?
-        .container_spec;
-    (container != store.service_spec(id)?.task_template.container_spec).then_some(former.port)
+
+    // If the update leaves the container as it is, the new port is meant for this task too.
+    let template = validate::read_template(store.template(id, task)?).ok()?;
+    if template.container_spec == store.service_spec(id)?.task_template.container_spec {
+        return None;
+    }
+    Some(former.port)
 }

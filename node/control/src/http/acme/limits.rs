@@ -64,6 +64,14 @@ impl Bucket {
         }
     }
 
+    /// Shortens the refill to fit a certificate's lifetime. A CA that issues for hours expects to be asked that often.
+    fn scaled_to(self, lifetime: Duration) -> Self {
+        Self {
+            refill: self.refill.min(lifetime / self.tokens),
+            ..self
+        }
+    }
+
     /// Returns when a token is there after these events, which are in ascending order.
     fn allows_at(self, times: &[WallTime]) -> WallTime {
         self.replay(WallTime(0), times)
@@ -79,18 +87,31 @@ impl Bucket {
         }
     }
 
+    /// Takes a token for each event from a bucket that would be full at `full_at`. Returns when the next one is there.
     fn replay(self, mut full_at: WallTime, times: &[WallTime]) -> WallTime {
         for &time in times {
-            // An event that was exempt leaves no debt.
-            full_at = (full_at.max(time) + self.refill).min(time + self.refill * self.tokens);
+            // The bucket never holds less than nothing: an event that found it empty was exempt from the limit.
+            let full_at_if_empty = time + self.refill * self.tokens;
+            full_at = (full_at.max(time) + self.refill).min(full_at_if_empty);
         }
-        WallTime(0) + full_at.since(WallTime(0) + self.refill * (self.tokens - 1))
+
+        // The first token is back this long before the last. `since` keeps the difference from going below zero.
+        let lead = self.refill * (self.tokens - 1);
+        WallTime(0) + full_at.since(WallTime(0) + lead)
     }
 }
 
 /// Returns true if a user has asked for an order that was not placed yet.
 pub(in crate::http) fn is_requested(site: &Site) -> bool {
     site.backoff.until == REQUESTED
+}
+
+/// Returns true if the time of renewal comes from the CA's window: it is neither a user's "now" nor the default.
+fn is_renewal_suggested(site: &Site) -> bool {
+    let Some(certificate) = &site.certificate else {
+        return false;
+    };
+    site.renew_at != WallTime(0) && site.renew_at != certificate.due_at()
 }
 
 /// Returns the times of the orders that led to no certificate.
@@ -140,26 +161,16 @@ impl<'a> Usage<'a> {
                 of_domain.extend(site.issued.first().or(open));
             }
         }
+
         usage.ordered.sort();
-        usage
-            .issued_by_domain
-            .values_mut()
-            .for_each(|times| times.sort());
+        for times in usage.issued_by_domain.values_mut() {
+            times.sort();
+        }
         usage
     }
 
     /// Returns when the site may place another order, and what is limited until then.
     pub(in crate::http) fn next_order(&self, site: &Site) -> (WallTime, &'static str) {
-        // A CA that issues for hours expects to be asked that often.
-        let lifetime = site
-            .certificate
-            .as_ref()
-            .map_or(WEEK, |certificate| certificate.lifetime());
-        let scaled = |bucket: Bucket| Bucket {
-            refill: bucket.refill.min(lifetime / bucket.tokens),
-            ..bucket
-        };
-
         let failures = if is_requested(site) {
             FAILURES_ON_REQUEST
         } else if site.unreachable.is_some() {
@@ -167,26 +178,25 @@ impl<'a> Usage<'a> {
         } else {
             FAILURES
         };
-        let is_suggested = site
-            .certificate
-            .as_ref()
-            .is_some_and(|it| ![WallTime(0), it.due_at()].contains(&site.renew_at));
-        let certificates = if is_suggested {
+        let certificates = if is_renewal_suggested(site) {
             SUGGESTED_RENEWALS
         } else {
             CERTIFICATES_FOR_NAME
         };
+
+        let lifetime = site.certificate.as_ref().map_or(WEEK, |it| it.lifetime());
+        let after_failures = failures
+            .scaled_to(lifetime)
+            .allows_at_truncated(&failed_orders(site));
+        let after_certificates = certificates
+            .scaled_to(lifetime)
+            .allows_at_truncated(&site.issued);
         let mut limits = vec![
-            (
-                scaled(failures).allows_at_truncated(&failed_orders(site)),
-                "failed validations of the name",
-            ),
-            (
-                scaled(certificates).allows_at_truncated(&site.issued),
-                "certificates for the name",
-            ),
+            (after_failures, "failed validations of the name"),
+            (after_certificates, "certificates for the name"),
         ];
 
+        // Renewals are exempt from the limits that sites share.
         if site.certificate.is_none() {
             limits.push((ORDERS.allows_at(&self.ordered), "orders of the account"));
             if let Some(issued) = self.issued_by_domain.get(domain(&site.host)) {

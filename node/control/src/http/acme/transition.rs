@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use shoal_protocol::tls::{Account, Backoff, Site};
 use shoal_protocol::{NodeId, WallTime};
+use tracing::debug;
 
 use super::call::{Failure, Operation, Reply, Unreachable};
 use super::diagnosis;
@@ -62,6 +63,8 @@ impl Transition<'_> {
             Ok(reply) => reply,
             Err(failure) => return self.fail(operation, &failure),
         };
+
+        // These replies prove that the CA accepts the account.
         if matches!(
             reply,
             Reply::Registered(_) | Reply::Ordered(_) | Reply::Issued(_) | Reply::Revoked
@@ -71,20 +74,13 @@ impl Transition<'_> {
                 self.site.backoff.error.clear();
             }
         }
+
         match reply {
             Reply::Clock(_) => self.account.unreachable.clear(),
             Reply::Registered(registration) => self.account.registration = Some(registration),
             Reply::Checked(outcome) => return self.order_if_allowed(outcome),
             Reply::Ordered(order) => self.site.order = Some(order),
-            Reply::Pending if self.order_age() >= VALIDATION_TIMEOUT => self.site.order = None,
-            Reply::Pending => {
-                return self
-                    .site
-                    .order
-                    .clone()
-                    .map(Operation::Validate)
-                    .map_or(Next::Continue, Next::Call);
-            }
+            Reply::Pending => return self.validate(),
             Reply::Ready => return self.finalize(),
             Reply::Processing(_) if self.order_age() >= DAY => {
                 self.refuse_site(
@@ -101,11 +97,8 @@ impl Transition<'_> {
                 retry_after,
             } => {
                 self.schedule_renewal(start, end);
-                return Next::AskAgain(
-                    retry_after
-                        .unwrap_or(RENEWAL_INFO_INTERVAL)
-                        .clamp(MINUTE, DAY),
-                );
+                let pause = retry_after.unwrap_or(RENEWAL_INFO_INTERVAL);
+                return Next::AskAgain(pause.clamp(MINUTE, DAY));
             }
             Reply::Revoked => self.site.revoke = None,
         }
@@ -117,6 +110,7 @@ impl Transition<'_> {
         let is_requested = limits::is_requested(site);
         match self_check {
             Ok(()) if site.unreachable.is_some() => {
+                debug!(host = %site.host, "a name passes the self-check again");
                 site.unreachable = None;
                 if !is_requested {
                     site.backoff.until = WallTime(0);
@@ -130,6 +124,7 @@ impl Transition<'_> {
                 *text = diagnosis::of_self_check(&site.host, &cause, self.store, self.is_down);
             }
         }
+
         let held_until = match &site.unreachable {
             Some((since, _)) if !is_requested => *since + SELF_CHECK_PATIENCE,
             Some(_) | None => self.now,
@@ -141,30 +136,58 @@ impl Transition<'_> {
 
         site.backoff.until = WallTime(0);
         limits::record(&mut site.ordered, self.now);
-        Next::Call(Operation::NewOrder(
-            site.certificate.as_ref().map(|it| it.chain.clone()),
-        ))
+        if site.unreachable.is_some() {
+            debug!(host = %site.host, is_requested, "ordering although the self-check fails");
+        }
+
+        let replaced = site.certificate.as_ref().map(|it| it.chain.clone());
+        Next::Call(Operation::NewOrder(replaced))
+    }
+
+    fn validate(&mut self) -> Next {
+        if self.order_age() >= VALIDATION_TIMEOUT {
+            debug!(host = %self.site.host, "giving up an order that is too old to validate");
+            self.site.order = None;
+            return Next::Continue;
+        }
+
+        match &self.site.order {
+            Some(order) => Next::Call(Operation::Validate(order.clone())),
+            None => Next::Continue,
+        }
     }
 
     fn finalize(&mut self) -> Next {
         let Some(order) = &mut self.site.order else {
             return Next::Continue;
         };
-        // An order that is still ready was not finalized at the time that was stored for it.
-        if std::mem::replace(&mut order.is_counted, true) {
+
+        // The certificate is counted before it is requested. If a counted order is still ready, that request had no
+        // effect, and this one takes its place in the count.
+        if order.is_counted {
             self.site.issued.pop();
         }
+        order.is_counted = true;
         limits::record(&mut self.site.issued, self.now);
+
         Next::Call(Operation::Finalize(order.clone()))
     }
 
-    /// Chooses a time in the CA's window. The certificate's ID stands in for chance, so all holders choose the same.
+    /// Chooses a time in the CA's window. The jitter is derived from the certificate's ID, so all holders choose the same.
     fn schedule_renewal(&mut self, start: WallTime, end: WallTime) {
-        let Some(certificate) = self.site.certificate.as_ref().filter(|_| start < end) else {
+        let Some(certificate) = &self.site.certificate else {
             return;
         };
-        let chosen = WallTime(start.0 + certificate.id as u64 % (end.0 - start.0));
-        self.site.renew_at = chosen.min(certificate.not_before + certificate.lifetime() / 8 * 7);
+        if end <= start {
+            debug!(host = %self.site.host, "ignoring an empty renewal window");
+            return;
+        }
+
+        // Whatever the CA suggests, an eighth of the lifetime is left for failed attempts.
+        let latest = certificate.not_before + certificate.lifetime() / 8 * 7;
+        let jitter = certificate.id as u64 % (end.0 - start.0);
+        self.site.renew_at = WallTime(start.0 + jitter).min(latest);
+        debug!(host = %self.site.host, at = %self.site.renew_at, "scheduled a renewal");
     }
 
     fn fail(&mut self, operation: &Operation, failure: &Failure) -> Next {
@@ -173,6 +196,8 @@ impl Transition<'_> {
             .retry_after
             .map(|pause| pause.min(WEEK) + CLOCK_ERROR);
         let asked = retry_after.unwrap_or_default();
+
+        // A problem of `None` means that the CA gave no verdict, so the same request may succeed later.
         match (operation, failure.problem.as_deref()) {
             (Operation::ReadClock, _) => {
                 self.account.unreachable = error;
@@ -189,7 +214,7 @@ impl Transition<'_> {
                 back_off(&mut self.account.backoff, AFTER_OUTAGE, error, self.now);
                 return Next::Reconnect(asked);
             }
-            // The fault may lie with this one name. If the CA is down, its directory will tell.
+            // Only this site pauses, as the fault may lie with its name. Reading the directory shows if the CA is down.
             (_, None) => {
                 if self.order_age() >= DAY {
                     self.site.order = None;
@@ -199,25 +224,17 @@ impl Transition<'_> {
                 return Next::Reconnect(asked);
             }
             (Operation::Register, Some(_)) => {
+                // No account was created, so the attempt does not count towards the limit.
                 self.account.registered.pop();
                 self.account.backoff.retry_after = self.now + asked;
                 back_off(&mut self.account.backoff, AFTER_REFUSAL, error, self.now);
             }
             (_, Some("accountDoesNotExist")) => {
+                debug!("the CA does not know the account; registering another");
                 self.account.registration = None;
                 self.site.order = None;
             }
-            (_, Some("rateLimited")) => {
-                // The CA does not say which limit it means. Those of an account are short, and a long one of a name
-                // must not stop the renewal of others.
-                let pause = retry_after.unwrap_or(HOUR);
-                self.site.backoff.retry_after = self.now + pause;
-                self.site.backoff.error.clone_from(&error);
-                if pause <= ACCOUNT_PAUSE_MAX {
-                    self.account.backoff.retry_after = self.now + pause;
-                    self.account.backoff.error = error;
-                }
-            }
+            (_, Some("rateLimited")) => self.obey_rate_limit(retry_after.unwrap_or(HOUR), error),
             (Operation::Revoke(_), Some("alreadyRevoked")) => self.site.revoke = None,
             (Operation::Revoke(_), Some(_)) => {
                 self.site.revoke = None;
@@ -230,6 +247,7 @@ impl Transition<'_> {
                 return Next::Poll(Duration::ZERO);
             }
             (Operation::Finalize(_), Some(_)) => {
+                // The certificate that `finalize` counted was not issued.
                 self.site.issued.pop();
                 self.site.backoff.retry_after = self.now + asked;
                 self.refuse_site(error);
@@ -248,9 +266,24 @@ impl Transition<'_> {
         Next::Continue
     }
 
+    /// Pauses the site, and the account too if the pause is short. The CA does not say which limit it means. Those of
+    /// an account are short, and a long one of a name must not stop the renewal of others.
+    fn obey_rate_limit(&mut self, pause: Duration, error: String) {
+        let pauses_account = pause <= ACCOUNT_PAUSE_MAX;
+        debug!(host = %self.site.host, ?pause, pauses_account, "pausing for the CA's rate limit");
+
+        self.site.backoff.retry_after = self.now + pause;
+        self.site.backoff.error.clone_from(&error);
+        if pauses_account {
+            self.account.backoff.retry_after = self.now + pause;
+            self.account.backoff.error = error;
+        }
+    }
+
     fn refuse_site(&mut self, error: String) {
         self.site.order = None;
         back_off(&mut self.site.backoff, AFTER_REFUSAL, error, self.now);
+        debug!(host = %self.site.host, until = %self.site.backoff.until, "pausing the orders of a name");
     }
 
     fn order_age(&self) -> Duration {

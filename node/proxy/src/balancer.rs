@@ -13,6 +13,7 @@ use shoal_balancer::{Candidate, Tier, ejection_time};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tracing::debug;
 
 use crate::budget::Share;
 use crate::clock::AtomicInstant;
@@ -101,10 +102,14 @@ impl Upstream {
 
     /// Ejects the backend because connecting failed or is slow. Failures during an ejection do not extend it.
     pub(crate) fn record_failure(&self, now: Instant) {
-        if self.ejected_until.get() <= now {
-            self.ejected_until
-                .set(now + ejection_time(self.ejections.fetch_add(1, Relaxed)));
+        if now < self.ejected_until.get() {
+            return;
         }
+
+        let earlier_ejections = self.ejections.fetch_add(1, Relaxed);
+        let duration = ejection_time(earlier_ejections);
+        self.ejected_until.set(now + duration);
+        debug!(task = %self.name, ?duration, "avoiding a backend after a failed or slow connect");
     }
 
     pub(crate) fn record_answer(&self) {

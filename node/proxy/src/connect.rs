@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
 use crate::balancer::{self, Selected, Upstream};
+use crate::config::Limits;
 use crate::error::Error;
 use crate::pool::Connection;
 use crate::probe;
@@ -75,7 +76,7 @@ pub(crate) async fn reconnect(
         .upstreams
         .iter()
         .any(|upstream| upstream.endpoint != failed);
-    let tried = Vec::from_iter(has_other.then_some(failed));
+    let tried = if has_other { vec![failed] } else { Vec::new() };
     Box::pin(connect(worker, route, None, tried, Duration::ZERO)).await
 }
 
@@ -87,37 +88,28 @@ async fn connect(
     mut tried: Vec<Endpoint>,
     idle_max: Duration,
 ) -> Result<Checkout, Error> {
-    let limits = &worker.shared.limits;
-    let started = Instant::now();
-    let mut deadline = started + limits.connect_timeout;
-    let mut was_expecting = false;
-    let mut refusal = None;
+    let mut patience = Patience::new(&worker.shared.limits, Instant::now());
     let hedge_delay = if route.config.sticky {
         STICKY_HEDGE_DELAY
     } else {
         HEDGE_DELAY
     };
+
     let mut tables = worker.shared.router.subscribe();
-    let mut pending = Vec::new();
     let mut attempts = FuturesUnordered::new();
+    // The backends whose attempts have not ended yet.
+    let mut pending = Vec::new();
+
     loop {
         let now = Instant::now();
         let route = tables
             .borrow_and_update()
             .refresh(route)
             .ok_or(Error::Unavailable)?;
-        let is_expecting = route.config.expects_backends;
-        // A backend that was waited for gets the whole timeout to begin listening.
-        if std::mem::replace(&mut was_expecting, is_expecting) || is_expecting {
-            deadline = (now + limits.connect_timeout).min(started + limits.queue_timeout);
-        }
+        let deadline = patience.renew(&route, now)?;
         let is_empty = route.upstreams.is_empty();
-        if is_empty && (!is_expecting || deadline <= now) {
-            return Err(Error::Unavailable);
-        }
-        if deadline <= now {
-            return Err(refusal.unwrap_or(Error::ConnectionTimeout));
-        }
+
+        // Each turn begins one more attempt, while the earlier ones go on.
         let chosen = first
             .take()
             .or_else(|| balancer::choose(&route.upstreams, &tried, &mut *worker.rng.lock(), now));
@@ -132,6 +124,7 @@ async fn connect(
             None if is_empty => deadline,
             None => now + RETRY_DELAY,
         };
+
         tokio::select! {
             biased;
             Some((backend, result)) = attempts.next() => match result {
@@ -141,20 +134,67 @@ async fn connect(
                     backend.record_failure(Instant::now());
                     probe::start(worker, &route, &backend);
                     if error.kind() != io::ErrorKind::TimedOut {
-                        refusal = Some(Error::of_connect(&error));
+                        patience.refusal = Some(Error::of_connect(&error));
                     }
                     pending.retain(|endpoint| *endpoint != backend.endpoint);
                 }
             },
             () = sleep_until(wake.min(deadline)) => match newest {
                 Some(slow) => {
+                    debug!(task = %slow.name, "a backend is slow to accept a connection");
                     slow.record_failure(Instant::now());
                     probe::start(worker, &route, &slow);
                 }
+                // Every backend was tried, so those that have failed get another turn.
                 None => tried.clone_from(&pending),
             },
             _ = tables.changed(), if is_empty => {}
         }
+    }
+}
+
+/// Decides how long a request waits for a connection, and with which error it gives up.
+struct Patience<'a> {
+    limits: &'a Limits,
+    started: Instant,
+    deadline: Instant,
+    /// Whether the route expected backends at the last look.
+    was_expecting: bool,
+    /// The last failure other than a timeout, which tells the client more than a timeout would.
+    refusal: Option<Error>,
+}
+
+impl<'a> Patience<'a> {
+    fn new(limits: &'a Limits, started: Instant) -> Self {
+        Self {
+            limits,
+            started,
+            deadline: started + limits.connect_timeout,
+            was_expecting: false,
+            refusal: None,
+        }
+    }
+
+    /// Returns the deadline for the present state of the route, or an error if the request has to give up.
+    fn renew(&mut self, route: &ActiveRoute, now: Instant) -> Result<Instant, Error> {
+        // The deadline moves while backends are expected, and once more after that: a backend that was waited for gets
+        // the whole timeout to begin listening.
+        let is_expecting = route.config.expects_backends;
+        if self.was_expecting || is_expecting {
+            let latest = self.started + self.limits.queue_timeout;
+            self.deadline = (now + self.limits.connect_timeout).min(latest);
+        }
+        self.was_expecting = is_expecting;
+
+        let is_over = self.deadline <= now;
+        if route.upstreams.is_empty() && (!is_expecting || is_over) {
+            return Err(Error::Unavailable);
+        }
+        if is_over {
+            debug!(service = %route.config.service, "no backend accepted a connection in time");
+            return Err(self.refusal.unwrap_or(Error::ConnectionTimeout));
+        }
+        Ok(self.deadline)
     }
 }
 

@@ -65,10 +65,12 @@ impl Activity {
     /// Returns when the connection times out if nothing happens. A trusted proxy should be the side that closes an
     /// idle connection, as it could otherwise lose a request that it sends at that moment.
     pub(crate) fn deadline(&self, limits: &Limits, is_trusted: bool) -> Instant {
-        let timeout = match (self.is_busy() || is_trusted, self.has_requested()) {
-            (true, _) => limits.idle_timeout,
-            (false, true) => limits.keep_alive_timeout,
-            (false, false) => limits.header_timeout,
+        let timeout = if self.is_busy() || is_trusted {
+            limits.idle_timeout
+        } else if self.has_requested() {
+            limits.keep_alive_timeout
+        } else {
+            limits.header_timeout
         };
         self.last_active.get() + timeout
     }
@@ -180,7 +182,9 @@ impl State {
     }
 
     fn remove(&mut self, key: (IpAddr, u64)) -> Option<Arc<Activity>> {
-        self.open.remove(&key).inspect(|_| self.recount(key.0, -1))
+        let activity = self.open.remove(&key)?;
+        self.recount(key.0, -1);
+        Some(activity)
     }
 
     fn recount(&mut self, client: IpAddr, change: isize) {

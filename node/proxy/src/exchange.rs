@@ -13,7 +13,7 @@ use hyper::http::request::Parts;
 use hyper::{Method, Uri, Version};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tracing::info;
+use tracing::{debug, info};
 
 use crate::budget::Grant;
 use crate::connect::Checkout;
@@ -94,25 +94,27 @@ impl Exchange {
         head: &Parts,
     ) -> Result<(), Error> {
         self.route = Some(route.clone());
-        self.log = route.config.access_log.then(|| {
-            let method = head.method.clone();
-            Box::new(LogEntry {
+        if route.config.access_log {
+            self.log = Some(Box::new(LogEntry {
                 client,
-                method,
+                method: head.method.clone(),
                 host: host.to_owned(),
                 uri: head.uri.clone(),
                 error: None,
-            })
-        });
-        self.ticket = Some(
-            self.session
-                .worker
-                .shared
-                .requests
-                .acquire(client)
-                .ok_or(Error::TooManyRequests)?,
-        );
-        self.grant = Some(route.requests.take(1).ok_or(Error::SiteBusy)?);
+            }));
+        }
+
+        let Some(ticket) = self.session.worker.shared.requests.acquire(client) else {
+            debug!(%client, host, "refusing a request beyond its client's share");
+            return Err(Error::TooManyRequests);
+        };
+        self.ticket = Some(ticket);
+
+        let Some(grant) = route.requests.take(1) else {
+            debug!(service = %route.config.service, "refusing a request beyond its service's share");
+            return Err(Error::SiteBusy);
+        };
+        self.grant = Some(grant);
         Ok(())
     }
 
@@ -136,25 +138,33 @@ impl Exchange {
         }
     }
 
+    /// Records a piece of the response's body, and paces the next one.
+    fn record_data(&mut self, data: &mut Bytes, is_last: bool) {
+        self.sent_bytes += data.len() as u64;
+        self.is_complete = is_last;
+        if is_last {
+            return;
+        }
+
+        self.session.activity.touch(Instant::now());
+        if let Some(checkout) = &mut self.checkout {
+            let pacer = &mut checkout.connection.pacer;
+            pacer.track(data, self.sent_bytes, &checkout.backend.buffers);
+        }
+    }
+
     /// Closes the connection of a client that resets too many requests. Each costs a connection to a backend, and
     /// does not count towards the limit on streams (CVE-2023-44487).
     fn limit_resets(&self, now: Instant) {
-        let Session {
-            worker,
-            peer,
-            activity,
-            is_trusted,
-            ..
-        } = &*self.session;
-        let is_limited = self.version == Version::HTTP_2 && !is_trusted;
-        if is_limited
-            && worker
-                .shared
-                .resets
-                .reserve(peer.address, Duration::ZERO, now)
-                .is_none()
-        {
-            activity.abort.notify_one();
+        if self.version != Version::HTTP_2 || self.session.is_trusted {
+            return;
+        }
+
+        let client = self.session.peer.address;
+        let resets = &self.session.worker.shared.resets;
+        if resets.reserve(client, Duration::ZERO, now).is_none() {
+            debug!(%client, "closing a connection that resets too many requests");
+            self.session.activity.abort.notify_one();
         }
     }
 
@@ -187,16 +197,19 @@ impl Drop for Exchange {
         if let Some(entry) = &self.log {
             self.write_log(entry, now);
         }
-        let Session {
-            worker, activity, ..
-        } = &*self.session;
-        if let Some(checkout) = self.checkout.take().filter(|_| self.is_complete) {
+
+        // A connection with the rest of a response on it cannot be used again, so it is dropped.
+        let worker = &self.session.worker;
+        if let Some(checkout) = self.checkout.take()
+            && self.is_complete
+        {
             checkout.release(worker, now);
         }
+
         if let Some(ticket) = self.ticket.take() {
             worker.shared.requests.release(ticket);
         }
-        activity.end_request(now);
+        self.session.activity.end_request(now);
     }
 }
 
@@ -252,27 +265,16 @@ impl Body for ResponseBody {
 
         let mut frame = match content {
             Content::Empty => None,
-            Content::Text(text) => (!text.is_empty()).then(|| Frame::data(std::mem::take(text))),
+            Content::Text(text) if text.is_empty() => None,
+            Content::Text(text) => Some(Frame::data(std::mem::take(text))),
             Content::Backend(body, version) => ready!(poll_complete(body, *version, cx)?),
         };
+
         if let Some(exchange) = exchange {
-            let data = frame.as_mut().and_then(Frame::data_mut);
-            exchange.sent_bytes += data.as_ref().map_or(0, |data| data.len() as u64);
-            exchange.is_complete = data.is_none() || content.has_ended();
-            if !exchange.is_complete {
-                exchange.session.activity.touch(Instant::now());
-                if let Some((
-                    data,
-                    Checkout {
-                        backend,
-                        connection,
-                    },
-                )) = data.zip(exchange.checkout.as_mut())
-                {
-                    connection
-                        .pacer
-                        .track(data, exchange.sent_bytes, &backend.buffers);
-                }
+            match frame.as_mut().and_then(Frame::data_mut) {
+                Some(data) => exchange.record_data(data, content.has_ended()),
+                // The body has ended, or these are its trailers.
+                None => exchange.is_complete = true,
             }
         }
         Poll::Ready(frame.map(Ok))

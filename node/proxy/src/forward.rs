@@ -41,6 +41,7 @@ pub(crate) async fn forward(
         .timeout
         .unwrap_or(worker.shared.limits.response_timeout);
     let progress = request.body().progress();
+
     let mut spare = copy_if_repeatable(&request);
     let idle_max = if spare.is_some() {
         pool::IDLE_MAX
@@ -48,6 +49,7 @@ pub(crate) async fn forward(
         UNREPEATABLE_IDLE_MAX
     };
     let mut checkout = connect::checkout(worker, route, pinned, idle_max, now).await?;
+
     let mut attempts = 1;
     loop {
         let Checkout {
@@ -55,6 +57,7 @@ pub(crate) async fn forward(
             connection,
         } = &mut checkout;
         target::set_form(&mut request, backend.protocol)?;
+
         let unanswered = Unanswered {
             worker,
             route,
@@ -74,17 +77,26 @@ pub(crate) async fn forward(
             },
             error = silence(timeout, progress.as_deref()) => return Err(error),
             () = has_better(worker, route, backend), if spare.is_some() && !backend.is_local => {
+                debug!(task = %backend.name, "giving up a request to a suspect node");
                 (Error::ConnectionTerminated, None)
             }
         };
         drop(unanswered);
 
-        request = unsent
-            .or_else(|| spare.take())
-            .filter(|_| attempts < ATTEMPTS_MAX)
-            .ok_or(error)?;
+        if attempts >= ATTEMPTS_MAX {
+            debug!(task = %backend.name, attempts, "a request has no attempts left");
+            return Err(error);
+        }
+
+        // A request that was already sent may be repeated once, and only if it is safe.
+        request = match unsent {
+            Some(request) => request,
+            None => spare.take().ok_or(error)?,
+        };
         attempts += 1;
         worker.shared.metrics.retries.inc();
+        debug!(failed = %backend.name, attempt = attempts, "retrying a request");
+
         let failed = backend.endpoint;
         drop(checkout);
         checkout = connect::reconnect(worker, route, failed).await?;
@@ -92,13 +104,15 @@ pub(crate) async fn forward(
 }
 
 fn copy_if_repeatable(request: &Request<RequestBody>) -> Option<Request<RequestBody>> {
-    (request.method().is_safe() && request.body().is_end_stream()).then(|| {
-        let mut copy = Request::default();
-        *copy.method_mut() = request.method().clone();
-        *copy.uri_mut() = request.uri().clone();
-        *copy.headers_mut() = request.headers().clone();
-        copy
-    })
+    if !request.method().is_safe() || !request.body().is_end_stream() {
+        return None;
+    }
+
+    let mut copy = Request::default();
+    *copy.method_mut() = request.method().clone();
+    *copy.uri_mut() = request.uri().clone();
+    *copy.headers_mut() = request.headers().clone();
+    Some(copy)
 }
 
 /// Completes when no part of the request has been sent for `timeout`, with the error that blames the silent side.

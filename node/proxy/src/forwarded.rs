@@ -57,26 +57,17 @@ impl Client {
         if !trusted.contains(self.address) {
             return self.clone();
         }
+
         let mut hops = vec![self.address];
-        for hop in elements(headers, &X_FORWARDED_FOR)
-            .rev()
-            .take(HOPS_MAX)
-            .map_while(parse_address)
-        {
+        let nearest_first = elements(headers, &X_FORWARDED_FOR).rev().take(HOPS_MAX);
+        for hop in nearest_first.map_while(parse_address) {
             hops.insert(0, hop);
             if !trusted.contains(hop) {
                 break;
             }
         }
-        let scheme = match elements(headers, &X_FORWARDED_PROTO)
-            .next()
-            .map(<[u8]>::to_ascii_lowercase)
-            .as_deref()
-        {
-            Some(b"https" | b"wss") => Scheme::Https,
-            Some(b"http" | b"ws") => Scheme::Http,
-            _ => self.scheme,
-        };
+
+        let scheme = forwarded_scheme(headers).unwrap_or(self.scheme);
         let client = Self::new(hops[0], scheme);
         Self {
             chain: Some(join(hops)),
@@ -106,18 +97,36 @@ impl Client {
 ///
 /// CGI and its heirs read other punctuation in a name as a hyphen, and `Proxy` as the variable `HTTP_PROXY`.
 pub(crate) fn remove_forged(headers: &mut HeaderMap, is_trusted: bool) {
-    remove_matching(headers, |name| {
-        let name = name.as_str();
-        if !name.starts_with('x') {
-            return matches!(name, "forwarded" | "proxy");
-        }
-        let words = || name.split(|c: char| !c.is_ascii_alphanumeric());
-        let is_kept = is_trusted
-            && name
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-        words().eq(["x", "real", "ip"]) || (words().take(2).eq(["x", "forwarded"]) && !is_kept)
-    });
+    remove_matching(headers, |name| is_forged(name.as_str(), is_trusted));
+}
+
+fn is_forged(name: &str, is_trusted: bool) -> bool {
+    if !name.starts_with('x') {
+        return matches!(name, "forwarded" | "proxy");
+    }
+
+    if words(name).take(2).eq(["x", "forwarded"]) {
+        // A trusted proxy may have passed on a client's `X_Forwarded_For` without recognizing it.
+        let is_plain = name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        return !is_trusted || !is_plain;
+    }
+    words(name).eq(["x", "real", "ip"])
+}
+
+fn words(name: &str) -> impl Iterator<Item = &str> {
+    name.split(|c: char| !c.is_ascii_alphanumeric())
+}
+
+/// Returns the scheme by which the client reached the first proxy.
+fn forwarded_scheme(headers: &HeaderMap) -> Option<Scheme> {
+    let first = elements(headers, &X_FORWARDED_PROTO).next()?;
+    match first.to_ascii_lowercase().as_slice() {
+        b"https" | b"wss" => Some(Scheme::Https),
+        b"http" | b"ws" => Some(Scheme::Http),
+        _ => None,
+    }
 }
 
 /// Parses an address, to which some balancers add the port.

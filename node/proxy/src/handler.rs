@@ -69,6 +69,7 @@ impl Service<Request<Incoming>> for Handler {
                 return Box::pin(async move { Ok(finish(exchange, Err(error), is_head)) });
             }
         };
+
         let slot = self.upgrade.clone();
         Box::pin(async move {
             let forwarded = forward(
@@ -84,6 +85,8 @@ impl Service<Request<Incoming>> for Handler {
                 exchange.checkout = Some(checkout);
                 Ok(response)
             });
+
+            // After an upgrade the exchange lives as long as the relay, and otherwise as long as the response's body.
             Ok(match (result, forwarding.upgrade) {
                 (Ok(mut response), Some(client))
                     if response.status() == StatusCode::SWITCHING_PROTOCOLS =>
@@ -119,13 +122,13 @@ fn decide(
     let authority = target::authority(&head)?;
     let host = target::host(&authority)?;
     let router = session.worker.shared.router.borrow();
-    if session
-        .server_name
-        .as_ref()
-        .is_some_and(|server_name| !router.covers(server_name, &host))
+    if let Some(server_name) = &session.server_name
+        && !router.covers(server_name, &host)
     {
         return Err(Error::Misdirected);
     }
+
+    // The CA's challenge comes before routing, so that it is neither redirected nor limited.
     if let Some(token) = target::challenge_token(path)
         && let Some(thumbprint) = router.challenges.get(&*host)
     {
@@ -134,6 +137,7 @@ fn decide(
             format!("{token}.{thumbprint}"),
         )));
     }
+
     let route = router.route(&host, path).ok_or(Error::NoRoute)?;
     let client = session.peer.resolve(&head.headers, &router.trusted_proxies);
     exchange.admit(route, client.address, &host, &head)?;
@@ -147,6 +151,8 @@ fn decide(
     if scheme != client.scheme || canonical != host {
         return redirect(scheme, canonical, &head.uri).map(Decision::Respond);
     }
+
+    // A backend that resolves `..` would serve a path outside the route's prefix.
     if !route.config.path.is_empty() && target::has_parent_segment(path) {
         return Err(Error::BadRequest(
             "the path must not contain a '..' segment",
@@ -160,13 +166,14 @@ fn decide(
         headers::expects_continue(&head) && route.config.protocol != Protocol::H2c;
     let body = RequestBody::new(body, head.version, &session.activity, exchange.started);
     let is_upgrade = headers::prepare_request(&mut head, body.size_hint().exact())?;
-    let upgrade = head.extensions.remove().filter(|_| is_upgrade);
+    let upgrade = head.extensions.remove::<OnUpgrade>();
     let forwarding = Forwarding {
         route: route.clone(),
         scheme: client.scheme,
         pinned: affinity::pinned(route, &head.headers).cloned(),
-        upgrade,
+        upgrade: if is_upgrade { upgrade } else { None },
     };
+
     // These come last, so that a client cannot have them removed by naming them in `Connection`.
     client.set_headers(&mut head.headers, &authority);
     head.headers.insert(HOST, authority);
@@ -221,18 +228,22 @@ impl Forwarding {
         if head.status == StatusCode::SWITCHING_PROTOCOLS && self.upgrade.is_none() {
             return Err(Error::InvalidResponse);
         }
+
         let content = Content::Backend(body, head.version);
         headers::prepare_response(&mut head)?;
-        if let (Some(hsts), Scheme::Https) = (&self.route.hsts, self.scheme) {
+
+        if self.scheme == Scheme::Https
+            && let Some(hsts) = &self.route.hsts
+        {
             head.headers
                 .entry(STRICT_TRANSPORT_SECURITY)
                 .or_insert_with(|| hsts.clone());
         }
+
+        // A browser gets a cookie on its first visit, and whenever another backend than its own has answered.
+        let pinned = self.pinned.as_ref().map(|pinned| pinned.endpoint);
         if self.route.config.sticky
-            && self
-                .pinned
-                .as_ref()
-                .is_none_or(|pinned| pinned.endpoint != backend)
+            && pinned != Some(backend)
             && let Some(cookie) = affinity::cookie(&self.route, backend, self.scheme)
         {
             head.headers.append(SET_COOKIE, cookie);

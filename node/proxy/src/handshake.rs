@@ -8,7 +8,9 @@ use bytes::{Buf, BytesMut};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout_at};
+use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
+use tracing::debug;
 
 use crate::connections::Registration;
 use crate::exchange::Session;
@@ -39,6 +41,13 @@ pub(crate) struct Established {
     pub(crate) session: Arc<Session>,
 }
 
+/// What a client has chosen by its first bytes, or in its TLS handshake.
+struct Negotiated {
+    stream: Box<dyn Stream>,
+    is_http2: bool,
+    server_name: Option<String>,
+}
+
 pub(crate) async fn handshake(
     worker: Arc<Worker>,
     Accepted {
@@ -53,75 +62,100 @@ pub(crate) async fn handshake(
     let activity = registration.activity.clone();
     let mut socket = TcpStream::from_std(socket)?;
     let mut unread = BytesMut::new();
+
     let takes_header = shared.router.borrow().proxy_protocol;
     if takes_header && shared.trusts(peer) {
         let deadline = activity.deadline(&shared.limits, false);
-        if let Some(source) =
-            timeout_at(deadline, read_proxy_header(&mut socket, &mut unread)).await??
-        {
+        let source = timeout_at(deadline, read_proxy_header(&mut socket, &mut unread)).await??;
+        if let Some(source) = source {
             peer = source.to_canonical();
             registration.transfer(peer);
         }
     }
+
+    // The client that a PROXY header names does not inherit the trust in its balancer.
     let is_trusted = shared.trusts(peer);
     let deadline = activity.deadline(&shared.limits, is_trusted);
-    let (stream, is_http2, server_name): (Box<dyn Stream>, _, _) = match scheme {
-        Scheme::Http => {
-            while H2_PREFACE.starts_with(&unread) {
-                timeout_at(deadline, read_more(&mut socket, &mut unread)).await??;
-            }
-            let is_http2 = unread.starts_with(H2_PREFACE);
-            (Box::new(rewind(socket, unread.freeze())), is_http2, None)
+    let negotiated = match scheme {
+        Scheme::Http => negotiate_plain(socket, unread, deadline).await?,
+        Scheme::Https if is_trusted => {
+            negotiate_tls(shared, &shared.tls_for_proxies, socket, unread, deadline).await?
         }
         Scheme::Https => {
-            if !is_trusted {
-                throttle(shared, peer).await?;
-            }
-            let acceptor = if is_trusted {
-                &shared.tls_for_proxies
-            } else {
-                &shared.tls
-            };
-            let accepted =
-                timeout_at(deadline, acceptor.accept(rewind(socket, unread.freeze()))).await;
-            let mut stream = accepted
-                .map_err(io::Error::from)
-                .flatten()
-                .inspect_err(|_| {
-                    shared.metrics.handshakes_failed.inc();
-                })?;
-            shared.metrics.handshakes.inc();
-            let (_, tls) = stream.get_mut();
-            tls.set_buffer_limit(Some(TLS_BUFFER_BYTES_MAX));
-            let is_http2 = tls.alpn_protocol() == Some(ALPN_H2);
-            let server_name = tls
-                .server_name()
-                .map(|name| name.trim_end_matches('.').to_owned());
-            (Box::new(stream), is_http2, server_name)
+            throttle(shared, peer).await?;
+            negotiate_tls(shared, &shared.tls, socket, unread, deadline).await?
         }
     };
+
     let session = Session {
         worker,
         activity,
         peer: Client::new(peer, scheme),
         is_trusted,
-        server_name,
+        server_name: negotiated.server_name,
         closing,
     };
     Ok(Established {
-        stream,
-        is_http2,
+        stream: negotiated.stream,
+        is_http2: negotiated.is_http2,
         session: Arc::new(session),
+    })
+}
+
+/// Reads until the first bytes either go beyond HTTP/2's preface or differ from it.
+async fn negotiate_plain(
+    mut socket: TcpStream,
+    mut unread: BytesMut,
+    deadline: Instant,
+) -> io::Result<Negotiated> {
+    while H2_PREFACE.starts_with(&unread) {
+        timeout_at(deadline, read_more(&mut socket, &mut unread)).await??;
+    }
+
+    let is_http2 = unread.starts_with(H2_PREFACE);
+    Ok(Negotiated {
+        stream: Box::new(rewind(socket, unread.freeze())),
+        is_http2,
+        server_name: None,
+    })
+}
+
+async fn negotiate_tls(
+    shared: &Shared,
+    acceptor: &TlsAcceptor,
+    socket: TcpStream,
+    unread: BytesMut,
+    deadline: Instant,
+) -> io::Result<Negotiated> {
+    let accepted = timeout_at(deadline, acceptor.accept(rewind(socket, unread.freeze()))).await;
+    let mut stream = match accepted.map_err(io::Error::from) {
+        Ok(Ok(stream)) => stream,
+        Ok(Err(error)) | Err(error) => {
+            shared.metrics.handshakes_failed.inc();
+            return Err(error);
+        }
+    };
+    shared.metrics.handshakes.inc();
+
+    let (_, tls) = stream.get_mut();
+    tls.set_buffer_limit(Some(TLS_BUFFER_BYTES_MAX));
+    let is_http2 = tls.alpn_protocol() == Some(ALPN_H2);
+    let server_name = tls
+        .server_name()
+        .map(|name| name.trim_end_matches('.').to_owned());
+
+    Ok(Negotiated {
+        stream: Box::new(stream),
+        is_http2,
+        server_name,
     })
 }
 
 /// Waits for a client's turn to make a TLS handshake. Fails if too little time would be left for it.
 async fn throttle(shared: &Shared, client: IpAddr) -> io::Result<()> {
-    let Some(wait) =
-        shared
-            .handshakes
-            .reserve(client, shared.limits.header_timeout / 2, Instant::now())
-    else {
+    let wait_max = shared.limits.header_timeout / 2;
+    let Some(wait) = shared.handshakes.reserve(client, wait_max, Instant::now()) else {
+        debug!(%client, "closing a connection beyond its client's rate of TLS handshakes");
         shared.metrics.connections_dropped.inc();
         return Err(io::Error::other("the client makes too many TLS handshakes"));
     };

@@ -23,35 +23,23 @@ pub(crate) fn prepare_request(
                 "the only supported transfer coding is chunked",
             ));
         }
-        let may_upgrade =
-            head.version == Version::HTTP_11 && has_token(headers, &CONNECTION, "upgrade");
-        upgrade = headers
-            .get(UPGRADE)
-            .filter(|protocol| may_upgrade && is_opaque(protocol))
-            .cloned();
+
+        // Of the headers for one hop, only an upgrade and `TE: trailers` are passed on.
+        upgrade = allowed_upgrade(headers, head.version);
         let takes_trailers = has_token(headers, &TE, "trailers");
         remove_hop_by_hop(headers);
         if takes_trailers {
             headers.insert(TE, HeaderValue::from_static("trailers"));
         }
     }
-    // It is set again where the backend's answer can be passed on.
+
+    // `expect_continue` sets it again if the backend's answer can be passed on.
     headers.remove(EXPECT);
-    // The framing is derived from the body as it was parsed, so the backend cannot see another end of the request.
-    let had_length = headers.remove(CONTENT_LENGTH).is_some();
-    match length {
-        Some(0)
-            if !had_length
-                && !matches!(head.method, Method::POST | Method::PUT | Method::PATCH) =>
-        {
-            None
-        }
-        Some(length) => headers.insert(CONTENT_LENGTH, length.into()),
-        None => headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked")),
-    };
+    set_framing(headers, &head.method, length);
     if head.version == Version::HTTP_2 {
         join_cookies(headers);
     }
+
     let is_upgrade = upgrade.is_some();
     set_upgrade(headers, upgrade);
     Ok(is_upgrade)
@@ -120,6 +108,29 @@ pub(crate) fn remove_matching(headers: &mut HeaderMap, matches: impl Fn(&HeaderN
         .collect();
     for name in names {
         headers.remove(name);
+    }
+}
+
+/// Returns the protocol to which a request asks to upgrade, if the proxy allows that.
+fn allowed_upgrade(headers: &HeaderMap, version: Version) -> Option<HeaderValue> {
+    if version != Version::HTTP_11 || !has_token(headers, &CONNECTION, "upgrade") {
+        return None;
+    }
+    headers.get(UPGRADE).filter(|it| is_opaque(it)).cloned()
+}
+
+/// Derives the framing from the body as it was parsed, so the backend cannot see another end of the request.
+fn set_framing(headers: &mut HeaderMap, method: &Method, length: Option<u64>) {
+    let had_length = headers.remove(CONTENT_LENGTH).is_some();
+    let Some(length) = length else {
+        headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        return;
+    };
+
+    // A length of zero is added only where the method expects a body (RFC 9110, 8.6).
+    let expects_body = matches!(*method, Method::POST | Method::PUT | Method::PATCH);
+    if length > 0 || had_length || expects_body {
+        headers.insert(CONTENT_LENGTH, length.into());
     }
 }
 

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use tracing::warn;
+use tracing::{debug, warn};
 
 use crate::config::Config;
 use crate::handshake::Accepted;
@@ -149,14 +149,14 @@ impl Proxy {
             peer: peer.to_canonical(),
             scheme,
         };
-        let Some(registration) = self
-            .shared
-            .connections
-            .register(accepted.peer, Instant::now())
-        else {
+
+        let connections = &self.shared.connections;
+        let Some(registration) = connections.register(accepted.peer, Instant::now()) else {
+            debug!(client = %accepted.peer, "closing a new connection, as none may be evicted for it");
             self.shared.metrics.connections_dropped.inc();
             return Ok(());
         };
+
         // Each connection holds one reference to its worker.
         let least_loaded = self
             .workers

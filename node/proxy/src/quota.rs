@@ -94,19 +94,20 @@ impl RateLimiter {
         now: Instant,
     ) -> Option<Duration> {
         let now = now - self.started;
+        let bucket = &self.full_at.values[self.full_at.index(client)];
+
+        // Each event puts off the full burst by one interval. What then lies beyond `BURST` has to be waited for.
         let mut wait = Duration::ZERO;
-        let reserved = self.full_at.values[self.full_at.index(client)].fetch_update(
-            Relaxed,
-            Relaxed,
-            |full_at| {
-                let full_at = Duration::from_nanos(full_at).max(now) + self.interval;
-                wait = full_at.saturating_sub(now + BURST);
-                u64::try_from(full_at.as_nanos())
-                    .ok()
-                    .filter(|_| wait <= wait_max)
-            },
-        );
-        reserved.ok().map(|_| wait)
+        let reserved = bucket.fetch_update(Relaxed, Relaxed, |full_at| {
+            let full_at = Duration::from_nanos(full_at).max(now) + self.interval;
+            wait = full_at.saturating_sub(now + BURST);
+            if wait > wait_max {
+                return None;
+            }
+            u64::try_from(full_at.as_nanos()).ok()
+        });
+
+        if reserved.is_ok() { Some(wait) } else { None }
     }
 }
 

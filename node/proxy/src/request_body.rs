@@ -50,19 +50,21 @@ impl RequestBody {
         activity: &Arc<Activity>,
         now: Instant,
     ) -> Self {
-        Self((!body.is_end_stream()).then(|| {
-            let progress = Progress {
-                last_frame: AtomicInstant::new(now),
-                awaits_client: AtomicBool::new(false),
-            };
-            Box::new(Upload {
-                body,
-                version,
-                progress: Arc::new(progress),
-                activity: activity.clone(),
-                invitation: None,
-            })
-        }))
+        if body.is_end_stream() {
+            return Self(None);
+        }
+
+        let progress = Progress {
+            last_frame: AtomicInstant::new(now),
+            awaits_client: AtomicBool::new(false),
+        };
+        Self(Some(Box::new(Upload {
+            body,
+            version,
+            progress: Arc::new(progress),
+            activity: activity.clone(),
+            invitation: None,
+        })))
     }
 
     /// Returns `None` if there is no body.

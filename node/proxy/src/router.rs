@@ -84,78 +84,100 @@ impl Router {
             interim_certificate,
             restarting,
         } = table;
-        let is_cut_off = routes.iter().any(|route| route.cut_off);
-        let mut shares = HashMap::new();
-        let mut hosts: HashMap<String, VirtualHost> = HashMap::new();
-        let mut all = HashMap::new();
-        for mut config in routes {
-            config
-                .path
-                .truncate(config.path.trim_end_matches('/').len());
-            let Shares { requests, buffers } = shares
-                .entry(config.service.clone())
-                .or_insert_with_key(|service| {
-                    let kept = previous.shares.get(service).cloned();
-                    kept.unwrap_or_else(|| Shares {
-                        requests: budgets.requests.share(),
-                        buffers: budgets.buffers.share(),
-                    })
-                });
-            let server_name = match config.protocol {
-                Protocol::Https => ServerName::try_from(config.host.clone()).ok(),
-                Protocol::Http1 | Protocol::H2c => None,
-            };
+        let mut router = Self {
+            hosts: HashMap::new(),
+            upstreams: HashMap::new(),
+            shares: HashMap::new(),
+            restarting,
+            is_cut_off: routes.iter().any(|route| route.cut_off),
+            interim_certificate,
+            challenges,
+            trusted_proxies: TrustedProxies(trusted_proxies),
+            proxy_protocol,
+        };
 
-            let upstreams = std::mem::take(&mut config.backends)
-                .into_iter()
-                .map(|backend| {
-                    let upstream = all
-                        .entry((backend.endpoint, config.protocol, server_name.clone()))
-                        .or_insert_with_key(|key| {
-                            let kept = previous.upstreams.get(key).cloned();
-                            kept.unwrap_or_else(|| {
-                                Arc::new(Upstream::new(
-                                    &backend,
-                                    config.protocol,
-                                    server_name.clone(),
-                                    buffers.clone(),
-                                    workers,
-                                    now,
-                                ))
-                            })
-                        });
-                    upstream.set_suspect(backend.suspect);
-                    upstream.clone()
-                });
+        for mut config in routes {
+            let path_length = config.path.trim_end_matches('/').len();
+            config.path.truncate(path_length);
+
+            let shares = router.add_shares(&config.service, previous, budgets);
+            let upstreams = router.add_upstreams(&mut config, &shares, previous, workers, now);
+            let certificate = certificates.get(&config.host).cloned();
 
             let route = ActiveRoute {
-                requests: requests.clone(),
-                upstreams: upstreams.collect(),
+                requests: shares.requests,
+                upstreams,
                 hsts: config
                     .hsts
                     .and_then(|age| format!("max-age={}", age.as_secs()).try_into().ok()),
                 metrics: metrics.route(&format!("{}{}", config.host, config.path), &config.service),
                 config,
             };
-            let host = hosts.entry(route.host_key().to_owned()).or_default();
-            host.certificate = certificates.get(&route.config.host).cloned();
-            host.prefix_length_max = host.prefix_length_max.max(route.config.path.len());
-            host.routes
-                .entry(route.config.path.clone())
-                .or_insert_with(|| Arc::new(route));
+            router.add_route(route, certificate);
         }
-        let trusted_proxies = TrustedProxies(trusted_proxies);
-        Self {
-            hosts,
-            upstreams: all,
-            shares,
-            restarting,
-            is_cut_off,
-            interim_certificate,
-            challenges,
-            trusted_proxies,
-            proxy_protocol,
+        router
+    }
+
+    /// Returns a service's shares. They are new only if neither this table nor the previous one has the service.
+    fn add_shares(&mut self, service: &str, previous: &Self, budgets: &Budgets) -> Shares {
+        let known = self.shares.get(service);
+        let shares = match known.or_else(|| previous.shares.get(service)) {
+            Some(shares) => shares.clone(),
+            None => Shares {
+                requests: budgets.requests.share(),
+                buffers: budgets.buffers.share(),
+            },
+        };
+
+        self.shares.insert(service.to_owned(), shares.clone());
+        shares
+    }
+
+    /// Takes the backends out of a route and returns their states. One is new only if neither table has the backend.
+    fn add_upstreams(
+        &mut self,
+        config: &mut Route,
+        shares: &Shares,
+        previous: &Self,
+        workers: usize,
+        now: Instant,
+    ) -> Vec<Arc<Upstream>> {
+        let server_name = match config.protocol {
+            Protocol::Https => ServerName::try_from(config.host.clone()).ok(),
+            Protocol::Http1 | Protocol::H2c => None,
+        };
+
+        let mut upstreams = Vec::with_capacity(config.backends.len());
+        for backend in std::mem::take(&mut config.backends) {
+            let key: UpstreamKey = (backend.endpoint, config.protocol, server_name.clone());
+            let known = self.upstreams.get(&key);
+            let upstream = match known.or_else(|| previous.upstreams.get(&key)) {
+                Some(upstream) => upstream.clone(),
+                None => Arc::new(Upstream::new(
+                    &backend,
+                    config.protocol,
+                    server_name.clone(),
+                    shares.buffers.clone(),
+                    workers,
+                    now,
+                )),
+            };
+
+            upstream.set_suspect(backend.suspect);
+            self.upstreams.insert(key, upstream.clone());
+            upstreams.push(upstream);
         }
+        upstreams
+    }
+
+    /// Adds a route, unless its host has one with the same path.
+    fn add_route(&mut self, route: ActiveRoute, certificate: Option<Arc<CertifiedKey>>) {
+        let host = self.hosts.entry(route.host_key().to_owned()).or_default();
+        host.certificate = certificate;
+        host.prefix_length_max = host.prefix_length_max.max(route.config.path.len());
+        host.routes
+            .entry(route.config.path.clone())
+            .or_insert_with(|| Arc::new(route));
     }
 
     /// Closes the pools of backends that `next` does not have, and wakes the requests that wait for suspect ones.
@@ -211,10 +233,14 @@ impl Router {
         server_name == host || leaf(host).is_some_and(|own| leaf(server_name) == Some(own))
     }
 
+    /// Returns the host of this name, or else the wildcard for its first label.
     fn host(&self, name: &str) -> Option<&VirtualHost> {
-        self.hosts
-            .get(name)
-            .or_else(|| self.hosts.get(&name[name.find('.')?..]))
+        if let Some(exact) = self.hosts.get(name) {
+            return Some(exact);
+        }
+
+        let first_dot = name.find('.')?;
+        self.hosts.get(&name[first_dot..])
     }
 }
 

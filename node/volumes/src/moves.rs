@@ -195,9 +195,8 @@ struct State {
     copies: BTreeMap<Ticket, PathBuf>,
     /// By volume, the number of containers that are being created with it. Volumes without any are absent.
     preparing: BTreeMap<String, usize>,
-    /// Moves whose volume is empty here but could not be removed, because ended containers still refer to it. The value
-    /// is true once the volume is about to be used again: from then on its files are not touched.
-    emptied: BTreeMap<Ticket, bool>,
+    /// Moves whose volume is empty here but could not be removed, because ended containers still refer to it.
+    emptied: BTreeMap<Ticket, Emptied>,
     /// The volume whose old files are being removed. It is not used again before that has ended.
     clearing: Option<String>,
     /// True if a task waits for that removal.
@@ -208,7 +207,64 @@ struct State {
     failed: BTreeMap<String, (Instant, String)>,
 }
 
+/// What becomes of a volume that a move has left empty on this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Emptied {
+    /// It is removed once no container refers to it.
+    Unwanted,
+    /// It is about to be used again, so its files are not touched any more.
+    Reused,
+}
+
 impl State {
+    /// Reads the records of an earlier daemon. Also returns the moves that its end has interrupted, each with the node
+    /// that has to be told to keep the volume.
+    fn load(directory: &Path) -> io::Result<(Self, Vec<(Ticket, NodeId)>)> {
+        let mut state = Self::default();
+        let mut interrupted = Vec::new();
+        for entry in fs::read_dir(directory)? {
+            let path = entry?.path();
+            let extension = path.extension().and_then(|end| end.to_str());
+            let (Some(ticket), Some("json")) = (path.file_stem(), extension) else {
+                continue;
+            };
+
+            let ticket = ticket.to_string_lossy().into_owned();
+            let json = fs::read(&path).context("read", &path)?;
+            let mut record: Record = serde_json::from_slice(&json).context("read", &path)?;
+
+            if record.stage == Stage::Receiving {
+                tracing::debug!(
+                    volume = record.volume,
+                    "discarding a copy that a restart has interrupted"
+                );
+                if record.other != NO_PEER {
+                    interrupted.push((ticket.clone(), record.other));
+                }
+                let reason = "this node was restarted while it was copied".to_owned();
+                state
+                    .failed
+                    .insert(record.volume.clone(), (Instant::now(), reason));
+                record.stage = Stage::Obsolete;
+            }
+
+            if record.is_emptied {
+                state.emptied.insert(ticket.clone(), Emptied::Unwanted);
+            }
+            state.records.insert(ticket, record);
+        }
+        Ok((state, interrupted))
+    }
+
+    /// Returns copies of the records that are in one of these stages.
+    fn records_in(&self, stages: &[Stage]) -> Vec<(Ticket, Record)> {
+        self.records
+            .iter()
+            .filter(|(_, record)| stages.contains(&record.stage))
+            .map(|(ticket, record)| (ticket.clone(), record.clone()))
+            .collect()
+    }
+
     /// Returns the record that hides a volume.
     fn hiding_record(&self, volume: &str) -> Option<(&Ticket, &Record)> {
         self.records
@@ -227,61 +283,29 @@ impl Moves {
     ) -> io::Result<Arc<Self>> {
         let directory = data_dir.join(DIRECTORY);
         fs::create_dir_all(&directory).context("create", &directory)?;
-        let mut state = State::default();
-        let mut declined = Vec::new();
-        for entry in fs::read_dir(&directory)? {
-            let path = entry?.path();
-            let (Some(ticket), Some("json")) = (
-                path.file_stem(),
-                path.extension().and_then(|end| end.to_str()),
-            ) else {
-                continue;
-            };
-            let ticket = ticket.to_string_lossy().into_owned();
-            let mut record: Record =
-                serde_json::from_slice(&fs::read(&path).context("read", &path)?)
-                    .context("read", &path)?;
-            if record.stage == Stage::Receiving {
-                declined.extend((record.other != NO_PEER).then(|| (ticket.clone(), record.other)));
-                let reason = "this node was restarted while it was copied".to_owned();
-                state
-                    .failed
-                    .insert(record.volume.clone(), (Instant::now(), reason));
-                record.stage = Stage::Obsolete;
-            }
-            if record.is_emptied {
-                state.emptied.insert(ticket.clone(), false);
-            }
-            state.records.insert(ticket, record);
-        }
-        let unfinished: Vec<(Ticket, Record)> = state
-            .records
-            .iter()
-            .filter(|(_, record)| matches!(record.stage, Stage::Complete | Stage::Owned))
-            .map(|(ticket, record)| (ticket.clone(), record.clone()))
-            .collect();
-        let changed = watch::Sender::new(());
-        let state = Mutex::new(state);
-        let clearing = Default::default();
-        let shutdown = CancellationToken::new();
+        let (state, interrupted) = State::load(&directory)?;
+        let unfinished = state.records_in(&[Stage::Complete, Stage::Owned]);
+
         let moves = Arc::new(Self {
             me,
             directory,
             volumes,
             sources,
-            state,
-            changed,
-            clearing,
-            shutdown,
+            state: Mutex::new(state),
+            changed: watch::Sender::new(()),
+            clearing: tokio::sync::Mutex::default(),
+            shutdown: CancellationToken::new(),
             plan: Mutex::default(),
         });
+
         // Register all jobs before any starts, because volumes that move together look each other up.
         let resumed: Vec<ReceiveJob> = unfinished
             .into_iter()
             .map(|(ticket, record)| moves.resume(ticket, record))
             .collect();
         resumed.into_iter().for_each(ReceiveJob::spawn);
-        for (ticket, other) in declined {
+
+        for (ticket, other) in interrupted {
             moves.decline(ticket, other);
         }
         Ok(moves)
@@ -338,39 +362,39 @@ impl Moves {
         let Some(moves) = moves.cloned() else {
             return receiver;
         };
+
         tokio::spawn(async move {
-            let refresh = async {
-                let mut changes = moves.changed.subscribe();
-                loop {
-                    match moves.volumes(false).await {
-                        Ok(volumes) => {
-                            let volumes = moves.with_destinations(volumes);
-                            sender.send_if_modified(|current| {
-                                std::mem::replace(current, volumes.clone()) != volumes
-                            });
-                        }
-                        Err(error) => {
-                            tracing::debug!(%error, "failed to list the volumes of this node")
-                        }
-                    }
-                    let _ = tokio::time::timeout(moves.next_refresh(), changes.changed()).await;
-                }
-            };
             // Cleanup runs concurrently, because it may be slow and tasks may be waiting for the report to the
             // managers.
-            let sweep = async {
-                let mut changes = moves.changed.subscribe();
-                loop {
-                    moves.sweep().await;
-                    let _ = tokio::time::timeout(REFRESH_INTERVAL, changes.changed()).await;
-                }
-            };
-            moves
-                .shutdown
-                .run_until_cancelled(async { tokio::join!(refresh, sweep) })
-                .await;
+            let work = async { tokio::join!(moves.keep_reporting(&sender), moves.keep_sweeping()) };
+            moves.shutdown.run_until_cancelled(work).await;
         });
         receiver
+    }
+
+    async fn keep_reporting(&self, sender: &watch::Sender<ReportedVolumes>) {
+        let mut changes = self.changed.subscribe();
+        loop {
+            match self.volumes(false).await {
+                Ok(volumes) => {
+                    let volumes = self.with_destinations(volumes);
+                    sender.send_if_modified(|current| {
+                        std::mem::replace(current, volumes.clone()) != volumes
+                    });
+                }
+                Err(error) => tracing::debug!(%error, "failed to list the volumes of this node"),
+            }
+
+            let _ = tokio::time::timeout(self.next_refresh(), changes.changed()).await;
+        }
+    }
+
+    async fn keep_sweeping(&self) {
+        let mut changes = self.changed.subscribe();
+        loop {
+            self.sweep().await;
+            let _ = tokio::time::timeout(REFRESH_INTERVAL, changes.changed()).await;
+        }
     }
 
     /// Returns the time until the next listing. It is due when a volume stops to count as leaving, and after
@@ -392,6 +416,8 @@ impl Moves {
         let plan = self.plan();
         let mut state = self.lock();
         let now = Instant::now();
+
+        // A volume that has left is reported until its record has followed it.
         state.departed.retain(|name, (since, _)| {
             let is_back = volumes.iter().any(|volume| volume.name == *name);
             !is_back
@@ -403,12 +429,14 @@ impl Moves {
             .departed
             .iter()
             .map(|(name, (_, to))| (name.clone(), Some(*to)));
-        let leaving = state
-            .offers
-            .values()
-            .filter(|offer| offer.leaving_time_left(now).is_some());
-        let leaving: BTreeMap<&str, NodeId> =
-            leaving.map(|offer| (&*offer.volume, offer.to)).collect();
+
+        let mut leaving: BTreeMap<&str, NodeId> = BTreeMap::new();
+        for offer in state.offers.values() {
+            if offer.leaving_time_left(now).is_some() {
+                leaving.insert(&offer.volume, offer.to);
+            }
+        }
+
         // A volume that was handed over counts until the other node has confirmed that it owns it. Otherwise there
         // would be a moment at which no node has it, and a task could begin anywhere with an empty one.
         let given = state
@@ -416,15 +444,17 @@ impl Moves {
             .values()
             .filter(|record| record.stage == Stage::HandedOver);
         let given = given.map(|record| (record.volume.clone(), Some(record.other)));
+
         // A volume with mount options has its files on a server, so it ties its tasks to no node.
         volumes.retain(|volume| volume.settings.options.is_empty());
         // If there are too many to report, anonymous ones are left out.
         volumes.sort_by_key(|volume| volume.settings.labels.contains_key(LABEL_ANONYMOUS));
-        let volumes = volumes
-            .into_iter()
-            .map(|volume| (leaving.get(&*volume.name).copied(), volume.name))
-            .map(|(to, name)| (name, to));
-        volumes
+        let present = volumes.into_iter().map(|volume| {
+            let destination = leaving.get(volume.name.as_str()).copied();
+            (volume.name, destination)
+        });
+
+        present
             .chain(given)
             .chain(departed)
             .take(VOLUMES_MAX)
@@ -434,24 +464,15 @@ impl Moves {
     /// Ends the moves between this node and nodes that were removed from the cluster. Volumes that were handed over to
     /// such a node belong to this one again, and so do volumes from such a node that were copied completely.
     pub fn handle_removed_nodes(&self, gone: &BTreeSet<NodeId>) {
-        let ended: Vec<Ticket> = {
+        let mut ended = {
             let mut state = self.lock();
             state.offers.retain(|_, offer| !gone.contains(&offer.to));
-            let is_over = |record: &Record| {
-                gone.contains(&record.other)
-                    && matches!(
-                        record.stage,
-                        Stage::HandedOver | Stage::Complete | Stage::Owned
-                    )
-            };
-            state
-                .records
-                .iter()
-                .filter(|(_, record)| is_over(record))
-                .map(|(ticket, _)| ticket.clone())
-                .collect()
+            state.records_in(&[Stage::HandedOver, Stage::Complete, Stage::Owned])
         };
-        for ticket in ended {
+        ended.retain(|(_, record)| gone.contains(&record.other));
+
+        for (ticket, record) in ended {
+            tracing::debug!(volume = record.volume, other = %record.other, "keeping a volume, as the other node of its move was removed");
             if let Err(error) = self.delete_record(&ticket) {
                 tracing::error!(%error, "failed to record the end of a volume's move");
             }

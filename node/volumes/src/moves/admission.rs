@@ -128,30 +128,27 @@ impl Moves {
     /// run on the other node, where the volumes stay.
     pub fn refuse(&self, volumes: BTreeSet<String>, reason: &str) {
         let mut state = self.lock();
-        let is_incoming = |volume: &String| {
-            state
+        for volume in volumes {
+            let is_incoming = state
                 .records
                 .values()
-                .any(|record| record.volume == *volume && record.stage == Stage::Receiving)
-        };
-        let incoming: Vec<String> = volumes.into_iter().filter(is_incoming).collect();
-        state.failed.extend(
-            incoming
-                .into_iter()
-                .map(|volume| (volume, (Instant::now(), reason.to_owned()))),
-        );
+                .any(|record| record.volume == volume && record.stage == Stage::Receiving);
+            if is_incoming {
+                let failure = (Instant::now(), reason.to_owned());
+                state.failed.insert(volume, failure);
+            }
+        }
     }
 
     /// Fails if the volume of a move was refused since the move began.
     pub(super) fn check_not_refused(&self, ticket: &str) -> Result<(), VolumeError> {
         let state = self.lock();
-        let refused = state
-            .records
-            .get(ticket)
-            .and_then(|record| state.failed.get(&record.volume));
-        refused.map_or(Ok(()), |(_, reason)| {
-            Err(VolumeError::Refused(reason.clone()))
-        })
+        if let Some(record) = state.records.get(ticket)
+            && let Some((_, reason)) = state.failed.get(&record.volume)
+        {
+            return Err(VolumeError::Refused(reason.clone()));
+        }
+        Ok(())
     }
 
     /// Lets tasks use a volume that failed to arrive, because it has come here in another way.
@@ -168,6 +165,8 @@ impl Moves {
         // A task that cannot start must leave no empty volumes here: they would count as a second copy of its data.
         self.lock().check_moves(volumes, self.me)?;
         self.reuse_emptied(volumes);
+
+        // A move may have begun while the lock was free.
         let mut state = self.lock();
         state.check_moves(volumes, self.me)?;
         if let Some(volume) = volumes
@@ -178,13 +177,15 @@ impl Moves {
                 "old files of volume {volume} on this node are being removed"
             )));
         }
+
         for volume in volumes {
             *state.preparing.entry(volume.clone()).or_default() += 1;
-            state
-                .offers
-                .values_mut()
-                .filter(|offer| offer.volume == *volume)
-                .for_each(|offer| offer.is_quiesced = false);
+            // The task may write, so a final copy that was already made must not be handed over.
+            for offer in state.offers.values_mut() {
+                if offer.volume == *volume {
+                    offer.is_quiesced = false;
+                }
+            }
         }
         Ok(())
     }

@@ -163,13 +163,21 @@ impl Moves {
     }
 
     async fn run_restore(&self, name: &str, archive: TarStream) -> Result<(), VolumeError> {
-        let clearing = self.clearing.lock().await;
-        let existing = self
-            .volumes
-            .volumes(false)
-            .await?
-            .into_iter()
-            .find(|volume| volume.name == name);
+        let ticket = self.begin_restore(name).await?;
+        match self.unpack_new_volume(name, archive).await {
+            Ok(()) => Ok(self.delete_record(&ticket)?),
+            Err(error) => {
+                self.discard(&ticket);
+                Err(error)
+            }
+        }
+    }
+
+    /// Reserves a name for a restore, and returns the ticket of its record. Fails if a volume has that name.
+    async fn begin_restore(&self, name: &str) -> Result<Ticket, VolumeError> {
+        let _clearing = self.clearing.lock().await;
+        let existing = self.path_of(name).await?;
+
         // After a move, an empty volume remains hidden here for as long as ended containers refer to it.
         let is_leftover = self.hidden().contains(name);
         self.reuse_emptied(&[name.to_owned()].into());
@@ -178,43 +186,37 @@ impl Moves {
                 "volume {name} is being moved"
             )));
         }
-        if let Some(volume) = existing
-            && (!is_leftover || !is_empty(&volume.path)?)
+        if let Some(path) = existing
+            && (!is_leftover || !is_empty(&path)?)
         {
             return Err(VolumeError::Refused(format!(
                 "there is a volume {name} already, which stays as it is: restore this one under another name"
             )));
         }
-        let ticket = format!("{:032x}", rand::random::<u128>());
+
         // This record hides the volume until it is complete, and has it removed after a failure or a restart.
+        let ticket = format!("{:032x}", rand::random::<u128>());
         self.store_record(&ticket, Record::new(name, NO_PEER, Stage::Receiving))?;
-        drop(clearing);
-        let restored = async {
-            let path = self
-                .volumes
-                .create_volume(name, &VolumeSettings::default())
-                .await?
-                .path;
-            let mut archive = Box::pin(
-                archive
-                    .try_filter(|chunk| ready(!chunk.is_empty()))
-                    .peekable(),
-            );
-            // Otherwise a service would start with an empty volume in the place of its data.
-            if archive.as_mut().peek().await.is_none() {
-                let text = "the archive is empty, so no volume was made: did the backup fail?";
-                return Err(VolumeError::Refused(text.to_owned()));
-            }
-            unpack(archive.boxed(), path.clone(), false).await?;
-            sync(path).await
-        };
-        match restored.await {
-            Ok(()) => Ok(self.delete_record(&ticket)?),
-            Err(error) => {
-                self.discard(&ticket);
-                Err(error)
-            }
+        Ok(ticket)
+    }
+
+    async fn unpack_new_volume(&self, name: &str, archive: TarStream) -> Result<(), VolumeError> {
+        let settings = VolumeSettings::default();
+        let path = self.volumes.create_volume(name, &settings).await?.path;
+
+        // An empty archive is refused, or a service would start with an empty volume in the place of its data.
+        let mut archive = Box::pin(
+            archive
+                .try_filter(|chunk| ready(!chunk.is_empty()))
+                .peekable(),
+        );
+        if archive.as_mut().peek().await.is_none() {
+            let text = "the archive is empty, so no volume was made: did the backup fail?";
+            return Err(VolumeError::Refused(text.to_owned()));
         }
+
+        unpack(archive.boxed(), path.clone(), false).await?;
+        sync(path).await
     }
 }
 

@@ -4,6 +4,7 @@
 //! all of them arrive or none.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -79,51 +80,55 @@ impl Moves {
                 "the node has a volume {name} already, which stays as it is"
             )));
         }
+
         with.remove(&ticket);
         let record = Record {
             with,
             ..Record::new(name, from, Stage::Receiving)
         };
         let _clearing = self.clearing.lock().await;
-        let previous = {
-            let mut state = self.lock();
-            let previous = state
-                .hiding_record(name)
-                .map(|(ticket, record)| (ticket.clone(), record.stage));
-            if let Some((_, stage)) = &previous
-                && *stage != Stage::Obsolete
-            {
-                return Err(VolumeError::Refused(format!(
-                    "volume {name} is being moved already"
-                )));
-            }
-            state.failed.remove(name);
-            // The new record comes before the old one is deleted below. Otherwise the old files would be visible in
-            // between.
-            state.records.insert(ticket.clone(), record.clone());
-            previous
-        };
-        if let Err(error) = self.store_record(&ticket, record.clone()) {
-            self.delete_record(&ticket)?; // otherwise it would block every later move
-            return Err(error.into());
-        }
-        if let Some((previous, _)) = previous {
-            self.delete_record(&previous)?;
-        }
-        let path = match self
-            .volumes
-            .create_volume(name, &VolumeSettings::default())
-            .await
-        {
+        self.record_incoming(&ticket, &record)?;
+
+        let settings = VolumeSettings::default();
+        let path = match self.volumes.create_volume(name, &settings).await {
             Ok(created) => created.path,
             Err(error) => {
                 self.discard(&ticket); // otherwise it would block every later move
                 return Err(error.into());
             }
         };
+
         let (job, progress) = self.new_job(ticket, record, path, Step::Copying);
         job.spawn();
         Ok(progress)
+    }
+
+    /// Stores the first record of a move to this node, in the place of one that an earlier move has left for cleanup.
+    fn record_incoming(&self, ticket: &Ticket, record: &Record) -> Result<(), VolumeError> {
+        let name = &record.volume;
+        let mut state = self.lock();
+        let previous = match state.hiding_record(name) {
+            None => None,
+            Some((previous, old)) if old.stage == Stage::Obsolete => Some(previous.clone()),
+            Some(_) => {
+                let text = format!("volume {name} is being moved already");
+                return Err(VolumeError::Refused(text));
+            }
+        };
+
+        // The new record comes before the old one is deleted below. Otherwise the old files would be visible in between.
+        state.failed.remove(name);
+        state.records.insert(ticket.clone(), record.clone());
+        drop(state);
+
+        if let Err(error) = self.store_record(ticket, record.clone()) {
+            self.delete_record(ticket)?; // otherwise it would block every later move
+            return Err(error.into());
+        }
+        if let Some(previous) = previous {
+            self.delete_record(&previous)?;
+        }
+        Ok(())
     }
 
     /// Continues the move of a volume that an earlier daemon had copied completely. The job has to be spawned.
@@ -265,90 +270,97 @@ impl ReceiveJob {
 
     /// Copies the volume until this node has all of it and no container can have changed it since.
     async fn copy(&self) -> Result<(), VolumeError> {
-        let Copier {
-            moves,
-            ticket,
-            path,
-            progress,
-            ..
-        } = &self.copier;
         self.copier.seed(&self.record.volume).await?;
         let mut base_copy = self.copier.precopy().await?;
+
         // This waits for all writes to the file system, also those of other programs. So it is done while the
         // containers still run. After their end only the changed files have to be synced, one by one.
-        sync(path.clone()).await?;
+        sync(self.copier.path.clone()).await?;
         self.copier.report(MoveStage::Copied);
         self.advance(Step::Copied);
+
+        self.wait_for_demand().await?;
+        self.demand_others();
+        self.barrier(Step::Copied).await?;
+
+        // The last copy is repeated until the other volumes have had theirs.
+        loop {
+            base_copy = self.copier.final_copy(base_copy).await?;
+            let barrier = self.barrier(Step::Quiesced);
+            if let Ok(reached) = tokio::time::timeout(RECOPY_INTERVAL, barrier).await {
+                reached?;
+                break;
+            }
+        }
+
+        self.copier.copy_identity().await?;
+        Ok(self.store_stage(Stage::Complete)?)
+    }
+
+    /// Waits until a task or a manager asks for the volume here.
+    async fn wait_for_demand(&self) -> Result<(), VolumeError> {
         while tokio::time::timeout(DEMAND_TIMEOUT, self.wanted.notified())
             .await
             .is_err()
         {
             // One receiver is in `IncomingMove`. A second one is a manager that still waits for other volumes of the
             // same tasks.
-            if progress.receiver_count() < 2 {
+            if self.copier.progress.receiver_count() < 2 {
                 return Err(VolumeError::Refused(
                     "no task needed the volume on this node in time".to_owned(),
                 ));
             }
         }
-        // A task that needs one of the volumes needs all, even if the manager that directs the move has died.
-        {
-            let state = moves.lock();
-            let others = self
-                .record
-                .with
-                .iter()
-                .filter_map(|other| state.incoming.get(other));
-            others.for_each(|other| other.wanted.notify_one());
-        }
-        self.barrier(Step::Copied).await?;
-        loop {
-            base_copy = self.copier.final_copy(base_copy).await?;
-            if let Ok(reached) =
-                tokio::time::timeout(RECOPY_INTERVAL, self.barrier(Step::Quiesced)).await
-            {
-                reached?;
-                break;
+        Ok(())
+    }
+
+    /// Asks for the volumes that move with this one. A task that needs one of them needs all, even if the manager that
+    /// directs the move has died.
+    fn demand_others(&self) {
+        let state = self.copier.moves.lock();
+        for other in &self.record.with {
+            if let Some(incoming) = state.incoming.get(other) {
+                incoming.wanted.notify_one();
             }
         }
-        self.copier.copy_identity().await?;
-        Ok(moves.store_record(
-            ticket,
-            Record {
-                stage: Stage::Complete,
-                ..self.record.clone()
-            },
-        )?)
     }
 
     /// Asks the other node to hand the volume over, and retries until that node has answered and this one has recorded
     /// it.
     async fn commit_handover(&self) -> Result<(), VolumeError> {
         let Copier { moves, ticket, .. } = &self.copier;
+
         self.barrier(Step::Complete).await?;
-        // The record is deleted if the other node is removed from the cluster: the copy here is the volume then.
-        let is_source_removed = || !moves.lock().records.contains_key(ticket);
-        while !is_source_removed() {
+        while !self.is_source_removed() {
             match moves.sources.hand_over(self.record.other, ticket).await {
                 Ok(()) => break,
                 Err(VolumeError::Unreachable(reason)) => self.wait_to_retry(&reason).await,
                 Err(error) => return Err(error),
             }
         }
+
         self.barrier(Step::HandedOver).await?;
-        while !is_source_removed() {
-            match moves.store_record(
-                ticket,
-                Record {
-                    stage: Stage::Owned,
-                    ..self.record.clone()
-                },
-            ) {
+        while !self.is_source_removed() {
+            match self.store_stage(Stage::Owned) {
                 Ok(()) => break,
                 Err(error) => self.wait_to_retry(&record_error(&error).to_string()).await,
             }
         }
         Ok(())
+    }
+
+    /// The record is deleted if the other node is removed from the cluster: the copy here is the volume then.
+    fn is_source_removed(&self) -> bool {
+        let Copier { moves, ticket, .. } = &self.copier;
+        !moves.lock().records.contains_key(ticket)
+    }
+
+    fn store_stage(&self, stage: Stage) -> io::Result<()> {
+        let record = Record {
+            stage,
+            ..self.record.clone()
+        };
+        self.copier.moves.store_record(&self.copier.ticket, record)
     }
 
     async fn wait_to_retry(&self, reason: &str) {
@@ -370,46 +382,49 @@ impl ReceiveJob {
 
     /// Waits until this volume and all that move with it have reached a step. Fails if one of them does not arrive.
     async fn barrier(&self, step: Step) -> Result<(), VolumeError> {
-        let Copier { moves, ticket, .. } = &self.copier;
-        let mut changes = moves.changed.subscribe();
+        let mut changes = self.copier.moves.changed.subscribe();
         self.advance(step);
+        tracing::debug!(volume = self.record.volume, ?step, "a move has advanced");
+
         let started = Instant::now();
-        loop {
-            let mut is_reached = true;
-            {
-                let state = moves.lock();
-                for other in self
-                    .record
-                    .with
-                    .iter()
-                    .filter(|_| state.records.contains_key(ticket))
-                {
-                    match (
-                        state.incoming.get(other),
-                        state.records.get(other).map(|record| record.stage),
-                    ) {
-                        (Some(incoming), _) => is_reached &= incoming.step >= step,
-                        (None, Some(Stage::Owned)) => {}
-                        // Once this node owns the volume, it owns the others too; their records may be deleted already.
-                        (None, _) if step == Step::Owned => {}
-                        // The manager may not have told this node of it yet.
-                        (None, None)
-                            if step == Step::Copied && started.elapsed() < DEMAND_TIMEOUT =>
-                        {
-                            is_reached = false
-                        }
-                        (None, _) => {
-                            let text = "another volume of the same tasks did not arrive, so this one stays with it";
-                            return Err(VolumeError::Refused(text.to_owned()));
-                        }
-                    }
-                }
-            }
-            if is_reached {
-                return Ok(());
-            }
+        while !self.have_others_reached(step, started)? {
             let _ = tokio::time::timeout(RETRY_INTERVAL, changes.changed()).await;
         }
+        Ok(())
+    }
+
+    /// Returns whether the volumes that move with this one have reached a step. Fails if one of them never will.
+    fn have_others_reached(&self, step: Step, started: Instant) -> Result<bool, VolumeError> {
+        let state = self.copier.moves.lock();
+        if !state.records.contains_key(&self.copier.ticket) {
+            // The source was removed from the cluster, so this volume stays here whatever becomes of the others.
+            return Ok(true);
+        }
+
+        let mut is_reached = true;
+        for other in &self.record.with {
+            if let Some(incoming) = state.incoming.get(other) {
+                is_reached &= incoming.step >= step;
+                continue;
+            }
+
+            // Once this node owns the volume, it owns the others too; their records may be deleted already.
+            let stage = state.records.get(other).map(|record| record.stage);
+            if stage == Some(Stage::Owned) || step == Step::Owned {
+                continue;
+            }
+
+            // The manager may not have told this node of it yet.
+            let may_still_begin =
+                stage.is_none() && step == Step::Copied && started.elapsed() < DEMAND_TIMEOUT;
+            if !may_still_begin {
+                let text =
+                    "another volume of the same tasks did not arrive, so this one stays with it";
+                return Err(VolumeError::Refused(text.to_owned()));
+            }
+            is_reached = false;
+        }
+        Ok(is_reached)
     }
 
     fn complete(self, result: Result<(), VolumeError>) {
@@ -438,6 +453,8 @@ impl ReceiveJob {
                         .insert(record.volume, (Instant::now(), error.to_string()));
                     state.records.get(&ticket).map(|record| record.stage)
                 };
+
+                // A complete copy may have been handed over, so it is kept until the source has taken the volume back.
                 if stage == Some(Stage::Complete) {
                     moves.roll_back(ticket.clone(), record.other);
                 } else if moves.discard(&ticket) {
@@ -445,6 +462,7 @@ impl ReceiveJob {
                 }
             }
         }
+
         moves.lock().incoming.remove(&ticket);
         moves.changed.send_replace(()); // the volumes that move with this one may wait for it
         progress.send_modify(|progress| match result {

@@ -47,14 +47,13 @@ impl Offer {
     /// Returns the time for which the volume still counts as leaving if the other node sends no more requests; `None`
     /// if it is not leaving. The scheduler places the tasks of a leaving volume on the node to which it goes.
     pub(super) fn leaving_time_left(&self, now: Instant) -> Option<Duration> {
-        let idle = if self.is_sending {
-            Duration::ZERO
-        } else {
-            now.duration_since(self.last_request)
-        };
-        LEAVING_TIMEOUT
-            .checked_sub(idle)
-            .filter(|left| self.is_leaving && !left.is_zero())
+        if !self.is_leaving || self.is_idle(now) {
+            return None;
+        }
+        if self.is_sending {
+            return Some(LEAVING_TIMEOUT);
+        }
+        LEAVING_TIMEOUT.checked_sub(now.duration_since(self.last_request))
     }
 }
 
@@ -172,6 +171,7 @@ impl Moves {
             }
             self.check_unused(&volume.name).await?;
         }
+
         let (copy, snapshot) = self.with_offer(ticket, |offer| {
             let snapshot = if offer.copy == base_copy {
                 offer.snapshot.clone()
@@ -182,24 +182,31 @@ impl Moves {
             offer.is_sending = true;
             (offer.copy, snapshot)
         })?;
+
         let moves = self.clone();
         let ticket = ticket.to_owned();
         let files = stream_from_writer(move |out| {
-            let packed = pack_changes(&volume.path, &snapshot, out);
-            let (snapshot, result) = packed.map_or_else(
-                |error| (None, Err(error)),
-                |snapshot| (Some(snapshot), Ok(())),
-            );
-            // If the offer has ended or a newer copy has begun, the result of this copy is ignored.
-            let _ = moves.with_offer(&ticket, |offer| {
-                if offer.copy == copy {
-                    (offer.is_sending, offer.last_request) = (false, Instant::now());
-                    offer.snapshot = snapshot.map(Arc::new).unwrap_or_default();
-                }
-            });
+            // After a failure it is unknown what the other node has, so the next copy sends everything.
+            let (sent, result) = match pack_changes(&volume.path, &snapshot, out) {
+                Ok(sent) => (sent, Ok(())),
+                Err(error) => (Snapshot::default(), Err(error)),
+            };
+            moves.end_copy(&ticket, copy, sent);
             result
         });
         Ok((copy, files))
+    }
+
+    /// Notes what the other node has after a copy, unless the offer has ended or a newer copy has begun.
+    fn end_copy(&self, ticket: &str, copy: u64, sent: Snapshot) {
+        let mut state = self.lock();
+        if let Some(offer) = state.offers.get_mut(ticket)
+            && offer.copy == copy
+        {
+            offer.is_sending = false;
+            offer.last_request = Instant::now();
+            offer.snapshot = Arc::new(sent);
+        }
     }
 
     pub(super) fn with_offer<T>(
@@ -217,38 +224,21 @@ impl Moves {
     /// Hands an offered volume over to the node `requester`, which owns it from then on. Fails if a container uses the
     /// volume or was created with it since the final copy. Idempotent.
     pub async fn hand_over(&self, ticket: &str, requester: NodeId) -> Result<(), VolumeError> {
-        let is_given = |record: &&Record| {
-            record.other == requester && matches!(record.stage, Stage::HandedOver | Stage::Obsolete)
-        };
-        let given = self.lock().records.get(ticket).filter(is_given).cloned();
-        if let Some(record) = given {
+        if let Some(record) = self.record_with(ticket, requester)
+            && matches!(record.stage, Stage::HandedOver | Stage::Obsolete)
+        {
             // An earlier attempt may have failed to write the record, so it is written again before this node confirms
             // it.
             return self
                 .store_record(&ticket.to_owned(), record)
                 .map_err(|error| record_error(&error));
         }
+
         let volume = self.offered(ticket, requester)?;
         self.check_unused(&volume).await?;
         let record = Record::new(&volume, requester, Stage::HandedOver);
-        {
-            // The record in memory makes tasks that need the volume wait, so that none starts while the record is
-            // written to the disk.
-            let mut state = self.lock();
-            if !state
-                .offers
-                .get(ticket)
-                .ok_or(VolumeError::Unknown)?
-                .is_quiesced
-                || state.preparing.contains_key(&volume)
-            {
-                return Err(VolumeError::InUse(
-                    "a task that started during the move".to_owned(),
-                ));
-            }
-            state.records.insert(ticket.to_owned(), record.clone());
-            state.offers.remove(ticket);
-        }
+        self.close_offer(ticket, &record)?;
+
         if let Err(error) = self.store_record(&ticket.to_owned(), record) {
             // The record may be on the disk or not. So neither node uses the volume until the record was written or the
             // daemon restarted.
@@ -259,17 +249,36 @@ impl Moves {
         Ok(())
     }
 
+    /// Replaces an offer by the record of its handover, unless a task has begun since the final copy. The record in
+    /// memory makes tasks that need the volume wait, so that none starts while the record is written to the disk.
+    fn close_offer(&self, ticket: &str, record: &Record) -> Result<(), VolumeError> {
+        let mut state = self.lock();
+        let offer = state.offers.get(ticket).ok_or(VolumeError::Unknown)?;
+        if !offer.is_quiesced || state.preparing.contains_key(&record.volume) {
+            return Err(VolumeError::InUse(
+                "a task that started during the move".to_owned(),
+            ));
+        }
+
+        state.records.insert(ticket.to_owned(), record.clone());
+        state.offers.remove(ticket);
+        Ok(())
+    }
+
+    /// Returns the record of a move if `other` is its other node.
+    fn record_with(&self, ticket: &str, other: NodeId) -> Option<Record> {
+        let state = self.lock();
+        let record = state.records.get(ticket);
+        record.filter(|record| record.other == other).cloned()
+    }
+
     /// Handles the other node's confirmation that it owns a volume: the files here can be removed.
     pub fn handle_confirm(&self, ticket: &str, requester: NodeId) -> Result<(), VolumeError> {
-        let record = self
-            .lock()
-            .records
-            .get(ticket)
-            .filter(|record| record.other == requester)
-            .cloned();
-        let Some(mut record) = record.filter(|record| record.stage == Stage::HandedOver) else {
-            return Ok(());
+        let mut record = match self.record_with(ticket, requester) {
+            Some(record) if record.stage == Stage::HandedOver => record,
+            Some(_) | None => return Ok(()),
         };
+
         let departure = (Instant::now(), requester);
         self.lock()
             .departed
@@ -292,7 +301,9 @@ impl Moves {
             .is_some_and(|record| record.other == requester && record.stage == Stage::HandedOver);
         drop(state);
         self.changed.send_replace(());
+
         if is_given {
+            tracing::debug!(node = %requester, "taking back a volume that was handed over");
             self.delete_record(ticket)
                 .map_err(|error| record_error(&error))
         } else {
